@@ -6,7 +6,7 @@ use std::process::Command;
 
 use crate::host::hafleet_binary;
 
-/// A root CA and the identities that it has issued, each in a subdirectory of one directory.
+/// A root CA and the identities (certificates with keys) that it has issued. Each is a subdirectory of `root`.
 #[derive(Debug)]
 pub struct TestCa {
     root: PathBuf,
@@ -40,10 +40,9 @@ impl TestCa {
         self.issue(id, &["--node", id, "--address", &address.to_string()])
     }
 
-    /// Issues a second identity to the node `id` for another address, and returns its directory, which is called
-    /// `name`.
-    pub fn issue_duplicate_node(&self, name: &str, id: &str, address: Ipv4Addr) -> PathBuf {
-        self.issue(name, &["--node", id, "--address", &address.to_string()])
+    /// Issues a second identity to the node `id` for another address, and returns the new directory `directory_name`.
+    pub fn issue_duplicate_node(&self, directory_name: &str, id: &str, address: Ipv4Addr) -> PathBuf {
+        self.issue(directory_name, &["--node", id, "--address", &address.to_string()])
     }
 
     /// Issues an identity to a user and returns its directory.

@@ -18,12 +18,12 @@ impl TestCertificate {
     /// or `ec:prime256v1`.
     pub fn generate(directory: PathBuf, name: &str, key_type: &str) -> Self {
         let generate_key = |file: &str, key_type: &str| {
-            let option = match key_type.split_once(':') {
+            let key_options = match key_type.split_once(':') {
                 Some(("rsa", bits)) => ["RSA".to_owned(), format!("rsa_keygen_bits:{bits}")],
                 Some(("ec", curve)) => ["EC".to_owned(), format!("ec_paramgen_curve:{curve}")],
                 _ => panic!("unknown key type {key_type:?}"),
             };
-            let [algorithm, option] = &option;
+            let [algorithm, option] = &key_options;
             let arguments = [
                 "genpkey",
                 "-algorithm",
@@ -35,6 +35,7 @@ impl TestCertificate {
             ];
             openssl(&directory, &arguments);
         };
+        // Create a self-signed CA, which is the whole chain.
         generate_key("ca-key.pem", "ec:prime256v1");
         let subject = format!("/CN=signer of {name}");
         let arguments = [
@@ -51,6 +52,7 @@ impl TestCertificate {
             &directory,
             &[&arguments[..], &["-out", "chain.pem"]].concat(),
         );
+        // Create the server's key and signing request, and sign the request with the CA.
         generate_key("key.pem", key_type);
         let (subject, names) = (format!("/CN={name}"), format!("subjectAltName=DNS:{name}"));
         let arguments = [

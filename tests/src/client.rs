@@ -18,8 +18,8 @@ use crate::namespace::Namespace;
 use crate::request::runtime;
 use crate::scratch::ScratchDir;
 
-/// The timeout of a `hafleet` command. It allows for a command that uses a browser on a busy host, which has its own
-/// timeout for each step.
+/// The timeout of a `hafleet` command. It is long because a command may wait for a browser, whose steps are slow on a
+/// busy host and have their own timeouts.
 const CLI_TIMEOUT: Duration = Duration::from_secs(210);
 
 /// The timeout of any other program, which may drive a whole test on a busy host.
@@ -178,7 +178,6 @@ pub struct CommandOutput {
 }
 
 impl CommandOutput {
-    /// Asserts that the exit status is `code`.
     #[track_caller]
     pub fn expect_code(self, code: i32) -> Self {
         assert_eq!(self.code, Some(code), "{self}");

@@ -23,7 +23,7 @@ pub fn enable(settings: &mut AgentSettings) {
     settings.environment.extend(environment);
 }
 
-/// Writes the offset `seconds` to `file`, and returns the environment for a process whose clock follows that file.
+/// Writes an offset of `seconds` to `file`, and returns the environment that makes a process read its offset there.
 pub fn env_with_offset(file: &Path, seconds: i64) -> BTreeMap<String, String> {
     write_offset(file, seconds);
     env_for_file(file)

@@ -19,10 +19,10 @@ use crate::process::Process;
 use crate::scratch;
 use crate::wait_until;
 
-/// The period over which a process gets its share of CPU time.
+/// The scheduling period. A throttled process may run for its percentage of each period.
 const PERIOD: Duration = Duration::from_millis(100);
 
-/// A guard that limits each of some processes to a share of one CPU until it is dropped.
+/// A guard that limits processes to a percentage of one CPU each, until it is dropped.
 pub struct CpuThrottle {
     mechanism: Mechanism,
 }
@@ -50,7 +50,6 @@ impl CpuThrottle {
         }
     }
 
-    /// Describes the throttling mechanism, for reports.
     pub fn mechanism(&self) -> &'static str {
         match &self.mechanism {
             Mechanism::Cgroups(_) => "by control groups",
@@ -60,10 +59,10 @@ impl CpuThrottle {
 
     fn by_signals(processes: Vec<Process>, percent: u32) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
-        let (stopped, targets) = (Arc::clone(&stop), processes.clone());
+        let (stop_flag, targets) = (Arc::clone(&stop), processes.clone());
         let run_time = PERIOD * percent / 100;
         let thread = std::thread::spawn(move || {
-            while !stopped.load(Ordering::Relaxed) {
+            while !stop_flag.load(Ordering::Relaxed) {
                 targets
                     .iter()
                     .for_each(|process| process.signal(Signal::STOP));
@@ -200,7 +199,7 @@ impl CpuHog {
 impl Drop for CpuHog {
     fn drop(&mut self) {
         for child in &mut self.children {
-            // The loop never exits on its own.
+            // The busy loop never exits on its own.
             let _ = child.kill();
             let _ = child.wait();
         }

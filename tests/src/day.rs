@@ -54,7 +54,6 @@ struct Server {
 }
 
 impl DailyChanges {
-    /// Returns the spec at the start of the day.
     pub fn initial() -> Self {
         let mut day = Self {
             rng: StdRng::seed_from_u64(SEED),
@@ -132,7 +131,8 @@ impl DailyChanges {
     /// Applies the change selected by `roll`, a number below 100, and returns its description.
     fn apply_change(&mut self, roll: u32) -> &'static str {
         let service_index = self.rng.random_range(0..self.services.len());
-        // One draw serves as the index, value or percentage that the change needs. More draws would alter the sequence.
+        // This one number serves as the index, value or percentage that the change needs. Drawing further numbers would
+        // alter the fixed sequence of changes.
         let random = self.rng.random_range(1..100);
         let server = self.new_server();
         let service = &mut self.services[service_index];
@@ -151,15 +151,16 @@ impl DailyChanges {
                 service.servers.remove(server_index);
                 "server removed"
             }
-            // Also reached by 46..57 if the service has no server to spare.
+            // A roll in 46..57 also ends up here if the service has only `MIN_SERVERS` servers.
             46..72 => {
                 service.servers[server_index].weight = random;
                 "weight changed"
             }
             72..84 => {
-                // Paths fall into three classes, each toggled separately, so a service has at most three extra routes.
+                // Removes the path with the same remainder modulo 3, or else adds one. A service thus has at most three
+                // paths.
                 match service.paths.iter().position(|path| path % 3 == random % 3) {
-                    Some(path) => drop(service.paths.remove(path)),
+                    Some(index) => drop(service.paths.remove(index)),
                     None => service.paths.push(random),
                 }
                 "route added or removed"

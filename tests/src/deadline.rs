@@ -22,7 +22,7 @@ pub fn wait_for<T, E: Display>(
             Err(reason) if start.elapsed() >= timeout => {
                 panic!("{description}: timed out after {timeout:?}: {reason}")
             }
-            // Back off as the wait gets longer.
+            // Sleep for 5% of the time waited so far, so that long waits poll less often.
             Err(_) => {
                 sleep((start.elapsed() / 20).clamp(MIN_POLL_INTERVAL, 10 * MIN_POLL_INTERVAL));
             }

@@ -22,7 +22,7 @@ use crate::namespace::{Namespace, ip};
 const DEVICE_PREFIX: &str = "delay";
 /// The number of unread packets that a device can queue.
 const TX_QUEUE_LEN: &str = "10000";
-/// How often an idle link checks whether it has been dropped.
+/// How often an idle forwarding thread checks whether it should stop.
 const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 const MTU: u16 = 1500;
 

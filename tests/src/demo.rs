@@ -19,15 +19,14 @@ use crate::spec::TRAFFIC_PORT;
 /// The time allowed for the demo to become ready or to exit.
 const DEMO_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Environment variables that name directories which the demo must not write to, each with the scratch directory that
-/// it is set to.
+/// The directories that the demo must leave empty, as (environment variable, name of the scratch subdirectory).
 const WATCHED_DIRS: [(&str, &str); 3] = [
     ("HOME", "home"),
     ("TMPDIR", "tmp"),
     ("XDG_RUNTIME_DIR", "run"),
 ];
 
-/// A running demo, whose directories are initially empty.
+/// A running demo process, which is killed on drop. Its data, home and working directories start out empty.
 #[derive(Debug)]
 pub struct Demo {
     child: Child,
@@ -51,7 +50,7 @@ impl Demo {
         Self::spawn(command, scratch, adjust)
     }
 
-    /// Runs `command`, which prints `fleet ready` and exits on Ctrl-C like `hafleet demo`.
+    /// Runs an arbitrary `command` that behaves like `hafleet demo`: it prints `fleet ready` and exits on Ctrl-C.
     pub fn spawn(
         mut command: Command,
         scratch: ScratchDir,
@@ -116,13 +115,13 @@ impl Demo {
         });
     }
 
-    /// Asserts that the load balancer on `127.0.0.<node>` responds.
-    pub fn assert_serves(&self, node: u8) {
-        let address = SocketAddr::from(([127, 0, 0, node], TRAFFIC_PORT));
+    /// Asserts that the load balancer on `127.0.0.<last_octet>` responds.
+    pub fn assert_serves(&self, last_octet: u8) {
+        let address = SocketAddr::from(([127, 0, 0, last_octet], TRAFFIC_PORT));
         let response = http_get_from(&self.namespace, address, Duration::from_secs(5));
         assert!(
             response.is_ok(),
-            "127.0.0.{node}: {response:?}\n{}",
+            "127.0.0.{last_octet}: {response:?}\n{}",
             self.output()
         );
     }

@@ -1,7 +1,5 @@
-//! Small file systems that tests can fill, make read-only, break or freeze.
-//!
-//! A disk is a tmpfs, or ext4 on a loop device if it must fail like a real disk. Callers must spell the path of a disk
-//! identically in every call.
+//! A disk is a tmpfs, or ext4 on a loop device if it must fail like a real disk. The functions identify a disk by the
+//! path of its mount point, so callers must spell that path identically in every call.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write as _};
@@ -156,11 +154,11 @@ fn unmount(directory: &Path) {
     let _ = Command::new("umount").arg("--lazy").arg(directory).output();
 }
 
-fn run(program: &str, arguments: &[&str], directory: &Path) {
+fn run(program: &str, arguments: &[&str], target: &Path) {
     let mut command = Command::new(program);
     let output = command
         .args(arguments)
-        .arg(directory)
+        .arg(target)
         .output()
         .expect("command should start");
     assert!(

@@ -1,4 +1,6 @@
-//! A fleet that publishes DNS records in a mock Route 53, through a proxy that records every change.
+//! A fleet that publishes DNS records in a mock Route 53.
+//!
+//! The agents reach the mock through the *recorder*, a proxy that records each *batch* of changes and can hold it back.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,10 +13,9 @@ use crate::aws::{ACCESS_KEY_ID, ForwardingMode, MockRoute53, Route53RecordSet, R
 use crate::{Fleet, wait_for};
 
 pub const ZONE: &str = "example.com";
-/// The DNS name that the fleet publishes.
 pub const DNS_NAME: &str = "www.example.com";
 
-/// The shortest lease that a spec may set.
+/// The shortest `dns.lease_ttl` that a spec may set.
 pub const LEASE_TTL: Duration = Duration::from_secs(20);
 
 /// The timeout for DNS changes, which is long enough for [`LEASE_TTL`] to expire.
@@ -133,7 +134,6 @@ impl DnsFleet {
         self.recorder().set_mode(address, mode);
     }
 
-    /// Returns the numbers of all nodes except `number`.
     pub fn others(&self, number: usize) -> Vec<usize> {
         self.fleet.all_except(&[number])
     }
@@ -146,12 +146,12 @@ impl DnsFleet {
         }
     }
 
-    /// Runs `hafleet node <verb>` for node `number` against the nodes `through`, retrying until it succeeds.
+    /// Runs `hafleet node <verb> <ID of node number>` through the agents of the nodes `via_nodes`, until it succeeds.
     #[track_caller]
-    pub fn run_node_command(&self, verb: &str, number: usize, through: &[usize]) {
+    pub fn run_node_command(&self, verb: &str, number: usize, via_nodes: &[usize]) {
         let id = self.fleet.node(number).id();
         wait_for("the node command succeeds", DNS_TIMEOUT, || {
-            let client = self.fleet.client_as("ada", through);
+            let client = self.fleet.client_as("ada", via_nodes);
             let output = client.run(&["node", verb, id]);
             match output.code {
                 Some(0) => Ok(()),
@@ -189,7 +189,7 @@ impl DnsFleet {
         (field("term").parse().unwrap_or(0), field("leader"))
     }
 
-    /// Waits until one of the nodes `numbers` owns the name in a term higher than `term`.
+    /// Waits until the ownership record names one of the nodes `numbers`, in a term higher than `term`.
     #[track_caller]
     pub fn wait_owner(&self, numbers: &[usize], term: u64) {
         let is_expected = |id: &str| {
@@ -207,22 +207,22 @@ impl DnsFleet {
         });
     }
 
-    /// Returns the name's record sets, without its ownership record.
+    /// Returns the record sets of [`DNS_NAME`], without its ownership record.
     pub fn record_sets(&self) -> Vec<Route53RecordSet> {
-        let (dns, zone) = (&self.service.route53, &self.service.zone_id);
-        let mut sets = dns.record_sets(zone);
+        let (route53, zone_id) = (&self.service.route53, &self.service.zone_id);
+        let mut sets = route53.record_sets(zone_id);
         sets.retain(|set| set.name == format!("{DNS_NAME}."));
         sets
     }
 
-    /// Returns the addresses that the name resolves to.
+    /// Returns the addresses that [`DNS_NAME`] resolves to.
     pub fn addresses(&self) -> Vec<String> {
         self.service
             .route53
             .addresses(&self.service.zone_id, DNS_NAME)
     }
 
-    /// Waits until the name resolves to exactly the nodes `numbers`.
+    /// Waits until [`DNS_NAME`] resolves to exactly the nodes `numbers`.
     #[track_caller]
     pub fn wait_published(&self, numbers: &[usize]) {
         let address = |number: &usize| self.fleet.node(*number).address().to_string();

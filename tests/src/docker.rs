@@ -85,10 +85,6 @@ impl Docker {
             .expect("container should start");
     }
 
-    /// Kills and removes a container.
-    ///
-    /// # Panics
-    /// Panics if the container does not exist.
     pub fn remove(&self, name: &str) {
         let removed = self.docker_checked(&["rm", "--force", name]);
         removed.expect("container should be removed");
@@ -147,7 +143,8 @@ impl Docker {
             .stderr(log);
         let mut daemon = namespace.spawn(&mut command);
         let timeout = Duration::from_secs(40);
-        // An outer `Err` keeps polling. The inner result is final.
+        // The probe returns `Err` while the daemon is starting, and `Ok` with the final result once it responds or
+        // exits.
         wait_for("dockerd responds or exits", timeout, || {
             if self.docker(&["version"]).status.success() {
                 return Ok(Ok(()));
@@ -162,7 +159,7 @@ impl Docker {
             }
         })
         .map(|()| {
-            // The daemon exits no later than its PID namespace is destroyed.
+            // Reap the daemon in the background. It exits at the latest when its PID namespace is destroyed.
             std::thread::spawn(move || daemon.wait());
         })
     }

@@ -6,22 +6,23 @@ use crate::aws::{AwsFault, FaultProxy, MockAws, REGION, Route53Recorder};
 use crate::fleet::FLEET_TIMEOUT;
 use crate::{Fleet, wait_for};
 
-/// A fleet and a mock EC2 in the outside namespace. Each agent reaches EC2 through its own [`FaultProxy`].
+/// A fleet, and a mock EC2 in [`Fleet::outside`]. Each agent reaches EC2 through its own [`FaultProxy`].
 pub struct ElasticIpFleet {
     pub fleet: Fleet,
     /// The allocation IDs of the Elastic IPs.
     pub allocation_ids: Vec<String>,
     cloud: MockAws,
     proxies: Vec<FaultProxy>,
+    /// The EC2 instance ID of each node, in node order.
     instances: Vec<String>,
 }
 
 impl ElasticIpFleet {
-    /// Starts a three-node fleet with `ip_count` Elastic IPs, which stay unassociated until a spec lists them. Every
-    /// node has enough private addresses for all of them.
+    /// Starts a three-node fleet with `ip_count` Elastic IPs, which stay unassociated until a spec lists them. Each
+    /// Elastic IP needs its own private address, so every instance gets `ip_count` of them.
     ///
     /// # Panics
-    /// Panics if moto is missing or the fleet does not form.
+    /// Panics if moto, the AWS mock, is missing or the fleet does not form.
     pub fn start(ip_count: u32) -> Self {
         let fixture = Self::prepare(ip_count);
         fixture.start_agents();
@@ -104,7 +105,7 @@ impl ElasticIpFleet {
         format!("{spec}addresses: [{}]\n", addresses.join(", "))
     }
 
-    /// Creates a hosted zone in the same cloud.
+    /// Creates a Route 53 hosted zone in the AWS mock.
     pub fn add_zone(&self, name: &str) {
         self.fleet
             .outside()
@@ -121,12 +122,12 @@ impl ElasticIpFleet {
         self.proxies[number - 1].call_count(action)
     }
 
-    /// Returns the node with which EC2 has associated the Elastic IP `id`.
-    pub fn holder(&self, id: &str) -> Option<usize> {
+    /// Returns the number of the node with which EC2 has associated the Elastic IP `allocation_id`.
+    pub fn holder(&self, allocation_id: &str) -> Option<usize> {
         let holder = self
             .fleet
             .outside()
-            .run(|| self.cloud.associated_instance(id))?;
+            .run(|| self.cloud.associated_instance(allocation_id))?;
         let index = self
             .instances
             .iter()
@@ -134,20 +135,20 @@ impl ElasticIpFleet {
         index.map(|index| index + 1)
     }
 
-    /// Waits until one of the nodes `numbers` holds the Elastic IP `id`, and returns that node.
+    /// Waits until one of the nodes `numbers` holds the Elastic IP `allocation_id`, and returns that node's number.
     ///
     /// # Panics
     /// Panics on timeout.
     #[track_caller]
-    pub fn wait_held_by(&self, id: &str, numbers: &[usize]) -> usize {
+    pub fn wait_held_by(&self, allocation_id: &str, numbers: &[usize]) -> usize {
         wait_for(
             "the Elastic IP moves to an expected node",
             FLEET_TIMEOUT,
             || {
-                let holder = self.holder(id);
+                let holder = self.holder(allocation_id);
                 let matching = holder.filter(|holder| numbers.contains(holder));
                 matching.ok_or_else(|| {
-                    format!("{id} is held by {holder:?}; expected one of {numbers:?}")
+                    format!("{allocation_id} is held by {holder:?}; expected one of {numbers:?}")
                 })
             },
         )

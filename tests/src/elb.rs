@@ -12,6 +12,7 @@ use crate::fleet::Fleet;
 /// An access key ID and its secret access key.
 pub type AccessKeyPair = [String; 2];
 
+/// Configures an agent to serve the ELB API on port 7442.
 pub fn enable_listener(settings: &mut AgentSettings) {
     let section = format!(
         "[elb]\nlisten = \"{}:7442\"\naccess_logs = {:?}\n",

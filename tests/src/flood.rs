@@ -36,9 +36,9 @@ impl Flood {
             Arc::new(AtomicBool::new(false)),
             Arc::new(AtomicU64::new(0)),
         );
-        let (stopped, count) = (Arc::clone(&stop), Arc::clone(&connections));
+        let (stop_flag, count) = (Arc::clone(&stop), Arc::clone(&connections));
         let thread = from.spawn_thread(move || {
-            runtime().block_on(run_flood(target, per_second, &stopped, &count));
+            runtime().block_on(run_flood(target, per_second, &stop_flag, &count));
         });
         Self {
             stop,
@@ -73,13 +73,13 @@ async fn run_flood(
     let (start, mut sent) = (Instant::now(), 0_u64);
     while !stop.load(Ordering::Relaxed) {
         tick.tick().await;
-        let due = start.elapsed().as_millis() * u128::from(per_second) / 1_000;
-        let due = u64::try_from(due).unwrap_or(u64::MAX);
+        let total_due = start.elapsed().as_millis() * u128::from(per_second) / 1_000;
+        let total_due = u64::try_from(total_due).unwrap_or(u64::MAX);
         // After a stall, catch up on at most one second's worth of connections.
-        for number in sent.max(due.saturating_sub(u64::from(per_second)))..due {
+        for number in sent.max(total_due.saturating_sub(u64::from(per_second)))..total_due {
             tokio::spawn(open_bad_connection(target, number, Arc::clone(connections)));
         }
-        sent = due;
+        sent = total_due;
     }
 }
 
@@ -97,7 +97,6 @@ async fn open_bad_connection(target: SocketAddr, number: u64, connections: Arc<A
     };
     // Avoid TIME_WAIT, so that the port is released immediately.
     let _ = stream.set_zero_linger();
-    // Close immediately, send plain text, or stay idle.
     match number % 3 {
         0 => {}
         1 => drop(

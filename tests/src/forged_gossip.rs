@@ -10,11 +10,10 @@ const SYN_ACK: [u8; 4] = [0x53, 0xb0, 0, 1];
 /// The number of heartbeats to send. The failure detector does not consider a node alive after only one.
 const HEARTBEATS: u64 = 3;
 
-/// Claims about one generation of a node, in chitchat's wire format.
+/// A gossip message with false state for one generation of a node, in the wire format of the `chitchat` gossip library.
 #[derive(Debug, Clone)]
 pub struct ForgedGossip {
     subject: ChitchatId,
-    /// Keys with their values and versions.
     entries: Vec<(String, String, u64)>,
 }
 
@@ -40,7 +39,8 @@ impl ForgedGossip {
 
     /// Encodes the frames of a `Peer.Gossip` call from the node whose gossip address is `sender`.
     pub fn frames(&self, sender: &str) -> Vec<Vec<u8>> {
-        // Frame.opening with Opening.address, then Frame.gossip (peer.proto).
+        // See peer.proto. The first frame sets `Frame.opening` (field 1) with `Opening.address` (field 1). The other
+        // frames set `Frame.gossip` (field 2).
         let opening = bytes_field(1, &bytes_field(1, sender.as_bytes()));
         let messages = (1..=HEARTBEATS).map(|heartbeat| bytes_field(2, &self.message(heartbeat)));
         [opening].into_iter().chain(messages).collect()
@@ -59,7 +59,6 @@ impl ForgedGossip {
     }
 
     fn delta(&self) -> Vec<u8> {
-        // Each operation starts with a tag: 0 selects a node, and 1 sets a key.
         let mut delta = vec![0];
         self.subject.serialize(&mut delta);
         // The last garbage-collected version and the starting version are both zero.
@@ -70,15 +69,13 @@ impl ForgedGossip {
             key.serialize(&mut delta);
             value.serialize(&mut delta);
             version.serialize(&mut delta);
-            // The key is not deleted.
             delta.push(0);
         }
-        // One uncompressed block, followed by the end marker.
-        let mut packed = vec![2];
+        let mut stream = vec![2];
         let len = u16::try_from(delta.len()).expect("delta length should fit in u16");
-        len.serialize(&mut packed);
-        packed.extend(delta);
-        packed.push(0);
-        packed
+        len.serialize(&mut stream);
+        stream.extend(delta);
+        stream.push(0);
+        stream
     }
 }

@@ -47,6 +47,7 @@ pub fn hafleet_binary() -> PathBuf {
         return path;
     }
     let test_binary = env::current_exe().expect("path of the test binary should be available");
+    // Binaries are in the same directory as `hafleet`, and test executables are one level below, in `deps`.
     let candidates = test_binary
         .ancestors()
         .skip(1)
@@ -116,22 +117,23 @@ pub fn python() -> Option<PathBuf> {
     None
 }
 
-/// Returns an HAProxy binary on the other side of the version `since` from the host's default: at least that version if
-/// the default is older, and older otherwise. `make haproxy-versions` installs the candidates.
-pub fn other_haproxy(since: [u32; 2]) -> Option<PathBuf> {
-    let is_recent = |program: &Path| {
+/// Returns an HAProxy binary that differs from the host's default in whether it has at least the version `threshold`
+/// (`[major, minor]`), for testing fleets with mixed versions. `make haproxy-versions` installs the candidates.
+pub fn other_haproxy(threshold: [u32; 2]) -> Option<PathBuf> {
+    let meets_threshold = |program: &Path| {
         let output = Command::new(program).arg("-v").output().ok()?;
         let output = String::from_utf8_lossy(&output.stdout).into_owned();
+        // The output starts with, for example, "HAProxy version 3.4.4".
         let mut numbers = output.split(' ').nth(2)?.split('.').map(str::parse::<u32>);
-        Some([numbers.next()?.ok()?, numbers.next()?.ok()?] >= since)
+        Some([numbers.next()?.ok()?, numbers.next()?.ok()?] >= threshold)
     };
-    let default_is_recent = is_recent(Path::new("haproxy"));
+    let default_meets_threshold = meets_threshold(Path::new("haproxy"));
     let entries = repository_root().join(".tools/haproxy").read_dir().ok();
     let programs = entries.into_iter().flatten().flatten();
     let programs = programs.map(|version| version.path().join("bin/haproxy"));
     let mut programs = programs.chain(["/usr/sbin/haproxy".into()]);
     let other = programs
-        .find(|program| is_recent(program).is_some_and(|recent| Some(recent) != default_is_recent));
+        .find(|program| meets_threshold(program).is_some_and(|meets| Some(meets) != default_meets_threshold));
     if other.is_none() {
         eprintln!("skipped: no suitable HAProxy version is installed; run `make haproxy-versions`");
     }

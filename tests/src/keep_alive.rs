@@ -27,7 +27,6 @@ pub struct KeepAliveClients {
     thread: Option<JoinHandle<KeepAliveStats>>,
 }
 
-/// The results of the clients' requests.
 #[derive(Debug, Clone, Default)]
 pub struct KeepAliveStats {
     /// The number of requests, including those that failed to connect.
@@ -45,15 +44,15 @@ impl KeepAliveClients {
         period: Duration,
     ) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
-        let stopped = Arc::clone(&stop);
+        let stop_flag = Arc::clone(&stop);
         let thread = namespace.spawn_thread(move || {
             runtime().block_on(async {
                 let mut tasks = JoinSet::new();
                 for number in 0..clients {
-                    let (stopped, offset) = (Arc::clone(&stopped), period * number / clients);
+                    let (stop_flag, start_delay) = (Arc::clone(&stop_flag), period * number / clients);
                     tasks.spawn(async move {
-                        sleep(offset).await;
-                        run_client(target, period, &stopped).await
+                        sleep(start_delay).await;
+                        run_client(target, period, &stop_flag).await
                     });
                 }
                 let mut stats = KeepAliveStats::default();
@@ -92,7 +91,6 @@ impl Drop for KeepAliveClients {
 }
 
 impl KeepAliveStats {
-    /// Adds the counts of `other`.
     pub fn merge(&mut self, other: &Self) {
         self.requests += other.requests;
         self.connections_opened += other.connections_opened;
@@ -101,18 +99,17 @@ impl KeepAliveStats {
         }
     }
 
-    /// Returns the total number of lost requests.
     pub fn lost(&self) -> u64 {
         self.errors.values().sum()
     }
 }
 
-async fn run_client(target: SocketAddr, period: Duration, stopped: &AtomicBool) -> KeepAliveStats {
+async fn run_client(target: SocketAddr, period: Duration, stop_flag: &AtomicBool) -> KeepAliveStats {
     let mut stats = KeepAliveStats::default();
     let mut connection = None;
     let mut ticker = interval(period);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    while !stopped.load(Ordering::Relaxed) {
+    while !stop_flag.load(Ordering::Relaxed) {
         ticker.tick().await;
         stats.requests += 1;
         let result = timeout(
@@ -132,12 +129,12 @@ async fn run_client(target: SocketAddr, period: Duration, stopped: &AtomicBool) 
 async fn send_request(
     connection: &mut Option<TcpStream>,
     target: SocketAddr,
-    opened: &mut u64,
+    connections_opened: &mut u64,
 ) -> Result<(), RequestError> {
     let mut stream = match connection.take().filter(is_open) {
         Some(stream) => stream,
         None => {
-            *opened += 1;
+            *connections_opened += 1;
             let stream = TcpStream::connect(target).await?;
             let _ = stream.set_nodelay(true);
             stream
@@ -147,10 +144,10 @@ async fn send_request(
         .write_all(b"GET / HTTP/1.1\r\nHost: kept\r\n\r\n")
         .await?;
     let response = read_response(&mut stream).await?;
-    let is_last = response
+    let server_closes = response
         .header("connection")
         .is_some_and(|value| value.eq_ignore_ascii_case("close"));
-    *connection = Some(stream).filter(|_| !is_last);
+    *connection = Some(stream).filter(|_| !server_closes);
     Ok(())
 }
 

@@ -13,7 +13,7 @@ use tempfile::TempDir;
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The number of ports to try, because another process may bind a free port first.
+/// The number of ports to try, because another process may bind the chosen port before `knotd` does.
 const MAX_START_ATTEMPTS: u32 = 5;
 
 /// The secret of both TSIG keys. The key `fleet` may transfer and update the zone, and `updater` may only update it.
@@ -59,8 +59,8 @@ impl Knot {
         Self::start_with(Ipv4Addr::LOCALHOST, &options)
     }
 
-    /// Starts a server at `address`. Must be called inside a namespace, whose removal kills the server. TSIG requires
-    /// the server's clock to match the signer's, so `environment` can set a fake clock.
+    /// Starts a server at `address`. Must be called inside a namespace, whose removal kills the server. `environment`
+    /// can give the server a fake clock, because TSIG requires its clock to match that of the agent that signs updates.
     ///
     /// # Panics
     /// Panics if Knot is not installed or fails to start.
@@ -120,7 +120,7 @@ impl Knot {
     /// Returns the sorted A records of `name`, a fully qualified name with a trailing dot.
     pub fn addresses(&self, name: &str) -> Vec<String> {
         let output = self.read_zone(&[name, "A"]);
-        // [example.com.] www.example.com. 5 A 192.0.2.1
+        // Each line looks like `[example.com.] www.example.com. 5 A 192.0.2.1`.
         let lines = output.lines().filter(|line| line.contains(" A "));
         let mut addresses: Vec<_> = lines
             .filter_map(|line| line.split_whitespace().last().map(str::to_owned))

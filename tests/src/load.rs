@@ -36,7 +36,6 @@ pub struct Load {
     thread: Option<JoinHandle<LoadStats>>,
 }
 
-/// The results of a load generator's requests.
 #[derive(Debug, Clone)]
 pub struct LoadStats {
     /// The number of requests started.
@@ -50,8 +49,8 @@ impl Load {
     /// Starts sending requests from `namespace`.
     pub fn start(namespace: &Namespace, plan: LoadPlan) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
-        let stopped = Arc::clone(&stop);
-        let thread = namespace.spawn_thread(move || runtime().block_on(run(plan, &stopped)));
+        let stop_flag = Arc::clone(&stop);
+        let thread = namespace.spawn_thread(move || runtime().block_on(run(plan, &stop_flag)));
         Self {
             stop,
             thread: Some(thread),
@@ -91,14 +90,14 @@ impl Drop for Load {
     }
 }
 
-async fn run(plan: LoadPlan, stopped: &AtomicBool) -> LoadStats {
+async fn run(plan: LoadPlan, stop_flag: &AtomicBool) -> LoadStats {
     let mut stats = LoadStats::default();
     let mut in_flight = JoinSet::new();
     let (start, interval) = (Instant::now(), Duration::from_secs(1) / plan.rate);
     for (number, target) in plan.targets.iter().cycle().enumerate() {
         let scheduled = start + interval * u32::try_from(number).unwrap_or(u32::MAX);
         sleep_until(scheduled).await;
-        if stopped.load(Ordering::Relaxed) {
+        if stop_flag.load(Ordering::Relaxed) {
             break;
         }
         let target = *target;
@@ -141,7 +140,6 @@ impl LoadStats {
         }
     }
 
-    /// Returns the total number of failed requests.
     pub fn failed(&self) -> u64 {
         self.errors.values().sum()
     }

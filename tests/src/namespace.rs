@@ -149,6 +149,7 @@ fn remove(name: &str) {
     let _ = Command::new("ip").args(["netns", "delete", name]).output();
 }
 
+/// Removes the namespaces that killed test processes have left behind.
 fn remove_leftovers() {
     let Ok(entries) = fs::read_dir(NETNS_DIR) else {
         return;

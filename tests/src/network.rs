@@ -13,7 +13,8 @@ use std::time::Duration;
 use crate::deadline::wait_until;
 use crate::namespace::{Namespace, ip};
 
-/// The switch's nftables rules. They drop packets by address pair (`pairs`), unplugged port (`gone`) and protocol.
+/// The switch's nftables rules. They drop packets by (source, destination) address pair, unplugged port and protocol.
+/// Rules for random packet loss are added to the chain `lossy`.
 const RULES: &str = "table bridge cuts {
     set pairs { type ipv4_addr . ipv4_addr; }
     set gone { type ifname; }
@@ -39,7 +40,6 @@ pub struct Network {
 }
 
 impl Network {
-    /// Creates a switch with no ports.
     pub fn new() -> Self {
         let switch = Namespace::new("switch");
         ip(&[
@@ -83,11 +83,11 @@ impl Network {
             "the link is up and forwarding",
             Duration::from_secs(10),
             || {
-                let port = ip(&["-n", switch, "-details", "link", "show", &port]);
-                let peer = ip(&["-n", name, "link", "show", "eth0"]);
-                port.contains("state UP")
-                    && port.contains("state forwarding")
-                    && peer.contains("state UP")
+                let port_status = ip(&["-n", switch, "-details", "link", "show", &port]);
+                let peer_status = ip(&["-n", name, "link", "show", "eth0"]);
+                port_status.contains("state UP")
+                    && port_status.contains("state forwarding")
+                    && peer_status.contains("state UP")
             },
         );
     }
@@ -149,7 +149,6 @@ impl Network {
         }
     }
 
-    /// Removes all random packet loss.
     pub fn clear_packet_loss(&self) {
         let flush = ["flush", "chain", "bridge", "cuts", "lossy"];
         self.switch.output(Command::new("nft").args(flush));

@@ -81,7 +81,7 @@ impl Node {
         *self.agent() = Some(agent);
     }
 
-    /// Kills the agent with SIGKILL.
+    /// Kills the agent with SIGKILL, by dropping its handle.
     pub fn kill_agent(&self) {
         *self.agent() = None;
     }
@@ -103,7 +103,6 @@ impl Node {
         self.with_agent(|agent| agent.suspend());
     }
 
-    /// Resumes the agent with SIGCONT.
     pub fn resume_agent(&self) {
         self.with_agent(|agent| agent.resume());
     }
@@ -131,7 +130,6 @@ impl Node {
         self.log_tail(5)
     }
 
-    /// Calls `work` with the running agent.
     pub fn with_agent<T>(&self, work: impl FnOnce(&mut Agent) -> T) -> T {
         work(self.agent().as_mut().expect("agent should be running"))
     }

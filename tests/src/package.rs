@@ -1,5 +1,5 @@
-//! Builds a Debian package with hafleet's real maintainer scripts. To save packing time, the package contains only a
-//! symlink to the binary.
+//! Builds a Debian package with hafleet's real maintainer scripts. To save packing time, the package contains a symlink
+//! in place of the binary.
 
 use std::fs;
 use std::os::unix::fs::symlink;

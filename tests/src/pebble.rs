@@ -19,7 +19,7 @@ const HTTP_PORT: u16 = 80;
 /// The name that identifies Pebble in CAA records.
 pub const CAA_IDENTITY: &str = "pebble.letsencrypt.org";
 
-/// The key ID and HMAC key for external account binding (EAB).
+/// The credentials for external account binding (EAB), as (key ID, HMAC key).
 pub const EAB_CREDENTIALS: (&str, &str) =
     ("customer-1", "YSBrZXkgb2YgdGhpcnR5LXR3byBieXRlcywgb3Igc28u");
 
@@ -118,7 +118,6 @@ impl Pebble {
             "tlsPort": 443,
             "externalAccountBindingRequired": options.requires_eab,
             "externalAccountMACKeys": {EAB_CREDENTIALS.0: EAB_CREDENTIALS.1},
-            // The validity period is 64 days.
             "profiles": {"default": {"description": "default profile", "validityPeriod": 5_529_600}},
         }});
         let settings = scratch.file("pebble.json", &settings.to_string());

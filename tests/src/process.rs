@@ -24,6 +24,7 @@ impl Process {
             .trim()
             .to_owned();
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+        // The state follows the program name, which is in parentheses. `Z` is a zombie and `X` a dead process.
         let state = stat
             .rsplit_once(") ")
             .and_then(|(_, rest)| rest.chars().next());

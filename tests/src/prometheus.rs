@@ -26,7 +26,6 @@ pub fn enable_monitoring(settings: &mut AgentSettings) {
     ));
 }
 
-/// Returns the file from which the agent reads the token.
 pub fn token_path(settings: &AgentSettings) -> PathBuf {
     settings.home.join("scrape.token")
 }
@@ -89,6 +88,7 @@ impl<'a> Prometheus<'a> {
                 &ca_path.display().to_string(),
             )
             .replace("/sd\",", "/sd\", refresh_interval: 1s,");
+        // The shipped configuration uses the example addresses 192.0.2.11, 192.0.2.12 and so on for the nodes.
         for number in fleet.node_numbers() {
             let address = fleet.node(number).address().to_string();
             config = config.replace(&format!("192.0.2.{}", 10 + number), &address);

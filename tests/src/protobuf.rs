@@ -1,6 +1,6 @@
 //! A minimal protobuf encoder, so that tests can build peer messages without access to the agent's private types.
 
-/// Encodes a length-delimited field (wire type 2): bytes, a string or a nested message.
+/// Encodes a length-delimited field: bytes, a string or a nested message.
 pub fn bytes_field(number: u8, bytes: &[u8]) -> Vec<u8> {
     let len = u64::try_from(bytes.len()).expect("length should fit in u64");
     [&[number << 3 | 2][..], &varint(len), bytes].concat()

@@ -127,8 +127,9 @@ impl<'a> RawPeer<'a> {
         })
     }
 
-    /// Calls `AcceptLeave` on the agent of `target` for the caller's generation `generation`. If `user` is the
-    /// directory of a user's identity, the call is made on that user's behalf, as an agent would make it.
+    /// Calls `AcceptLeave` on the agent of `target`, to announce that this peer's generation `generation` is leaving
+    /// the fleet. If `user` is the directory of a user's identity, the call is forwarded on that user's behalf, as by
+    /// an agent.
     ///
     /// # Errors
     /// Returns the gRPC status if the agent rejects the call.

@@ -1,6 +1,5 @@
-//! Tests a page of the manual by typing its commands into shells on real machines.
-//!
-//! CONTRIBUTING.md describes how a page specifies which commands run on which host.
+//! Tests a page of the manual by typing its commands into root shells. Each shell runs on a machine of a [`Site`], a
+//! test network of machines with a real systemd.
 
 mod page;
 mod shell;
@@ -41,9 +40,9 @@ pub struct DocRunner {
     page: String,
     steps: VecDeque<Step>,
     commands_run: usize,
-    /// The output lines of the page's last command that follow the last matched line.
+    /// The output of the page's last command, from the line after the last match. Expected lines must match in order.
     unmatched_output: VecDeque<String>,
-    /// The most recently printed join token.
+    /// The most recently printed join token, which is typed in when a command prompts for it.
     join_token: String,
     hosts: BTreeMap<String, Host>,
     servers: Vec<BackendServer>,
@@ -102,8 +101,8 @@ impl DocRunner {
         Some(self)
     }
 
-    /// Creates a runner whose `load_balancers` already ran HAProxy and have been adopted. Returns `None` if this host
-    /// cannot boot systemd.
+    /// Creates a runner whose machines `load_balancers` already ran HAProxy, which `hafleet adopt` has taken over.
+    /// Returns `None` if this host cannot boot systemd.
     pub fn with_adopted(page: &str, load_balancers: &[&str]) -> Option<Self> {
         let mut runner = Self::new(page, Site::for_docs(), BTreeMap::new());
         let config = Site::haproxy_config();
@@ -113,7 +112,7 @@ impl DocRunner {
             let machine =
                 site.boot_with_haproxy_and_agent_unit(number, Distribution::Debian, &files)?;
             runner.open_shell(machine);
-            // The first machine creates the fleet and prints the first token.
+            // Only the first machine has no join token yet. It creates the fleet, and the others join.
             match runner.join_token.is_empty() {
                 true => runner.run_command(name, "hafleet init --fleet shop"),
                 false => runner.run_command(name, "hafleet init --join lb1"),
@@ -126,7 +125,7 @@ impl DocRunner {
         Some(runner)
     }
 
-    /// Boots the machine `name`, which has the hafleet package but belongs to no fleet.
+    /// Boots the machine `name`, with hafleet installed but in no fleet. Returns `None` if systemd cannot boot.
     pub fn add_machine(&mut self, name: &str) -> Option<()> {
         let machine = self
             .site
@@ -222,16 +221,17 @@ impl DocRunner {
             }
             Action::Type(text) => {
                 let mut command = text.clone();
-                let mut reply = self.enter_line(&location, &host, &text);
-                while let LineResult::Incomplete = reply {
+                let mut result = self.enter_line(&location, &host, &text);
+                // A command that spans several lines consumes one step per line.
+                while let LineResult::Incomplete = result {
                     let next = self.steps.pop_front();
                     let Some(Action::Type(text)) = next.map(|step| step.action) else {
                         panic!("{location}: `{command}` is incomplete");
                     };
                     command = format!("{command}\n{text}");
-                    reply = self.enter_line(&location, &host, &text);
+                    result = self.enter_line(&location, &host, &text);
                 }
-                let output = expect_success(&location, &command, reply);
+                let output = expect_success(&location, &command, result);
                 self.unmatched_output = output
                     .lines()
                     .map(|line| line.trim_end().to_owned())
@@ -243,15 +243,12 @@ impl DocRunner {
         Some(None)
     }
 
-    /// Runs a command that is not on the page on `host`, and returns its output.
-    ///
-    /// # Panics
-    /// Panics if the command fails.
+    /// Runs `line` on `host` as an extra command that the page does not contain, and returns its output.
     #[track_caller]
     pub fn run_command(&mut self, host: &str, line: &str) -> String {
         let location = format!("for {}: on {host}", self.page);
-        let reply = self.enter_line(&location, host, line);
-        expect_success(&location, line, reply)
+        let result = self.enter_line(&location, host, line);
+        expect_success(&location, line, result)
     }
 
     fn enter_line(&mut self, location: &str, host: &str, line: &str) -> LineResult {
@@ -261,21 +258,21 @@ impl DocRunner {
             .unwrap_or_else(|| panic!("{description}: no such machine"))
             .shell;
         let token = &self.join_token;
-        let reply = shell.enter(&description, line, |output| {
+        let result = shell.enter(&description, line, |output| {
             if output.ends_with("[y/N] ") {
                 return Some("y".to_owned());
             }
             let is_token_prompt = output.ends_with(": ") && output.contains("Join token (from");
             is_token_prompt.then(|| token.clone())
         });
-        if let LineResult::Exited(_, output) = &reply
+        if let LineResult::Exited(_, output) = &result
             && let Some(token) = output
                 .lines()
                 .find(|line| line.starts_with("hafleet-join-"))
         {
             token.trim().clone_into(&mut self.join_token);
         }
-        reply
+        result
     }
 
     fn write_file(&self, host: &str, path: &str, text: &str) {
@@ -315,8 +312,8 @@ impl DocRunner {
 }
 
 #[track_caller]
-fn expect_success(location: &str, command: &str, reply: LineResult) -> String {
-    match reply {
+fn expect_success(location: &str, command: &str, result: LineResult) -> String {
+    match result {
         LineResult::Exited(0, output) => output,
         LineResult::Exited(code, output) => {
             panic!("{location}: `{command}` exited with {code}:\n{output}")

@@ -8,12 +8,13 @@ const ELLIPSIS: char = '…';
 /// An action on one host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Step {
+    /// The line number in the page.
     pub(super) line: usize,
     pub(super) host: String,
     pub(super) action: Action,
 }
 
-/// An instruction from a code block. The tests below compare the `Debug` output of the variants.
+/// An instruction from a code block.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Action {
     /// Types a line into the shell.
@@ -26,7 +27,7 @@ pub(super) enum Action {
     Append(String, String),
 }
 
-/// The directive in the first line of a code block.
+/// A comment in the first line of a code block that says which file the block is, or on which hosts it runs.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct BlockHeader {
     /// The file that the block replaces or is appended to.
@@ -70,6 +71,7 @@ fn parse_block(language: &str, block: &[(usize, &str)]) -> Vec<Step> {
         host: host.clone(),
         action,
     };
+    // A block that names a file is that file's content. Of the other blocks, only `sh` blocks are executed.
     if let (Some(path), Some(header)) = (path, &header) {
         let text: String = block.iter().flat_map(|(_, line)| [*line, "\n"]).collect();
         let action = match header.appends {
@@ -96,8 +98,8 @@ fn parse_block(language: &str, block: &[(usize, &str)]) -> Vec<Step> {
 fn parse_session(block: &[(usize, &str)]) -> Vec<Step> {
     let mut steps: Vec<Step> = Vec::new();
     for (line, text) in block {
-        let command = text.split_once("# ").filter(|(host, _)| is_host_name(host));
-        let (host, action) = match (command, steps.last()) {
+        let prompt_and_command = text.split_once("# ").filter(|(host, _)| is_host_name(host));
+        let (host, action) = match (prompt_and_command, steps.last()) {
             (Some((host, text)), _) => (host.to_owned(), Action::Type(text.to_owned())),
             (None, Some(last)) => (last.host.clone(), Action::See((*text).to_owned())),
             (None, None) => continue,
@@ -149,6 +151,7 @@ pub(super) fn matches_pattern(line: &str, expected: &str) -> bool {
         return false;
     };
     let mut parts = parts.peekable();
+    // Without a wildcard, the whole line must match. Otherwise the last part must match the end of the line.
     if parts.peek().is_none() {
         return rest.is_empty();
     }

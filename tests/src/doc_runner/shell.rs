@@ -1,4 +1,6 @@
 //! An interactive root shell on a machine's pseudo-terminal.
+//!
+//! The shell's prompts consist of control characters, which show in the output when a command has finished.
 
 use std::io::{Read as _, Write as _};
 use std::process::{Child, Stdio};
@@ -17,7 +19,7 @@ const PROMPT_DELIMITER: char = '\u{1e}';
 /// The prompt that the shell prints when a command continues on the next line.
 const CONTINUATION_PROMPT: char = '\u{1d}';
 
-/// A running shell, which exits with its machine at the latest.
+/// A running shell, which exits on drop or when its machine stops.
 #[derive(Debug)]
 pub(super) struct Shell {
     process: Child,
@@ -154,9 +156,9 @@ fn visible_text(text: &str) -> String {
     let first = parts.next().unwrap_or_default().to_owned();
     let text = parts.fold(first, |text, part| {
         let end = part.find(|c: char| c.is_ascii_alphabetic());
-        let (code, rest) = part.split_at(end.map_or(0, |end| end + 1));
-        // `K` is the "erase in line" sequence.
-        let text = match code.ends_with('K') {
+        let (escape_sequence, rest) = part.split_at(end.map_or(0, |end| end + 1));
+        // `K` is the "erase in line" sequence, so discard the current line.
+        let text = match escape_sequence.ends_with('K') {
             true => text.rfind('\n').map_or("", |end| &text[..=end]).to_owned(),
             false => text,
         };

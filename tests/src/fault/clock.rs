@@ -1,4 +1,4 @@
-//! Clock skew on one node. Requires a fleet with breakable machines.
+//! Clock skew on one node. Requires a fleet built with `FleetBuilder::breakable_machines`.
 
 use std::fmt;
 
@@ -16,7 +16,6 @@ pub struct ClockSkew {
 }
 
 impl ClockSkew {
-    /// Shifts the clock of `node` by `offset_secs`.
     pub fn new(node: usize, offset_secs: i64) -> Self {
         Self {
             node,

@@ -17,14 +17,15 @@ use crate::fleet::FLEET_TIMEOUT;
 pub enum Corruption {
     /// Truncates the file to this percentage of its length.
     Truncated(u8),
-    /// Flips random bits, given their number and the random seed.
+    /// Flips random bits. The fields are the number of bits and the random seed.
     Flipped(u32, u64),
     /// Replaces the whole content with garbage.
     Overwritten,
 }
 
-/// Corrupts a node's store. The agent either finds nothing important damaged, or keeps managing HAProxy alone and logs
-/// a remedy, which the fault then applies.
+/// Corrupts a node's store. If nothing important is damaged, the agent rejoins the fleet. Otherwise it stays out of the
+/// fleet, keeps managing HAProxy and logs a remedy: to move the file aside. `inject` then applies that remedy, so
+/// `recover` has nothing to do.
 #[derive(Debug)]
 pub struct CorruptStore {
     node: usize,

@@ -1,4 +1,4 @@
-//! Disk faults. They require a fleet with breakable machines.
+//! Disk faults. They require a fleet built with `FleetBuilder::breakable_machines`.
 
 use std::fmt;
 
@@ -10,7 +10,6 @@ use crate::disk;
 use crate::fault_runner::FaultRunner;
 use crate::fleet::FLEET_TIMEOUT;
 
-/// Fills a node's disk.
 #[derive(Debug)]
 pub struct FullDisk {
     node: usize,
@@ -81,8 +80,8 @@ impl Fault for ReadOnlyDisk {
     }
 }
 
-/// Fails a node's file system, so that the kernel rejects writes even to open files. Requires a fleet with breakable
-/// disks.
+/// Fails a node's file system, so that the kernel rejects writes even to open files. Requires a fleet built with
+/// `FleetBuilder::breakable_disks`.
 ///
 /// The node must keep serving, report the failure, and give up leadership. It must recover once the disk is remounted.
 #[derive(Debug)]
@@ -124,11 +123,11 @@ impl Fault for BrokenDisk {
         let reason = wait_for("the node reports the disk failure", FLEET_TIMEOUT, || {
             let status = fleet.status_of(others[0])?;
             let broken_node = status.nodes.iter().find(|peer| peer.id == node.id());
-            let unfit = broken_node
+            let unfit_reason = broken_node
                 .map(|broken_node| broken_node.unfit.clone())
                 .unwrap_or_default();
-            match unfit.is_empty() {
-                false => Ok(unfit),
+            match unfit_reason.is_empty() {
+                false => Ok(unfit_reason),
                 true => Err(format!("{status:#?}")),
             }
         });

@@ -133,7 +133,7 @@ impl Fault for OneWayPartition {
     }
 }
 
-/// Repeatedly partitions a node and heals the partition, switching every three seconds.
+/// Repeatedly partitions a node and heals the partition. All of this happens in `inject`, which leaves the link up.
 #[derive(Debug)]
 pub struct FlappingLink {
     node: usize,
@@ -141,7 +141,6 @@ pub struct FlappingLink {
 }
 
 impl FlappingLink {
-    /// Partitions `node` `times` times.
     pub fn new(node: usize, times: u32) -> Self {
         Self { node, times }
     }

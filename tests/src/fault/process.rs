@@ -55,7 +55,6 @@ pub struct RestartedAgents {
 }
 
 impl RestartedAgents {
-    /// Restarts the agents with their configured seeds.
     pub fn with_seeds() -> Self {
         Self { keeps_seeds: true }
     }
@@ -226,9 +225,9 @@ impl fmt::Display for FdExhaustion {
 impl Fault for FdExhaustion {
     fn inject(&mut self, runner: &FaultRunner) {
         let process = runner.fleet().node(self.node).agent_process();
-        let open = fs::read_dir(format!("/proc/{}/fd", process.pid))
+        let open_descriptors = fs::read_dir(format!("/proc/{}/fd", process.pid))
             .expect("agent's file descriptors should be listable");
-        let original_limit = set_fd_limit(&process, open.count() as u64);
+        let original_limit = set_fd_limit(&process, open_descriptors.count() as u64);
         self.original_limit = Some((process, original_limit));
     }
 
@@ -239,8 +238,8 @@ impl Fault for FdExhaustion {
     }
 }
 
-/// Sets the soft file descriptor limit of `process` and returns the previous one. The process inherited its hard limit
-/// from the test.
+/// Sets the soft file descriptor limit of `process` and returns the previous limit. The hard limit is set to the test's
+/// own, which the process has inherited, and so stays the same.
 fn set_fd_limit(process: &Process, descriptors: u64) -> u64 {
     let pid = i32::try_from(process.pid).ok().and_then(Pid::from_raw);
     let limit = Rlimit {

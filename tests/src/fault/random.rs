@@ -15,7 +15,7 @@ const DAY_SECS: i64 = 86_400;
 /// The number of faults to choose from, not counting [`BrokenDisk`].
 const FAULT_COUNT: u32 = 17;
 
-/// Picks a random fault for a fleet of `nodes` nodes with breakable machines.
+/// Picks a random fault for a fleet of `nodes` nodes that was built with `FleetBuilder::breakable_machines`.
 pub fn random_fault(rng: &mut impl Rng, nodes: usize, has_breakable_disks: bool) -> Box<dyn Fault> {
     let node = rng.random_range(1..=nodes);
     match rng.random_range(0..FAULT_COUNT + u32::from(has_breakable_disks)) {
@@ -38,7 +38,7 @@ pub fn random_fault(rng: &mut impl Rng, nodes: usize, has_breakable_disks: bool)
         13 => Box::new(CorruptStore::new(node, random_corruption(rng))),
         14 => Box::new(FdExhaustion::new(node)),
         15 => Box::new(random_clock_skew(rng, node)),
-        // This value is drawn only with breakable disks. The last arm handles 16.
+        // The range includes `FAULT_COUNT` only if the fleet has breakable disks.
         FAULT_COUNT => match rng.random() {
             true => Box::new(BrokenDisk::new(node)),
             false => Box::new(BrokenDisk::new(node).with_restart()),
@@ -60,7 +60,7 @@ fn random_corruption(rng: &mut impl Rng) -> Corruption {
 }
 
 fn random_clock_skew(rng: &mut impl Rng, node: usize) -> ClockSkew {
-    let offsets = [
+    let offsets_secs = [
         -3_600,
         -1,
         1,
@@ -70,8 +70,8 @@ fn random_clock_skew(rng: &mut impl Rng, node: usize) -> ClockSkew {
         800 * DAY_SECS,
         -2 * DAY_SECS,
     ];
-    let offset = offsets.choose(rng).copied().unwrap_or(60);
-    let fault = ClockSkew::new(node, offset);
+    let offset_secs = offsets_secs.choose(rng).copied().unwrap_or(60);
+    let fault = ClockSkew::new(node, offset_secs);
     if rng.random() {
         fault.with_restart()
     } else {

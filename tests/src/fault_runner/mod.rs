@@ -1,7 +1,6 @@
-//! Injects faults into a fleet under load, and checks that the fleet recovers.
-//!
-//! During a fault, each HAProxy receives requests at a constant rate, and a writer applies specs back to back.
-//! Afterwards the fleet must settle: it accepts a write, all nodes serve that write, and all agree on one leader. The
+//! During a fault, each HAProxy receives requests at a constant rate, and a background thread applies specs back to
+//! back. Each of these *writes* sets a unique *marker* header, so a response shows which write its node serves.
+//! Afterwards the fleet must *settle*: it accepts a write, all nodes serve that write, and all agree on one leader. The
 //! [`FaultReport`] lists the impact of the fault and any violated guarantees.
 
 mod report;
@@ -97,7 +96,7 @@ impl FaultRunner {
             .into_iter()
             .map(|number| (number, self.start_load(number)))
             .collect();
-        let before = self.writes.counts();
+        let counts_before = self.writes.counts();
         self.while_writing(scenario);
         let settled = self.wait_settled();
         let traffic = loads
@@ -109,7 +108,7 @@ impl FaultRunner {
             settled,
             traffic,
             disrupted_nodes: disrupted_nodes.into_iter().copied().collect(),
-            writes: self.writes.counts() - before,
+            writes: self.writes.counts() - counts_before,
             lost_writes: self.lost_writes(),
             leftovers: self.leftovers(),
         }
@@ -187,7 +186,7 @@ impl FaultRunner {
                     continue;
                 }
             };
-            // A write that was in flight when the fault ended may supersede this one.
+            // A write that was in flight when the fault ended may supersede this one, so write again after a timeout.
             let written_at = Instant::now();
             while written_at.elapsed() < PROPAGATION_TIMEOUT {
                 match self.disagreement(&write) {
@@ -230,6 +229,7 @@ impl FaultRunner {
         (!is_agreed || leaders[0].0.is_empty()).then(|| format!("leaders: {leaders:?}"))
     }
 
+    /// Returns whether `status` shows that all nodes are live and that node `number` has applied `revision`.
     fn is_settled(&self, number: usize, status: &v1::FleetStatus, revision: &str) -> bool {
         let is_live = |node: &&v1::NodeStatus| node.liveness() == Liveness::Live;
         let live = status.nodes.iter().filter(is_live).count();
@@ -245,7 +245,8 @@ impl FaultRunner {
             && apply.revision == revision
     }
 
-    /// Returns the acknowledged writes that are missing from both the history and the conflicts of some node.
+    /// Returns the acknowledged writes that some node has in neither its history nor its conflicts. Polls first, to let
+    /// replication catch up.
     fn lost_writes(&self) -> Vec<String> {
         let start = Instant::now();
         loop {

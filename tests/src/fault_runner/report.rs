@@ -31,11 +31,11 @@ impl FaultReport {
     pub fn violations(&self) -> Vec<String> {
         let unsettled = self.settled.as_ref().err();
         let unsettled = unsettled.map(|reason| format!("the fleet did not settle: {reason}"));
-        let must_not_fail = |number: &&usize| !self.disrupted_nodes.contains(number);
+        let must_not_lose_requests = |number: &&usize| !self.disrupted_nodes.contains(number);
         let traffic = self
             .traffic
             .keys()
-            .filter(must_not_fail)
+            .filter(must_not_lose_requests)
             .filter(|number| self.traffic[number].failed() > 0)
             .map(|number| format!("requests to node {number}: {}", self.traffic[number]));
         let lost = self
@@ -54,7 +54,6 @@ impl FaultReport {
             .collect()
     }
 
-    /// Asserts that no guarantee was violated.
     #[track_caller]
     pub fn assert_no_violations(&self) {
         let violations = self.violations();

@@ -9,13 +9,13 @@ use hafleet_api::v1;
 use crate::client::CommandOutput;
 use crate::fleet::Fleet;
 
-/// The number of recent writes that are looked up in histories. Agents retain more than this.
+/// The number of most recent writes that must be in each node's spec history. Agents retain more revisions than this.
 const MAX_CHECKED_WRITES: usize = 500;
 
 #[derive(Debug, Clone)]
 pub(super) struct AcknowledgedWrite {
     pub(super) revision: String,
-    /// The marker header of responses served with this spec.
+    /// The value of the header that this spec adds to every HTTP response. It is unique to the write.
     pub(super) marker: String,
 }
 
@@ -38,7 +38,6 @@ impl Sub for WriteCounts {
     }
 }
 
-/// The log of all writes made by a runner.
 #[derive(Debug, Default)]
 pub(super) struct WriteLog {
     state: Mutex<LogState>,

@@ -16,7 +16,7 @@ use crate::network::Network;
 use crate::node::Node;
 use crate::scratch::ScratchDir;
 
-/// The size of a breakable disk, which is ample for a store with a few hundred small specs.
+/// The size of a node's data disk, which is ample for a store with a few hundred small specs.
 const DISK_MEBIBYTES: u32 = 64;
 
 /// Shortens the default of 2 s between reloads, which would slow down tests that apply specs back to back.
@@ -93,7 +93,7 @@ impl FleetBuilder {
         let seeds: Vec<_> = (1..=self.nodes)
             .map(|number| format!("{}:{PORT}", node_address(number)))
             .collect();
-        let node = |number: u8| {
+        let create_node = |number: u8| {
             let (id, address) = (format!("n{number}"), node_address(number));
             let namespace = Namespace::new(&id);
             network.attach(&namespace, address);
@@ -116,8 +116,8 @@ impl FleetBuilder {
             (self.adjust)(&mut settings);
             Node::new(settings, namespace)
         };
-        let nodes: Vec<_> = (1..=self.nodes).map(node).collect();
-        let disk = |node: &Node| {
+        let nodes: Vec<_> = (1..=self.nodes).map(create_node).collect();
+        let mount_disk = |node: &Node| {
             let data = node.settings().data_dir();
             match (self.has_breakable_disks, self.has_breakable_machines) {
                 (true, _) => Some(Disk::mount_breakable(&data, DISK_MEBIBYTES)),
@@ -125,16 +125,15 @@ impl FleetBuilder {
                 (false, false) => None,
             }
         };
-        let disks = nodes.iter().filter_map(disk).collect();
-        let backend = |port: u16| {
+        let disks = nodes.iter().filter_map(mount_disk).collect();
+        let start_backend = |port: u16| {
             BackendServer::start(
                 &outside,
                 (OUTSIDE_ADDRESS, port).into(),
                 &format!("backend {port}"),
             )
         };
-        let backends = [8001, 8002].map(backend).into();
-        // The admin whose identity `Fleet::client` uses.
+        let backends = [8001, 8002].map(start_backend).into();
         ca.issue_user("ada", "admin");
         Fleet {
             _disks: disks,
@@ -155,26 +154,26 @@ impl FleetBuilder {
         fleet
     }
 
-    /// Like [`Self::start`], but also starts a mock EC2 in the outside namespace and routes its instances' addresses
-    /// there.
+    /// Like [`Self::start`], but also starts a mock EC2 in [`Fleet::outside`]. The private addresses of the mock's
+    /// instances are routed to that namespace, so that a test can run backend servers on them.
     pub fn start_with_ec2(self) -> (Fleet, MockAws) {
         let mut fleet = self.prepare();
         let outside = fleet.outside_address();
-        let ip = |arguments: &str| {
+        let ip_command = |arguments: &str| {
             let mut command = Command::new("ip");
             command.args(arguments.split(' '));
             command
         };
         for range in MockAws::PRIVATE_RANGES {
             let local_route = format!("route add local {range} dev lo table main");
-            fleet.outside().output(&mut ip(&local_route));
+            fleet.outside().output(&mut ip_command(&local_route));
         }
         let cloud = fleet.outside().run(|| MockAws::start_at(outside.into()));
         let environment = cloud.environment();
         for number in fleet.node_numbers() {
             for range in MockAws::PRIVATE_RANGES {
                 let route = format!("route add {range} via {outside}");
-                fleet.node(number).namespace().output(&mut ip(&route));
+                fleet.node(number).namespace().output(&mut ip_command(&route));
             }
             let settings = fleet.node_mut(number).settings_mut();
             settings.environment.extend(environment.clone());

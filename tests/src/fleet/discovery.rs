@@ -39,7 +39,6 @@ impl Fleet {
         }
     }
 
-    /// Waits until the sources satisfy `condition`, and returns them.
     pub fn wait_sources(
         &self,
         number: usize,
@@ -88,8 +87,8 @@ impl Fleet {
         }
     }
 
-    /// Asserts that node `number` balances requests across exactly `servers`. Samples repeatedly, because concurrent
-    /// clients may take a server's turn in the round robin.
+    /// Asserts that node `number` balances requests across exactly `servers`. One sample can miss a server, because
+    /// other clients also advance the round robin, so up to 20 samples are merged.
     #[track_caller]
     pub fn assert_routes_to(&self, number: usize, servers: &[BackendServer]) {
         let expected: BTreeSet<_> = servers.iter().map(server_name).collect();

@@ -1,4 +1,5 @@
-//! A fleet under test: its nodes, the switch between them, and the outside namespace with clients and backend servers.
+//! A fleet under test: its nodes, the switch between them, and the *outside* namespace with clients and backend
+//! servers.
 //!
 //! Nodes are numbered from 1. Node `i` has the ID `n<i>` and the address `10.77.0.<10 + i>`.
 
@@ -61,7 +62,6 @@ impl Fleet {
         (fleet, revision)
     }
 
-    /// Returns node `number`, counting from 1.
     pub fn node(&self, number: usize) -> &Node {
         &self.nodes[number - 1]
     }
@@ -96,7 +96,6 @@ impl Fleet {
         &self.scratch
     }
 
-    /// Returns the numbers of all nodes except `excluded`.
     pub fn all_except(&self, excluded: &[usize]) -> Vec<usize> {
         let all = self.node_numbers().into_iter();
         all.filter(|number| !excluded.contains(number)).collect()
@@ -130,7 +129,8 @@ impl Fleet {
         }
     }
 
-    /// Returns a spec that forwards to the fleet's backend servers and marks responses with `marker`.
+    /// Returns a spec that forwards to the fleet's backend servers. It adds a response header with the value `marker`,
+    /// which shows a test which spec a node is serving.
     pub fn spec(&self, marker: &str) -> String {
         self.spec_on_ports(marker, &[spec::TRAFFIC_PORT])
     }

@@ -1,4 +1,4 @@
-//! Observes a fleet from the outside, through its agents' status and its HTTP responses.
+//! Observes a fleet as a user does, through its agents' status and its HTTP responses.
 
 use std::time::Duration;
 
@@ -142,7 +142,7 @@ impl Fleet {
         )
     }
 
-    /// Waits until every node serves the spec with `marker`.
+    /// Waits until every node serves the spec that [`Fleet::spec`] returned for `marker`.
     pub fn wait_served(&self, marker: &str) {
         self.wait_served_by(&self.node_numbers(), marker);
     }

@@ -1,4 +1,5 @@
-//! Creates demo fleets whose stores contain each kind of data, and archives them.
+//! Creates demo fleets whose stores contain each kind of data, and archives them. The compatibility tests start later
+//! versions of the agent from these archives.
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -23,8 +24,8 @@ pub(crate) fn record_basic(archive: &Path) {
         .expect("the demo spec is readable");
     let spec = spec.replace("path_prefix: /api", "path_prefix: /v2");
     let spec = scratch.file("spec.yaml", &spec).display().to_string();
-    let www = TestCertificate::generate(scratch.directory("www"), "www.shop.example", "rsa:2048");
-    let (certificate, key) = (www.path("cert.pem"), www.path("key.pem"));
+    let www_certificate = TestCertificate::generate(scratch.directory("www"), "www.shop.example", "rsa:2048");
+    let (certificate, key) = (www_certificate.path("cert.pem"), www_certificate.path("key.pem"));
     let writes: [&[&str]; 5] = [
         &["apply", &spec, "--wait", "20s", "-m", "api moves to /v2"],
         &["certificate", "put", "www", &certificate, &key],
@@ -55,9 +56,9 @@ pub(crate) fn record_extended(archive: &Path) {
     };
     write("pebble.pem", pebble.ca_pem());
     write("deny.txt", "# a feed\n127.0.0.98\n");
-    let spec = |name: &str| {
+    let spec = |version: &str| {
         let text = include_str!("extended.yaml").replace("@ISSUER@", &pebble.issuers_entry());
-        write("spec.yaml", &text.replace("@VERSION@", name))
+        write("spec.yaml", &text.replace("@VERSION@", version))
     };
     let client = demo.client("127.0.0.11:7440");
     let run = |command: &[&str]| client.run(command).expect_code(0);
@@ -88,6 +89,7 @@ fn pack(mut demo: Demo, archive: &Path) {
     demo.interrupt();
     demo.wait_exit();
     let directory = demo.directory();
+    // The archive is unpacked at a different path, which then replaces the placeholder.
     replace_in_files(directory, &directory.display().to_string(), DIR_PLACEHOLDER);
     let tar_status = Command::new("tar")
         .args([

@@ -17,16 +17,16 @@ const ARCHIVED_DIRECTORIES: &str = "etc/hafleet var/lib/hafleet root/.config/haf
 pub(crate) fn record(archive: &Path) {
     let site = Site::new();
     let shared = site.shared_dir();
-    let machine = |number: u8| {
+    let boot_machine = |number: u8| {
         let machine = site.boot_with_agent_unit(number, &BTreeMap::new());
         machine.expect("systemd boots on this machine")
     };
-    let first = machine(1);
+    let first = boot_machine(1);
     run(&first, "hafleet init --fleet shop");
     run(&first, "mv /etc/hafleet/authority /srv/authority");
     let mut machines = vec![first];
     for number in [2, 3] {
-        let joining_node = machine(number);
+        let joining_node = boot_machine(number);
         let token = run(&machines[0], &format!("hafleet node token lb{number}"));
         let token = token.lines().find(|line| line.starts_with("hafleet-join"));
         let token = token.expect("the command prints a join token");
@@ -36,6 +36,7 @@ pub(crate) fn record(archive: &Path) {
         );
         machines.push(joining_node);
     }
+    // Copy each machine's files into `/srv`, which is the directory `shared` on the host.
     for machine in &machines {
         machine.systemd.systemctl_checked(&["stop", AGENT_UNIT]);
         let copy_command = format!(

@@ -62,7 +62,8 @@ const SAME_SHAPE_COMMANDS: [&[&str]; 18] = [
     &["pki", "show", "@DIR@/admin"],
 ];
 
-/// Commands that show what the extended fleet stores. Later releases return the same values.
+/// Commands that show the data of the *extended* fleet, a second archived fleet with more features. Later releases must
+/// return the same values.
 const EXTENDED_SAME_VALUE_COMMANDS: [&[&str]; 5] = [
     &["spec", "history"],
     &["spec", "get"],
@@ -71,7 +72,8 @@ const EXTENDED_SAME_VALUE_COMMANDS: [&[&str]; 5] = [
     &["certificate", "issuer", "list"],
 ];
 
-/// Commands whose output has timers or counters. Later releases return the same fields and types.
+/// Commands for the extended fleet whose output has timers or counters. Later releases must return the same fields and
+/// types.
 const EXTENDED_SAME_SHAPE_COMMANDS: [&[&str]; 2] = [&["blocks"], &["rollout"]];
 
 /// An HAProxy configuration like those that lb-agent clients send.
@@ -154,6 +156,7 @@ fn record_responses(release: &Release) {
     let fleet = RestoredFleet::start(release, Timestamp::now());
     release.write_json("stored.json", &run_all(&fleet, &SAME_VALUE_COMMANDS));
     release.write_json("answers.json", &run_all(&fleet, &SAME_SHAPE_COMMANDS));
+    // Requests to the emulated lb-agent API, as (method, path, body).
     let requests = [
         ("GET", "/getBackends", ""),
         ("POST", "/getBackends", ""),

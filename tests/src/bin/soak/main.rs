@@ -38,7 +38,6 @@ struct Arguments {
     nodes: u8,
 }
 
-/// The totals of the run so far.
 #[derive(Debug, Default)]
 struct Totals {
     faults: usize,
@@ -46,7 +45,7 @@ struct Totals {
     acknowledged_writes: usize,
     requests: u64,
     lost_requests: u64,
-    /// The faults, keyed by the time that the fleet took to recover.
+    /// The description of each fault, keyed by its recovery time so that the median and maximum are easy to find.
     recovery_times: BTreeMap<Duration, String>,
 }
 
@@ -58,7 +57,7 @@ impl Totals {
         self.requests += report
             .traffic
             .values()
-            .map(|outcome| outcome.sent)
+            .map(|stats| stats.sent)
             .sum::<u64>();
         self.lost_requests += report.traffic.values().map(LoadStats::failed).sum::<u64>();
         if let Ok(elapsed) = &report.settled {
@@ -104,12 +103,12 @@ fn main() -> ExitCode {
         StdRng::seed_from_u64(seed),
         Totals::default(),
     );
-    let mut fleet = Fleet::builder().nodes(arguments.nodes).breakable_machines();
+    let mut builder = Fleet::builder().nodes(arguments.nodes).breakable_machines();
     let has_breakable_disks = disk::supports_loop_devices();
     if has_breakable_disks {
-        fleet = fleet.breakable_disks();
+        builder = builder.breakable_disks();
     }
-    let runner = FaultRunner::new(fleet.start());
+    let runner = FaultRunner::new(builder.start());
     while started.elapsed() < arguments.length.duration() {
         let nodes = usize::from(arguments.nodes);
         let mut fault = fault::random_fault(&mut rng, nodes, has_breakable_disks);

@@ -1,4 +1,5 @@
-//! The latency of adding a server, and the agent's memory afterwards. `BASELINE` can name a binary to compare with.
+//! Measures the latency of adding a server, and the agent's memory afterwards. If the environment variable `BASELINE`
+//! names another hafleet binary, that binary is measured too.
 
 use std::env;
 
@@ -15,23 +16,23 @@ const SIZES: [(usize, f64, f64); 2] = [(1_000, 4.5, 25.0), (10_000, 14.0, 50.0)]
 pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
     let mut results = Vec::new();
     for (servers, time_limit, memory_limit) in SIZES {
-        let measure_with = |fleet: FleetBuilder| {
-            let fleet = fleet.nodes(1).start();
+        let measure_with = |builder: FleetBuilder| {
+            let fleet = builder.nodes(1).start();
             fleet.apply_and_wait(1, &spec(&fleet, servers, 0));
-            let time =
+            let latency =
                 add_server_latency(&fleet, &format!("{servers} servers"), rounds, time_limit);
             let memory = to_f64(fleet.node(1).agent_process().resident_bytes()) / 1e6;
             let name = format!("{servers} servers: agent memory after adding {rounds}");
             [
-                time,
+                latency,
                 Measurement::must_be_below(&name, memory, "MB", memory_limit),
             ]
         };
         let current = measure_with(Fleet::builder());
-        let baseline = env::var_os("BASELINE").map(|program| {
+        let baseline = env::var_os("BASELINE").map(|baseline_binary| {
             let fleet = Fleet::builder();
             let measured =
-                measure_with(fleet.settings(move |settings| settings.binary = (&program).into()));
+                measure_with(fleet.settings(move |settings| settings.binary = (&baseline_binary).into()));
             measured.map(|result| {
                 Measurement::without_limit(
                     &format!("{} with BASELINE", result.name),

@@ -1,4 +1,5 @@
-//! The number of reloads that a typical day's changes need.
+//! Counts the reloads that a typical day's changes need. If the environment variable `BASELINE` names another hafleet
+//! binary, its reloads are counted too.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -16,21 +17,21 @@ use crate::reloads::{ReloadCounter, to_f64};
 const MAY_NEED_RELOAD: [&str; 2] = ["timeout changed", "service added"];
 
 pub(super) fn measure(haproxy_binary: &Path) -> Vec<Measurement> {
-    let current = count_reloads(&start_fleet(haproxy_binary));
-    let unnecessary = current
+    let reloads_by_change = count_reloads(&start_fleet(haproxy_binary));
+    let unnecessary = reloads_by_change
         .iter()
         .filter(|(change, _)| !MAY_NEED_RELOAD.contains(*change));
     let unnecessary = unnecessary.map(|(_, reloads)| reloads).sum();
     let name = format!("a day's {CHANGES_PER_DAY} changes, HAProxy 3.4: unnecessary reloads");
     let mut results = vec![
         Measurement::must_equal(&name, to_f64(unnecessary), "reloads", 0.0)
-            .with_note(format!("all reloads: {current:?}")),
+            .with_note(format!("all reloads: {reloads_by_change:?}")),
     ];
     if let Some(baseline) = env::var_os("BASELINE") {
-        let binary = format!("binary = {haproxy_binary:?}");
+        let binary_line = format!("binary = {haproxy_binary:?}");
         let fleet = Fleet::builder().nodes(1).settings(move |settings| {
             settings.binary = baseline.clone().into();
-            settings.haproxy_lines.push(binary.clone());
+            settings.haproxy_lines.push(binary_line.clone());
         });
         let baseline_reloads = count_reloads(&fleet.start());
         let total = baseline_reloads.values().sum();

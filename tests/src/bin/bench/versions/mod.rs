@@ -1,4 +1,5 @@
-//! Runtime changes with the newest HAProxy: adding and removing whole services, and the reloads that remain in a day.
+//! Benchmarks of changes that need no reload: adding and removing whole services with HAProxy 3.4 (`services`), the
+//! reloads that remain in a day (`day`), and adding servers to large backends (`cost`, `growth_time`).
 
 mod cost;
 mod day;
@@ -19,9 +20,10 @@ use crate::reloads::sleep_for;
 const HAPROXY_BINARY: &str = ".tools/haproxy/3.4/bin/haproxy";
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Runs the parts whose names contain `part`. `scale` maps a full round count to the count for this run.
-pub(crate) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Measurement> {
-    let Ok(program) = PathBuf::from(HAPROXY_BINARY).canonicalize() else {
+/// Runs the benchmarks whose names contain `filter`. `scale` maps a benchmark's full number of rounds to the number for
+/// this run.
+pub(crate) fn measure(scale: impl Fn(u32) -> u32, filter: &str) -> Vec<Measurement> {
+    let Ok(haproxy_binary) = PathBuf::from(HAPROXY_BINARY).canonicalize() else {
         let reason = "HAProxy 3.4 is missing; run `make haproxy-versions`";
         return vec![Measurement::missing(
             "add a service with HAProxy 3.4",
@@ -29,23 +31,22 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Measurement
             reason,
         )];
     };
-    let parts: [(&str, &dyn Fn() -> Vec<Measurement>); 4] = [
-        ("services", &|| services::measure(&program, &scale)),
-        ("day", &|| day::measure(&program)),
+    let benchmarks: [(&str, &dyn Fn() -> Vec<Measurement>); 4] = [
+        ("services", &|| services::measure(&haproxy_binary, &scale)),
+        ("day", &|| day::measure(&haproxy_binary)),
         ("growth", &|| vec![growth_time()]),
         ("cost", &|| cost::measure(scale(200))),
     ];
-    let selected = parts.into_iter().filter(|(name, _)| name.contains(part));
+    let selected = benchmarks.into_iter().filter(|(name, _)| name.contains(filter));
     selected
         .flat_map(|(_, measure)| log_results(measure()))
         .collect()
 }
 
-/// Starts a single-node fleet that runs the HAProxy binary at `program`.
-fn start_fleet(program: &std::path::Path) -> Fleet {
-    let line = format!("binary = {program:?}");
+fn start_fleet(haproxy_binary: &std::path::Path) -> Fleet {
+    let binary_line = format!("binary = {haproxy_binary:?}");
     let fleet = Fleet::builder().nodes(1);
-    let fleet = fleet.settings(move |settings| settings.haproxy_lines.push(line.clone()));
+    let fleet = fleet.settings(move |settings| settings.haproxy_lines.push(binary_line.clone()));
     fleet.start()
 }
 
@@ -53,12 +54,12 @@ fn start_fleet(program: &std::path::Path) -> Fleet {
 fn growth_time() -> Measurement {
     let fleet = Fleet::builder().nodes(1).start();
     fleet.apply_and_wait(1, &change::spec(&fleet, 10_000, 0));
-    let text = change::spec(&fleet, 60_000, 0);
+    let grown_spec = change::spec(&fleet, 60_000, 0);
     let run_dir = fleet.node(1).settings().home.join("run");
     let command = Command::new(&["get", "weight", "big/s59999"]).expect("the command is valid");
     let mut api = ApiClient::new(&fleet);
     let started = Instant::now();
-    api.apply(text);
+    api.apply(grown_spec);
     let has_last_server = || {
         let response =
             runtime().block_on(RuntimeSocket::new(newest_socket(&run_dir)).query(&command));

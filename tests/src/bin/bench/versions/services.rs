@@ -1,4 +1,5 @@
-//! Adding and removing whole services: the time to the first response, and the effect on other requests.
+//! Measures adding and removing whole services (a route and its backend): the time until a new service first responds,
+//! and the effect on other requests.
 
 use std::fmt::Write as _;
 use std::ops::Range;
@@ -20,10 +21,10 @@ const LOAD_DURATION: Duration = Duration::from_secs(10);
 /// The number of latency comparisons, of which the median is reported.
 const RUNS: u32 = 5;
 
-pub(super) fn measure(program: &Path, scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
+pub(super) fn measure(haproxy_binary: &Path, scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
     let mut results = Vec::new();
     for (backends, percentile, limit_ms) in [(10, 50, 20.0), (1_000, 99, 80.0)] {
-        let fleet = super::start_fleet(program);
+        let fleet = super::start_fleet(haproxy_binary);
         let mut api = ApiClient::new(&fleet);
         fleet.apply_and_wait(1, &spec(&fleet, backends, 0..0));
         let times: Vec<_> = (1..=scale(100))
@@ -52,9 +53,9 @@ pub(super) fn measure(program: &Path, scale: impl Fn(u32) -> u32) -> Vec<Measure
     results
 }
 
-/// Returns a spec with `backends` services of three unreachable servers each, plus the `new` services, whose servers
-/// respond.
-fn spec(fleet: &Fleet, backends: u32, new: Range<u32>) -> String {
+/// Returns a spec with `backends` idle services of three unreachable servers each, plus one working service at
+/// `/new<N>/` for each number in `new_services`.
+fn spec(fleet: &Fleet, backends: u32, new_services: Range<u32>) -> String {
     let mut text = String::from(
         "version: 1\nfrontends:\n- name: web\n  binds: [{address: node, port: 8080}]\n  default_backend: app\n  routes:\n",
     );
@@ -63,7 +64,7 @@ fn spec(fleet: &Fleet, backends: u32, new: Range<u32>) -> String {
     for number in 0..backends {
         line(format!("  - {{host: b{number}.test, backend: b{number}}}"));
     }
-    for number in new.clone() {
+    for number in new_services.clone() {
         line(format!(
             "  - {{path_prefix: /new{number}/, backend: new{number}}}"
         ));
@@ -85,7 +86,7 @@ fn spec(fleet: &Fleet, backends: u32, new: Range<u32>) -> String {
     let servers = [("a", 8001), ("b", 8002), ("c", 8001)]
         .map(server)
         .join(", ");
-    for number in new {
+    for number in new_services {
         line(format!(
             "- {{name: new{number}, {check}, servers: [{servers}]}}"
         ));
@@ -93,22 +94,22 @@ fn spec(fleet: &Fleet, backends: u32, new: Range<u32>) -> String {
     text
 }
 
-/// Applies a spec with the `new` services, and returns the time until the last one responds.
+/// Applies a spec that includes `new_services`, and returns the time until the last of them responds.
 fn time_first_response(
     fleet: &Fleet,
     api: &mut ApiClient,
     backends: u32,
-    new: Range<u32>,
+    new_services: Range<u32>,
 ) -> Duration {
-    let path = format!("/new{}/", new.end - 1);
-    let text = spec(fleet, backends, new);
+    let path = format!("/new{}/", new_services.end - 1);
+    let text = spec(fleet, backends, new_services);
     let started = Instant::now();
     api.apply(text);
     let probe = || {
         let mut connection =
             KeepAliveConnection::open(fleet.outside(), fleet.node(1).traffic_address()).ok()?;
         let response = connection.get(&path).ok()?;
-        // Only the default backend sets this header.
+        // Until the new route exists, the default backend responds. Only that backend sets this header.
         response.header("x-from").is_none().then_some(())
     };
     while probe().is_none() {
@@ -129,50 +130,50 @@ fn service_churn(fleet: &Fleet, api: &mut ApiClient, rounds: u32) -> Measurement
     sleep_for(Duration::from_secs(2));
     let mut reloads = ReloadCounter::start(fleet);
     let memory = || to_f64(fleet.node(1).wait_single_haproxy().resident_bytes());
-    let before = memory();
+    let memory_before = memory();
     for number in 1..=rounds {
         time_first_response(fleet, api, 10, number..number + 1);
         api.apply(base_spec.clone());
         reloads.poll(fleet);
         progress("add and remove a service", number, rounds, "done");
     }
-    let growth_percent = (memory() / before - 1.0) * 100.0;
-    let outcome = load.stop();
+    let growth_percent = (memory() / memory_before - 1.0) * 100.0;
+    let load_stats = load.stop();
     let name = format!("{rounds} services added and removed: failed requests");
-    let result = Measurement::must_equal(&name, to_f64(outcome.failed()), "requests", 0.0);
+    let result = Measurement::must_equal(&name, to_f64(load_stats.failed()), "requests", 0.0);
     Measurement {
         ok: result.ok && reloads.total() == 0 && growth_percent < 5.0,
         ..result.with_note(format!(
             "of {}; {reloads} (must be 0); HAProxy's memory {growth_percent:+.1} % (must be < 5)",
-            outcome.sent
+            load_stats.sent
         ))
     }
 }
 
 /// Measures the p99.9 request latency that one new service per second adds, as the median of [`RUNS`] runs.
 fn added_latency(fleet: &Fleet, api: &mut ApiClient, backends: u32) -> Measurement {
-    let mut number = 2_000;
+    let mut next_service = 2_000;
     let mut tail_latency = |has_changes: bool| {
         let load = change::start_load(fleet, RATE);
         let started = Instant::now();
         while started.elapsed() < LOAD_DURATION {
             if has_changes {
-                number += 1;
-                api.apply(spec(fleet, backends, 2_000..number));
+                next_service += 1;
+                api.apply(spec(fleet, backends, 2_000..next_service));
             }
             sleep_for(Duration::from_secs(1));
         }
         load.stop().percentile(99.9).as_secs_f64() * 1e3
     };
-    let mut added: Vec<_> = (0..RUNS)
+    let mut added_ms: Vec<_> = (0..RUNS)
         .map(|_| {
-            let quiet = tail_latency(false);
-            (tail_latency(true) - quiet).max(0.0)
+            let latency_without_changes = tail_latency(false);
+            (tail_latency(true) - latency_without_changes).max(0.0)
         })
         .collect();
-    added.sort_by(f64::total_cmp);
+    added_ms.sort_by(f64::total_cmp);
     let name =
         format!("added request latency at one new service per second, {backends} backends, p99.9");
-    let note = format!("median of {added:.1?} ms");
-    Measurement::must_be_below(&name, added[added.len() / 2], "ms", 5.0).with_note(note)
+    let note = format!("median of {added_ms:.1?} ms");
+    Measurement::must_be_below(&name, added_ms[added_ms.len() / 2], "ms", 5.0).with_note(note)
 }
