@@ -354,7 +354,7 @@ fn security_check_reports_problems_with_remedies() {
     );
     // The check looks only at the file name of the root CA's key.
     let ca_key = fleet.node(3).settings().identity_dir.join("ca-key.pem");
-    std::fs::write(&ca_key, "made for this test").unwrap();
+    std::fs::write(&ca_key, "dummy key").unwrap();
     let after = problem_ids_and_nodes(&check_security());
     let key_problem = after.iter().find(|(id, _)| id == key_problem_id);
     let nodes = key_problem.map(|(_, nodes)| nodes.clone());

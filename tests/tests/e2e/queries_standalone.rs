@@ -258,7 +258,7 @@ fn unreadable_or_stale_statistics_are_unknown() {
     let file = std::fs::File::options()
         .write(true)
         .open(&stale)
-        .expect("the file");
+        .expect("the file is writable");
     file.set_modified(modified_at)
         .expect("the modification time is set");
     let result = check(&[&stale], &[]).expect_code(3);

@@ -53,7 +53,7 @@ fn candidate_runs_on_the_canary_until_promoted() {
 
     // No server listens on this port, which affects only the canary's clients.
     let bad = marked_spec("bad", &[(fleet.outside_address(), 9).into()]);
-    let applied = fleet.client().apply(&bad, &["--nodes", &id, "-m", "a try"]);
+    let applied = fleet.client().apply(&bad, &["--nodes", &id, "-m", "canary test"]);
     let applied = applied.expect_code(0);
     assert!(applied.stdout.contains(&id), "{applied}");
     assert!(fleet.http_get(canary).is_err());

@@ -12,7 +12,7 @@ fn wait_share(fleet: &Fleet, numbers: &[usize], maxconn: u32) {
     );
     let client = fleet.client_as("ada", numbers);
     wait_for(
-        "each node applies its share of the limit",
+        "each node applies its portion of the limit",
         FLEET_TIMEOUT,
         || {
             let result = client.run(&["query", &expression, "--exit-code", "--allow-missing", "1"]);
@@ -58,7 +58,7 @@ fn connection_and_rate_limits_are_shared_across_nodes() {
         .iter()
         .map(|number| fleet.node(*number).wait_single_haproxy())
         .collect();
-    assert_eq!(before, after, "changing the share needs no reload");
+    assert_eq!(before, after, "changing the per-node limit needs no reload");
 
     let small = fleet.client().apply(&spec(2), &[]).expect_code(0);
     assert!(

@@ -99,7 +99,7 @@ fn standalone_node_adopts_the_fleets_spec_when_it_joins() {
         "rollback",
         &standalone_revision,
         "-m",
-        "it was right",
+        "restore the standalone spec",
     ]);
     restored.expect_code(0);
     fleet.wait_served("tried-alone");

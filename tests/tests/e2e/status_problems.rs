@@ -219,7 +219,7 @@ fn simulate_package_upgrade(binary: &Path) {
     let temporary = binary.with_extension("new");
     fs::write(&temporary, bytes).expect("a file");
     fs::set_permissions(&temporary, fs::Permissions::from_mode(0o755))
-        .expect("the binary is accessible");
+        .expect("the permissions are set");
     fs::rename(&temporary, binary).expect("the binary is replaced");
 }
 

@@ -32,7 +32,7 @@ fn install_files(fleet: &Fleet, directory: &Path) {
         fs::create_dir_all(directory).expect("a directory");
     }
     let unit = host::repository_root().join("deploy/systemd").join(UNIT);
-    fs::copy(unit, units.join(UNIT)).expect("the unit");
+    fs::copy(unit, units.join(UNIT)).expect("the unit is copied");
     let log = format!("[Service]\nStandardOutput=append:{LOG}\nStandardError=append:{LOG}\n");
     fs::write(drop_in_dir.join("log.conf"), log).expect("the drop-in is written");
     for (file, line) in [
@@ -42,8 +42,8 @@ fn install_files(fleet: &Fleet, directory: &Path) {
         ),
         ("group", format!("hafleet:x:{UID}:\n")),
     ] {
-        let existing = fs::read_to_string(Path::new("/etc").join(file)).expect("users and groups");
-        fs::write(etc.join(file), existing + &line).expect("users and groups");
+        let existing = fs::read_to_string(Path::new("/etc").join(file)).expect("the host's account file is readable");
+        fs::write(etc.join(file), existing + &line).expect("the account file is written");
     }
     let settings = fleet.node(NODE).settings();
     for file in ["ca.pem", "cert.pem", "key.pem"] {
@@ -311,7 +311,7 @@ fn documented_unit() -> String {
 #[test]
 fn documented_unit_is_a_subset_of_the_packaged_unit() {
     let packaged = host::repository_root().join("deploy/systemd").join(UNIT);
-    let packaged = fs::read_to_string(packaged).expect("the unit");
+    let packaged = fs::read_to_string(packaged).expect("the packaged unit is readable");
     let settings = |text: &str| {
         let mut section = String::new();
         let mut entries = Vec::new();
@@ -356,8 +356,8 @@ fn systemd_managed_haproxy_starts_after_a_reboot() {
         fs::copy(from, user_identity.join(file)).expect("the identity file is copied");
     }
     let units = directory.join("files/units");
-    fs::write(units.join(UNIT), documented_unit()).expect("the unit");
-    fs::copy(distribution_unit, units.join("haproxy.service")).expect("HAProxy's unit");
+    fs::write(units.join(UNIT), documented_unit()).expect("the unit is written");
+    fs::copy(distribution_unit, units.join("haproxy.service")).expect("HAProxy's unit is copied");
     let drop_in = "haproxy.service.d/hafleet.conf";
     fs::create_dir_all(units.join("haproxy.service.d")).expect("a directory");
     let packaged = host::repository_root().join("deploy/systemd").join(drop_in);
@@ -411,7 +411,7 @@ fn systemd_managed_haproxy_starts_after_a_reboot() {
     fs::remove_dir_all(systemd.host_path("/run/hafleet"))
         .expect("the runtime directory is removed");
     let certificate = systemd.host_path("/etc/hafleet/identity/cert.pem");
-    fs::rename(&certificate, certificate.with_extension("aside")).expect("a certificate");
+    fs::rename(&certificate, certificate.with_extension("aside")).expect("the certificate is moved away");
     systemd.systemctl_checked(&[&["start"], &both_units[..]].concat());
     fleet.wait_served_by(&[NODE], "first");
     wait_for("the unit's status gives the reason", FLEET_TIMEOUT, || {
@@ -431,7 +431,7 @@ fn systemd_managed_haproxy_starts_after_a_reboot() {
         stderr.contains("managing HAProxy without the fleet") && stderr.contains("cert.pem"),
         "{stderr}"
     );
-    fs::rename(certificate.with_extension("aside"), &certificate).expect("a certificate");
+    fs::rename(certificate.with_extension("aside"), &certificate).expect("the certificate is restored");
     fleet.wait_formed();
     let revision = fleet.apply(1, &fleet.spec("second"));
     fleet.wait_converged(&revision);

@@ -65,7 +65,7 @@ fn runaway_queries_block_neither_gossip_nor_writes() {
         }
         fleet.wait_converged(&revision);
     });
-    assert_eq!(term(), before, "the leader was considered dead");
+    assert_eq!(term(), before, "the queries must not cause a leader election");
 }
 
 /// Counts the `haproxy -c` processes in the namespace of node `number`.
@@ -109,7 +109,7 @@ fn viewer_checks_are_serialized_and_do_not_block_admins() {
         wait_until("all checks finish", FLEET_TIMEOUT, || {
             assert!(
                 running_checks(fleet, number) <= 1,
-                "viewers' checks run concurrently"
+                "at most one viewer's check may run at a time"
             );
             handles.iter().all(ScopedJoinHandle::is_finished)
         });

@@ -185,12 +185,12 @@ fn node_joins_with_a_token_and_renews_automatically() {
 
     let old_token = self::create_token(&fleet, &["--node", "n4"]);
     let ca_directory = fleet.ca().directory();
-    let ledger = fs::read_to_string(ca_directory.join("issued.jsonl")).expect("a ledger");
+    let ledger = fs::read_to_string(ca_directory.join("issued.jsonl")).expect("the ledger is readable");
     fs::write(
         ca_directory.join("issued.jsonl"),
         without_lines(&ledger, "/n4\""),
     )
-    .expect("a ledger");
+    .expect("the ledger is written");
     pki(&fleet, &["revoke", "--node", "n4"]).expect_failure(2, &["node n4", "--publish"]);
     pki(&fleet, &["revoke", "--node", "n4", "--publish"]).expect_code(0);
     wait_dead(&fleet, &[1, 2, 3], 4);

@@ -44,7 +44,7 @@ fn honours_group_region_key_and_format_options() {
         "--access-key",
         ACCESS_KEY_ID,
         "--secret-key",
-        "of somebody",
+        "dummy-secret",
         "--format",
         "json",
     ];

@@ -85,7 +85,7 @@ frontend web
         command
             .env("AWS_ENDPOINT_URL", self.cloud.endpoint())
             .env("AWS_ACCESS_KEY_ID", ACCESS_KEY_ID)
-            .env("AWS_SECRET_ACCESS_KEY", "nobody checks it")
+            .env("AWS_SECRET_ACCESS_KEY", "dummy-secret")
             .env("AWS_REGION", REGION)
             .env("AWS_EC2_METADATA_DISABLED", "true")
             .env("AWS_CONFIG_FILE", "/dev/null")
