@@ -82,7 +82,7 @@ fn uid_and_capabilities(pid: u32) -> (u32, u64) {
     (field("Uid:").parse().expect("a numeric UID"), mask)
 }
 
-/// Starts the agent, serves port 80 and reloads. Returns the handover methods that were used.
+/// Starts the agent, applies two specs that serve port 80, and returns the handover methods of the successful reloads.
 fn serve_and_reload(fleet: &Fleet) -> String {
     fleet.node(1).start_agent();
     fleet.wait_formed();
@@ -161,7 +161,8 @@ fn request_proxied_by_a_root_haproxy_is_not_trusted_as_root() {
         "defaults\n    mode http\n    timeout connect 5s\n    timeout client 30s\n    timeout server 30s\n\
          listen open\n    bind {address}:8081\n    server agent 127.0.0.1:6666\n"
     );
-    // The unprivileged agent cannot inspect this process's sockets.
+    // This HAProxy runs as root and forwards to the agent's lb-agent API. The agent cannot inspect a root process's
+    // sockets.
     let mut root_haproxy = Command::new("haproxy");
     root_haproxy
         .args(["-db", "-f"])

@@ -12,19 +12,19 @@ fn generated_python_client_manages_the_fleet() {
         return;
     };
     let fleet = Fleet::builder().start();
-    let (stubs, proto) = (
+    let (stubs_dir, proto_dir) = (
         fleet.scratch().directory("stubs"),
         repository_root().join("proto"),
     );
     let mut generate = Command::new(&python);
     generate
         .args(["-m", "grpc_tools.protoc", "--proto_path"])
-        .arg(&proto);
+        .arg(&proto_dir);
     generate
         .arg("--python_out")
-        .arg(&stubs)
+        .arg(&stubs_dir)
         .arg("--grpc_python_out")
-        .arg(&stubs);
+        .arg(&stubs_dir);
     generate.args(["hafleet/v1/admin.proto", "hafleet/v1/query.proto"]);
     fleet.client().run_command(generate).expect_code(0);
 
@@ -34,7 +34,7 @@ fn generated_python_client_manages_the_fleet() {
         .arg("-B")
         .arg(repository_root().join("tests/python/test_admin.py"));
     run_tests
-        .env("STUBS", &stubs)
+        .env("STUBS", &stubs_dir)
         .env("ENDPOINTS", client.endpoints.join(","));
     run_tests.env(
         "IDENTITY",
@@ -43,7 +43,7 @@ fn generated_python_client_manages_the_fleet() {
     run_tests
         .env("SPEC", fleet.spec("first"))
         .env("OTHER_SPEC", fleet.spec("second"));
-    let finished = client.run_command(run_tests).expect_code(0);
-    assert!(finished.stderr.contains("Ran 10 tests"), "{finished}");
+    let output = client.run_command(run_tests).expect_code(0);
+    assert!(output.stderr.contains("Ran 10 tests"), "{output}");
     fleet.wait_served("second");
 }

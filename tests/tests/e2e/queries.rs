@@ -1,28 +1,27 @@
-//! `hafleet check`, `query` and `wait` across all nodes. Checks use the exit statuses of monitoring plugins: 0 is OK, 1
-//! WARNING, 2 CRITICAL and 3 UNKNOWN.
+//! `hafleet check`, `query` and `wait` across all nodes. Checks use the exit statuses of monitoring plugins.
 
 use hafleet_tests::backend::BackendServer;
 use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::{CommandOutput, Fleet, wait_for};
 use serde_json::Value;
 
-/// Returns a spec with `app`, which has health checks and ends with a backup server, and `solo`, with one unchecked
-/// server.
+/// Returns a spec with two backends. `app` has all `servers`, with health checks, and the last server is a backup.
+/// `solo` has only the first server, without health checks. Each server is named after its port, such as `s8101`.
 fn spec(servers: &[BackendServer]) -> String {
     let mut text = String::from(
         "version: 1\nfrontends:\n  - name: web\n    binds:\n      - { address: node, port: 8080 }\n    default_backend: app\n\
          backends:\n  - name: app\n    health_check: { type: http, path: /, interval: 200ms }\n    servers:\n",
     );
-    let line = |server: &BackendServer, extra_fields: &str| {
+    let server_line = |server: &BackendServer, extra_fields: &str| {
         let (address, port) = (server.address().ip(), server.address().port());
         format!("      - {{ name: s{port}, address: {address}, port: {port}{extra_fields} }}\n")
     };
-    for (number, server) in servers.iter().enumerate() {
-        let is_last = number + 1 == servers.len();
-        text.push_str(&line(server, if is_last { ", backup: true" } else { "" }));
+    for (index, server) in servers.iter().enumerate() {
+        let is_last = index + 1 == servers.len();
+        text.push_str(&server_line(server, if is_last { ", backup: true" } else { "" }));
     }
     text.push_str("  - name: solo\n    servers:\n");
-    text.push_str(&line(&servers[0], ""));
+    text.push_str(&server_line(&servers[0], ""));
     text
 }
 
@@ -53,16 +52,16 @@ fn check_rolling_restart(fleet: &Fleet, backend: &str, min_up: &str) -> CommandO
 }
 
 #[track_caller]
-fn wait_check(fleet: &Fleet, args: &[&str], code: i32) -> CommandOutput {
+fn wait_check(fleet: &Fleet, args: &[&str], expected_status: i32) -> CommandOutput {
     wait_for(
         "the check exits with the expected status",
         FLEET_TIMEOUT,
         || {
-            let finished = check(fleet, args);
-            if finished.code == Some(code) {
-                Ok(finished)
+            let output = check(fleet, args);
+            if output.code == Some(expected_status) {
+                Ok(output)
             } else {
-                Err(finished)
+                Err(output)
             }
         },
     )
@@ -72,8 +71,8 @@ fn query(fleet: &Fleet, expression: &str) -> CommandOutput {
     fleet.client_for(3).run(&["query", expression])
 }
 
-fn first_line(finished: &CommandOutput) -> &str {
-    finished.stdout.lines().next().unwrap_or_default()
+fn first_line(output: &CommandOutput) -> &str {
+    output.stdout.lines().next().unwrap_or_default()
 }
 
 #[test]
@@ -175,14 +174,14 @@ fn checks_and_queries_aggregate_all_nodes() {
     drop(servers.remove(1));
     let result = wait_check(&fleet, &["up", "app"], 1);
     wait_for("all nodes report the server as down", FLEET_TIMEOUT, || {
-        let finished = query(
+        let output = query(
             &fleet,
             "lbs.all(lb, lb.servers.exists(s, s.name == 's8102' && s.status == 'DOWN'))",
         );
-        if finished.stdout.trim_end() == "true" {
+        if output.stdout.trim_end() == "true" {
             Ok(())
         } else {
-            Err(finished)
+            Err(output)
         }
     });
     assert!(
@@ -339,8 +338,8 @@ fn queries_require_the_viewer_role() {
 #[ignore = "needs root"]
 fn security_check_reports_problems_with_remedies() {
     let (fleet, _servers) = start_fleet();
-    let problem_ids_and_nodes = |finished: &CommandOutput| {
-        let json: Value = finished.json();
+    let problem_ids_and_nodes = |output: &CommandOutput| {
+        let json: Value = output.json();
         let problems = json["problems"].as_array().cloned().unwrap_or_default();
         let id_and_nodes = |problem: &Value| (problem["id"].clone(), problem["nodes"].clone());
         problems.iter().map(id_and_nodes).collect::<Vec<_>>()

@@ -1,5 +1,4 @@
 //! `hafleet check` and `query` against HAProxy without an agent, through its stats page, stats sockets and CSV files.
-//! The exit status is 0 for OK, 1 for WARNING, 2 for CRITICAL and 3 for UNKNOWN.
 
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -65,11 +64,11 @@ impl StandaloneHaproxy {
             || {
                 let expression =
                     "lbs[0].servers.all(s, s.status == (s.name == 's4' ? 'DOWN' : 'UP'))";
-                let finished = haproxy.run(&["query", expression, "--stats", &socket]);
-                if finished.stdout.trim_end() == "true" {
+                let output = haproxy.run(&["query", expression, "--stats", &socket]);
+                if output.stdout.trim_end() == "true" {
                     Ok(())
                 } else {
-                    Err(finished)
+                    Err(output)
                 }
             },
         );
@@ -114,17 +113,17 @@ impl StandaloneHaproxy {
 fn stats_page_sockets_and_files_give_the_same_results() {
     let haproxy = StandaloneHaproxy::start();
     let socket = haproxy.socket();
-    let saved = haproxy.namespace.output(Command::new("curl").args([
+    let csv = haproxy.namespace.output(Command::new("curl").args([
         "-s",
         "-u",
         "ada:pa55word",
         &format!("{STATS_URL};csv"),
     ]));
-    let file = haproxy.write_file(&saved);
-    let with_login = STATS_URL.replace("//", "//ada:pa55word@");
-    for stats in [socket.as_str(), "tcp://127.0.0.1:9999", &with_login, &file] {
+    let csv_file = haproxy.write_file(&csv);
+    let url_with_login = STATS_URL.replace("//", "//ada:pa55word@");
+    for source in [socket.as_str(), "tcp://127.0.0.1:9999", &url_with_login, &csv_file] {
         let check = |args: &[&str]| {
-            haproxy.run(&[&["check"], args, &["--stats", stats, "--max-age", "1h"]].concat())
+            haproxy.run(&[&["check"], args, &["--stats", source, "--max-age", "1h"]].concat())
         };
         let result = check(&[
             "rolling-restart",
@@ -156,7 +155,7 @@ fn stats_page_sockets_and_files_give_the_same_results() {
         check(&["converged"]).expect_code(3);
         check(&["certificates"]).expect_code(3);
     }
-    let both = [
+    let query_two_sources = [
         "query",
         "lbs.map(lb, lb.id)",
         "--stats",
@@ -164,14 +163,14 @@ fn stats_page_sockets_and_files_give_the_same_results() {
         "--stats",
         "two=tcp:127.0.0.1:9999",
     ];
-    assert_eq!(haproxy.run(&both).expect_code(0).stdout, "one\ntwo\n");
+    assert_eq!(haproxy.run(&query_two_sources).expect_code(0).stdout, "one\ntwo\n");
     let result = haproxy
         .run(&["query", "lbs[0].info.Pid > 0", "--stats", &socket])
         .expect_code(0);
     assert_eq!(result.stdout, "true\n");
     // Only sockets provide process information.
     haproxy
-        .run(&["query", "lbs[0].info.Pid > 0", "--stats", &with_login])
+        .run(&["query", "lbs[0].info.Pid > 0", "--stats", &url_with_login])
         .expect_code(3);
 }
 

@@ -7,11 +7,11 @@ use hafleet_tests::{Fleet, wait_for};
 /// Applies `spec` through the nodes `numbers`, retrying until they accept it, and returns the revision.
 fn apply_with_retry(fleet: &Fleet, numbers: &[usize], spec: &str) -> String {
     wait_for("the write is accepted", FLEET_TIMEOUT, || {
-        let finished = fleet.client_as("ada", numbers).apply(spec, &[]);
-        if finished.code == Some(0) {
-            Ok(expect_committed(&finished))
+        let output = fleet.client_as("ada", numbers).apply(spec, &[]);
+        if output.code == Some(0) {
+            Ok(expect_committed(&output))
         } else {
-            Err(finished)
+            Err(output)
         }
     })
 }
@@ -27,7 +27,7 @@ fn history(fleet: &Fleet, number: usize) -> v1::ListSpecHistoryResponse {
 #[test]
 #[ignore = "needs root"]
 fn minority_rejects_writes_unless_forced() {
-    let (fleet, first) = Fleet::start_serving();
+    let (fleet, first_revision) = Fleet::start_serving();
     let isolated = fleet.follower();
     let others = fleet.all_except(&[isolated]);
     fleet.partition(isolated);
@@ -36,11 +36,11 @@ fn minority_rejects_writes_unless_forced() {
         "the isolated node detects the loss of quorum",
         FLEET_TIMEOUT,
         || {
-            let finished = client.apply(&fleet.spec("refused"), &[]);
-            if finished.code == Some(3) {
-                Ok(finished)
+            let output = client.apply(&fleet.spec("refused"), &[]);
+            if output.code == Some(3) {
+                Ok(output)
             } else {
-                Err(finished)
+                Err(output)
             }
         },
     );
@@ -86,20 +86,20 @@ fn minority_rejects_writes_unless_forced() {
             Err(format!("{markers:?}"))
         }
     });
-    // Every node keeps the losing write, regardless of which node accepted it.
+    // The majority's write and the forced write conflict. Every node keeps the loser as a conflict in its history.
     for number in fleet.node_numbers() {
         wait_for("no write is lost", FLEET_TIMEOUT, || {
             let history = history(&fleet, number);
-            let known = history
+            let stored_revisions = history
                 .revisions
                 .iter()
                 .chain(&history.conflicts)
                 .map(|info| &info.revision);
-            let known: Vec<_> = known.collect();
-            let complete = [&first, &majority_revision, &forced_revision]
+            let stored_revisions: Vec<_> = stored_revisions.collect();
+            let has_all_writes = [&first_revision, &majority_revision, &forced_revision]
                 .iter()
-                .all(|revision| known.contains(revision));
-            if complete {
+                .all(|revision| stored_revisions.contains(revision));
+            if has_all_writes {
                 Ok(())
             } else {
                 Err(format!(

@@ -1,4 +1,5 @@
-//! Compatibility with earlier releases. `docs/contributing/tests.md` explains what to do when a test here fails.
+//! Compatibility with earlier releases, whose protocols, schemas, stored state and responses are recorded in
+//! `tests/released`. `docs/contributing/tests.md` explains what to do when a test here fails.
 
 use std::process::Command;
 use std::time::Duration;
@@ -41,16 +42,17 @@ fn spec_schema_is_backward_compatible() {
     }
 }
 
-/// Returns whether an entry of `Capability::SPEC_FIELDS` covers a line of the schema.
+/// Returns whether `field`, an entry of `Capability::SPEC_FIELDS` such as `.backends`, covers a schema `line` such as
+/// `.backends[].balance: string`. An entry that ends in `: object` also covers the fields of that object.
 fn covers(field: &str, line: &str) -> bool {
     let is_child_of = |path: &str, separators: &[char]| {
         line.strip_prefix(path)
             .is_some_and(|rest| rest.starts_with(separators))
     };
-    let object = field.strip_suffix(": object");
+    let object_path = field.strip_suffix(": object");
     line == field
         || is_child_of(field, &['.', '[', ':'])
-        || object.is_some_and(|path| is_child_of(path, &['.']))
+        || object_path.is_some_and(|path| is_child_of(path, &['.']))
 }
 
 #[test]
@@ -58,8 +60,8 @@ fn every_spec_field_unknown_to_a_release_has_a_capability() {
     let current = schema::schema_lines(&Spec::json_schema());
     for release in Release::all() {
         let released = release.lines("spec.txt");
-        // A capability counts as unreleased only if all its fields are, so a new field in a released one fails the
-        // test.
+        // Each capability guards a group of fields. A group is ignored if this release has any of its fields, so adding
+        // a new field to an already released capability fails the test.
         let is_released = |field: &&str| released.iter().any(|line| covers(field, line));
         let groups = Capability::SPEC_FIELDS.iter().map(|(_, fields)| *fields);
         let unreleased_groups = groups.filter(|fields| !fields.iter().any(is_released));
@@ -101,7 +103,6 @@ fn command_lines_to_be_recorded_all_parse() {
     assert_eq!(rejected.collect::<Vec<_>>(), Vec::<&String>::new());
 }
 
-/// Waits until `fleet` responds as `release` did.
 fn wait_for_recorded_responses(fleet: &RestoredFleet, release: &Release) {
     let differences_from = |released: &RecordedCommand, match_mode| {
         let current = fleet.record_command(&released.command);
@@ -121,7 +122,7 @@ fn wait_for_recorded_responses(fleet: &RestoredFleet, release: &Release) {
             // Node states take a moment to spread by gossip.
             wait_for(&description, SETTLE_TIMEOUT, || {
                 match differences_from(&recorded, match_mode) {
-                    none if none.is_empty() => Ok(()),
+                    differences if differences.is_empty() => Ok(()),
                     differences => Err(differences.join("\n")),
                 }
             });
@@ -165,8 +166,8 @@ fn files_blocks_vip_acme_and_paused_rollout_survive_an_upgrade() {
     for release in releases {
         let fleet = RestoredFleet::start(&release, release.last_write());
         wait_for_recorded_responses(&fleet, &release);
-        let expect_response = |source: &str, url: &str, format: &str, expected: &str| {
-            let arguments = ["--interface", source, "-o/dev/null", "-w", format, url];
+        let expect_response = |source: &str, url: &str, write_out: &str, expected: &str| {
+            let arguments = ["--interface", source, "-o/dev/null", "-w", write_out, url];
             wait_for(
                 &format!("{url} from {source}: {expected}"),
                 SETTLE_TIMEOUT,

@@ -1,4 +1,4 @@
-//! Revoked users and nodes stay locked out, on new and returning nodes too, whichever root CA copy revoked them.
+//! Certificate revocation. All nodes reject revoked users and nodes, even nodes that join or restart later.
 
 use std::path::Path;
 use std::process::Command;
@@ -61,7 +61,7 @@ fn revocations_from_two_copies_of_the_root_ca_are_merged() {
         wait_rejected(&fleet, user);
     }
 
-    // This revocation does not consult the fleet, so its list has an outdated CRL number.
+    // Without `--publish`, the command does not consult the fleet, so its list has an outdated CRL number.
     pki(&fleet, &original_ca, &["revoke", "--person", "trudy"]).expect_code(0);
     let list = original_ca.join("revocations.pem");
     let published = fleet
@@ -92,7 +92,7 @@ fn revocations_from_two_copies_of_the_root_ca_are_merged() {
 /// Encodes the request with which a leader of `term` would replicate `body` as the newest spec.
 fn store_spec_request(term: u64, body: &str) -> Vec<u8> {
     let digest = Digest::of(body.as_bytes()).to_string();
-    // StoreDocumentRequest, Document, Header and Stamp (the wire name of a revision ID) of peer.proto.
+    // The nested messages of peer.proto: Stamp (a revision ID), Header, Document and StoreDocumentRequest.
     let revision_id = [
         varint_field(1, term),
         varint_field(2, 1),
@@ -190,11 +190,11 @@ fn new_node_accepts_no_document_from_a_revoked_node() {
 #[ignore = "needs root"]
 fn node_that_missed_a_revocation_accepts_no_document_from_the_revoked_node() {
     let (fleet, revision) = Fleet::start_serving();
-    let host = fleet.node(3);
+    let sender_machine = fleet.node(3);
     let identity = fleet
         .ca()
-        .issue_duplicate_node("revoked", "n9", host.address());
-    let revoked_node = RawPeer::new(host, &identity);
+        .issue_duplicate_node("revoked", "n9", sender_machine.address());
+    let revoked_node = RawPeer::new(sender_machine, &identity);
     fleet.kill_agent(2);
     let ca_directory = fleet.ca().directory();
     pki(

@@ -34,15 +34,15 @@ fn served_marker(fleet: &Fleet, number: usize) -> String {
         .to_owned()
 }
 
-/// Starts a canary with `marker` on node `canary`, retrying across leader changes.
-fn start_canary(fleet: &Fleet, canary: usize, marker: &str, extra_args: &[&str]) {
-    let (id, spec) = (fleet.node(canary).id().to_owned(), fleet.spec(marker));
+fn start_canary(fleet: &Fleet, canary_node: usize, marker: &str, extra_args: &[&str]) {
+    let (id, spec) = (fleet.node(canary_node).id().to_owned(), fleet.spec(marker));
     let args = [&["--nodes", &id], extra_args].concat();
+    // Retry, because the leader may be changing.
     wait_for("the canary starts", FLEET_TIMEOUT, || {
         let applied = fleet.client().apply(&spec, &args);
         (applied.code == Some(0)).then_some(()).ok_or(applied)
     });
-    fleet.wait_served_by(&[canary], marker);
+    fleet.wait_served_by(&[canary_node], marker);
 }
 
 /// Forces an election if node `number` is the leader.
@@ -68,7 +68,7 @@ fn supports_canaries(program: &Path) -> bool {
 #[ignore = "needs root"]
 fn canary_loses_no_requests_under_crashes_and_partitions() {
     let previous = previous_hafleet();
-    let lacks_canaries = previous
+    let previous_lacks_canaries = previous
         .as_deref()
         .is_some_and(|program| !supports_canaries(program));
     let old_version_node = 4;
@@ -79,7 +79,7 @@ fn canary_loses_no_requests_under_crashes_and_partitions() {
     });
     let fleet = fleet.start();
     let ensure_capable_leader = || {
-        if lacks_canaries {
+        if previous_lacks_canaries {
             ensure_follower(&fleet, old_version_node);
         }
     };
@@ -87,24 +87,24 @@ fn canary_loses_no_requests_under_crashes_and_partitions() {
     fleet.apply_and_wait(1, &fleet.spec("base"));
     fleet.ca().issue_user("bob", "admin");
     let load = start_load(&fleet, &fleet.node_numbers());
-    let mut base = "base".to_owned();
+    let mut base_marker = "base".to_owned();
     for round in 0..rounds() {
         let candidate = format!("candidate-{round}");
         let leader = fleet.wait_leader();
         let canary = fleet.all_except(&[leader, old_version_node])[0];
         let others = fleet.all_except(&[canary]);
-        let assert_stable_for = |duration| {
+        let assert_only_canary_changed_for = |duration| {
             repeat_for(Instant::now(), duration, || {
                 for other in &others {
                     assert_eq!(
                         served_marker(&fleet, *other),
-                        base,
+                        base_marker,
                         "node {other}, round {round}"
                     );
                 }
                 let served = served_marker(&fleet, canary);
                 assert!(
-                    served == candidate || served == base,
+                    served == candidate || served == base_marker,
                     "{served}, round {round}"
                 );
             });
@@ -114,7 +114,7 @@ fn canary_loses_no_requests_under_crashes_and_partitions() {
         // The canary survives a leader change, and then its own restart during a partition.
         fleet.kill_agent(leader);
         let new_leader = fleet.wait_leader_among(&fleet.all_except(&[leader]));
-        assert_stable_for(Duration::from_secs(1));
+        assert_only_canary_changed_for(Duration::from_secs(1));
         assert_eq!(
             served_marker(&fleet, canary),
             candidate,
@@ -124,11 +124,11 @@ fn canary_loses_no_requests_under_crashes_and_partitions() {
 
         fleet.partition(canary);
         fleet.restart_agent(canary);
-        assert_stable_for(Duration::from_secs(2));
+        assert_only_canary_changed_for(Duration::from_secs(2));
         fleet.heal(canary);
         fleet.wait_formed();
         ensure_capable_leader();
-        assert_stable_for(Duration::from_secs(1));
+        assert_only_canary_changed_for(Duration::from_secs(1));
         assert_eq!(served_marker(&fleet, canary), candidate, "round {round}");
 
         // Another user's spec replaces both the spec and the candidate, and is not lost as a conflict.
@@ -142,7 +142,7 @@ fn canary_loses_no_requests_under_crashes_and_partitions() {
                 && applied.stderr.contains("what ada (admin) tried"));
         assert!(names_author, "{applied}");
         fleet.wait_served(&next);
-        base = next;
+        base_marker = next;
         eprintln!("round {round} finished");
     }
     load.stop_expecting_no_errors();
@@ -151,7 +151,8 @@ fn canary_loses_no_requests_under_crashes_and_partitions() {
     assert_eq!(history.conflicts, Vec::new());
 }
 
-/// There is no quorum without the canary node, so only its own clock can end the canary.
+/// A two-node fleet has no quorum without the canary node, so no leader can roll back. The candidate must instead
+/// expire by the canary node's own clock.
 #[test]
 #[ignore = "needs root"]
 fn two_node_fleet_survives_losing_its_canary() {

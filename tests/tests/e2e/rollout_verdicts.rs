@@ -106,8 +106,8 @@ fn active_node_of_a_pair_is_the_canary() {
 #[ignore = "needs root"]
 fn tcp_connections_without_a_response_fail_the_canary() {
     let fleet = Fleet::builder().nodes(2).start();
-    let tcp = |options: &str| {
-        // The second frontend closes connections that begin with a PROXY header.
+    let tcp_spec = |server_options: &str| {
+        // With `send-proxy`, the frontend `application` gets an invalid request, and closes the connection silently.
         format!(
             "version: 1\n{ROLLOUT}raw: |
   frontend web
@@ -116,7 +116,7 @@ fn tcp_connections_without_a_response_fail_the_canary() {
     default_backend app
   backend app
     mode tcp
-    server s1 127.0.0.1:8090 {options}
+    server s1 127.0.0.1:8090 {server_options}
   frontend application
     mode http
     bind 127.0.0.1:8090
@@ -124,11 +124,11 @@ fn tcp_connections_without_a_response_fail_the_canary() {
     http-request return status 200\n"
         )
     };
-    fleet.apply_and_wait(1, &tcp(""));
+    fleet.apply_and_wait(1, &tcp_spec(""));
     let _load = start_load(&fleet, &[1]);
     let applied = fleet
         .client()
-        .apply(&tcp("send-proxy"), &WAIT)
+        .apply(&tcp_spec("send-proxy"), &WAIT)
         .expect_code(1);
     applied.expect_stderr(&["closed without a response at backend app"]);
 }
@@ -231,10 +231,11 @@ fn server_errors_trigger_a_rollback_and_show_in_status() {
 #[test]
 #[ignore = "needs root"]
 fn displaced_apply_exits_with_status_1() {
-    let slow = |field: &str| spec_with_rollout(field, "").replace("3s", "60s");
-    let fleet = start_fleet(2, &slow(""));
+    let slow_rollout_spec = |field: &str| spec_with_rollout(field, "").replace("3s", "60s");
+    let fleet = start_fleet(2, &slow_rollout_spec(""));
     let client = fleet.client();
-    // Runs `command` while `apply --wait` waits for `spec`, and asserts that the apply fails and names the user.
+    // Starts `apply --wait` for `spec`, lets the rollout reach `stage`, and interrupts it with `command`. Asserts that
+    // the apply fails and names the user who interrupted it.
     let displace = |spec: &str, in_last_wave: bool, command: &(dyn Fn() + Sync)| {
         std::thread::scope(|scope| {
             let waiting = scope.spawn(|| client.apply(spec, &WAIT));
@@ -252,11 +253,11 @@ fn displaced_apply_exits_with_status_1() {
     };
     let run = |args: &[&str]| drop(client.run(args).expect_code(0));
     let current_spec = || client.run(&["spec", "get"]).expect_code(0).stdout;
-    let apply_now = |field| drop(client.apply(&slow(field), &["--now"]).expect_code(0));
+    let apply_now = |field| drop(client.apply(&slow_rollout_spec(field), &["--now"]).expect_code(0));
 
-    displace(&slow("maxconn: 501"), false, &|| apply_now("maxconn: 701"));
-    displace(&slow("maxconn: 502"), true, &|| apply_now("maxconn: 702"));
-    displace(&slow("maxconn: 503"), false, &|| {
+    displace(&slow_rollout_spec("maxconn: 501"), false, &|| apply_now("maxconn: 701"));
+    displace(&slow_rollout_spec("maxconn: 502"), true, &|| apply_now("maxconn: 702"));
+    displace(&slow_rollout_spec("maxconn: 503"), false, &|| {
         run(&["rollback", "--yes", "--wait", "30s"]);
     });
     assert!(
@@ -264,10 +265,10 @@ fn displaced_apply_exits_with_status_1() {
         "rollback only aborts the rollout"
     );
     let newest = client.status().unwrap().spec.unwrap().revision;
-    displace(&slow("maxconn: 505"), false, &|| {
+    displace(&slow_rollout_spec("maxconn: 505"), false, &|| {
         run(&["rollback", &newest, "--yes"]);
     });
-    displace(&slow("maxconn: 504"), true, &|| run(&["rollout", "abort"]));
+    displace(&slow_rollout_spec("maxconn: 504"), true, &|| run(&["rollout", "abort"]));
     assert!(current_spec().contains("702"));
 }
 
@@ -279,8 +280,9 @@ fn queued_apply_does_not_undo_the_change_that_it_waited_for() {
     client
         .apply(&spec_with_rollout("maxconn: 500", ""), &[])
         .expect_code(0);
-    let stale = spec_with_rollout("", "balance: leastconn");
-    let queued = client.apply(&stale, &WAIT);
+    // This spec lacks `maxconn: 500`, so it would undo the change whose rollout it has to wait for.
+    let stale_spec = spec_with_rollout("", "balance: leastconn");
+    let queued = client.apply(&stale_spec, &WAIT);
     assert!(queued.elapsed > Duration::from_secs(2), "{queued}");
     queued.expect_failure(
         3,
@@ -292,7 +294,7 @@ fn queued_apply_does_not_undo_the_change_that_it_waited_for() {
         .filter(|line| line.contains("ApplySpec") && line.contains("failed"));
     assert_eq!(failed.count(), 2, "{audit}");
 
-    // Another admin is only warned, because the revision existed before the command started.
+    // Another admin gets only a warning, because the `maxconn` revision already exists when their command starts.
     let ca_directory = fleet.ca().directory();
     let (ca, out) = (
         ca_directory.display().to_string(),
@@ -314,7 +316,7 @@ fn queued_apply_does_not_undo_the_change_that_it_waited_for() {
     let bob = fleet.client_as("bob", &[1]);
     let file = fleet
         .scratch()
-        .file("stale.yaml", &stale)
+        .file("stale.yaml", &stale_spec)
         .display()
         .to_string();
     for command in ["plan", "apply"] {
@@ -341,17 +343,17 @@ fn plan_warns_about_rollouts_only_if_there_are_waves() {
             .expect_code(0)
             .json::<v1::PlanSpecResponse>()
     };
-    let has_caveat = |plan: &v1::PlanSpecResponse| {
+    let has_rollout_warning = |plan: &v1::PlanSpecResponse| {
         let mut warnings = plan.warnings.iter();
         warnings.any(|warning| warning.message.contains("can fail a rollout"))
     };
 
     let direct = plan(&spec(ACCESS, ""));
     assert!(direct.waves.is_empty(), "{direct:?}");
-    assert!(!has_caveat(&direct), "{direct:?}");
+    assert!(!has_rollout_warning(&direct), "{direct:?}");
 
     fleet.apply_and_wait(1, &spec_with_rollout("", ""));
     let in_waves = plan(&spec_with_rollout(ACCESS, ""));
     assert!(!in_waves.waves.is_empty(), "{in_waves:?}");
-    assert!(has_caveat(&in_waves), "{in_waves:?}");
+    assert!(has_rollout_warning(&in_waves), "{in_waves:?}");
 }

@@ -20,8 +20,8 @@ fn with_rollout_policy(spec: &str, settle_seconds: u32) -> String {
 fn start_fleet(settle_seconds: u32) -> Fleet {
     let (fleet, _) = Fleet::start_serving();
     // Adding the policy does not affect clients, so it starts no rollout.
-    let first = with_rollout_policy(&fleet.spec("first"), settle_seconds);
-    let applied = fleet.client().apply(&first, &["--wait", "30s"]);
+    let first_spec = with_rollout_policy(&fleet.spec("first"), settle_seconds);
+    let applied = fleet.client().apply(&first_spec, &["--wait", "30s"]);
     let applied = applied.expect_code(0).json::<v1::WriteSpecResponse>();
     assert_eq!(applied.rollout, None);
     fleet
@@ -81,8 +81,8 @@ fn change_reaches_one_node_before_the_others() {
 fn regression_stops_at_the_canary_and_operators_control_rollouts() {
     let fleet = start_fleet(30);
     let canary = fleet.follower();
-    let traffic = start_load(&fleet);
-    // No server listens on this port.
+    let load = start_load(&fleet);
+    // Nothing listens on port 9, so every request to the canary fails.
     let bad = marked_spec("bad", &[(fleet.outside_address(), 9).into()]);
     let bad = with_rollout_policy(&bad, 30);
     let applied = fleet
@@ -91,7 +91,7 @@ fn regression_stops_at_the_canary_and_operators_control_rollouts() {
         .expect_code(1);
     assert!(applied.stderr.contains("rolled back: "), "{applied}");
     fleet.wait_served("first");
-    let outcome = traffic.stop();
+    let outcome = load.stop();
     // At 100 requests per second, this is less than ten seconds of traffic.
     assert!(outcome.failed() < 1_000, "{outcome}");
     let repeated = fleet.client().apply(&bad, &[]).expect_code(3);
@@ -144,16 +144,16 @@ fn new_leader_continues_the_rollout() {
 #[ignore = "needs root"]
 fn spec_that_later_nodes_reject_is_rolled_back() {
     let fleet = start_fleet(4);
-    // The file is deleted after the first node has read it.
+    // The spec refers to a file that is deleted after the first wave, so HAProxy rejects the spec in the second wave.
     let page = fleet.scratch().file("page.http", "HTTP/1.0 503 no\r\n\r\n");
-    let marker = format!("second\n      - errorfile 503 {}", page.display());
-    let second = with_rollout_policy(&fleet.spec(&marker), 4);
+    let marker_and_errorfile_line = format!("second\n      - errorfile 503 {}", page.display());
+    let second = with_rollout_policy(&fleet.spec(&marker_and_errorfile_line), 4);
     fleet.client().apply(&second, &[]).expect_code(0);
     std::fs::remove_file(&page).expect("the error page is removed");
     wait_for("the rollout is rolled back", FLEET_TIMEOUT, || {
         // `taken_back` is the last rollback, and `harmful` means that a regression caused it.
-        let last = rollout(&fleet).taken_back;
-        match last.filter(|last| last.harmful) {
+        let last_rollback = rollout(&fleet).taken_back;
+        match last_rollback.filter(|last| last.harmful) {
             Some(_) => Ok(()),
             None => Err("no rollback yet".to_owned()),
         }

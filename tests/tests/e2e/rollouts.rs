@@ -48,14 +48,14 @@ fn rollout(fleet: &Fleet) -> v1::GetRolloutResponse {
 #[ignore = "needs root"]
 fn candidate_runs_on_the_canary_until_promoted() {
     let (fleet, canary, others) = start_fleet();
-    let id = fleet.node(canary).id().to_owned();
+    let canary_id = fleet.node(canary).id().to_owned();
     let load = start_load(&fleet, &others);
 
-    // No server listens on this port, which affects only the canary's clients.
+    // Nothing listens on port 9, so this candidate fails every request, but only on the canary.
     let bad = marked_spec("bad", &[(fleet.outside_address(), 9).into()]);
-    let applied = fleet.client().apply(&bad, &["--nodes", &id, "-m", "canary test"]);
+    let applied = fleet.client().apply(&bad, &["--nodes", &canary_id, "-m", "canary test"]);
     let applied = applied.expect_code(0);
-    assert!(applied.stdout.contains(&id), "{applied}");
+    assert!(applied.stdout.contains(&canary_id), "{applied}");
     assert!(fleet.http_get(canary).is_err());
     for other in &others {
         fleet.assert_serves(*other, "first");
@@ -64,7 +64,7 @@ fn candidate_runs_on_the_canary_until_promoted() {
     // Every status command shows the canary.
     let response = rollout(&fleet);
     let active = response.rollout.expect("a rollout is in progress");
-    assert_eq!(active.nodes[0].node_id, id);
+    assert_eq!(active.nodes[0].node_id, canary_id);
     assert_eq!(active.nodes[0].state(), v1::rollout_node::State::Running);
     for (command, expected) in [
         ("status", "runs a canary spec"),
@@ -85,13 +85,13 @@ fn candidate_runs_on_the_canary_until_promoted() {
     fleet.wait_served_by(&[canary], "first");
     let reason = rollout(&fleet).taken_back.unwrap_or_default().reason;
     assert_eq!(reason, "ada (admin) aborted it");
-    let converged = ["wait", "converged()", "--timeout", "30s"];
-    fleet.client().run(&converged).expect_code(0);
+    let wait_converged = ["wait", "converged()", "--timeout", "30s"];
+    fleet.client().run(&wait_converged).expect_code(0);
 
     let good = fleet.spec("second");
     fleet
         .client()
-        .apply(&good, &["--nodes", &id])
+        .apply(&good, &["--nodes", &canary_id])
         .expect_code(0);
     fleet.assert_serves(canary, "second");
     let promote = ["rollout", "promote", "--wait", "30s"];
@@ -108,12 +108,12 @@ fn candidate_runs_on_the_canary_until_promoted() {
 #[ignore = "needs root"]
 fn regression_is_rolled_back_without_affecting_other_nodes() {
     let (fleet, canary, others) = start_fleet();
-    let id = fleet.node(canary).id().to_owned();
+    let canary_id = fleet.node(canary).id().to_owned();
     let baseline_load = start_load(&fleet, &others);
     let canary_load = start_load(&fleet, &[canary]);
 
     let good = fleet.spec("second");
-    let args = ["--nodes", &id, "--wait", "10s"];
+    let args = ["--nodes", &canary_id, "--wait", "10s"];
     fleet.client().apply(&good, &args).expect_code(0);
     fleet.assert_serves(canary, "second");
     let comparison = rollout(&fleet).comparison.unwrap_or_default();
@@ -130,13 +130,13 @@ fn regression_is_rolled_back_without_affecting_other_nodes() {
 
     let canary_load = start_load(&fleet, &[canary]);
     let bad = marked_spec("bad", &[(fleet.outside_address(), 9).into()]);
-    let args = ["--nodes", &id, "--wait", "60s"];
+    let args = ["--nodes", &canary_id, "--wait", "60s"];
     let applied = fleet.client().apply(&bad, &args).expect_code(1);
     assert!(applied.stderr.contains("rolled back: "), "{applied}");
-    assert!(applied.stderr.contains(&id), "{applied}");
+    assert!(applied.stderr.contains(&canary_id), "{applied}");
     fleet.assert_serves(canary, "first");
     let outcome = canary_load.stop();
-    // The first attempt and the retry each last a few seconds.
+    // The bad candidate is tried twice, for a few seconds each time, at 100 requests per second.
     assert!(outcome.failed() < 2_000, "{outcome}");
     let outcome = baseline_load.stop();
     assert_eq!(outcome.failed(), 0, "{outcome}");
@@ -144,7 +144,7 @@ fn regression_is_rolled_back_without_affecting_other_nodes() {
     assert!(status.stdout.contains("was rolled back"), "{status}");
     assert!(rollout(&fleet).taken_back.unwrap_or_default().harmful);
     let history = fleet.client().run(&["spec", "history"]).expect_code(0);
-    let expected = format!("rolled back on {id}: ");
+    let expected = format!("rolled back on {canary_id}: ");
     assert!(history.stdout.contains(&expected), "{history}");
     let mut curl = Command::new("curl");
     curl.args(["-sS", "http://127.0.0.1:7443/metrics?scope="]);
@@ -152,10 +152,10 @@ fn regression_is_rolled_back_without_affecting_other_nodes() {
         .node(fleet.wait_leader())
         .namespace()
         .output(&mut curl);
-    let mut counts = metrics
+    let mut rollout_counters = metrics
         .lines()
         .filter(|line| line.starts_with("hafleet_rollouts_total"));
-    let is_counted = counts.any(|line| line.contains("taken_back") && line.ends_with(" 1"));
+    let is_counted = rollout_counters.any(|line| line.contains("taken_back") && line.ends_with(" 1"));
     assert!(is_counted, "{metrics}");
 }
 
@@ -163,8 +163,8 @@ fn regression_is_rolled_back_without_affecting_other_nodes() {
 #[ignore = "needs root"]
 fn canary_expires_while_partitioned_and_without_a_leader() {
     let (fleet, canary, others) = start_fleet();
-    let id = fleet.node(canary).id().to_owned();
-    let args = ["--nodes", &id, "--for", "15s"];
+    let canary_id = fleet.node(canary).id().to_owned();
+    let args = ["--nodes", &canary_id, "--for", "15s"];
     let spec = fleet.spec("second");
     fleet.client().apply(&spec, &args).expect_code(0);
     fleet.assert_serves(canary, "second");
@@ -195,7 +195,7 @@ fn canary_expires_while_partitioned_and_without_a_leader() {
 #[ignore = "needs root"]
 fn new_spec_ends_the_canary_permanently_and_names_its_author() {
     let (fleet, canary, _) = start_fleet();
-    let id = fleet.node(canary).id().to_owned();
+    let canary_id = fleet.node(canary).id().to_owned();
     let first = fleet.spec("first");
     let second = fleet.spec("second");
     let applied = fleet.client().apply(&second, &["--canary"]);
@@ -209,7 +209,7 @@ fn new_spec_ends_the_canary_permanently_and_names_its_author() {
 
     fleet
         .client()
-        .apply(&second, &["--nodes", &id])
+        .apply(&second, &["--nodes", &canary_id])
         .expect_code(0);
     let third = fleet.spec("third");
     let applied = fleet.client().apply(&third, &["--wait", "30s"]);
@@ -243,17 +243,18 @@ fn new_spec_ends_the_canary_permanently_and_names_its_author() {
 #[ignore = "needs root"]
 fn edits_apply_to_the_candidate_or_end_the_canary() {
     let (fleet, canary, others) = start_fleet();
-    let id = fleet.node(canary).id().to_owned();
+    let canary_id = fleet.node(canary).id().to_owned();
     let servers = fleet.start_servers(8101..=8104);
     let first = marked_spec("first", &[servers[0].address()]);
     fleet.apply_and_wait(1, &first);
     let load = start_load(&fleet, &fleet.node_numbers());
 
+    // The candidate reads its response marker from a map file. Servers added during the canary reach both specs.
     let marker = "%[str(site),map(marker.map)]";
     let second = marked_spec(marker, &[servers[0].address()]);
     let second = format!("{second}files:\n  marker.map: |\n    site second\n");
-    let nodes = ["--nodes", &id];
-    fleet.client().apply(&second, &nodes).expect_code(0);
+    let canary_args = ["--nodes", &canary_id];
+    fleet.client().apply(&second, &canary_args).expect_code(0);
     fleet.assert_serves(canary, "second");
     let pid = fleet.node(canary).wait_single_haproxy().pid;
     std::thread::scope(|scope| {
@@ -291,7 +292,7 @@ fn edits_apply_to_the_candidate_or_end_the_canary() {
     // This candidate has no backend `app`, so an edit to `app` cannot apply to it and ends the canary.
     let renamed = marked_spec("fourth", &[servers[0].address()]);
     let renamed = renamed.replace(" app\n", " shop\n");
-    fleet.client().apply(&renamed, &nodes).expect_code(0);
+    fleet.client().apply(&renamed, &canary_args).expect_code(0);
     fleet.assert_serves(canary, "fourth");
     let set = ["server", "set", "app/n3", "weight=50"];
     let edited = fleet.client().run(&set).expect_code(0);
@@ -300,7 +301,7 @@ fn edits_apply_to_the_candidate_or_end_the_canary() {
         "{edited}"
     );
     fleet.wait_served_by(&[canary], "third");
-    let last = rollout(&fleet).taken_back.unwrap_or_default();
-    assert!(last.reason.contains("set server app/n3"), "{last:?}");
+    let last_rollback = rollout(&fleet).taken_back.unwrap_or_default();
+    assert!(last_rollback.reason.contains("set server app/n3"), "{last_rollback:?}");
     load.stop_expecting_no_errors();
 }

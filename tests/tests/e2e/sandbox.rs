@@ -1,4 +1,5 @@
-//! The sandbox in which HAProxy checks specs and templates are expanded, both in local commands and in an agent.
+//! The sandbox in which HAProxy checks specs and templates are expanded, both in local commands and in an agent. The
+//! tests probe it with Lua scripts, which HAProxy runs while it loads a configuration.
 
 use std::fs;
 use std::net::{Ipv4Addr, UdpSocket};
@@ -73,9 +74,9 @@ fn lua_in_a_check_can_read_but_has_no_side_effects() {
         "version: 1\nglobal: {{raw: ['lua-load {}']}}\n",
         script.display()
     );
-    let finished = check(&scratch, &spec).expect_code(2);
+    let output = check(&scratch, &spec).expect_code(2);
     let expected = "make=false append=false remove=false rename=false start=false run=false read=true variable=true notify=false";
-    finished.expect_stderr(&["global.raw[0]", expected]);
+    output.expect_stderr(&["global.raw[0]", expected]);
     assert!(!scratch.path().join("marker").exists());
     assert_eq!(
         fs::read_to_string(&existing_file).expect("the file still exists"),
@@ -115,10 +116,10 @@ fn admin_check_reads_referenced_files() {
         ring.display(),
         map.display(),
     );
-    let finished = check(&scratch, &spec).expect_code(0);
+    let output = check(&scratch, &spec).expect_code(0);
     assert!(
-        finished.stdout.contains("valid, checked by HAProxy"),
-        "{finished}"
+        output.stdout.contains("valid, checked by HAProxy"),
+        "{output}"
     );
     assert!(!ring.exists(), "a check creates no files");
 }
@@ -132,8 +133,8 @@ fn template_limits_are_enforced_and_named() {
     for template in [memory_bomb, &deeply_nested, endless] {
         let template = serde_json::Value::from(template);
         let file = scratch.file("spec.yaml", &format!("version: 1\ntemplate: {template}\n"));
-        let finished = run_locally(&scratch, &["render", path_str(&file)]).expect_code(2);
-        finished.expect_stderr(&["template", "the limit"]);
+        let output = run_locally(&scratch, &["render", path_str(&file)]).expect_code(2);
+        output.expect_stderr(&["template", "the limit"]);
     }
 }
 
@@ -337,11 +338,11 @@ fn spec_cannot_read_agent_secrets_or_crash_the_agent() {
     let rejected = fleet.client().apply(&spec, &[]).expect_code(2);
     rejected.expect_stderr(&["read: false false false true"]);
 
-    let deep = format!(
+    let deeply_nested = format!(
         "version: 1\ntemplate: '{{{{ 1{} }}}}'\n",
         "+1".repeat(1_000_000)
     );
-    let rejected = fleet.client().apply(&deep, &[]).expect_code(2);
+    let rejected = fleet.client().apply(&deeply_nested, &[]).expect_code(2);
     rejected.expect_stderr(&["the limit"]);
     assert_eq!(
         fleet.node(1).agent_process(),
@@ -371,11 +372,11 @@ fn viewer_sandbox_has_only_the_files_that_the_spec_names_and_no_keys() {
         .join("haproxy/certificates/www.pem");
     let list = scratch.file("friends.lst", "192.0.2.1\n");
     let crt_list = scratch.file("own.list", &format!("{} [alpn h2]\n", pem_file.display()));
-    let keys = scratch.file("tickets", &format!("{}\n", "B".repeat(64)).repeat(3));
+    let ticket_keys = scratch.file("tickets", &format!("{}\n", "B".repeat(64)).repeat(3));
     let unrelated = scratch.file("unrelated", "secret");
 
-    // The script stands in for any way in which HAProxy might disclose what it can read. It reports in a response header.
-    let probes = [&managed_pem, &pem_file, &keys, &unrelated, &list]
+    // The script tries to open five files and to read `PATH`, and reports `y` or `n` for each in a response header.
+    let probes = [&managed_pem, &pem_file, &ticket_keys, &unrelated, &list]
         .map(|file| format!("io.open({file:?})"));
     let probes = probes.into_iter().chain(["os.getenv('PATH')".to_owned()]);
     let probes: Vec<_> = probes
@@ -400,7 +401,7 @@ frontends:
         script = script.display(),
         own = pem_file.display(),
         crt_list = crt_list.display(),
-        keys = keys.display(),
+        keys = ticket_keys.display(),
         list = list.display(),
     );
     fleet.apply_and_wait(1, &spec);
@@ -417,7 +418,7 @@ frontends:
     for options in [&[][..], &["--file", path_str(&changed)]] {
         let (admin_output, viewer_output) =
             (route_output(&ada, options), route_output(&vic, options));
-        // One letter per probe. The viewer's sandbox has only the fifth, the address list.
+        // The admin's sandbox passes all six probes. The viewer's passes only the fifth, which opens the address list.
         assert!(admin_output.contains("yyyyyy"), "{admin_output}");
         assert!(viewer_output.contains("nnnnyn"), "{viewer_output}");
     }

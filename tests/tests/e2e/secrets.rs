@@ -1,4 +1,5 @@
 //! TLS private keys: every node serves with them, and they never appear on disk, in logs, in output or on the network.
+//! The keys are replicated in the secrets document, which is encrypted with the *fleet key*.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -56,7 +57,6 @@ fn put_certificate(fleet: &Fleet, number: usize, name: &str) -> String {
     assert!(written.committed, "{written:?}");
     let key = fs::read_to_string(certificate.path("key.pem")).expect("a key");
     let line = key.lines().nth(1).expect("a line of the key");
-    // Skip the start of the line, which encodes the header that such keys have in common.
     line[24..].to_owned()
 }
 
@@ -125,7 +125,6 @@ fn assert_not_leaked(fleet: &Fleet, key_fragment: &str) {
         let peer = RawPeer::new(node, &node.settings().identity_dir);
         for kind in ["spec", "endpoints", "overrides", "secrets"] {
             let length = u8::try_from(kind.len()).expect("a short name");
-            // A FetchDocumentRequest whose field 1 is the document's name.
             let request = [&[0x0a, length], kind.as_bytes()].concat();
             let path = "/hafleet.v1.Peer/FetchDocument";
             if let Ok(response) = peer.call(node, path, vec![request]) {
@@ -215,11 +214,11 @@ fn private_key_reaches_every_node_without_leaking() {
     let pid = fleet.node(1).agent_process().pid;
     let limits =
         fs::read_to_string(format!("/proc/{pid}/limits")).expect("the process limits are readable");
-    let line = limits.lines().find(|line| line.contains("core file size"));
-    let soft_limit = line.and_then(|line| line.split_whitespace().nth(4));
+    let core_limit_line = limits.lines().find(|core_limit_line| core_limit_line.contains("core file size"));
+    let soft_limit = core_limit_line.and_then(|line| line.split_whitespace().nth(4));
     assert_eq!(soft_limit, Some("0"), "{limits}");
 
-    // The node starts alone, with only the contents of its disk.
+    // Simulate a reboot of node 3 while its peers are down. It must restore the certificate from its disk alone.
     fleet.node(1).kill_agent();
     fleet.node(2).kill_agent();
     fleet.node(3).kill_agent();
@@ -265,7 +264,7 @@ fn store_plaintext_secrets(fleet: &Fleet, number: usize, name: &str) -> String {
     let status = fleet.status_of(number).expect("the node responds");
     let term = status.leadership.unwrap_or_default().term + 1;
     let digest = Digest::of(body.as_bytes()).to_string();
-    // StoreDocumentRequest, Document, Header and Stamp (the wire name of a revision ID) of peer.proto.
+    // The nested messages of peer.proto: Stamp (a revision ID), Header, Document and StoreDocumentRequest.
     let revision_id = [
         varint_field(1, term),
         varint_field(2, 1),
@@ -286,7 +285,7 @@ fn store_plaintext_secrets(fleet: &Fleet, number: usize, name: &str) -> String {
     let peer = RawPeer::new(fleet.node(2), &fleet.node(2).settings().identity_dir);
     let path = "/hafleet.v1.Peer/StoreDocument";
     let response = peer.call(fleet.node(number), path, vec![request]);
-    // The response is protobuf for field 1 with the value 1.
+    // Field 1 of the response is the outcome, and the value 1 means that the document was stored.
     assert_eq!(response.as_deref().ok(), Some(&[8, 1][..]), "{response:?}");
     let key = read("key.pem");
     let line = key.lines().nth(1).expect("a line of the key");
@@ -303,8 +302,8 @@ fn plaintext_secrets_are_encrypted_and_erased_automatically() {
     fleet.wait_formed();
     let leader = fleet.wait_leader();
     let key_fragment = store_plaintext_secrets(&fleet, leader, "old.example.com");
-    let erased = "erased plaintext revisions of the secrets";
-    fleet.node(leader).wait_logged(erased);
+    let erasure_message = "erased plaintext revisions of the secrets";
+    fleet.node(leader).wait_logged(erasure_message);
     fleet.apply_and_wait(1, &spec(&fleet, "first"));
     for number in fleet.node_numbers() {
         wait_presented(&fleet, number, "old.example.com");
@@ -335,7 +334,7 @@ fn rotation_and_replacement_leak_no_keys() {
     rejected.expect_stderr(&["certificate put"]);
     let key_fragment = put_certificate(&fleet, 1, "one.example.com");
     fleet.apply_and_wait(1, &spec(&fleet, "first"));
-    let before = key_counts(&fleet);
+    let counts_before = key_counts(&fleet);
     let follower = fleet.follower();
     let rotated: v1::WriteCertificateResponse = fleet
         .client_for(follower)
@@ -346,7 +345,7 @@ fn rotation_and_replacement_leak_no_keys() {
     wait_until("all nodes have the new fleet key", FLEET_TIMEOUT, || {
         key_counts(&fleet)
             .iter()
-            .zip(&before)
+            .zip(&counts_before)
             .all(|(count, before)| *count == before + 1)
     });
     for number in fleet.node_numbers() {
@@ -428,14 +427,14 @@ fn rotated_key_is_withheld_from_a_just_revoked_node() {
     }
     assert_eq!(key_counts(&fleet)[revoked - 1], 1);
 
-    // Until the next rotation, the security check reports that a revoked node has the current key.
+    // The next node to be revoked has the current fleet key, which the security check must report.
     let is_reported = || {
         let check = client.run(&["check", "security"]).stdout;
         check.contains("[secrets-of-revoked]")
     };
     assert!(!is_reported());
-    let id = format!("n{}", others[1]);
-    let revoke = revoke.map(|arg| if arg == revoked_id { &*id } else { arg });
+    let second_revoked_id = format!("n{}", others[1]);
+    let revoke = revoke.map(|arg| if arg == revoked_id { &*second_revoked_id } else { arg });
     client.run(&revoke).expect_code(0);
     wait_until(
         "the security check reports the exposed key",
@@ -444,7 +443,7 @@ fn rotated_key_is_withheld_from_a_just_revoked_node() {
     );
 }
 
-/// Returns the number of fleet keys that each node stores.
+/// Returns the number of fleet keys that each node stores. Each key's entry in the file has one `share` field.
 fn key_counts(fleet: &Fleet) -> Vec<usize> {
     let count_keys = |number: usize| {
         let path = fleet

@@ -3,7 +3,7 @@
 use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::{Fleet, wait_for};
 
-/// Waits until each of the nodes `numbers` limits every server to `maxconn` connections.
+/// Waits until the nodes `numbers` limit every server to `maxconn` connections (`slim` in HAProxy's statistics).
 #[track_caller]
 fn wait_share(fleet: &Fleet, numbers: &[usize], maxconn: u32) {
     let expression = format!(
@@ -37,7 +37,7 @@ fn connection_and_rate_limits_are_shared_across_nodes() {
     // The limit of 30 is divided among the live nodes: 10 each for three, and 15 each for two.
     wait_share(&fleet, &fleet.node_numbers(), 10);
 
-    // With per-node limits, each node would serve 60 requests.
+    // The rate limit is 60 requests for the whole fleet. If it applied per node, the three nodes would serve 180.
     let served = fleet.request_until_limited(200);
     assert!(
         served.before_any >= 60 && served.before_all < 120,
@@ -46,7 +46,7 @@ fn connection_and_rate_limits_are_shared_across_nodes() {
 
     let stopped = fleet.follower();
     let remaining = fleet.all_except(&[stopped]);
-    let before: Vec<_> = remaining
+    let processes_before: Vec<_> = remaining
         .iter()
         .map(|number| fleet.node(*number).wait_single_haproxy())
         .collect();
@@ -54,17 +54,17 @@ fn connection_and_rate_limits_are_shared_across_nodes() {
     wait_share(&fleet, &remaining, 15);
     fleet.node(stopped).start_agent();
     wait_share(&fleet, &fleet.node_numbers(), 10);
-    let after: Vec<_> = remaining
+    let processes_after: Vec<_> = remaining
         .iter()
         .map(|number| fleet.node(*number).wait_single_haproxy())
         .collect();
-    assert_eq!(before, after, "changing the per-node limit needs no reload");
+    assert_eq!(processes_before, processes_after, "changing the per-node limit needs no reload");
 
-    let small = fleet.client().apply(&spec(2), &[]).expect_code(0);
+    let warned = fleet.client().apply(&spec(2), &[]).expect_code(0);
     assert!(
-        small
+        warned
             .to_string()
             .contains("a limit of 2 is too low for 3 load balancers"),
-        "{small}"
+        "{warned}"
     );
 }

@@ -1,4 +1,4 @@
-//! Files of a spec: they share its history, replicate to every node, and can be changed separately.
+//! A spec's `files`, such as maps: they are versioned and replicated with the spec, and edited with `hafleet file`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,8 @@ use hafleet_tests::{Fleet, wait_until};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A local directory with a spec and a map file that holds the spec's response marker.
+/// A local directory with a spec and a map file. HAProxy reads the marker, which it adds to every response, from the
+/// map.
 struct SpecDir<'f> {
     fleet: &'f Fleet,
     directory: PathBuf,
@@ -71,9 +72,9 @@ fn files_are_versioned_with_the_spec() {
         .run(&["spec", "diff", &first, &second])
         .expect_code(0);
     assert!(diff.stdout.contains("+site second"), "{diff}");
-    let again = client.run(&["apply", &spec_dir.path("site.yaml"), "--output", "json"]);
+    let reapplied = client.run(&["apply", &spec_dir.path("site.yaml"), "--output", "json"]);
     assert!(
-        again
+        reapplied
             .expect_code(0)
             .json::<v1::WriteSpecResponse>()
             .unchanged
@@ -88,10 +89,10 @@ fn files_are_versioned_with_the_spec() {
     // A full export can be applied to an empty fleet.
     let copy = spec_dir.path("copy");
     client.run(&["spec", "get", "--into", &copy]).expect_code(0);
-    let other = Fleet::builder().named("other").nodes(1).start();
+    let empty_fleet = Fleet::builder().named("other").nodes(1).start();
     let spec = format!("{copy}/spec.yaml");
-    other.client().run(&["apply", &spec]).expect_code(0);
-    let map = other.client().run(&["file", "get", "marker.map"]);
+    empty_fleet.client().run(&["apply", &spec]).expect_code(0);
+    let map = empty_fleet.client().run(&["file", "get", "marker.map"]);
     assert!(map.expect_code(0).stdout.contains("site second"));
 
     let rolled_back =
@@ -148,18 +149,18 @@ fn file_commands_need_no_local_spec() {
     client
         .run(&["file", "put", "more.lst", &map])
         .expect_code(0);
-    let listed = || -> Vec<String> {
-        let listed = client.run(&["file", "list", "--output", "json"]);
-        let listed: v1::GetSpecFilesResponse = listed.expect_code(0).json();
-        listed.files.into_iter().map(|file| file.name).collect()
+    let list_file_names = || -> Vec<String> {
+        let output = client.run(&["file", "list", "--output", "json"]);
+        let response: v1::GetSpecFilesResponse = output.expect_code(0).json();
+        response.files.into_iter().map(|file| file.name).collect()
     };
-    assert_eq!(listed(), ["marker.map", "more.lst"]);
+    assert_eq!(list_file_names(), ["marker.map", "more.lst"]);
     let history = client.run(&["spec", "history"]).expect_code(0);
     for expected in ["another marker", "put file more.lst"] {
         assert!(history.stdout.contains(expected), "{history}");
     }
     client.run(&["file", "remove", "more.lst"]).expect_code(0);
-    assert_eq!(listed(), ["marker.map"]);
+    assert_eq!(list_file_names(), ["marker.map"]);
     let in_use = client.run(&["file", "remove", "marker.map"]).expect_code(2);
     in_use.expect_stderr(&["marker.map"]);
     fleet.assert_serves(1, "put");
@@ -220,8 +221,8 @@ fn files_are_rejected_until_all_agents_support_them() {
         node.terminate_agent();
         node.start_agent_with(&settings);
     };
-    let old = fleet.follower();
-    fleet.all_except(&[old]).into_iter().for_each(upgrade);
+    let old_node = fleet.follower();
+    fleet.all_except(&[old_node]).into_iter().for_each(upgrade);
     fleet.wait_formed();
     let spec_dir = SpecDir::new(&fleet);
     let spec = spec_dir.set_marker("first");
@@ -229,8 +230,8 @@ fn files_are_rejected_until_all_agents_support_them() {
     if !supports_files(&previous) {
         let rejected = apply();
         assert_ne!(rejected.code, Some(0), "{rejected}");
-        rejected.expect_stderr(&[fleet.node(old).id(), "upgrade"]);
-        upgrade(old);
+        rejected.expect_stderr(&[fleet.node(old_node).id(), "upgrade"]);
+        upgrade(old_node);
         fleet.wait_formed();
     }
     wait_until("the fleet accepts files", TIMEOUT, || {

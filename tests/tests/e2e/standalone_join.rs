@@ -45,9 +45,9 @@ fn standalone_node_adopts_the_fleets_spec_when_it_joins() {
         fleet.wait_leader_among(&[STANDALONE]);
     }
     let standalone_revision = fleet.apply(STANDALONE, &fleet.spec("tried-alone"));
-    let term = |revision: &str| -> Option<u64> { revision.split('.').next()?.parse().ok() };
+    let term_of = |revision: &str| -> Option<u64> { revision.split('.').next()?.parse().ok() };
     assert!(
-        term(&standalone_revision) > term(&fleet_revision),
+        term_of(&standalone_revision) > term_of(&fleet_revision),
         "{standalone_revision} and {fleet_revision}"
     );
 

@@ -45,8 +45,8 @@ fn status_prints_a_table_json_and_yaml() {
 #[test]
 #[ignore = "needs root"]
 fn watch_prints_each_change() {
-    let (fleet, first) = Fleet::start_serving();
-    let (client, path) = (fleet.client_for(2), fleet.scratch().new_path("watched"));
+    let (fleet, first_revision) = Fleet::start_serving();
+    let (client, output_path) = (fleet.client_for(2), fleet.scratch().new_path("watched"));
     let mut command = Command::new(hafleet_binary());
     command.args([
         "status",
@@ -61,12 +61,12 @@ fn watch_prints_each_change() {
         .arg(client.identity.as_ref().expect("an admin identity"));
     command
         .stdin(Stdio::null())
-        .stdout(File::create(&path).expect("a file"));
+        .stdout(File::create(&output_path).expect("a file"));
     let mut watcher = fleet.outside().spawn(&mut command);
 
     let wait_printed = |expected: &str| {
         wait_for("`status --watch` prints the change", FLEET_TIMEOUT, || {
-            let text = fs::read_to_string(&path).unwrap_or_default();
+            let text = fs::read_to_string(&output_path).unwrap_or_default();
             if text.contains(expected) {
                 Ok::<_, String>(())
             } else {
@@ -74,9 +74,9 @@ fn watch_prints_each_change() {
             }
         });
     };
-    wait_printed(&format!("\"{first}\""));
-    let second = fleet.apply(1, &fleet.spec("second"));
-    wait_printed(&format!("\"{second}\""));
+    wait_printed(&format!("\"{first_revision}\""));
+    let second_revision = fleet.apply(1, &fleet.spec("second"));
+    wait_printed(&format!("\"{second_revision}\""));
     fleet.kill_agent(3);
     wait_printed("LIVENESS_DEAD");
     watcher.kill().expect("the watcher is still running");

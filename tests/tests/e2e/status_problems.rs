@@ -40,7 +40,7 @@ fn wait_healthy(fleet: &Fleet) {
         "status has no problems",
         FLEET_TIMEOUT,
         || match problems_seen_by(fleet, "ada")? {
-            none if none.is_empty() => Ok(()),
+            problems if problems.is_empty() => Ok(()),
             problems => Err(format!("{problems:#?}")),
         },
     );
@@ -60,7 +60,6 @@ fn spec_with_checks(fleet: &Fleet, ports: &[u16]) -> String {
     )
 }
 
-/// Issues the viewer `tom` a certificate that is valid for 30 seconds.
 fn issue_short_lived_user(fleet: &Fleet) {
     let ca_directory = fleet.ca().directory();
     let mut command = Command::new(hafleet_binary());
@@ -78,6 +77,7 @@ fn issue_short_lived_user(fleet: &Fleet) {
 fn reports_invalid_managed_and_node_local_certificates() {
     let fleet = Fleet::builder().start();
     let directory = |name: &str| fleet.scratch().directory(name);
+    // `www.pem` is managed by the fleet, and `own.pem` is a local file on each node. Both start out expired.
     let managed = TestCertificate::generate(directory("kept"), "www.example.com", "ec:prime256v1");
     let local = TestCertificate::generate(directory("own"), "old.example.com", "ec:prime256v1");
     let expired = local.issue_expired();
@@ -155,7 +155,7 @@ fn down_server_is_reported_across_undrains_and_reloads() {
         let drained = servers.stdout.contains("DRAIN") && !servers.stdout.contains("DOWN");
         drained.then_some(()).ok_or(servers.to_string())
     });
-    // The agents now sample two of three servers in service, which is expected and raises no problem.
+    // Only two of three servers are in service now, but a drain is intentional and must not be reported as a problem.
     repeat_for(Instant::now(), Duration::from_secs(6), || {
         let problems = problems_seen_by(&fleet, "ada");
         assert!(problems.as_ref().is_ok_and(Vec::is_empty), "{problems:#?}");
@@ -166,8 +166,8 @@ fn down_server_is_reported_across_undrains_and_reloads() {
         problem.sentence == "s3 of app is DOWN on all load balancers (2 of 3 up)"
     };
     let before = wait_problem(&fleet, "server-down", is_s3);
-    // A spec applied in the same second could be blamed for the problem, because HAProxy counts whole seconds and
-    // clocks differ. Wait until that is ruled out.
+    // Wait before changing the spec. HAProxy counts whole seconds and clocks differ, so a spec applied right after the
+    // server went down could be blamed for it.
     repeat_for(Instant::now(), Duration::from_secs(3), || {
         let problems = problems_seen_by(&fleet, "ada");
         assert!(problems.is_ok_and(|all| all.iter().any(is_s3)));
@@ -179,12 +179,12 @@ fn down_server_is_reported_across_undrains_and_reloads() {
     let spec = spec_with_checks(&fleet, &[8101, 8102, 8103]).replace("fall: 1", "fall: 2");
     let revision = fleet.apply_and_wait(1, &spec);
     let after = wait_problem(&fleet, "server-down", is_s3);
-    let seconds = |problem: &v1::Problem| problem.since.as_ref().map(|at| at.seconds);
-    assert!(seconds(&after) <= seconds(&before), "{before:?} {after:?}");
+    let start_seconds = |problem: &v1::Problem| problem.since.as_ref().map(|since| since.seconds);
+    assert!(start_seconds(&after) <= start_seconds(&before), "{before:?} {after:?}");
     assert!(!after.cause.contains(&revision), "{after:?}");
 }
 
-/// Returns a copy of the HAProxy binary in `home`, which the test may replace.
+/// Returns the path of a copy of the HAProxy binary in `home`, creating it on first use. The test may replace the copy.
 fn copy_of_haproxy(home: &Path) -> PathBuf {
     let binary = home.join("bin/haproxy");
     if !binary.exists() {

@@ -10,7 +10,7 @@ use hafleet_tests::Fleet;
 use hafleet_tests::client::CommandOutput;
 use serde_json::Value;
 
-/// Unpacks the archive at `path`, and returns its contents by file name.
+/// Asserts that only the owner can access the archive at `path`, and returns its contents by file name.
 fn unpack(fleet: &Fleet, path: &Path) -> BTreeMap<String, String> {
     let mode = fs::metadata(path).expect("an archive").permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
@@ -42,7 +42,7 @@ fn bundle_is_complete_and_contains_no_secrets() {
     let spec = fleet.spec("first").replace("    raw:\n", secrets);
     assert!(spec.contains("geheim"), "{spec}");
     let revision = fleet.apply_and_wait(1, &spec);
-    // HAProxy quotes rejected lines in its errors, which end up in the audit log.
+    // Apply a line with an unclosed quote. HAProxy repeats the line in its error, which ends up in the audit log.
     let with_typo = spec.replace("geheim-basic\"", "geheim-refused");
     fleet.client().apply(&with_typo, &[]).expect_code(2);
 

@@ -312,7 +312,7 @@ fn documented_unit() -> String {
 fn documented_unit_is_a_subset_of_the_packaged_unit() {
     let packaged = host::repository_root().join("deploy/systemd").join(UNIT);
     let packaged = fs::read_to_string(packaged).expect("the packaged unit is readable");
-    let settings = |text: &str| {
+    let settings_with_sections = |text: &str| {
         let mut section = String::new();
         let mut entries = Vec::new();
         for line in text
@@ -326,7 +326,7 @@ fn documented_unit_is_a_subset_of_the_packaged_unit() {
         }
         entries
     };
-    let (documented, packaged) = (settings(&documented_unit()), settings(&packaged));
+    let (documented, packaged) = (settings_with_sections(&documented_unit()), settings_with_sections(&packaged));
     assert!(
         documented.contains(&"[Unit] StartLimitIntervalSec=0".to_owned()),
         "{documented:?}"

@@ -100,14 +100,14 @@ fn plan_exit_code_reports_changes() {
             .to_string();
         client.run(&[&["plan", &file][..], options].concat())
     };
-    let (same, other) = (fleet.spec("first"), fleet.spec("second"));
-    plan(&same, &["--exit-code"]).expect_code(0);
-    plan(&other, &["--exit-code"]).expect_code(5);
-    plan(&other, &["--exit-code", "--output", "json"]).expect_code(5);
-    plan(&other, &[]).expect_code(0);
+    let (unchanged_spec, changed_spec) = (fleet.spec("first"), fleet.spec("second"));
+    plan(&unchanged_spec, &["--exit-code"]).expect_code(0);
+    plan(&changed_spec, &["--exit-code"]).expect_code(5);
+    plan(&changed_spec, &["--exit-code", "--output", "json"]).expect_code(5);
+    plan(&changed_spec, &[]).expect_code(0);
     plan("version: 9\n", &["--exit-code"]).expect_code(2);
-    // A usage error exits with 2 even if an argument is spelled `check`. Only the `check` command itself exits with 3
-    // (UNKNOWN).
+    // A usage error exits with UNKNOWN only for the `check` command, not if another command has an argument named
+    // `check`.
     client
         .run(&["node", "drain", "check", "--wrong"])
         .expect_code(2);

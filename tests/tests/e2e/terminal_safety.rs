@@ -17,8 +17,8 @@ const ESCAPED_SEQUENCES: &str = "\\u001b]0;owned\\u0007\\u009b2J\\u202e";
 const EMPTY_SPEC: &str = "version: 1\n";
 
 #[track_caller]
-fn assert_no_control_characters(finished: &CommandOutput) {
-    let text = format!("{}{}", finished.stdout, finished.stderr);
+fn assert_no_control_characters(output: &CommandOutput) {
+    let text = format!("{}{}", output.stdout, output.stderr);
     let is_interpreted = |character: char| {
         let is_whitespace = ['\n', '\t'].contains(&character);
         (character.is_control() && !is_whitespace) || character == '\u{202e}'
@@ -68,7 +68,7 @@ fn untrusted_text_is_escaped() {
     for args in [
         &["dns", "release", CONTROL_SEQUENCES][..],
         &["node", "drain", CONTROL_SEQUENCES],
-        // The CLI rejects this one before it contacts an agent.
+        // The CLI rejects this command before it contacts an agent.
         &["server", "drain", CONTROL_SEQUENCES],
     ] {
         let rejected = client.run(args);
@@ -108,18 +108,18 @@ fn untrusted_text_is_escaped() {
         "JSON preserves the original text"
     );
 
-    let mut screen = Terminal::start(&client, 160, &["top", "--interval", "200ms"]);
-    screen.wait_for_text("app/s2");
+    let mut terminal = Terminal::start(&client, 160, &["top", "--interval", "200ms"]);
+    terminal.wait_for_text("app/s2");
     // Filter for the server, and open its last check result.
-    screen.press("/s2\r");
+    terminal.press("/s2\r");
     // HAProxy clears the result when the next check starts, so this needs retries.
     wait_until("the last check result is shown", FLEET_TIMEOUT, || {
-        screen.press("\r");
-        screen.screen().contains("owned\\u0007")
+        terminal.press("\r");
+        terminal.screen().contains("owned\\u0007")
     });
-    screen.press("q");
-    assert!(screen.wait_exit().success());
-    let raw_output = String::from_utf8_lossy(&screen.raw_output()).into_owned();
+    terminal.press("q");
+    assert!(terminal.wait_exit().success());
+    let raw_output = String::from_utf8_lossy(&terminal.raw_output()).into_owned();
     let sequences = ["\u{1b}]0;", "\u{9b}", "\u{202e}"];
     assert!(
         !sequences.iter().any(|code| raw_output.contains(code)),
@@ -130,7 +130,7 @@ fn untrusted_text_is_escaped() {
 #[test]
 #[ignore = "needs root"]
 fn destructive_commands_prompt_only_on_a_terminal() {
-    let (fleet, first) = Fleet::start_serving();
+    let (fleet, first_revision) = Fleet::start_serving();
     let client = fleet.client_for(1);
     let empty = fleet.scratch().file("empty.yaml", EMPTY_SPEC);
     let empty = empty.display().to_string();
@@ -175,12 +175,12 @@ fn destructive_commands_prompt_only_on_a_terminal() {
     assert!(runs_without_prompt(&[
         "server", "ready", "app/s0", "--wait"
     ]));
-    assert_eq!(fleet.spec_revision(1), first);
+    assert_eq!(fleet.spec_revision(1), first_revision);
     assert!(runs_without_prompt(&["server", "remove", "app/s0"]));
 
     // The command proceeds after a `y` or with `--yes`. JSON output and scripts never prompt.
     assert_eq!(answer_prompt(&apply, port_warning, "y\n"), Some(0));
-    let rollback = ["rollback", first.as_str()];
+    let rollback = ["rollback", first_revision.as_str()];
     client.run(&rollback).expect_code(0);
     assert!(runs_without_prompt(&[&apply[..], &["--yes"]].concat()));
     client.run(&rollback).expect_code(0);
@@ -188,8 +188,8 @@ fn destructive_commands_prompt_only_on_a_terminal() {
         &[&apply[..], &["--output", "json"]].concat()
     ));
     client.run(&rollback).expect_code(0);
-    let script = client.run(&apply).expect_code(0);
-    script.expect_stderr(&["warning: clients will lose port 8080", "--yes"]);
+    let scripted_apply = client.run(&apply).expect_code(0);
+    scripted_apply.expect_stderr(&["warning: clients will lose port 8080", "--yes"]);
     let left = client.run(&leave).expect_code(0);
     left.expect_stderr(&["warning: n1 will leave the fleet", "--yes"]);
 }

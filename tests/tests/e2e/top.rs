@@ -11,9 +11,9 @@ fn start_top(fleet: &Fleet, columns: u16, numbers: &[usize]) -> Terminal {
     Terminal::start(&client, columns, &["top", "--interval", "200ms"])
 }
 
-fn quit(mut screen: Terminal) {
-    screen.press("q");
-    let status = screen.wait_exit();
+fn quit(mut terminal: Terminal) {
+    terminal.press("q");
+    let status = terminal.wait_exit();
     assert!(status.success(), "{status}");
 }
 
@@ -28,20 +28,20 @@ fn overridden_servers(fleet: &Fleet) -> Vec<String> {
 #[ignore = "needs root"]
 fn keys_drain_and_ready_a_server() {
     let (fleet, _) = Fleet::start_serving();
-    let mut screen = start_top(&fleet, 120, &[1]);
+    let mut terminal = start_top(&fleet, 120, &[1]);
     for expected in ["3 nodes", "app/s0", "app/s1", "no check", "q quit"] {
-        screen.wait_for_text(expected);
+        terminal.wait_for_text(expected);
     }
-    screen.press("d");
-    screen.wait_for_text("drain app/s0 on all nodes? y/n");
+    terminal.press("d");
+    terminal.wait_for_text("drain app/s0 on all nodes? y/n");
     assert!(overridden_servers(&fleet).is_empty());
-    screen.press("y");
-    screen.wait_for_text("stored by");
+    terminal.press("y");
+    terminal.wait_for_text("stored by");
     assert_eq!(overridden_servers(&fleet), ["s0"]);
-    screen.wait_for_text("DRAIN");
-    screen.press("r");
-    screen.wait_for_text("return app/s0 to service on all nodes? y/n");
-    screen.press("y");
+    terminal.wait_for_text("DRAIN");
+    terminal.press("r");
+    terminal.wait_for_text("return app/s0 to service on all nodes? y/n");
+    terminal.press("y");
     wait_for("the override is removed", FLEET_TIMEOUT, || {
         let drained = overridden_servers(&fleet);
         drained
@@ -50,24 +50,24 @@ fn keys_drain_and_ready_a_server() {
             .ok_or(format!("{drained:?}"))
     });
     // Switch to the node view.
-    screen.press("1");
-    screen.wait_for_text("leader");
-    quit(screen);
+    terminal.press("1");
+    terminal.wait_for_text("leader");
+    quit(terminal);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn survives_losing_nodes_and_endpoints() {
     let (fleet, _) = Fleet::start_serving();
-    // The terminal is narrow, and the first of the two endpoints fails.
-    let screen = start_top(&fleet, 40, &[1, 2]);
-    screen.wait_for_text("3 nodes");
+    // The terminal is narrow. `top` can connect to nodes 1 and 2, and the agent of each is killed in turn.
+    let terminal = start_top(&fleet, 40, &[1, 2]);
+    terminal.wait_for_text("3 nodes");
     fleet.kill_agent(1);
-    screen.wait_for_text("no response: n1");
+    terminal.wait_for_text("no response: n1");
     fleet.restart_agent(1);
     fleet.kill_agent(2);
-    screen.wait_for_text("no response: n2");
-    quit(screen);
+    terminal.wait_for_text("no response: n2");
+    quit(terminal);
 }
 
 #[test]
@@ -83,9 +83,9 @@ fn json_output_is_one_snapshot_per_line() {
         "--interval",
         "200ms",
     ];
-    let finished = fleet.client().run(&args).expect_code(0);
-    let lines: Vec<_> = finished.stdout.lines().collect();
-    assert_eq!(lines.len(), 2, "{finished}");
+    let output = fleet.client().run(&args).expect_code(0);
+    let lines: Vec<_> = output.stdout.lines().collect();
+    assert_eq!(lines.len(), 2, "{output}");
     let snapshot: Value = serde_json::from_str(lines[1]).expect("JSON");
     assert_eq!(
         snapshot["nodes"].as_array().map(Vec::len),

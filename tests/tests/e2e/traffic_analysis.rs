@@ -26,7 +26,6 @@ fn start_load(fleet: &Fleet) -> Load {
     Load::start(fleet.outside(), LoadPlan { targets, rate: 60 })
 }
 
-/// Waits until the problem `id` is present or absent, as `is_present` specifies.
 fn wait_problem(fleet: &Fleet, id: &str, is_present: bool) -> Option<Problem> {
     let description = format!("{id} is reported: {is_present}");
     wait_for(&description, FLEET_TIMEOUT + FLEET_TIMEOUT, || {
@@ -45,8 +44,8 @@ fn change_that_breaks_routing_is_reported_and_rolled_back() {
     let fleet = Fleet::builder().start();
     let _server = fleet.start_servers([8101]);
     let client = fleet.client();
-    let good = client.apply(&spec_with_route(&fleet, "/", 8101), &["--wait", "30s"]);
-    let good = expect_committed(&good);
+    let applied = client.apply(&spec_with_route(&fleet, "/", 8101), &["--wait", "30s"]);
+    let good_revision = expect_committed(&applied);
     let load = start_load(&fleet);
     wait_for("all nodes have served requests", FLEET_TIMEOUT, || {
         let query = "lbs.all(lb, sum(lb.frontends.map(f, f.hrsp_2xx)) > 100)";
@@ -62,12 +61,12 @@ fn change_that_breaks_routing_is_reported_and_rolled_back() {
     assert_eq!(bad.code, Some(1), "{bad}");
     assert!(bad.stderr.contains("no route"), "{bad}");
     assert!(
-        bad.stderr.contains(&format!("rolled back to {good}")),
+        bad.stderr.contains(&format!("rolled back to {good_revision}")),
         "{bad}"
     );
     wait_problem(&fleet, "requests-unanswered", false);
 
-    // The server does not listen, and there is no health check to detect that.
+    // Nothing listens on port 8199, and there is no health check to detect that.
     let bad = client.apply(&spec_with_route(&fleet, "/", 8199), &options);
     assert_eq!(bad.code, Some(1), "{bad}");
     assert!(bad.stderr.contains("backend app"), "{bad}");
@@ -84,9 +83,9 @@ fn change_that_breaks_routing_is_reported_and_rolled_back() {
     assert_eq!(reported.level(), problem::Level::Critical, "{reported:?}");
     assert_eq!(reported.subject, "web");
     assert!(reported.cause.contains(&typo_revision), "{reported:?}");
-    let command: Vec<_> = reported.next_step.split(' ').skip(1).collect();
-    assert_eq!(command[0], "rollback", "{reported:?}");
-    client.run(&command).expect_code(0);
+    let suggested_args: Vec<_> = reported.next_step.split(' ').skip(1).collect();
+    assert_eq!(suggested_args[0], "rollback", "{reported:?}");
+    client.run(&suggested_args).expect_code(0);
     wait_problem(&fleet, "requests-unanswered", false);
     drop(load);
 }

@@ -14,7 +14,6 @@ use hafleet_tests::statsd::Statsd;
 use hafleet_tests::{Fleet, wait_for};
 use serde_json::Value;
 
-/// The ports of the HTTP frontend and the TCP frontend.
 const PORTS: [u16; 2] = [8080, 8081];
 
 /// Returns a spec with both frontends. `/app` succeeds, `/never` times out, and other paths match no route.
@@ -64,7 +63,6 @@ fn number_after(text: &str, prefix: &str) -> Option<f64> {
     rest[..end].replace(',', "").parse().ok()
 }
 
-/// Returns the connections, requests and errors in the dashboard row of node `id`.
 fn dashboard_row(page: &str, id: &str) -> Option<[f64; 3]> {
     let (_, row) = page.split_once(&format!("<th scope=\"row\">{id}</th>"))?;
     let mut cells = row.split("<td class=\"num").skip(1);
@@ -72,18 +70,18 @@ fn dashboard_row(page: &str, id: &str) -> Option<[f64; 3]> {
     Some([next()?, next()?, next()?])
 }
 
-/// Each interface's name, with the connections, requests and errors that it reports for node 1, if any.
+/// The counts that one interface reports for node 1. A count is `None` if the interface does not provide it.
 type Readings = Vec<(&'static str, [Option<f64>; 3])>;
 
 fn read_all_interfaces(fleet: &Fleet, identity: &Path, statsd: &Statsd) -> Readings {
     let json = |args: &[&str]| -> Value {
-        let finished = fleet.client().run(&[args, &["--output", "json"]].concat());
-        serde_json::from_str(finished.stdout.trim()).unwrap_or_default()
+        let output = fleet.client().run(&[args, &["--output", "json"]].concat());
+        serde_json::from_str(output.stdout.trim()).unwrap_or_default()
     };
-    let top = json(&["top", "--count", "1"]);
-    let top = |name: &str| top["nodes"][0][name].as_f64();
+    let top_snapshot = json(&["top", "--count", "1"]);
+    let top_field = |name: &str| top_snapshot["nodes"][0][name].as_f64();
     let query = json(&["query", "lbs.map(lb, [lb.connections, lb.errors])[0]"]);
-    let value = |index: usize| query[index].as_f64();
+    let query_element = |index: usize| query[index].as_f64();
     let detail = json(&["node", "show", "n1"]);
     let detail: v1::NodeDetail = serde_json::from_value(detail).unwrap_or_default();
     let connections = detail
@@ -96,11 +94,11 @@ fn read_all_interfaces(fleet: &Fleet, identity: &Path, statsd: &Statsd) -> Readi
             &format!("\nhafleet_client_{name}{{fleet=\"shop\",node=\"n1\"}} "),
         )
     };
-    let counted = |name: &str| Some(statsd.counter_total(&format!("hafleet.n1.{name}")));
+    let statsd_counter = |name: &str| Some(statsd.counter_total(&format!("hafleet.n1.{name}")));
     let dashboard = dashboard_row(&fetch_page(fleet, identity, "fleet"), "n1");
     vec![
-        ("top", [top("sessions"), None, top("errors")]),
-        ("query", [value(0), None, value(1)]),
+        ("top", [top_field("sessions"), None, top_field("errors")]),
+        ("query", [query_element(0), None, query_element(1)]),
         ("node show", [connections, None, None]),
         (
             "dashboard",
@@ -118,8 +116,8 @@ fn read_all_interfaces(fleet: &Fleet, identity: &Path, statsd: &Statsd) -> Readi
             "statsd",
             [
                 statsd.gauge("hafleet.n1.current_connections"),
-                counted("requests"),
-                counted("errors"),
+                statsd_counter("requests"),
+                statsd_counter("errors"),
             ],
         ),
     ]
@@ -137,7 +135,7 @@ fn all_interfaces_agree_across_a_reload() {
     });
     let fleet = fleet.start();
     let statsd = Statsd::start(fleet.node(1).namespace(), fleet.scratch());
-    let vic = fleet.ca().issue_user("vic", "viewer");
+    let viewer_identity = fleet.ca().issue_user("vic", "viewer");
     let _server = fleet.start_servers([8101]);
     let slow_address: SocketAddr = (fleet.outside_address(), 8102).into();
     let _slow_server = BackendServer::start_with_delay(
@@ -190,10 +188,11 @@ fn all_interfaces_agree_across_a_reload() {
         assert!(response.starts_with("HTTP/1.1 504"), "{response}");
     }
 
-    // Node 1 has 3 + 2 open connections, 3 + 30 + 10 + 4 + 2 requests, and 10 + 4 errors.
+    // Node 1 has 3 old and 2 new open connections. It served 3 TCP, 30 routed, 10 unrouted, 4 slow and 2 new requests,
+    // of which the unrouted and the slow ones are errors.
     let expected = [5.0, 49.0, 14.0];
     wait_for("all interfaces agree", FLEET_TIMEOUT, || {
-        let readings = read_all_interfaces(&fleet, &vic, &statsd);
+        let readings = read_all_interfaces(&fleet, &viewer_identity, &statsd);
         let is_correct = |(_, values): &(_, [Option<f64>; 3])| {
             let values = values.iter().zip(expected);
             values.clone().any(|(value, _)| value.is_some())
@@ -228,7 +227,7 @@ fn dashboard_totals_match_its_rows() {
         ));
     });
     let fleet = fleet.start();
-    let vic = fleet.ca().issue_user("vic", "viewer");
+    let viewer_identity = fleet.ca().issue_user("vic", "viewer");
     let _server = fleet.start_servers([8101]);
     fleet.wait_converged(&fleet.apply(1, &spec(&fleet, "first")));
     wait_for("all nodes have reported traffic", FLEET_TIMEOUT, || {
@@ -239,7 +238,7 @@ fn dashboard_totals_match_its_rows() {
                 let _ = connect_and_request(&fleet, number, PORTS[0], "/other");
             }
         }
-        let page = fetch_page(&fleet, &vic, "fleet");
+        let page = fetch_page(&fleet, &viewer_identity, "fleet");
         let rows: Option<Vec<_>> = ["n1", "n2", "n3"]
             .iter()
             .map(|id| dashboard_row(&page, id))

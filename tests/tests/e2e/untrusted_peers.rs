@@ -25,17 +25,17 @@ fn noise(length: usize) -> Vec<u8> {
 #[test]
 #[ignore = "needs root"]
 fn untrusted_callers_are_rejected_without_disruption() {
-    let (fleet, first) = Fleet::start_serving();
+    let (fleet, first_revision) = Fleet::start_serving();
     assert_foreign_user_is_rejected(&fleet);
     assert_client_certificate_is_required(&fleet);
     assert_user_cannot_call_peer_rpcs(&fleet);
-    assert_malformed_peer_input_is_harmless(&fleet, &first);
+    assert_malformed_peer_input_is_harmless(&fleet, &first_revision);
 }
 
 fn assert_foreign_user_is_rejected(fleet: &Fleet) {
-    for name in ["shop", "other"] {
+    for fleet_name in ["shop", "other"] {
         let foreign_ca =
-            TestCa::create(name, fleet.scratch().directory(&format!("foreign-{name}")));
+            TestCa::create(fleet_name, fleet.scratch().directory(&format!("foreign-{fleet_name}")));
         let identity = Some(foreign_ca.issue_user("mallory", "admin"));
         let client = CliClient {
             identity,
@@ -149,7 +149,7 @@ fn assert_malformed_peer_input_is_harmless(fleet: &Fleet, revision: &str) {
     let identity = sender.settings().identity_dir.clone();
     let raw_client = RawPeer::new(sender, &identity);
 
-    // Below gRPC: random bytes, without and with a preface, then an oversized HTTP/2 frame, then no data.
+    // Input that is not gRPC: random bytes without and with a preface, an oversized HTTP/2 frame, and no data at all.
     raw_client.send(target, &noise(20_000));
     raw_client.send(target, &[HTTP2_PREFACE, &noise(20_000)].concat());
     raw_client.send(
@@ -158,7 +158,6 @@ fn assert_malformed_peer_input_is_harmless(fleet: &Fleet, revision: &str) {
     );
     raw_client.send(target, b"");
 
-    // Protobuf by hand: 0x0a and 0x12 start fields 1 and 2. A stream opens with the sender's address.
     let address = format!("{}:{PORT}", sender.address()).into_bytes();
     let address_field = [
         &[0x0a, u8::try_from(address.len()).expect("a short address")][..],
@@ -180,7 +179,8 @@ fn assert_malformed_peer_input_is_harmless(fleet: &Fleet, revision: &str) {
         ]
         .concat()
     };
-    // Each entry is one stream: three lack a valid opening frame, and the rest send garbage after it.
+    // Each entry is a gossip stream, which must open with the sender's address. The first three do not, and the rest
+    // send garbage after that opening frame.
     let streams: Vec<Vec<Vec<u8>>> = vec![
         vec![noise(100)],
         vec![vec![]],

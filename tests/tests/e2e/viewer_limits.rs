@@ -8,8 +8,8 @@ use hafleet_api::v1::node_status::Liveness;
 use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::{CommandOutput, Fleet, wait_until};
 
-/// Returns a query with eight nested loops over 13 numbers. Without limits, seven such loops (239 bytes) blocked an
-/// agent for 8 s.
+/// Returns a query with eight nested loops over 13 numbers. Before evaluation was limited, a 239-byte query with seven
+/// such loops blocked an agent for 8 s.
 fn nested_loop_query() -> String {
     let loops: String = ('a'..='h')
         .map(|name| format!("[0,1,2,3,4,5,6,7,8,9,10,11,12].all({name},"))
@@ -27,11 +27,11 @@ fn exponential_query() -> String {
 fn runaway_queries_block_neither_gossip_nor_writes() {
     let (fleet, _) = Fleet::start_serving();
     let (leader, follower) = (fleet.wait_leader(), fleet.follower());
-    let term = || {
+    let current_term = || {
         let status = fleet.status_of(follower).expect("the agent responds");
         status.leadership.unwrap_or_default().term
     };
-    let before = term();
+    let term_before = current_term();
     let viewers = ["vic", "wim", "zoe"];
     for viewer in viewers {
         fleet.ca().issue_user(viewer, "viewer");
@@ -57,23 +57,23 @@ fn runaway_queries_block_neither_gossip_nor_writes() {
             assert_eq!(liveness, Some(Liveness::Live), "{status:#?}");
             handles.iter().all(ScopedJoinHandle::is_finished)
         });
-        for output in handles {
-            let output = output.join().expect("the command finishes");
+        for handle in handles {
+            let output = handle.join().expect("the command finishes");
             let text = format!("{}{}", output.stdout, output.stderr);
             let is_explained = text.contains("evaluation aborted") || text.contains("try again");
             assert!(is_explained && output.code == Some(3), "{output}");
         }
         fleet.wait_converged(&revision);
     });
-    assert_eq!(term(), before, "the queries must not cause a leader election");
+    assert_eq!(current_term(), term_before, "the queries must not cause a leader election");
 }
 
 /// Counts the `haproxy -c` processes in the namespace of node `number`.
 fn running_checks(fleet: &Fleet, number: usize) -> usize {
     let processes = fleet.node(number).namespace().processes().into_iter();
     let is_check = |pid: u32| {
-        let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-        line.split(|byte| *byte == 0).any(|word| word == b"-c")
+        let command_line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+        command_line.split(|byte| *byte == 0).any(|arg| arg == b"-c")
     };
     let checks = processes.filter(|process| process.program == "haproxy" && is_check(process.pid));
     checks.count()
@@ -83,7 +83,7 @@ fn running_checks(fleet: &Fleet, number: usize) -> usize {
 #[ignore = "needs root"]
 fn viewer_checks_are_serialized_and_do_not_block_admins() {
     let (fleet, _) = Fleet::start_serving();
-    let number = fleet.wait_leader();
+    let leader = fleet.wait_leader();
     let servers: String = (0..8_000)
         .map(|server| format!("      - {{name: s{server}, address: 192.0.2.1, port: 80}}\n"))
         .collect();
@@ -98,17 +98,17 @@ fn viewer_checks_are_serialized_and_do_not_block_admins() {
     let fleet = &fleet;
     thread::scope(|scope| {
         let check = |viewer| {
-            let (client, large) = (fleet.client_as(viewer, &[number]), &large);
+            let (client, large) = (fleet.client_as(viewer, &[leader]), &large);
             scope.spawn(move || client.run(&["spec", "check", large]))
         };
         let handles: Vec<_> = viewers.into_iter().map(check).collect();
         wait_until("a viewer's check is running", FLEET_TIMEOUT, || {
-            running_checks(fleet, number) > 0
+            running_checks(fleet, leader) > 0
         });
-        fleet.apply_and_wait(number, &fleet.spec("meanwhile"));
+        fleet.apply_and_wait(leader, &fleet.spec("meanwhile"));
         wait_until("all checks finish", FLEET_TIMEOUT, || {
             assert!(
-                running_checks(fleet, number) <= 1,
+                running_checks(fleet, leader) <= 1,
                 "at most one viewer's check may run at a time"
             );
             handles.iter().all(ScopedJoinHandle::is_finished)
@@ -118,7 +118,7 @@ fn viewer_checks_are_serialized_and_do_not_block_admins() {
         };
         let outputs = handles
             .into_iter()
-            .map(|output| output.join().expect("the command finishes"));
+            .map(|handle| handle.join().expect("the command finishes"));
         let outputs: Vec<_> = outputs.collect();
         assert!(outputs.iter().all(is_acceptable), "{outputs:?}");
         assert!(

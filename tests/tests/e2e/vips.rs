@@ -27,7 +27,8 @@ fn spec(fleet: &Fleet) -> String {
     format!("{spec}addresses: [{{ip: {ipv4_vip}}}, {{ip: '{IPV6_VIP}'}}]\n")
 }
 
-/// Waits until exactly one node holds `address`, is one of `numbers` and responds on that address. Returns its number.
+/// Waits until `address` responds and is held by exactly one node, which must be in `numbers`. Returns that node's
+/// number.
 fn wait_for_holder(fleet: &Fleet, address: IpAddr, numbers: &[usize]) -> usize {
     wait_for("one node holds the VIP", FLEET_TIMEOUT, || {
         let holders = fleet.holders_of(address);
@@ -124,20 +125,20 @@ fn vip_fails_over_to_a_healthy_node() {
         IpAddr::from(FREE_ADDRESSES[0]),
         IPV6_VIP.parse().expect("an address"),
     );
-    let all = fleet.node_numbers();
+    let all_nodes = fleet.node_numbers();
     // Once every node is eligible, the VIPs are spread over two nodes and no further failover is pending.
     wait_for("the VIPs are on different nodes", FLEET_TIMEOUT, || {
         let [ipv4_holder, ipv6_holder] =
-            [ipv4_vip, ipv6_vip].map(|address| wait_for_holder(&fleet, address, &all));
+            [ipv4_vip, ipv6_vip].map(|address| wait_for_holder(&fleet, address, &all_nodes));
         (ipv4_holder != ipv6_holder)
             .then_some(())
             .ok_or("one node holds both")
     });
-    let first_holder = wait_for_holder(&fleet, ipv4_vip, &all);
+    let first_holder = wait_for_holder(&fleet, ipv4_vip, &all_nodes);
     wait_for_problem(&fleet, "address-not-served", false);
     wait_for_problem(&fleet, "address-nowhere", false);
 
-    // A drained node holds no VIP, and a single VIP does not fail back automatically.
+    // Draining a node moves its VIPs to other nodes. Undraining it does not move the IPv4 VIP back.
     let id = fleet.node(first_holder).id().to_owned();
     let others = fleet.all_except(&[first_holder]);
     let drained = fleet.client().run(&["node", "drain", &id]);
@@ -183,7 +184,7 @@ fn vip_fails_over_to_a_healthy_node() {
     fleet.node(second_holder).wait_single_haproxy().kill();
     let third_holder = wait_for_holder(&fleet, ipv4_vip, &fleet.all_except(&[second_holder]));
     fleet.unplug(third_holder);
-    let last = fleet.all_except(&[second_holder, third_holder]);
+    let remaining_nodes = fleet.all_except(&[second_holder, third_holder]);
     let started = Instant::now();
     wait_for("another node responds", FLEET_TIMEOUT, || {
         let target = SocketAddr::new(ipv4_vip, 80);
@@ -191,7 +192,7 @@ fn vip_fails_over_to_a_healthy_node() {
             .map_err(|error| error.to_string())
     });
     assert!(
-        fleet.holders_of(ipv4_vip).contains(&last[0]),
+        fleet.holders_of(ipv4_vip).contains(&remaining_nodes[0]),
         "after {:?}",
         started.elapsed()
     );

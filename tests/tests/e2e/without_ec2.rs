@@ -32,8 +32,8 @@ fn demo_serves_and_rejects_specs_that_need_ec2() {
         let rejected = client.run(command).expect_failure(2, &REMEDY);
         rejected.expect_stderr(&["backends[0].sources[0].ec2"]);
     }
-    for node in [11, 12, 13] {
-        demo.assert_serves(node);
+    for last_octet in [11, 12, 13] {
+        demo.assert_serves(last_octet);
     }
     demo.interrupt();
     demo.wait_exit();
@@ -61,15 +61,15 @@ fn version_names_the_missing_feature() {
         let output = Command::new(binary).arg("--version").output().unwrap();
         String::from_utf8(output.stdout).unwrap()
     };
-    let full = format!("hafleet {}", env!("CARGO_PKG_VERSION"));
-    assert_eq!(version(hafleet_binary()), format!("{full}\n"));
+    let base_version = format!("hafleet {}", env!("CARGO_PKG_VERSION"));
+    assert_eq!(version(hafleet_binary()), format!("{base_version}\n"));
     assert_eq!(
         version(hafleet_without_ec2()),
-        format!("{full} (without ec2)\n")
+        format!("{base_version} (without ec2)\n")
     );
 }
 
-/// Waits until node `number` reports that no node leads, and that it lacks the feature.
+/// Waits until node `number` reports that there is no leader, and that the missing feature makes it unfit to lead.
 fn wait_leaderless(fleet: &Fleet, number: usize) {
     wait_for("the node declines to lead", FLEET_TIMEOUT, || {
         let status = fleet.status_of(number)?;
@@ -100,7 +100,7 @@ backends: [{{name: app, health_check: {{type: tcp}}, sources: [{{ec2: {{tags: {{
         fleet.node(1).traffic_address().port()
     );
     fleet.apply_and_wait(1, &spec);
-    // The lowest IDs would normally win the election.
+    // Switch nodes 1 and 2 to the binary without `ec2`. Their lower IDs would normally win the election over node 3.
     for number in [1, 2] {
         fleet.node_mut(number).settings_mut().binary = hafleet_without_ec2();
         fleet.restart_agent(number);
@@ -112,7 +112,7 @@ backends: [{{name: app, health_check: {{type: tcp}}, sources: [{{ec2: {{tags: {{
     fleet.apply_and_wait(1, &format!("{spec}# applied through a follower\n"));
     fleet.wait_routes_to_names(&fleet.node_numbers(), &[&instance]);
 
-    // Two of three nodes are a quorum, and still elect no leader.
+    // Nodes 1 and 2 are a quorum, but elect no leader, because neither can run EC2 discovery.
     fleet.kill_agent(3);
     wait_leaderless(&fleet, 1);
     wait_leaderless(&fleet, 2);
@@ -122,7 +122,7 @@ backends: [{{name: app, health_check: {{type: tcp}}, sources: [{{ec2: {{tags: {{
     });
     fleet.wait_routes_to_names(&fleet.node_numbers(), &[&instance]);
 
-    // Once the spec no longer needs EC2, the remaining node without the feature may lead.
+    // Node 2 gets the full binary and removes EC2 from the spec. After that, node 1 may lead without the feature.
     fleet.node_mut(2).settings_mut().binary = hafleet_binary();
     fleet.restart_agent(2);
     assert_eq!(fleet.wait_leader(), 2);

@@ -5,11 +5,11 @@ use hafleet_tests::Fleet;
 use hafleet_tests::fleet::expect_committed;
 
 fn revisions(fleet: &Fleet) -> Vec<v1::RevisionInfo> {
-    let finished = fleet
+    let output = fleet
         .client()
         .run(&["spec", "history", "--output", "json"])
         .expect_code(0);
-    finished.json::<v1::ListSpecHistoryResponse>().revisions
+    output.json::<v1::ListSpecHistoryResponse>().revisions
 }
 
 #[test]
@@ -118,16 +118,16 @@ fn plan_reports_each_nodes_action_without_applying() {
     let on_all_nodes =
         |change: &str| ["n1", "n2", "n3"].map(|id| (id.to_owned(), change.to_owned()));
 
-    let same = plan(&fleet.spec("first"));
+    let unchanged_plan = plan(&fleet.spec("first"));
     assert_eq!(
-        (same.base_revision.as_str(), same.diff.as_str()),
+        (unchanged_plan.base_revision.as_str(), unchanged_plan.diff.as_str()),
         (revision.as_str(), "")
     );
-    assert_eq!(changes(&same), on_all_nodes("nothing"));
+    assert_eq!(changes(&unchanged_plan), on_all_nodes("nothing"));
 
-    let other = plan(&fleet.spec("second"));
-    assert!(other.diff.contains("x-marker second"), "{other:?}");
-    assert_eq!(changes(&other), on_all_nodes("reload"), "{other:?}");
+    let changed_plan = plan(&fleet.spec("second"));
+    assert!(changed_plan.diff.contains("x-marker second"), "{changed_plan:?}");
+    assert_eq!(changes(&changed_plan), on_all_nodes("reload"), "{changed_plan:?}");
     assert_eq!(revisions(&fleet).len(), 1);
     fleet.assert_serves(1, "first");
 }
@@ -153,11 +153,11 @@ fn one_of_many_conditional_writes_wins() {
     let count_with_code = |code| {
         results
             .iter()
-            .filter(move |finished| finished.code == Some(code))
+            .filter(move |output| output.code == Some(code))
             .count()
     };
-    for finished in &results {
-        assert!(matches!(finished.code, Some(0 | 3)), "{finished}");
+    for output in &results {
+        assert!(matches!(output.code, Some(0 | 3)), "{output}");
     }
     assert_eq!((count_with_code(0), count_with_code(3)), (1, 8));
     assert_eq!(revisions(&fleet).len(), 2);
@@ -199,25 +199,25 @@ fn rejected_writes_change_nothing() {
         .run(&["spec", "get", "newest"])
         .expect_failure(2, &["newest", "TERM.SEQUENCE"]);
 
-    let missing = fleet
+    let unknown_backend_spec = fleet
         .spec("third")
         .replace("default_backend: app", "default_backend: application");
-    let rejected = client.apply(&missing, &[]).expect_code(2);
+    let rejected = client.apply(&unknown_backend_spec, &[]).expect_code(2);
     rejected.expect_stderr(&["spec.yaml:", "frontends[0].default_backend", "application"]);
-    let unknown = fleet
+    let unknown_field_spec = fleet
         .spec("third")
         .replace("default_backend", "defaultbackend");
-    let rejected = client.apply(&unknown, &[]).expect_code(2);
+    let rejected = client.apply(&unknown_field_spec, &[]).expect_code(2);
     rejected.expect_stderr(&[
         "spec.yaml:6:",
         "defaultbackend",
         "Did you mean",
         "default_backend",
     ]);
-    let misspelled = fleet
+    let invalid_raw_line_spec = fleet
         .spec("third")
         .replace("set-header x-marker", "set-heather x-marker");
-    let rejected = client.apply(&misspelled, &[]).expect_code(2);
+    let rejected = client.apply(&invalid_raw_line_spec, &[]).expect_code(2);
     rejected.expect_stderr(&["spec.yaml:8:", "frontends[0].raw[0]", "set-heather"]);
 
     fleet.ca().issue_user("eve", "viewer");
@@ -332,21 +332,21 @@ fn spec_that_fails_a_routing_test_is_rejected() {
         spec.replace("\nbackends:\n", "\nbackends:\n  - {name: other}\n")
     };
     fleet.apply_and_wait(1, &with_route("b.test"));
-    // Routing tests run even if the change needs no reload, and HAProxy is certain to accept it.
+    // Routing tests run even for a route change that needs no reload, and that HAProxy is certain to accept.
     let rejected = client.apply(&with_route("a.test"), &[]);
     rejected.expect_failure(2, &["expected backend app, got backend other"]);
     fleet.apply_and_wait(1, &with_test("first", "app"));
 
     let mismatch =
         "expected backend other, got backend app, decided by frontends[0].default_backend";
-    // They also run if only the tests change.
+    // Routing tests also run if only the `tests` section changes.
     let rejected = client.apply(&with_test("first", "other"), &[]);
     rejected.expect_failure(2, &[mismatch]);
-    let misrouted = with_test("second", "other");
-    let rejected = client.apply(&misrouted, &[]);
+    let failing_spec = with_test("second", "other");
+    let rejected = client.apply(&failing_spec, &[]);
     rejected.expect_failure(2, &["tests[0]", mismatch, "--without-tests"]);
     fleet.assert_serves(1, "first");
-    let passed = client.apply(&misrouted, &["--without-tests", "--wait", "30s"]);
+    let passed = client.apply(&failing_spec, &["--without-tests", "--wait", "30s"]);
     passed.expect_code(0);
 
     // Server edits skip routing tests, because servers do not affect the choice of backend.

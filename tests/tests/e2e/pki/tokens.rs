@@ -15,8 +15,7 @@ use tonic::Code;
 
 use super::{certificate_of, path_str, pki, wait_dead};
 
-/// Configures the agent with its own intermediate CA, which is valid for `valid_for`.
-fn add_intermediate_ca(settings: &mut AgentSettings, valid_for: &str) {
+fn add_intermediate_ca(settings: &mut AgentSettings, lifetime: &str) {
     let ca_directory = settings.identity_dir.with_file_name("authority");
     let output = Command::new(hafleet_binary())
         .args([
@@ -25,7 +24,7 @@ fn add_intermediate_ca(settings: &mut AgentSettings, valid_for: &str) {
             "--node",
             &settings.id,
             "--valid-for",
-            valid_for,
+            lifetime,
         ])
         .arg("--authority")
         .arg(ca_directory)
@@ -108,12 +107,12 @@ fn node_joins_with_a_token_and_renews_automatically() {
     let identity = identity_dir(&fleet, "n4");
     let joined = join(&fleet, &token, &identity, &[]).expect_code(0);
     assert!(joined.stdout.contains("node n4"), "{joined}");
-    let serial = |path: &Path| {
+    let read_serial = |path: &Path| {
         let pem = fs::read_to_string(path.join("cert.pem")).expect("a certificate");
         let details = hafleet_identity::certificate::parse_pem(&pem).expect("a certificate");
         details.serial.to_string()
     };
-    let first_serial = serial(&identity);
+    let first_serial = read_serial(&identity);
     fleet
         .node_mut(4)
         .settings_mut()
@@ -122,14 +121,14 @@ fn node_joins_with_a_token_and_renews_automatically() {
     fleet.node(4).start_agent();
     fleet.wait_formed();
     fleet.apply_and_wait(4, &fleet.spec("joined"));
-    // n2's intermediate CA expires soon, and so does the certificate that it issued. The other CA issues a long-lived
-    // replacement.
+    // n2's intermediate CA expires soon, and so does the certificate that it issued. n1's CA issues a long-lived
+    // replacement. The field `ending` means that a certificate expires soon.
     wait_until("the expiring certificate is renewed", FLEET_TIMEOUT, || {
         let certificate = certificate_of(&fleet, 4);
         certificate.serial != first_serial && !certificate.ending && certificate.error.is_empty()
     });
     assert_ne!(
-        serial(&identity),
+        read_serial(&identity),
         first_serial,
         "the renewed certificate is saved"
     );
@@ -163,9 +162,8 @@ fn node_joins_with_a_token_and_renews_automatically() {
         "{joins:?}"
     );
 
-    // The audit log has every certificate that the node was issued, although the root CA's ledger does not. The node's
-    // name is enough to revoke them.
-    let last_serial = serial(&identity);
+    // The audit log records the serial of every certificate that n4 obtained from the fleet.
+    let last_serial = read_serial(&identity);
     let is_audited = |method: &str, serial: &str| {
         let mut records = audit.records.iter();
         records.any(|record| record.method == method && record.serial == serial)
@@ -174,15 +172,16 @@ fn node_joins_with_a_token_and_renews_automatically() {
     assert!(is_audited("RenewCertificate", &last_serial), "{audit:?}");
     // A certificate that is far from expiry is not renewed, whoever requests it.
     let raw_client = RawPeer::new(fleet.node(4), &identity);
-    let early = raw_client.call(
+    let early_renewal = raw_client.call(
         fleet.node(1),
         "/hafleet.v1.Admin/RenewCertificate",
         vec![vec![]],
     );
-    let early = early.expect_err("an early renewal is rejected");
-    assert_eq!(early.code(), Code::FailedPrecondition, "{early:?}");
-    assert!(early.message().contains("last third"), "{early:?}");
+    let rejection = early_renewal.expect_err("an early renewal is rejected");
+    assert_eq!(rejection.code(), Code::FailedPrecondition, "{rejection:?}");
+    assert!(rejection.message().contains("last third"), "{rejection:?}");
 
+    // Without n4's entries in the root CA's ledger, revoking by name needs `--publish`, which consults the fleet.
     let old_token = self::create_token(&fleet, &["--node", "n4"]);
     let ca_directory = fleet.ca().directory();
     let ledger = fs::read_to_string(ca_directory.join("issued.jsonl")).expect("the ledger is readable");
@@ -201,9 +200,9 @@ fn node_joins_with_a_token_and_renews_automatically() {
         .expect_failure(3, &["revoked after the token was created"]);
     // Certificates issued after the revocation are valid immediately, and come with the revocation list.
     let new_token = self::create_token(&fleet, &["--node", "n4"]);
-    let by_token = identity_dir(&fleet, "by-token");
-    join(&fleet, &new_token, &by_token, &[]).expect_code(0);
-    assert!(by_token.join("revocations.pem").exists());
+    let joined_identity = identity_dir(&fleet, "by-token");
+    join(&fleet, &new_token, &joined_identity, &[]).expect_code(0);
+    assert!(joined_identity.join("revocations.pem").exists());
     let reissued = identity_dir(&fleet, "reissued");
     let address = fleet.node(4).address().to_string();
     let args = [
@@ -223,7 +222,6 @@ fn node_joins_with_a_token_and_renews_automatically() {
     fleet.wait_formed();
 }
 
-/// Removes the lines of `text` that contain `needle`.
 fn without_lines(text: &str, needle: &str) -> String {
     let lines = text.lines().filter(|line| !line.contains(needle));
     lines.map(|line| format!("{line}\n")).collect()
@@ -235,7 +233,7 @@ fn invalid_tokens_are_rejected_with_a_reason() {
     let fleet = fleet_with_pending_node();
     let expired = create_token(&fleet, &["--node", "n4", "--for", "1s"]);
     let valid = create_token(&fleet, &["--node", "n4"]);
-    let unnamed = create_token(&fleet, &[]);
+    let for_any_node = create_token(&fleet, &[]);
     let expect_rejection = |token: &str, args: &[&str], code: i32, message: &str| {
         let out = identity_dir(&fleet, "rejected");
         join(&fleet, token, &out, args).expect_failure(code, &[message]);
@@ -249,33 +247,33 @@ fn invalid_tokens_are_rejected_with_a_reason() {
         3,
         "does not grant the address 10.77.0.99",
     );
-    expect_rejection(&unnamed, &[], 2, "--node");
-    expect_rejection(&unnamed, &["--node", "n1"], 3, "node n1 already exists");
-    let change = |change: &dyn Fn(&mut JoinToken)| {
+    expect_rejection(&for_any_node, &[], 2, "--node");
+    expect_rejection(&for_any_node, &["--node", "n1"], 3, "node n1 already exists");
+    let tampered_token = |tampered_token: &dyn Fn(&mut JoinToken)| {
         let mut token = valid.parse::<JoinToken>().expect("a token");
-        change(&mut token);
+        tampered_token(&mut token);
         token.to_text().expose().to_owned()
     };
-    let other_fleet = change(&|token| {
+    let other_fleet = tampered_token(&|token| {
         token.fleet = hafleet_model::FleetName::new("other").expect("a name");
     });
     expect_rejection(&other_fleet, &[], 3, "another fleet");
-    let other_ca = change(&|token| token.root_ca_digest = hafleet_model::Digest::of(b"other"));
+    let other_ca = tampered_token(&|token| token.root_ca_digest = hafleet_model::Digest::of(b"other"));
     expect_rejection(&other_ca, &[], 3, "another CA");
     let other_secret =
-        change(&|token| token.secret = hafleet_model::secrets::Confidential::new("x"));
+        tampered_token(&|token| token.secret = hafleet_model::secrets::Confidential::new("x"));
     expect_rejection(&other_secret, &[], 3, "unknown token");
     let parse = |token: &str| token.parse::<JoinToken>().expect("a token");
     wait_until("the token has expired", FLEET_TIMEOUT, || {
         jiff::Timestamp::now() > parse(&expired).expires_at
     });
     expect_rejection(&expired, &[], 3, "the token expired at");
-    let id = parse(&unnamed).id;
+    let id = parse(&for_any_node).id;
     fleet
         .client_for(3)
         .run(&["pki", "token", "remove", &id])
         .expect_code(0);
-    expect_rejection(&unnamed, &["--node", "n4"], 3, "unknown token");
+    expect_rejection(&for_any_node, &["--node", "n4"], 3, "unknown token");
     let removed_again = fleet.client_for(3).run(&["pki", "token", "remove", &id]);
     removed_again.expect_failure(1, &[&id]);
 

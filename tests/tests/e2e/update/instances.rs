@@ -1,4 +1,4 @@
-//! Selection of instances and regions, and the AWS credential chain.
+//! Tests of how `hafleet compat update` selects instances and regions, and finds AWS credentials.
 
 use std::io::{Read as _, Write as _};
 use std::net::SocketAddr;
@@ -93,8 +93,8 @@ fn queries_all_regions_by_default() {
     fixture.cloud.clear_fault();
     update(&["--region", REGION]).expect_code(0);
 
-    // Without permission to list regions, the fallback is the instance's own region, and this machine is not an
-    // instance.
+    // If listing regions is denied, the command falls back to the region of the EC2 instance that it runs on. This
+    // machine is not an instance, so the command fails.
     fixture.cloud.proxy().set_fault(AwsFault::RegionsDenied);
     update(&[]).expect_failure(2, &["AWS_REGION"]);
     fixture.expect_served(&[&local_instance]);
@@ -120,7 +120,7 @@ fn region_that_supplied_servers_is_never_skipped() {
         update(&[]).expect_failure(3, &["ap-south-1", "nothing was changed", "--region"]);
         fixture.expect_served(&[&local_instance, &remote_instance]);
     }
-    // Once the operator has dropped the region, it is skipped like any other that rejects the request.
+    // After an update with `--region`, `ap-south-1` supplies no servers any more, so later updates may skip it.
     update(&["--region", REGION]).expect_code(0);
     update(&[]).expect_code(0);
     fixture.expect_served(&[&local_instance]);
@@ -128,14 +128,14 @@ fn region_that_supplied_servers_is_never_skipped() {
 
 /// Starts a mock of the instance metadata and container credential endpoints, which matches requests by path suffix.
 fn start_metadata_server() -> SocketAddr {
-    let key = format!(
+    let credentials = format!(
         r#"{{"Code":"Success","Type":"AWS-HMAC","AccessKeyId":"{ACCESS_KEY_ID}","SecretAccessKey":"s","Token":"t","Expiration":"2099-01-01T00:00:00Z","LastUpdated":"2026-01-01T00:00:00Z"}}"#
     );
     let responses = [
         ("/latest/api/token", "token".to_owned()),
         ("/placement/region", REGION.to_owned()),
         ("/security-credentials/", "hafleet".to_owned()),
-        ("/hafleet", key),
+        ("/hafleet", credentials),
     ];
     let listener = listen();
     let address = listener.local_addr().unwrap();
@@ -179,7 +179,8 @@ fn uses_the_standard_aws_credential_and_region_chain() {
         .env("AWS_PROFILE", "shop");
     fixture.run(with_profile).expect_code(0);
 
-    // An `aws login` session has to be exported by the `aws` command, for which a file stands in here.
+    // hafleet cannot use an `aws login` session directly, but accepts one that a `credential_process` exports (here,
+    // `cat`).
     let key =
         format!(r#"{{"Version": 1, "AccessKeyId": "{ACCESS_KEY_ID}", "SecretAccessKey": "s"}}"#);
     let key = fixture.scratch.file("key.json", &key);

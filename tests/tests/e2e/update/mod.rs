@@ -1,5 +1,5 @@
-//! `hafleet compat update`, the replacement for the cron script, against a mock EC2 and a real HAProxy on a Unix
-//! socket. No fleet is involved.
+//! `hafleet compat update` (also `hafleet update`), which replaces the haproxy-autoscale cron script: it renders a
+//! template with EC2 instances and reloads HAProxy. The tests use a mock EC2 and a real HAProxy, but no fleet.
 
 mod instances;
 mod processes;
@@ -47,9 +47,9 @@ impl UpdateFixture {
     /// Creates a fixture with one instance in the group `web`. Also returns the IDs of the group and the instance.
     fn with_instance() -> (Self, String, String) {
         let fixture = Self::new();
-        let web = fixture.cloud.add_security_group("web");
-        let instance = fixture.cloud.launch_instance(&web, &[]);
-        (fixture, web, instance)
+        let web_group = fixture.cloud.add_security_group("web");
+        let instance = fixture.cloud.launch_instance(&web_group, &[]);
+        (fixture, web_group, instance)
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -153,7 +153,6 @@ fn sorted<'i>(ids: &[&'i str]) -> Vec<&'i str> {
     ids
 }
 
-/// Binds a free loopback port.
 fn listen() -> TcpListener {
     TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap()
 }
@@ -186,7 +185,7 @@ impl Drop for UpdateFixture {
 
 #[test]
 fn reloads_haproxy_only_when_instances_change() {
-    let (fixture, web, instance) = UpdateFixture::with_instance();
+    let (fixture, web_group, instance) = UpdateFixture::with_instance();
     let first = fixture.update(&WEB_GROUP_ARGS).expect_code(0);
     assert!(first.stdout.contains("HAProxy started"), "{first}");
     fixture.expect_served(&[&instance]);
@@ -203,7 +202,7 @@ fn reloads_haproxy_only_when_instances_change() {
     let metadata = fs::metadata(fixture.path("haproxy.cfg")).unwrap();
     assert_eq!((fixture.pid(), metadata.ino()), (Some(pid), inode));
 
-    let second_instance = fixture.cloud.launch_instance(&web, &[]);
+    let second_instance = fixture.cloud.launch_instance(&web_group, &[]);
     let changed = fixture.update(&WEB_GROUP_ARGS).expect_code(0);
     assert!(changed.stdout.contains("HAProxy reloaded"), "{changed}");
     fixture.expect_served(&[&instance, &second_instance]);
@@ -219,7 +218,7 @@ fn reloads_haproxy_only_when_instances_change() {
 
 #[test]
 fn failed_update_changes_nothing() {
-    let (fixture, web, instance) = UpdateFixture::with_instance();
+    let (fixture, web_group, instance) = UpdateFixture::with_instance();
     fixture.update(&WEB_GROUP_ARGS).expect_code(0);
     let (before, pid) = (fixture.config(), fixture.pid());
     let expect_unchanged = || {
@@ -227,7 +226,7 @@ fn failed_update_changes_nothing() {
         fixture.expect_served(&[&instance]);
     };
 
-    fixture.cloud.launch_instance(&web, &[]);
+    fixture.cloud.launch_instance(&web_group, &[]);
     for (fault, code, message) in [
         (AwsFault::Down, 4, "is unreachable"),
         (AwsFault::Throttled, 4, "RequestLimitExceeded"),
@@ -308,13 +307,13 @@ backend servers
         fixture.path("web.sock").display()
     );
     fs::write(fixture.path("haproxy.j2"), template.replace('\n', "\r\n")).unwrap();
-    let update = ["--security-group", "web", "--safe-mode", "--region", REGION];
+    let base_args = ["--security-group", "web", "--safe-mode", "--region", REGION];
     // The instance has only just been launched, so `--delay` excludes it.
     fixture
-        .update(&[&update[..], &["--delay", "3600"]].concat())
+        .update(&[&base_args[..], &["--delay", "3600"]].concat())
         .expect_failure(3, &["no running instance"]);
     wait_for("the instance is two seconds old", WAIT_TIMEOUT, || {
-        let result = fixture.update(&[&update[..], &["--delay", "2", "--sleep", "0"]].concat());
+        let result = fixture.update(&[&base_args[..], &["--delay", "2", "--sleep", "0"]].concat());
         match result.code {
             Some(0) => Ok(()),
             _ => Err(result),
@@ -328,7 +327,7 @@ backend servers
     assert!(fixture.config().contains(&server), "{}", fixture.config());
 
     fs::write(fixture.path("haproxy.j2"), "global\n<% import os %>\n").unwrap();
-    fixture.expect_failure(&update, 2, &["haproxy.j2:2", "Python is not run"]);
+    fixture.expect_failure(&base_args, 2, &["haproxy.j2:2", "Python is not run"]);
     fixture.expect_failure(
         &["--security-group", "web", "--eip", "192.0.2.1"],
         2,
@@ -338,7 +337,7 @@ backend servers
 
 #[test]
 fn interval_mode_survives_faults_and_exits_on_sigterm() {
-    let (fixture, web, instance) = UpdateFixture::with_instance();
+    let (fixture, web_group, instance) = UpdateFixture::with_instance();
     fixture.cloud.start_outage();
     let mut child = fixture
         .command(&["--security-group", "web", "--interval", "200ms"])
@@ -360,7 +359,7 @@ fn interval_mode_survives_faults_and_exits_on_sigterm() {
     fixture.cloud.clear_fault();
     wait_served(&[&instance]);
     fixture.cloud.proxy().set_fault(AwsFault::Throttled);
-    let second_instance = fixture.cloud.launch_instance(&web, &[]);
+    let second_instance = fixture.cloud.launch_instance(&web_group, &[]);
     fixture.cloud.clear_fault();
     wait_served(&[&instance, &second_instance]);
     let process = Process::find(child.id()).unwrap();

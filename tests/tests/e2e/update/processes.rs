@@ -23,7 +23,8 @@ use super::{UpdateFixture, WAIT_TIMEOUT, WEB_GROUP_ARGS, listen, request_ids};
 fn failed_reload_is_retried() {
     let (fixture, _, instance) = UpdateFixture::with_instance();
     let bind = |address| format!("bind {address}");
-    // With `-sf`, the old process releases its sockets, and cannot get Unix sockets back. This test therefore uses TCP.
+    // During a reload (`-sf`) the old process releases its sockets, and cannot rebind Unix sockets if the reload fails.
+    // Use TCP.
     let address = listen().local_addr().unwrap();
     let expect_served = || {
         let stream = TcpStream::connect(address).unwrap();
@@ -69,10 +70,10 @@ fn with_environment_of(source: &Command, program: &OsStr) -> Command {
 struct SupervisedHaproxy(Child);
 
 impl SupervisedHaproxy {
-    fn start(fixture: &UpdateFixture, mode: &str) -> Self {
+    fn start(fixture: &UpdateFixture, mode_flag: &str) -> Self {
         let child = Command::new("haproxy")
             .current_dir(fixture.path(""))
-            .args([mode, "-f", "haproxy.cfg", "-p", "haproxy.pid"])
+            .args([mode_flag, "-f", "haproxy.cfg", "-p", "haproxy.pid"])
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn()
@@ -97,7 +98,7 @@ impl Drop for SupervisedHaproxy {
 fn master_is_reloaded_and_foreground_process_is_left_alone() {
     let (fixture, web, instance) = UpdateFixture::with_instance();
     fixture.update(&WEB_GROUP_ARGS).expect_code(0);
-    // Keep the generated file, but replace the process with one that the command did not start.
+    // Keep the generated file, but replace the daemon with a foreground process (`-db`), which cannot be reloaded.
     let daemon = Process::find(fixture.pid().unwrap()).unwrap();
     daemon.signal(Signal::KILL);
     wait_until("the daemon exits", WAIT_TIMEOUT, || {
@@ -117,6 +118,7 @@ fn master_is_reloaded_and_foreground_process_is_left_alone() {
     drop(foreground);
     let _ = fs::remove_file(fixture.path("haproxy.pid"));
 
+    // In master-worker mode (`-W`), each update reloads through the same master. The second update has a new instance.
     let master = SupervisedHaproxy::start(&fixture, "-W");
     let master_pid = master.0.id();
     for added in [None, Some(fixture.cloud.launch_instance(&web, &[]))] {
@@ -152,11 +154,11 @@ fn master_is_reloaded_and_foreground_process_is_left_alone() {
     let mut command = with_environment_of(&update, hafleet_binary().as_os_str());
     let arguments: Vec<_> = update.get_args().map(ToOwned::to_owned).collect();
     let other_config = fixture.path("other.cfg");
-    let swap = |argument: OsString| match argument == fixture.path("haproxy.cfg") {
+    let replace_config_path = |argument: OsString| match argument == fixture.path("haproxy.cfg") {
         true => other_config.clone().into_os_string(),
         false => argument,
     };
-    command.args(arguments.into_iter().map(swap));
+    command.args(arguments.into_iter().map(replace_config_path));
     fixture
         .run(command)
         .expect_failure(3, &["haproxy.cfg", "other.cfg", "--output"]);
@@ -202,12 +204,11 @@ fn preserves_ownership_and_bind_mounts() {
     );
 }
 
-/// Uses the systemd unit of Debian's HAProxy package.
 #[test]
 #[ignore = "needs root"]
 fn systemd_service_is_reloaded_through_systemd() {
-    let unit = Path::new("/lib/systemd/system/haproxy.service");
-    if !unit.exists() {
+    let debian_unit = Path::new("/lib/systemd/system/haproxy.service");
+    if !debian_unit.exists() {
         return;
     }
     let (scratch, namespace) = (ScratchDir::new(), Namespace::new("update"));
@@ -225,7 +226,7 @@ fn systemd_service_is_reloaded_through_systemd() {
         )
     };
     write("etc/haproxy/haproxy.cfg", &template(0));
-    write("units/haproxy.service", &fs::read_to_string(unit).unwrap());
+    write("units/haproxy.service", &fs::read_to_string(debian_unit).unwrap());
     // The test machine has no log socket.
     write(
         "units/haproxy.service.d/log.conf",
