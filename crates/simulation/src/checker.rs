@@ -10,7 +10,7 @@ use hafleet_model::{DocumentKind, RevisionId, Term};
 use crate::node::{KINDS, NodeProcess};
 use crate::plan::{Millis, Plan};
 use crate::rollout_checker::RolloutChecker;
-use crate::world::revoked_node;
+use crate::world::{WriteCounts, revoked_node};
 
 /// An invariant violation, which ends the simulation.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -70,9 +70,12 @@ impl InvariantChecker {
         }
     }
 
-    pub(crate) fn write_counts(&self) -> (usize, usize) {
+    pub(crate) fn write_counts(&self) -> WriteCounts {
         let committed = self.acknowledged.iter().filter(|write| write.is_committed);
-        (self.acknowledged.len(), committed.count())
+        WriteCounts {
+            acknowledged: self.acknowledged.len(),
+            committed: committed.count(),
+        }
     }
 
     /// Exempts `node` from I12, because the plan stores an implausible term on it.
@@ -227,16 +230,18 @@ impl InvariantChecker {
     }
 
     pub(crate) fn record_write_start(&mut self, write_id: u64) {
-        self.pending_writes.insert(write_id, self.acknowledged.len());
+        self.pending_writes
+            .insert(write_id, self.acknowledged.len());
     }
 
     /// Records an acknowledged write, and checks that it descends from all writes committed before it started (I4).
     pub(crate) fn check_write(
         &mut self,
-        (write_id, now): (u64, Millis),
+        write_id: u64,
         node: usize,
         process: &NodeProcess,
         receipt: &WriteReceipt,
+        now: Millis,
     ) -> CheckResult {
         let (kind, revision_id) = (receipt.header.kind, receipt.header.stamp);
         let earlier_count = self.pending_writes.remove(&write_id).unwrap_or_default();
@@ -307,7 +312,10 @@ impl InvariantChecker {
                     .map(|newest| newest.revision_id())
             };
             let expected = newest_revision(first);
-            if let Some(process) = processes.iter().find(|process| newest_revision(process) != expected) {
+            if let Some(process) = processes
+                .iter()
+                .find(|process| newest_revision(process) != expected)
+            {
                 let actual = newest_revision(process);
                 let message = format!(
                     "{} has {kind} {actual:?}, but {} has {expected:?}",
@@ -331,7 +339,7 @@ impl InvariantChecker {
             );
             return Err(("I13", message));
         }
-        let unadmitted = processes.iter().find(|process| process.is_new());
+        let unadmitted = processes.iter().find(|process| process.is_unadmitted());
         unadmitted.map_or(Ok(()), |process| {
             Err((
                 "I13",

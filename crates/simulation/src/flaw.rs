@@ -219,7 +219,9 @@ impl FlawInjector {
     pub(crate) fn canary_inputs(
         self,
         rollout: &Rollout,
-        (spec, now_ms, node): (Digest, i64, &NodeId),
+        spec: Digest,
+        now_ms: i64,
+        node: &NodeId,
     ) -> (Digest, i64, NodeId) {
         let first_change = rollout.changes.first();
         let first_canary = rollout.nodes.first();

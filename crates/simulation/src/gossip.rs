@@ -121,7 +121,7 @@ impl Gossip {
         outcome
     }
 
-    pub(crate) fn peers(&self) -> Vec<usize> {
+    pub(crate) fn peer_indices(&self) -> Vec<usize> {
         let mut peers: Vec<_> = self.peers.keys().map(|(node, _)| *node).collect();
         peers.dedup();
         peers

@@ -30,18 +30,18 @@ mod zone;
 pub use checker::Violation;
 pub use search::{SearchSummary, search};
 pub use shrink::shrink;
-pub use world::{Report, run};
+pub use world::{Report, WriteCounts, run, run_traced};
 
 use plan::Plan;
 
 pub fn simulate(seed: u64) -> Report {
-    run(&Plan::from_seed(seed), false)
+    run(&Plan::from_seed(seed))
 }
 
 /// Shrinks a failing plan and returns a report with the violation and the trace of the minimised plan.
 pub fn explain(plan: &Plan, violation: &Violation) -> String {
     let minimized = shrink(plan, violation);
-    let report = run(&minimized, true);
+    let report = run_traced(&minimized);
     let final_violation = report.violation.as_ref().unwrap_or(violation);
     let mut lines = vec![format!(
         "seed {}: {} violated at {} ms: {}",

@@ -12,7 +12,7 @@ use clap::{Parser, ValueEnum as _};
 use hafleet_simulation::flaw::Flaw;
 use hafleet_simulation::mutations::detect_flaw;
 use hafleet_simulation::plan::Plan;
-use hafleet_simulation::{SearchSummary, Violation, run, search};
+use hafleet_simulation::{SearchSummary, Violation, run_traced, search};
 
 /// Simulate fleets under faults and check their invariants.
 #[derive(Parser)]
@@ -59,7 +59,7 @@ fn main() -> anyhow::Result<ExitCode> {
     let arguments = Arguments::parse();
     let mut out = std::io::stdout().lock();
     if arguments.trace {
-        let report = run(&arguments.plan(arguments.from), true);
+        let report = run_traced(&arguments.plan(arguments.from));
         for line in &report.trace {
             writeln!(out, "{line}")?;
         }

@@ -64,7 +64,6 @@ pub(crate) enum Request {
     ReachableLeader,
 }
 
-/// The successful result of a [`Request`].
 #[derive(Debug, Clone)]
 pub(crate) enum Response {
     Heads(Vec<(DocumentKind, RevisionId)>),

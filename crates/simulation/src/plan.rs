@@ -173,10 +173,14 @@ impl fmt::Display for Action {
             } => write!(f, "n{node} loses power"),
             Self::PowerLoss {
                 node,
-                interrupted_write: interrupted_write,
-                keeps_interrupted_write: keeps_interrupted_write,
+                interrupted_write,
+                keeps_interrupted_write,
             } => {
-                let kept = if *keeps_interrupted_write { "kept" } else { "lost" };
+                let kept = if *keeps_interrupted_write {
+                    "kept"
+                } else {
+                    "lost"
+                };
                 write!(
                     f,
                     "n{node} will lose power during disk write {interrupted_write}, which is {kept}"
@@ -214,9 +218,13 @@ impl fmt::Display for Action {
             Self::Rollout { node, command } => write!(f, "a client of n{node} requests {command}"),
             Self::SetAwsOutage {
                 node,
-                is_unreachable: is_unreachable,
+                is_unreachable,
             } => {
-                let state = if *is_unreachable { "cannot reach" } else { "can reach" };
+                let state = if *is_unreachable {
+                    "cannot reach"
+                } else {
+                    "can reach"
+                };
                 write!(f, "n{node} {state} Route 53")
             }
         }
@@ -262,10 +270,14 @@ pub struct Plan {
 
 /// The fault-free period at the end of a simulation, within which the fleet must converge.
 pub const RECOVERY_PERIOD: Millis = 45_000;
-/// One in this many seeds uses the real store.
+
+// A seed has one of these features if `seed % FEATURE_EVERY == FEATURE_REMAINDER`.
 const REAL_STORE_EVERY: u64 = 64;
-/// One in this many seeds has a node that joins late.
+const REAL_STORE_REMAINDER: u64 = 63;
 const LATE_JOIN_EVERY: u64 = 16;
+const LATE_JOIN_REMAINDER: u64 = 13;
+const LEADER_ISOLATION_EVERY: u64 = 8;
+const LEADER_ISOLATION_REMAINDER: u64 = 6;
 
 impl Plan {
     pub fn from_seed(seed: u64) -> Self {
@@ -314,7 +326,7 @@ impl Plan {
         Self {
             seed,
             nodes,
-            has_real_store: seed % REAL_STORE_EVERY == REAL_STORE_EVERY - 1,
+            has_real_store: seed % REAL_STORE_EVERY == REAL_STORE_REMAINDER,
             late_join_at,
             last_node: match last_node {
                 _ if late_join_at.is_some() => LastNode::Founder,
@@ -355,7 +367,7 @@ impl Plan {
 
 /// In one seed of eight, appends a leader partition of up to three DNS leases. Returns the end of the last fault.
 fn isolate_leader(seed: u64, after: Millis, actions: &mut Vec<(Millis, Action)>) -> Millis {
-    if seed % 8 != 6 {
+    if seed % LEADER_ISOLATION_EVERY != LEADER_ISOLATION_REMAINDER {
         return after;
     }
     let mut rng = Rng::new(seed ^ 0x150);
@@ -372,7 +384,7 @@ fn isolate_leader(seed: u64, after: Millis, actions: &mut Vec<(Millis, Action)>)
 
 /// Returns when the last node joins, for the seeds in which it joins late.
 fn late_join_time(seed: u64, faults_end_at: Millis) -> Option<Millis> {
-    let has_late_join = seed % LATE_JOIN_EVERY == LATE_JOIN_EVERY - 3;
+    let has_late_join = seed % LATE_JOIN_EVERY == LATE_JOIN_REMAINDER;
     has_late_join.then(|| Rng::new(seed ^ 0x0e3).between(3_000, faults_end_at))
 }
 
@@ -522,8 +534,8 @@ impl ActionGenerator {
                     at,
                     Action::PowerLoss {
                         node,
-                        interrupted_write: interrupted_write,
-                        keeps_interrupted_write: keeps_interrupted_write,
+                        interrupted_write,
+                        keeps_interrupted_write,
                     },
                 );
                 schedule(until, Action::Start { node });

@@ -25,7 +25,8 @@ struct ObservedRollout {
     /// The nodes that may run the candidate.
     nodes: BTreeSet<NodeId>,
     /// The highest wave seen so far.
-    wave: (usize, Millis),
+    wave: usize,
+    wave_first_seen_at: Millis,
     /// Whether the rollout advances automatically and no client has requested its promotion.
     is_automatic: bool,
 }
@@ -40,16 +41,23 @@ pub(crate) struct RolloutChecker {
     ended_at: BTreeMap<u64, Millis>,
     faults_end_at: Millis,
     /// The highest revisions of the spec and of the overrides that a leader held when it committed a write.
-    committed: Heads,
+    committed: Option<Heads>,
 }
 
 /// The newest revisions of the spec and of the overrides.
-type Heads = Option<(Revision, Option<Revision>)>;
+#[derive(Debug, Clone, Copy)]
+struct Heads {
+    spec: Revision,
+    overrides: Option<Revision>,
+}
 
-fn current_heads(process: &NodeProcess) -> Heads {
+fn current_heads(process: &NodeProcess) -> Option<Heads> {
     let head = |kind| process.documents.newest(kind).map(|head| head.revision());
     let spec = head(DocumentKind::Spec)?;
-    Some((spec, head(DocumentKind::Overrides)))
+    Some(Heads {
+        spec,
+        overrides: head(DocumentKind::Overrides),
+    })
 }
 
 impl RolloutChecker {
@@ -74,7 +82,8 @@ impl RolloutChecker {
         if let (RolloutCommand::Promote, Some(rollout_id)) = (command, rollout_id) {
             self.rollouts.entry(rollout_id).or_default().is_automatic = false;
         }
-        self.commands.insert(write_id, (command.clone(), rollout_id));
+        self.commands
+            .insert(write_id, (command.clone(), rollout_id));
     }
 
     /// Records an acknowledged write and checks it if it is a promotion.
@@ -97,12 +106,13 @@ impl RolloutChecker {
         let has_changed = before.as_ref().map(|before| before.revision_id().digest)
             != after.as_ref().map(|after| after.revision_id().digest);
         if let (Some(before), Some(after)) = (before, after) {
-            self.check_promotion((before.body(), after.body()), now)?;
+            self.check_promotion(before.body(), after.body(), now)?;
         }
         // Keep the maximum, because a leader that was stalled acknowledges its write late, with outdated revisions.
-        if let Some((spec, overrides)) = current_heads(process).filter(|_| receipt.committed) {
-            let committed = self.committed.get_or_insert((spec, overrides));
-            *committed = (committed.0.max(spec), committed.1.max(overrides));
+        if let Some(heads) = current_heads(process).filter(|_| receipt.committed) {
+            let committed = self.committed.get_or_insert(heads);
+            committed.spec = committed.spec.max(heads.spec);
+            committed.overrides = committed.overrides.max(heads.overrides);
         }
         let Some((command, rollout_id)) = self.commands.get(&write_id) else {
             return Ok(());
@@ -121,10 +131,11 @@ impl RolloutChecker {
 
     /// Checks that a promoted candidate contains every line of the spec that it replaces, and that its last wave was
     /// observed for long enough (I17).
-    fn check_promotion(&self, (before, after): (&str, &str), now: Millis) -> CheckResult {
+    fn check_promotion(&self, before: &str, after: &str, now: Millis) -> CheckResult {
         let has_line = |text: &str, line: &str| text.lines().any(|other| other == line);
         let added_lines = after.lines().filter(|line| !has_line(before, line));
-        let mut promoted_rollouts = added_lines.filter_map(|line| line.strip_prefix("try ")?.parse().ok());
+        let mut promoted_rollouts =
+            added_lines.filter_map(|line| line.strip_prefix("try ")?.parse().ok());
         let Some(rollout_id) = promoted_rollouts.next_back() else {
             return Ok(());
         };
@@ -135,13 +146,14 @@ impl RolloutChecker {
             return Err(("I17", message));
         }
         let observed = self.rollouts.get(&rollout_id);
-        let premature = observed
-            .filter(|observed| observed.is_automatic && now < observed.wave.1 + OBSERVATION_PERIOD);
+        let premature = observed.filter(|observed| {
+            observed.is_automatic && now < observed.wave_first_seen_at + OBSERVATION_PERIOD
+        });
         match premature {
             Some(observed) => {
                 let message = format!(
                     "rollout {rollout_id} was promoted before wave {} was observed",
-                    observed.wave.0
+                    observed.wave
                 );
                 Err(("I17", message))
             }
@@ -155,12 +167,14 @@ impl RolloutChecker {
         let observed = self.rollouts.entry(id_of_rollout(rollout));
         let observed = observed.or_insert_with(|| ObservedRollout {
             is_automatic: wave.is_some(),
-            wave: (0, now),
+            wave: 0,
+            wave_first_seen_at: now,
             ..ObservedRollout::default()
         });
         observed.nodes.extend(rollout.nodes.iter().cloned());
-        if let Some(wave) = wave.filter(|wave| *wave > observed.wave.0) {
-            observed.wave = (wave, now);
+        if let Some(wave) = wave.filter(|wave| *wave > observed.wave) {
+            observed.wave = wave;
+            observed.wave_first_seen_at = now;
         }
     }
 
@@ -186,8 +200,9 @@ impl RolloutChecker {
             ));
         }
         let heads = current_heads(process).zip(self.committed);
-        let is_up_to_date = heads
-            .is_some_and(|(local, committed)| local.0 >= committed.0 && local.1 >= committed.1);
+        let is_up_to_date = heads.is_some_and(|(local, committed)| {
+            local.spec >= committed.spec && local.overrides >= committed.overrides
+        });
         let is_overdue =
             |ended_at: &Millis| now > self.faults_end_at.max(*ended_at) + PROPAGATION_LIMIT;
         let ended_at = self.ended_at.get(&rollout_id);

@@ -36,7 +36,7 @@ impl SearchSummary {
 
 #[derive(Debug, Default)]
 struct Search {
-    next: AtomicU64,
+    next_index: AtomicU64,
     passed: AtomicU64,
     should_stop: AtomicBool,
     summary: Mutex<SearchSummary>,
@@ -66,19 +66,18 @@ pub fn search(
 impl Search {
     fn run_worker(&self, count: u64, plan: &impl Fn(u64) -> Plan) {
         while !self.should_stop.load(Ordering::Relaxed) {
-            let index = self.next.fetch_add(1, Ordering::Relaxed);
+            let index = self.next_index.fetch_add(1, Ordering::Relaxed);
             if index >= count {
                 return;
             }
             let plan = plan(index);
-            let report = run(&plan, false);
+            let report = run(&plan);
             let Ok(mut summary) = self.summary.lock() else {
                 return;
             };
-            let (acknowledged, committed) = report.write_counts;
             summary.events += report.events;
-            summary.acknowledged += acknowledged as u64;
-            summary.committed += committed as u64;
+            summary.acknowledged += report.write_counts.acknowledged as u64;
+            summary.committed += report.write_counts.committed as u64;
             let Some(violation) = report.violation else {
                 summary.passed += 1;
                 self.passed.store(summary.passed, Ordering::Relaxed);

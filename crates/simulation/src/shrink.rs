@@ -4,15 +4,14 @@ use crate::checker::Violation;
 use crate::plan::{Action, Plan};
 use crate::world::run;
 
-/// The maximum number of simulations per shrink.
-const MAX_ATTEMPTS: u32 = 600;
+const MAX_SIMULATIONS: u32 = 600;
 
 /// Returns the smallest plan found that violates the same invariant as `violation`, which `plan` caused.
 pub fn shrink(plan: &Plan, violation: &Violation) -> Plan {
     let mut shrinker = Shrinker {
         best: plan.clone(),
         invariant: violation.invariant,
-        attempts: 0,
+        simulations: 0,
     };
     shrinker.remove_actions();
     shrinker.remove_nodes();
@@ -23,14 +22,14 @@ pub fn shrink(plan: &Plan, violation: &Violation) -> Plan {
 struct Shrinker {
     best: Plan,
     invariant: &'static str,
-    attempts: u32,
+    simulations: u32,
 }
 
 impl Shrinker {
     /// Runs `plan`, keeps it as the best one if it violates the same invariant, and returns whether it did.
     fn try_plan(&mut self, plan: Plan) -> bool {
-        self.attempts += 1;
-        let report = run(&plan, false);
+        self.simulations += 1;
+        let report = run(&plan);
         let fails = report
             .violation
             .is_some_and(|violation| violation.invariant == self.invariant);
@@ -44,10 +43,10 @@ impl Shrinker {
     /// 2002).
     fn remove_actions(&mut self) {
         let mut chunk_size = self.best.actions.len().div_ceil(2);
-        while chunk_size > 0 && self.attempts < MAX_ATTEMPTS {
+        while chunk_size > 0 && self.simulations < MAX_SIMULATIONS {
             let mut start = 0;
             let mut has_shrunk = false;
-            while start < self.best.actions.len() && self.attempts < MAX_ATTEMPTS {
+            while start < self.best.actions.len() && self.simulations < MAX_SIMULATIONS {
                 let mut plan = self.best.clone();
                 let end = (start + chunk_size).min(plan.actions.len());
                 plan.actions.drain(start..end);
@@ -68,7 +67,7 @@ impl Shrinker {
         // Nodes are removed from the end, so a plan whose last node joins late keeps all its nodes.
         while self.best.nodes > 2
             && self.best.late_join_at.is_none()
-            && self.attempts < MAX_ATTEMPTS
+            && self.simulations < MAX_SIMULATIONS
         {
             let mut plan = self.best.clone();
             plan.nodes -= 1;

@@ -81,6 +81,6 @@ fn detecting_seeds_pass_without_their_flaw() {
             flaw: None,
             ..plan_with_flaw(*seed, *flaw)
         };
-        assert_eq!(run(&plan, false).violation, None, "seed {seed}");
+        assert_eq!(run(&plan).violation, None, "seed {seed}");
     }
 }

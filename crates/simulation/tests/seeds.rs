@@ -4,7 +4,7 @@ use std::thread;
 
 use hafleet_model::DocumentKind;
 use hafleet_simulation::plan::{Action, LastNode, Plan, RECOVERY_PERIOD};
-use hafleet_simulation::{explain, run, search};
+use hafleet_simulation::{WriteCounts, explain, run, run_traced, search};
 
 /// The number of seeds in a test run. `make simulate` runs more.
 const SEED_COUNT: u64 = 250;
@@ -80,7 +80,7 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
 
 fn failure_report(seed: u64) -> Option<String> {
     let plan = Plan::from_seed(seed);
-    let violation = run(&plan, false).violation?;
+    let violation = run(&plan).violation?;
     Some(explain(&plan, &violation))
 }
 
@@ -108,10 +108,10 @@ fn simulation_is_deterministic() {
     // Seed 63 uses the real store.
     for seed in [1, 17, 42, 63] {
         let plan = Plan::from_seed(seed);
-        let (first, second) = (run(&plan, true), run(&plan, true));
+        let (first, second) = (run_traced(&plan), run_traced(&plan));
         assert_eq!(first, second, "seed {seed}");
         assert!(first.events > 500 && !first.trace.is_empty(), "seed {seed}");
-        let untraced = run(&plan, false);
+        let untraced = run(&plan);
         assert_eq!(
             untraced.digest, first.digest,
             "tracing changed the simulation"
@@ -125,7 +125,8 @@ fn simulation_is_deterministic() {
 /// The plan is written out because a seed stops reproducing its fault when the simulation changes.
 #[test]
 fn joining_nodes_do_not_give_a_minority_a_quorum() {
-    let (majority, joining) = (0b00110, 0b11000);
+    let majority = (1 << 1) | (1 << 2);
+    let joining = (1 << 3) | (1 << 4);
     let partition = |from, to| Action::Partition {
         from,
         to,
@@ -151,7 +152,11 @@ fn joining_nodes_do_not_give_a_minority_a_quorum() {
         ends_at: 50_000 + RECOVERY_PERIOD,
         ..Plan::from_seed(0)
     };
-    let report = run(&plan, false);
+    let report = run(&plan);
     // Only the majority's write is acknowledged and committed.
-    assert_eq!((report.violation, report.write_counts), (None, (1, 1)));
+    let expected = WriteCounts {
+        acknowledged: 1,
+        committed: 1,
+    };
+    assert_eq!((report.violation, report.write_counts), (None, expected));
 }

@@ -216,7 +216,10 @@ pub fn skews(view: &View) -> BTreeMap<NodeId, i64> {
 fn median(mut values: Vec<i64>) -> i64 {
     values.sort_unstable();
     let value_at = |index: usize| values.get(index).copied().unwrap_or_default();
-    0.clamp(value_at(values.len().saturating_sub(1) / 2), value_at(values.len() / 2))
+    0.clamp(
+        value_at(values.len().saturating_sub(1) / 2),
+        value_at(values.len() / 2),
+    )
 }
 
 #[cfg(test)]

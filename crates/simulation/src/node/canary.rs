@@ -13,7 +13,7 @@ use hafleet_model::{Digest, Document, DocumentKind, NodeId, Overrides, RevisionI
 
 use hafleet_rollout::{EligibleNode, NextWave, next_wave};
 
-use super::writes::INTERNAL_WRITE_ID;
+use super::writes::{INTERNAL_WRITE_ID, WriteMode};
 use super::{KINDS, NodeProcess, node_id};
 use crate::plan::Millis;
 use crate::rollouts::RolloutCommand;
@@ -21,7 +21,6 @@ use crate::rollouts::RolloutCommand;
 /// How long a finished rollout stays in the overrides.
 const CLEANUP_DELAY: Millis = 3_000;
 
-/// How long each wave is observed.
 pub(crate) const OBSERVATION_PERIOD: Millis = 2_000;
 
 /// The cached overrides and the leader's rollout progress.
@@ -37,7 +36,15 @@ pub(super) struct RolloutState {
     last_candidate: Option<String>,
     /// When this node first saw that the rollout had ended.
     ended_at: Option<Millis>,
-    observed_wave: Option<((u64, usize), Millis)>,
+    observed_wave: Option<ObservedWave>,
+}
+
+/// The wave that this node is observing as the leader.
+#[derive(Debug, Clone, Copy)]
+struct ObservedWave {
+    rollout_id: u64,
+    wave: usize,
+    since: Millis,
 }
 
 /// A client's spec write that waits for a write of the overrides.
@@ -89,8 +96,10 @@ impl NodeProcess {
         let spec = self.documents.newest(DocumentKind::Spec)?;
         let injector = self.config.injector;
         let (digest, now) = (spec.revision_id().digest, signed_millis(now));
-        let (digest, now, node) = injector.canary_inputs(rollout, (digest, now, &self.id));
-        let DesiredConfig::Candidate(patch) = desired_config(false, digest, &overrides, now, &node)
+        let (digest, now, node) = injector.canary_inputs(rollout, digest, now, &self.id);
+        let has_local_config = false;
+        let DesiredConfig::Candidate(patch) =
+            desired_config(has_local_config, digest, &overrides, now, &node)
         else {
             return None;
         };
@@ -130,7 +139,7 @@ impl NodeProcess {
                 let candidate = format!("{body}\ntry {write_id}");
                 self.rollout_state.last_candidate = Some(candidate.clone());
                 let rollout_with_candidate =
-                    new_rollout(write_id, (body, &candidate), *nodes, (now, *ttl));
+                    new_rollout(write_id, body, &candidate, *nodes, now, *ttl);
                 overrides.rollout = Some(Arc::new(rollout_with_candidate));
                 None
             }
@@ -164,7 +173,7 @@ impl NodeProcess {
                 overrides.drop_rollout();
                 let body = overrides.body();
                 let kind = DocumentKind::Overrides;
-                return self.begin_conditional_write(write_id, (kind, Expect::Any), body, true);
+                return self.begin_write(write_id, kind, body, WriteMode::Forced);
             }
             // There is no active rollout to promote or abort.
             (RolloutCommand::Promote | RolloutCommand::Abort, ..) => return,
@@ -183,7 +192,7 @@ impl NodeProcess {
                 .overrides_id
                 .is_none_or(|revision_id| self.is_committed(revision_id));
         match overrides == *stored && may_skip_overrides_write {
-            true => self.write_pending_spec(write_id, true),
+            true => self.write_pending_spec(write_id),
             false => self.write_overrides(write_id, &overrides),
         }
     }
@@ -195,7 +204,9 @@ impl NodeProcess {
         holders.insert(self.id.clone());
         let last_write = self.rollout_state.last_write.as_ref();
         let last_write = last_write.filter(|(last, _)| *last == revision_id);
-        let stored_by = last_write.map(|(_, nodes)| nodes.clone()).unwrap_or_default();
+        let stored_by = last_write
+            .map(|(_, nodes)| nodes.clone())
+            .unwrap_or_default();
         write::replication_status(&self.view, &stored_by, &holders).is_committed
     }
 
@@ -210,7 +221,7 @@ impl NodeProcess {
         let newest = self.rollout_state.overrides_id;
         let expect = newest.map_or(Expect::Absent, |newest| Expect::Revision(newest.revision));
         let kind = DocumentKind::Overrides;
-        self.begin_conditional_write(write_id, (kind, expect), overrides.body(), false);
+        self.begin_conditional_write(write_id, kind, expect, overrides.body(), WriteMode::Normal);
     }
 
     /// Continues a command after its write of the overrides has finished. `is_committed` is whether a quorum stored it.
@@ -220,11 +231,14 @@ impl NodeProcess {
             .pending_spec
             .as_ref()
             .is_some_and(|pending| pending.needs_commit);
-        self.write_pending_spec(write_id, is_committed || !needs_commit);
+        match is_committed || !needs_commit {
+            true => self.write_pending_spec(write_id),
+            false => self.discard_pending_spec(write_id),
+        }
     }
 
     /// Writes the spec that is pending for `write_id`, if there is one.
-    pub(crate) fn write_pending_spec(&mut self, write_id: u64, may_write: bool) {
+    fn write_pending_spec(&mut self, write_id: u64) {
         let Some(pending) = self
             .rollout_state
             .pending_spec
@@ -232,10 +246,14 @@ impl NodeProcess {
         else {
             return;
         };
-        if may_write {
-            let target = (DocumentKind::Spec, pending.expect);
-            self.begin_conditional_write(write_id, target, pending.body.to_string(), false);
-        }
+        let (kind, body) = (DocumentKind::Spec, pending.body.to_string());
+        self.begin_conditional_write(write_id, kind, pending.expect, body, WriteMode::Normal);
+    }
+
+    pub(crate) fn discard_pending_spec(&mut self, write_id: u64) {
+        self.rollout_state
+            .pending_spec
+            .take_if(|pending| pending.id == write_id);
     }
 
     /// Starts the next wave, or promotes the candidate, once the current wave has been observed for long enough.
@@ -253,19 +271,21 @@ impl NodeProcess {
             return;
         };
         let injector = self.config.injector;
-        let wave = (id_of_rollout(rollout), plan.wave);
+        let rollout_id = id_of_rollout(rollout);
         let observed = self
             .rollout_state
             .observed_wave
-            .filter(|(observed, _)| *observed == wave);
+            .filter(|observed| observed.rollout_id == rollout_id && observed.wave == plan.wave);
         if !self.is_leader() || (observed.is_none() && !injector.resumes_rollout(plan.wave)) {
             self.rollout_state.observed_wave = None;
             return;
         }
-        let (_, since) = *self
-            .rollout_state
-            .observed_wave
-            .insert(observed.unwrap_or((wave, now)));
+        let since = observed.map_or(now, |observed| observed.since);
+        self.rollout_state.observed_wave = Some(ObservedWave {
+            rollout_id,
+            wave: plan.wave,
+            since,
+        });
         let is_writing = KINDS.into_iter().any(|kind| self.is_writing(kind));
         if (now < since + OBSERVATION_PERIOD && injector.observes_waves()) || is_writing {
             return;
@@ -291,8 +311,13 @@ impl NodeProcess {
                 self.write_overrides(INTERNAL_WRITE_ID, &overrides);
             }
             NextWave::All => {
-                let target = (DocumentKind::Spec, Expect::Revision(spec.revision()));
-                self.begin_conditional_write(INTERNAL_WRITE_ID, target, candidate, false);
+                self.begin_conditional_write(
+                    INTERNAL_WRITE_ID,
+                    DocumentKind::Spec,
+                    Expect::Revision(spec.revision()),
+                    candidate,
+                    WriteMode::Normal,
+                );
             }
         }
     }
@@ -324,9 +349,11 @@ impl NodeProcess {
 
 fn new_rollout(
     write_id: u64,
-    (spec, candidate): (&str, &str),
+    spec: &str,
+    candidate: &str,
     canary_mask: u16,
-    (now, ttl): (Millis, Option<Millis>),
+    now: Millis,
+    ttl: Option<Millis>,
 ) -> Rollout {
     let patch = SpecPatch::between(spec, candidate);
     let mut rollout = Rollout {

@@ -46,13 +46,23 @@ impl NodeProcess {
                     revision_id: Some(fetch.revision_id()),
                 };
                 self.fetches[kind_index] = Some(fetch);
-                self.call_peer(to, request, FETCH_TIMEOUT, PendingCall::Repair(kind_index));
+                self.call_peer(
+                    to,
+                    request,
+                    FETCH_TIMEOUT,
+                    PendingCall::Repair { kind_index },
+                );
             }
             None => self.finish_fetch(kind_index, fetch, false),
         }
     }
 
-    pub(super) fn finish_fetch(&mut self, kind_index: usize, fetch: RevisionFetch, is_fetched: bool) {
+    pub(super) fn finish_fetch(
+        &mut self,
+        kind_index: usize,
+        fetch: RevisionFetch,
+        is_fetched: bool,
+    ) {
         let now = self.config.clock.now();
         self.repairs[kind_index].on_fetch_finished(fetch, is_fetched, now);
         if is_fetched {

@@ -27,7 +27,10 @@ impl NodeProcess {
 
     fn send_succession_request(&mut self, peer: NodeId, request: Request) {
         if let Some(to) = super::index_of(&peer) {
-            let pending = PendingCall::Succession(self.succession_attempts, peer);
+            let pending = PendingCall::Succession {
+                attempt: self.succession_attempts,
+                peer,
+            };
             self.call_peer(to, request, SUCCESSION_TIMEOUT, pending);
         }
     }

@@ -35,6 +35,7 @@ use crate::plan::Millis;
 
 use publisher::Publisher;
 use writes::ActiveWrite;
+pub(crate) use writes::WriteMode;
 
 /// The documents that the simulation writes: the spec, which needs a quorum; the endpoints, which do not; the
 /// overrides, which define rollouts; and the blocklist. Per-document arrays in [`NodeProcess`] use the same order.
@@ -46,6 +47,8 @@ pub(crate) const KINDS: [DocumentKind; 4] = [
 ];
 /// Added to a node index to get the address of a decommissioned seed, at which no node listens.
 const DECOMMISSIONED_OFFSET: usize = 100;
+/// The number of nodes, starting at index 0, whose addresses are configured as seeds.
+pub(crate) const SEED_NODES: usize = 3;
 /// A term that no fleet can reach legitimately.
 const IMPLAUSIBLE_TERM: Term = Term(1 << 50);
 /// Shorter than the real fetch timeout, because the keep-alive closes a dead connection first.
@@ -82,10 +85,21 @@ pub(crate) enum Effect {
 /// The operation that is waiting for a reply. `kind_index` is an index into [`KINDS`].
 #[derive(Debug)]
 enum PendingCall {
-    Heads(usize, NodeId),
-    FetchForWrite(usize),
-    Push(usize, NodeId, Push),
-    Repair(usize),
+    Heads {
+        kind_index: usize,
+        peer: NodeId,
+    },
+    FetchForWrite {
+        kind_index: usize,
+    },
+    Push {
+        kind_index: usize,
+        peer: NodeId,
+        push: Push,
+    },
+    Repair {
+        kind_index: usize,
+    },
     ListConflicts,
     FetchConflict,
     Revocations(NodeId),
@@ -93,7 +107,10 @@ enum PendingCall {
     /// A request for a promise, to confirm the leader's term.
     Vote(NodeId),
     /// A request of the succession (leader takeover) attempt with this number.
-    Succession(u64, NodeId),
+    Succession {
+        attempt: u64,
+        peer: NodeId,
+    },
 }
 
 #[derive(Debug)]
@@ -163,6 +180,7 @@ pub(crate) fn address(index: usize) -> SocketAddr {
 fn to_duration(millis: Millis) -> Duration {
     Duration::from_millis(millis)
 }
+
 impl NodeProcess {
     /// Starts an agent on `storage`. Returns `None` if the index gives no valid node ID.
     pub(crate) fn start(
@@ -206,7 +224,9 @@ impl NodeProcess {
         )?;
         let view = Arc::new(membership.initial_view()?);
         let interval = timing.gossip_interval;
-        let repairs = KINDS.map(|kind| RepairState::new(kind, interval / 4, interval * 2));
+        let (push_grace_period, poll_interval) = (interval / 4, interval * 2);
+        let repairs = KINDS.map(|kind| RepairState::new(kind, push_grace_period, poll_interval));
+        let revocation_check_may_time_out = false;
         let gossip = Gossip::new(
             process_config.index,
             generation,
@@ -229,11 +249,11 @@ impl NodeProcess {
             writes: [const { None }; KINDS.len()],
             repairs: repairs.into(),
             fetches: [const { None }; KINDS.len()],
-            gather_state: GatherState::new(interval * 2),
+            gather_state: GatherState::new(poll_interval),
             conflict_sync: None,
             publisher: Publisher::default(),
             rollout_state: canary::RolloutState::default(),
-            revocation_query: RevocationQuery::new(false, started_at),
+            revocation_query: RevocationQuery::new(revocation_check_may_time_out, started_at),
             succession: None,
             succession_attempts: 0,
             elected_term: None,
@@ -260,7 +280,7 @@ impl NodeProcess {
 
     /// Updates the membership view, gossips any changes and starts all work that is due.
     pub(crate) fn refresh(&mut self, now: Millis) {
-        let seeds = (0..self.config.nodes.min(3)).map(|index| {
+        let seeds = (0..self.config.nodes.min(SEED_NODES)).map(|index| {
             let is_decommissioned = self.config.is_replacement && index > 0;
             let address = address(if is_decommissioned {
                 DECOMMISSIONED_OFFSET + index
@@ -341,7 +361,7 @@ impl NodeProcess {
         self.view = Arc::new(view);
     }
 
-    pub(crate) fn is_new(&self) -> bool {
+    pub(crate) fn is_unadmitted(&self) -> bool {
         self.view
             .local_member()
             .is_none_or(|member| member.report.is_new)
@@ -411,7 +431,7 @@ impl NodeProcess {
             return;
         };
         match pending {
-            PendingCall::Heads(kind_index, peer) => {
+            PendingCall::Heads { kind_index, peer } => {
                 let heads = reply.and_then(|response| match response {
                     Response::Heads(heads) => Ok(heads),
                     _ => Err(unexpected_response()),
@@ -424,15 +444,19 @@ impl NodeProcess {
                     }
                 }
             }
-            PendingCall::FetchForWrite(kind_index) => {
+            PendingCall::FetchForWrite { kind_index } => {
                 let adopted = self.adopt_reply(reply);
                 if let Some(active) = &self.writes[kind_index] {
                     let step = active.write.on_fetched(adopted);
                     self.advance_write(kind_index, step);
                 }
             }
-            PendingCall::Push(kind_index, peer, push) => self.on_push_reply(kind_index, peer, push, reply),
-            PendingCall::Repair(kind_index) => {
+            PendingCall::Push {
+                kind_index,
+                peer,
+                push,
+            } => self.on_push_reply(kind_index, peer, push, reply),
+            PendingCall::Repair { kind_index } => {
                 let adopted = self.adopt_reply(reply);
                 if let Some(mut fetch) = self.fetches[kind_index].take() {
                     match adopted {
@@ -452,31 +476,33 @@ impl NodeProcess {
             // Only timeouts arrive here; responses go to `on_cloud_reply`.
             PendingCall::Cloud => {}
             PendingCall::Vote(peer) => self.on_vote_reply(&peer, &reply),
-            PendingCall::Succession(attempt, peer) => self.on_succession_reply(attempt, &peer, reply),
+            PendingCall::Succession { attempt, peer } => {
+                self.on_succession_reply(attempt, &peer, reply);
+            }
         }
     }
 
     /// Handles a peer's request and sends the reply.
     pub(crate) fn on_request(&mut self, from: usize, call: u64, request: Request) {
-        let Some(leader) = node_id(from) else {
+        let Some(caller) = node_id(from) else {
             return;
         };
         let reply = match request {
-            Request::Heads { term } => handlers::heads(&self.documents, &leader, term)
+            Request::Heads { term } => handlers::heads(&self.documents, &caller, term)
                 .map(Response::Heads)
                 .map_err(to_call_error),
             Request::Store {
                 term,
-                fleet_id: origin,
+                fleet_id,
                 document,
                 ancestry,
             } => {
                 let (kind, revision_id) = (document.kind(), document.revision_id());
                 let document = (*document).clone();
                 let leader = handlers::Leader {
-                    id: &leader,
+                    id: &caller,
                     term,
-                    fleet_id: origin,
+                    fleet_id,
                 };
                 let stored = handlers::store(&self.documents, leader, document, &ancestry);
                 self.log(|| format!("received {kind} {revision_id} from n{from}: {stored:?}"));

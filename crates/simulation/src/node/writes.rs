@@ -30,9 +30,22 @@ pub(super) struct ActiveWrite {
     pub(super) pushed: Option<(Arc<Document>, Arc<View>)>,
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum WriteMode {
+    Normal,
+    /// The write proceeds without a quorum.
+    Forced,
+}
+
 impl NodeProcess {
-    pub(crate) fn begin_write(&mut self, id: u64, kind: DocumentKind, body: String, force: bool) {
-        self.begin_conditional_write(id, (kind, Expect::Any), body, force);
+    pub(crate) fn begin_write(
+        &mut self,
+        id: u64,
+        kind: DocumentKind,
+        body: String,
+        mode: WriteMode,
+    ) {
+        self.begin_conditional_write(id, kind, Expect::Any, body, mode);
     }
 
     pub(super) fn is_writing(&self, kind: DocumentKind) -> bool {
@@ -45,16 +58,17 @@ impl NodeProcess {
     pub(super) fn begin_conditional_write(
         &mut self,
         id: u64,
-        (kind, expect): (DocumentKind, Expect),
+        kind: DocumentKind,
+        expect: Expect,
         body: String,
-        force: bool,
+        mode: WriteMode,
     ) {
         let Some(kind_index) = KINDS.iter().position(|other| *other == kind) else {
             return;
         };
         if self.writes[kind_index].is_some() {
             self.log(|| format!("drops write {id}: another write is in progress"));
-            self.write_pending_spec(id, false);
+            self.discard_pending_spec(id);
             return;
         }
         let request = WriteRequest {
@@ -63,7 +77,7 @@ impl NodeProcess {
             expect,
             author: "a client".to_owned(),
             comment: String::new(),
-            force,
+            force: mode == WriteMode::Forced,
             attachments: Attachments::default(),
         };
         let now_ms = self.config.clock.now_ms();
@@ -92,8 +106,9 @@ impl NodeProcess {
 
     /// Rewrites the spec if its header has no fleet ID (`origin`) yet, as the real leader does.
     pub(super) fn ensure_fleet_id(&mut self) {
-        let is_due =
-            self.is_leader() && self.writes[0].is_none() && self.view.can_generate_fleet_id();
+        let is_due = self.is_leader()
+            && !self.is_writing(DocumentKind::Spec)
+            && self.view.can_generate_fleet_id();
         let spec = self.documents.newest(DocumentKind::Spec);
         let without_fleet_id = spec.filter(|spec| is_due && spec.header().origin.is_none());
         if let Some(spec) = without_fleet_id {
@@ -101,7 +116,7 @@ impl NodeProcess {
                 INTERNAL_WRITE_ID,
                 DocumentKind::Spec,
                 spec.body().to_owned(),
-                false,
+                WriteMode::Normal,
             );
         }
     }
@@ -125,7 +140,15 @@ impl NodeProcess {
                 }
                 for (to, id) in targets {
                     let request = Request::Heads { term };
-                    self.call_peer(to, request, PUSH_TIMEOUT, PendingCall::Heads(kind_index, id));
+                    self.call_peer(
+                        to,
+                        request,
+                        PUSH_TIMEOUT,
+                        PendingCall::Heads {
+                            kind_index,
+                            peer: id,
+                        },
+                    );
                 }
             }
             WriteStep::Fetch { from } => {
@@ -138,7 +161,7 @@ impl NodeProcess {
                             kind,
                             revision_id: None,
                         };
-                        let pending = PendingCall::FetchForWrite(kind_index);
+                        let pending = PendingCall::FetchForWrite { kind_index };
                         self.call_peer(to, request, PUSH_TIMEOUT, pending);
                     }
                     None => self.advance_write(kind_index, no_holder_step),
@@ -222,11 +245,21 @@ impl NodeProcess {
             document: Arc::clone(document),
             ancestry: push.ancestry().to_vec(),
         };
-        let pending = PendingCall::Push(kind_index, peer, push);
+        let pending = PendingCall::Push {
+            kind_index,
+            peer,
+            push,
+        };
         self.call_peer(to, request, PUSH_TIMEOUT, pending);
     }
 
-    pub(super) fn on_push_reply(&mut self, kind_index: usize, peer: NodeId, mut push: Push, reply: Reply) {
+    pub(super) fn on_push_reply(
+        &mut self,
+        kind_index: usize,
+        peer: NodeId,
+        mut push: Push,
+        reply: Reply,
+    ) {
         let result = reply.and_then(|result| match result {
             Response::Pushed(outcome) => Ok(outcome),
             _ => Err(unexpected_response()),

@@ -4,7 +4,7 @@ use super::{Event, HANDOVER_DELAY, RESTART_DELAY, StepResult, TICK, World};
 use crate::disk::DiskFaults;
 use crate::flaw::FlawInjector;
 use crate::machine::Machine;
-use crate::node::{NodeProcess, ProcessConfig};
+use crate::node::{NodeProcess, ProcessConfig, WriteMode};
 use crate::plan::{Action, LastNode, NetworkQuality};
 
 impl World<'_> {
@@ -22,7 +22,7 @@ impl World<'_> {
         }
         let disk_hang_ends_at = self.machines[node].disk_hang_ends_at();
         if disk_hang_ends_at > self.now() {
-            self.schedule_at(disk_hang_ends_at, Event::Start(node));
+            self.schedule_at(disk_hang_ends_at, Event::Start { node });
             return Ok(());
         }
         let mut rng = self.rng.split();
@@ -33,8 +33,7 @@ impl World<'_> {
         let config = ProcessConfig {
             index: node,
             nodes: self.plan.nodes,
-            is_replacement: self.plan.last_node == LastNode::Replacement
-                && node + 1 == self.plan.nodes,
+            is_replacement: self.plan.last_node == LastNode::Replacement && is_last,
             fleet,
             clock: self.machines[node].clock(self.started_at, &self.now),
             detection_timeout: rng.between(4_500, 7_000),
@@ -55,9 +54,9 @@ impl World<'_> {
                 let epoch = process.epoch();
                 self.machines[node].process = Some(process);
                 for event in [
-                    Event::Tick(node, epoch),
-                    Event::Gossip(node, epoch),
-                    Event::Publish(node, epoch),
+                    Event::Tick { node, epoch },
+                    Event::Gossip { node, epoch },
+                    Event::Publish { node, epoch },
                 ] {
                     let delay = rng.between(1, TICK);
                     self.schedule_after(delay, event);
@@ -70,7 +69,7 @@ impl World<'_> {
                 if self.machines[node].is_disk_full || self.machines[node].has_lost_power() =>
             {
                 self.log(|| format!("n{node} cannot start: {error}"));
-                self.schedule_after(RESTART_DELAY, Event::Start(node));
+                self.schedule_after(RESTART_DELAY, Event::Start { node });
                 Ok(())
             }
             Err(error) => {
@@ -88,6 +87,12 @@ impl World<'_> {
     fn is_responsive(&self, node: usize) -> bool {
         let machine = &self.machines[node];
         machine.stalled_until.max(machine.disk_hang_ends_at()) <= self.now()
+    }
+
+    /// Returns the node that `node` considers the leader, or `node` itself if it knows no leader.
+    fn forwarding_target(&self, node: usize) -> usize {
+        let process = self.machines[node].process.as_ref();
+        process.and_then(NodeProcess::leader).unwrap_or(node)
     }
 
     pub(super) fn apply_action(&mut self, index: usize) -> StepResult {
@@ -112,11 +117,7 @@ impl World<'_> {
                 kind,
                 is_forced,
             } => {
-                let known_leader = self.machines[*node]
-                    .process
-                    .as_ref()
-                    .and_then(NodeProcess::leader);
-                let to = known_leader.unwrap_or(*node);
+                let to = self.forwarding_target(*node);
                 // A write is lost if the leader is unreachable or unresponsive.
                 if to != *node && !self.network.is_connected(*node, to) {
                     return Ok(());
@@ -129,16 +130,16 @@ impl World<'_> {
                     return Ok(());
                 }
                 let body = format!("body {id}");
+                let mode = match is_forced {
+                    true => WriteMode::Forced,
+                    false => WriteMode::Normal,
+                };
                 return self.step(to, |process| {
-                    process.begin_write(id, *kind, body, *is_forced);
+                    process.begin_write(id, *kind, body, mode);
                 });
             }
             Action::Rollout { node, command } => {
-                let known_leader = self.machines[*node]
-                    .process
-                    .as_ref()
-                    .and_then(NodeProcess::leader);
-                let to = known_leader.unwrap_or(*node);
+                let to = self.forwarding_target(*node);
                 let is_reachable = to == *node || self.network.is_connected(*node, to);
                 if !is_reachable || !self.is_responsive(to) {
                     return Ok(());
@@ -158,8 +159,8 @@ impl World<'_> {
             } => self.lose_power(*node),
             Action::PowerLoss {
                 node,
-                interrupted_write: interrupted_write,
-                keeps_interrupted_write: keeps_interrupted_write,
+                interrupted_write,
+                keeps_interrupted_write,
             } => self.machines[*node].set_disk_faults(DiskFaults {
                 writes_until_power_loss: Some(*interrupted_write),
                 keeps_interrupted_write: *keeps_interrupted_write,
@@ -175,7 +176,7 @@ impl World<'_> {
                 let epoch = leader.map(NodeProcess::epoch);
                 // A leader hands over first and exits later.
                 if let Some(epoch) = epoch {
-                    self.schedule_after(HANDOVER_DELAY, Event::Leave(*node, epoch));
+                    self.schedule_after(HANDOVER_DELAY, Event::Leave { node: *node, epoch });
                     return self.step(*node, |process| process.hand_over(now));
                 }
                 self.step(*node, NodeProcess::leave)?;
@@ -205,7 +206,7 @@ impl World<'_> {
             Action::Clone { node } => return self.clone_machine(*node),
             Action::SetAwsOutage {
                 node,
-                is_unreachable: is_unreachable,
+                is_unreachable,
             } => {
                 self.machines[*node].reaches_aws = !is_unreachable;
             }
@@ -244,7 +245,7 @@ impl World<'_> {
             if !machine.has_lost_power() {
                 machine.set_disk_faults(DiskFaults::default());
             }
-            self.schedule_after(1, Event::Start(node));
+            self.schedule_after(1, Event::Start { node });
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Event, StepResult, World};
+use super::{Event, MAX_CLOUD_LATENCY, MIN_CLOUD_LATENCY, StepResult, World};
 use crate::checker::CheckResult;
 use crate::node::index_of;
 use crate::packet::{CloudReply, CloudRequest, QuorumContext};
@@ -55,7 +55,7 @@ impl World<'_> {
             },
         };
         if self.machines[node].reaches_aws && !self.rng.chance(RESPONSE_LOSS_PERCENT) {
-            let delay = self.rng.between(20, 400);
+            let delay = self.rng.between(MIN_CLOUD_LATENCY, MAX_CLOUD_LATENCY);
             let event = Event::CloudReply {
                 node,
                 epoch,

@@ -29,7 +29,8 @@ impl World<'_> {
                 format!("cannot prepare the foreign documents of n{foreign_node}: {error}"),
             ))
         })?;
-        self.checker.record_foreign_revisions(foreign_node, revisions);
+        self.checker
+            .record_foreign_revisions(foreign_node, revisions);
         Ok(())
     }
 }

@@ -27,7 +27,7 @@ impl World<'_> {
     pub(super) fn waits_for_disk(&self, node: usize, event: &Event) -> bool {
         let needs_disk = !matches!(
             event,
-            Event::Gossip(..)
+            Event::Gossip { .. }
                 | Event::Deliver {
                     packet: Packet::Gossip { .. },
                     ..
@@ -46,7 +46,7 @@ impl World<'_> {
         };
         let now = self.now();
         let next_tick = (now + TICK).min(until);
-        self.schedule_at(next_tick, Event::Tick(node, epoch));
+        self.schedule_at(next_tick, Event::Tick { node, epoch });
         let timeout = Millis::try_from(hanging::DISK_TIMEOUT.as_millis()).unwrap_or(Millis::MAX);
         if !self.is_running(node, epoch) || now < since + timeout {
             return Ok(());
@@ -137,7 +137,7 @@ impl World<'_> {
         let _ = self.machines[node]
             .open_storage()
             .and_then(|storage| storage.raise_generation(generation));
-        self.schedule_after(RESTART_DELAY, Event::Start(node));
+        self.schedule_after(RESTART_DELAY, Event::Start { node });
         Ok(())
     }
 }

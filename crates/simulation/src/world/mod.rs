@@ -39,26 +39,50 @@ const RESTART_DELAY: Millis = 1_000;
 const HANDOVER_DELAY: Millis = 500;
 /// How much later than the other nodes the last node starts, unless it is a [`LastNode::Founder`].
 const LATE_START_DELAY: Millis = 6_000;
-/// The maximum interval between publisher rounds.
 const MAX_PUBLISH_INTERVAL: Millis = 3_000;
+const EARLY_REFRESH_DELAY: Millis = 2;
+const MAX_START_JITTER: Millis = 300;
+const MIN_CLOUD_LATENCY: Millis = 20;
+const MAX_CLOUD_LATENCY: Millis = 400;
+const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+const FNV_PRIME: u64 = 0x0100_0000_01b3;
 
 /// A scheduled event. `epoch` identifies one process on `node`, so that the timers of an earlier process are ignored.
 #[derive(Debug)]
 enum Event {
     /// Executes the plan's action with this index.
     PlannedAction(usize),
-    Tick(usize, u64),
-    Gossip(usize, u64),
-    Publish(usize, u64),
-    Refresh(usize, u64),
+    Tick {
+        node: usize,
+        epoch: u64,
+    },
+    Gossip {
+        node: usize,
+        epoch: u64,
+    },
+    Publish {
+        node: usize,
+        epoch: u64,
+    },
+    Refresh {
+        node: usize,
+        epoch: u64,
+    },
     Deliver {
         from: usize,
         to: usize,
         packet: Packet,
     },
     /// A call from `node` fails because the peer's process is down.
-    ConnectionRefused(usize, u64),
-    CallTimeout(usize, u64, u64),
+    ConnectionRefused {
+        node: usize,
+        call: u64,
+    },
+    CallTimeout {
+        node: usize,
+        epoch: u64,
+        call: u64,
+    },
     CloudCall {
         node: usize,
         epoch: u64,
@@ -72,30 +96,52 @@ enum Event {
         reply: CloudReply,
     },
     EndFaults,
-    Start(usize),
+    Start {
+        node: usize,
+    },
     /// A stopping leader announces its departure and exits.
-    Leave(usize, u64),
+    Leave {
+        node: usize,
+        epoch: u64,
+    },
     /// A revoked node pushes a revision to the joining node.
     RevokedNodePush,
     CloneGossip(Box<ClonedNode>),
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct WriteCounts {
+    pub acknowledged: usize,
+    /// The number of acknowledged writes that a quorum had stored.
+    pub committed: usize,
+}
+
 /// The result of one simulation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Report {
-    /// The first invariant violation.
     pub violation: Option<Violation>,
     pub events: u64,
-    pub write_counts: (usize, usize),
-    /// A hash of the event sequence, for verifying determinism.
+    pub write_counts: WriteCounts,
+    /// An FNV-1a hash of the event sequence, for verifying determinism.
     pub digest: u64,
     /// The event log, which is empty unless tracing was enabled.
     pub trace: Vec<String>,
 }
 
-/// Executes `plan` until it ends or violates an invariant. If `is_traced` is set, the report includes a trace.
-pub fn run(plan: &Plan, is_traced: bool) -> Report {
-    let mut world = World::new(plan, is_traced);
+/// Executes `plan` until it ends or violates an invariant.
+pub fn run(plan: &Plan) -> Report {
+    run_world(World::new(plan))
+}
+
+/// Like [`run`], but also records a trace in the report.
+pub fn run_traced(plan: &Plan) -> Report {
+    run_world(World {
+        is_traced: true,
+        ..World::new(plan)
+    })
+}
+
+fn run_world(mut world: World<'_>) -> Report {
     let violation = world.run().err();
     Report {
         violation,
@@ -133,8 +179,9 @@ struct World<'p> {
 }
 
 type StepResult = Result<(), Violation>;
+
 impl<'p> World<'p> {
-    fn new(plan: &'p Plan, is_traced: bool) -> Self {
+    fn new(plan: &'p Plan) -> Self {
         let mut rng = Rng::new(plan.seed ^ 0x5eed);
         Self {
             plan,
@@ -161,8 +208,8 @@ impl<'p> World<'p> {
             last_epoch: 0,
             last_write_id: 0,
             events: 0,
-            digest: 0xcbf2_9ce4_8422_2325,
-            is_traced,
+            digest: FNV_OFFSET_BASIS,
+            is_traced: false,
             trace: Vec::new(),
         }
     }
@@ -190,7 +237,7 @@ impl<'p> World<'p> {
 
     fn update_digest(&mut self, number: u64) {
         for byte in number.to_le_bytes() {
-            self.digest = (self.digest ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
+            self.digest = (self.digest ^ u64::from(byte)).wrapping_mul(FNV_PRIME);
         }
     }
 
@@ -208,12 +255,18 @@ impl<'p> World<'p> {
         }
         for node in 0..self.plan.nodes {
             let is_late = self.plan.last_node != LastNode::Founder && node + 1 == self.plan.nodes;
-            let at = self.rng.between(0, 300) + if is_late { LATE_START_DELAY } else { 0 };
-            self.schedule_at(at, Event::Start(node));
+            let at =
+                self.rng.between(0, MAX_START_JITTER) + if is_late { LATE_START_DELAY } else { 0 };
+            self.schedule_at(at, Event::Start { node });
         }
         if let (Some(at), Some(joining)) = (self.plan.late_join_at, self.machines.last_mut()) {
             joining.has_revocation_list = false;
-            self.schedule_at(at, Event::Start(self.plan.nodes - 1));
+            self.schedule_at(
+                at,
+                Event::Start {
+                    node: self.plan.nodes - 1,
+                },
+            );
             self.schedule_at(at, Event::RevokedNodePush);
         }
         for (index, (at, _)) in self.plan.actions.iter().enumerate() {
@@ -230,6 +283,10 @@ impl<'p> World<'p> {
             self.update_digest(sequence);
             self.handle_event(event)?;
         }
+        self.check_final_state()
+    }
+
+    fn check_final_state(&mut self) -> StepResult {
         let processes: Vec<_> = self
             .machines
             .iter()
@@ -260,7 +317,7 @@ impl<'p> World<'p> {
                 return Ok(());
             }
             if self.waits_for_disk(node, &event) {
-                if let Event::Tick(_, epoch) = event {
+                if let Event::Tick { epoch, .. } = event {
                     return self.tick_with_hung_disk(node, epoch);
                 }
                 self.schedule_at(self.machines[node].disk_hang_ends_at(), event);
@@ -271,27 +328,27 @@ impl<'p> World<'p> {
         match event {
             Event::PlannedAction(index) => return self.apply_action(index),
             Event::EndFaults => self.end_faults(),
-            Event::Start(node) => return self.start(node),
-            Event::Leave(node, epoch) => {
+            Event::Start { node } => return self.start(node),
+            Event::Leave { node, epoch } => {
                 if self.is_running(node, epoch) {
                     self.step(node, NodeProcess::leave)?;
                     self.machines[node].process = None;
                     // After the faults have ended, every node must be running, so restart this one.
                     if self.now() >= self.plan.faults_end_at {
-                        self.schedule_after(RESTART_DELAY, Event::Start(node));
+                        self.schedule_after(RESTART_DELAY, Event::Start { node });
                     }
                 }
             }
             Event::RevokedNodePush => return self.push_from_revoked_node(),
             Event::CloneGossip(clone) => return self.gossip_as_clone(*clone),
-            Event::Tick(node, epoch) => {
+            Event::Tick { node, epoch } => {
                 if self.is_running(node, epoch) {
                     self.update_links(node);
-                    self.schedule_after(TICK, Event::Tick(node, epoch));
+                    self.schedule_after(TICK, Event::Tick { node, epoch });
                     return self.step(node, |process| process.refresh(now));
                 }
             }
-            Event::Refresh(node, epoch) => {
+            Event::Refresh { node, epoch } => {
                 if self.is_running(node, epoch) {
                     return self.step(node, |process| {
                         process.is_refresh_scheduled = false;
@@ -299,27 +356,27 @@ impl<'p> World<'p> {
                     });
                 }
             }
-            Event::Gossip(node, epoch) => {
+            Event::Gossip { node, epoch } => {
                 if self.is_running(node, epoch) {
-                    self.schedule_after(GOSSIP_INTERVAL, Event::Gossip(node, epoch));
+                    self.schedule_after(GOSSIP_INTERVAL, Event::Gossip { node, epoch });
                     return self.gossip(node);
                 }
             }
-            Event::Publish(node, epoch) => {
+            Event::Publish { node, epoch } => {
                 if self.is_running(node, epoch) {
                     let delay = self
                         .rng
                         .between(MAX_PUBLISH_INTERVAL / 2, MAX_PUBLISH_INTERVAL);
-                    self.schedule_after(delay, Event::Publish(node, epoch));
+                    self.schedule_after(delay, Event::Publish { node, epoch });
                     return self.step(node, |process| process.publish(now));
                 }
             }
-            Event::CallTimeout(node, epoch, call) => {
+            Event::CallTimeout { node, epoch, call } => {
                 if self.is_running(node, epoch) {
                     return self.step(node, |process| process.on_timeout(call));
                 }
             }
-            Event::ConnectionRefused(node, call) => {
+            Event::ConnectionRefused { node, call } => {
                 let refused = || Err(PeerCallError::Failed("connection refused".to_owned()));
                 return self.step(node, |process| process.on_reply(call, refused()));
             }
@@ -388,11 +445,11 @@ impl<'p> World<'p> {
             match effect {
                 Effect::Send { to, packet } => self.send(node, to, &packet),
                 Effect::StartTimeout { call, after: delay } => {
-                    self.schedule_after(delay, Event::CallTimeout(node, epoch, call));
+                    self.schedule_after(delay, Event::CallTimeout { node, epoch, call });
                 }
                 Effect::Cloud { call, request } => {
                     if self.machines[node].reaches_aws {
-                        let delay = self.rng.between(20, 400);
+                        let delay = self.rng.between(MIN_CLOUD_LATENCY, MAX_CLOUD_LATENCY);
                         let event = Event::CloudCall {
                             node,
                             epoch,
@@ -405,7 +462,7 @@ impl<'p> World<'p> {
                 Effect::Refresh => {
                     if !process.is_refresh_scheduled {
                         process.is_refresh_scheduled = true;
-                        self.schedule_after(2, Event::Refresh(node, epoch));
+                        self.schedule_after(EARLY_REFRESH_DELAY, Event::Refresh { node, epoch });
                     }
                 }
                 Effect::DocumentsChanged => {
@@ -437,41 +494,42 @@ impl<'p> World<'p> {
                         });
                         self.update_digest(receipt.header.stamp.revision.sequence);
                         self.checker
-                            .check_write((id, now), node, process, &receipt)
+                            .check_write(id, node, process, &receipt, now)
                             .map_err(|failure| self.violation(failure))?;
                         process.on_written(id, receipt.committed);
                     }
                     Err(error) => {
                         self.log(|| format!("write {id} is rejected: {error}"));
-                        process.write_pending_spec(id, false);
+                        process.discard_pending_spec(id);
                     }
                 },
                 Effect::Trace(message) => self.log(|| format!("n{node} {message}")),
             }
         }
         // Completing a write can start another one.
-        match std::mem::take(&mut process.effects) {
-            none if none.is_empty() => Ok(()),
-            more => self.execute_effects(node, process, more),
+        let new_effects = std::mem::take(&mut process.effects);
+        if new_effects.is_empty() {
+            return Ok(());
         }
+        self.execute_effects(node, process, new_effects)
     }
 }
 
 /// Returns the node that handles `event`, if the event has to wait while that node is stalled.
 fn handling_node(event: &Event) -> Option<usize> {
     match event {
-        Event::Tick(node, _)
-        | Event::Gossip(node, _)
-        | Event::Publish(node, _)
-        | Event::Refresh(node, _)
-        | Event::Leave(node, _)
-        | Event::ConnectionRefused(node, _)
-        | Event::CallTimeout(node, ..)
+        Event::Tick { node, .. }
+        | Event::Gossip { node, .. }
+        | Event::Publish { node, .. }
+        | Event::Refresh { node, .. }
+        | Event::Leave { node, .. }
+        | Event::ConnectionRefused { node, .. }
+        | Event::CallTimeout { node, .. }
         | Event::CloudReply { node, .. }
         | Event::Deliver { to: node, .. } => Some(*node),
         Event::PlannedAction(_)
         | Event::EndFaults
-        | Event::Start(_)
+        | Event::Start { .. }
         | Event::RevokedNodePush
         | Event::CloneGossip(_)
         | Event::CloudCall { .. } => None,

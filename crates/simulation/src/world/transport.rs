@@ -6,13 +6,14 @@ use hafleet_cluster::LinkState;
 use hafleet_cluster::machines::LinkStatus;
 
 use super::{Event, StepResult, TICK, World};
-use crate::node::{Effect, address, node_id};
+use crate::node::{Effect, SEED_NODES, address, node_id};
 use crate::packet::Packet;
 use crate::plan::Millis;
 
-const FAN_OUT: usize = 3;
+const PEERS_PER_GOSSIP_ROUND: usize = 3;
 /// The mean time until the keep-alive detects a dead connection.
 const KEEP_ALIVE_TIMEOUT: Millis = 3_000;
+const KEEP_ALIVE_EXPIRY_PERCENT: u64 = 100 * TICK / KEEP_ALIVE_TIMEOUT;
 
 impl World<'_> {
     pub(super) fn send(&mut self, from: usize, to: usize, packet: &Packet) {
@@ -35,7 +36,14 @@ impl World<'_> {
             match packet {
                 // The host of a stopped process refuses the connection.
                 Packet::Request { call, .. } if !is_up && self.network.reaches(to, from) => {
-                    self.schedule_after(delay * 2, Event::ConnectionRefused(from, *call));
+                    let round_trip = delay * 2;
+                    self.schedule_after(
+                        round_trip,
+                        Event::ConnectionRefused {
+                            node: from,
+                            call: *call,
+                        },
+                    );
                 }
                 _ => {
                     let packet = packet.clone();
@@ -86,13 +94,13 @@ impl World<'_> {
         process.gossip.increment_heartbeat();
         let entries = process.gossip.entries();
         // Every node knows the seeds from the start, and learns of the other peers through gossip.
-        let mut peers: Vec<_> = (0..self.plan.nodes.min(3))
-            .chain(process.gossip.peers())
+        let mut peers: Vec<_> = (0..self.plan.nodes.min(SEED_NODES))
+            .chain(process.gossip.peer_indices())
             .filter(|peer| *peer != node)
             .collect();
         peers.sort_unstable();
         peers.dedup();
-        for _ in 0..FAN_OUT.min(peers.len()) {
+        for _ in 0..PEERS_PER_GOSSIP_ROUND.min(peers.len()) {
             let index = self.rng.index(peers.len());
             let to = peers.swap_remove(index);
             let packet = Packet::Gossip {
@@ -128,22 +136,20 @@ impl World<'_> {
                 .links
                 .entry(address(peer))
                 .or_insert_with(connecting);
-            link.state = match (&link.state, is_up, is_connected, is_responsive) {
-                (LinkState::Refused { since }, false, true, _) => {
+            link.state = match &link.state {
+                LinkState::Refused { since } if is_connected && !is_up => {
                     LinkState::Refused { since: *since }
                 }
-                (_, false, true, _) => LinkState::Refused {
+                _ if is_connected && !is_up => LinkState::Refused {
                     since: instant(now),
                 },
-                (_, true, true, true) => {
+                _ if is_connected && is_responsive => {
                     link.peer = node_id(peer);
                     LinkState::Connected
                 }
-                (LinkState::Unreachable { .. }, ..) => link.state.clone(),
+                LinkState::Unreachable { .. } => link.state.clone(),
                 // A dead connection looks healthy until its keep-alive times out, which is equally likely on each tick.
-                (LinkState::Connected, ..)
-                    if self.rng.chance(100 - 100 * TICK / KEEP_ALIVE_TIMEOUT) =>
-                {
+                LinkState::Connected if self.rng.chance(100 - KEEP_ALIVE_EXPIRY_PERCENT) => {
                     LinkState::Connected
                 }
                 _ => LinkState::Unreachable {

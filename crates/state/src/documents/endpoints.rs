@@ -10,7 +10,6 @@ use hafleet_model::{Document, DocumentKind, Endpoints, Header, Revision, Revisio
 use super::endpoints_diff::summarize_change;
 use crate::replicated::{Author, Content, Draft, Replicated, UpdateError};
 
-/// The servers that discovery found.
 pub type EndpointsCache = Replicated<LatestEndpoints>;
 
 #[derive(Debug, Clone, Default)]
