@@ -15,7 +15,7 @@ pub struct ServerListFile {
 impl ServerListFile {
     /// Reserves a path in a new directory, without creating the file.
     pub fn new(scratch: &ScratchDir) -> Self {
-        let directory = scratch.new_path("listed");
+        let directory = scratch.new_path("server-list");
         fs::create_dir(&directory).expect("scratch subdirectory should be created");
         Self {
             path: directory.join("servers.json"),

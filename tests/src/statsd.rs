@@ -129,7 +129,7 @@ pub fn count_across_reloads(fleet: &Fleet, reloads: u32, rate: u32) -> ResponseC
     wait_for("StatsD receives the counter", FLEET_TIMEOUT, || {
         fleet.http_get(1).map_err(|error| error.to_string())?;
         let total = statsd.counter_total(&name);
-        (total > 0.0).then_some(()).ok_or("nothing yet".to_owned())
+        (total > 0.0).then_some(()).ok_or("the counter is still zero".to_owned())
     });
     let before = wait_stable("the counter is stable before the reloads");
     let plan = LoadPlan {

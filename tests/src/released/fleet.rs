@@ -84,7 +84,7 @@ impl RestoredFleet {
         add_vip_subnet(&fleet.namespace);
         for last_octet in 21..=24 {
             let address = SocketAddr::from(([127, 0, 0, last_octet], SERVER_PORT));
-            let server = BackendServer::start(&fleet.namespace, address, "a server");
+            let server = BackendServer::start(&fleet.namespace, address, "backend");
             fleet.servers.push(server);
         }
         NODES.into_iter().for_each(|node| fleet.start_agent(node));
@@ -199,7 +199,7 @@ impl RestoredFleet {
         let RecordedExchange {
             method, path, body, ..
         } = request;
-        let body_file = self.scratch.file("sent", body);
+        let body_file = self.scratch.file("request-body", body);
         let mut curl = Command::new("curl");
         curl.args([
             "-sS",

@@ -173,7 +173,7 @@ fn red_hat_config_files_are_merged_under_load() {
     let global = "global\n    log 127.0.0.1 local2\n    chroot /var/lib/haproxy\n    pidfile /run/haproxy.pid\n    user haproxy\n    \
                   group haproxy\n    daemon\n    stats socket /var/lib/haproxy/stats\n\n";
     let config = Site::haproxy_config();
-    let (defaults, sections) = config.split_at(config.find("frontend").expect("a frontend"));
+    let (defaults, sections) = config.split_at(config.find("frontend").expect("config should have a frontend"));
     let sections = sections.replace(":8001", ":\"$SITE_PORT\"");
     let tls = "\tbind :80\n\tbind :443 ssl crt /etc/haproxy/shop.pem\n";
     let sections = sections.replace("\tbind :80\n", tls);
@@ -270,7 +270,7 @@ fn assert_upgrade_grants_capabilities(machine: &SiteMachine, spec: &str) {
         ("postinst", "/root/postinst"),
         ("hafleet.sysusers", "/etc/sysusers.d/hafleet.conf"),
     ] {
-        let text = fs::read_to_string(packaging.join(file)).expect("a packaging file");
+        let text = fs::read_to_string(packaging.join(file)).expect("packaging file should be readable");
         machine.systemd.write(destination, &text);
     }
     // The second run must not add the capabilities again.

@@ -223,7 +223,7 @@ fn symlinked_config_with_relative_paths_stays_a_symlink() {
         .write("/etc/haproxy/lists/blocked.lst", "192.0.2.66\n");
     let target = machine.systemd.host_path(LINK_TARGET);
     fs::create_dir_all(target.parent().expect("a directory")).expect("a directory");
-    fs::write(&target, &original).expect("a file");
+    fs::write(&target, &original).expect("config should be writable");
     machine
         .run("ln", &["-sf", LINK_TARGET, CONFIG])
         .expect_code(0);
@@ -253,7 +253,7 @@ fn symlinked_config_with_relative_paths_stays_a_symlink() {
     );
 
     // Puppet overwrites the file. HAProxy serves Puppet's version until the agent restores its own.
-    fs::write(&target, &original).expect("a file");
+    fs::write(&target, &original).expect("config should be writable");
     machine
         .systemd
         .systemctl_checked(&["reload", "haproxy.service"]);
@@ -278,7 +278,7 @@ fn symlinked_config_with_relative_paths_stays_a_symlink() {
         .hafleet(&["adopt", "--undo", "--yes"])
         .expect_code(0);
     assert!(is_link());
-    assert_eq!(fs::read(&target).expect("a file"), original);
+    assert_eq!(fs::read(&target).expect("config should be readable"), original);
     site.wait_served(&machine);
 }
 
@@ -291,7 +291,7 @@ fn adopts_a_config_directory_and_a_non_root_unit() {
                 SuccessExitStatus=143\n";
     let standard_config = Site::haproxy_config();
     let (defaults, sections) =
-        standard_config.split_at(standard_config.find("frontend").expect("a frontend"));
+        standard_config.split_at(standard_config.find("frontend").expect("config should have a frontend"));
     // The path is relative to HAProxy's working directory.
     let sections = sections.replace("\tbind :80\n", BIND_WITH_RELATIVE_PATH);
     let files = [

@@ -213,7 +213,7 @@ fn three_serving_load_balancers_become_a_fleet() {
     );
     assert!(started.elapsed() < Duration::from_secs(120));
     if let Some(file) = std::env::var_os("HAFLEET_TRANSCRIPT") {
-        fs::write(file, &transcript.text).expect("the transcript");
+        fs::write(file, &transcript.text).expect("transcript file should be writable");
     }
     // The manual must show the same commands in the same order.
     let page = fs::read_to_string(host::repository_root().join(MANUAL_PAGE))

@@ -77,7 +77,7 @@ fn rotated_credentials_file_is_read_without_a_restart() {
     fleet.apply(1, &spec("web", &new_name));
     fleet.wait_sources(
         1,
-        "the cause is named",
+        "the source reports the expired session",
         has_error("the session has expired"),
     );
     write_credentials("NEWSESSION");

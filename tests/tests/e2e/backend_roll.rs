@@ -292,7 +292,7 @@ fn stops_at_the_first_failure_and_resumes() {
     let restarted = fixture.roll(&args).expect_code(3);
     restarted.expect_stderr(&["1 done; it left s8102 out of service", "--resume"]);
 
-    fs::write(&fixed_marker, "").expect("a file");
+    fs::write(&fixed_marker, "").expect("marker should be writable");
     let finished = fixture.roll(&["--resume"]).expect_code(0);
     assert!(
         finished.stdout.contains("app: 4 servers done"),
@@ -372,7 +372,7 @@ fn server_that_stays_down_is_left_out_of_service() {
     let mut fixture = RollFixture::with_static_servers();
     // The test stops the server while its command runs, as if the command had broken it.
     let server = fixture.servers.remove(0);
-    let running_marker = fixture.state_dir.join("stop");
+    let running_marker = fixture.state_dir.join("running");
     let script = format!(
         "echo stopping; touch {}; while test -e {}; do sleep 0.05; done",
         running_marker.display(),
@@ -495,7 +495,7 @@ fn sticky_sessions_avoid_a_server_while_its_command_runs() {
 #[ignore = "needs root"]
 fn down_servers_are_rolled_first_even_if_all_are_down() {
     let mut fixture = RollFixture::with_static_servers();
-    let running_marker = fixture.state_dir.join("stop");
+    let running_marker = fixture.state_dir.join("running");
     let path = running_marker.display();
     let script = fixture.script(
         "ran",
@@ -591,7 +591,7 @@ fn server_replaced_by_its_command_counts_as_done() {
         )
     });
     let list = list.expect("the spec has a file source");
-    let replacement = fs::read_to_string(list.path()).expect("a list");
+    let replacement = fs::read_to_string(list.path()).expect("server list should be readable");
     let replacement = replacement.replace("8101", "8104");
     let replacement = fixture.fleet.scratch().file("later.json", &replacement);
     // Simulates a script that replaces a cloud instance.

@@ -151,7 +151,7 @@ fn broken_feed_keeps_the_previous_deny_list() {
         fleet.client().run(&[&args[..], options].concat())
     };
     let networks = |count: u8| (0..count).map(|last| format!("192.0.2.{last}\n"));
-    let feed = format!("; of today\nnowhere\n{ATTACKER} ; scans\n");
+    let feed = format!("; header comment\nnowhere\n{ATTACKER} ; scans\n");
     let feed = feed + &networks(20).collect::<String>();
     let accepted = put(&feed, &["--wait", "30s"]).expect_code(0);
     accepted.expect_stderr(&["line 2 is not an address"]);

@@ -170,7 +170,7 @@ fn pki_commands_issue_and_show_certificates() {
     use std::os::unix::fs::PermissionsExt as _;
     for key in ["pki/ca-key.pem", "lb1/key.pem"] {
         let mode = fs::metadata(scratch.path().join(key))
-            .expect("a key")
+            .expect("key file should exist")
             .permissions()
             .mode();
         assert_eq!(

@@ -119,7 +119,7 @@ fn user_is_prompted_to_sign_in_after_an_agent_restart() {
     });
     let fleet = fleet.start();
     apply(&fleet, "version: 1\n");
-    let signed_in_marker = fleet.scratch().new_path("inside");
+    let signed_in_marker = fleet.scratch().new_path("signed-in");
     thread::scope(|scope| {
         let browser = scope.spawn(|| run_browser_scenario(&fleet, "come_back", &signed_in_marker));
         wait_until("the browser has signed in", 2 * FLEET_TIMEOUT, || {

@@ -52,11 +52,11 @@ fn haproxy_outlives_its_agent_and_is_adopted() {
     let load = start_load(&fleet, 150);
     let mut connection =
         KeepAliveConnection::open(fleet.outside(), fleet.node(2).traffic_address())
-            .expect("a connection");
-    connection.get("/").expect("a response");
+            .expect("node should accept the connection");
+    connection.get("/").expect("node should respond");
 
     fleet.kill_agent(2);
-    connection.get("/").expect("a response without an agent");
+    connection.get("/").expect("HAProxy should respond without an agent");
     fleet.restart_agent(2);
     fleet.wait_formed();
     assert_eq!(
@@ -67,11 +67,11 @@ fn haproxy_outlives_its_agent_and_is_adopted() {
     assert_eq!(fleet.node(2).wait_single_haproxy(), process);
     connection
         .get("/")
-        .expect("a response after the agent restarted");
+        .expect("HAProxy should respond after the agent restarts");
 
     fleet.apply_and_wait(1, &fleet.spec("second"));
     assert_eq!(
-        fleet.http_get(2).expect("a response").header(MARKER_HEADER),
+        fleet.http_get(2).expect("node should respond").header(MARKER_HEADER),
         Some("second"),
         "the adopted HAProxy can be reloaded"
     );
@@ -116,14 +116,14 @@ fn idle_connections_survive_automatic_and_manual_reloads() {
     for round in 0..3 {
         let mut connection =
             KeepAliveConnection::open(fleet.outside(), fleet.node(1).traffic_address())
-                .expect("a connection");
-        connection.get("/").expect("a response");
+                .expect("node should accept the connection");
+        connection.get("/").expect("node should respond");
         let marker = format!("round-{round}");
         fleet.apply_and_wait(1, &fleet.spec(&marker));
         fleet.wait_served(&marker);
         connection
             .get("/")
-            .expect("a response from the old process");
+            .expect("old process should respond");
     }
 
     let before = fleet
@@ -133,8 +133,8 @@ fn idle_connections_survive_automatic_and_manual_reloads() {
     let before: Vec<_> = before.collect();
     let mut connection =
         KeepAliveConnection::open(fleet.outside(), fleet.node(2).traffic_address())
-            .expect("a connection");
-    connection.get("/").expect("a response");
+            .expect("node should accept the connection");
+    connection.get("/").expect("node should respond");
     // SIGHUP, from a closed terminal or an operator who expects a reload, must not stop the agent.
     fleet.node(1).agent_process().signal(Signal::HUP);
     let ids: Vec<_> = fleet
@@ -160,7 +160,7 @@ fn idle_connections_survive_automatic_and_manual_reloads() {
     assert_eq!(reloaded.len(), ids.len());
     connection
         .get("/")
-        .expect("a response from the old process");
+        .expect("old process should respond");
 }
 
 #[test]
@@ -337,7 +337,7 @@ fn unsupported_haproxy_version_is_reported() {
         "haproxy",
         "#!/bin/sh\necho 'HAProxy version 2.2.9-2+deb11u6 2023/12/30'\n",
     );
-    fs::set_permissions(&old, fs::Permissions::from_mode(0o755)).expect("a program");
+    fs::set_permissions(&old, fs::Permissions::from_mode(0o755)).expect("script should be made executable");
     for stderr in startup_errors(&old.display().to_string()) {
         assert!(
             stderr.contains("2.2.9") && stderr.contains("2.4"),

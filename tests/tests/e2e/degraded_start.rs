@@ -75,8 +75,8 @@ fn node_boots_degraded_and_joins_once_the_fault_is_fixed() {
     );
 
     power_off(&fleet);
-    let contents = fs::read(&store).expect("a store");
-    fs::write(&store, vec![b'?'; contents.len()]).expect("a store");
+    let contents = fs::read(&store).expect("store should be readable");
+    fs::write(&store, vec![b'?'; contents.len()]).expect("store should be writable");
     boot(&fleet, "first");
     wait_degraded(&fleet, "damaged or not a hafleet store");
     // The degraded agent still supervises HAProxy.
@@ -88,10 +88,10 @@ fn node_boots_degraded_and_joins_once_the_fault_is_fixed() {
 
     power_off(&fleet);
     let moved = certificate.with_extension("aside");
-    fs::rename(&certificate, &moved).expect("a certificate");
+    fs::rename(&certificate, &moved).expect("certificate should be moved");
     boot(&fleet, "first");
     wait_degraded(&fleet, "cert.pem");
-    fs::rename(&moved, &certificate).expect("a certificate");
+    fs::rename(&moved, &certificate).expect("certificate should be restored");
     fleet.wait_formed();
 
     power_off(&fleet);
@@ -150,10 +150,10 @@ fn occupied_optional_ports_do_not_stop_the_agent() {
     let occupy = |port: u16| {
         let address = SocketAddr::from((node.address(), port));
         let listener = node.namespace().run(|| TcpListener::bind(address));
-        listener.expect("a free port")
+        listener.expect("port should be free")
     };
     let loopback = node.namespace().run(|| TcpListener::bind("127.0.0.1:6666"));
-    let port_holders = [occupy(7442), occupy(7443), loopback.expect("a free port")];
+    let port_holders = [occupy(7442), occupy(7443), loopback.expect("port should be free")];
     node.start_agent();
     fleet.wait_formed();
     for setting in [
@@ -189,7 +189,7 @@ fn boot_serves_despite_a_rejected_spec_and_an_occupied_port() {
         let generated =
             TestCertificate::generate(fleet.scratch().directory("site"), "site", "ec:prime256v1");
         let directory = fleet.node(number).settings().home.join("certificates");
-        fs::write(directory.join("site.pem"), generated.pem()).expect("a certificate");
+        fs::write(directory.join("site.pem"), generated.pem()).expect("certificate should be writable");
     }
     let binds =
         "    binds:\n      - { address: node, port: 8443, tls: { certificates: [site.pem] } }\n";
@@ -251,21 +251,21 @@ fn certificates_in_memory_are_restored_before_haproxy_starts() {
     // The node cannot join the fleet, and has only the contents of its disk.
     power_off(&fleet);
     let moved = certificate.with_extension("aside");
-    fs::rename(&certificate, &moved).expect("a certificate");
+    fs::rename(&certificate, &moved).expect("certificate should be moved");
     boot(&fleet, "first");
     assert_eq!(presented_name().as_deref(), Some("www"));
 
     // If the store is damaged too, HAProxy serves without the certificates until the node rejoins.
     power_off(&fleet);
     let store = settings.data_dir().join("state.redb");
-    fs::write(&store, "?").expect("a store");
+    fs::write(&store, "?").expect("store should be writable");
     boot(&fleet, "first");
     assert_eq!(presented_name(), None);
     fleet
         .node(NODE)
         .wait_logged("HAProxy is running without this resource");
     fs::remove_file(&store).expect("the damaged store is removed");
-    fs::rename(&moved, &certificate).expect("a certificate");
+    fs::rename(&moved, &certificate).expect("certificate should be restored");
     fleet.wait_formed();
     wait_for("the certificate is presented again", FLEET_TIMEOUT, || {
         presented_name()
@@ -314,13 +314,13 @@ fn unwritable_log_neither_kills_nor_blocks_the_agent() {
     let fleet = Fleet::builder().nodes(1).prepare();
     let namespace = fleet.node(1).namespace();
     let full = File::options().write(true).open("/dev/full");
-    let (closed_reader, writer) = std::io::pipe().expect("a pipe");
+    let (closed_reader, writer) = std::io::pipe().expect("pipe should be created");
     drop(closed_reader);
-    let (mut idle_reader, blocked_writer) = std::io::pipe().expect("a pipe");
+    let (mut idle_reader, blocked_writer) = std::io::pipe().expect("pipe should be created");
     let sinks = [
-        ("full", Stdio::from(full.expect("/dev/full exists"))),
-        ("gone", Stdio::from(writer)),
-        ("stuck", Stdio::from(blocked_writer)),
+        ("full-disk", Stdio::from(full.expect("/dev/full exists"))),
+        ("closed-pipe", Stdio::from(writer)),
+        ("unread-pipe", Stdio::from(blocked_writer)),
     ];
     for (marker, sink) in sinks {
         let mut agent = start_logging_to(&fleet, namespace, sink);
@@ -337,7 +337,7 @@ fn unwritable_log_neither_kills_nor_blocks_the_agent() {
         let pid = i32::try_from(agent.id()).ok();
         let pid = pid
             .and_then(rustix::process::Pid::from_raw)
-            .expect("a process");
+            .expect("PID should be valid");
         rustix::process::kill_process(pid, rustix::process::Signal::TERM)
             .expect("the process runs");
         wait_until("the agent exits on SIGTERM", FLEET_TIMEOUT, || {

@@ -33,7 +33,7 @@ pub(crate) const CONFIGURATION: &[Scenario] = &[
         let node = fixture.fleet.node(3);
         let address = (node.address(), 7442);
         let listener = node.namespace().run(|| TcpListener::bind(address));
-        let listener = listener.expect("a free port");
+        let listener = listener.expect("port should be free");
         let undo = fixture.add_agent_config(3, elb_config(fixture, 3, ""));
         Box::new(|| {
             drop(listener);
@@ -80,7 +80,7 @@ pub(crate) const CONNECTIVITY: &[Scenario] = &[
             .settings()
             .identity_dir
             .join("cert.pem");
-        let original = fs::read(&file).expect("a certificate");
+        let original = fs::read(&file).expect("cert.pem should be readable");
         fs::write(&file, "no certificate").expect("cert.pem should be writable");
         Box::new(move || fs::write(&file, &original).expect("cert.pem should be writable"))
     })
@@ -155,9 +155,9 @@ fn binary_with_other_version(fleet: &Fleet) -> PathBuf {
 /// Returns the first line of the manual page `page` that contains `needle`.
 fn documented_command(page: &str, needle: &str) -> String {
     let text = fs::read_to_string(repository_root().join("docs/src").join(page));
-    let text = text.expect("a page of the manual");
+    let text = text.expect("manual page should be readable");
     let line = text.lines().find(|line| line.contains(needle));
-    line.expect("a command").to_owned()
+    line.expect("manual page should show the command").to_owned()
 }
 
 /// Creates a world-readable scrape token. The undo step replaces the token with the command from the manual.
@@ -172,7 +172,7 @@ fn create_world_readable_token<'s>(fixture: &'s Fixture<'_>) -> Undo<'s> {
         "umask 022; rm {path}; openssl rand -hex 32 > {path}"
     ));
     let scrape = move || {
-        let token = fs::read_to_string(&file).expect("a token");
+        let token = fs::read_to_string(&file).expect("token file should be readable");
         let url = format!(
             "https://{}:7443/metrics?scope=",
             fixture.fleet.node(2).address()

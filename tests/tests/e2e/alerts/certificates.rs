@@ -57,7 +57,7 @@ pub(crate) fn spec(fleet: &Fleet) -> String {
 
 /// Returns the test certificate, which is generated on the first call.
 pub(crate) fn certificate(fleet: &Fleet) -> TestCertificate {
-    let directory = fleet.scratch().directory("shown");
+    let directory = fleet.scratch().directory("served-certificate");
     TestCertificate::load_or_generate(directory, "www.example.com", "ec:prime256v1")
 }
 

@@ -84,7 +84,7 @@ pub(crate) const LAGGING_NODE: &[Scenario] = &[scenario("node-behind", |fixture|
 pub(crate) fn tsig_key_config(settings: &AgentSettings) -> String {
     let key = |name: &str, secret: &str| {
         let file = settings.home.join(format!("{name}.key"));
-        std::fs::write(&file, secret).expect("a key");
+        std::fs::write(&file, secret).expect("key file should be writable");
         format!("[dns_keys.{name}]\nsecret_file = {file:?}\n")
     };
     key("fleet", TSIG_SECRET) + &key("stranger", &TSIG_SECRET.replace('m', "n"))
@@ -107,7 +107,7 @@ fn record(knot: &Knot, name: &str, key: &str) -> String {
 }
 
 fn with_knot<T>(fixture: &Fixture<'_>, action: impl FnOnce(&mut Knot) -> T) -> T {
-    action(fixture.knot.borrow_mut().as_mut().expect("a name server"))
+    action(fixture.knot.borrow_mut().as_mut().expect("DNS server should be running"))
 }
 
 /// Returns whether `name` has no address records.
@@ -131,7 +131,7 @@ pub(crate) const DNS: &[Scenario] = &[
         // Force an update. Otherwise the leader notices the outage only when it renews the record's lease.
         fixture.apply(&fixture.spec.replace("ttl: 5s", "ttl: 6s"));
         Box::new(|| {
-            let mut knot = fixture.knot.take().expect("a name server");
+            let mut knot = fixture.knot.take().expect("DNS server should be running");
             fixture.fleet.outside().run(|| knot.restart());
             fixture.knot.replace(Some(knot));
         })

@@ -45,7 +45,7 @@ fn healthy_fleet_fires_no_alerts() {
             fleet.wait_formed();
         }
         round += 1;
-        let next = started + CHANGE_INTERVAL * u32::try_from(round).expect("a small number");
+        let next = started + CHANGE_INTERVAL * u32::try_from(round).expect("round should fit in u32");
         hafleet_tests::repeat_for(
             Instant::now(),
             next.saturating_duration_since(Instant::now()),
@@ -149,7 +149,7 @@ fn scrape_stays_small_with_two_thousand_servers() {
             fleet.node(1).address()
         ));
         let size = fleet.client().run_command(curl).expect_code(0).stdout;
-        size.parse::<u64>().expect("a number")
+        size.parse::<u64>().expect("curl should print the size")
     };
     let (all, backends) = (size("", &[]), size("?scope=backend", &[]));
     assert!(

@@ -80,7 +80,7 @@ pub(crate) const OVERRIDES: &[Scenario] = &[
         })
     }),
     scenario("rollout", |fixture| {
-        let spec = fixture.fleet.scratch().file("tried.yaml", &fixture.spec);
+        let spec = fixture.fleet.scratch().file("candidate.yaml", &fixture.spec);
         fixture.run(&format!("apply {} --nodes n1 --for 60h", spec.display()));
         Box::new(|| fixture.run("rollout abort"))
     }),

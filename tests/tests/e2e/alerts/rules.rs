@@ -10,7 +10,7 @@ use hafleet_tests::host::repository_root;
 use hafleet_tests::scratch::ScratchDir;
 
 fn read(path: &str) -> String {
-    fs::read_to_string(repository_root().join(path)).expect("a file of the repository")
+    fs::read_to_string(repository_root().join(path)).expect("repository file should be readable")
 }
 
 /// Returns the problem IDs that the manual documents.
@@ -24,7 +24,7 @@ pub(crate) fn documented_problems() -> BTreeSet<String> {
 fn test_rules(directory: &Path, tests: &str) {
     let rules = repository_root().join("deploy/prometheus/hafleet.rules.yml");
     let file = directory.join("tests.yml");
-    fs::write(&file, format!("rule_files: [{rules:?}]\n{tests}")).expect("a file");
+    fs::write(&file, format!("rule_files: [{rules:?}]\n{tests}")).expect("test file should be writable");
     let output = Command::new("promtool")
         .args(["test", "rules"])
         .arg(&file)
@@ -44,7 +44,7 @@ fn each_documented_problem_fires_one_alert() {
         assert!(ids.remove(id), "{id}");
     }
     // A problem that a later version might add.
-    ids.insert("unheard-of".to_owned());
+    ids.insert("future-problem".to_owned());
     let (mut input_series, mut expected) = (String::new(), String::new());
     for (id, severity) in ids
         .iter()

@@ -91,7 +91,7 @@ pub(crate) const DISCOVERY: &[Scenario] = &[
     .with_timeout(DISCOVERY_REPORT_TIMEOUT),
     scenario("server-on-loopback", |fixture| {
         let list = ServerListFile::new(fixture.fleet.scratch());
-        list.write(["127.0.0.1:8108".parse().expect("an address")]);
+        list.write(["127.0.0.1:8108".parse().expect("address should be valid")]);
         let opt_in = backend_with_source("own", &list).replace("}]}", ", loopback: true}]}");
         drop(fixture.add_backend("own", &opt_in));
         wait_for_server(fixture, "own", 8108);
@@ -125,7 +125,7 @@ pub(crate) const SPEC_CHANGES: &[Scenario] = &[
         let others = fixture.fleet.node_numbers().into_iter();
         for number in others.filter(|number| *number != lacking) {
             let home = &fixture.fleet.node(number).settings().home;
-            fs::write(home.join("certificates/own.pem"), &certificate).expect("a file");
+            fs::write(home.join("certificates/own.pem"), &certificate).expect("certificate should be writable");
         }
         let binds = "port: 8080}, {address: node, port: 8099, tls: {certificates: [own.pem]}}";
         fixture.apply(&fixture.spec.replace("port: 8080}", binds));
@@ -153,7 +153,7 @@ pub(crate) const DENY_LISTS_AND_ROUTING_TESTS: &[Scenario] = &[
         let revision = hafleet_tests::fleet::expect_committed(&written);
         let all = fixture.fleet.node_numbers();
         fixture.fleet.wait_applied(&all, &revision);
-        fs::write(list, "").expect("a file");
+        fs::write(list, "").expect("deny list should be writable");
         Box::new(|| drop(fixture.apply(&fixture.spec)))
     }),
     scenario("blocklist-lines", |_| Box::new(|| {})),
