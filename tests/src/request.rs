@@ -22,7 +22,6 @@ pub enum RequestError {
     Unreachable,
     /// The response had a status other than 200.
     Status(u16),
-    /// Any other I/O error.
     Other(ErrorKind),
 }
 
@@ -159,9 +158,9 @@ impl KeepAliveConnection {
     /// Sends `GET path` and reads the response, which must have a `Content-Length`.
     ///
     /// # Errors
-    /// Fails unless a complete 200 response arrives. The connection is unusable afterwards.
+    /// Fails unless a complete 200 response arrives. The connection is unusable after an error.
     pub fn get(&mut self, path: &str) -> Result<HttpResponse, RequestError> {
-        // Use a single write. A second one would wait 40 ms for the delayed ACK of the first.
+        // Send the request in a single write. A second write would wait 40 ms for the delayed ACK of the first.
         let request = format!("GET {path} HTTP/1.1\r\nHost: kept\r\n\r\n");
         self.stream.write_all(request.as_bytes())?;
         let (mut bytes, mut buffer) = (Vec::new(), [0; 4096]);

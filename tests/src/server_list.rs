@@ -28,15 +28,15 @@ impl ServerListFile {
 
     /// Replaces the list atomically. Each server is named `s<port>`.
     pub fn write(&self, servers: impl IntoIterator<Item = SocketAddr>) {
-        let server = |server: SocketAddr| {
-            let name = format!("s{}", server.port());
-            serde_json::json!({"name": name, "address": server.ip(), "port": server.port()})
+        let to_json = |to_json: SocketAddr| {
+            let name = format!("s{}", to_json.port());
+            serde_json::json!({"name": name, "address": to_json.ip(), "port": to_json.port()})
         };
-        let list: Vec<_> = servers.into_iter().map(server).collect();
-        let next = self.path.with_extension("next");
-        fs::write(&next, serde_json::json!(list).to_string())
+        let list: Vec<_> = servers.into_iter().map(to_json).collect();
+        let temporary_path = self.path.with_extension("next");
+        fs::write(&temporary_path, serde_json::json!(list).to_string())
             .expect("temporary server list should be writable");
-        fs::rename(next, &self.path).expect("server list should be replaced");
+        fs::rename(temporary_path, &self.path).expect("server list should be replaced");
     }
 
     /// Deletes the file, which the source treats as an error rather than as an empty list.

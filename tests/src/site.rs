@@ -30,13 +30,11 @@ pub const OUTSIDE_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
 const DEFAULT_SUBNET: [u8; 3] = [10, 77, 0];
 /// The /24 subnet used in the manual's examples.
 const DOCS_SUBNET: [u8; 3] = [192, 0, 2];
-/// The machine number that gets the host name `witness` instead of `lb9`, for a node that only counts towards the
-/// quorum.
+/// The machine with this number is named `witness` instead of `lb9`. A witness is a node that runs no HAProxy and only
+/// counts towards the quorum.
 pub const WITNESS_NUMBER: u8 = 9;
-/// The time allowed for HAProxy to start serving.
 const HAPROXY_START_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The name of the agent's systemd unit.
 pub const AGENT_UNIT: &str = "hafleet.service";
 /// The units that manage VIPs.
 const VRRP_UNITS: [&str; 2] = ["hafleet-vrrp.service", "hafleet-vrrp.path"];
@@ -103,8 +101,8 @@ impl Site {
 
     /// Creates a site for running the manual's examples, whose machines have the manual's addresses in 192.0.2.0/24.
     ///
-    /// The ranges of [`MockAws::PRIVATE_RANGES`] are local to the outside namespace, so tests can start servers on any
-    /// private address that an example uses.
+    /// The outside namespace treats all of [`MockAws::PRIVATE_RANGES`] as local addresses, so tests can start servers
+    /// on any private address that an example uses.
     pub fn for_docs() -> Self {
         Self::in_subnet(DOCS_SUBNET)
     }
@@ -200,14 +198,14 @@ impl Site {
         Some(machine)
     }
 
-    /// Boots a machine with `services` installed but not started.
+    /// Boots the machine `lb<number>` with `services` installed but not started. Its address ends in `10 + number`.
     pub fn boot_with_services(
         &self,
         number: u8,
         services: &[ServiceUnit<'_>],
     ) -> Option<SiteMachine> {
-        let address = |number: u8| address_in(self.subnet, 10 + number);
-        let (name, machine_address) = (host_name(number), address(number));
+        let address_of = |number: u8| address_in(self.subnet, 10 + number);
+        let (name, machine_address) = (host_name(number), address_of(number));
         let namespace = Namespace::new(&name);
         self.switch.attach(&namespace, machine_address);
         ip(&[
@@ -224,7 +222,7 @@ impl Site {
         fs::create_dir_all(&etc).expect("directory should be accessible");
         fs::create_dir_all(&units).expect("directory should be accessible");
         let hosts: String = (1..=9)
-            .map(|number| format!("{} {}\n", address(number), self::host_name(number)))
+            .map(|number| format!("{} {}\n", address_of(number), self::host_name(number)))
             .collect();
         fs::write(etc.join("hosts"), format!("127.0.0.1 localhost\n{hosts}"))
             .expect("file should be writable");
@@ -297,7 +295,7 @@ impl AgentUnit {
         for (name, value) in environment {
             service += &format!("Environment={name}={value}\n");
         }
-        let append_to = |file: &str, line: String| {
+        let host_file_with_line = |file: &str, line: String| {
             let existing = fs::read_to_string(Path::new("/etc").join(file));
             existing.expect("passwd and group should be readable") + &line
         };
@@ -306,11 +304,11 @@ impl AgentUnit {
             text: unit
                 .expect("unit file should be readable")
                 .replace("[Service]\n", &service),
-            users: append_to(
+            users: host_file_with_line(
                 "passwd",
                 format!("hafleet:x:{AGENT_UID}:{AGENT_UID}::{home_and_shell}\n"),
             ),
-            groups: append_to("group", format!("hafleet:x:{AGENT_UID}:\n")),
+            groups: host_file_with_line("group", format!("hafleet:x:{AGENT_UID}:\n")),
         }
     }
 
@@ -318,8 +316,7 @@ impl AgentUnit {
         &self.text
     }
 
-    /// Returns the `/etc/passwd` and `/etc/group` files that define the agent's user. Pass them to [`Self::service`],
-    /// which borrows them.
+    /// Returns the `/etc/passwd` and `/etc/group` files that define the agent's user, for use with [`Self::service`].
     pub fn files(&self) -> [(&str, &str); 2] {
         [("passwd", &self.users), ("group", &self.groups)]
     }
@@ -332,16 +329,16 @@ impl AgentUnit {
 impl Distribution {
     /// Returns the distribution's HAProxy unit, without logging, because the machines have no log daemon.
     pub fn unit(self) -> String {
-        let (files, master, restart) = match self {
+        let (config_args, master_socket_args, restart_policy) = match self {
             Self::Debian => ("-f $CONFIG", "-S /run/haproxy-master.sock", "always"),
             Self::RedHat => ("-f $CONFIG -f $CFGDIR", "", "no"),
         };
         format!(
-            "[Unit]\nDescription=HAProxy\nDefaultDependencies=no\n[Service]\nType=notify\nKillMode=mixed\nRestart={restart}\nSuccessExitStatus=143\n\
+            "[Unit]\nDescription=HAProxy\nDefaultDependencies=no\n[Service]\nType=notify\nKillMode=mixed\nRestart={restart_policy}\nSuccessExitStatus=143\n\
              EnvironmentFile=-/etc/default/haproxy\nEnvironmentFile=-/etc/sysconfig/haproxy\n\
              Environment=CONFIG=/etc/haproxy/haproxy.cfg CFGDIR=/etc/haproxy/conf.d\n\
-             ExecStart=/usr/sbin/haproxy -Ws {files} -p /run/haproxy.pid {master}\n\
-             ExecReload=/usr/sbin/haproxy {files} -c -q\nExecReload=/bin/kill -USR2 $MAINPID\n"
+             ExecStart=/usr/sbin/haproxy -Ws {config_args} -p /run/haproxy.pid {master_socket_args}\n\
+             ExecReload=/usr/sbin/haproxy {config_args} -c -q\nExecReload=/bin/kill -USR2 $MAINPID\n"
         )
     }
 }
@@ -376,7 +373,8 @@ impl SiteMachine {
         fs::read_to_string(self.systemd.host_path(path)).unwrap_or_default()
     }
 
-    /// Returns the path of the Runtime API socket that hafleet added to the configuration file `path`.
+    /// Returns the path of the Runtime API socket (`haproxy-N.sock`) that hafleet added to the configuration file
+    /// `path`.
     pub fn hafleet_socket(&self, path: &str) -> String {
         let text = self.read(path);
         let mut lines = text
@@ -428,7 +426,6 @@ impl SiteMachine {
 }
 
 impl MachineOutput {
-    /// Asserts that the exit status is `code`.
     #[track_caller]
     pub fn expect_code(self, code: i32) -> Self {
         assert_eq!(self.code, Some(code), "{}", self.text);
@@ -449,7 +446,7 @@ impl MachineOutput {
     }
 }
 
-/// Returns whether `program` is installed. Prints a skip notice if not.
+/// Returns whether `program` is installed. If it is not, prints a notice that the test is skipped.
 pub fn is_installed(program: &str) -> bool {
     let output = Command::new("sh")
         .args(["-c", "command -v \"$0\"", program])

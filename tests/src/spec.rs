@@ -1,4 +1,4 @@
-//! Basic specs whose responses identify the spec that served them.
+//! Minimal specs for tests. Each adds a *marker* header to its responses, which shows which spec a node is serving.
 
 use std::fmt::Write as _;
 use std::net::SocketAddr;
@@ -6,7 +6,6 @@ use std::net::SocketAddr;
 /// The port of the frontend on every node.
 pub const TRAFFIC_PORT: u16 = 8080;
 
-/// The response header that identifies the spec.
 pub const MARKER_HEADER: &str = "x-marker";
 
 /// Returns a spec with a frontend on [`TRAFFIC_PORT`] that forwards to `servers` and sets [`MARKER_HEADER`] to

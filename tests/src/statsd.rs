@@ -98,8 +98,8 @@ pub struct ResponseCounts {
     pub received: u64,
 }
 
-/// Reloads the HAProxy of node 1 `reloads` times under `rate` requests per second, each on a new connection, and counts
-/// the responses.
+/// Reloads node 1's HAProxy `reloads` times while clients send `rate` requests per second, each on a new connection.
+/// Returns the number of responses according to StatsD and according to the clients.
 ///
 /// The node's agent must push its metrics to 127.0.0.1 every second, in the plain StatsD format.
 ///
@@ -108,12 +108,11 @@ pub struct ResponseCounts {
 pub fn count_across_reloads(fleet: &Fleet, reloads: u32, rate: u32) -> ResponseCounts {
     let node = fleet.node(1);
     let statsd = Statsd::start(node.namespace(), fleet.scratch());
-    let name = format!("hafleet.{}.frontend.web.responses_2xx", node.id());
-    let wait_stable = |description: &str| {
-        // The latest total, and when it last changed.
+    let counter_name = format!("hafleet.{}.frontend.web.responses_2xx", node.id());
+    let wait_for_stable_total = |description: &str| {
         let mut last = (f64::NAN, Instant::now());
         wait_for(description, FLEET_TIMEOUT, || {
-            let total = statsd.counter_total(&name);
+            let total = statsd.counter_total(&counter_name);
             if total.to_bits() != last.0.to_bits() {
                 last = (total, Instant::now());
             }
@@ -128,10 +127,10 @@ pub fn count_across_reloads(fleet: &Fleet, reloads: u32, rate: u32) -> ResponseC
     // Metrics that were pushed before the server started listening are lost.
     wait_for("StatsD receives the counter", FLEET_TIMEOUT, || {
         fleet.http_get(1).map_err(|error| error.to_string())?;
-        let total = statsd.counter_total(&name);
+        let total = statsd.counter_total(&counter_name);
         (total > 0.0).then_some(()).ok_or("the counter is still zero".to_owned())
     });
-    let before = wait_stable("the counter is stable before the reloads");
+    let total_before = wait_for_stable_total("the counter is stable before the reloads");
     let plan = LoadPlan {
         targets: vec![node.traffic_address()],
         rate,
@@ -142,7 +141,7 @@ pub fn count_across_reloads(fleet: &Fleet, reloads: u32, rate: u32) -> ResponseC
         fleet.wait_applied(&[1], &revision);
     }
     let stats = load.stop();
-    let reported = wait_stable("the counter is stable after the reloads") - before;
+    let reported = wait_for_stable_total("the counter is stable after the reloads") - total_before;
     #[expect(
         clippy::cast_possible_truncation,
         clippy::cast_sign_loss,

@@ -19,7 +19,6 @@ const BOOT_SCRIPT: &str = include_str!("systemd.sh");
 const SYSTEMD: &str = "/lib/systemd/systemd";
 /// The standard targets that packaged units depend on.
 const TARGETS: [&str; 4] = ["basic", "sysinit", "shutdown", "multi-user"];
-/// The time allowed for systemd to boot.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A running systemd. Dropping it destroys the machine with all its processes.
@@ -75,7 +74,7 @@ impl Systemd {
             .stdout(log_file.try_clone().expect("log file should be writable"))
             .stderr(log_file);
         let mut child = namespace.spawn(&mut command);
-        // An outer `Err` keeps polling. The inner result is final.
+        // `Err` makes `wait_for` poll again. `Ok(Err(_))` stops polling, because the boot script has exited.
         let init = wait_for("systemd boots", BOOT_TIMEOUT, || {
             if let Ok(Some(status)) = child.try_wait() {
                 return Ok(Err(format!("{status}: {}", read_log(&log))));
@@ -102,7 +101,6 @@ impl Systemd {
         }
     }
 
-    /// Runs `systemctl` on the machine.
     pub fn systemctl(&self, arguments: &[&str]) -> Output {
         self.run("systemctl", arguments)
     }
@@ -188,7 +186,7 @@ fn cgroup2_mount() -> Option<PathBuf> {
     mount.get(1).map(PathBuf::from)
 }
 
-/// Returns the child of `parent` once it has executed systemd.
+/// Returns the machine's PID 1, which is the child of `parent`, or `None` until that child has executed systemd.
 fn find_init(parent: u32) -> Option<Process> {
     let children = fs::read_to_string(format!("/proc/{parent}/task/{parent}/children")).ok()?;
     let pid = children.split_whitespace().next()?.parse().ok()?;

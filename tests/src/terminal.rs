@@ -16,7 +16,7 @@ const ROWS: u16 = 20;
 /// Ctrl-D, which signals the end of input.
 pub const CTRL_D: &str = "\u{4}";
 
-/// A command on a pseudo-terminal provided by `script`. The command is killed on drop.
+/// A command on a pseudo-terminal, which the `script(1)` utility provides. The command is killed on drop.
 #[derive(Debug)]
 pub struct Terminal {
     process: Child,
@@ -118,6 +118,7 @@ impl Terminal {
         // `script` adds a header and a footer line.
         let lines = output.lines().filter(|line| !line.starts_with("Script "));
         let plain = lines.map(|line| {
+            // A colour code starts with `ESC [` and ends with `m`.
             let mut parts = line.split("\u{1b}[");
             let first = parts.next().unwrap_or_default().to_owned();
             parts.fold(first, |text, part| {
@@ -136,7 +137,6 @@ impl Terminal {
         terminal.screen().contents()
     }
 
-    /// Waits until `text` is on the screen.
     #[track_caller]
     pub fn wait_for_text(&self, text: &str) {
         wait_for("the text appears on the screen", FLEET_TIMEOUT, || {
@@ -148,7 +148,6 @@ impl Terminal {
         });
     }
 
-    /// Waits for the command to exit.
     #[track_caller]
     pub fn wait_exit(&mut self) -> ExitStatus {
         let process = &mut self.process;

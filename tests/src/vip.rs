@@ -1,4 +1,4 @@
-//! Runs `hafleet vrrp` on nodes, and finds the nodes that hold a VIP.
+//! Runs `hafleet vrrp`, which supervises keepalived, on test nodes, and finds the nodes that hold a virtual IP (VIP).
 
 use std::fs::OpenOptions;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
@@ -42,18 +42,18 @@ impl Fleet {
     }
 }
 
-/// Returns whether `address` is configured in `namespace`, in which case the kernel also selects it as the source for
-/// packets to that address.
+/// Returns whether `address` is assigned to an interface in `namespace`. The kernel selects a local address as the
+/// source of packets to that same address, so this checks which source address a socket gets.
 pub fn has_address(namespace: &Namespace, address: IpAddr) -> bool {
     let wildcard: IpAddr = match address {
         IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
-    let source = || {
+    let selected_source_address = || {
         let socket = UdpSocket::bind((wildcard, 0)).ok()?;
         // Connecting a UDP socket only selects a route and sends nothing, so the port is arbitrary.
         socket.connect(SocketAddr::new(address, 9)).ok()?;
         Some(socket.local_addr().ok()?.ip())
     };
-    namespace.run(source) == Some(address)
+    namespace.run(selected_source_address) == Some(address)
 }

@@ -1,4 +1,5 @@
-//! Derives the command lines that a `hafleet` binary accepts from its help output.
+//! Derives the command lines that a `hafleet` binary accepts from its help output. Each release's snapshot stores these
+//! lines, and later versions must still accept them.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -7,8 +8,8 @@ use std::process::Command;
 /// The maximum indentation of an option in the help. Descriptions are indented further.
 const MAX_OPTION_INDENT: usize = 6;
 
-/// Returns a command line for each command, and one for each spelling of each of its options. The latter end in
-/// `--help`, so that they parse without the command's required arguments.
+/// Returns example invocations of each command, and one command line for each way to write each option. The lines for
+/// options end in `--help`, so that they parse without the command's required arguments.
 ///
 /// # Panics
 /// Panics if an argument has a value name for which no example is defined.
@@ -19,54 +20,54 @@ pub fn accepted_command_lines(program: &Path) -> BTreeSet<String> {
     lines
 }
 
-fn help(program: &Path, path: &[String]) -> String {
-    let output = Command::new(program).args(path).arg("-h").output();
+fn help(program: &Path, command_path: &[String]) -> String {
+    let output = Command::new(program).args(command_path).arg("-h").output();
     String::from_utf8(output.expect("binary should start").stdout).expect("help should be UTF-8")
 }
 
-/// Adds the lines of the command at `path` and its subcommands. Only the top-level help lists `global_options`, and
-/// each subcommand gets a single line with all of them.
+/// Adds the command lines for the command `command_path`, such as `pki issue`, and its subcommands. Global options are
+/// listed individually only at the top level; each subcommand gets one line that combines them all.
 fn walk(
     program: &Path,
-    path: &[String],
+    command_path: &[String],
     global_options: &[HelpOption],
     lines: &mut BTreeSet<String>,
 ) {
-    let help = help(program, path);
+    let help = help(program, command_path);
     let mut local_options = parse_options(&help);
-    local_options.retain(|option| path.is_empty() || !global_options.contains(option));
+    local_options.retain(|option| command_path.is_empty() || !global_options.contains(option));
     let local_options = local_options.iter().flat_map(HelpOption::spellings);
-    let global_arguments = global_options.iter().filter(|_| !path.is_empty());
+    let global_arguments = global_options.iter().filter(|_| !command_path.is_empty());
     let global_arguments = global_arguments.filter_map(|option| option.spellings().pop());
     let global_arguments = global_arguments.collect::<Vec<_>>().join(" ");
     for spelling in local_options.chain(Some(global_arguments).filter(|joined| !joined.is_empty()))
     {
-        let arguments = path.iter().map(String::as_str);
+        let arguments = command_path.iter().map(String::as_str);
         let arguments: Vec<_> = arguments.chain([spelling.as_str(), "--help"]).collect();
         lines.insert(arguments.join(" "));
     }
     for command in subcommands(&help) {
-        walk(program, &[path, &[command]].concat(), global_options, lines);
+        walk(program, &[command_path, &[command]].concat(), global_options, lines);
     }
     if !help.contains(" <COMMAND>") {
-        lines.extend(usage_examples(path, &help));
+        lines.extend(usage_examples(command_path, &help));
     }
 }
 
 /// Returns the subcommands in `help`. The top-level help groups them under several headings.
 fn subcommands(help: &str) -> Vec<String> {
     let mut names = Vec::new();
-    let mut is_list = false;
+    let mut is_in_command_list = false;
     for line in help.lines() {
         let Some(entry) = line.strip_prefix("  ") else {
-            let is_other = ["Options", "Arguments", "Examples"]
+            let is_other_section = ["Options", "Arguments", "Examples"]
                 .iter()
                 .any(|heading| line.starts_with(heading));
-            is_list = line.ends_with(':') && !is_other;
+            is_in_command_list = line.ends_with(':') && !is_other_section;
             continue;
         };
         let name = entry.split(' ').next().unwrap_or_default();
-        if is_list && !name.is_empty() && name != "help" {
+        if is_in_command_list && !name.is_empty() && name != "help" {
             names.push(name.to_owned());
         }
     }
@@ -74,10 +75,10 @@ fn subcommands(help: &str) -> Vec<String> {
 }
 
 /// Fills the `Usage:` line with example values, once without and once with the optional arguments.
-fn usage_examples(path: &[String], help: &str) -> [String; 2] {
+fn usage_examples(command_path: &[String], help: &str) -> [String; 2] {
     let usage = help.lines().find_map(|line| line.strip_prefix("Usage: "));
-    let tokens = usage.unwrap_or_default().split(' ').skip(1 + path.len());
-    let tokens: Vec<_> = match path.join(" ").as_str() {
+    let tokens = usage.unwrap_or_default().split(' ').skip(1 + command_path.len());
+    let tokens: Vec<_> = match command_path.join(" ").as_str() {
         // One of several options is required.
         "pki issue" => vec!["--out", "<DIR>", "--node", "<ID>"],
         "pki revoke" => vec!["--node", "<ID>"],
@@ -101,13 +102,12 @@ fn usage_examples(path: &[String], help: &str) -> [String; 2] {
                 first_possible_value(help, value_name).unwrap_or_else(|| example_value(value_name))
             }
         });
-        let path = path.iter().map(String::as_str);
-        path.chain(tokens).collect::<Vec<_>>().join(" ")
+        let command_path = command_path.iter().map(String::as_str);
+        command_path.chain(tokens).collect::<Vec<_>>().join(" ")
     })
 }
 
-/// Returns the first possible value of the argument `value_name`, from a line such as `[NAME] ... [possible values:
-/// shop, site]`.
+/// Returns the first value that the help lists under `[possible values: ...]` for the argument `value_name`.
 fn first_possible_value<'h>(help: &'h str, value_name: &str) -> Option<&'h str> {
     let argument = help.lines().map(str::trim_start).find(|line| {
         let name = line.strip_prefix(['[', '<']);
@@ -159,6 +159,7 @@ fn possible_values(description: &str) -> Vec<String> {
 }
 
 impl HelpOption {
+    /// Returns each name of the option combined with each example value, such as `-m x` and `--comment x`.
     fn spellings(&self) -> Vec<String> {
         let (names, value_name) = match self.signature.split_once(['<', '[']) {
             Some((names, value_name)) => (names, Some(value_name)),

@@ -1,6 +1,6 @@
-//! Restores the stored fleet of a release and runs it with the binary under test.
+//! Restores the fleet whose files a past release wrote to `tests/released`, and runs it with the binary under test.
 //!
-//! The fleet runs in its own namespace, because its addresses are fixed, and with a fake clock, because its
+//! The fleet runs in its own network namespace, because its addresses are fixed, and with a fake clock, because its
 //! certificates expire.
 
 use std::collections::BTreeMap;
@@ -34,7 +34,6 @@ const NODES: [&str; 3] = ["lb1", "lb2", "lb3"];
 const SERVER_PORT: u16 = 9000;
 /// The lb-agent-compatible API of the first node.
 const LB_AGENT_URL: &str = "http://127.0.0.1:6666";
-/// The time allowed for the fleet to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Three nodes on 127.0.0.11 to 127.0.0.13, and the backend servers of their spec.
@@ -169,8 +168,8 @@ impl RestoredFleet {
         })
     }
 
-    /// Runs `hafleet` with the arguments `command`, and records its JSON output even if it fails. [`DIR_PLACEHOLDER`]
-    /// is replaced with the fleet's directory.
+    /// Runs `hafleet` with the arguments `command`, after replacing [`DIR_PLACEHOLDER`] in them with the fleet's
+    /// directory. Records the JSON on stdout or, if stdout is empty, the JSON error on the last line of stderr.
     pub fn record_command(&self, command: &[String]) -> RecordedCommand {
         let directory = self.directory().display().to_string();
         let arguments = command
@@ -237,7 +236,7 @@ impl Drop for RestoredFleet {
     }
 }
 
-/// Gives `namespace` an interface in the subnet of the extended fleet's VIP.
+/// Gives `namespace` an interface in 192.0.2.0/24, the subnet of the VIP in the fleet of [`Release::extended`].
 pub fn add_vip_subnet(namespace: &Namespace) {
     for arguments in [
         "link add eth0 up type veth peer name peer0",

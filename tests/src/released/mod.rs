@@ -56,7 +56,8 @@ impl Release {
         }
     }
 
-    /// Returns the release's second fleet, which has files, blocks, a VIP, ACME state and a paused rollout. Releases before 0.3.0 have none.
+    /// Returns the snapshot of the release's second fleet, which also uses spec files, blocks, a VIP, ACME and a paused
+    /// rollout. Releases before 0.3.0 have no such snapshot.
     pub fn extended(&self) -> Self {
         Self {
             directory: self.path("extended"),
@@ -90,7 +91,7 @@ impl Release {
         self.text(file).lines().map(str::to_owned).collect()
     }
 
-    /// Returns the time of the last write to the release's stored fleet.
+    /// Returns the time of the last write to the stored fleet: the latest `written_at` field in `stored.json`.
     pub fn last_write(&self) -> Timestamp {
         let stored: Value = self.json("stored.json");
         let mut write_times = Vec::new();
@@ -107,7 +108,6 @@ impl Release {
             .expect("release file should be writable");
     }
 
-    /// Writes `value` to `file` as pretty-printed JSON.
     pub fn write_json(&self, file: &str, value: &impl Serialize) {
         let text = serde_json::to_string_pretty(value).expect("value should serialize to JSON");
         fs::write(self.path(file), text + "\n").expect("release file should be writable");

@@ -1,4 +1,5 @@
-//! Lists each field, enum value and RPC in `proto/` as a line of text, for comparison across releases.
+//! Lists each field, enum value and RPC in `proto/` as a line of text. If a line in the snapshot of a past release is
+//! missing from the current list, the protocol has changed incompatibly.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -50,14 +51,14 @@ fn find_proto_files(directory: &PathBuf, files: &mut Vec<PathBuf>) {
 /// no fields.
 fn message_lines(message: &MessageDescriptor) -> Vec<String> {
     let name = message.full_name();
-    let field = |field: FieldDescriptor| {
-        let (number, field_name) = (field.number(), field.name());
+    let field_line = |field_line: FieldDescriptor| {
+        let (number, field_name) = (field_line.number(), field_line.name());
         format!(
             "message {name}: {number} {field_name} {}",
-            field_type(&field)
+            field_type(&field_line)
         )
     };
-    let fields = message.fields().map(field);
+    let fields = message.fields().map(field_line);
     fields.chain([format!("message {name}")]).collect()
 }
 

@@ -23,7 +23,7 @@ pub struct RecordedExchange {
     pub body: String,
     /// The HTTP status of the response.
     pub status: u16,
-    /// The response body.
+    /// The response body. `answer` is its name in the recorded files.
     pub answer: Value,
 }
 
@@ -88,7 +88,8 @@ fn compare(
                 let (current, released) = (current.len(), released.len());
                 differences.push(format!("{path} has {current} of {released} elements"));
             }
-            // Newer elements may precede the released ones, as in a history.
+            // A released element may be at any index, because a history lists newer entries first. If no current
+            // element matches it, report how it differs from the element at the same index.
             let is_present = |released| {
                 let is_match = |current| incompatibilities(current, released, mode).is_empty();
                 current.iter().any(is_match)
@@ -131,15 +132,15 @@ mod tests {
     fn new_array_elements_may_come_first() {
         let released = json!([{"revision": "1.2"}, {"revision": "1.1"}]);
         let current = json!([{"revision": "2.1"}, {"revision": "1.2"}, {"revision": "1.1"}]);
-        let none = Vec::<String>::new();
+        let no_differences = Vec::<String>::new();
         assert_eq!(
             incompatibilities(&current, &released, MatchMode::Values),
-            none
+            no_differences
         );
         let incomplete = json!([{"revision": "2.1"}, {"revision": "1.2"}]);
         assert_ne!(
             incompatibilities(&incomplete, &released, MatchMode::Values),
-            none
+            no_differences
         );
     }
 

@@ -23,8 +23,8 @@ pub fn schema_lines(schema: &Value) -> BTreeSet<String> {
     walker.lines
 }
 
-/// Returns the lines of `released` that `current` no longer accepts, and new requirements that would reject a
-/// previously valid spec.
+/// Returns the lines that make a previously valid spec invalid: types and values in `released` that `current` no longer
+/// accepts, and properties that `current` newly requires in an object that already existed.
 pub fn breaking_changes<'a>(
     released: &'a BTreeSet<String>,
     current: &'a BTreeSet<String>,
@@ -33,7 +33,7 @@ pub fn breaking_changes<'a>(
         .iter()
         .partition(|line| line.ends_with(REQUIRED_SUFFIX));
     let is_accepted = |line: &String| {
-        // Accepting any string covers a specific string that was accepted before.
+        // If the property now accepts any string, it also accepts each specific string that was released.
         let any_string = line
             .split_once(": \"")
             .map(|(path, _)| format!("{path}: string"));
@@ -143,34 +143,34 @@ mod tests {
 
     #[test]
     fn only_narrowing_changes_are_breaking() {
-        let breaks = |change: fn(&mut Value)| {
+        let breaking_changes_after = |change: fn(&mut Value)| {
             let mut current = released();
             change(&mut current);
             let (released, current) = (schema_lines(&released()), schema_lines(&current));
             let broken = breaking_changes(&released, &current).into_iter();
             broken.cloned().collect::<Vec<_>>()
         };
-        let none: [&str; 0] = [];
-        assert_eq!(breaks(|_| {}), none);
+        let no_changes: [&str; 0] = [];
+        assert_eq!(breaking_changes_after(|_| {}), no_changes);
         let widened = |current: &mut Value| {
             current["properties"]["name"] = json!({"type": "object", "required": ["text"]});
             current["properties"]["version"]["type"] = json!(["integer", "string"]);
             current["required"] = json!([]);
             current["$defs"]["Server"]["properties"]["mode"] = json!({"type": "string"});
         };
-        assert_eq!(breaks(widened), none);
+        assert_eq!(breaking_changes_after(widened), no_changes);
         let renamed = |current: &mut Value| {
             let servers = current["properties"].as_object_mut().unwrap();
             let servers = servers.remove("servers").unwrap();
             current["properties"]["machines"] = servers;
         };
-        assert!(breaks(renamed).contains(&".servers: array".to_owned()));
+        assert!(breaking_changes_after(renamed).contains(&".servers: array".to_owned()));
         let newly_required =
             |current: &mut Value| current["$defs"]["Server"]["required"] = json!(["port"]);
-        assert_eq!(breaks(newly_required), [".servers[].port is required"]);
+        assert_eq!(breaking_changes_after(newly_required), [".servers[].port is required"]);
         let narrowed = |current: &mut Value| {
             current["$defs"]["Server"]["properties"]["mode"]["oneOf"] = json!([{"const": "tcp"}]);
         };
-        assert_eq!(breaks(narrowed), [".servers[].mode: \"http\""]);
+        assert_eq!(breaking_changes_after(narrowed), [".servers[].mode: \"http\""]);
     }
 }

@@ -1,4 +1,5 @@
-//! The admission record of certified users and nodes, its use in revocation, and temporary access.
+//! Admissions: the fleet's record of which admin issued each user and node certificate. Revoking an admin lists the
+//! users and nodes that this admin admitted. Also tests temporary access (`--expires-in`).
 
 use hafleet_api::v1;
 use hafleet_tests::client::CommandOutput;
@@ -24,6 +25,7 @@ fn add_intermediate(fleet: &Fleet) {
     });
 }
 
+/// Requests a certificate for the user `name` as `admin`, and saves it where `Fleet::client_as` finds it.
 fn issue_user(fleet: &Fleet, admin: &CliClient<'_>, name: &str, options: &[&str]) -> CommandOutput {
     let out = fleet.ca().directory().with_file_name(name);
     let out = out.display().to_string();
@@ -57,18 +59,18 @@ fn join(fleet: &Fleet, token: &str, node: &str) -> CommandOutput {
 fn revoking_an_admin_cancels_tokens_and_lists_admissions_without_quorum() {
     let fleet = Fleet::builder().start();
     add_intermediate(&fleet);
-    // `ada` is the harness's default admin.
+    // `ada`, the harness's default admin, admits `bob`. He admits node `n8` and `backup`, who in turn admits `mallory`.
     let (ada, bob) = (fleet.client_for(1), fleet.client_as("bob", &[2]));
     issue_user(&fleet, &ada, "bob", &["--role", "admin"]).expect_code(0);
     issue_user(&fleet, &bob, "backup", &["--role", "admin"]).expect_code(0);
     issue_user(&fleet, &fleet.client_as("backup", &[2]), "mallory", &[]).expect_code(0);
-    let token =
+    let create_token =
         |admin: &CliClient<'_>| admin.run(&["pki", "token", "create"]).expect_code(0).stdout;
-    join(&fleet, &token(&bob), "n8").expect_code(0);
-    let (unused_token, token_on_stopped_node) = (token(&fleet.client_as("bob", &[1])), token(&bob));
-    let ada_token = token(&ada);
+    join(&fleet, &create_token(&bob), "n8").expect_code(0);
+    let (unused_token, token_on_stopped_node) = (create_token(&fleet.client_as("bob", &[1])), create_token(&bob));
+    let ada_token = create_token(&ada);
 
-    // Node 1 receives the record in the background and keeps it across a restart.
+    // Node 1 receives the admissions in the background. It still has them after it restarts alone, without a quorum.
     let record = fleet.node(1).settings().data_dir().join("admissions.json");
     wait_until("node 1 has stored the record", FLEET_TIMEOUT, || {
         std::fs::read_to_string(&record).is_ok_and(|text| text.contains("node/n8"))
@@ -94,6 +96,7 @@ fn revoking_an_admin_cancels_tokens_and_lists_admissions_without_quorum() {
     join(&fleet, &unused_token, "n9").expect_failure(3, &["cancelled"]);
     join(&fleet, &ada_token, "n10").expect_code(0);
 
+    // Node 2 was down during the revocation. Once it is back, it cancels the token that it had issued to `bob`.
     fleet.restart_agent(2);
     wait_until("node 2 has the revocation list", FLEET_TIMEOUT, || {
         bob.run(&["nodes"]).stderr.contains("has been revoked")
@@ -120,7 +123,7 @@ fn misspelled_name_is_revoked_with_a_warning() {
     assert_eq!(revoked.json::<Value>()["unknown"][0]["suggestion"], "eve");
     eve.run(&["nodes"]).expect_code(0);
 
-    // With the CA key, a name that only the fleet knows needs no --force.
+    // With the root CA's key, an unknown name is rejected. A name in the fleet's admissions needs no `--force`.
     let authority = fleet.ca().directory().display().to_string();
     let revoke = |name| {
         ada.run(&[
@@ -147,13 +150,13 @@ fn revoked_admin_gets_no_certificate_from_a_node_that_was_down() {
         issue_user(&fleet, &fleet.client_for(1), name, &["--role", "admin"]).expect_code(0);
     }
     fleet.kill_agent(3);
-    // The caller's own name is revoked last, regardless of the argument order.
+    // `bob` revokes both himself and `eve`. His own name is revoked last, regardless of the argument order.
     let revoke = ["pki", "revoke", "--person", "bob", "--person", "eve"];
     fleet.client_as("bob", &[1]).run(&revoke).expect_code(0);
     let eve = fleet.client_as("eve", &[3]);
     std::thread::scope(|scope| {
         scope.spawn(|| fleet.restart_agent(3));
-        // Retry without a delay, because the window for this race is a fraction of a second.
+        // Retry without a delay: the restarted node lacks the revocation list for only a fraction of a second.
         let deadline = std::time::Instant::now() + FLEET_TIMEOUT;
         loop {
             let attempt = issue_user(&fleet, &eve, "backdoor", &["--role", "admin"]);
@@ -180,6 +183,7 @@ fn temporary_access_cannot_be_extended() {
         "{renewing}"
     );
 
+    // An admin with temporary access cannot renew it, or grant access that lasts longer than their own.
     let contractor = fleet.client_as("contractor", &[1]);
     issue_user(
         &fleet,

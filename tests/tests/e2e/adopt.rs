@@ -1,4 +1,5 @@
-//! `hafleet adopt` and `adopt --undo` under load: on Debian, on Red Hat and in a container.
+//! `hafleet adopt` brings an already running HAProxy under the agent's control, and `adopt --undo` reverts that. These
+//! tests run both commands under load: on Debian, on Red Hat and in a container.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,12 +13,12 @@ use hafleet_tests::{host, wait_for, wait_until};
 const TIMEOUT: Duration = Duration::from_secs(30);
 const CONFIG: &str = "/etc/haproxy/haproxy.cfg";
 
-/// The `global` section of Debian's default configuration.
 const DEBIAN_GLOBAL: &str = "global\n\tlog /dev/log\tlocal0\n\tchroot /var/lib/haproxy\n\t\
                       stats socket /run/haproxy/admin.sock mode 660 level admin\n\tstats timeout 30s\n\tuser haproxy\n\t\
                       group haproxy\n\tdaemon\n\n";
 const SOCKET: &str = "/run/haproxy/admin.sock";
 
+/// Creates a fleet on `machine`, and checks that the agent stays stopped because HAProxy is not adopted yet.
 fn init_fleet(machine: &SiteMachine) {
     let output = machine.hafleet(&["init", "--fleet", "shop"]).expect_code(0);
     output.expect_output(&[
@@ -50,14 +51,14 @@ fn debian_haproxy_is_adopted_and_restored_under_load() {
     let issue = "cd /root && hafleet pki issue --person eve --out eve";
     let missing = machine.run("sh", &["-c", issue]).expect_code(2);
     missing.expect_output(&["./pki", "/etc/hafleet/authority", "--authority"]);
-    // The service would run a binary from a world-writable directory as root.
+    // `init` rejects a binary in a world-writable directory, because the service would run it as root.
     let init_from_tmp = "cp /usr/local/bin/hafleet /tmp && /tmp/hafleet init --fleet shop";
     let rejected = machine.run("sh", &["-c", init_from_tmp]).expect_code(2);
     rejected.expect_output(&["/tmp is writable by other users", "/usr/local/bin/hafleet"]);
     init_fleet(&machine);
     machine.run("sh", &["-c", issue]).expect_code(0);
 
-    // Adoption would activate edits that HAProxy has not loaded yet. 50000 is the fixture's timeout.
+    // `adopt` rejects a file with edits that HAProxy has not loaded yet. The edit changes the 50000 ms timeouts.
     machine
         .systemd
         .write(CONFIG, &text.replace("50000", "40000"));
@@ -68,12 +69,12 @@ fn debian_haproxy_is_adopted_and_restored_under_load() {
         "systemctl reload haproxy.service",
     ]);
     machine.systemd.write(CONFIG, &text);
-    let before = machine.haproxy_pid(SOCKET);
+    let pid_before_reload = machine.haproxy_pid(SOCKET);
     machine
         .systemd
         .systemctl_checked(&["reload", "haproxy.service"]);
     wait_until("HAProxy has reloaded the file", TIMEOUT, || {
-        machine.haproxy_pid(SOCKET) != before
+        machine.haproxy_pid(SOCKET) != pid_before_reload
     });
 
     assert_eq!(
@@ -82,7 +83,7 @@ fn debian_haproxy_is_adopted_and_restored_under_load() {
             .trim(),
         ""
     );
-    // Any user can name a program `haproxy`.
+    // Any user can name a program `haproxy`, so `adopt` must skip such a process.
     let start_impostor =
         "cp /bin/sleep /tmp/haproxy && { setsid /tmp/haproxy 600 >/dev/null 2>&1 & echo $!; }";
     let impostor = machine.run("sh", &["-c", start_impostor]).expect_code(0);
@@ -113,8 +114,8 @@ fn debian_haproxy_is_adopted_and_restored_under_load() {
     assert_eq!(machine.read(&format!("{CONFIG}.before-hafleet")), text);
     assert!(machine.read(CONFIG).contains("haproxy-1.sock"));
 
-    // The agent starts without a reload. In the status, "up 2." is HAProxy's state and the start of its version.
-    let process = machine.haproxy_pid(SOCKET);
+    // The agent starts without reloading HAProxy. In the status, "up 2." means that HAProxy 2.x is up.
+    let adopted_pid = machine.haproxy_pid(SOCKET);
     wait_for("the fleet reports HAProxy as up", TIMEOUT, || {
         let status = machine.hafleet(&["status"]);
         match status.code == Some(0) && status.text.contains("up 2.") {
@@ -122,8 +123,8 @@ fn debian_haproxy_is_adopted_and_restored_under_load() {
             false => Err(status.text),
         }
     });
-    assert_eq!(machine.haproxy_pid(SOCKET), process);
-    // A service or a cron job may have no `HOME`.
+    assert_eq!(machine.haproxy_pid(SOCKET), adopted_pid);
+    // The CLI must work without `HOME`, which a service or a cron job may lack.
     let without_home = "env -i PATH=$PATH hafleet certificate list";
     machine.run("sh", &["-c", without_home]).expect_code(0);
     machine
@@ -136,7 +137,7 @@ fn debian_haproxy_is_adopted_and_restored_under_load() {
         .hafleet(&["adopt", "--merge", "--yes"])
         .expect_code(0);
     merged.expect_output(&["is now the fleet's spec", "No reload was needed"]);
-    assert_eq!(machine.haproxy_pid(SOCKET), process);
+    assert_eq!(machine.haproxy_pid(SOCKET), adopted_pid);
     let ready = machine.hafleet(&["server", "ready", "site/site1"]);
     ready
         .expect_code(0)
@@ -177,12 +178,12 @@ fn red_hat_config_files_are_merged_under_load() {
     let sections = sections.replace(":8001", ":\"$SITE_PORT\"");
     let tls = "\tbind :80\n\tbind :443 ssl crt /etc/haproxy/shop.pem\n";
     let sections = sections.replace("\tbind :80\n", tls);
-    let main = format!("{global}{defaults}");
+    let main_config = format!("{global}{defaults}");
     let scratch = ScratchDir::new();
     let certificate =
         TestCertificate::generate(scratch.directory("tls"), "shop.example", "ec:prime256v1");
     let files = [
-        ("haproxy/haproxy.cfg", main.as_str()),
+        ("haproxy/haproxy.cfg", main_config.as_str()),
         ("haproxy/conf.d/shop.cfg", &sections),
         ("haproxy/shop.pem", &certificate.pem()),
         ("sysconfig/haproxy", "SITE_PORT=8001\n"),
@@ -205,9 +206,9 @@ fn red_hat_config_files_are_merged_under_load() {
     ]);
     load.stop_expecting_no_errors();
     assert!(machine.read(CONFIG).contains("backend site"));
-    let shop = "/etc/haproxy/conf.d/shop.cfg";
-    assert!(!machine.systemd.host_path(shop).exists());
-    assert_eq!(machine.read(&format!("{shop}.before-hafleet")), sections);
+    let shop_config_path = "/etc/haproxy/conf.d/shop.cfg";
+    assert!(!machine.systemd.host_path(shop_config_path).exists());
+    assert_eq!(machine.read(&format!("{shop_config_path}.before-hafleet")), sections);
 
     // A spec change reaches the node, and the environment variable of the service still expands.
     machine
@@ -229,11 +230,11 @@ fn red_hat_config_files_are_merged_under_load() {
         .hafleet(&["adopt", "--undo", "--yes"])
         .expect_code(0)
         .expect_output(&["timeout client 30000"]);
-    assert_eq!((machine.read(CONFIG), machine.read(shop)), (main, sections));
+    assert_eq!((machine.read(CONFIG), machine.read(shop_config_path)), (main_config, sections));
     site.wait_served(&machine);
 }
 
-/// Checks that a package upgrade grants the capabilities that the first release of `adopt` omitted.
+/// Checks that a package upgrade adds the Linux capabilities that the first release of `adopt` omitted from the unit.
 fn assert_upgrade_grants_capabilities(machine: &SiteMachine, spec: &str) {
     const DROP_IN: &str = "/etc/systemd/system/hafleet.service.d/adopted.conf";
     let old_drop_in = "[Service]\nUser=root\nGroup=root\n\
@@ -273,7 +274,7 @@ fn assert_upgrade_grants_capabilities(machine: &SiteMachine, spec: &str) {
         let text = fs::read_to_string(packaging.join(file)).expect("packaging file should be readable");
         machine.systemd.write(destination, &text);
     }
-    // The second run must not add the capabilities again.
+    // Run the package's install script twice. The second run must not add the capabilities again.
     for _ in 0..2 {
         let args = ["/root/postinst", "configure", "0.2.0"];
         machine.run("sh", &args).expect_code(0);

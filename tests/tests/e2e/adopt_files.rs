@@ -17,6 +17,7 @@ const RULES: &str = "\tbind :80\n\terrorfile 503 /etc/haproxy/503.http\n\
     \thttp-request return status 200 content-type text/plain lf-string \"%[path,map(/etc/haproxy/who.map,nobody)] %[lua.hello]\" if { path_beg /who }\n";
 const HELLO_LUA: &str = "core.register_fetches(\"hello\", function(txn) return \"hello\" end)\n";
 
+/// Returns the body of `/who`: the value in `who.map`, followed by the output of the Lua script.
 fn get_who(machine: &SiteMachine) -> String {
     machine.run("curl", &["-s", "localhost/who"]).text
 }
@@ -102,13 +103,13 @@ fn referenced_files_are_adopted_with_the_config() {
         "-f /etc/haproxy/secret.lst",
     ]);
 
-    // `--settle 1=lb3` resolves difference 1 by distributing lb3's version to all nodes.
-    let repeated = lb1.hafleet(&["adopt", "--settle", "1=lb1", "--settle", "1=lb3"]);
-    let repeated = repeated.expect_code(2);
+    // The merge reported `who.map` as difference 1. `--settle 1=lb3` resolves it by giving all nodes lb3's version.
+    let conflicting_choices = lb1.hafleet(&["adopt", "--settle", "1=lb1", "--settle", "1=lb3"]);
+    let conflicting_choices = conflicting_choices.expect_code(2);
     assert!(
-        repeated.text.contains("more than once"),
+        conflicting_choices.text.contains("more than once"),
         "{}",
-        repeated.text
+        conflicting_choices.text
     );
     lb1.hafleet(&["adopt", "--settle", "1=lb3"]).expect_code(0);
     for machine in &machines {

@@ -1,5 +1,5 @@
-//! `hafleet adopt` on unusual setups. It either adopts HAProxy, or explains the obstacle and its remedy before it
-//! changes anything. The agent runs under the packaged systemd unit.
+//! `hafleet adopt`, which brings a running HAProxy under the agent's control, on unusual setups. It either succeeds, or
+//! explains the obstacle and its remedy before it changes anything. The agent runs under the packaged systemd unit.
 
 use std::fs;
 use std::path::Path;
@@ -56,6 +56,7 @@ fn adoption_preserves_maintenance_via_any_admin_interface() {
     };
     let stats_page = "listen stats\n\tbind 127.0.0.1:9000\n\tstats uri /\n\tstats auth ada:pw\n\tstats admin if TRUE\n";
     let tcp_socket = "\tstats socket ipv4@127.0.0.1:9999 level admin\n";
+    // Two ways to put `site2` into maintenance. The stats page needs the backend's ID, which is CSV column 28.
     let maint_via_page = "id=$(curl -sfu ada:pw 'localhost:9000/;csv' | awk -F, '$1 == \"site\" && $2 == \"site2\" {print $28}') && \
                    curl -su ada:pw -o /dev/null -d \"s=site2&action=maint&b=%23$id\" localhost:9000/";
     let maint_via_tcp = "exec 3<>/dev/tcp/127.0.0.1/9999 && echo 'set server site/site2 state maint' >&3 && cat <&3";
@@ -68,13 +69,13 @@ fn adoption_preserves_maintenance_via_any_admin_interface() {
     };
     machine.hafleet(&["init", "--fleet", "shop"]).expect_code(0);
 
-    // The state is read from the master socket of Debian's unit.
+    // With Debian's unit, `adopt` reads server states from the master socket. `@1` addresses the first worker.
     let response = machine.runtime_command(MASTER_SOCKET, "@1 set server site/site2 state maint");
     assert_eq!(response.trim(), "");
-    let stays_in_maint = "Server site/site2 is in maintenance; this state is preserved.";
-    let as_before = "HAProxy is still running on port 80; 2 of 2 servers kept their state.";
+    let maint_preserved_message = "Server site/site2 is in maintenance; this state is preserved.";
+    let states_kept_message = "HAProxy is still running on port 80; 2 of 2 servers kept their state.";
     let adopted = machine.hafleet(&["adopt", "--yes"]).expect_code(0);
-    adopted.expect_output(&[stays_in_maint, as_before]);
+    adopted.expect_output(&[maint_preserved_message, states_kept_message]);
     assert_eq!(site2_state(&machine), "MAINT");
     let undone = machine.hafleet(&["adopt", "--undo", "--yes"]);
     undone.expect_code(0);
@@ -99,7 +100,7 @@ fn adoption_preserves_maintenance_via_any_admin_interface() {
         site.wait_served(&machine);
         machine.run("bash", &["-c", maint_command]).expect_code(0);
         let adopted = machine.hafleet(&["adopt", "--yes"]).expect_code(0);
-        adopted.expect_output(&[stays_in_maint, "HAProxy is still running"]);
+        adopted.expect_output(&[maint_preserved_message, "HAProxy is still running"]);
         assert_eq!(site2_state(&machine), "MAINT", "{config}");
         if maint_command == maint_via_tcp {
             machine
@@ -108,7 +109,7 @@ fn adoption_preserves_maintenance_via_any_admin_interface() {
         }
     }
 
-    // `hafleet server ready` returns the server to service, even while the node has a node-local configuration.
+    // `hafleet server ready` returns the server to service, even before the configuration is merged into the spec.
     wait_up(&machine);
     let ready = machine.hafleet(&["server", "ready", "site/site2", "--wait"]);
     ready
@@ -122,7 +123,7 @@ fn adoption_preserves_maintenance_via_any_admin_interface() {
         .expect_code(0);
     assert_eq!(site2_state(&machine), "UP");
 
-    // The original haproxy.cfg cannot express the override, so `--undo` lists the affected server.
+    // The original haproxy.cfg cannot express a maintenance override, so `--undo` lists the affected server.
     machine
         .hafleet(&["server", "maint", "site/site2", "--yes", "--wait"])
         .expect_code(0);
@@ -160,7 +161,7 @@ fn adopts_haproxy_started_by_an_init_script_under_load() {
     let Some(machine) = site.boot_with_services(1, &[("none.service", "", &files)]) else {
         return;
     };
-    // Programs detect systemd by this directory (sd_booted(3)).
+    // Make the machine appear to run without systemd, which programs detect by this directory (sd_booted(3)).
     machine
         .run("rm", &["-r", "/run/systemd/system"])
         .expect_code(0);

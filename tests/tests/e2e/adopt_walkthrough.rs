@@ -1,4 +1,5 @@
-//! Three serving load balancers become a fleet under load. The test prints the transcript that the manual shows.
+//! Runs the manual's walkthrough in which three running HAProxy servers become a fleet under load. The test prints a
+//! transcript of its commands, and checks that the manual shows the same commands.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -68,6 +69,7 @@ fn without_progress(text: &str) -> String {
     final_lines.map(|line| format!("{line}\n")).collect()
 }
 
+/// Joins `joining` to the fleet with a token from `member`. The transcript shows only the start of the token.
 fn join(transcript: &mut Transcript, member: &SiteMachine, joining: &SiteMachine) -> MachineOutput {
     let token = transcript
         .run(member, "hafleet node token", 0)
@@ -132,6 +134,7 @@ fn three_serving_load_balancers_become_a_fleet() {
     ]);
     transcript.run(lb1, "hafleet adopt --settle 1=lb1", 0);
 
+    // Add HTTPS: upload a certificate, import the configuration as a structured spec, and add a TLS bind.
     transcript.run(
         lb1,
         "hafleet certificate put www.shop.example.pem site.pem",
@@ -142,14 +145,15 @@ fn three_serving_load_balancers_become_a_fleet() {
         "hafleet spec import /etc/haproxy/haproxy.cfg.before-hafleet > shop.yaml",
         0,
     );
-    let tls = "sed -i '/^    port: 80$/a\\  - port: 443\\n    tls: {certificates: [www.shop.example.pem]}' shop.yaml";
-    transcript.run(lb1, tls, 0);
+    let add_tls_bind = "sed -i '/^    port: 80$/a\\  - port: 443\\n    tls: {certificates: [www.shop.example.pem]}' shop.yaml";
+    transcript.run(lb1, add_tls_bind, 0);
     transcript
         .run(lb1, "hafleet apply shop.yaml --wait 30s", 0)
         .expect_output(&["is applied on 3 nodes"]);
     join(&mut transcript, lb1, &lb4);
     site.wait_served(&lb4);
 
+    // Drain lb2 while it has keep-alive clients, restart its HAProxy, and return it to service.
     let keep_alive_clients = KeepAliveClients::start(
         &site.outside,
         lb2.http_address(),
@@ -157,7 +161,7 @@ fn three_serving_load_balancers_become_a_fleet() {
         Duration::from_millis(20),
     );
     transcript.run(lb1, "hafleet node drain lb2", 0);
-    // The mechanism that directs clients to lb2 notices the drain, and the clients disconnect.
+    // Stop the clients of lb2, as DNS or an upstream load balancer would after noticing the drain.
     let keep_alive_clients = keep_alive_clients.stop();
     let outcome = load.stop();
     assert_eq!(outcome.failed(), 0, "{outcome}");

@@ -1,4 +1,5 @@
-//! Rejected AWS credentials are reloaded, and a denial changes the leader only if another node has access.
+//! The agent reloads credentials that AWS rejects. If AWS denies the leader access, the leader reports itself as
+//! *unfit* and steps down, but only if another node has access.
 
 use std::time::{Duration, Instant};
 
@@ -9,6 +10,7 @@ use hafleet_tests::elastic_ip::ElasticIpFleet;
 use hafleet_tests::server_list::spec_with_source;
 use hafleet_tests::{Fleet, repeat_for, wait_for, wait_until};
 
+/// Returns a spec that needs AWS access: it discovers EC2 instances tagged `role`, and publishes `dns_name`.
 fn spec(role: &str, dns_name: &str) -> String {
     let source = format!("ec2: {{tags: {{role: {role}}}, port: 80}}");
     spec_with_source(&source, &[])
@@ -37,21 +39,21 @@ fn rotated_credentials_file_is_read_without_a_restart() {
     let mut fleet = Fleet::builder().nodes(1).prepare();
     let outside = fleet.outside_address();
     let cloud = fleet.outside().run(|| MockAws::start_at(outside.into()));
-    let dns = fleet.outside().run(|| cloud.route53());
-    let zone = fleet.outside().run(|| dns.add_zone(ZONE));
-    let file = fleet.scratch().new_path("credentials");
+    let route53 = fleet.outside().run(|| cloud.route53());
+    let zone = fleet.outside().run(|| route53.add_zone(ZONE));
+    let credentials_file = fleet.scratch().new_path("credentials");
     let environment = &mut fleet.node_mut(1).settings_mut().environment;
     environment.extend(cloud.environment());
     environment.retain(|name, _| !name.contains("ACCESS_KEY"));
     environment.insert(
         "AWS_SHARED_CREDENTIALS_FILE".to_owned(),
-        file.display().to_string(),
+        credentials_file.display().to_string(),
     );
     let write_credentials = |key: &str| {
         let profile = format!("[default]\naws_access_key_id = {key}\naws_secret_access_key = x\n");
-        std::fs::write(&file, profile).unwrap();
+        std::fs::write(&credentials_file, profile).unwrap();
     };
-    let wait_working = |name: &str| {
+    let wait_discovered_and_published = |name: &str| {
         fleet.wait_sources(1, "discovery works", |list| {
             list.sources
                 .iter()
@@ -60,7 +62,7 @@ fn rotated_credentials_file_is_read_without_a_restart() {
         wait_until("the name is published", DNS_TIMEOUT, || {
             !fleet
                 .outside()
-                .run(|| dns.addresses(&zone, name))
+                .run(|| route53.addresses(&zone, name))
                 .is_empty()
         });
     };
@@ -70,7 +72,7 @@ fn rotated_credentials_file_is_read_without_a_restart() {
     fleet.apply(1, &spec("web", DNS_NAME));
     fleet.wait_sources(1, "the file is missing", has_error("no credentials"));
     write_credentials("OLDSESSION");
-    wait_working(DNS_NAME);
+    wait_discovered_and_published(DNS_NAME);
 
     cloud.proxy().set_fault(AwsFault::OldSessionExpired);
     let new_name = format!("new.{ZONE}");
@@ -81,7 +83,7 @@ fn rotated_credentials_file_is_read_without_a_restart() {
         has_error("the session has expired"),
     );
     write_credentials("NEWSESSION");
-    wait_working(&new_name);
+    wait_discovered_and_published(&new_name);
 }
 
 #[test]
@@ -106,6 +108,7 @@ fn leader_hands_over_only_to_a_node_with_access() {
     repeat_for(Instant::now(), Duration::from_secs(7), || {});
     assert_eq!((term(), unfit_nodes(fleet)), (first_term, Vec::new()));
 
+    // Once the other nodes have access, the leader steps down. It becomes fit again when the spec stops using AWS.
     for node in fleet.all_except(&[leader]) {
         elastic.set_fault(node, AwsFault::None);
     }
@@ -129,7 +132,7 @@ fn leader_hands_over_only_to_a_node_with_access() {
 #[ignore = "needs root"]
 fn sdk_retry_settings_come_from_the_environment() {
     let builder = Fleet::builder().nodes(1).settings(|settings| {
-        // The AWS CLI accepts this mode, and the SDK panics on it.
+        // The AWS CLI accepts the retry mode `legacy`, but the SDK would panic on it, so the agent must tolerate it.
         settings
             .environment
             .insert("AWS_RETRY_MODE".to_owned(), "legacy".to_owned());

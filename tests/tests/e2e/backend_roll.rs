@@ -1,4 +1,5 @@
-//! `hafleet backend roll` withdraws each server while its command runs, stops at a failure, and can be resumed.
+//! `hafleet backend roll` runs a user's command, such as a deployment, for each server of a backend. It takes each
+//! server out of service while the command runs, stops at the first failure, and can be resumed.
 
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -62,10 +63,10 @@ impl RollFixture {
             state_dir,
         };
         wait_for("all servers are up", FLEET_TIMEOUT, || {
-            let finished = fixture.fleet.client().run(&["check", "up", "app"]);
-            match finished.code {
+            let output = fixture.fleet.client().run(&["check", "up", "app"]);
+            match output.code {
                 Some(0) => Ok(()),
-                _ => Err(finished),
+                _ => Err(output),
             }
         });
         fixture
@@ -76,7 +77,7 @@ impl RollFixture {
         self.run(&[&["app"], &TIMING_ARGS[..], args].concat())
     }
 
-    /// Runs `hafleet roll`. The connection options come first, because `args` may end with `-- COMMAND`.
+    /// Runs `hafleet roll` (`backend roll`). Connection options come first, because `args` may end with `-- COMMAND`.
     fn run(&self, args: &[&str]) -> CommandOutput {
         let client = self.fleet.client();
         let mut command = Command::new(hafleet_binary());
@@ -166,12 +167,12 @@ fn request_with_cookie(stream: &mut TcpStream, server: &str) -> String {
     }
 }
 
-fn events(finished: &CommandOutput) -> Vec<Value> {
-    let lines = finished.stdout.lines();
+fn events(output: &CommandOutput) -> Vec<Value> {
+    let lines = output.stdout.lines();
     let events: Result<Vec<_>, _> = lines.map(serde_json::from_str).collect();
     assert!(
         events.is_ok(),
-        "expected one JSON event per line: {finished}"
+        "expected one JSON event per line: {output}"
     );
     events.unwrap_or_default()
 }
@@ -184,43 +185,43 @@ fn rolls_all_servers_without_failed_requests() {
     let script = fixture.script("ran", "echo deploying {address}:{port} of {backend}");
     let args = ["--at-a-time", "2", "--min-up", "50%", "--output", "json"];
     let command = ["--", "sh", "-c", &script];
-    let finished = fixture.roll(&[&args[..], &command].concat()).expect_code(0);
+    let output = fixture.roll(&[&args[..], &command].concat()).expect_code(0);
     load.stop_expecting_no_errors();
 
-    let mut ran = fixture.recorded_servers("ran");
-    ran.sort_unstable();
-    assert_eq!(ran, ["s8101", "s8102", "s8103", "s8104"]);
-    let events = events(&finished);
-    let events_of = |kind: &str| -> Vec<&Value> {
+    let mut rolled_servers = fixture.recorded_servers("ran");
+    rolled_servers.sort_unstable();
+    assert_eq!(rolled_servers, ["s8101", "s8102", "s8103", "s8104"]);
+    let events = events(&output);
+    let events_of_kind = |kind: &str| -> Vec<&Value> {
         events
             .iter()
             .filter(|event| event["event"] == kind)
             .collect()
     };
     assert_eq!(
-        (events_of("safe").len(), events_of("up").len()),
+        (events_of_kind("safe").len(), events_of_kind("up").len()),
         (2, 4),
-        "{finished}"
+        "{output}"
     );
-    for drained in events_of("drained") {
-        assert_eq!(drained["sessions"], 0, "{finished}");
+    for drained in events_of_kind("drained") {
+        assert_eq!(drained["sessions"], 0, "{output}");
     }
     let address = fixture.servers[0].address();
-    let printed = events_of("output")
+    let printed = events_of_kind("output")
         .into_iter()
         .find(|output| output["server"] == "s8101");
     let line = printed.map(|output| &output["line"]);
     assert_eq!(
         line,
         Some(&Value::from(format!("deploying {address} of app"))),
-        "{finished}"
+        "{output}"
     );
     assert_eq!(
-        events_of("done")[0]["done"].as_array().map(Vec::len),
+        events_of_kind("done")[0]["done"].as_array().map(Vec::len),
         Some(4),
-        "{finished}"
+        "{output}"
     );
-    // A batch starts only when the previous batch is up.
+    // The two servers of a batch are rolled concurrently. The next batch starts only when they are up.
     let position = |kind: &str, server: &str| {
         let index = events
             .iter()
@@ -229,11 +230,11 @@ fn rolls_all_servers_without_failed_requests() {
     };
     assert!(
         position("draining", "s8102") < position("up", "s8101"),
-        "{finished}"
+        "{output}"
     );
     assert!(
         position("up", "s8102") < position("draining", "s8103"),
-        "{finished}"
+        "{output}"
     );
     assert!(fixture.overrides().is_empty());
     fixture
@@ -261,7 +262,7 @@ fn stops_at_the_first_failure_and_resumes() {
         "-c",
         &script,
     ];
-    let finished = fixture.roll(&args).expect_failure(
+    let output = fixture.roll(&args).expect_failure(
         1,
         &[
             "s8102: the command failed with exit status: 7",
@@ -272,8 +273,8 @@ fn stops_at_the_first_failure_and_resumes() {
         ],
     );
     assert!(
-        finished.stdout.contains("s8101: up on all load balancers"),
-        "{finished}"
+        output.stdout.contains("s8101: up on all load balancers"),
+        "{output}"
     );
     assert_eq!(fixture.recorded_servers("ran"), ["s8101", "s8102"]);
     let overrides = fixture.overrides();
@@ -293,10 +294,10 @@ fn stops_at_the_first_failure_and_resumes() {
     restarted.expect_stderr(&["1 done; it left s8102 out of service", "--resume"]);
 
     fs::write(&fixed_marker, "").expect("marker should be writable");
-    let finished = fixture.roll(&["--resume"]).expect_code(0);
+    let output = fixture.roll(&["--resume"]).expect_code(0);
     assert!(
-        finished.stdout.contains("app: 4 servers done"),
-        "{finished}"
+        output.stdout.contains("app: 4 servers done"),
+        "{output}"
     );
     assert_eq!(
         fixture.recorded_servers("ran"),
@@ -332,12 +333,12 @@ fn unsafe_roll_is_rejected_before_any_change() {
     let rejected = fixture.roll(&[&["--min-up", "75%", "--at-a-time", "1"], &command[..]].concat());
     rejected.expect_failure(3, &["3 of 4 up, 2 during a restart, 3 needed"]);
     let args = [&["--min-up", "50%", "--at-a-time", "1"], &command[..]].concat();
-    let finished = fixture.roll(&args).expect_code(0);
+    let output = fixture.roll(&args).expect_code(0);
     assert!(
-        finished
+        output
             .stdout
             .contains("s8104: skipped: taken out of service by ada (admin): disks"),
-        "{finished}"
+        "{output}"
     );
     assert_eq!(fixture.recorded_servers("ran"), ["s8101", "s8102", "s8103"]);
     assert_eq!(fixture.overrides().len(), 1);
@@ -391,7 +392,7 @@ fn server_that_stays_down_is_left_out_of_service() {
         &script,
     ];
     let args = [&["app", "--settle", "1s"], &args[..]].concat();
-    let finished = std::thread::scope(|scope| {
+    let output = std::thread::scope(|scope| {
         let roll = scope.spawn(|| fixture.run(&args));
         wait_for("the command runs", FLEET_TIMEOUT, || {
             running_marker
@@ -403,8 +404,8 @@ fn server_that_stays_down_is_left_out_of_service() {
         fs::remove_file(&running_marker).expect("the command created the file");
         roll.join().expect("the roll thread finishes")
     });
-    let finished = finished.expect_code(1);
-    finished.expect_stderr(&[
+    let output = output.expect_code(1);
+    output.expect_stderr(&[
         "s8101: health checks are failing on n1, n2, n3",
         "0 of 4 servers are done, 3 untouched",
         "still out of service: s8101",
@@ -418,20 +419,20 @@ fn server_that_stays_down_is_left_out_of_service() {
 fn interrupt_finishes_the_current_server() {
     let fixture = RollFixture::with_static_servers();
     // `$PPID` is the `hafleet roll` process.
-    let once = fixture.script("ran", "kill -INT $PPID; sleep 0.3");
+    let interrupt_once = fixture.script("ran", "kill -INT $PPID; sleep 0.3");
     let options = ["--at-a-time", "1", "--min-up", "50%"];
-    let finished = fixture.roll(&[&options[..], &["--", "sh", "-c", &once]].concat());
-    finished.expect_failure(1, &["interrupted", "1 of 4 servers are done, 3 untouched"]);
+    let output = fixture.roll(&[&options[..], &["--", "sh", "-c", &interrupt_once]].concat());
+    output.expect_failure(1, &["interrupted", "1 of 4 servers are done, 3 untouched"]);
     assert_eq!(fixture.recorded_servers("ran"), ["s8101"]);
     assert!(fixture.overrides().is_empty());
 
     // A second SIGINT kills the command.
-    let twice = fixture.script(
+    let interrupt_twice = fixture.script(
         "ran",
         "kill -INT $PPID; sleep 0.3; kill -INT $PPID; sleep 1000",
     );
-    let finished = fixture.roll(&["--resume", "--", "sh", "-c", &twice]);
-    finished.expect_failure(
+    let output = fixture.roll(&["--resume", "--", "sh", "-c", &interrupt_twice]);
+    output.expect_failure(
         1,
         &[
             "s8102: the command was terminated by an interrupt",
@@ -455,7 +456,7 @@ fn sticky_sessions_avoid_a_server_while_its_command_runs() {
     let rerouted = std::thread::scope(|scope| {
         let roll = scope.spawn(|| fixture.roll(&args));
         let (mut rerouted, mut keep_alive) = (0, fixture.connect_to_first_node());
-        // Requests are continuous, so the drain always ends while they are in flight.
+        // Send requests continuously, so that some are in flight when the drain ends and the command starts.
         while !roll.is_finished() {
             let was_running = running.exists();
             let servers = [
@@ -501,7 +502,7 @@ fn down_servers_are_rolled_first_even_if_all_are_down() {
         "ran",
         &format!("touch {path}; while test -e {path}; do sleep 0.05; done"),
     );
-    // Waits until all nodes report `count` servers as down. A server that is still failing its checks gets requests, so
+    // Waits until all nodes report `count` servers as down. Until then, a stopped server still gets requests, so
     // rolling it would count against `--min-up`.
     let wait_down = |fixture: &RollFixture, count: usize| {
         let expression = format!(
@@ -522,7 +523,7 @@ fn down_servers_are_rolled_first_even_if_all_are_down() {
             },
         );
     };
-    // Runs the roll, and restarts the servers on `ports` as their command would.
+    // Runs the roll. While its command waits for the marker to be removed, restarts the servers on `ports`.
     let repair = |fixture: &RollFixture, args: &[&str], ports: &[u16]| {
         let args = [args, &["--", "sh", "-c", &script]].concat();
         std::thread::scope(|scope| {
@@ -542,7 +543,7 @@ fn down_servers_are_rolled_first_even_if_all_are_down() {
                 .iter()
                 .map(|port| fixture.restart_server(*port))
                 .collect();
-            // Healthy servers need no repair, so their commands are released immediately.
+            // Keep removing the marker, so that the commands for the remaining servers finish immediately.
             while !roll.is_finished() {
                 let _ = fs::remove_file(&running_marker);
                 std::thread::yield_now();
@@ -553,6 +554,7 @@ fn down_servers_are_rolled_first_even_if_all_are_down() {
             servers
         })
     };
+    // s8103 is down, so it is rolled before s8101.
     drop(fixture.servers.remove(2));
     wait_down(&fixture, 1);
     let one_at_a_time = [
@@ -600,13 +602,13 @@ fn server_replaced_by_its_command_counts_as_done() {
         replacement.display(),
         list.path().display()
     );
-    let finished = fixture.roll(&["--server", "s8101", "--", "sh", "-c", &script]);
-    let finished = finished.expect_code(0);
+    let output = fixture.roll(&["--server", "s8101", "--", "sh", "-c", &script]);
+    let output = output.expect_code(0);
     assert!(
-        finished
+        output
             .stdout
             .contains("s8101: done, and no longer in this backend"),
-        "{finished}"
+        "{output}"
     );
     assert!(fixture.overrides().is_empty());
     fixture.wait_served_by(&fixture.servers[1..]);

@@ -1,4 +1,5 @@
-//! Blocks and deny lists take effect on every node without a reload, and last until they expire or are removed.
+//! Blocks (`hafleet block`) and deny lists (`deny_file` in the spec) reject clients by address. Both take effect on
+//! every node without a reload, and last until they expire or are removed.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -52,7 +53,7 @@ fn block_applies_to_all_nodes_and_prevents_lockout() {
     let stopped = fleet.follower();
     let (all, running) = (fleet.node_numbers(), fleet.all_except(&[stopped]));
     assert_served(&fleet, &attacker, &all);
-    let before: Vec<_> = all
+    let processes_before: Vec<_> = all
         .iter()
         .map(|number| fleet.node(*number).wait_single_haproxy())
         .collect();
@@ -76,11 +77,11 @@ fn block_applies_to_all_nodes_and_prevents_lockout() {
             other => Err(format!("{other:?}")),
         },
     );
-    let after: Vec<_> = all
+    let processes_after: Vec<_> = all
         .iter()
         .map(|number| fleet.node(*number).wait_single_haproxy())
         .collect();
-    assert_eq!(after, before, "HAProxy must not reload");
+    assert_eq!(processes_after, processes_before, "HAProxy must not reload");
     fleet.wait_formed();
     fleet.apply_and_wait(1, &fleet.spec("second"));
     assert_blocked(&fleet, &attacker, &all);
@@ -88,7 +89,7 @@ fn block_applies_to_all_nodes_and_prevents_lockout() {
     let list = list_blocks(&fleet);
     let entry = &list.networks[0];
     assert_eq!(entry.network, ATTACKER);
-    // `refused` counts rejected requests: two, and then three, in the `assert_blocked` calls above.
+    // `refused` counts rejected requests. The two `assert_blocked` calls above sent two and three requests.
     assert!(entry.refused >= 5, "{list:#?}");
     let provenance = entry.provenance.clone().unwrap_or_default();
     assert_eq!(
@@ -108,6 +109,7 @@ fn block_applies_to_all_nodes_and_prevents_lockout() {
         "{audit}"
     );
 
+    // Blocks that would lock out the caller, a node or all clients are rejected.
     let outside = fleet.outside_address().to_string();
     let node = fleet.node(2).address().to_string();
     for (network, reason) in [
@@ -161,6 +163,7 @@ fn broken_feed_keeps_the_previous_deny_list() {
         let status = fleet.client().run(&["status"]).expect_code(0).stdout;
         status.contains("keeping the previous list: feed.txt")
     };
+    // An error page, or a list less than half as long, looks like a failed download and does not replace the list.
     put("<h1>Busy</h1>\n", &[]).expect_failure(2, &["networks to none", "--allow-shorter"]);
     put(&networks(10).collect::<String>(), &[]).expect_failure(2, &["shrank from 21 networks"]);
     assert_blocked(&fleet, &attacker, &[1]);
@@ -187,7 +190,7 @@ fn published_lists_are_normalized_and_cause_no_lockout() {
     let spec = fleet
         .spec("first")
         .replacen("default_backend:", deny_rule, 1);
-    let apply = |entry: &str| {
+    let check_and_apply = |entry: &str| {
         let spec = format!("{spec}files:\n  feed.txt: {entry}\n");
         let file = fleet
             .scratch()
@@ -219,22 +222,24 @@ fn published_lists_are_normalized_and_cause_no_lockout() {
         client.run(&[&command[..], options].concat()).expect_code(0)
     };
 
+    // Comments, ranges and netmasks are normalized to CIDRs.
     let published = "; feed\n10.77.0.200 - 10.77.0.201 \n";
     std::fs::write(fleet.scratch().path().join("feed.txt"), published).unwrap();
-    apply("{from: feed.txt}").expect_code(0);
+    check_and_apply("{from: feed.txt}").expect_code(0);
     assert_eq!(stored(), "10.77.0.200/31\n");
     assert_blocked(&fleet, &attacker, &[1]);
-    apply(r#""192.0.2.0 255.255.255.0\n""#).expect_code(0);
+    check_and_apply(r#""192.0.2.0 255.255.255.0\n""#).expect_code(0);
     assert_eq!(stored(), "192.0.2.0/24\n");
-    apply(r#""192.0.2.1\n192.0.2.300\n""#).expect_failure(2, &["files.feed.txt", "line 2"]);
+    check_and_apply(r#""192.0.2.1\n192.0.2.300\n""#).expect_failure(2, &["files.feed.txt", "line 2"]);
 
+    // Entries that would lock out all clients or a node are skipped, unless `--force` is given.
     let feed = format!("{{\"cidr\": \"::ffff:{ATTACKER}\"}}\n0.0.0.0/0\n10.77.0.0/16\n");
     put(&feed, &[]).expect_stderr(&["line 2 (0.0.0.0/0) is skipped", "load balancer n1"]);
     assert_blocked(&fleet, &attacker, &[1]);
     assert_served(&fleet, &other_client, &[1]);
     put(&feed, &["--force"]);
     assert_blocked(&fleet, &other_client, &[1]);
-    apply(r#""128.0.0.0/1\n""#)
+    check_and_apply(r#""128.0.0.0/1\n""#)
         .expect_code(0)
         .expect_stderr(&["128.0.0.0/1 is denied"]);
 
@@ -270,7 +275,7 @@ fn blocks_survive_a_leader_of_the_previous_version() {
     let fleet = fleet.start();
     let attacker = fleet.add_external_host(1);
     let enforcing_nodes: &[usize] = if lacks_blocks { &[2, 3] } else { &[1, 2, 3] };
-    // An agent that has just restarted waits before it claims leadership, so another node takes over.
+    // Kills the leader until n1 leads, or until it does not. A restarted agent waits before it claims leadership.
     let force_leader = |should_n1_lead: bool| {
         let mut kills = 0;
         while (fleet.wait_leader() == 1) != should_n1_lead {
@@ -335,6 +340,7 @@ fn follower_relays_the_largest_block_request() {
         follower.run(&args)
     };
 
+    // A request may have a comment of 4096 bytes and 10,000 networks at most.
     block(&["-m", &"x".repeat(5_000)]).expect_stderr(&["comment", "4096"]);
     block(&["100.65.0.1"]).expect_stderr(&["10001", "deny_file"]);
     block(&[]).expect_code(0);

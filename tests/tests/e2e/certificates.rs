@@ -13,8 +13,8 @@ use hafleet_tests::{Fleet, wait_for};
 
 const TLS_PORT: u16 = 8443;
 
-fn generate(fleet: &Fleet, directory: &str, name: &str, key_type: &str) -> TestCertificate {
-    TestCertificate::generate(fleet.scratch().directory(directory), name, key_type)
+fn generate(fleet: &Fleet, directory: &str, common_name: &str, key_type: &str) -> TestCertificate {
+    TestCertificate::generate(fleet.scratch().directory(directory), common_name, key_type)
 }
 
 /// Returns a spec with an additional TLS bind that uses `certificates`.
@@ -25,10 +25,10 @@ fn spec(fleet: &Fleet, marker: &str, certificates: &str) -> String {
     fleet.spec(marker).replacen("    binds:\n", &bind, 1)
 }
 
-fn upload(fleet: &Fleet, number: usize, files: &[String]) -> v1::WriteCertificateResponse {
+fn upload(fleet: &Fleet, node_number: usize, files: &[String]) -> v1::WriteCertificateResponse {
     let mut args = vec!["certificate", "put", "www.pem", "--output", "json"];
     args.extend(files.iter().map(String::as_str));
-    let output = fleet.client_for(number).run(&args).expect_code(0);
+    let output = fleet.client_for(node_number).run(&args).expect_code(0);
     let response: v1::WriteCertificateResponse = output.json();
     assert!(response.committed, "{output}");
     response
@@ -48,10 +48,10 @@ fn wait_until_presented(fleet: &Fleet, name: &str) {
     }
 }
 
-fn list(fleet: &Fleet, number: usize) -> Vec<v1::CertificateInfo> {
+fn list(fleet: &Fleet, node_number: usize) -> Vec<v1::CertificateInfo> {
     let args = ["certificate", "list", "--output", "json"];
-    let finished = fleet.client_for(number).run(&args).expect_code(0);
-    finished.json::<v1::ListCertificatesResponse>().certificates
+    let output = fleet.client_for(node_number).run(&args).expect_code(0);
+    output.json::<v1::ListCertificatesResponse>().certificates
 }
 
 fn certificate_path(fleet: &Fleet, number: usize) -> PathBuf {
@@ -70,7 +70,7 @@ fn certificate_is_rotated_on_every_node_without_a_reload() {
     // The leader can validate the spec immediately, although the certificate was uploaded to a follower.
     fleet.apply_and_wait(follower, &spec(&fleet, "first", "www.pem"));
     wait_until_presented(&fleet, "one.example.com");
-    let before: Vec<_> = fleet
+    let processes_before: Vec<_> = fleet
         .node_numbers()
         .into_iter()
         .map(|number| fleet.node(number).wait_single_haproxy())
@@ -85,7 +85,7 @@ fn certificate_is_rotated_on_every_node_without_a_reload() {
         "www.pem",
         &bundle.display().to_string(),
     ];
-    // Both commands prompt on a terminal, and exit with status 3 if the user declines.
+    // Replacing or removing a certificate that is in use needs confirmation. Declining exits with status 3.
     let prompt = "www.pem will no longer cover one.example.com, but is used by web";
     assert_eq!(
         Terminal::run_with_confirmation(&client, &args, prompt, "n\n"),
@@ -99,7 +99,7 @@ fn certificate_is_rotated_on_every_node_without_a_reload() {
     );
     let written = upload(&fleet, follower, &[bundle.display().to_string()]);
     wait_until_presented(&fleet, "two.example.com");
-    for (number, process) in fleet.node_numbers().into_iter().zip(&before) {
+    for (number, process) in fleet.node_numbers().into_iter().zip(&processes_before) {
         assert_eq!(
             fleet.node(number).wait_single_haproxy(),
             *process,
@@ -126,7 +126,7 @@ fn certificate_is_rotated_on_every_node_without_a_reload() {
     upload(&fleet, fleet.wait_leader(), &files);
     fleet.node(follower).start_agent();
     wait_until_presented(&fleet, "three.example.com");
-    for (number, process) in fleet.node_numbers().into_iter().zip(&before) {
+    for (number, process) in fleet.node_numbers().into_iter().zip(&processes_before) {
         assert_eq!(
             fleet.node(number).wait_single_haproxy(),
             *process,
@@ -143,19 +143,19 @@ fn concurrent_uploads_are_all_stored() {
     let fleet = &Fleet::builder().start();
     let certificate = generate(fleet, "one", "one.example.com", "ec:prime256v1");
     let files = ["cert.pem", "chain.pem", "key.pem"].map(|name| certificate.path(name));
-    let put = &|number: usize| {
-        let name = format!("www{number}.pem");
+    let put = &|index: usize| {
+        let name = format!("www{index}.pem");
         let [cert, chain, key] = files.each_ref().map(String::as_str);
         let args = ["certificate", "put", &name, cert, chain, key];
-        fleet.client_for(1 + number % 3).run(&args).expect_code(0);
+        fleet.client_for(1 + index % 3).run(&args).expect_code(0);
     };
     std::thread::scope(|scope| {
-        for number in 0..12 {
-            scope.spawn(move || put(number));
+        for index in 0..12 {
+            scope.spawn(move || put(index));
         }
     });
     wait_for("all nodes hold all certificates", FLEET_TIMEOUT, || {
-        let counts = [1, 2, 3].map(|number| list(fleet, number).len());
+        let counts = [1, 2, 3].map(|index| list(fleet, index).len());
         (counts == [12, 12, 12])
             .then_some(())
             .ok_or(format!("{counts:?}"))
@@ -210,23 +210,23 @@ fn invalid_uploads_are_rejected_and_keys_are_never_printed() {
         certificate.path("chain.pem"),
         certificate.path("key.pem"),
     );
-    let run = |files: &[&str]| client.run(&[&["certificate", "put", "www.pem"], files].concat());
-    let mismatch = run(&[&cert, &other.path("key.pem")]);
+    let put = |files: &[&str]| client.run(&[&["certificate", "put", "www.pem"], files].concat());
+    let mismatch = put(&[&cert, &other.path("key.pem")]);
     mismatch.expect_failure(
         2,
         &["matches none of the certificates", "CN=one.example.com"],
     );
-    let wrong_chain = run(&[&cert, &key, &other.path("chain.pem")]);
+    let wrong_chain = put(&[&cert, &key, &other.path("chain.pem")]);
     wrong_chain.expect_failure(2, &["not part of the chain"]);
-    let missing = run(&[&cert, &chain]);
+    let missing = put(&[&cert, &chain]);
     missing.expect_failure(2, &["no private key"]);
     let invalid_name = client.run(&["certificate", "put", "a/b", &cert, &key]);
     invalid_name.expect_failure(2, &["not a valid certificate name"]);
     let expired = certificate.issue_expired();
-    let expired_upload = run(&[&expired, &chain, &key]).expect_code(2);
+    let expired_upload = put(&[&expired, &chain, &key]).expect_code(2);
     expired_upload.expect_stderr(&["expired at", "--allow-expired"]);
     assert!(list(&fleet, 1).is_empty());
-    let expired_upload = run(&[&expired, &chain, &key, "--allow-expired"]);
+    let expired_upload = put(&[&expired, &chain, &key, "--allow-expired"]);
     expired_upload.expect_code(0);
 
     fleet.ca().issue_user("eve", "viewer");
@@ -234,7 +234,7 @@ fn invalid_uploads_are_rejected_and_keys_are_never_printed() {
     let denied = viewer.run(&["certificate", "put", "www.pem", &cert, &key]);
     denied.expect_failure(3, &["eve", "admin"]);
 
-    let unchained = run(&[&cert, &key]).expect_code(0);
+    let unchained = put(&[&cert, &key]).expect_code(0);
     unchained.expect_stderr(&["warning", "no chain"]);
     upload(&fleet, 1, &[chain, cert, key.clone()]);
     let outputs = [
@@ -245,17 +245,17 @@ fn invalid_uploads_are_rejected_and_keys_are_never_printed() {
         viewer.run(&["spec", "history"]),
         viewer.run(&["status", "--output", "json"]),
     ];
-    let secret = fs::read_to_string(key).unwrap();
-    let secret = secret.lines().nth(1).unwrap();
-    for finished in outputs {
-        let finished = finished.expect_code(0);
-        let text = format!("{}{}", finished.stdout, finished.stderr);
+    let key_material = fs::read_to_string(key).unwrap();
+    let key_material = key_material.lines().nth(1).unwrap();
+    for output in outputs {
+        let output = output.expect_code(0);
+        let text = format!("{}{}", output.stdout, output.stderr);
         assert!(
-            !text.contains(secret) && !text.contains("PRIVATE"),
-            "{finished}"
+            !text.contains(key_material) && !text.contains("PRIVATE"),
+            "{output}"
         );
     }
-    assert!(!fleet.node(1).log_tail(usize::MAX).contains(secret));
+    assert!(!fleet.node(1).log_tail(usize::MAX).contains(key_material));
     let info: v1::CertificateInfo = viewer
         .run(&["certificate", "show", "www.pem", "--output", "json"])
         .json();

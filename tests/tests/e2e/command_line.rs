@@ -45,14 +45,14 @@ fn help_lists_commands_and_exit_statuses() {
         );
         run(&[command, "--help"]).expect_code(0);
     }
-    for word in [
+    for expected in [
         "Exit status",
         "2 usage error",
         "4 unreachable",
         "HAFLEET_ENDPOINT",
         "HAFLEET_IDENTITY",
     ] {
-        assert!(help.stdout.contains(word), "{word:?} is missing in {help}");
+        assert!(help.stdout.contains(expected), "{expected:?} is missing in {help}");
     }
     assert!(
         run(&["--version"])
@@ -115,7 +115,7 @@ fn unreachable_endpoint_exits_with_4() {
         .run(&[&["pki", "issue", "--authority", &authority][..], &ada].concat())
         .expect_code(0);
 
-    // Port 1 is tcpmux (RFC 1078), which has been obsolete for decades.
+    // Nothing listens on port 1: it belongs to tcpmux (RFC 1078), which has been obsolete for decades.
     let endpoint = "127.0.0.1:1";
     let arguments = ["status", "--endpoint", endpoint, "--identity", &identity];
     client.run(&arguments).expect_failure(4, &[endpoint]);
@@ -152,8 +152,8 @@ fn pki_commands_issue_and_show_certificates() {
         )
         .expect_code(0);
     let shown = client.run(&["pki", "show", &path("lb1")]).expect_code(0);
-    for word in ["lb1", "shop", "192.0.2.1"] {
-        assert!(shown.stdout.contains(word), "{word} is missing in {shown}");
+    for expected in ["lb1", "shop", "192.0.2.1"] {
+        assert!(shown.stdout.contains(expected), "{expected} is missing in {shown}");
     }
     client
         .run(&[&issue[..], &["--node", "Not A Name", "--out", &path("x")]].concat())
@@ -185,21 +185,21 @@ fn pki_commands_issue_and_show_certificates() {
 fn specs_are_checked_and_rendered_without_a_fleet() {
     let scratch = ScratchDir::new();
     let client = local_client(&scratch);
-    let good = spec::marked_spec("seven", &[([192, 0, 2, 7], 80).into()]);
-    let file = write_file(&scratch, "good.yaml", &good);
+    let valid_spec = spec::marked_spec("seven", &[([192, 0, 2, 7], 80).into()]);
+    let file = write_file(&scratch, "good.yaml", &valid_spec);
     client.run(&["spec", "check", &file]).expect_code(0);
     let rendered = client
         .run(&["render", &file, "--address", "192.0.2.1"])
         .expect_code(0);
-    for word in [
+    for expected in [
         "frontend web",
         "192.0.2.1:8080",
         "x-marker seven",
         "192.0.2.7:80",
     ] {
         assert!(
-            rendered.stdout.contains(word),
-            "{word:?} is missing in {rendered}"
+            rendered.stdout.contains(expected),
+            "{expected:?} is missing in {rendered}"
         );
     }
     let schema: serde_json::Value = client.run(&["spec", "schema"]).expect_code(0).json();
@@ -214,25 +214,26 @@ fn specs_are_checked_and_rendered_without_a_fleet() {
     client.run(&["render", &file]).expect_code(0);
     client.run(&["spec", "examples", "shops"]).expect_code(2);
 
+    // Each row is an invalid spec, followed by the fragments that its error message must contain.
     let invalid_specs = [
         (
-            good.replace("port: 8080", "port: 80800"),
+            valid_spec.replace("port: 8080", "port: 80800"),
             &["bad.yaml:5:", "frontends[0].binds[0].port", "80800"][..],
         ),
         (
-            good.replace("version: 1", "version: 2"),
+            valid_spec.replace("version: 1", "version: 2"),
             &["bad.yaml:1:", "version", "2"],
         ),
         (
-            good.replace("default_backend: app", "default_backend: ap"),
+            valid_spec.replace("default_backend: app", "default_backend: ap"),
             &["bad.yaml:6:", "frontends[0].default_backend"],
         ),
         (
-            good.replace("    servers:", "    server:"),
+            valid_spec.replace("    servers:", "    server:"),
             &["bad.yaml:", "server", "servers"],
         ),
         (
-            good.replace("name: app\n    servers", "name: web\n    servers"),
+            valid_spec.replace("name: app\n    servers", "name: web\n    servers"),
             &["web"],
         ),
         ("version: 1\nfrontends: [".to_owned(), &["bad.yaml:2"]),
@@ -250,15 +251,15 @@ fn specs_are_checked_and_rendered_without_a_fleet() {
 fn import_accepts_utf16_and_crlf() {
     let scratch = ScratchDir::new();
     let dir = scratch.directory("conf");
-    let first = "defaults\r\n  mode http\r\n  timeout client 5s\r\n  timeout connect 5s\r\n  timeout server 5s\r\n";
-    let units = first.encode_utf16().flat_map(u16::to_le_bytes);
+    let utf16_config = "defaults\r\n  mode http\r\n  timeout client 5s\r\n  timeout connect 5s\r\n  timeout server 5s\r\n";
+    let utf16_bytes = utf16_config.encode_utf16().flat_map(u16::to_le_bytes);
     fs::write(
         dir.join("10.cfg"),
-        [0xff, 0xfe].into_iter().chain(units).collect::<Vec<_>>(),
+        [0xff, 0xfe].into_iter().chain(utf16_bytes).collect::<Vec<_>>(),
     )
     .unwrap();
-    let second = "frontend web\n  bind :80\n  default_backend site\nbackend site\n  server a 192.0.2.1:80\nlisten stats\n  bind :81\n";
-    fs::write(dir.join("20.cfg"), second).unwrap();
+    let utf8_config = "frontend web\n  bind :80\n  default_backend site\nbackend site\n  server a 192.0.2.1:80\nlisten stats\n  bind :81\n";
+    fs::write(dir.join("20.cfg"), utf8_config).unwrap();
     let path = dir.display().to_string();
 
     let client = local_client(&scratch);
@@ -313,6 +314,7 @@ fn import_includes_referenced_files() {
         "haproxy.cfg:6: frontend web: `bind :443` is kept as a raw line: /etc/ssl/shop.pem is not in",
         "haproxy.cfg:10: key.pem was not imported and must exist on each node: the file contains a private key",
     ]);
+    // Two lists are both called `blocked`, so the second gets its directory's name. A large file is referenced by path.
     let files = &spec["files"];
     assert_eq!(files["blocked.lst"], "192.0.2.1\n");
     assert_eq!(files["blocked-conf.lst"], "192.0.2.2\n");

@@ -1,4 +1,4 @@
-//! The dashboard, driven through a real browser.
+//! Browser tests of the dashboard. Each test starts a fleet; the steps and assertions are in `test_dashboard.py`.
 
 use std::path::Path;
 use std::process::Command;
@@ -78,14 +78,15 @@ fn agent_dashboard_survives_leader_failure() {
         curl.args(["-s", "-k"]).args(args).arg(&url);
         fleet.outside().output(&mut curl)
     };
-    let vic = fleet.ca().issue_user("vic", "viewer");
-    let file = |name: &str| vic.join(name).display().to_string();
+    let viewer_identity = fleet.ca().issue_user("vic", "viewer");
+    let file = |name: &str| viewer_identity.join(name).display().to_string();
     let page = fetch(&["--cert", &file("cert.pem"), "--key", &file("key.pem")]);
     assert!(
         page.contains("vic (viewer)") && page.contains("nodes live"),
         "{page}"
     );
     assert!(fetch(&[]).contains("hafleet dashboard login"));
+    // The browser test creates `ready_marker` once the dashboard is open, and then expects a new leader to appear.
     let ready_marker = fleet.scratch().new_path("watching");
     let mut command = Command::new(python);
     command

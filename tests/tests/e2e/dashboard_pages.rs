@@ -1,4 +1,5 @@
-//! Browser tests of the dashboard: layout, accessibility, search, forms and sign-in.
+//! Browser tests of the dashboard's layout, accessibility, search, forms and sign-in. Each test prepares a fleet; the
+//! steps and assertions are in the named scenario of `tests/python/test_pages.py`.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -9,8 +10,8 @@ use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::host::{hafleet_binary, python, repository_root};
 use hafleet_tests::{Fleet, wait_until};
 
-/// Runs `scenario` of `test_pages.py` against the dashboard. The script receives `path`, empty if unused, in `FILE`.
-fn run_browser_scenario(fleet: &Fleet, scenario: &str, path: &Path) {
+/// Runs `scenario` against the dashboard. `file` is passed to the scenario as `$FILE`, and is empty if it needs none.
+fn run_browser_scenario(fleet: &Fleet, scenario: &str, file: &Path) {
     let Some(python) = python() else { return };
     let user = |name: &str, role: &str| fleet.ca().issue_user(name, role);
     let mut command = Command::new(python);
@@ -22,7 +23,7 @@ fn run_browser_scenario(fleet: &Fleet, scenario: &str, path: &Path) {
         .env("HAFLEET_ENDPOINT", fleet.node(1).endpoint())
         .env("ADMIN", user("boss", "admin"))
         .env("OPERATOR", user("otto", "operator"))
-        .env("FILE", path);
+        .env("FILE", file);
     fleet.client().run_command(command).expect_code(0);
 }
 
@@ -46,12 +47,12 @@ fn pages_are_accessible_and_hide_forbidden_actions() {
 fn fleet_with_long_names() -> Fleet {
     let fleet = Fleet::builder().nodes(1).start();
     let server = fleet.outside_address();
-    let long = "word-".repeat(60);
+    let long_text = "word-".repeat(60);
     let spec = |ports: &str| {
         format!(
-            "version: 1\n# {long}\nfrontends:\n  - name: web\n    binds: [{ports}]\n    default_backend: {name}\nbackends:\n  - name: {name}\n    \
+            "version: 1\n# {long_text}\nfrontends:\n  - name: web\n    binds: [{ports}]\n    default_backend: {name}\nbackends:\n  - name: {name}\n    \
              health_check: {{type: tcp, interval: 200ms, fall: 1}}\n    servers:\n      - {{name: {name}, address: {server}, port: 8199}}\n",
-            name = &long[..100],
+            name = &long_text[..100],
         )
     };
     apply(&fleet, &spec("{address: node, port: 8080}"));
@@ -59,7 +60,7 @@ fn fleet_with_long_names() -> Fleet {
         &fleet,
         &spec("{address: node, port: 8080}, {address: node, port: 8081}"),
     );
-    let block = ["block", "2001:db8:1234:5678::/64", "-m", &long];
+    let block = ["block", "2001:db8:1234:5678::/64", "-m", &long_text];
     fleet.client().run(&block).expect_code(0);
     fleet
 }
@@ -85,10 +86,10 @@ fn forms_act_on_the_displayed_state_or_fail() {
     apply(&fleet, &spec("{address: node, port: 8080}"));
     let newest = spec("{address: node, port: 8080}, {address: node, port: 8081}");
     apply(&fleet, &newest);
-    let later = fleet
+    let later_spec_file = fleet
         .scratch()
         .file("later.yaml", &format!("# later\n{newest}"));
-    run_browser_scenario(&fleet, "act", &later);
+    run_browser_scenario(&fleet, "act", &later_spec_file);
 }
 
 #[test]

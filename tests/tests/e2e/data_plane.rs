@@ -126,6 +126,7 @@ fn idle_connections_survive_automatic_and_manual_reloads() {
             .expect("old process should respond");
     }
 
+    // The connection also survives a manual `hafleet node reload` of all nodes.
     let before = fleet
         .node_numbers()
         .into_iter()
@@ -189,6 +190,7 @@ fn killing_the_agent_during_a_reload_loses_no_requests() {
 #[test]
 #[ignore = "needs root"]
 fn killing_the_agent_during_drop_syn_does_not_block_traffic() {
+    // A `drop-syn` handover drops new connections with a firewall rule while HAProxy reloads.
     let drop_syn = |settings: &mut AgentSettings| {
         settings
             .haproxy_lines
@@ -226,7 +228,7 @@ fn dead_haproxy_is_restarted() {
 #[test]
 #[ignore = "needs root"]
 fn apply_rejects_a_port_in_use_on_any_node() {
-    let (fleet, first) = Fleet::start_serving();
+    let (fleet, first_revision) = Fleet::start_serving();
     let address = fleet.node(2).address();
     let listener = fleet
         .node(2)
@@ -235,14 +237,14 @@ fn apply_rejects_a_port_in_use_on_any_node() {
     let listener = listener.expect("the port is free for another program");
     let load = start_load(&fleet, 150);
 
-    let second = fleet.spec_on_ports("second", &[8080, 9090]);
+    let second_spec = fleet.spec_on_ports("second", &[8080, 9090]);
     let client = fleet.client_for(1);
-    let rejected = client.apply(&second, &["--wait", "60s"]).expect_code(2);
+    let rejected = client.apply(&second_spec, &["--wait", "60s"]).expect_code(2);
     rejected.expect_stderr(&["n2", "9090", "free this one"]);
-    assert_eq!(fleet.spec_revision(1), first);
+    assert_eq!(fleet.spec_revision(1), first_revision);
 
     drop(listener);
-    client.apply(&second, &["--wait", "60s"]).expect_code(0);
+    client.apply(&second_spec, &["--wait", "60s"]).expect_code(0);
     fleet.wait_served("second");
     load.stop_expecting_no_errors();
 }
@@ -262,7 +264,7 @@ fn spec_must_be_valid_for_every_haproxy_version_in_the_fleet() {
         }
     });
     let fleet = fleet.start();
-    let first = fleet.apply_and_wait(1, &fleet.spec("first"));
+    let first_revision = fleet.apply_and_wait(1, &fleet.spec("first"));
     let spec_with = |line: &str| {
         let lines = format!("    raw:\n      - {line}\n");
         fleet.spec("second").replacen("    raw:\n", &lines, 1)
@@ -271,6 +273,7 @@ fn spec_must_be_valid_for_every_haproxy_version_in_the_fleet() {
         .scratch()
         .file("new.yaml", &spec_with("http-request pause 1ms"));
     let check = ["spec", "check", file.to_str().expect("a UTF-8 path")];
+    // Each node checks the spec with its own HAProxy, so only the node with the older version rejects `pause`.
     let rejections = [1, 3].map(|number| fleet.client_for(number).run(&check).expect_code(2));
     let matching = rejections.iter().filter(|rejection| {
         let message = rejection
@@ -289,8 +292,9 @@ fn spec_must_be_valid_for_every_haproxy_version_in_the_fleet() {
         .client()
         .apply(&spec_with("http-request pause 1ms"), &[]);
     rejected.expect_failure(2, &["pause"]);
-    assert_eq!(fleet.spec_revision(1), first);
+    assert_eq!(fleet.spec_revision(1), first_revision);
 
+    // If the only node with the other version does not respond, the spec is applied with a warning.
     fleet.suspend_agent(3);
     let applied = fleet.client_for(1).apply(&fleet.spec("second"), &[]);
     expect_committed(&applied);

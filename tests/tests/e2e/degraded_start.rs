@@ -1,5 +1,5 @@
-//! Serving traffic comes first. A booting node starts HAProxy with its last configuration even if the agent cannot join
-//! the fleet, and the agent joins automatically once the cause is fixed.
+//! A booting node starts HAProxy with its last configuration even if its agent cannot join the fleet. The agent then
+//! runs in a *degraded* state, and joins automatically once the cause is fixed.
 
 use std::fs::{self, File};
 use std::io::Read as _;
@@ -74,6 +74,7 @@ fn node_boots_degraded_and_joins_once_the_fault_is_fixed() {
         settings.identity_dir.join("cert.pem"),
     );
 
+    // Four faults follow: a damaged store, a missing certificate, an expired certificate and an occupied port.
     power_off(&fleet);
     let contents = fs::read(&store).expect("store should be readable");
     fs::write(&store, vec![b'?'; contents.len()]).expect("store should be writable");
@@ -118,7 +119,8 @@ fn node_boots_degraded_and_joins_once_the_fault_is_fixed() {
     fleet.wait_served("second");
 }
 
-/// Waits until the problem `port-taken` has `cause` in its cause, or, for `None`, until that problem clears.
+/// Waits until the problem `port-taken` is reported with a cause that contains `cause`, or, for `None`, until it
+/// clears.
 fn wait_port_problem(fleet: &Fleet, cause: Option<&str>) {
     wait_for(
         "the port problem is in the expected state",
@@ -164,7 +166,7 @@ fn occupied_optional_ports_do_not_stop_the_agent() {
         wait_port_problem(&fleet, Some(setting));
     }
     fleet.apply_and_wait(1, &fleet.spec("first"));
-    // A login link would lead to the other process.
+    // `dashboard login` fails, because its link would lead to the process that occupies the dashboard's port.
     let rejected = fleet.client().run(&["dashboard", "login"]);
     assert!(
         rejected.code == Some(1) && rejected.stderr.contains("http.listen"),
@@ -183,7 +185,7 @@ fn occupied_optional_ports_do_not_stop_the_agent() {
 #[ignore = "needs root"]
 fn boot_serves_despite_a_rejected_spec_and_an_occupied_port() {
     let fleet = Fleet::builder().start();
-    let first = fleet.apply_and_wait(1, &fleet.spec_on_ports("first", &[8080, 9090]));
+    let first_revision = fleet.apply_and_wait(1, &fleet.spec_on_ports("first", &[8080, 9090]));
     // All nodes but one have the certificate that the next spec references.
     for number in fleet.all_except(&[NODE]) {
         let generated =
@@ -207,7 +209,7 @@ fn boot_serves_despite_a_rejected_spec_and_an_occupied_port() {
     boot(&fleet, "first");
     fleet.node(NODE).wait_logged("port 9090 is taken by");
     fleet.wait_apply_status(NODE, |apply| {
-        apply.state() == State::Failed && apply.running_revision == first
+        apply.state() == State::Failed && apply.running_revision == first_revision
     });
     fleet.assert_serves(NODE, "first");
     drop(port_holder);
@@ -248,7 +250,7 @@ fn certificates_in_memory_are_restored_before_haproxy_starts() {
     let settings = fleet.node(NODE).settings();
     let certificate = settings.identity_dir.join("cert.pem");
 
-    // The node cannot join the fleet, and has only the contents of its disk.
+    // Without its node certificate, the agent cannot join, and must restore `www.pem` from its own store.
     power_off(&fleet);
     let moved = certificate.with_extension("aside");
     fs::rename(&certificate, &moved).expect("certificate should be moved");

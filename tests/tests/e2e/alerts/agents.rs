@@ -1,7 +1,5 @@
-//! Scenarios for agent configuration, connectivity and membership.
-//!
-//! Each scenario provokes one problem and returns the undo step that clears it. A scenario's name is the released
-//! problem ID, under which `docs/src/problems.md` describes the problem.
+//! Scenarios for agent configuration, connectivity and membership. Each one triggers the problem whose ID it names (see
+//! `docs/src/problems.md`), and returns a closure that clears the problem.
 
 use std::fs;
 use std::net::TcpListener;
@@ -51,7 +49,7 @@ pub(crate) const CONFIGURATION: &[Scenario] = &[
     scenario("scrape-token-refused", create_world_readable_token),
 ];
 
-/// Problems with connectivity and node identity. A duplicate node is still reported for almost a minute after it stops.
+/// Problems with connectivity and node identity.
 pub(crate) const CONNECTIVITY: &[Scenario] = &[
     // Two live nodes cannot reach each other directly.
     scenario("path-cut", |fixture| {
@@ -66,8 +64,8 @@ pub(crate) const CONNECTIVITY: &[Scenario] = &[
         Box::new(move || {
             drop(clone);
             if !is_long_run() {
-                // The original keeps reporting the duplicate for almost a minute. A long run (`HAFLEET_LONG`) waits for
-                // that; a short run clears the report with a restart.
+                // The original node keeps reporting the duplicate for almost a minute. Long runs (`HAFLEET_LONG`) wait
+                // for the report to clear; short runs clear it by restarting the agent.
                 fixture.fleet.restart_agent(3);
             }
         })

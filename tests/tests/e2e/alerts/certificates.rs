@@ -1,7 +1,5 @@
-//! Scenarios for the TLS certificates that HAProxy presents to clients.
-//!
-//! Each scenario provokes one problem and returns the undo step that clears it. A scenario's name is the released
-//! problem ID, under which `docs/src/problems.md` describes the problem.
+//! Scenarios for the TLS certificates that HAProxy presents to clients. Each one triggers the problem whose ID it names
+//! (see `docs/src/problems.md`), and returns a closure that clears the problem.
 
 use std::process::Command;
 use std::time::Duration;
@@ -16,6 +14,7 @@ const CERTIFICATE_POLL_INTERVAL: Duration = Duration::from_secs(60);
 const PORT: u16 = 8443;
 
 pub(crate) const CERTIFICATES: &[Scenario] = &[
+    // The served certificate has expired.
     scenario("certificate-ends", |fixture| {
         let certificate = certificate(fixture.fleet);
         upload(
@@ -28,7 +27,7 @@ pub(crate) const CERTIFICATES: &[Scenario] = &[
     })
     .with_timeout(CERTIFICATE_POLL_INTERVAL)
     .with_client_probe(|fixture| verified_request_fails(fixture, "www.example.com")),
-    // Clients of the names that the certificate covers are unaffected.
+    // A route has a host name that no certificate covers. Clients of the covered names are unaffected.
     scenario("certificate-without-name", |fixture| {
         add_route(fixture, "api.example.com")
     })
@@ -55,24 +54,23 @@ pub(crate) fn spec(fleet: &Fleet) -> String {
     )
 }
 
-/// Returns the test certificate, which is generated on the first call.
 pub(crate) fn certificate(fleet: &Fleet) -> TestCertificate {
     let directory = fleet.scratch().directory("served-certificate");
     TestCertificate::load_or_generate(directory, "www.example.com", "ec:prime256v1")
 }
 
-fn upload(fixture: &Fixture<'_>, certificate: &TestCertificate, file: &str, extra_args: &[&str]) {
-    upload_as(&fixture.client(), certificate, file, extra_args);
+fn upload(fixture: &Fixture<'_>, certificate: &TestCertificate, leaf_path: &str, extra_args: &[&str]) {
+    upload_as(&fixture.client(), certificate, leaf_path, extra_args);
 }
 
 fn upload_as(
     client: &hafleet_tests::CliClient<'_>,
     certificate: &TestCertificate,
-    file: &str,
+    leaf_path: &str,
     extra_args: &[&str],
 ) {
     let (key, chain) = (certificate.path("key.pem"), certificate.path("chain.pem"));
-    let args = ["certificate", "put", "www.pem", file, &key, &chain];
+    let args = ["certificate", "put", "www.pem", leaf_path, &key, &chain];
     client.run(&[&args, extra_args].concat()).expect_code(0);
 }
 

@@ -1,7 +1,5 @@
-//! Scenarios for quorum loss, conflicts, lagging nodes and DNS records.
-//!
-//! Each scenario provokes one problem and returns the undo step that clears it. A scenario's name is the released
-//! problem ID, under which `docs/src/problems.md` describes the problem.
+//! Scenarios for quorum loss, conflicts, lagging nodes and DNS records. Each one triggers the problem whose ID it names
+//! (see `docs/src/problems.md`), and returns a closure that clears the problem.
 
 use std::time::Duration;
 
@@ -63,6 +61,7 @@ fn write_conflicting_specs<'s>(fixture: &'s Fixture<'_>) -> Undo<'s> {
                 fixture
                     .client()
                     .run(&["spec", "conflicts", "dismiss", &conflict.revision]);
+            // Poll again, until no conflict is left.
             Err(dismissed.to_string())
         });
     })
@@ -80,7 +79,7 @@ pub(crate) const LAGGING_NODE: &[Scenario] = &[scenario("node-behind", |fixture|
     })
 })];
 
-/// Returns `agent.toml` text with two TSIG keys: one that the DNS server accepts and one that it does not know.
+/// Returns `agent.toml` text with two TSIG keys: the DNS server accepts `fleet`, and does not know `stranger`.
 pub(crate) fn tsig_key_config(settings: &AgentSettings) -> String {
     let key = |name: &str, secret: &str| {
         let file = settings.home.join(format!("{name}.key"));
@@ -126,6 +125,7 @@ pub(crate) const DNS: &[Scenario] = &[
     })
     .with_timeout(DNS_REPORT_TIMEOUT)
     .with_client_probe(|fixture| is_unresolvable(fixture, "api.example.com.")),
+    // The leader cannot update records that it has already published.
     scenario("dns-not-as-wanted", |fixture| {
         with_knot(fixture, Knot::stop);
         // Force an update. Otherwise the leader notices the outage only when it renews the record's lease.

@@ -1,4 +1,5 @@
-//! A fixture that compares the problems that a fleet reports with the injected faults and their effect on clients.
+//! A fixture that triggers problems in a monitored fleet, and checks that they are reported and then clear. A problem
+//! must appear in every *channel*: `hafleet status`, `hafleet check health`, Prometheus and the dashboard.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,7 +45,6 @@ pub(crate) const fn scenario(id: &'static str, trigger: Trigger) -> Scenario {
 }
 
 impl Scenario {
-    /// Sets the time within which the problem must be reported.
     pub(crate) const fn with_timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
     }
@@ -75,7 +75,6 @@ pub(crate) struct Fixture<'f> {
     pub(crate) stopped_node: Cell<Option<usize>>,
 }
 
-/// An interface through which users learn of a problem.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Channel {
     Status,
@@ -90,7 +89,7 @@ impl Channel {
 }
 
 impl<'f> Fixture<'f> {
-    /// Starts external servers on `ports`, applies `spec`, and waits until Prometheus sees a healthy fleet.
+    /// Starts backend servers on `ports`, applies `spec`, and waits until Prometheus sees a healthy fleet.
     pub(crate) fn start(fleet: &'f Fleet, spec: String, ports: &[u16]) -> Self {
         let servers = ports
             .iter()
@@ -133,8 +132,8 @@ impl<'f> Fixture<'f> {
         let mut levels = BTreeMap::new();
         let timeout = scenarios.iter().map(|scenario| scenario.timeout).max();
         // Allow extra time in short runs, where other tests use half of the machine.
-        let limit = timeout.unwrap_or(DEFAULT_REPORT_TIMEOUT) * if is_long_run() { 1 } else { 2 };
-        wait_for("every channel reports the problems", limit, || {
+        let report_timeout = timeout.unwrap_or(DEFAULT_REPORT_TIMEOUT) * if is_long_run() { 1 } else { 2 };
+        wait_for("every channel reports the problems", report_timeout, || {
             let problems = self.status_problems()?;
             for (id, (level, _)) in &problems {
                 levels.insert(id.clone(), *level);
@@ -218,7 +217,8 @@ impl<'f> Fixture<'f> {
         Ok(problems.collect())
     }
 
-    /// Returns the IDs that `channel` reports. The dashboard is searched for the messages of `problems`.
+    /// Returns the problem IDs that `channel` reports. The dashboard is instead searched for the messages of
+    /// `problems`.
     fn reported_ids(
         &self,
         channel: Channel,
@@ -280,7 +280,7 @@ impl<'f> Fixture<'f> {
         self.fleet.client_as("ada", &self.running_nodes())
     }
 
-    /// Returns whether a request to `port` fails on any of the nodes `numbers`.
+    /// Sends four requests to `port` on each of the nodes `numbers`, and returns whether any request fails.
     pub(crate) fn fails_on(&self, numbers: &[usize], port: u16) -> bool {
         let timeout = Duration::from_secs(2);
         let has_failure = |number: &usize| {
@@ -304,17 +304,17 @@ impl<'f> Fixture<'f> {
 
     /// Appends `config` to the `agent.toml` of node `number` and restarts its agent.
     pub(crate) fn add_agent_config<'s>(&'s self, number: usize, config: String) -> Undo<'s> {
-        let mut parts = self.extra_config.borrow_mut();
-        parts.entry(number).or_default().push(config.clone());
-        drop(parts);
+        let mut extra_config = self.extra_config.borrow_mut();
+        extra_config.entry(number).or_default().push(config.clone());
+        drop(extra_config);
         self.restart(number);
         Box::new(move || {
-            let mut parts = self.extra_config.borrow_mut();
-            parts
+            let mut extra_config = self.extra_config.borrow_mut();
+            extra_config
                 .entry(number)
                 .or_default()
                 .retain(|part| *part != config);
-            drop(parts);
+            drop(extra_config);
             self.restart(number);
         })
     }
@@ -322,11 +322,11 @@ impl<'f> Fixture<'f> {
     fn restart(&self, number: usize) {
         let node = self.fleet.node(number);
         let mut settings = node.settings().clone();
-        let parts = self.extra_config.borrow().get(&number).cloned();
-        settings.extra_sections.extend(parts.unwrap_or_default());
+        let extra_sections = self.extra_config.borrow().get(&number).cloned();
+        settings.extra_sections.extend(extra_sections.unwrap_or_default());
         node.terminate_agent();
         node.start_agent_with(&settings);
-        // An agent that has only just started cannot announce a graceful shutdown yet.
+        // Wait before any further restart: an agent that has only just started cannot announce a graceful shutdown.
         self.fleet.wait_formed();
     }
 
@@ -364,7 +364,7 @@ impl<'f> Fixture<'f> {
         })
     }
 
-    /// Applies `spec` and waits until it is stored.
+    /// Applies `spec`, waits until it is stored, and returns its revision.
     pub(crate) fn apply(&self, spec: &str) -> String {
         hafleet_tests::fleet::expect_committed(&self.client().apply(spec, &[]))
     }

@@ -45,15 +45,16 @@ fn healthy_fleet_fires_no_alerts() {
             fleet.wait_formed();
         }
         round += 1;
-        let next = started + CHANGE_INTERVAL * u32::try_from(round).expect("round should fit in u32");
+        let next_change_at = started + CHANGE_INTERVAL * u32::try_from(round).expect("round should fit in u32");
         hafleet_tests::repeat_for(
             Instant::now(),
-            next.saturating_duration_since(Instant::now()),
+            next_change_at.saturating_duration_since(Instant::now()),
             || {},
         );
     }
     load.stop_expecting_no_errors();
 
+    // Replace a follower with an empty machine that has the same node ID.
     let replaced = fleet.node(fleet.follower());
     replaced.terminate_agent();
     for haproxy in replaced.haproxy_processes() {
@@ -66,7 +67,8 @@ fn healthy_fleet_fires_no_alerts() {
     replaced.start_agent();
     fleet.wait_formed();
     fleet.wait_converged(&revision);
-    // A restarting agent is briefly unreachable, and the fleet briefly has no leader if that agent was the leader.
+    // No alert may have fired. The only problems allowed are those that a restart briefly causes: an unreachable node,
+    // and a missing leader.
     for expression in [
         "count_over_time(ALERTS{alertstate=\"firing\"}[15m])",
         "count_over_time(hafleet:problem{id!~\"node-silent|no-leader\"}[15m])",
@@ -131,7 +133,7 @@ fn scrape_stays_small_with_two_thousand_servers() {
     });
     prometheus.wait_series("a scrape is small", "scrape_samples_scraped < 20000", 1);
 
-    let size = |query: &str, extra_args: &[&str]| {
+    let scrape_size = |query: &str, extra_args: &[&str]| {
         let mut curl = Command::new("curl");
         let token = format!("Authorization: Bearer {SCRAPE_TOKEN}");
         curl.args([
@@ -151,11 +153,11 @@ fn scrape_stays_small_with_two_thousand_servers() {
         let size = fleet.client().run_command(curl).expect_code(0).stdout;
         size.parse::<u64>().expect("curl should print the size")
     };
-    let (all, backends) = (size("", &[]), size("?scope=backend", &[]));
+    let (full_size, backend_scope_size) = (scrape_size("", &[]), scrape_size("?scope=backend", &[]));
     assert!(
-        backends < 3_000_000 && backends * 4 < all,
-        "{backends} of {all} bytes"
+        backend_scope_size < 3_000_000 && backend_scope_size * 4 < full_size,
+        "{backend_scope_size} of {full_size} bytes"
     );
-    let compressed = size("", &["--compressed"]);
-    assert!(compressed * 10 < all, "{compressed} of {all} bytes");
+    let compressed = scrape_size("", &["--compressed"]);
+    assert!(compressed * 10 < full_size, "{compressed} of {full_size} bytes");
 }

@@ -1,7 +1,5 @@
-//! Scenarios for hosts, clocks and manual overrides.
-//!
-//! Each scenario provokes one problem and returns the undo step that clears it. A scenario's name is the released
-//! problem ID, under which `docs/src/problems.md` describes the problem.
+//! Scenarios for hosts, clocks and manual overrides. Each one triggers the problem whose ID it names (see
+//! `docs/src/problems.md`), and returns a closure that clears the problem.
 
 use hafleet_tests::{clock, disk, is_long_run};
 use rustix::process::Signal;
@@ -24,8 +22,8 @@ pub(crate) const HAPROXY_AND_CLOCK: &[Scenario] = &[
     .with_client_probe(|fixture| fixture.fails_on(&[3], 8080)),
 ];
 
-/// Sets the clock of node 3 `seconds` ahead. Agents compare clocks every 30 s and on a weight change, which short runs
-/// use to save time.
+/// Sets the clock of node 3 `seconds` ahead. Agents compare clocks every 30 s, and whenever a server's weight changes.
+/// To avoid the wait, short runs also change a weight by running `weight_command`.
 fn set_clock(fixture: &Fixture<'_>, seconds: i64, weight: &str) {
     clock::set_offset(fixture.fleet.node(3).settings(), seconds);
     if !is_long_run() {
@@ -64,7 +62,8 @@ pub(crate) const LOST_ADDRESS: &[Scenario] = &[
     .with_client_probe(|fixture| fixture.fails_on(&[1, 2], 8080)),
 ];
 
-/// Manual overrides, and the problems that they cause after a day.
+/// Manual overrides that have lasted for over a day. `drain-forgotten` advances the clocks by 25 hours for the whole
+/// group, so the 1510-minute drain of `drain-ends` then has ten minutes left.
 pub(crate) const OVERRIDES: &[Scenario] = &[
     scenario("server-forgotten", |fixture| {
         let server = |name| format!("{{name: {name}, address: 192.0.2.1, port: 80}}");
@@ -104,6 +103,7 @@ pub(crate) const OVERRIDES: &[Scenario] = &[
     scenario("none-in-service", |_| Box::new(|| {})),
 ];
 
+/// After 280 days, node certificates expire within 90 days, and the fleet has no intermediate CA to renew them.
 pub(crate) const NODE_CERTIFICATE_EXPIRY: &[Scenario] = &[scenario("no-issuer", |fixture| {
     advance_clocks(fixture, 280 * 24 * HOUR)
 })];
@@ -122,8 +122,8 @@ pub(crate) fn advance_clocks<'s>(fixture: &'s Fixture<'_>, seconds: i64) -> Undo
 /// Fills the disks of the nodes `numbers` without causing a write, so that the agents must detect the condition
 /// themselves.
 fn fill_disks<'s>(fixture: &'s Fixture<'_>, numbers: &[usize]) -> Undo<'s> {
-    let data = |number: &usize| fixture.fleet.node(*number).settings().data_dir();
-    let disks: Vec<_> = numbers.iter().map(data).collect();
+    let data_dir = |number: &usize| fixture.fleet.node(*number).settings().data_dir();
+    let disks: Vec<_> = numbers.iter().map(data_dir).collect();
     for disk in &disks {
         disk::fill(disk);
     }

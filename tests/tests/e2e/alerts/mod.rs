@@ -1,7 +1,7 @@
-//! Verifies the problems documented in the manual.
+//! Verifies the *problems* that `hafleet status` reports, each of which has a section in `docs/src/problems.md`.
 //!
 //! Each test triggers the real cause of a problem in a fleet that a real Prometheus monitors with the shipped rules. It
-//! then compares the reported severity with the effect on clients.
+//! then checks that the problem is reported as critical exactly when clients get errors.
 //!
 //! Every new problem in the manual needs a [`Scenario`](fixture::Scenario) here that triggers and clears it.
 
@@ -46,9 +46,9 @@ const SCENARIOS: &[&[Scenario]] = &[
 
 /// Problems without a scenario.
 ///
-/// The VIP, Elastic IP, traffic analysis and rollout tests trigger those that need their own HAProxy or clients. The
-/// agent's unit tests cover the rest: one that cannot coexist with `rollout`, two that take at least ten minutes, and
-/// one that clears before every channel reports it.
+/// The VIP, Elastic IP, traffic analysis and rollout tests trigger the problems that need a special HAProxy or clients.
+/// The agent's unit tests cover the other four: one cannot coexist with the problem `rollout`, two take at least ten
+/// minutes to appear, and one clears before the status, metrics and dashboard have all reported it.
 const TESTED_ELSEWHERE: [&str; 16] = [
     "address-not-served",
     "address-nowhere",

@@ -34,8 +34,8 @@ fn test_rules(directory: &Path, tests: &str) {
     assert!(output.status.success(), "{stderr}");
 }
 
-/// Exactly one alert fires at either severity, even when more nodes become affected and another agent takes over
-/// reporting.
+/// Each problem fires exactly one alert at each severity, even if it spreads to more nodes and another agent starts
+/// reporting it.
 #[test]
 fn each_documented_problem_fires_one_alert() {
     let mut ids = documented_problems();
@@ -51,6 +51,7 @@ fn each_documented_problem_fires_one_alert() {
         .flat_map(|id| [(id, "warning"), (id, "critical")])
     {
         let subject = format!("{id} {severity}");
+        // In promtool's notation, `1x30` repeats the value 1, and `_x30` is a gap: lb1 reports first, then lb2.
         for (name, node, nodes, values) in [
             ("hafleet_problem", "lb1", "lb1", "1x30"),
             ("hafleet_problem_seen", "lb2", "lb1,lb2", "_x30 1x30"),

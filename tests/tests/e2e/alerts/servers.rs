@@ -1,7 +1,5 @@
-//! Scenarios for health checks, service discovery, spec changes and deny lists.
-//!
-//! Each scenario provokes one problem and returns the undo step that clears it. A scenario's name is the released
-//! problem ID, under which `docs/src/problems.md` describes the problem.
+//! Scenarios for health checks, service discovery, spec changes and deny lists. Each one triggers the problem whose ID
+//! it names (see `docs/src/problems.md`), and returns a closure that clears the problem.
 
 use std::fs;
 use std::net::{SocketAddr, TcpStream};
@@ -14,8 +12,8 @@ use hafleet_tests::wait_for;
 use super::certificates::certificate;
 use super::fixture::{Fixture, Scenario, Undo, scenario};
 
-/// The backends of [`spec`] and their server ports. The frontend of the backend at index `i` listens on port `8080 +
-/// i`.
+/// The backends of [`spec`] and their server ports. Each backend has its own frontend, on ports 8080 to 8084 in this
+/// order. Each scenario of [`HEALTH_CHECKS`] breaks a different backend, so that they can run together.
 const BACKENDS: [(&str, &[u16]); 5] = [
     ("app", &[8101]),
     ("gone", &[8102]),
@@ -76,6 +74,7 @@ pub(crate) const DISCOVERY: &[Scenario] = &[
         discover_then_change(fixture, "missing", &[8101], ServerListFile::remove)
     })
     .with_timeout(DISCOVERY_REPORT_TIMEOUT),
+    // The source suddenly loses most of its servers, so the leader keeps the previous list.
     scenario("source-held-back", |fixture| {
         let remaining = server_address(fixture, 8101);
         discover_then_change(fixture, "fewer", &[8101, 8104, 8105, 8106, 8107], |list| {
@@ -83,6 +82,7 @@ pub(crate) const DISCOVERY: &[Scenario] = &[
         })
     })
     .with_timeout(DISCOVERY_REPORT_TIMEOUT),
+    // The source lists an agent's port as a server, which is forbidden.
     scenario("server-refused", |fixture| {
         let agent_address = (fixture.fleet.node(1).address(), hafleet_tests::agent::PORT).into();
         let both = [server_address(fixture, 8101), agent_address];
@@ -95,13 +95,14 @@ pub(crate) const DISCOVERY: &[Scenario] = &[
         let opt_in = backend_with_source("own", &list).replace("}]}", ", loopback: true}]}");
         drop(fixture.add_backend("own", &opt_in));
         wait_for_server(fixture, "own", 8108);
-        // The user removes `loopback: true` again.
+        // Remove `loopback: true` again. The server keeps receiving traffic, although the spec no longer allows it.
         fixture.add_backend("own", &backend_with_source("own", &list))
     })
     .with_timeout(DISCOVERY_REPORT_TIMEOUT),
 ];
 
 pub(crate) const SPEC_CHANGES: &[Scenario] = &[
+    // An open connection keeps each old HAProxy process alive. Five or more such processes are a problem.
     scenario("old-processes", |fixture| {
         let connect_and_reload = |round: u8| {
             let target = (fixture.fleet.node(1).address(), LONG_LIVED_PORT);
@@ -133,7 +134,8 @@ pub(crate) const SPEC_CHANGES: &[Scenario] = &[
     }),
 ];
 
-/// Problems with deny lists and routing tests. The spec of the first scenario triggers all three.
+/// The first scenario triggers all three problems, so the other two do nothing. It applies a spec with an invalid deny
+/// list line and a failing routing test, and then empties another deny list.
 pub(crate) const DENY_LISTS_AND_ROUTING_TESTS: &[Scenario] = &[
     scenario("blocklist-held-back", |fixture| {
         let scratch = fixture.fleet.scratch();
