@@ -1,7 +1,7 @@
 //! A fleet's root CA, managed through `hafleet pki`.
 
 use std::net::Ipv4Addr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
 use crate::host::hafleet_binary;
@@ -19,9 +19,10 @@ impl TestCa {
             root,
             fleet_name: fleet.to_owned(),
         };
-        run_pki(
-            &["init", "--fleet", fleet, "--dir"],
-            &[&ca.root.join("authority")],
+        run_checked(
+            Command::new(hafleet_binary())
+                .args(["pki", "init", "--fleet", fleet, "--dir"])
+                .arg(ca.directory()),
         );
         ca
     }
@@ -41,8 +42,16 @@ impl TestCa {
     }
 
     /// Issues a second identity to the node `id` for another address, and returns the new directory `directory_name`.
-    pub fn issue_duplicate_node(&self, directory_name: &str, id: &str, address: Ipv4Addr) -> PathBuf {
-        self.issue(directory_name, &["--node", id, "--address", &address.to_string()])
+    pub fn issue_duplicate_node(
+        &self,
+        directory_name: &str,
+        id: &str,
+        address: Ipv4Addr,
+    ) -> PathBuf {
+        self.issue(
+            directory_name,
+            &["--node", id, "--address", &address.to_string()],
+        )
     }
 
     /// Issues an identity to a user and returns its directory.
@@ -63,15 +72,6 @@ impl TestCa {
         run_checked(&mut command);
         out
     }
-}
-
-fn run_pki(arguments: &[&str], paths: &[&Path]) {
-    run_checked(
-        Command::new(hafleet_binary())
-            .arg("pki")
-            .args(arguments)
-            .args(paths),
-    );
 }
 
 fn run_checked(command: &mut Command) {

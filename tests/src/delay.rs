@@ -57,13 +57,17 @@ impl DelayedLink {
     /// Routes the traffic between two addresses, each given with its namespace, through a new link. Established
     /// connections survive.
     pub fn between(
-        first: (&Namespace, Ipv4Addr),
-        second: (&Namespace, Ipv4Addr),
+        (first_namespace, first_address): (&Namespace, Ipv4Addr),
+        (second_namespace, second_address): (&Namespace, Ipv4Addr),
         conditions: impl Into<LinkConditions>,
     ) -> Self {
         let name = next_device_name();
-        let devices = [first.0, second.0].map(|namespace| create_device(namespace, &name));
-        for ((namespace, source), destination) in [(first, second.1), (second, first.1)] {
+        let devices =
+            [first_namespace, second_namespace].map(|namespace| create_device(namespace, &name));
+        for (namespace, source, destination) in [
+            (first_namespace, first_address, second_address),
+            (second_namespace, second_address, first_address),
+        ] {
             let (destination, source) = (format!("{destination}/32"), source.to_string());
             let route = ["route", "add", &destination, "dev", &name, "src", &source];
             ip(&[&["-n", namespace.name()][..], &route].concat());

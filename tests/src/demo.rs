@@ -25,6 +25,7 @@ const WATCHED_DIRS: [(&str, &str); 3] = [
     ("TMPDIR", "tmp"),
     ("XDG_RUNTIME_DIR", "run"),
 ];
+const WORKING_DIR: &str = "here";
 
 /// A running demo process, which is killed on drop. Its data, home and working directories start out empty.
 #[derive(Debug)]
@@ -63,7 +64,7 @@ impl Demo {
             command.env(name, scratch.directory(directory));
         }
         command
-            .current_dir(scratch.directory("here"))
+            .current_dir(scratch.directory(WORKING_DIR))
             .stdin(Stdio::null());
         command
             .stdout(file.try_clone().expect("file handle should be clonable"))
@@ -158,7 +159,8 @@ impl Demo {
             !rules.contains("drop") && !rules.contains("queue") && !rules.contains("hafleet"),
             "{rules}"
         );
-        for directory in ["home", "tmp", "run", "here"] {
+        let watched_dirs = WATCHED_DIRS.map(|(_, directory)| directory);
+        for directory in watched_dirs.into_iter().chain([WORKING_DIR]) {
             let path = self.scratch.directory(directory);
             let entries: Vec<_> = fs::read_dir(path)
                 .expect("directory should be accessible")

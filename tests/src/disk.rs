@@ -27,6 +27,24 @@ impl Disk {
             directory: directory.to_owned(),
         }
     }
+
+    /// Mounts an ext4 file system on `directory` that becomes read-only after an error. Its image file is next to the
+    /// directory.
+    pub fn mount_breakable(directory: &Path, mebibytes: u32) -> Self {
+        fs::create_dir_all(directory).expect("mount point should be created");
+        make_file_system(directory, mebibytes);
+        let output = mount_image(directory);
+        assert!(output.status.success(), "{output:?}");
+        Self {
+            directory: directory.to_owned(),
+        }
+    }
+}
+
+impl Drop for Disk {
+    fn drop(&mut self) {
+        unmount(&self.directory);
+    }
 }
 
 /// Returns whether this host can mount loop devices, which most containers cannot. Prints a skip notice if not.
@@ -46,20 +64,6 @@ pub fn supports_loop_devices() -> bool {
         );
     }
     can_mount
-}
-
-impl Disk {
-    /// Mounts an ext4 file system on `directory` that becomes read-only after an error. Its image file is next to the
-    /// directory.
-    pub fn mount_breakable(directory: &Path, mebibytes: u32) -> Self {
-        fs::create_dir_all(directory).expect("mount point should be created");
-        make_file_system(directory, mebibytes);
-        let output = mount_image(directory);
-        assert!(output.status.success(), "{output:?}");
-        Self {
-            directory: directory.to_owned(),
-        }
-    }
 }
 
 /// Simulates a fatal error of a file system from [`Disk::mount_breakable`]. The kernel then rejects all writes, even to
@@ -95,12 +99,6 @@ fn mount_image(directory: &Path) -> Output {
     command.args(["-t", "ext4", "-o", "loop,errors=remount-ro"]);
     let output = command.arg(image_path(directory)).arg(directory).output();
     output.expect("command should start")
-}
-
-impl Drop for Disk {
-    fn drop(&mut self) {
-        unmount(&self.directory);
-    }
 }
 
 /// Uses up all free space on the disk at `directory`, and returns the number of bytes written.

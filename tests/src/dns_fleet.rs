@@ -10,6 +10,7 @@ use rustix::process::Signal;
 
 use crate::agent::AgentSettings;
 use crate::aws::{ACCESS_KEY_ID, ForwardingMode, MockRoute53, Route53RecordSet, Route53Recorder};
+use crate::fleet::ADMIN_USER;
 use crate::{Fleet, wait_for};
 
 pub const ZONE: &str = "example.com";
@@ -151,7 +152,7 @@ impl DnsFleet {
     pub fn run_node_command(&self, verb: &str, number: usize, via_nodes: &[usize]) {
         let id = self.fleet.node(number).id();
         wait_for("the node command succeeds", DNS_TIMEOUT, || {
-            let client = self.fleet.client_as("ada", via_nodes);
+            let client = self.fleet.client_as(ADMIN_USER, via_nodes);
             let output = client.run(&["node", verb, id]);
             match output.code {
                 Some(0) => Ok(()),

@@ -85,6 +85,10 @@ impl Docker {
             .expect("container should start");
     }
 
+    /// Kills and removes a container.
+    ///
+    /// # Panics
+    /// Panics if the container does not exist.
     pub fn remove(&self, name: &str) {
         let removed = self.docker_checked(&["rm", "--force", name]);
         removed.expect("container should be removed");

@@ -98,6 +98,7 @@ async fn open_bad_connection(target: SocketAddr, number: u64, connections: Arc<A
     // Avoid TIME_WAIT, so that the port is released immediately.
     let _ = stream.set_zero_linger();
     match number % 3 {
+        // Returning closes the connection immediately.
         0 => {}
         1 => drop(
             stream

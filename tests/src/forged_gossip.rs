@@ -10,11 +10,25 @@ const SYN_ACK: [u8; 4] = [0x53, 0xb0, 0, 1];
 /// The number of heartbeats to send. The failure detector does not consider a node alive after only one.
 const HEARTBEATS: u64 = 3;
 
+// Tags in a *delta*, the part of a message that carries key-value pairs.
+const SELECT_NODE: u8 = 0;
+const SET_KEY: u8 = 1;
+const KEY_NOT_DELETED: u8 = 0;
+const UNCOMPRESSED_BLOCK: u8 = 2;
+const END_OF_BLOCKS: u8 = 0;
+
 /// A gossip message with false state for one generation of a node, in the wire format of the `chitchat` gossip library.
 #[derive(Debug, Clone)]
 pub struct ForgedGossip {
     subject: ChitchatId,
-    entries: Vec<(String, String, u64)>,
+    entries: Vec<Entry>,
+}
+
+#[derive(Debug, Clone)]
+struct Entry {
+    key: String,
+    value: String,
+    version: u64,
 }
 
 impl ForgedGossip {
@@ -32,8 +46,11 @@ impl ForgedGossip {
 
     /// Adds a key-value pair. `version` must be higher than that of earlier entries.
     pub fn with_entry(mut self, key: &str, value: &str, version: u64) -> Self {
-        self.entries
-            .push((key.to_owned(), value.to_owned(), version));
+        self.entries.push(Entry {
+            key: key.to_owned(),
+            value: value.to_owned(),
+            version,
+        });
         self
     }
 
@@ -59,23 +76,28 @@ impl ForgedGossip {
     }
 
     fn delta(&self) -> Vec<u8> {
-        let mut delta = vec![0];
+        let mut delta = vec![SELECT_NODE];
         self.subject.serialize(&mut delta);
         // The last garbage-collected version and the starting version are both zero.
         0_u64.serialize(&mut delta);
         0_u64.serialize(&mut delta);
-        for (key, value, version) in &self.entries {
-            delta.push(1);
+        for Entry {
+            key,
+            value,
+            version,
+        } in &self.entries
+        {
+            delta.push(SET_KEY);
             key.serialize(&mut delta);
             value.serialize(&mut delta);
             version.serialize(&mut delta);
-            delta.push(0);
+            delta.push(KEY_NOT_DELETED);
         }
-        let mut stream = vec![2];
+        let mut stream = vec![UNCOMPRESSED_BLOCK];
         let len = u16::try_from(delta.len()).expect("delta length should fit in u16");
         len.serialize(&mut stream);
         stream.extend(delta);
-        stream.push(0);
+        stream.push(END_OF_BLOCKS);
         stream
     }
 }

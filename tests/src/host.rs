@@ -47,7 +47,7 @@ pub fn hafleet_binary() -> PathBuf {
         return path;
     }
     let test_binary = env::current_exe().expect("path of the test binary should be available");
-    // Binaries are in the same directory as `hafleet`, and test executables are one level below, in `deps`.
+    // A benchmark is in the same directory as `hafleet`, and a test executable is one level below, in `deps`.
     let candidates = test_binary
         .ancestors()
         .skip(1)
@@ -132,8 +132,9 @@ pub fn other_haproxy(threshold: [u32; 2]) -> Option<PathBuf> {
     let programs = entries.into_iter().flatten().flatten();
     let programs = programs.map(|version| version.path().join("bin/haproxy"));
     let mut programs = programs.chain(["/usr/sbin/haproxy".into()]);
-    let other = programs
-        .find(|program| meets_threshold(program).is_some_and(|meets| Some(meets) != default_meets_threshold));
+    let other = programs.find(|program| {
+        meets_threshold(program).is_some_and(|meets| Some(meets) != default_meets_threshold)
+    });
     if other.is_none() {
         eprintln!("skipped: no suitable HAProxy version is installed; run `make haproxy-versions`");
     }

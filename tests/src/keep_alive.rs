@@ -49,7 +49,8 @@ impl KeepAliveClients {
             runtime().block_on(async {
                 let mut tasks = JoinSet::new();
                 for number in 0..clients {
-                    let (stop_flag, start_delay) = (Arc::clone(&stop_flag), period * number / clients);
+                    let (stop_flag, start_delay) =
+                        (Arc::clone(&stop_flag), period * number / clients);
                     tasks.spawn(async move {
                         sleep(start_delay).await;
                         run_client(target, period, &stop_flag).await
@@ -104,7 +105,11 @@ impl KeepAliveStats {
     }
 }
 
-async fn run_client(target: SocketAddr, period: Duration, stop_flag: &AtomicBool) -> KeepAliveStats {
+async fn run_client(
+    target: SocketAddr,
+    period: Duration,
+    stop_flag: &AtomicBool,
+) -> KeepAliveStats {
     let mut stats = KeepAliveStats::default();
     let mut connection = None;
     let mut ticker = interval(period);

@@ -20,6 +20,8 @@ use crate::request::{RequestError, http_get, runtime};
 
 /// The timeout of one request, which allows for two retransmissions of a lost SYN.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
+const HISTOGRAM_MAX_MICROS: u64 = 60_000_000;
+const HISTOGRAM_SIGNIFICANT_DIGITS: u8 = 3;
 
 #[derive(Debug, Clone)]
 pub struct LoadPlan {
@@ -121,7 +123,8 @@ async fn run(plan: LoadPlan, stop_flag: &AtomicBool) -> LoadStats {
 impl Default for LoadStats {
     fn default() -> Self {
         let latency =
-            Histogram::new_with_bounds(1, 60_000_000, 3).expect("histogram bounds should be valid");
+            Histogram::new_with_bounds(1, HISTOGRAM_MAX_MICROS, HISTOGRAM_SIGNIFICANT_DIGITS)
+                .expect("histogram bounds should be valid");
         Self {
             sent: 0,
             errors: BTreeMap::new(),

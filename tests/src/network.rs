@@ -15,16 +15,16 @@ use crate::namespace::{Namespace, ip};
 
 /// The switch's nftables rules. They drop packets by (source, destination) address pair, unplugged port and protocol.
 /// Rules for random packet loss are added to the chain `lossy`.
-const RULES: &str = "table bridge cuts {
+const RULES: &str = "table bridge faults {
     set pairs { type ipv4_addr . ipv4_addr; }
-    set gone { type ifname; }
+    set unplugged { type ifname; }
     set protocols { type inet_proto; }
     chain between {
         type filter hook forward priority 0; policy accept;
         ip saddr . ip daddr @pairs drop
         ip protocol @protocols drop
-        iifname @gone drop
-        oifname @gone drop
+        iifname @unplugged drop
+        oifname @unplugged drop
         jump lossy
     }
     chain lossy { }
@@ -104,7 +104,7 @@ impl Network {
 
     fn update_unplugged(&self, verb: &str, address: Ipv4Addr) {
         let port = format!("{{ {} }}", self.ports()[&address]);
-        let arguments = [verb, "element", "bridge", "cuts", "gone", &port];
+        let arguments = [verb, "element", "bridge", "faults", "unplugged", &port];
         self.switch.output(Command::new("nft").args(arguments));
     }
 
@@ -115,7 +115,7 @@ impl Network {
     /// Allows or blocks VRRP, which most cloud networks block.
     pub fn set_vrrp_allowed(&self, allowed: bool) {
         let verb = if allowed { "delete" } else { "add" };
-        let arguments = [verb, "element", "bridge", "cuts", "protocols", "{ vrrp }"];
+        let arguments = [verb, "element", "bridge", "faults", "protocols", "{ vrrp }"];
         self.switch.output(Command::new("nft").args(arguments));
     }
 
@@ -143,14 +143,14 @@ impl Network {
     pub fn add_packet_loss(&self, first: Ipv4Addr, second: Ipv4Addr, percent: u8) {
         for (from, to) in [(first, second), (second, first)] {
             let rule = format!(
-                "add rule bridge cuts lossy ip saddr {from} ip daddr {to} numgen random mod 100 < {percent} drop"
+                "add rule bridge faults lossy ip saddr {from} ip daddr {to} numgen random mod 100 < {percent} drop"
             );
             self.switch.output(Command::new("nft").arg(rule));
         }
     }
 
     pub fn clear_packet_loss(&self) {
-        let flush = ["flush", "chain", "bridge", "cuts", "lossy"];
+        let flush = ["flush", "chain", "bridge", "faults", "lossy"];
         self.switch.output(Command::new("nft").args(flush));
     }
 
@@ -160,8 +160,9 @@ impl Network {
             .map(|(from, to)| format!("{from} . {to}"))
             .collect();
         let pairs = format!("{{ {} }}", directions.join(", "));
-        self.switch
-            .output(Command::new("nft").args([verb, "element", "bridge", "cuts", "pairs", &pairs]));
+        self.switch.output(
+            Command::new("nft").args([verb, "element", "bridge", "faults", "pairs", &pairs]),
+        );
     }
 }
 

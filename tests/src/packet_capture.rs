@@ -44,23 +44,23 @@ impl PacketCapture {
                 .expect("socket timeout should be settable");
             socket
         });
-        let (captured, stop_flag) = (Arc::default(), Arc::new(AtomicBool::new(false)));
-        let (packets, stop): (Arc<Mutex<Vec<Vec<u8>>>>, _) =
-            (Arc::clone(&captured), Arc::clone(&stop_flag));
+        let packets = Arc::new(Mutex::new(Vec::<Vec<u8>>::new()));
+        let stop = Arc::new(AtomicBool::new(false));
+        let (sink, stop_flag) = (Arc::clone(&packets), Arc::clone(&stop));
         let thread = std::thread::spawn(move || {
             let mut buffer = vec![0; MAX_PACKET_LEN];
-            while !stop.load(Ordering::Relaxed) {
+            while !stop_flag.load(Ordering::Relaxed) {
                 if let Ok((length, _)) =
                     rustix::net::recv(&socket, &mut buffer[..], RecvFlags::empty())
                 {
-                    let mut packets = packets.lock().unwrap_or_else(PoisonError::into_inner);
+                    let mut packets = sink.lock().unwrap_or_else(PoisonError::into_inner);
                     packets.push(buffer[..length].to_vec());
                 }
             }
         });
         Self {
-            packets: captured,
-            stop: stop_flag,
+            packets,
+            stop,
             thread: Some(thread),
         }
     }

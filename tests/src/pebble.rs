@@ -15,6 +15,8 @@ use crate::wait_until;
 const PORT: u16 = 14_000;
 /// The standard port for HTTP-01 validation.
 const HTTP_PORT: u16 = 80;
+/// The validity period of issued certificates: 64 days.
+const CERTIFICATE_VALIDITY_SECS: u32 = 5_529_600;
 
 /// The name that identifies Pebble in CAA records.
 pub const CAA_IDENTITY: &str = "pebble.letsencrypt.org";
@@ -118,7 +120,7 @@ impl Pebble {
             "tlsPort": 443,
             "externalAccountBindingRequired": options.requires_eab,
             "externalAccountMACKeys": {EAB_CREDENTIALS.0: EAB_CREDENTIALS.1},
-            "profiles": {"default": {"description": "default profile", "validityPeriod": 5_529_600}},
+            "profiles": {"default": {"description": "default profile", "validityPeriod": CERTIFICATE_VALIDITY_SECS}},
         }});
         let settings = scratch.file("pebble.json", &settings.to_string());
         let log_path = scratch.new_path("pebble.log");

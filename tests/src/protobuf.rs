@@ -1,14 +1,23 @@
 //! A minimal protobuf encoder, so that tests can build peer messages without access to the agent's private types.
 
+/// A field starts with a tag, whose low bits are the wire type (0 for a varint) and whose other bits are the number.
+const WIRE_TYPE_BITS: u8 = 3;
+const LENGTH_DELIMITED: u8 = 2;
+
 /// Encodes a length-delimited field: bytes, a string or a nested message.
 pub fn bytes_field(number: u8, bytes: &[u8]) -> Vec<u8> {
     let len = u64::try_from(bytes.len()).expect("length should fit in u64");
-    [&[number << 3 | 2][..], &varint(len), bytes].concat()
+    [
+        &[(number << WIRE_TYPE_BITS) | LENGTH_DELIMITED][..],
+        &varint(len),
+        bytes,
+    ]
+    .concat()
 }
 
 /// Encodes an integer field as a varint.
 pub fn varint_field(number: u8, value: u64) -> Vec<u8> {
-    [&[number << 3][..], &varint(value)].concat()
+    [&[number << WIRE_TYPE_BITS][..], &varint(value)].concat()
 }
 
 fn varint(mut value: u64) -> Vec<u8> {

@@ -56,6 +56,11 @@ struct Host {
     machine: SiteMachine,
 }
 
+enum CompletedStep {
+    Command { command: String, output: String },
+    Other,
+}
+
 impl DocRunner {
     /// Creates a runner for `docs/src/<page>` with no machines. Agents on machines that are added later get
     /// `environment`.
@@ -167,7 +172,10 @@ impl DocRunner {
     #[track_caller]
     pub fn run_until(&mut self, command: &str) -> String {
         while let Some(completed) = self.run_step() {
-            if let Some((executed, output)) = completed
+            if let CompletedStep::Command {
+                command: executed,
+                output,
+            } = completed
                 && executed.starts_with(command)
             {
                 return output;
@@ -190,9 +198,8 @@ impl DocRunner {
         eprintln!("{}: {} commands succeeded", self.page, self.commands_run);
     }
 
-    /// Executes one step. Returns `None` at the end of the page, and otherwise the command and its output if the step
-    /// was a command.
-    fn run_step(&mut self) -> Option<Option<(String, String)>> {
+    /// Executes the next step. Returns `None` at the end of the page.
+    fn run_step(&mut self) -> Option<CompletedStep> {
         let Step { line, host, action } = self.steps.pop_front()?;
         let location = format!("{}:{line}: on {host}", self.page);
         if !self.hosts.contains_key(&host) {
@@ -237,13 +244,16 @@ impl DocRunner {
                     .map(|line| line.trim_end().to_owned())
                     .collect();
                 self.commands_run += 1;
-                return Some(Some((command, output)));
+                return Some(CompletedStep::Command { command, output });
             }
         }
-        Some(None)
+        Some(CompletedStep::Other)
     }
 
     /// Runs `line` on `host` as an extra command that the page does not contain, and returns its output.
+    ///
+    /// # Panics
+    /// Panics if the command fails.
     #[track_caller]
     pub fn run_command(&mut self, host: &str, line: &str) -> String {
         let location = format!("for {}: on {host}", self.page);

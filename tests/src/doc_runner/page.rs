@@ -14,7 +14,7 @@ pub(super) struct Step {
     pub(super) action: Action,
 }
 
-/// An instruction from a code block.
+/// An instruction from a code block. The tests below compare the `Debug` output of the variants.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Action {
     /// Types a line into the shell.
@@ -54,13 +54,13 @@ pub(super) fn parse_steps(page: &str) -> Vec<Step> {
 }
 
 fn parse_block(language: &str, block: &[(usize, &str)]) -> Vec<Step> {
-    let Some(((first_line, header), rest)) = block.split_first() else {
+    let Some(((first_line_number, first_line), rest)) = block.split_first() else {
         return Vec::new();
     };
     if language == "console" {
         return parse_session(block);
     }
-    let header = BlockHeader::parse(header);
+    let header = BlockHeader::parse(first_line);
     let hosts = match header.as_ref().map(|header| header.hosts.clone()) {
         Some(hosts) if !hosts.is_empty() => hosts,
         _ => vec![DEFAULT_HOST.to_owned()],
@@ -80,7 +80,7 @@ fn parse_block(language: &str, block: &[(usize, &str)]) -> Vec<Step> {
         };
         let steps = hosts
             .iter()
-            .map(|host| step(*first_line, host, action.clone()));
+            .map(|host| step(*first_line_number, host, action.clone()));
         return steps.collect();
     }
     if language != "sh" {

@@ -2,10 +2,10 @@
 
 use std::fmt;
 use std::net::Ipv4Addr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::{Fault, FaultDuration};
-use crate::deadline::repeat_for;
+use crate::deadline::sleep;
 use crate::delay::{DelayedLink, LinkConditions};
 use crate::fault_runner::FaultRunner;
 use crate::fleet::Fleet;
@@ -160,10 +160,10 @@ impl Fault for FlappingLink {
     fn inject(&mut self, runner: &FaultRunner) {
         for round in 0..self.times {
             if round > 0 {
-                repeat_for(Instant::now(), FLAP_INTERVAL, || {});
+                sleep(FLAP_INTERVAL);
             }
             runner.fleet().partition(self.node);
-            repeat_for(Instant::now(), FLAP_INTERVAL, || {});
+            sleep(FLAP_INTERVAL);
             runner.fleet().heal(self.node);
         }
     }

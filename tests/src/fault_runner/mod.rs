@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use hafleet_api::v1::{self, apply_status::State, node_status::Liveness};
 
-use crate::deadline::{poll_delay, repeat_for, wait_until};
+use crate::deadline::{poll_delay, sleep, wait_until};
 use crate::fault::{Fault, FaultDuration};
 use crate::fleet::{FLEET_TIMEOUT, Fleet, leadership};
 use crate::load::{Load, LoadPlan};
@@ -63,7 +63,7 @@ impl FaultRunner {
             fault.inject(self);
             match fault.duration() {
                 FaultDuration::UntilWrites(count) => self.wait_for_writes(count),
-                FaultDuration::Fixed(duration) => repeat_for(Instant::now(), duration, || {}),
+                FaultDuration::Fixed(duration) => sleep(duration),
             }
             fault.recover(self);
         })
@@ -226,7 +226,7 @@ impl FaultRunner {
             leaders.push(leadership(&status));
         }
         let is_agreed = leaders.windows(2).all(|pair| pair[0] == pair[1]);
-        (!is_agreed || leaders[0].0.is_empty()).then(|| format!("leaders: {leaders:?}"))
+        (!is_agreed || leaders[0].leader_id.is_empty()).then(|| format!("leaders: {leaders:?}"))
     }
 
     /// Returns whether `status` shows that all nodes are live and that node `number` has applied `revision`.

@@ -7,7 +7,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use hafleet_api::v1;
 
 use crate::client::CommandOutput;
-use crate::fleet::Fleet;
+use crate::fleet::{ADMIN_USER, Fleet};
 
 /// The number of most recent writes that must be in each node's spec history. Agents retain more revisions than this.
 const MAX_CHECKED_WRITES: usize = 500;
@@ -74,7 +74,7 @@ impl WriteLog {
         let mut rotated = numbers.to_vec();
         rotated.rotate_left(attempt % numbers.len());
         let marker = format!("w{attempt}");
-        let client = fleet.client_as("ada", &rotated);
+        let client = fleet.client_as(ADMIN_USER, &rotated);
         let arguments = [&["--timeout", "10s"], arguments].concat();
         let output = client.apply(&fleet.spec(&marker), &arguments);
         let mut state = self.state();

@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 use std::process::Command;
 
-use super::{Fleet, OUTSIDE_ADDRESS};
+use super::{ADMIN_USER, Fleet, OUTSIDE_ADDRESS};
 use crate::agent::{AgentSettings, PORT};
 use crate::aws::MockAws;
 use crate::backend::BackendServer;
@@ -68,7 +68,7 @@ impl FleetBuilder {
         self
     }
 
-    /// Modifies each agent's settings with `adjust`.
+    /// Modifies each agent's settings with `adjust`. This replaces any earlier call, or [`Self::previous_version`].
     pub fn settings(mut self, adjust: impl Fn(&mut AgentSettings) + 'static) -> Self {
         self.adjust = Box::new(adjust);
         self
@@ -134,7 +134,7 @@ impl FleetBuilder {
             )
         };
         let backends = [8001, 8002].map(start_backend).into();
-        ca.issue_user("ada", "admin");
+        ca.issue_user(ADMIN_USER, "admin");
         Fleet {
             _disks: disks,
             nodes,
@@ -173,7 +173,10 @@ impl FleetBuilder {
         for number in fleet.node_numbers() {
             for range in MockAws::PRIVATE_RANGES {
                 let route = format!("route add {range} via {outside}");
-                fleet.node(number).namespace().output(&mut ip_command(&route));
+                fleet
+                    .node(number)
+                    .namespace()
+                    .output(&mut ip_command(&route));
             }
             let settings = fleet.node_mut(number).settings_mut();
             settings.environment.extend(environment.clone());

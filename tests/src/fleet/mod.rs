@@ -32,6 +32,7 @@ pub(crate) use state::leadership;
 /// host. The benchmarks measure the actual times.
 pub const FLEET_TIMEOUT: Duration = Duration::from_secs(60);
 
+pub(crate) const ADMIN_USER: &str = "ada";
 const OUTSIDE_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
 
 /// A running fleet. Dropping it removes all its resources, and prints the end of each agent's log if the test has
@@ -107,12 +108,12 @@ impl Fleet {
 
     /// Returns an admin CLI client with the endpoints of all nodes.
     pub fn client(&self) -> CliClient<'_> {
-        self.client_as("ada", &self.node_numbers())
+        self.client_as(ADMIN_USER, &self.node_numbers())
     }
 
     /// Returns an admin CLI client that connects only to node `number`.
     pub fn client_for(&self, number: usize) -> CliClient<'_> {
-        self.client_as("ada", &[number])
+        self.client_as(ADMIN_USER, &[number])
     }
 
     /// Returns a CLI client for `user` with the endpoints of the nodes `numbers`. The CA must already have issued the

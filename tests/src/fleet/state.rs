@@ -30,7 +30,7 @@ impl Fleet {
             let agreed = leaders.windows(2).all(|pair| pair[0] == pair[1]);
             let leader = numbers
                 .iter()
-                .find(|number| self.node(**number).id() == leaders[0].0);
+                .find(|number| self.node(**number).id() == leaders[0].leader_id);
             leader
                 .copied()
                 .filter(|_| agreed)
@@ -82,7 +82,7 @@ impl Fleet {
             let is_formed = statuses.iter().all(|status| {
                 live_count(status) == self.nodes.len() && leadership(status) == leader
             });
-            (is_formed && !leader.0.is_empty())
+            (is_formed && !leader.leader_id.is_empty())
                 .then_some(())
                 .ok_or_else(|| format!("{statuses:#?}"))
         });
@@ -171,8 +171,17 @@ impl Fleet {
     }
 }
 
-/// Returns the leader's ID and term from `status`.
-pub(crate) fn leadership(status: &v1::FleetStatus) -> (String, u64) {
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Leadership {
+    /// Empty if the agent knows no leader.
+    pub(crate) leader_id: String,
+    term: u64,
+}
+
+pub(crate) fn leadership(status: &v1::FleetStatus) -> Leadership {
     let leadership = status.leadership.clone().unwrap_or_default();
-    (leadership.leader, leadership.term)
+    Leadership {
+        leader_id: leadership.leader,
+        term: leadership.term,
+    }
 }

@@ -24,8 +24,12 @@ pub(crate) fn record_basic(archive: &Path) {
         .expect("the demo spec is readable");
     let spec = spec.replace("path_prefix: /api", "path_prefix: /v2");
     let spec = scratch.file("spec.yaml", &spec).display().to_string();
-    let www_certificate = TestCertificate::generate(scratch.directory("www"), "www.shop.example", "rsa:2048");
-    let (certificate, key) = (www_certificate.path("cert.pem"), www_certificate.path("key.pem"));
+    let www_certificate =
+        TestCertificate::generate(scratch.directory("www"), "www.shop.example", "rsa:2048");
+    let (certificate, key) = (
+        www_certificate.path("cert.pem"),
+        www_certificate.path("key.pem"),
+    );
     let writes: [&[&str]; 5] = [
         &["apply", &spec, "--wait", "20s", "-m", "api moves to /v2"],
         &["certificate", "put", "www", &certificate, &key],

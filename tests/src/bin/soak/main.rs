@@ -54,11 +54,7 @@ impl Totals {
         self.faults += 1;
         self.violations += report.violations().len();
         self.acknowledged_writes += report.writes.acknowledged;
-        self.requests += report
-            .traffic
-            .values()
-            .map(|stats| stats.sent)
-            .sum::<u64>();
+        self.requests += report.traffic.values().map(|stats| stats.sent).sum::<u64>();
         self.lost_requests += report.traffic.values().map(LoadStats::failed).sum::<u64>();
         if let Ok(elapsed) = &report.settled {
             self.recovery_times.insert(*elapsed, report.fault.clone());

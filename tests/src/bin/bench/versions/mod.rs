@@ -37,7 +37,9 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, filter: &str) -> Vec<Measureme
         ("growth", &|| vec![growth_time()]),
         ("cost", &|| cost::measure(scale(200))),
     ];
-    let selected = benchmarks.into_iter().filter(|(name, _)| name.contains(filter));
+    let selected = benchmarks
+        .into_iter()
+        .filter(|(name, _)| name.contains(filter));
     selected
         .flat_map(|(_, measure)| log_results(measure()))
         .collect()
@@ -56,6 +58,7 @@ fn growth_time() -> Measurement {
     fleet.apply_and_wait(1, &change::spec(&fleet, 10_000, 0));
     let grown_spec = change::spec(&fleet, 60_000, 0);
     let run_dir = fleet.node(1).settings().home.join("run");
+    // HAProxy responds with "<weight> (initial <weight>)" once it has the server.
     let command = Command::new(&["get", "weight", "big/s59999"]).expect("the command is valid");
     let mut api = ApiClient::new(&fleet);
     let started = Instant::now();

@@ -20,13 +20,21 @@ const RATE: u32 = 1_500;
 const LOAD_DURATION: Duration = Duration::from_secs(10);
 /// The number of latency comparisons, of which the median is reported.
 const RUNS: u32 = 5;
+const SMALL_SPEC_BACKENDS: u32 = 10;
+const LARGE_SPEC_BACKENDS: u32 = 1_000;
+const NO_NEW_SERVICES: Range<u32> = 0..0;
+/// The number of the first service that [`added_latency`] adds. It is above the numbers of all earlier services.
+const FIRST_LATENCY_SERVICE: u32 = 2_000;
 
 pub(super) fn measure(haproxy_binary: &Path, scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
     let mut results = Vec::new();
-    for (backends, percentile, limit_ms) in [(10, 50, 20.0), (1_000, 99, 80.0)] {
+    for (backends, percentile, limit_ms) in [
+        (SMALL_SPEC_BACKENDS, 50, 20.0),
+        (LARGE_SPEC_BACKENDS, 99, 80.0),
+    ] {
         let fleet = super::start_fleet(haproxy_binary);
         let mut api = ApiClient::new(&fleet);
-        fleet.apply_and_wait(1, &spec(&fleet, backends, 0..0));
+        fleet.apply_and_wait(1, &spec(&fleet, backends, NO_NEW_SERVICES));
         let times: Vec<_> = (1..=scale(100))
             .map(|number| {
                 let elapsed = time_first_response(&fleet, &mut api, backends, 1..number + 1);
@@ -46,7 +54,7 @@ pub(super) fn measure(haproxy_binary: &Path, scale: impl Fn(u32) -> u32) -> Vec<
             Measurement::must_be_below(&name, percentile_ms(&times, percentile), "ms", limit_ms);
         results.push(result.with_note(note));
         results.push(match backends {
-            10 => service_churn(&fleet, &mut api, scale(100)),
+            SMALL_SPEC_BACKENDS => service_churn(&fleet, &mut api, scale(100)),
             _ => added_latency(&fleet, &mut api, backends),
         });
     }
@@ -124,7 +132,7 @@ fn time_first_response(
 
 /// Adds and removes services under load, and checks for failed requests, reloads and memory growth.
 fn service_churn(fleet: &Fleet, api: &mut ApiClient, rounds: u32) -> Measurement {
-    let base_spec = spec(fleet, 10, 0..0);
+    let base_spec = spec(fleet, SMALL_SPEC_BACKENDS, NO_NEW_SERVICES);
     api.apply(base_spec.clone());
     let load = change::start_load(fleet, RATE);
     sleep_for(Duration::from_secs(2));
@@ -132,7 +140,7 @@ fn service_churn(fleet: &Fleet, api: &mut ApiClient, rounds: u32) -> Measurement
     let memory = || to_f64(fleet.node(1).wait_single_haproxy().resident_bytes());
     let memory_before = memory();
     for number in 1..=rounds {
-        time_first_response(fleet, api, 10, number..number + 1);
+        time_first_response(fleet, api, SMALL_SPEC_BACKENDS, number..number + 1);
         api.apply(base_spec.clone());
         reloads.poll(fleet);
         progress("add and remove a service", number, rounds, "done");
@@ -152,14 +160,14 @@ fn service_churn(fleet: &Fleet, api: &mut ApiClient, rounds: u32) -> Measurement
 
 /// Measures the p99.9 request latency that one new service per second adds, as the median of [`RUNS`] runs.
 fn added_latency(fleet: &Fleet, api: &mut ApiClient, backends: u32) -> Measurement {
-    let mut next_service = 2_000;
+    let mut next_service = FIRST_LATENCY_SERVICE;
     let mut tail_latency = |has_changes: bool| {
         let load = change::start_load(fleet, RATE);
         let started = Instant::now();
         while started.elapsed() < LOAD_DURATION {
             if has_changes {
                 next_service += 1;
-                api.apply(spec(fleet, backends, 2_000..next_service));
+                api.apply(spec(fleet, backends, FIRST_LATENCY_SERVICE..next_service));
             }
             sleep_for(Duration::from_secs(1));
         }
