@@ -30,13 +30,11 @@ pub const OUTSIDE_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
 const DEFAULT_SUBNET: [u8; 3] = [10, 77, 0];
 /// The /24 subnet used in the manual's examples.
 const DOCS_SUBNET: [u8; 3] = [192, 0, 2];
-/// The machine with this number is named `witness` instead of `lb9`. A witness is a node that runs no HAProxy and only
-/// counts towards the quorum.
+/// The number of the machine named `witness`, for a node that runs no HAProxy and only counts towards the quorum.
 pub const WITNESS_NUMBER: u8 = 9;
 const HAPROXY_START_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub const AGENT_UNIT: &str = "hafleet.service";
-/// The units that manage VIPs.
 const VRRP_UNITS: [&str; 2] = ["hafleet-vrrp.service", "hafleet-vrrp.path"];
 /// The file to which the agent's unit redirects its output.
 pub const AGENT_LOG: &str = "/run/hafleet.log";
@@ -84,7 +82,6 @@ pub struct SiteMachine {
     _namespace: Namespace,
 }
 
-/// The result of a command that ran on a [`SiteMachine`].
 #[derive(Debug)]
 pub struct MachineOutput {
     pub code: Option<i32>,
@@ -227,8 +224,8 @@ impl Site {
         fs::write(etc.join("hosts"), format!("127.0.0.1 localhost\n{hosts}"))
             .expect("file should be writable");
         fs::write(etc.join("hostname"), format!("{name}\n")).expect("file should be writable");
-        for (name, unit, files) in services {
-            fs::write(units.join(name), unit).expect("unit file should be writable");
+        for (unit_name, unit_file, files) in services {
+            fs::write(units.join(unit_name), unit_file).expect("unit file should be writable");
             for (path, text) in *files {
                 let path = etc.join(path);
                 fs::create_dir_all(path.parent().expect("directory should be accessible"))
@@ -373,8 +370,7 @@ impl SiteMachine {
         fs::read_to_string(self.systemd.host_path(path)).unwrap_or_default()
     }
 
-    /// Returns the path of the Runtime API socket (`haproxy-N.sock`) that hafleet added to the configuration file
-    /// `path`.
+    /// Returns the Runtime API socket (`haproxy-N.sock`) that hafleet added to the configuration file `path`.
     pub fn hafleet_socket(&self, path: &str) -> String {
         let text = self.read(path);
         let mut lines = text
@@ -388,12 +384,12 @@ impl SiteMachine {
     /// Returns the `status` column of `show stat`, such as `UP` or `MAINT`, for `server` in the backend named `site`.
     /// `socket_path` is the Runtime API socket on the machine.
     pub fn server_state(&self, socket_path: &str, server: &str) -> String {
+        const STATUS_COLUMN: usize = 17;
         let stat = self.runtime_command(socket_path, "show stat");
         let row = stat
             .lines()
             .find(|line| line.starts_with(&format!("site,{server},")));
-        // Column 17 is `status`.
-        let status = row.and_then(|row| row.split(',').nth(17));
+        let status = row.and_then(|row| row.split(',').nth(STATUS_COLUMN));
         status.unwrap_or_else(|| panic!("{stat}")).to_owned()
     }
 
@@ -432,7 +428,6 @@ impl MachineOutput {
         self
     }
 
-    /// Asserts that the output contains all `fragments`.
     #[track_caller]
     pub fn expect_output(self, fragments: &[&str]) -> Self {
         for fragment in fragments {

@@ -110,14 +110,14 @@ pub fn count_across_reloads(fleet: &Fleet, reloads: u32, rate: u32) -> ResponseC
     let statsd = Statsd::start(node.namespace(), fleet.scratch());
     let counter_name = format!("hafleet.{}.frontend.web.responses_2xx", node.id());
     let wait_for_stable_total = |description: &str| {
-        let mut last = (f64::NAN, Instant::now());
+        let (mut last_total, mut changed_at) = (f64::NAN, Instant::now());
         wait_for(description, FLEET_TIMEOUT, || {
             let total = statsd.counter_total(&counter_name);
-            if total.to_bits() != last.0.to_bits() {
-                last = (total, Instant::now());
+            if total.to_bits() != last_total.to_bits() {
+                (last_total, changed_at) = (total, Instant::now());
             }
             // Allow for several pushes by the agent and flushes by the server.
-            let is_stable = total > 0.0 && last.1.elapsed() > Duration::from_secs(4);
+            let is_stable = total > 0.0 && changed_at.elapsed() > Duration::from_secs(4);
             is_stable.then_some(total).ok_or(total)
         })
     };
@@ -128,7 +128,9 @@ pub fn count_across_reloads(fleet: &Fleet, reloads: u32, rate: u32) -> ResponseC
     wait_for("StatsD receives the counter", FLEET_TIMEOUT, || {
         fleet.http_get(1).map_err(|error| error.to_string())?;
         let total = statsd.counter_total(&counter_name);
-        (total > 0.0).then_some(()).ok_or("the counter is still zero".to_owned())
+        (total > 0.0)
+            .then_some(())
+            .ok_or("the counter is still zero".to_owned())
     });
     let total_before = wait_for_stable_total("the counter is stable before the reloads");
     let plan = LoadPlan {

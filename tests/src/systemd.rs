@@ -20,6 +20,7 @@ const SYSTEMD: &str = "/lib/systemd/systemd";
 /// The standard targets that packaged units depend on.
 const TARGETS: [&str; 4] = ["basic", "sysinit", "shutdown", "multi-user"];
 const BOOT_TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_REMOVE_ATTEMPTS: u32 = 200;
 
 /// A running systemd. Dropping it destroys the machine with all its processes.
 #[derive(Debug)]
@@ -126,7 +127,6 @@ impl Systemd {
         );
     }
 
-    /// Returns a property of `unit` from `systemctl show`.
     pub fn property(&self, unit: &str, name: &str) -> String {
         let output = self.systemctl(&["show", "--value", "--property", name, unit]);
         String::from_utf8_lossy(&output.stdout).trim().to_owned()
@@ -176,7 +176,6 @@ fn read_log(log: &Path) -> String {
     fs::read_to_string(log).unwrap_or_default()
 }
 
-/// Returns the mount point of the cgroup v2 hierarchy.
 fn cgroup2_mount() -> Option<PathBuf> {
     let mounts = fs::read_to_string("/proc/self/mounts").ok()?;
     let mut fields = mounts
@@ -222,7 +221,7 @@ fn remove_cgroup(cgroup: &Path) {
             remove_cgroup(&entry.path());
         }
     }
-    for _ in 0..200 {
+    for _ in 0..MAX_REMOVE_ATTEMPTS {
         match fs::remove_dir(cgroup) {
             Err(error) if error.kind() == std::io::ErrorKind::ResourceBusy => poll_delay(),
             _ => break,

@@ -12,6 +12,7 @@ use crate::fleet::FLEET_TIMEOUT;
 use crate::host::hafleet_binary;
 
 const ROWS: u16 = 20;
+const COLUMNS_WITHOUT_WRAPPING: u16 = 250;
 
 /// Ctrl-D, which signals the end of input.
 pub const CTRL_D: &str = "\u{4}";
@@ -90,7 +91,7 @@ impl Terminal {
         warning: &str,
         keys: &str,
     ) -> Option<i32> {
-        let mut terminal = Self::start(client, 250, arguments);
+        let mut terminal = Self::start(client, COLUMNS_WITHOUT_WRAPPING, arguments);
         terminal.wait_for_text("[y/N]");
         terminal.wait_for_text(warning);
         terminal.press(keys);

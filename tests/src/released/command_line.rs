@@ -36,18 +36,29 @@ fn walk(
     let help = help(program, command_path);
     let mut local_options = parse_options(&help);
     local_options.retain(|option| command_path.is_empty() || !global_options.contains(option));
-    let local_options = local_options.iter().flat_map(HelpOption::spellings);
-    let global_arguments = global_options.iter().filter(|_| !command_path.is_empty());
-    let global_arguments = global_arguments.filter_map(|option| option.spellings().pop());
-    let global_arguments = global_arguments.collect::<Vec<_>>().join(" ");
-    for spelling in local_options.chain(Some(global_arguments).filter(|joined| !joined.is_empty()))
-    {
+    let mut spellings: Vec<String> = local_options
+        .iter()
+        .flat_map(HelpOption::spellings)
+        .collect();
+    let global_spellings: Vec<String> = global_options
+        .iter()
+        .filter_map(|option| option.spellings().pop())
+        .collect();
+    if !command_path.is_empty() && !global_spellings.is_empty() {
+        spellings.push(global_spellings.join(" "));
+    }
+    for spelling in spellings {
         let arguments = command_path.iter().map(String::as_str);
         let arguments: Vec<_> = arguments.chain([spelling.as_str(), "--help"]).collect();
         lines.insert(arguments.join(" "));
     }
     for command in subcommands(&help) {
-        walk(program, &[command_path, &[command]].concat(), global_options, lines);
+        walk(
+            program,
+            &[command_path, &[command]].concat(),
+            global_options,
+            lines,
+        );
     }
     if !help.contains(" <COMMAND>") {
         lines.extend(usage_examples(command_path, &help));
@@ -77,7 +88,10 @@ fn subcommands(help: &str) -> Vec<String> {
 /// Fills the `Usage:` line with example values, once without and once with the optional arguments.
 fn usage_examples(command_path: &[String], help: &str) -> [String; 2] {
     let usage = help.lines().find_map(|line| line.strip_prefix("Usage: "));
-    let tokens = usage.unwrap_or_default().split(' ').skip(1 + command_path.len());
+    let tokens = usage
+        .unwrap_or_default()
+        .split(' ')
+        .skip(1 + command_path.len());
     let tokens: Vec<_> = match command_path.join(" ").as_str() {
         // One of several options is required.
         "pki issue" => vec!["--out", "<DIR>", "--node", "<ID>"],

@@ -167,10 +167,16 @@ mod tests {
         assert!(breaking_changes_after(renamed).contains(&".servers: array".to_owned()));
         let newly_required =
             |current: &mut Value| current["$defs"]["Server"]["required"] = json!(["port"]);
-        assert_eq!(breaking_changes_after(newly_required), [".servers[].port is required"]);
+        assert_eq!(
+            breaking_changes_after(newly_required),
+            [".servers[].port is required"]
+        );
         let narrowed = |current: &mut Value| {
             current["$defs"]["Server"]["properties"]["mode"]["oneOf"] = json!([{"const": "tcp"}]);
         };
-        assert_eq!(breaking_changes_after(narrowed), [".servers[].mode: \"http\""]);
+        assert_eq!(
+            breaking_changes_after(narrowed),
+            [".servers[].mode: \"http\""]
+        );
     }
 }

@@ -67,7 +67,10 @@ fn revoking_an_admin_cancels_tokens_and_lists_admissions_without_quorum() {
     let create_token =
         |admin: &CliClient<'_>| admin.run(&["pki", "token", "create"]).expect_code(0).stdout;
     join(&fleet, &create_token(&bob), "n8").expect_code(0);
-    let (unused_token, token_on_stopped_node) = (create_token(&fleet.client_as("bob", &[1])), create_token(&bob));
+    let (unused_token, token_on_stopped_node) = (
+        create_token(&fleet.client_as("bob", &[1])),
+        create_token(&bob),
+    );
     let ada_token = create_token(&ada);
 
     // Node 1 receives the admissions in the background. It still has them after it restarts alone, without a quorum.

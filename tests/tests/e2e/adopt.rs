@@ -174,7 +174,11 @@ fn red_hat_config_files_are_merged_under_load() {
     let global = "global\n    log 127.0.0.1 local2\n    chroot /var/lib/haproxy\n    pidfile /run/haproxy.pid\n    user haproxy\n    \
                   group haproxy\n    daemon\n    stats socket /var/lib/haproxy/stats\n\n";
     let config = Site::haproxy_config();
-    let (defaults, sections) = config.split_at(config.find("frontend").expect("config should have a frontend"));
+    let (defaults, sections) = config.split_at(
+        config
+            .find("frontend")
+            .expect("config should have a frontend"),
+    );
     let sections = sections.replace(":8001", ":\"$SITE_PORT\"");
     let tls = "\tbind :80\n\tbind :443 ssl crt /etc/haproxy/shop.pem\n";
     let sections = sections.replace("\tbind :80\n", tls);
@@ -208,7 +212,10 @@ fn red_hat_config_files_are_merged_under_load() {
     assert!(machine.read(CONFIG).contains("backend site"));
     let shop_config_path = "/etc/haproxy/conf.d/shop.cfg";
     assert!(!machine.systemd.host_path(shop_config_path).exists());
-    assert_eq!(machine.read(&format!("{shop_config_path}.before-hafleet")), sections);
+    assert_eq!(
+        machine.read(&format!("{shop_config_path}.before-hafleet")),
+        sections
+    );
 
     // A spec change reaches the node, and the environment variable of the service still expands.
     machine
@@ -230,7 +237,10 @@ fn red_hat_config_files_are_merged_under_load() {
         .hafleet(&["adopt", "--undo", "--yes"])
         .expect_code(0)
         .expect_output(&["timeout client 30000"]);
-    assert_eq!((machine.read(CONFIG), machine.read(shop_config_path)), (main_config, sections));
+    assert_eq!(
+        (machine.read(CONFIG), machine.read(shop_config_path)),
+        (main_config, sections)
+    );
     site.wait_served(&machine);
 }
 
@@ -271,7 +281,8 @@ fn assert_upgrade_grants_capabilities(machine: &SiteMachine, spec: &str) {
         ("postinst", "/root/postinst"),
         ("hafleet.sysusers", "/etc/sysusers.d/hafleet.conf"),
     ] {
-        let text = fs::read_to_string(packaging.join(file)).expect("packaging file should be readable");
+        let text =
+            fs::read_to_string(packaging.join(file)).expect("packaging file should be readable");
         machine.systemd.write(destination, &text);
     }
     // Run the package's install script twice. The second run must not add the capabilities again.

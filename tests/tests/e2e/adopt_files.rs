@@ -39,7 +39,11 @@ fn referenced_files_are_adopted_with_the_config() {
     let text = GLOBAL.to_owned() + &Site::haproxy_config().replace("\tbind :80\n", RULES);
     let page = "HTTP/1.0 503 Sorry\r\nContent-Length: 0\r\n\r\n";
     let mut machines = Vec::new();
-    for (number, map) in [(1, "/who most\n"), (2, "/who most\n"), (3, "/who other\n")] {
+    for (number, map) in [
+        (1, "/who common\n"),
+        (2, "/who common\n"),
+        (3, "/who other\n"),
+    ] {
         let files = [
             ("haproxy/haproxy.cfg", text.as_str()),
             ("haproxy/hello.lua", HELLO_LUA),
@@ -61,7 +65,7 @@ fn referenced_files_are_adopted_with_the_config() {
     };
     assert_eq!(
         (&*get_who(lb1), &*get_who(lb3)),
-        ("most hello", "other hello")
+        ("common hello", "other hello")
     );
 
     lb1.hafleet(&["init", "--fleet", "shop"]).expect_code(0);
@@ -81,13 +85,13 @@ fn referenced_files_are_adopted_with_the_config() {
     merged.expect_output(&[
         "503.http, blocked.lst, hello.lua, who-lb3.map and who.map are copied into the spec",
         "/etc/haproxy/who.map differs between nodes, and each node keeps its own version",
-        "    - /who most\n    + /who other",
+        "    - /who common\n    + /who other",
         "/etc/haproxy/secret.lst is not copied into the spec: on lb1, it is not world-readable",
         "with 1 difference",
     ]);
     for (machine, expected) in [
-        (lb1, "most hello"),
-        (lb2, "most hello"),
+        (lb1, "common hello"),
+        (lb2, "common hello"),
         (lb3, "other hello"),
     ] {
         wait_for_who_response(machine, expected);
@@ -117,7 +121,7 @@ fn referenced_files_are_adopted_with_the_config() {
     }
     load.stop_expecting_no_errors();
     let spec = lb1.hafleet(&["spec", "get"]).expect_code(0).text;
-    assert!(!spec.contains("/who most"), "{spec}");
+    assert!(!spec.contains("/who common"), "{spec}");
 
     lb3.hafleet(&["adopt", "--undo", "--yes"]).expect_code(0);
     assert_eq!(lb3.read(CONFIG), text);

@@ -73,7 +73,8 @@ fn adoption_preserves_maintenance_via_any_admin_interface() {
     let response = machine.runtime_command(MASTER_SOCKET, "@1 set server site/site2 state maint");
     assert_eq!(response.trim(), "");
     let maint_preserved_message = "Server site/site2 is in maintenance; this state is preserved.";
-    let states_kept_message = "HAProxy is still running on port 80; 2 of 2 servers kept their state.";
+    let states_kept_message =
+        "HAProxy is still running on port 80; 2 of 2 servers kept their state.";
     let adopted = machine.hafleet(&["adopt", "--yes"]).expect_code(0);
     adopted.expect_output(&[maint_preserved_message, states_kept_message]);
     assert_eq!(site2_state(&machine), "MAINT");
@@ -223,7 +224,8 @@ fn symlinked_config_with_relative_paths_stays_a_symlink() {
         .systemd
         .write("/etc/haproxy/lists/blocked.lst", "192.0.2.66\n");
     let target = machine.systemd.host_path(LINK_TARGET);
-    fs::create_dir_all(target.parent().expect("a directory")).expect("a directory");
+    fs::create_dir_all(target.parent().expect("path should have a parent"))
+        .expect("directory should be created");
     fs::write(&target, &original).expect("config should be writable");
     machine
         .run("ln", &["-sf", LINK_TARGET, CONFIG])
@@ -279,7 +281,10 @@ fn symlinked_config_with_relative_paths_stays_a_symlink() {
         .hafleet(&["adopt", "--undo", "--yes"])
         .expect_code(0);
     assert!(is_link());
-    assert_eq!(fs::read(&target).expect("config should be readable"), original);
+    assert_eq!(
+        fs::read(&target).expect("config should be readable"),
+        original
+    );
     site.wait_served(&machine);
 }
 
@@ -291,8 +296,11 @@ fn adopts_a_config_directory_and_a_non_root_unit() {
                 WorkingDirectory=/etc/haproxy\nExecStart=/usr/sbin/haproxy -Ws -f conf.d\nExecReload=/bin/kill -USR2 $MAINPID\nKillMode=mixed\n\
                 SuccessExitStatus=143\n";
     let standard_config = Site::haproxy_config();
-    let (defaults, sections) =
-        standard_config.split_at(standard_config.find("frontend").expect("config should have a frontend"));
+    let (defaults, sections) = standard_config.split_at(
+        standard_config
+            .find("frontend")
+            .expect("config should have a frontend"),
+    );
     // The path is relative to HAProxy's working directory.
     let sections = sections.replace("\tbind :80\n", BIND_WITH_RELATIVE_PATH);
     let files = [

@@ -24,28 +24,28 @@ struct Transcript {
 }
 
 impl Transcript {
-    /// Runs `line` on `machine`, expects the exit status `code`, and records the output.
+    /// Runs `line` on `machine`, expects it to succeed, and records the output.
     #[track_caller]
-    fn run(&mut self, machine: &SiteMachine, line: &str, code: i32) -> MachineOutput {
-        self.run_with_input(machine, line, "", code)
+    fn run(&mut self, machine: &SiteMachine, line: &str) -> MachineOutput {
+        self.run_with_input(machine, line, None, 0)
     }
 
-    /// Like [`Self::run`], but enters `input` at the command's prompt. The input is left out of the transcript.
+    /// Like [`Self::run`], but expects the exit status `code`, and enters any `input` at the prompt without recording it.
     #[track_caller]
     fn run_with_input(
         &mut self,
         machine: &SiteMachine,
         line: &str,
-        input: &str,
+        input: Option<&str>,
         code: i32,
     ) -> MachineOutput {
         let script = match input {
-            "" => format!("cd /root && {line}"),
-            input => format!("cd /root && echo '{input}' | script -qec '{line}' /dev/null"),
+            None => format!("cd /root && {line}"),
+            Some(input) => format!("cd /root && echo '{input}' | script -qec '{line}' /dev/null"),
         };
         let output = machine.run("sh", &["-c", &script]).expect_code(code);
         let mut displayed = output.text.clone();
-        if !input.is_empty() {
+        if let Some(input) = input {
             displayed = displayed
                 .replace(input, "")
                 .replace("on lb1): ", "on lb1): …\n");
@@ -72,13 +72,13 @@ fn without_progress(text: &str) -> String {
 /// Joins `joining` to the fleet with a token from `member`. The transcript shows only the start of the token.
 fn join(transcript: &mut Transcript, member: &SiteMachine, joining: &SiteMachine) -> MachineOutput {
     let token = transcript
-        .run(member, "hafleet node token", 0)
+        .run(member, "hafleet node token")
         .text
         .trim()
         .to_owned();
     let token_prefix: String = token.chars().take(24).collect();
     transcript.text = transcript.text.replace(&token, &format!("{token_prefix}…"));
-    transcript.run_with_input(joining, "hafleet init --join lb1", &token, 0)
+    transcript.run_with_input(joining, "hafleet init --join lb1", Some(&token), 0)
 }
 
 #[test]
@@ -121,34 +121,29 @@ fn three_serving_load_balancers_become_a_fleet() {
     let started = Instant::now();
     let load = site.start_load(&[lb1, lb2, lb3], 300);
     let mut transcript = Transcript::default();
-    transcript.run(lb1, "hafleet init --fleet shop", 0);
-    transcript.run(lb1, "hafleet adopt --yes", 0);
+    transcript.run(lb1, "hafleet init --fleet shop");
+    transcript.run(lb1, "hafleet adopt --yes");
     for other in [lb2, lb3] {
         join(&mut transcript, lb1, other);
-        transcript.run(other, "hafleet adopt --yes", 0);
+        transcript.run(other, "hafleet adopt --yes");
     }
-    let merged = transcript.run(lb1, "hafleet adopt --merge", 0);
+    let merged = transcript.run(lb1, "hafleet adopt --merge");
     merged.expect_output(&[
         "lb1, lb2 and lb3 have the same configuration, with 1 difference",
         "No reload was needed",
     ]);
-    transcript.run(lb1, "hafleet adopt --settle 1=lb1", 0);
+    transcript.run(lb1, "hafleet adopt --settle 1=lb1");
 
     // Add HTTPS: upload a certificate, import the configuration as a structured spec, and add a TLS bind.
-    transcript.run(
-        lb1,
-        "hafleet certificate put www.shop.example.pem site.pem",
-        0,
-    );
+    transcript.run(lb1, "hafleet certificate put www.shop.example.pem site.pem");
     transcript.run(
         lb1,
         "hafleet spec import /etc/haproxy/haproxy.cfg.before-hafleet > shop.yaml",
-        0,
     );
     let add_tls_bind = "sed -i '/^    port: 80$/a\\  - port: 443\\n    tls: {certificates: [www.shop.example.pem]}' shop.yaml";
-    transcript.run(lb1, add_tls_bind, 0);
+    transcript.run(lb1, add_tls_bind);
     transcript
-        .run(lb1, "hafleet apply shop.yaml --wait 30s", 0)
+        .run(lb1, "hafleet apply shop.yaml --wait 30s")
         .expect_output(&["is applied on 3 nodes"]);
     join(&mut transcript, lb1, &lb4);
     site.wait_served(&lb4);
@@ -160,7 +155,7 @@ fn three_serving_load_balancers_become_a_fleet() {
         4,
         Duration::from_millis(20),
     );
-    transcript.run(lb1, "hafleet node drain lb2", 0);
+    transcript.run(lb1, "hafleet node drain lb2");
     // Stop the clients of lb2, as DNS or an upstream load balancer would after noticing the drain.
     let keep_alive_clients = keep_alive_clients.stop();
     let outcome = load.stop();
@@ -170,15 +165,15 @@ fn three_serving_load_balancers_become_a_fleet() {
         "{keep_alive_clients:?}"
     );
     let load = site.start_load(&[lb1, lb3, &lb4], 300);
-    transcript.run(lb2, "systemctl restart haproxy", 0);
+    transcript.run(lb2, "systemctl restart haproxy");
     site.wait_served(lb2);
-    transcript.run(lb1, "hafleet node undrain lb2", 0);
+    transcript.run(lb1, "hafleet node undrain lb2");
     let outcome = load.stop();
     assert_eq!(outcome.failed(), 0, "{outcome}");
 
     // No server listens on the new ports, so `apply` fails and suggests a rollback.
-    transcript.run(lb1, "sed 's/port: 800/port: 900/' shop.yaml > bad.yaml", 0);
-    let bad = transcript.run(lb1, "hafleet apply bad.yaml --wait 30s", 1);
+    transcript.run(lb1, "sed 's/port: 800/port: 900/' shop.yaml > bad.yaml");
+    let bad = transcript.run_with_input(lb1, "hafleet apply bad.yaml --wait 30s", None, 1);
     let rollback_command = bad
         .text
         .lines()
@@ -186,7 +181,7 @@ fn three_serving_load_balancers_become_a_fleet() {
     let rollback_command = rollback_command
         .unwrap_or_else(|| panic!("{}", bad.text))
         .to_owned();
-    transcript.run(lb1, &rollback_command, 0);
+    transcript.run(lb1, &rollback_command);
     for machine in machines.iter().chain([&lb4]) {
         site.wait_served(machine);
     }
@@ -201,7 +196,7 @@ fn three_serving_load_balancers_become_a_fleet() {
             }
         },
     );
-    transcript.run(lb1, "hafleet status", 0);
+    transcript.run(lb1, "hafleet status");
 
     eprintln!("{}", transcript.text);
     eprintln!(

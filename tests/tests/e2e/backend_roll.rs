@@ -170,10 +170,7 @@ fn request_with_cookie(stream: &mut TcpStream, server: &str) -> String {
 fn events(output: &CommandOutput) -> Vec<Value> {
     let lines = output.stdout.lines();
     let events: Result<Vec<_>, _> = lines.map(serde_json::from_str).collect();
-    assert!(
-        events.is_ok(),
-        "expected one JSON event per line: {output}"
-    );
+    assert!(events.is_ok(), "expected one JSON event per line: {output}");
     events.unwrap_or_default()
 }
 
@@ -295,10 +292,7 @@ fn stops_at_the_first_failure_and_resumes() {
 
     fs::write(&fixed_marker, "").expect("marker should be writable");
     let output = fixture.roll(&["--resume"]).expect_code(0);
-    assert!(
-        output.stdout.contains("app: 4 servers done"),
-        "{output}"
-    );
+    assert!(output.stdout.contains("app: 4 servers done"), "{output}");
     assert_eq!(
         fixture.recorded_servers("ran"),
         ["s8101", "s8102", "s8102", "s8103", "s8104"]

@@ -230,7 +230,8 @@ fn published_lists_are_normalized_and_cause_no_lockout() {
     assert_blocked(&fleet, &attacker, &[1]);
     check_and_apply(r#""192.0.2.0 255.255.255.0\n""#).expect_code(0);
     assert_eq!(stored(), "192.0.2.0/24\n");
-    check_and_apply(r#""192.0.2.1\n192.0.2.300\n""#).expect_failure(2, &["files.feed.txt", "line 2"]);
+    check_and_apply(r#""192.0.2.1\n192.0.2.300\n""#)
+        .expect_failure(2, &["files.feed.txt", "line 2"]);
 
     // Entries that would lock out all clients or a node are skipped, unless `--force` is given.
     let feed = format!("{{\"cidr\": \"::ffff:{ATTACKER}\"}}\n0.0.0.0/0\n10.77.0.0/16\n");

@@ -52,7 +52,10 @@ fn help_lists_commands_and_exit_statuses() {
         "HAFLEET_ENDPOINT",
         "HAFLEET_IDENTITY",
     ] {
-        assert!(help.stdout.contains(expected), "{expected:?} is missing in {help}");
+        assert!(
+            help.stdout.contains(expected),
+            "{expected:?} is missing in {help}"
+        );
     }
     assert!(
         run(&["--version"])
@@ -153,7 +156,10 @@ fn pki_commands_issue_and_show_certificates() {
         .expect_code(0);
     let shown = client.run(&["pki", "show", &path("lb1")]).expect_code(0);
     for expected in ["lb1", "shop", "192.0.2.1"] {
-        assert!(shown.stdout.contains(expected), "{expected} is missing in {shown}");
+        assert!(
+            shown.stdout.contains(expected),
+            "{expected} is missing in {shown}"
+        );
     }
     client
         .run(&[&issue[..], &["--node", "Not A Name", "--out", &path("x")]].concat())
@@ -252,10 +258,14 @@ fn import_accepts_utf16_and_crlf() {
     let scratch = ScratchDir::new();
     let dir = scratch.directory("conf");
     let utf16_config = "defaults\r\n  mode http\r\n  timeout client 5s\r\n  timeout connect 5s\r\n  timeout server 5s\r\n";
+    let byte_order_mark: [u8; 2] = [0xff, 0xfe];
     let utf16_bytes = utf16_config.encode_utf16().flat_map(u16::to_le_bytes);
     fs::write(
         dir.join("10.cfg"),
-        [0xff, 0xfe].into_iter().chain(utf16_bytes).collect::<Vec<_>>(),
+        byte_order_mark
+            .into_iter()
+            .chain(utf16_bytes)
+            .collect::<Vec<_>>(),
     )
     .unwrap();
     let utf8_config = "frontend web\n  bind :80\n  default_backend site\nbackend site\n  server a 192.0.2.1:80\nlisten stats\n  bind :81\n";

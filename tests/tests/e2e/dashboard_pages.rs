@@ -10,8 +10,8 @@ use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::host::{hafleet_binary, python, repository_root};
 use hafleet_tests::{Fleet, wait_until};
 
-/// Runs `scenario` against the dashboard. `file` is passed to the scenario as `$FILE`, and is empty if it needs none.
-fn run_browser_scenario(fleet: &Fleet, scenario: &str, file: &Path) {
+/// Runs `scenario` against the dashboard. The scenario receives `file` in the environment variable `FILE`.
+fn run_browser_scenario(fleet: &Fleet, scenario: &str, file: Option<&Path>) {
     let Some(python) = python() else { return };
     let user = |name: &str, role: &str| fleet.ca().issue_user(name, role);
     let mut command = Command::new(python);
@@ -23,7 +23,7 @@ fn run_browser_scenario(fleet: &Fleet, scenario: &str, file: &Path) {
         .env("HAFLEET_ENDPOINT", fleet.node(1).endpoint())
         .env("ADMIN", user("boss", "admin"))
         .env("OPERATOR", user("otto", "operator"))
-        .env("FILE", file);
+        .env("FILE", file.unwrap_or_else(|| Path::new("")));
     fleet.client().run_command(command).expect_code(0);
 }
 
@@ -34,13 +34,13 @@ fn apply(fleet: &Fleet, spec: &str) {
 #[test]
 #[ignore = "needs root"]
 fn pages_fit_phone_and_desktop_screens() {
-    run_browser_scenario(&fleet_with_long_names(), "fit", Path::new(""));
+    run_browser_scenario(&fleet_with_long_names(), "fit", None);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn pages_are_accessible_and_hide_forbidden_actions() {
-    run_browser_scenario(&fleet_with_long_names(), "read", Path::new(""));
+    run_browser_scenario(&fleet_with_long_names(), "read", None);
 }
 
 /// Starts a fleet whose names and comments are wider than a screen.
@@ -89,7 +89,7 @@ fn forms_act_on_the_displayed_state_or_fail() {
     let later_spec_file = fleet
         .scratch()
         .file("later.yaml", &format!("# later\n{newest}"));
-    run_browser_scenario(&fleet, "act", &later_spec_file);
+    run_browser_scenario(&fleet, "act", Some(&later_spec_file));
 }
 
 #[test]
@@ -106,7 +106,7 @@ fn search_finds_one_of_300_backends() {
         .expect("writing to a String cannot fail");
     }
     apply(&fleet, &spec);
-    run_browser_scenario(&fleet, "find", Path::new(""));
+    run_browser_scenario(&fleet, "find", None);
 }
 
 #[test]
@@ -122,7 +122,8 @@ fn user_is_prompted_to_sign_in_after_an_agent_restart() {
     apply(&fleet, "version: 1\n");
     let signed_in_marker = fleet.scratch().new_path("signed-in");
     thread::scope(|scope| {
-        let browser = scope.spawn(|| run_browser_scenario(&fleet, "come_back", &signed_in_marker));
+        let browser =
+            scope.spawn(|| run_browser_scenario(&fleet, "come_back", Some(&signed_in_marker)));
         wait_until("the browser has signed in", 2 * FLEET_TIMEOUT, || {
             signed_in_marker.exists() || browser.is_finished()
         });

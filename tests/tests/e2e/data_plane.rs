@@ -56,7 +56,9 @@ fn haproxy_outlives_its_agent_and_is_adopted() {
     connection.get("/").expect("node should respond");
 
     fleet.kill_agent(2);
-    connection.get("/").expect("HAProxy should respond without an agent");
+    connection
+        .get("/")
+        .expect("HAProxy should respond without an agent");
     fleet.restart_agent(2);
     fleet.wait_formed();
     assert_eq!(
@@ -71,7 +73,10 @@ fn haproxy_outlives_its_agent_and_is_adopted() {
 
     fleet.apply_and_wait(1, &fleet.spec("second"));
     assert_eq!(
-        fleet.http_get(2).expect("node should respond").header(MARKER_HEADER),
+        fleet
+            .http_get(2)
+            .expect("node should respond")
+            .header(MARKER_HEADER),
         Some("second"),
         "the adopted HAProxy can be reloaded"
     );
@@ -121,9 +126,7 @@ fn idle_connections_survive_automatic_and_manual_reloads() {
         let marker = format!("round-{round}");
         fleet.apply_and_wait(1, &fleet.spec(&marker));
         fleet.wait_served(&marker);
-        connection
-            .get("/")
-            .expect("old process should respond");
+        connection.get("/").expect("old process should respond");
     }
 
     // The connection also survives a manual `hafleet node reload` of all nodes.
@@ -159,9 +162,7 @@ fn idle_connections_survive_automatic_and_manual_reloads() {
         assert_eq!(reload.reason, "reload requested");
     }
     assert_eq!(reloaded.len(), ids.len());
-    connection
-        .get("/")
-        .expect("old process should respond");
+    connection.get("/").expect("old process should respond");
 }
 
 #[test]
@@ -239,12 +240,16 @@ fn apply_rejects_a_port_in_use_on_any_node() {
 
     let second_spec = fleet.spec_on_ports("second", &[8080, 9090]);
     let client = fleet.client_for(1);
-    let rejected = client.apply(&second_spec, &["--wait", "60s"]).expect_code(2);
+    let rejected = client
+        .apply(&second_spec, &["--wait", "60s"])
+        .expect_code(2);
     rejected.expect_stderr(&["n2", "9090", "free this one"]);
     assert_eq!(fleet.spec_revision(1), first_revision);
 
     drop(listener);
-    client.apply(&second_spec, &["--wait", "60s"]).expect_code(0);
+    client
+        .apply(&second_spec, &["--wait", "60s"])
+        .expect_code(0);
     fleet.wait_served("second");
     load.stop_expecting_no_errors();
 }
@@ -273,7 +278,7 @@ fn spec_must_be_valid_for_every_haproxy_version_in_the_fleet() {
         .scratch()
         .file("new.yaml", &spec_with("http-request pause 1ms"));
     let check = ["spec", "check", file.to_str().expect("a UTF-8 path")];
-    // Each node checks the spec with its own HAProxy, so only the node with the older version rejects `pause`.
+    // The check fails on both nodes. The node whose own HAProxy accepts `pause` reports that another node rejects it.
     let rejections = [1, 3].map(|number| fleet.client_for(number).run(&check).expect_code(2));
     let matching = rejections.iter().filter(|rejection| {
         let message = rejection
@@ -341,7 +346,8 @@ fn unsupported_haproxy_version_is_reported() {
         "haproxy",
         "#!/bin/sh\necho 'HAProxy version 2.2.9-2+deb11u6 2023/12/30'\n",
     );
-    fs::set_permissions(&old, fs::Permissions::from_mode(0o755)).expect("script should be made executable");
+    fs::set_permissions(&old, fs::Permissions::from_mode(0o755))
+        .expect("script should be made executable");
     for stderr in startup_errors(&old.display().to_string()) {
         assert!(
             stderr.contains("2.2.9") && stderr.contains("2.4"),

@@ -155,7 +155,11 @@ fn occupied_optional_ports_do_not_stop_the_agent() {
         listener.expect("port should be free")
     };
     let loopback = node.namespace().run(|| TcpListener::bind("127.0.0.1:6666"));
-    let port_holders = [occupy(7442), occupy(7443), loopback.expect("port should be free")];
+    let port_holders = [
+        occupy(7442),
+        occupy(7443),
+        loopback.expect("port should be free"),
+    ];
     node.start_agent();
     fleet.wait_formed();
     for setting in [
@@ -191,7 +195,8 @@ fn boot_serves_despite_a_rejected_spec_and_an_occupied_port() {
         let generated =
             TestCertificate::generate(fleet.scratch().directory("site"), "site", "ec:prime256v1");
         let directory = fleet.node(number).settings().home.join("certificates");
-        fs::write(directory.join("site.pem"), generated.pem()).expect("certificate should be writable");
+        fs::write(directory.join("site.pem"), generated.pem())
+            .expect("certificate should be writable");
     }
     let binds =
         "    binds:\n      - { address: node, port: 8443, tls: { certificates: [site.pem] } }\n";

@@ -155,7 +155,8 @@ fn documented_command(page: &str, needle: &str) -> String {
     let text = fs::read_to_string(repository_root().join("docs/src").join(page));
     let text = text.expect("manual page should be readable");
     let line = text.lines().find(|line| line.contains(needle));
-    line.expect("manual page should show the command").to_owned()
+    line.expect("manual page should show the command")
+        .to_owned()
 }
 
 /// Creates a world-readable scrape token. The undo step replaces the token with the command from the manual.

@@ -59,7 +59,12 @@ pub(crate) fn certificate(fleet: &Fleet) -> TestCertificate {
     TestCertificate::load_or_generate(directory, "www.example.com", "ec:prime256v1")
 }
 
-fn upload(fixture: &Fixture<'_>, certificate: &TestCertificate, leaf_path: &str, extra_args: &[&str]) {
+fn upload(
+    fixture: &Fixture<'_>,
+    certificate: &TestCertificate,
+    leaf_path: &str,
+    extra_args: &[&str],
+) {
     upload_as(&fixture.client(), certificate, leaf_path, extra_args);
 }
 

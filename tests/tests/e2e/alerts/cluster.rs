@@ -106,7 +106,13 @@ fn record(knot: &Knot, name: &str, key: &str) -> String {
 }
 
 fn with_knot<T>(fixture: &Fixture<'_>, action: impl FnOnce(&mut Knot) -> T) -> T {
-    action(fixture.knot.borrow_mut().as_mut().expect("DNS server should be running"))
+    action(
+        fixture
+            .knot
+            .borrow_mut()
+            .as_mut()
+            .expect("DNS server should be running"),
+    )
 }
 
 /// Returns whether `name` has no address records.

@@ -88,6 +88,12 @@ impl Channel {
     const ALL: [Self; 4] = [Self::Status, Self::Metric, Self::Dashboard, Self::Check];
 }
 
+#[derive(Debug)]
+struct ReportedProblem {
+    level: Level,
+    message: String,
+}
+
 impl<'f> Fixture<'f> {
     /// Starts backend servers on `ports`, applies `spec`, and waits until Prometheus sees a healthy fleet.
     pub(crate) fn start(fleet: &'f Fleet, spec: String, ports: &[u16]) -> Self {
@@ -132,11 +138,12 @@ impl<'f> Fixture<'f> {
         let mut levels = BTreeMap::new();
         let timeout = scenarios.iter().map(|scenario| scenario.timeout).max();
         // Allow extra time in short runs, where other tests use half of the machine.
-        let report_timeout = timeout.unwrap_or(DEFAULT_REPORT_TIMEOUT) * if is_long_run() { 1 } else { 2 };
+        let report_timeout =
+            timeout.unwrap_or(DEFAULT_REPORT_TIMEOUT) * if is_long_run() { 1 } else { 2 };
         wait_for("every channel reports the problems", report_timeout, || {
             let problems = self.status_problems()?;
-            for (id, (level, _)) in &problems {
-                levels.insert(id.clone(), *level);
+            for (id, problem) in &problems {
+                levels.insert(id.clone(), problem.level);
             }
             // Informational problems have no alert and do not appear on the dashboard.
             pending.retain(|(id, channel)| {
@@ -209,11 +216,14 @@ impl<'f> Fixture<'f> {
     }
 
     /// Returns the problems in the fleet's status by ID, each with its level and one of its messages.
-    fn status_problems(&self) -> Result<BTreeMap<String, (Level, String)>, String> {
+    fn status_problems(&self) -> Result<BTreeMap<String, ReportedProblem>, String> {
         let status = self.client().status()?;
         let problems = status.problems.into_iter();
-        let problems =
-            problems.map(|problem| (problem.id.clone(), (problem.level(), problem.sentence)));
+        let problems = problems.map(|problem| {
+            let level = problem.level();
+            let message = problem.sentence;
+            (problem.id, ReportedProblem { level, message })
+        });
         Ok(problems.collect())
     }
 
@@ -222,7 +232,7 @@ impl<'f> Fixture<'f> {
     fn reported_ids(
         &self,
         channel: Channel,
-        problems: &BTreeMap<String, (Level, String)>,
+        problems: &BTreeMap<String, ReportedProblem>,
     ) -> BTreeSet<String> {
         let id = |value: &Value| value["id"].as_str().map(str::to_owned);
         match channel {
@@ -243,7 +253,7 @@ impl<'f> Fixture<'f> {
             Channel::Dashboard => {
                 let page = self.dashboard_page();
                 let shown = problems.iter();
-                let shown = shown.filter(|(_, (_, sentence))| page.contains(sentence));
+                let shown = shown.filter(|(_, problem)| page.contains(&problem.message));
                 shown.map(|(id, _)| id.clone()).collect()
             }
         }
@@ -323,7 +333,9 @@ impl<'f> Fixture<'f> {
         let node = self.fleet.node(number);
         let mut settings = node.settings().clone();
         let extra_sections = self.extra_config.borrow().get(&number).cloned();
-        settings.extra_sections.extend(extra_sections.unwrap_or_default());
+        settings
+            .extra_sections
+            .extend(extra_sections.unwrap_or_default());
         node.terminate_agent();
         node.start_agent_with(&settings);
         // Wait before any further restart: an agent that has only just started cannot announce a graceful shutdown.

@@ -45,7 +45,8 @@ fn healthy_fleet_fires_no_alerts() {
             fleet.wait_formed();
         }
         round += 1;
-        let next_change_at = started + CHANGE_INTERVAL * u32::try_from(round).expect("round should fit in u32");
+        let next_change_at =
+            started + CHANGE_INTERVAL * u32::try_from(round).expect("round should fit in u32");
         hafleet_tests::repeat_for(
             Instant::now(),
             next_change_at.saturating_duration_since(Instant::now()),
@@ -153,11 +154,15 @@ fn scrape_stays_small_with_two_thousand_servers() {
         let size = fleet.client().run_command(curl).expect_code(0).stdout;
         size.parse::<u64>().expect("curl should print the size")
     };
-    let (full_size, backend_scope_size) = (scrape_size("", &[]), scrape_size("?scope=backend", &[]));
+    let (full_size, backend_scope_size) =
+        (scrape_size("", &[]), scrape_size("?scope=backend", &[]));
     assert!(
         backend_scope_size < 3_000_000 && backend_scope_size * 4 < full_size,
         "{backend_scope_size} of {full_size} bytes"
     );
     let compressed = scrape_size("", &["--compressed"]);
-    assert!(compressed * 10 < full_size, "{compressed} of {full_size} bytes");
+    assert!(
+        compressed * 10 < full_size,
+        "{compressed} of {full_size} bytes"
+    );
 }

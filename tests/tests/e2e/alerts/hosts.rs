@@ -16,18 +16,18 @@ pub(crate) const HAPROXY_AND_CLOCK: &[Scenario] = &[
     })
     .with_client_probe(|fixture| fixture.fails_on(&[2], 8080)),
     scenario("clock-apart", |fixture| {
-        set_clock(fixture, 60, " 9");
-        Box::new(|| set_clock(fixture, 0, ""))
+        set_clock(fixture, 60, "server weight app/s0 9");
+        Box::new(|| set_clock(fixture, 0, "server weight app/s0"))
     })
     .with_client_probe(|fixture| fixture.fails_on(&[3], 8080)),
 ];
 
 /// Sets the clock of node 3 `seconds` ahead. Agents compare clocks every 30 s, and whenever a server's weight changes.
 /// To avoid the wait, short runs also change a weight by running `weight_command`.
-fn set_clock(fixture: &Fixture<'_>, seconds: i64, weight: &str) {
+fn set_clock(fixture: &Fixture<'_>, seconds: i64, weight_command: &str) {
     clock::set_offset(fixture.fleet.node(3).settings(), seconds);
     if !is_long_run() {
-        fixture.run(&format!("server weight app/s0{weight}"));
+        fixture.run(weight_command);
     }
 }
 
@@ -37,12 +37,13 @@ pub(crate) const FULL_DISKS: &[Scenario] = &[
         fill_disks(fixture, &[fixture.fleet.follower()])
     }),
     scenario("cannot-lead", |fixture| {
-        let both = [fixture.fleet.wait_leader(), fixture.fleet.follower()];
-        let undo = fill_disks(fixture, &both);
+        let two_nodes = [fixture.fleet.wait_leader(), fixture.fleet.follower()];
+        let undo = fill_disks(fixture, &two_nodes);
         Box::new(move || {
             undo();
             // Without a restart, the nodes would remain ineligible for ten minutes.
-            both.iter()
+            two_nodes
+                .iter()
                 .for_each(|number| fixture.fleet.restart_agent(*number));
         })
     }),
@@ -79,7 +80,10 @@ pub(crate) const OVERRIDES: &[Scenario] = &[
         })
     }),
     scenario("rollout", |fixture| {
-        let spec = fixture.fleet.scratch().file("candidate.yaml", &fixture.spec);
+        let spec = fixture
+            .fleet
+            .scratch()
+            .file("candidate.yaml", &fixture.spec);
         fixture.run(&format!("apply {} --nodes n1 --for 60h", spec.display()));
         Box::new(|| fixture.run("rollout abort"))
     }),

@@ -24,7 +24,8 @@ pub(crate) fn documented_problems() -> BTreeSet<String> {
 fn test_rules(directory: &Path, tests: &str) {
     let rules = repository_root().join("deploy/prometheus/hafleet.rules.yml");
     let file = directory.join("tests.yml");
-    fs::write(&file, format!("rule_files: [{rules:?}]\n{tests}")).expect("test file should be writable");
+    fs::write(&file, format!("rule_files: [{rules:?}]\n{tests}"))
+        .expect("test file should be writable");
     let output = Command::new("promtool")
         .args(["test", "rules"])
         .arg(&file)

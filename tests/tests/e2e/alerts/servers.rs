@@ -16,10 +16,10 @@ use super::fixture::{Fixture, Scenario, Undo, scenario};
 /// order. Each scenario of [`HEALTH_CHECKS`] breaks a different backend, so that they can run together.
 const BACKENDS: [(&str, &[u16]); 5] = [
     ("app", &[8101]),
-    ("gone", &[8102]),
-    ("apart", &[8103]),
-    ("pair", &[8104, 8105]),
-    ("odd", &[8106, 8107]),
+    ("stopped", &[8102]),
+    ("unreachable", &[8103]),
+    ("half-stopped", &[8104, 8105]),
+    ("half-unreachable", &[8106, 8107]),
 ];
 /// The port of a TCP frontend that keeps connections open.
 const LONG_LIVED_PORT: u16 = 9000;
@@ -48,9 +48,9 @@ pub(crate) fn spec(fleet: &Fleet) -> String {
     }
     format!(
         "version: 1\ndiscovery: {{poll_interval: 1s, shrink_confirm: 100}}\nfrontends:\n{frontends}\
-         - {{name: long, mode: tcp, binds: [{{address: node, port: {LONG_LIVED_PORT}}}], default_backend: held}}\n\
+         - {{name: long, mode: tcp, binds: [{{address: node, port: {LONG_LIVED_PORT}}}], default_backend: long-lived}}\n\
          backends:\n{backends}\
-         - {{name: held, mode: tcp, servers: [{{name: s1, address: {server}, port: 8101}}]}}\n"
+         - {{name: long-lived, mode: tcp, servers: [{{name: s1, address: {server}, port: 8101}}]}}\n"
     )
 }
 
@@ -77,26 +77,33 @@ pub(crate) const DISCOVERY: &[Scenario] = &[
     // The source suddenly loses most of its servers, so the leader keeps the previous list.
     scenario("source-held-back", |fixture| {
         let remaining = server_address(fixture, 8101);
-        discover_then_change(fixture, "fewer", &[8101, 8104, 8105, 8106, 8107], |list| {
-            list.write([remaining]);
-        })
+        discover_then_change(
+            fixture,
+            "shrinking",
+            &[8101, 8104, 8105, 8106, 8107],
+            |list| {
+                list.write([remaining]);
+            },
+        )
     })
     .with_timeout(DISCOVERY_REPORT_TIMEOUT),
     // The source lists an agent's port as a server, which is forbidden.
     scenario("server-refused", |fixture| {
         let agent_address = (fixture.fleet.node(1).address(), hafleet_tests::agent::PORT).into();
-        let both = [server_address(fixture, 8101), agent_address];
-        discover_then_change(fixture, "refused", &[8101], |list| list.write(both))
+        let valid_and_forbidden = [server_address(fixture, 8101), agent_address];
+        discover_then_change(fixture, "refused", &[8101], |list| {
+            list.write(valid_and_forbidden)
+        })
     })
     .with_timeout(DISCOVERY_REPORT_TIMEOUT),
     scenario("server-on-loopback", |fixture| {
         let list = ServerListFile::new(fixture.fleet.scratch());
         list.write(["127.0.0.1:8108".parse().expect("address should be valid")]);
-        let opt_in = backend_with_source("own", &list).replace("}]}", ", loopback: true}]}");
-        drop(fixture.add_backend("own", &opt_in));
-        wait_for_server(fixture, "own", 8108);
+        let opt_in = backend_with_source("local", &list).replace("}]}", ", loopback: true}]}");
+        drop(fixture.add_backend("local", &opt_in));
+        wait_for_server(fixture, "local", 8108);
         // Remove `loopback: true` again. The server keeps receiving traffic, although the spec no longer allows it.
-        fixture.add_backend("own", &backend_with_source("own", &list))
+        fixture.add_backend("local", &backend_with_source("local", &list))
     })
     .with_timeout(DISCOVERY_REPORT_TIMEOUT),
 ];
@@ -120,15 +127,16 @@ pub(crate) const SPEC_CHANGES: &[Scenario] = &[
         })
     }),
     scenario("spec-refused", |fixture| {
-        // One node lacks a certificate that the others have.
+        // A spec that refers to a local certificate file fails on the node that lacks the file.
         let certificate = certificate(fixture.fleet).pem();
-        let lacking = fixture.fleet.follower();
+        let node_without_certificate = fixture.fleet.follower();
         let others = fixture.fleet.node_numbers().into_iter();
-        for number in others.filter(|number| *number != lacking) {
+        for number in others.filter(|number| *number != node_without_certificate) {
             let home = &fixture.fleet.node(number).settings().home;
-            fs::write(home.join("certificates/own.pem"), &certificate).expect("certificate should be writable");
+            fs::write(home.join("certificates/local.pem"), &certificate)
+                .expect("certificate should be writable");
         }
-        let binds = "port: 8080}, {address: node, port: 8099, tls: {certificates: [own.pem]}}";
+        let binds = "port: 8080}, {address: node, port: 8099, tls: {certificates: [local.pem]}}";
         fixture.apply(&fixture.spec.replace("port: 8080}", binds));
         Box::new(|| drop(fixture.apply(&fixture.spec)))
     }),
@@ -148,7 +156,7 @@ pub(crate) const DENY_LISTS_AND_ROUTING_TESTS: &[Scenario] = &[
             faulty.display()
         );
         let spec = fixture.spec.replace("port: 8080}]", &deny_rules);
-        let spec = format!("{spec}tests: [{{url: 'http://x.example:8080/', backend: gone}}]\n");
+        let spec = format!("{spec}tests: [{{url: 'http://x.example:8080/', backend: stopped}}]\n");
         let client = fixture.client();
         client.apply(&spec, &[]).expect_code(2);
         let written = client.apply(&spec, &["--without-tests"]);
