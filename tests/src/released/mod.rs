@@ -56,8 +56,7 @@ impl Release {
         }
     }
 
-    /// Returns the snapshot of the release's second fleet, which also uses spec files, blocks, a VIP, ACME and a paused
-    /// rollout. Releases before 0.3.0 have no such snapshot.
+    /// Returns the release's second fleet (since 0.3.0), which has files, blocks, a VIP, ACME and a paused rollout.
     pub fn extended(&self) -> Self {
         Self {
             directory: self.path("extended"),

@@ -1,5 +1,4 @@
-//! Lists each field, enum value and RPC in `proto/` as a line of text. If a line in the snapshot of a past release is
-//! missing from the current list, the protocol has changed incompatibly.
+//! Lists each field, enum value and RPC in `proto/` as a line of text, to check that no released line disappears.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

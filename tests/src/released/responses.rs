@@ -3,7 +3,6 @@
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// A CLI command and its recorded result.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct RecordedCommand {
     /// The arguments after `hafleet`.
@@ -21,7 +20,6 @@ pub struct RecordedExchange {
     pub path: String,
     /// The request body, or an empty string for none.
     pub body: String,
-    /// The HTTP status of the response.
     pub status: u16,
     /// The response body. `answer` is its name in the recorded files.
     pub answer: Value,

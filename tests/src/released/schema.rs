@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-/// The suffix of a line that marks a property as required.
 const REQUIRED_SUFFIX: &str = " is required";
 
 /// Flattens `schema` into lines of three forms:

@@ -30,7 +30,7 @@ impl Transcript {
         self.run_with_input(machine, line, None, 0)
     }
 
-    /// Like [`Self::run`], but expects the exit status `code`, and enters any `input` at the prompt without recording it.
+    /// Like [`Self::run`], but expects the exit status `code`. Any `input` is entered at the prompt and not recorded.
     #[track_caller]
     fn run_with_input(
         &mut self,

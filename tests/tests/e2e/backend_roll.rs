@@ -72,7 +72,6 @@ impl RollFixture {
         fixture
     }
 
-    /// Rolls the backend `app` with [`TIMING_ARGS`] and `args`.
     fn roll(&self, args: &[&str]) -> CommandOutput {
         self.run(&[&["app"], &TIMING_ARGS[..], args].concat())
     }

@@ -20,7 +20,6 @@ fn send_request(client: &Namespace, target: SocketAddr) -> Result<(), RequestErr
     http_get_from(client, target, Duration::from_secs(5)).map(drop)
 }
 
-/// Asserts that each of the nodes `numbers` responds to `client` with 403.
 #[track_caller]
 fn assert_blocked(fleet: &Fleet, client: &Namespace, numbers: &[usize]) {
     for number in numbers {
@@ -341,7 +340,7 @@ fn follower_relays_the_largest_block_request() {
         follower.run(&args)
     };
 
-    // A request may have a comment of 4096 bytes and 10,000 networks at most.
+    // A request with an oversized comment, or with more than 10,000 networks, is rejected.
     block(&["-m", &"x".repeat(5_000)]).expect_stderr(&["comment", "4096"]);
     block(&["100.65.0.1"]).expect_stderr(&["10001", "deny_file"]);
     block(&[]).expect_code(0);

@@ -155,7 +155,7 @@ fn concurrent_uploads_are_all_stored() {
         }
     });
     wait_for("all nodes hold all certificates", FLEET_TIMEOUT, || {
-        let counts = [1, 2, 3].map(|index| list(fleet, index).len());
+        let counts = [1, 2, 3].map(|number| list(fleet, number).len());
         (counts == [12, 12, 12])
             .then_some(())
             .ok_or(format!("{counts:?}"))

@@ -278,7 +278,7 @@ fn spec_must_be_valid_for_every_haproxy_version_in_the_fleet() {
         .scratch()
         .file("new.yaml", &spec_with("http-request pause 1ms"));
     let check = ["spec", "check", file.to_str().expect("a UTF-8 path")];
-    // The check fails on both nodes. The node whose own HAProxy accepts `pause` reports that another node rejects it.
+    // Both checks fail. The node whose own HAProxy accepts `pause` reports that another node rejects it.
     let rejections = [1, 3].map(|number| fleet.client_for(number).run(&check).expect_code(2));
     let matching = rejections.iter().filter(|rejection| {
         let message = rejection

@@ -17,7 +17,7 @@ use hafleet_tests::{Fleet, clock, wait_for, wait_until};
 
 /// The longest time from the agent's start until clients are served.
 const MAX_TIME_TO_SERVE: Duration = Duration::from_secs(2);
-/// The node that loses power and boots again.
+/// The number of the node that loses power and boots again.
 const NODE: usize = 2;
 
 /// Simulates a power loss on [`NODE`]: kills its processes and deletes its in-memory directories.

@@ -49,7 +49,6 @@ pub(crate) const CONFIGURATION: &[Scenario] = &[
     scenario("scrape-token-refused", create_world_readable_token),
 ];
 
-/// Problems with connectivity and node identity.
 pub(crate) const CONNECTIVITY: &[Scenario] = &[
     // Two live nodes cannot reach each other directly.
     scenario("path-cut", |fixture| {

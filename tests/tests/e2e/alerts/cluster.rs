@@ -115,7 +115,6 @@ fn with_knot<T>(fixture: &Fixture<'_>, action: impl FnOnce(&mut Knot) -> T) -> T
     )
 }
 
-/// Returns whether `name` has no address records.
 fn is_unresolvable(fixture: &Fixture<'_>, name: &str) -> bool {
     with_knot(fixture, |knot| knot.addresses(name)).is_empty()
 }

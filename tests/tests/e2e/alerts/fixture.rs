@@ -22,7 +22,7 @@ pub(crate) const DEFAULT_REPORT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Removes the cause of a problem.
 pub(crate) type Undo<'s> = Box<dyn FnOnce() + 's>;
 
-/// Causes a problem.
+/// Causes a problem, and returns the closure that clears it.
 type Trigger = for<'s> fn(&'s Fixture<'_>) -> Undo<'s>;
 
 /// The test case for one problem in `docs/src/problems.md`.
@@ -215,7 +215,7 @@ impl<'f> Fixture<'f> {
         });
     }
 
-    /// Returns the problems in the fleet's status by ID, each with its level and one of its messages.
+    /// Returns the problems in the fleet's status by ID. If several share an ID, only the last is kept.
     fn status_problems(&self) -> Result<BTreeMap<String, ReportedProblem>, String> {
         let status = self.client().status()?;
         let problems = status.problems.into_iter();
@@ -227,8 +227,7 @@ impl<'f> Fixture<'f> {
         Ok(problems.collect())
     }
 
-    /// Returns the problem IDs that `channel` reports. The dashboard is instead searched for the messages of
-    /// `problems`.
+    /// Returns the problem IDs that `channel` reports. The dashboard is searched for the messages of `problems`.
     fn reported_ids(
         &self,
         channel: Channel,

@@ -68,8 +68,7 @@ fn healthy_fleet_fires_no_alerts() {
     replaced.start_agent();
     fleet.wait_formed();
     fleet.wait_converged(&revision);
-    // No alert may have fired. The only problems allowed are those that a restart briefly causes: an unreachable node,
-    // and a missing leader.
+    // No alert may have fired. A restart may only cause a briefly unreachable node or a briefly missing leader.
     for expression in [
         "count_over_time(ALERTS{alertstate=\"firing\"}[15m])",
         "count_over_time(hafleet:problem{id!~\"node-silent|no-leader\"}[15m])",

@@ -112,7 +112,7 @@ pub(crate) const NODE_CERTIFICATE_EXPIRY: &[Scenario] = &[scenario("no-issuer", 
     advance_clocks(fixture, 280 * 24 * HOUR)
 })];
 
-/// Sets all clocks `seconds` ahead.
+/// Sets the clocks of all nodes `seconds` ahead.
 pub(crate) fn advance_clocks<'s>(fixture: &'s Fixture<'_>, seconds: i64) -> Undo<'s> {
     let set = |seconds| {
         for number in fixture.fleet.node_numbers() {

@@ -35,8 +35,7 @@ fn test_rules(directory: &Path, tests: &str) {
     assert!(output.status.success(), "{stderr}");
 }
 
-/// Each problem fires exactly one alert at each severity, even if it spreads to more nodes and another agent starts
-/// reporting it.
+/// Each problem fires one alert per severity, even if it spreads to more nodes and another agent starts reporting it.
 #[test]
 fn each_documented_problem_fires_one_alert() {
     let mut ids = documented_problems();
@@ -44,7 +43,7 @@ fn each_documented_problem_fires_one_alert() {
     for id in ["no-agent", "no-majority"] {
         assert!(ids.remove(id), "{id}");
     }
-    // A problem that a later version might add.
+    // A problem that a later version might add must also fire an alert.
     ids.insert("future-problem".to_owned());
     let (mut input_series, mut expected) = (String::new(), String::new());
     for (id, severity) in ids
@@ -92,7 +91,6 @@ fn alerts_refer_only_to_documented_problems() {
     assert!(missing.is_empty(), "{missing:?}");
 }
 
-/// Returns the HAProxy metric names that occur in `text`.
 fn haproxy_metric_names(text: &str) -> BTreeSet<&str> {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     words.filter(|word| word.starts_with("haproxy_")).collect()

@@ -92,7 +92,7 @@ pub(crate) const DISCOVERY: &[Scenario] = &[
         let agent_address = (fixture.fleet.node(1).address(), hafleet_tests::agent::PORT).into();
         let valid_and_forbidden = [server_address(fixture, 8101), agent_address];
         discover_then_change(fixture, "refused", &[8101], |list| {
-            list.write(valid_and_forbidden)
+            list.write(valid_and_forbidden);
         })
     })
     .with_timeout(DISCOVERY_REPORT_TIMEOUT),
@@ -180,7 +180,6 @@ fn server_address(fixture: &Fixture<'_>, port: u16) -> SocketAddr {
     (fixture.fleet.outside_address(), port).into()
 }
 
-/// Returns the YAML of a backend `name` that discovers its servers from `list`.
 fn backend_with_source(name: &str, list: &ServerListFile) -> String {
     format!(
         "- {{name: {name}, sources: [file: {{path: {}}}]}}\n",
