@@ -5,6 +5,11 @@ use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::{CommandOutput, Fleet, wait_for};
 use serde_json::Value;
 
+const OK: i32 = 0;
+const WARNING: i32 = 1;
+const CRITICAL: i32 = 2;
+const UNKNOWN: i32 = 3;
+
 /// Returns a spec with two backends. `app` has all `servers`, with health checks, and the last server is a backup.
 /// `solo` has only the first server, without health checks. Each server is named after its port, such as `s8101`.
 fn spec(servers: &[BackendServer]) -> String {
@@ -18,7 +23,10 @@ fn spec(servers: &[BackendServer]) -> String {
     };
     for (index, server) in servers.iter().enumerate() {
         let is_last = index + 1 == servers.len();
-        text.push_str(&server_line(server, if is_last { ", backup: true" } else { "" }));
+        text.push_str(&server_line(
+            server,
+            if is_last { ", backup: true" } else { "" },
+        ));
     }
     text.push_str("  - name: solo\n    servers:\n");
     text.push_str(&server_line(&servers[0], ""));
@@ -30,7 +38,7 @@ fn start_fleet() -> (Fleet, Vec<BackendServer>) {
     let fleet = Fleet::builder().start();
     let servers = fleet.start_servers(8101..8107);
     fleet.apply_and_wait(1, &spec(&servers));
-    wait_check(&fleet, &["up", "app"], 0);
+    wait_check(&fleet, &["up", "app"], OK);
     (fleet, servers)
 }
 
@@ -75,71 +83,8 @@ fn first_line(output: &CommandOutput) -> &str {
     output.stdout.lines().next().unwrap_or_default()
 }
 
-#[test]
-#[ignore = "needs root"]
-fn checks_and_queries_aggregate_all_nodes() {
-    let (fleet, mut servers) = start_fleet();
-    let result = check(&fleet, &["rolling-restart", "app", "--at-a-time", "1"]).expect_code(0);
-    assert_eq!(
-        first_line(&result),
-        "ROLLING-RESTART OK - 3 load balancers can tolerate a rolling restart of app (1 at a time, 80% up) | least_up=5;;;0;5"
-    );
-    // By default more servers restart at a time, which would leave too few up.
-    check(&fleet, &["rolling-restart", "app"]).expect_code(2);
-    let result = check_rolling_restart(&fleet, "solo", "0%");
-    assert_eq!(result.code, Some(2), "{result}");
-    let result = check(&fleet, &["up", "solo"]).expect_code(3);
-    assert!(
-        result.stdout.contains("1 server without health checks"),
-        "{result}"
-    );
-    let result = check(&fleet, &["up", "nobody"]).expect_code(3);
-    assert!(
-        result
-            .stdout
-            .contains("unknown backend \"nobody\"; expected one of app, solo"),
-        "{result}"
-    );
-
-    let result = check(&fleet, &["restart-impact", "s8101"]).expect_code(2);
-    assert!(
-        result.stdout.contains("restarting s8101 takes down solo"),
-        "{result}"
-    );
-    assert!(
-        result
-            .stdout
-            .contains("app: 5 of 5 up before, 4 of 4 after"),
-        "{result}"
-    );
-    check(&fleet, &["restart-impact", "app/s8101", "s8102"]).expect_code(0);
-
-    check(&fleet, &["converged"]).expect_code(0);
-    let result = check(&fleet, &["connections", "--warn", "500", "--crit", "800"]).expect_code(0);
-    assert!(first_line(&result).contains(";500;800;0"), "{result}");
-    let result = check(&fleet, &["certificates"]).expect_code(0);
-    assert!(
-        result
-            .stdout
-            .contains("none of 3 certificates expires soon"),
-        "{result}"
-    );
-    let result = check(&fleet, &["certificates", "--days", "10000"]).expect_code(1);
-    assert!(
-        result.stdout.contains("certificate of node n1 expires in"),
-        "{result}"
-    );
-
-    let result = check(&fleet, &["up", "app", "--output", "json"]).expect_code(0);
-    let json: Value = result.json();
-    assert_eq!(
-        (&json["standing"], &json["exit_status"]),
-        (&"ok".into(), &0.into()),
-        "{json}"
-    );
-    assert_eq!(json["verdicts"].as_array().map(Vec::len), Some(3), "{json}");
-
-    for (expression, value) in [
+fn assert_queries_on_healthy_fleet(fleet: &Fleet) {
+    for (expression, expected_output) in [
         ("size(lbs)", "3"),
         ("lbs.map(lb, lb.id)", "n1\nn2\nn3"),
         (
@@ -156,23 +101,90 @@ fn checks_and_queries_aggregate_all_nodes() {
             "true",
         ),
     ] {
-        let result = query(&fleet, expression).expect_code(0);
-        assert_eq!(result.stdout.trim_end(), value, "{expression}");
+        let result = query(fleet, expression).expect_code(OK);
+        assert_eq!(result.stdout.trim_end(), expected_output, "{expression}");
     }
     let result = fleet
         .client()
         .run(&["query", "--exit-code", "up('app') && size(lbs) == 2"]);
     assert_eq!(
         (result.code, result.stdout.trim_end()),
-        (Some(2), "false"),
+        (Some(CRITICAL), "false"),
         "{result}"
     );
-    query(&fleet, "lbs.all(lb, lb.nothing)")
-        .expect_failure(3, &["column 16", "has no field nothing"]);
+    query(fleet, "lbs.all(lb, lb.nothing)")
+        .expect_failure(UNKNOWN, &["column 16", "has no field nothing"]);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn checks_and_queries_aggregate_all_nodes() {
+    let (fleet, mut servers) = start_fleet();
+    let result = check(&fleet, &["rolling-restart", "app", "--at-a-time", "1"]).expect_code(OK);
+    assert_eq!(
+        first_line(&result),
+        "ROLLING-RESTART OK - 3 load balancers can tolerate a rolling restart of app (1 at a time, 80% up) | least_up=5;;;0;5"
+    );
+    // By default more servers restart at a time, which would leave too few up.
+    check(&fleet, &["rolling-restart", "app"]).expect_code(CRITICAL);
+    let result = check_rolling_restart(&fleet, "solo", "0%");
+    assert_eq!(result.code, Some(CRITICAL), "{result}");
+    let result = check(&fleet, &["up", "solo"]).expect_code(UNKNOWN);
+    assert!(
+        result.stdout.contains("1 server without health checks"),
+        "{result}"
+    );
+    let result = check(&fleet, &["up", "nobody"]).expect_code(UNKNOWN);
+    assert!(
+        result
+            .stdout
+            .contains("unknown backend \"nobody\"; expected one of app, solo"),
+        "{result}"
+    );
+
+    let result = check(&fleet, &["restart-impact", "s8101"]).expect_code(CRITICAL);
+    assert!(
+        result.stdout.contains("restarting s8101 takes down solo"),
+        "{result}"
+    );
+    assert!(
+        result
+            .stdout
+            .contains("app: 5 of 5 up before, 4 of 4 after"),
+        "{result}"
+    );
+    check(&fleet, &["restart-impact", "app/s8101", "s8102"]).expect_code(OK);
+
+    check(&fleet, &["converged"]).expect_code(OK);
+    let result = check(&fleet, &["connections", "--warn", "500", "--crit", "800"]).expect_code(OK);
+    assert!(first_line(&result).contains(";500;800;0"), "{result}");
+    let result = check(&fleet, &["certificates"]).expect_code(OK);
+    assert!(
+        result
+            .stdout
+            .contains("none of 3 certificates expires soon"),
+        "{result}"
+    );
+    let result = check(&fleet, &["certificates", "--days", "10000"]).expect_code(WARNING);
+    assert!(
+        result.stdout.contains("certificate of node n1 expires in"),
+        "{result}"
+    );
+
+    let result = check(&fleet, &["up", "app", "--output", "json"]).expect_code(OK);
+    let json: Value = result.json();
+    assert_eq!(
+        (&json["standing"], &json["exit_status"]),
+        (&"ok".into(), &0.into()),
+        "{json}"
+    );
+    assert_eq!(json["verdicts"].as_array().map(Vec::len), Some(3), "{json}");
+
+    assert_queries_on_healthy_fleet(&fleet);
 
     // Both checks and queries report a stopped server.
     drop(servers.remove(1));
-    let result = wait_check(&fleet, &["up", "app"], 1);
+    let result = wait_check(&fleet, &["up", "app"], WARNING);
     wait_for("all nodes report the server as down", FLEET_TIMEOUT, || {
         let output = query(
             &fleet,
@@ -188,7 +200,7 @@ fn checks_and_queries_aggregate_all_nodes() {
         first_line(&result).starts_with("UP WARNING - app is up, but degraded on"),
         "{result}"
     );
-    check(&fleet, &["rolling-restart", "app", "--at-a-time", "1"]).expect_code(2);
+    check(&fleet, &["rolling-restart", "app", "--at-a-time", "1"]).expect_code(CRITICAL);
 }
 
 #[test]
@@ -203,20 +215,20 @@ fn overridden_servers_are_distinguished_from_down_servers() {
     };
     server_command(&["drain", "app/s8101"]);
     server_command(&["maint", "app/s8102"]);
-    let result = check(&fleet, &["up", "app"]).expect_code(0);
+    let result = check(&fleet, &["up", "app"]).expect_code(OK);
     assert!(
         result
             .stdout
             .contains("3 of 5 up; s8101 DRAIN, s8102 MAINT"),
         "{result}"
     );
-    check_rolling_restart(&fleet, "app", "60%").expect_code(2);
-    check_rolling_restart(&fleet, "app", "40%").expect_code(0);
+    check_rolling_restart(&fleet, "app", "60%").expect_code(CRITICAL);
+    check_rolling_restart(&fleet, "app", "40%").expect_code(OK);
     let states = query(
         &fleet,
         "lbs[0].servers.filter(s, s.backend == 'app').map(s, s.state)",
     )
-    .expect_code(0);
+    .expect_code(OK);
     assert_eq!(
         states.stdout.lines().collect::<Vec<_>>(),
         ["draining", "maintenance", "up", "up", "up", "up"]
@@ -225,12 +237,12 @@ fn overridden_servers_are_distinguished_from_down_servers() {
     for server in ["app/s8103", "app/s8104", "app/s8105"] {
         server_command(&["maint", server]);
     }
-    let result = check(&fleet, &["up", "app"]).expect_code(1);
+    let result = check(&fleet, &["up", "app"]).expect_code(WARNING);
     assert!(
         result.stdout.contains("none of 5 up, and 1 backup serving"),
         "{result}"
     );
-    check_rolling_restart(&fleet, "app", "0%").expect_code(2);
+    check_rolling_restart(&fleet, "app", "0%").expect_code(CRITICAL);
 }
 
 #[test]
@@ -238,14 +250,14 @@ fn overridden_servers_are_distinguished_from_down_servers() {
 fn unresponsive_node_makes_the_result_unknown() {
     let fleet = Fleet::builder().start();
     // Without a spec no node runs HAProxy, so there are no statistics.
-    let result = check(&fleet, &["connections"]).expect_code(3);
+    let result = check(&fleet, &["connections"]).expect_code(UNKNOWN);
     assert!(
         result
             .stdout
             .contains("n1: no response: HAProxy is not running"),
         "{result}"
     );
-    check(&fleet, &["converged"]).expect_code(3);
+    check(&fleet, &["converged"]).expect_code(UNKNOWN);
 
     let servers = fleet.start_servers(8101..8107);
     let revision = fleet.apply(1, &spec(&servers));
@@ -269,7 +281,7 @@ fn unresponsive_node_makes_the_result_unknown() {
     // A hung agent times out.
     fleet.suspend_agent(3);
     let check_args = ["up", "app", "--node-timeout", "500ms"];
-    let result = check(&fleet, &check_args).expect_code(3);
+    let result = check(&fleet, &check_args).expect_code(UNKNOWN);
     assert!(
         first_line(&result).contains("1 of 3 load balancers did not respond: n3"),
         "{result}"
@@ -278,17 +290,19 @@ fn unresponsive_node_makes_the_result_unknown() {
         &fleet,
         &[&check_args[..], &["--allow-missing", "1"]].concat(),
     )
-    .expect_code(0);
+    .expect_code(OK);
     fleet.resume_agent(3);
-    wait_check(&fleet, &["up", "app"], 0);
+    wait_check(&fleet, &["up", "app"], OK);
 
     // A dead agent also makes the result unknown, but a check that fails on the other nodes still fails.
     fleet.kill_agent(3);
-    wait_check(&fleet, &["converged"], 3);
-    check(&fleet, &["up", "app"]).expect_code(3);
-    check(&fleet, &["rolling-restart", "app", "--at-a-time", "5"]).expect_code(2);
+    wait_check(&fleet, &["converged"], UNKNOWN);
+    check(&fleet, &["up", "app"]).expect_code(UNKNOWN);
+    check(&fleet, &["rolling-restart", "app", "--at-a-time", "5"]).expect_code(CRITICAL);
     let client = fleet.client_for(1);
-    let result = client.run(&["query", "size(lbs) == 2"]).expect_code(3);
+    let result = client
+        .run(&["query", "size(lbs) == 2"])
+        .expect_code(UNKNOWN);
     assert!(
         result
             .stderr
@@ -297,11 +311,11 @@ fn unresponsive_node_makes_the_result_unknown() {
     );
     let result = client
         .run(&["query", "size(lbs)", "--allow-missing", "1"])
-        .expect_code(0);
+        .expect_code(OK);
     assert_eq!(result.stdout.trim_end(), "2");
     client
         .run(&["wait", "true", "--timeout", "300ms", "--interval", "100ms"])
-        .expect_code(3);
+        .expect_code(UNKNOWN);
     let wait_options = [
         "--timeout",
         "4s",
@@ -310,9 +324,10 @@ fn unresponsive_node_makes_the_result_unknown() {
         "--allow-missing",
         "1",
     ];
+    let wait_timed_out = 1;
     client
         .run(&[&["wait", "!up('app')"], &wait_options[..]].concat())
-        .expect_code(1);
+        .expect_code(wait_timed_out);
 }
 
 #[test]
@@ -321,17 +336,20 @@ fn queries_require_the_viewer_role() {
     let (fleet, _servers) = start_fleet();
     fleet.ca().issue_user("vera", "viewer");
     let viewer = fleet.client_as("vera", &[1]);
-    viewer.run(&["check", "up", "app"]).expect_code(0);
-    viewer.run(&["query", "connections() >= 0"]).expect_code(0);
+    viewer.run(&["check", "up", "app"]).expect_code(OK);
+    viewer.run(&["query", "connections() >= 0"]).expect_code(OK);
     let mut anonymous = fleet.client_for(1);
     anonymous.identity = None;
-    let result = anonymous.run(&["check", "up", "app"]).expect_code(3);
+    let result = anonymous.run(&["check", "up", "app"]).expect_code(UNKNOWN);
     assert!(
         first_line(&result).starts_with("UP UNKNOWN - no identity"),
         "{result}"
     );
     // A usage error exits with UNKNOWN, so that monitoring systems do not mistake it for an outage.
-    fleet.client().run(&["check", "uphill"]).expect_code(3);
+    fleet
+        .client()
+        .run(&["check", "uphill"])
+        .expect_code(UNKNOWN);
 }
 
 #[test]

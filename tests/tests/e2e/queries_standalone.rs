@@ -8,6 +8,11 @@ use hafleet_tests::client::CliClient;
 use hafleet_tests::scratch::ScratchDir;
 use hafleet_tests::{CommandOutput, Namespace, wait_for};
 
+const OK: i32 = 0;
+const WARNING: i32 = 1;
+const CRITICAL: i32 = 2;
+const UNKNOWN: i32 = 3;
+
 const STATS_URL: &str = "http://127.0.0.1:8404/stats";
 
 /// An unmanaged HAProxy in its own network namespace. Dropping it kills the process.
@@ -25,7 +30,7 @@ impl Drop for StandaloneHaproxy {
 }
 
 impl StandaloneHaproxy {
-    /// Starts HAProxy. In its backend `app`, `s1` to `s3` are up and `s4` is down, so `check up app` exits with 1.
+    /// Starts HAProxy. In its backend `app`, `s1` to `s3` are up and `s4` is down, so `check up app` gives a warning.
     fn start() -> Self {
         let (namespace, scratch) = (Namespace::new("plain"), ScratchDir::new());
         let socket = scratch.path().join("stats.sock");
@@ -121,7 +126,12 @@ fn stats_page_sockets_and_files_give_the_same_results() {
     ]));
     let csv_file = haproxy.write_file(&csv);
     let url_with_login = STATS_URL.replace("//", "//ada:pa55word@");
-    for source in [socket.as_str(), "tcp://127.0.0.1:9999", &url_with_login, &csv_file] {
+    for source in [
+        socket.as_str(),
+        "tcp://127.0.0.1:9999",
+        &url_with_login,
+        &csv_file,
+    ] {
         let check = |args: &[&str]| {
             haproxy.run(&[&["check"], args, &["--stats", source, "--max-age", "1h"]].concat())
         };
@@ -133,7 +143,7 @@ fn stats_page_sockets_and_files_give_the_same_results() {
             "--min-up",
             "50%",
         ])
-        .expect_code(0);
+        .expect_code(OK);
         assert!(
             result
                 .stdout
@@ -141,19 +151,19 @@ fn stats_page_sockets_and_files_give_the_same_results() {
             "{result}"
         );
         assert!(!result.stdout.contains("pa55word"), "{result}");
-        check(&["rolling-restart", "app"]).expect_code(2);
-        check(&["rolling-restart", "empty"]).expect_code(2);
-        check(&["up", "app"]).expect_code(1);
-        check(&["up", "missing"]).expect_code(3);
-        check(&["restart-impact", "s1", "s2"]).expect_code(0);
-        check(&["restart-impact", "s1", "s2", "s3"]).expect_code(2);
-        let result = check(&["connections", "--crit", "100"]).expect_code(0);
+        check(&["rolling-restart", "app"]).expect_code(CRITICAL);
+        check(&["rolling-restart", "empty"]).expect_code(CRITICAL);
+        check(&["up", "app"]).expect_code(WARNING);
+        check(&["up", "missing"]).expect_code(UNKNOWN);
+        check(&["restart-impact", "s1", "s2"]).expect_code(OK);
+        check(&["restart-impact", "s1", "s2", "s3"]).expect_code(CRITICAL);
+        let result = check(&["connections", "--crit", "100"]).expect_code(OK);
         assert!(
             result.stdout.contains("|") && result.stdout.contains(";;100;0"),
             "{result}"
         );
-        check(&["converged"]).expect_code(3);
-        check(&["certificates"]).expect_code(3);
+        check(&["converged"]).expect_code(UNKNOWN);
+        check(&["certificates"]).expect_code(UNKNOWN);
     }
     let query_two_sources = [
         "query",
@@ -163,15 +173,18 @@ fn stats_page_sockets_and_files_give_the_same_results() {
         "--stats",
         "two=tcp:127.0.0.1:9999",
     ];
-    assert_eq!(haproxy.run(&query_two_sources).expect_code(0).stdout, "one\ntwo\n");
+    assert_eq!(
+        haproxy.run(&query_two_sources).expect_code(OK).stdout,
+        "one\ntwo\n"
+    );
     let result = haproxy
         .run(&["query", "lbs[0].info.Pid > 0", "--stats", &socket])
-        .expect_code(0);
+        .expect_code(OK);
     assert_eq!(result.stdout, "true\n");
     // Only sockets provide process information.
     haproxy
         .run(&["query", "lbs[0].info.Pid > 0", "--stats", &url_with_login])
-        .expect_code(3);
+        .expect_code(UNKNOWN);
 }
 
 #[test]
@@ -179,7 +192,7 @@ fn stats_page_sockets_and_files_give_the_same_results() {
 fn reads_credentials_from_the_environment_or_netrc() {
     let haproxy = StandaloneHaproxy::start();
     let args = ["check", "up", "app", "--stats", STATS_URL];
-    let result = haproxy.run(&args).expect_code(3);
+    let result = haproxy.run(&args).expect_code(UNKNOWN);
     assert!(
         result.stdout.contains("authentication required"),
         "{result}"
@@ -189,16 +202,16 @@ fn reads_credentials_from_the_environment_or_netrc() {
             .env("HAFLEET_STATS_USER", "ada")
             .env("HAFLEET_STATS_PASSWORD", "pa55word");
     });
-    result.expect_code(1);
+    result.expect_code(WARNING);
     let netrc = haproxy.write_file("machine 127.0.0.1 login ada password pa55word\n");
     let result = haproxy.run_with(&args, |command| {
         command.env("NETRC", netrc);
     });
-    result.expect_code(1);
+    result.expect_code(WARNING);
     let result = haproxy.run_with(&["check", "up", "app"], |command| {
         command.env("HAFLEET_STATS", STATS_URL.replace("//", "//ada:pa55word@"));
     });
-    result.expect_code(1);
+    result.expect_code(WARNING);
 }
 
 #[test]
@@ -224,18 +237,18 @@ fn unreadable_or_stale_statistics_are_unknown() {
         haproxy.run(&args)
     };
     let closed_port = "tcp:127.0.0.1:2";
-    let result = check(&[&socket, closed_port], &[]).expect_code(3);
+    let result = check(&[&socket, closed_port], &[]).expect_code(UNKNOWN);
     assert!(
         result
             .stdout
             .contains("1 of 2 load balancers did not respond: 127.0.0.1:2"),
         "{result}"
     );
-    check(&[&socket, closed_port], &["--allow-missing", "1"]).expect_code(0);
-    check(&[closed_port], &["--allow-missing", "1"]).expect_code(3);
+    check(&[&socket, closed_port], &["--allow-missing", "1"]).expect_code(OK);
+    check(&[closed_port], &["--allow-missing", "1"]).expect_code(UNKNOWN);
 
     let page = haproxy.write_file("<html>not statistics</html>");
-    let result = check(&[&page], &[]).expect_code(3);
+    let result = check(&[&page], &[]).expect_code(UNKNOWN);
     assert!(
         result
             .stdout
@@ -243,7 +256,7 @@ fn unreadable_or_stale_statistics_are_unknown() {
         "{result}"
     );
     let truncated = haproxy.write_file("# pxname,svname,status,weight,bck,type,\napp,s1,U");
-    let result = check(&[&truncated], &[]).expect_code(3);
+    let result = check(&[&truncated], &[]).expect_code(UNKNOWN);
     assert!(result.stdout.contains("the page is truncated"), "{result}");
 
     let rows: String = (1..=4)
@@ -252,7 +265,7 @@ fn unreadable_or_stale_statistics_are_unknown() {
     let stale = haproxy.write_file(&format!(
         "# pxname,svname,status,weight,bck,type,\n{rows}app,BACKEND,UP,1,0,1,\n"
     ));
-    check(&[&stale], &["--max-age", "1h"]).expect_code(0);
+    check(&[&stale], &["--max-age", "1h"]).expect_code(OK);
     let modified_at = std::time::SystemTime::now() - Duration::from_secs(120);
     let file = std::fs::File::options()
         .write(true)
@@ -260,20 +273,20 @@ fn unreadable_or_stale_statistics_are_unknown() {
         .expect("the file is writable");
     file.set_modified(modified_at)
         .expect("the modification time is set");
-    let result = check(&[&stale], &[]).expect_code(3);
+    let result = check(&[&stale], &[]).expect_code(UNKNOWN);
     // The age is 120 s or slightly more, so only its first two digits are matched.
     assert!(
         result.stdout.contains("the data is 12") && result.stdout.contains("--max-age (10 s)"),
         "{result}"
     );
-    let without_scheme = check(&["lb4:8404/stats"], &[]).expect_code(3);
+    let without_scheme = check(&["lb4:8404/stats"], &[]).expect_code(UNKNOWN);
     assert!(
         without_scheme.stdout.contains("http://lb4:8404/…"),
         "{without_scheme}"
     );
     let invalid_query = haproxy
         .run(&["query", "lbs.all(lb, lb.server)", "--stats", closed_port])
-        .expect_code(3);
+        .expect_code(UNKNOWN);
     invalid_query.expect_stderr(&["column 16", "did you mean servers?"]);
 }
 
@@ -287,14 +300,14 @@ fn https_stats_page_requires_a_trusted_ca() {
     let check = |url: &str, extra_args: &[&str]| {
         haproxy.run(&[&["check", "up", "app", "--stats", url], extra_args].concat())
     };
-    let result = check(url, &["--stats-ca", &ca_file]).expect_code(1);
+    let result = check(url, &["--stats-ca", &ca_file]).expect_code(WARNING);
     assert!(result.stdout.contains("s4 DOWN"), "{result}");
     // Without the CA, or with another host name, verification fails and no password is sent.
-    let result = check(url, &[]).expect_code(3);
+    let result = check(url, &[]).expect_code(UNKNOWN);
     assert!(result.stdout.contains("TLS handshake failed"), "{result}");
     let other_host = url.replace("localhost", "127.0.0.1");
-    let result = check(&other_host, &["--stats-ca", &ca_file]).expect_code(3);
+    let result = check(&other_host, &["--stats-ca", &ca_file]).expect_code(UNKNOWN);
     assert!(result.stdout.contains("TLS handshake failed"), "{result}");
-    let result = check(url, &["--stats-ca", "/nonexistent/ca.pem"]).expect_code(3);
+    let result = check(url, &["--stats-ca", "/nonexistent/ca.pem"]).expect_code(UNKNOWN);
     assert!(result.stdout.contains("/nonexistent/ca.pem"), "{result}");
 }

@@ -4,6 +4,8 @@ use hafleet_api::v1;
 use hafleet_tests::fleet::{FLEET_TIMEOUT, expect_committed};
 use hafleet_tests::{Fleet, wait_for};
 
+const EXIT_REJECTED: i32 = 3;
+
 /// Applies `spec` through the nodes `numbers`, retrying until they accept it, and returns the revision.
 fn apply_with_retry(fleet: &Fleet, numbers: &[usize], spec: &str) -> String {
     wait_for("the write is accepted", FLEET_TIMEOUT, || {
@@ -37,7 +39,7 @@ fn minority_rejects_writes_unless_forced() {
         FLEET_TIMEOUT,
         || {
             let output = client.apply(&fleet.spec("refused"), &[]);
-            if output.code == Some(3) {
+            if output.code == Some(EXIT_REJECTED) {
                 Ok(output)
             } else {
                 Err(output)
@@ -67,7 +69,7 @@ fn minority_rejects_writes_unless_forced() {
     // Reapplying the same spec still fails, because no quorum has stored it.
     client
         .apply(&fleet.spec("forced"), &[])
-        .expect_failure(3, &["stored by 1 of 3"]);
+        .expect_failure(EXIT_REJECTED, &["stored by 1 of 3"]);
 
     fleet.heal(isolated);
     fleet.wait_formed();

@@ -179,13 +179,13 @@ fn files_blocks_vip_acme_and_paused_rollout_survive_an_upgrade() {
         };
         // The nodes of a restored fleet listen on 127.0.0.11 to 127.0.0.13.
         let expect_versions = |versions: [&str; 3]| {
-            for (node, version) in (11..).zip(versions) {
-                let url = format!("http://127.0.0.{node}:8080/");
+            for (last_octet, version) in (11..).zip(versions) {
+                let url = format!("http://127.0.0.{last_octet}:8080/");
                 expect_response("127.0.0.1", &url, "%header{x-version}", version);
             }
         };
-        for (node, name) in (11..).zip(["lb1", "lb2", "lb3"]) {
-            let url = format!("https://127.0.0.{node}:8443/");
+        for (last_octet, name) in (11..).zip(["lb1", "lb2", "lb3"]) {
+            let url = format!("https://127.0.0.{last_octet}:8443/");
             expect_response("127.0.0.1", &url, "%{certs}", "Pebble");
             expect_response("127.0.0.1", &url, "%{http_code}", "200");
             // A file of the spec denies 127.0.0.98, and the blocklist has 127.0.0.99.

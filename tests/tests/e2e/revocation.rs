@@ -93,16 +93,18 @@ fn revocations_from_two_copies_of_the_root_ca_are_merged() {
 fn store_spec_request(term: u64, body: &str) -> Vec<u8> {
     let digest = Digest::of(body.as_bytes()).to_string();
     // The nested messages of peer.proto: Stamp (a revision ID), Header, Document and StoreDocumentRequest.
+    let sequence = 1;
     let revision_id = [
         varint_field(1, term),
-        varint_field(2, 1),
+        varint_field(2, sequence),
         bytes_field(3, digest.as_bytes()),
     ]
     .concat();
+    let (document_name, author) = (b"spec", b"ada (admin)");
     let header = [
-        bytes_field(1, b"spec"),
+        bytes_field(1, document_name),
         bytes_field(2, &revision_id),
-        bytes_field(4, b"ada (admin)"),
+        bytes_field(4, author),
     ];
     let document = [
         bytes_field(1, &header.concat()),

@@ -165,17 +165,19 @@ fn two_node_fleet_survives_losing_its_canary() {
         let candidate = format!("candidate-{round}");
         let started = Instant::now();
         start_canary(&fleet, canary, &candidate, &["--for", "8s"]);
-        // Even rounds disconnect the canary node, and odd rounds kill its agent.
-        match round % 2 {
-            0 => fleet.isolate(canary),
-            _ => fleet.kill_agent(canary),
+        let loses_network = round % 2 == 0;
+        if loses_network {
+            fleet.isolate(canary);
+        } else {
+            fleet.kill_agent(canary);
         }
         repeat_for(started, Duration::from_secs(10), || {
             fleet.assert_serves(leader, "base");
         });
-        match round % 2 {
-            0 => fleet.reconnect(canary),
-            _ => fleet.restart_agent(canary),
+        if loses_network {
+            fleet.reconnect(canary);
+        } else {
+            fleet.restart_agent(canary);
         }
         fleet.wait_served_by(&[canary], "base");
         fleet.wait_formed();

@@ -7,6 +7,10 @@ use hafleet_tests::fleet::{FLEET_TIMEOUT, expect_committed};
 use hafleet_tests::load::{Load, LoadPlan};
 use hafleet_tests::{Fleet, wait_for, wait_until};
 
+const EXIT_FAILED: i32 = 1;
+const EXIT_REJECTED: i32 = 3;
+const EXIT_UNAVAILABLE: i32 = 4;
+
 const ROLLOUT: &str = "rollout: {waves: [1, 100%], settle: 3s}\n";
 const WAIT: [&str; 2] = ["--wait", "120s"];
 
@@ -31,6 +35,10 @@ fn spec_with_rollout(frontend_fields: &str, backend_fields: &str) -> String {
     spec(frontend_fields, backend_fields) + ROLLOUT
 }
 
+fn base_spec_with_rollout() -> String {
+    spec_with_rollout("", "")
+}
+
 const DENY: &str = "raw: [http-request deny]";
 const FAIL_WITH_503: &str = "raw: [http-request set-header x-fail 1]";
 
@@ -46,7 +54,8 @@ fn start_load(fleet: &Fleet, nodes: &[usize]) -> Load {
         .iter()
         .map(|number| fleet.node(*number).traffic_address())
         .collect();
-    let rate = 60 * u32::try_from(nodes.len()).unwrap();
+    let rate_per_node = 60;
+    let rate = rate_per_node * u32::try_from(nodes.len()).unwrap();
     let load = Load::start(fleet.outside(), LoadPlan { targets, rate });
     let query = "sum(lbs.map(lb, sum(lb.backends.map(b, b.stot))))";
     wait_until("the nodes have served requests", FLEET_TIMEOUT, || {
@@ -90,11 +99,14 @@ fn wait_until_served(fleet: &Fleet) {
 #[test]
 #[ignore = "needs root"]
 fn active_node_of_a_pair_is_the_canary() {
-    let fleet = start_fleet(2, &spec_with_rollout("", ""));
+    let fleet = start_fleet(2, &base_spec_with_rollout());
     let active = fleet.wait_leader();
     let _load = start_load(&fleet, &[active]);
     let renamed = spec_with_rollout(DENY, "").replace("name: web", "name: edge");
-    let applied = fleet.client().apply(&renamed, &WAIT).expect_code(1);
+    let applied = fleet
+        .client()
+        .apply(&renamed, &WAIT)
+        .expect_code(EXIT_FAILED);
     applied.expect_stderr(&[
         &format!("rolled back: on {}", fleet.node(active).id()),
         "frontend edge",
@@ -129,14 +141,14 @@ fn tcp_connections_without_a_response_fail_the_canary() {
     let applied = fleet
         .client()
         .apply(&tcp_spec("send-proxy"), &WAIT)
-        .expect_code(1);
+        .expect_code(EXIT_FAILED);
     applied.expect_stderr(&["closed without a response at backend app"]);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn idle_fleet_completes_a_rollout_as_inconclusive() {
-    let fleet = start_fleet(2, &spec_with_rollout("", ""));
+    let fleet = start_fleet(2, &base_spec_with_rollout());
     let applied = fleet
         .client()
         .apply(&spec_with_rollout("maxconn: 500", ""), &WAIT);
@@ -150,7 +162,7 @@ fn idle_fleet_completes_a_rollout_as_inconclusive() {
     fleet
         .client()
         .apply(&spec_with_rollout("maxconn: 600", ""), &strict)
-        .expect_code(4);
+        .expect_code(EXIT_UNAVAILABLE);
     assert!(rollout(&fleet).rollout.unwrap().paused);
     fleet.client().run(&["rollout", "resume"]).expect_code(0);
     wait_for_wave(&fleet, 2);
@@ -159,10 +171,10 @@ fn idle_fleet_completes_a_rollout_as_inconclusive() {
 #[test]
 #[ignore = "needs root"]
 fn good_change_passes() {
-    let fleet = start_fleet(2, &spec_with_rollout("", ""));
+    let fleet = start_fleet(2, &base_spec_with_rollout());
     let load = start_load(&fleet, &[1]);
     // Renames the backend, both where it is defined and where it is used.
-    let renamed = spec_with_rollout("", "").replace("app,", "green,");
+    let renamed = base_spec_with_rollout().replace("app,", "green,");
     let applied = fleet
         .client()
         .apply(&renamed, &["--wait", "120s", "--require-pass"]);
@@ -173,7 +185,7 @@ fn good_change_passes() {
 #[test]
 #[ignore = "needs root"]
 fn failure_in_the_last_wave_is_rolled_back() {
-    let fleet = start_fleet(2, &spec_with_rollout("", ""));
+    let fleet = start_fleet(2, &base_spec_with_rollout());
     let _load = start_load(&fleet, &[1, 2]);
     let address = fleet.node(fleet.wait_leader()).address();
     let breaks_the_leader =
@@ -182,7 +194,7 @@ fn failure_in_the_last_wave_is_rolled_back() {
         .client()
         .apply(&spec_with_rollout("", &breaks_the_leader), &WAIT);
     applied
-        .expect_code(1)
+        .expect_code(EXIT_FAILED)
         .expect_stderr(&["wave 2 of 2", "5xx at backend app"]);
     wait_until_served(&fleet);
 }
@@ -190,7 +202,7 @@ fn failure_in_the_last_wave_is_rolled_back() {
 #[test]
 #[ignore = "needs root"]
 fn single_node_commits_immediately_and_rolls_back_automatically() {
-    let fleet = start_fleet(1, &spec_with_rollout("", ""));
+    let fleet = start_fleet(1, &base_spec_with_rollout());
     let _load = start_load(&fleet, &[1]);
     expect_committed(
         &fleet
@@ -203,7 +215,7 @@ fn single_node_commits_immediately_and_rolls_back_automatically() {
     wait_until_served(&fleet);
     let applied = fleet.client().apply(&spec_with_rollout(DENY, ""), &WAIT);
     applied
-        .expect_code(1)
+        .expect_code(EXIT_FAILED)
         .expect_stderr(&["rolled back", "backend app"]);
     wait_until_served(&fleet);
 }
@@ -216,7 +228,7 @@ fn server_errors_trigger_a_rollback_and_show_in_status() {
     let options = ["--wait", "60s", "--rollback-on-failure"];
     let applied = fleet.client().apply(&spec("", FAIL_WITH_503), &options);
     applied
-        .expect_code(1)
+        .expect_code(EXIT_FAILED)
         .expect_stderr(&["5xx at backend app", "rolled back to"]);
     wait_until_served(&fleet);
 
@@ -228,36 +240,48 @@ fn server_errors_trigger_a_rollback_and_show_in_status() {
     });
 }
 
+#[derive(Clone, Copy, PartialEq)]
+enum Stage {
+    FirstWave,
+    LastWave,
+}
+
 #[test]
 #[ignore = "needs root"]
 fn displaced_apply_exits_with_status_1() {
-    let slow_rollout_spec = |field: &str| spec_with_rollout(field, "").replace("3s", "60s");
-    let fleet = start_fleet(2, &slow_rollout_spec(""));
+    let slow_spec = |field: &str| spec_with_rollout(field, "").replace("3s", "60s");
+    let fleet = start_fleet(2, &slow_spec(""));
     let client = fleet.client();
     // Starts `apply --wait` for `spec`, lets the rollout reach `stage`, and interrupts it with `command`. Asserts that
     // the apply fails and names the user who interrupted it.
-    let displace = |spec: &str, in_last_wave: bool, command: &(dyn Fn() + Sync)| {
+    let displace = |spec: &str, stage: Stage, command: &(dyn Fn() + Sync)| {
         std::thread::scope(|scope| {
             let waiting = scope.spawn(|| client.apply(spec, &WAIT));
             wait_for_wave(&fleet, 1);
-            if in_last_wave {
+            if stage == Stage::LastWave {
                 client.run(&["rollout", "promote", "--all"]).expect_code(0);
             }
             command();
             waiting
                 .join()
                 .unwrap()
-                .expect_code(1)
+                .expect_code(EXIT_FAILED)
                 .expect_stderr(&["ada (admin)"]);
         });
     };
     let run = |args: &[&str]| drop(client.run(args).expect_code(0));
     let current_spec = || client.run(&["spec", "get"]).expect_code(0).stdout;
-    let apply_now = |field| drop(client.apply(&slow_rollout_spec(field), &["--now"]).expect_code(0));
+    let apply_now = |field| {
+        client.apply(&slow_spec(field), &["--now"]).expect_code(0);
+    };
 
-    displace(&slow_rollout_spec("maxconn: 501"), false, &|| apply_now("maxconn: 701"));
-    displace(&slow_rollout_spec("maxconn: 502"), true, &|| apply_now("maxconn: 702"));
-    displace(&slow_rollout_spec("maxconn: 503"), false, &|| {
+    displace(&slow_spec("maxconn: 501"), Stage::FirstWave, &|| {
+        apply_now("maxconn: 701");
+    });
+    displace(&slow_spec("maxconn: 502"), Stage::LastWave, &|| {
+        apply_now("maxconn: 702");
+    });
+    displace(&slow_spec("maxconn: 503"), Stage::FirstWave, &|| {
         run(&["rollback", "--yes", "--wait", "30s"]);
     });
     assert!(
@@ -265,17 +289,19 @@ fn displaced_apply_exits_with_status_1() {
         "rollback only aborts the rollout"
     );
     let newest = client.status().unwrap().spec.unwrap().revision;
-    displace(&slow_rollout_spec("maxconn: 505"), false, &|| {
+    displace(&slow_spec("maxconn: 505"), Stage::FirstWave, &|| {
         run(&["rollback", &newest, "--yes"]);
     });
-    displace(&slow_rollout_spec("maxconn: 504"), true, &|| run(&["rollout", "abort"]));
+    displace(&slow_spec("maxconn: 504"), Stage::LastWave, &|| {
+        run(&["rollout", "abort"]);
+    });
     assert!(current_spec().contains("702"));
 }
 
 #[test]
 #[ignore = "needs root"]
 fn queued_apply_does_not_undo_the_change_that_it_waited_for() {
-    let fleet = start_fleet(2, &spec_with_rollout("", ""));
+    let fleet = start_fleet(2, &base_spec_with_rollout());
     let client = fleet.client();
     client
         .apply(&spec_with_rollout("maxconn: 500", ""), &[])
@@ -285,14 +311,14 @@ fn queued_apply_does_not_undo_the_change_that_it_waited_for() {
     let queued = client.apply(&stale_spec, &WAIT);
     assert!(queued.elapsed > Duration::from_secs(2), "{queued}");
     queued.expect_failure(
-        3,
+        EXIT_REJECTED,
         &["undoes revision", "frontends[web].maxconn", "--overwrite"],
     );
     let audit = client.run(&["audit"]).expect_code(0).stdout;
-    let failed = audit
+    let failed_applies = audit
         .lines()
         .filter(|line| line.contains("ApplySpec") && line.contains("failed"));
-    assert_eq!(failed.count(), 2, "{audit}");
+    assert_eq!(failed_applies.count(), 2, "{audit}");
 
     // Another admin gets only a warning, because the `maxconn` revision already exists when their command starts.
     let ca_directory = fleet.ca().directory();
@@ -352,7 +378,7 @@ fn plan_warns_about_rollouts_only_if_there_are_waves() {
     assert!(direct.waves.is_empty(), "{direct:?}");
     assert!(!has_rollout_warning(&direct), "{direct:?}");
 
-    fleet.apply_and_wait(1, &spec_with_rollout("", ""));
+    fleet.apply_and_wait(1, &base_spec_with_rollout());
     let in_waves = plan(&spec_with_rollout(ACCESS, ""));
     assert!(!in_waves.waves.is_empty(), "{in_waves:?}");
     assert!(has_rollout_warning(&in_waves), "{in_waves:?}");

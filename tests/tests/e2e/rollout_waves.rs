@@ -9,6 +9,9 @@ use hafleet_tests::load::{Load, LoadPlan};
 use hafleet_tests::spec::{MARKER_HEADER, marked_spec};
 use hafleet_tests::{Fleet, wait_for};
 
+const EXIT_FAILED: i32 = 1;
+const EXIT_REJECTED: i32 = 3;
+
 /// Adds a two-wave rollout policy to `spec`, in which each wave is observed for `settle_seconds`.
 fn with_rollout_policy(spec: &str, settle_seconds: u32) -> String {
     format!(
@@ -50,9 +53,10 @@ fn start_load(fleet: &Fleet) -> Load {
 #[test]
 #[ignore = "needs root"]
 fn change_reaches_one_node_before_the_others() {
-    let fleet = start_fleet(3);
+    let settle_seconds = 3;
+    let fleet = start_fleet(settle_seconds);
     let load = start_load(&fleet);
-    let second = with_rollout_policy(&fleet.spec("second"), 3);
+    let second = with_rollout_policy(&fleet.spec("second"), settle_seconds);
     let applied = fleet.client().apply(&second, &["-m", "a change"]);
     applied.expect_code(0);
     assert_eq!(count_serving(&fleet, "second"), 1);
@@ -60,8 +64,8 @@ fn change_reaches_one_node_before_the_others() {
     assert_eq!((active.wave, active.waves.len()), (1, 2));
     // Applying the same spec again does nothing. Another spec has to wait for the rollout to finish.
     fleet.client().apply(&second, &[]).expect_code(0);
-    let third = with_rollout_policy(&fleet.spec("third"), 3);
-    let rejected = fleet.client().apply(&third, &[]).expect_code(3);
+    let third = with_rollout_policy(&fleet.spec("third"), settle_seconds);
+    let rejected = fleet.client().apply(&third, &[]).expect_code(EXIT_REJECTED);
     assert!(
         rejected.stderr.contains("a rollout by ada (admin)"),
         "{rejected}"
@@ -79,25 +83,26 @@ fn change_reaches_one_node_before_the_others() {
 #[test]
 #[ignore = "needs root"]
 fn regression_stops_at_the_canary_and_operators_control_rollouts() {
-    let fleet = start_fleet(30);
+    let settle_seconds = 30;
+    let fleet = start_fleet(settle_seconds);
     let canary = fleet.follower();
     let load = start_load(&fleet);
     // Nothing listens on port 9, so every request to the canary fails.
     let bad = marked_spec("bad", &[(fleet.outside_address(), 9).into()]);
-    let bad = with_rollout_policy(&bad, 30);
+    let bad = with_rollout_policy(&bad, settle_seconds);
     let applied = fleet
         .client()
         .apply(&bad, &["--wait", "60s"])
-        .expect_code(1);
+        .expect_code(EXIT_FAILED);
     assert!(applied.stderr.contains("rolled back: "), "{applied}");
     fleet.wait_served("first");
     let outcome = load.stop();
     // At 100 requests per second, this is less than ten seconds of traffic.
     assert!(outcome.failed() < 1_000, "{outcome}");
-    let repeated = fleet.client().apply(&bad, &[]).expect_code(3);
+    let repeated = fleet.client().apply(&bad, &[]).expect_code(EXIT_REJECTED);
     assert!(repeated.stderr.contains("--again"), "{repeated}");
 
-    let second = with_rollout_policy(&fleet.spec("second"), 30);
+    let second = with_rollout_policy(&fleet.spec("second"), settle_seconds);
     fleet.client().apply(&second, &[]).expect_code(0);
     let run = |args: &[&str]| fleet.client().run(args).expect_code(0);
     run(&["rollout", "pause", "-m", "lunch"]);
@@ -107,7 +112,7 @@ fn regression_stops_at_the_canary_and_operators_control_rollouts() {
     run(&["rollout", "promote", "--all"]);
     fleet.wait_served("second");
 
-    let first = with_rollout_policy(&fleet.spec("first"), 30);
+    let first = with_rollout_policy(&fleet.spec("first"), settle_seconds);
     fleet
         .client()
         .apply(&first, &["--now", "--wait", "30s"])
@@ -129,8 +134,9 @@ fn regression_stops_at_the_canary_and_operators_control_rollouts() {
 #[test]
 #[ignore = "needs root"]
 fn new_leader_continues_the_rollout() {
-    let fleet = start_fleet(5);
-    let second = with_rollout_policy(&fleet.spec("second"), 5);
+    let settle_seconds = 5;
+    let fleet = start_fleet(settle_seconds);
+    let second = with_rollout_policy(&fleet.spec("second"), settle_seconds);
     fleet.client().apply(&second, &[]).expect_code(0);
     let leader = fleet.wait_leader();
     fleet.kill_agent(leader);
@@ -143,11 +149,12 @@ fn new_leader_continues_the_rollout() {
 #[test]
 #[ignore = "needs root"]
 fn spec_that_later_nodes_reject_is_rolled_back() {
-    let fleet = start_fleet(4);
+    let settle_seconds = 4;
+    let fleet = start_fleet(settle_seconds);
     // The spec refers to a file that is deleted after the first wave, so HAProxy rejects the spec in the second wave.
     let page = fleet.scratch().file("page.http", "HTTP/1.0 503 no\r\n\r\n");
     let marker_and_errorfile_line = format!("second\n      - errorfile 503 {}", page.display());
-    let second = with_rollout_policy(&fleet.spec(&marker_and_errorfile_line), 4);
+    let second = with_rollout_policy(&fleet.spec(&marker_and_errorfile_line), settle_seconds);
     fleet.client().apply(&second, &[]).expect_code(0);
     std::fs::remove_file(&page).expect("the error page is removed");
     wait_for("the rollout is rolled back", FLEET_TIMEOUT, || {

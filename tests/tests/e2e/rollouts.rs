@@ -10,6 +10,10 @@ use hafleet_tests::load::{Load, LoadPlan};
 use hafleet_tests::spec::{MARKER_HEADER, marked_spec};
 use hafleet_tests::{Fleet, wait_for};
 
+const EXIT_FAILED: i32 = 1;
+const EXIT_INVALID: i32 = 2;
+const EXIT_REJECTED: i32 = 3;
+
 /// Starts a three-node fleet that serves `first`. Returns it with a follower to use as the canary, and the other nodes.
 fn start_fleet() -> (Fleet, usize, Vec<usize>) {
     let fleet = Fleet::builder().settings(|settings| {
@@ -53,7 +57,9 @@ fn candidate_runs_on_the_canary_until_promoted() {
 
     // Nothing listens on port 9, so this candidate fails every request, but only on the canary.
     let bad = marked_spec("bad", &[(fleet.outside_address(), 9).into()]);
-    let applied = fleet.client().apply(&bad, &["--nodes", &canary_id, "-m", "canary test"]);
+    let applied = fleet
+        .client()
+        .apply(&bad, &["--nodes", &canary_id, "-m", "canary test"]);
     let applied = applied.expect_code(0);
     assert!(applied.stdout.contains(&canary_id), "{applied}");
     assert!(fleet.http_get(canary).is_err());
@@ -75,7 +81,8 @@ fn candidate_runs_on_the_canary_until_promoted() {
         assert!(output.stdout.contains(expected), "{output}");
     }
     let converged = fleet.client().run(&["check", "converged"]);
-    let converged = converged.expect_code(1);
+    let check_warning = 1;
+    let converged = converged.expect_code(check_warning);
     assert!(
         converged.stdout.contains("running a canary spec"),
         "{converged}"
@@ -100,8 +107,11 @@ fn candidate_runs_on_the_canary_until_promoted() {
     let outcome = load.stop();
     assert_eq!(outcome.failed(), 0, "{outcome}");
     // There is no rollout left to promote or abort.
-    fleet.client().run(&promote).expect_code(3);
-    fleet.client().run(&["rollout", "abort"]).expect_code(3);
+    fleet.client().run(&promote).expect_code(EXIT_REJECTED);
+    fleet
+        .client()
+        .run(&["rollout", "abort"])
+        .expect_code(EXIT_REJECTED);
 }
 
 #[test]
@@ -131,7 +141,7 @@ fn regression_is_rolled_back_without_affecting_other_nodes() {
     let canary_load = start_load(&fleet, &[canary]);
     let bad = marked_spec("bad", &[(fleet.outside_address(), 9).into()]);
     let args = ["--nodes", &canary_id, "--wait", "60s"];
-    let applied = fleet.client().apply(&bad, &args).expect_code(1);
+    let applied = fleet.client().apply(&bad, &args).expect_code(EXIT_FAILED);
     assert!(applied.stderr.contains("rolled back: "), "{applied}");
     assert!(applied.stderr.contains(&canary_id), "{applied}");
     fleet.assert_serves(canary, "first");
@@ -155,7 +165,8 @@ fn regression_is_rolled_back_without_affecting_other_nodes() {
     let mut rollout_counters = metrics
         .lines()
         .filter(|line| line.starts_with("hafleet_rollouts_total"));
-    let is_counted = rollout_counters.any(|line| line.contains("taken_back") && line.ends_with(" 1"));
+    let is_counted =
+        rollout_counters.any(|line| line.contains("taken_back") && line.ends_with(" 1"));
     assert!(is_counted, "{metrics}");
 }
 
@@ -230,13 +241,19 @@ fn new_spec_ends_the_canary_permanently_and_names_its_author() {
 
     // A spec that HAProxy rejects never reaches a canary.
     let broken = fleet.spec("first\n      - nonsense");
-    fleet.client().apply(&broken, &["--canary"]).expect_code(2);
+    fleet
+        .client()
+        .apply(&broken, &["--canary"])
+        .expect_code(EXIT_INVALID);
     // The candidate must differ from the current spec, and the canary node must exist.
-    fleet.client().apply(&first, &["--canary"]).expect_code(2);
+    fleet
+        .client()
+        .apply(&first, &["--canary"])
+        .expect_code(EXIT_INVALID);
     fleet
         .client()
         .apply(&second, &["--nodes", "lb99"])
-        .expect_code(1);
+        .expect_code(EXIT_FAILED);
 }
 
 #[test]
@@ -302,6 +319,9 @@ fn edits_apply_to_the_candidate_or_end_the_canary() {
     );
     fleet.wait_served_by(&[canary], "third");
     let last_rollback = rollout(&fleet).taken_back.unwrap_or_default();
-    assert!(last_rollback.reason.contains("set server app/n3"), "{last_rollback:?}");
+    assert!(
+        last_rollback.reason.contains("set server app/n3"),
+        "{last_rollback:?}"
+    );
     load.stop_expecting_no_errors();
 }

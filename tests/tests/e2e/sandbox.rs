@@ -19,6 +19,8 @@ use hafleet_tests::host::hafleet_binary;
 use hafleet_tests::namespace::Namespace;
 use hafleet_tests::scratch::ScratchDir;
 
+const EXIT_INVALID: i32 = 2;
+
 /// Runs `hafleet` locally without a fleet, with `NOTIFY_SOCKET` set as for a systemd service.
 fn run_locally(scratch: &ScratchDir, args: &[&str]) -> CommandOutput {
     let client = CliClient {
@@ -45,12 +47,12 @@ fn check(scratch: &ScratchDir, spec: &str) -> CommandOutput {
 fn probe_script(directory: &Path) -> String {
     let attempts = [
         ("make", "io.open(dir .. '/marker', 'w')"),
-        ("append", "io.open(dir .. '/there', 'a')"),
-        ("remove", "os.remove(dir .. '/there')"),
-        ("rename", "os.rename(dir .. '/there', dir .. '/marker')"),
+        ("append", "io.open(dir .. '/existing', 'a')"),
+        ("remove", "os.remove(dir .. '/existing')"),
+        ("rename", "os.rename(dir .. '/existing', dir .. '/marker')"),
         ("start", "io.popen('touch ' .. dir .. '/marker')"),
         ("run", "os.execute('touch ' .. dir .. '/marker')"),
-        ("read", "io.open(dir .. '/there', 'r')"),
+        ("read", "io.open(dir .. '/existing', 'r')"),
         ("variable", "os.getenv('GREETING')"),
         ("notify", "os.getenv('NOTIFY_SOCKET')"),
     ];
@@ -67,20 +69,20 @@ fn probe_script(directory: &Path) -> String {
 #[test]
 fn lua_in_a_check_can_read_but_has_no_side_effects() {
     let scratch = ScratchDir::new();
-    let existing_file = scratch.path().join("there");
-    fs::write(&existing_file, "as it was").expect("a file");
-    let script = scratch.file("curious.lua", &probe_script(scratch.path()));
+    let existing_file = scratch.path().join("existing");
+    fs::write(&existing_file, "original content").expect("a file");
+    let script = scratch.file("probe.lua", &probe_script(scratch.path()));
     let spec = format!(
         "version: 1\nglobal: {{raw: ['lua-load {}']}}\n",
         script.display()
     );
-    let output = check(&scratch, &spec).expect_code(2);
+    let output = check(&scratch, &spec).expect_code(EXIT_INVALID);
     let expected = "make=false append=false remove=false rename=false start=false run=false read=true variable=true notify=false";
     output.expect_stderr(&["global.raw[0]", expected]);
     assert!(!scratch.path().join("marker").exists());
     assert_eq!(
         fs::read_to_string(&existing_file).expect("the file still exists"),
-        "as it was"
+        "original content"
     );
 }
 
@@ -108,7 +110,7 @@ fn admin_check_reads_referenced_files() {
     let spec = format!(
         "version: 1\nhaproxy_cfg: |\n  global\n      lua-load {}\n      log localhost:514 local0\n  \
          defaults\n      mode http\n      timeout client 1s\n      timeout server 1s\n      timeout connect 1s\n      errorfile 503 {}\n  \
-         ring kept\n      size 32768\n      backing-file {}\n  \
+         ring events\n      size 32768\n      backing-file {}\n  \
          frontend web\n      bind 127.0.0.1:1\n      use_backend %[req.hdr(host),map({},app)]\n  \
          backend app\n      server one localhost:2\n",
         script.display(),
@@ -133,7 +135,7 @@ fn template_limits_are_enforced_and_named() {
     for template in [memory_bomb, &deeply_nested, endless] {
         let template = serde_json::Value::from(template);
         let file = scratch.file("spec.yaml", &format!("version: 1\ntemplate: {template}\n"));
-        let output = run_locally(&scratch, &["render", path_str(&file)]).expect_code(2);
+        let output = run_locally(&scratch, &["render", path_str(&file)]).expect_code(EXIT_INVALID);
         output.expect_stderr(&["template", "the limit"]);
     }
 }
@@ -185,8 +187,8 @@ fn compare_diagnostics() {
                 let proxy = Proxy::open(settings).await.expect("the proxy opens");
                 let rendered = proxy.render(&spec).expect("a configuration");
                 results.push(match proxy.check(&rendered).await {
-                    Ok(warnings) => (true, warnings),
-                    Err(hafleet_haproxy::CheckError::Invalid(diagnostics)) => (false, diagnostics.0),
+                    Ok(warnings) => ("valid", warnings),
+                    Err(hafleet_haproxy::CheckError::Invalid(diagnostics)) => ("invalid", diagnostics.0),
                     Err(error) => panic!("{error}"),
                 });
             }
@@ -255,7 +257,7 @@ fn host_names_resolve_although_the_sandbox_has_no_network() {
     let resolved = check("app.example").expect_code(0);
     assert!(!resolved.stdout.contains("address"), "{resolved}");
     let expected = "could not resolve address 'app.gone'";
-    check("app.gone").expect_failure(2, &[expected]);
+    check("app.gone").expect_failure(EXIT_INVALID, &[expected]);
 }
 
 fn fleet_with_viewer() -> Fleet {
@@ -274,28 +276,28 @@ fn viewer_may_check_only_raw_lines_of_the_current_spec() {
         let client = fleet.client_as(user, &[1]);
         client.run(&["spec", "check", path_str(&file)])
     };
-    let list = scratch.file("friends.lst", "192.0.2.1\n");
+    let list = scratch.file("addresses.lst", "192.0.2.1\n");
     let spec = fleet.spec("first");
     let raw = format!(
-        "    raw:\n      - acl is_friend src -f {}\n",
+        "    raw:\n      - acl is_listed src -f {}\n",
         list.display()
     );
     let spec = spec.replace("    raw:\n", &raw);
     fleet.apply(1, &spec);
 
-    let script = scratch.file("curious.lua", &probe_script(scratch.path()));
+    let script = scratch.file("probe.lua", &probe_script(scratch.path()));
     let with_lua = format!("{spec}global: {{raw: ['lua-load {}']}}\n", script.display());
-    let rejected = check("vic", &with_lua).expect_code(2);
+    let rejected = check("vic", &with_lua).expect_code(EXIT_INVALID);
     rejected.expect_stderr(&["global.raw[0]", "lua-load", "the admin role"]);
-    check("ada", &with_lua).expect_failure(2, &["report: make=false"]);
+    check("ada", &with_lua).expect_failure(EXIT_INVALID, &["report: make=false"]);
 
     // A viewer may keep the current spec's raw lines, with the files that they reference, and change everything else.
     check("vic", &spec.replace("8080", "8081")).expect_code(0);
     // HAProxy quotes an invalid line of the list in its error, which only an admin may see.
-    fs::write(&list, "a-word-of-ours\n").expect("a file");
-    check("ada", &spec).expect_failure(2, &["a-word-of-ours"]);
-    let redacted = check("vic", &spec).expect_code(2);
-    assert!(!redacted.stderr.contains("a-word-of-ours"), "{redacted}");
+    fs::write(&list, "confidential-line\n").expect("a file");
+    check("ada", &spec).expect_failure(EXIT_INVALID, &["confidential-line"]);
+    let redacted = check("vic", &spec).expect_code(EXIT_INVALID);
+    assert!(!redacted.stderr.contains("confidential-line"), "{redacted}");
     redacted.expect_stderr(&["frontends[0].raw[0]", "…"]);
 
     let audit = fleet
@@ -330,19 +332,22 @@ fn spec_cannot_read_agent_secrets_or_crash_the_agent() {
         "local report = 'read: '\n{}error(report .. tostring(io.open({public_file:?}, 'r') and true or false))\n",
         probes.concat()
     );
-    let script = scratch.file("own.lua", &script);
+    let script = scratch.file("read-secrets.lua", &script);
     let spec = format!(
         "version: 1\nglobal: {{raw: ['lua-load {}']}}\n",
         script.display()
     );
-    let rejected = fleet.client().apply(&spec, &[]).expect_code(2);
+    let rejected = fleet.client().apply(&spec, &[]).expect_code(EXIT_INVALID);
     rejected.expect_stderr(&["read: false false false true"]);
 
     let deeply_nested = format!(
         "version: 1\ntemplate: '{{{{ 1{} }}}}'\n",
         "+1".repeat(1_000_000)
     );
-    let rejected = fleet.client().apply(&deeply_nested, &[]).expect_code(2);
+    let rejected = fleet
+        .client()
+        .apply(&deeply_nested, &[])
+        .expect_code(EXIT_INVALID);
     rejected.expect_stderr(&["the limit"]);
     assert_eq!(
         fleet.node(1).agent_process(),
@@ -355,22 +360,20 @@ fn spec_cannot_read_agent_secrets_or_crash_the_agent() {
 #[ignore = "needs root"]
 fn viewer_sandbox_has_only_the_files_that_the_spec_names_and_no_keys() {
     let fleet = fleet_with_viewer();
-    let (scratch, ada, vic) = (
-        fleet.scratch(),
-        fleet.client(),
-        fleet.client_as("vic", &[1]),
-    );
+    let scratch = fleet.scratch();
+    let (admin, viewer) = (fleet.client(), fleet.client_as("vic", &[1]));
     let certificate =
         TestCertificate::generate(scratch.directory("www"), "www.example.com", "rsa:2048");
     let pem_file = scratch.file("own.pem", &certificate.pem());
-    ada.run(&["certificate", "put", "www.pem", path_str(&pem_file)])
+    admin
+        .run(&["certificate", "put", "www.pem", path_str(&pem_file)])
         .expect_code(0);
     let managed_pem = fleet
         .node(1)
         .settings()
         .data_dir()
         .join("haproxy/certificates/www.pem");
-    let list = scratch.file("friends.lst", "192.0.2.1\n");
+    let list = scratch.file("addresses.lst", "192.0.2.1\n");
     let crt_list = scratch.file("own.list", &format!("{} [alpn h2]\n", pem_file.display()));
     let ticket_keys = scratch.file("tickets", &format!("{}\n", "B".repeat(64)).repeat(3));
     let unrelated = scratch.file("unrelated", "secret");
@@ -394,12 +397,12 @@ frontends:
   - name: web
     binds: [{{port: 8080}}, {{port: 8443, tls: {{certificates: [www.pem]}}}}]
     raw:
-      - bind :8444 ssl crt {own} crt-list \"{crt_list}\" tls-ticket-keys {keys}
+      - bind :8444 ssl crt {pem_file} crt-list \"{crt_list}\" tls-ticket-keys {keys}
       - http-request deny if {{ src -f {list} }}
       - http-request return status 200 hdr x-seen %[lua.seen]
 ",
         script = script.display(),
-        own = pem_file.display(),
+        pem_file = pem_file.display(),
         crt_list = crt_list.display(),
         keys = ticket_keys.display(),
         list = list.display(),
@@ -407,7 +410,7 @@ frontends:
     fleet.apply_and_wait(1, &spec);
 
     let changed = scratch.file("changed.yaml", &spec.replace("8080", "8081"));
-    vic.run(&["plan", path_str(&changed)]).expect_code(0);
+    viewer.run(&["plan", path_str(&changed)]).expect_code(0);
     let route_output = |client: &CliClient<'_>, options: &[&str]| {
         let command = ["route", "https://www.example.com:8443/", "--output", "json"];
         client
@@ -416,12 +419,16 @@ frontends:
             .stdout
     };
     for options in [&[][..], &["--file", path_str(&changed)]] {
-        let (admin_output, viewer_output) =
-            (route_output(&ada, options), route_output(&vic, options));
+        let (admin_output, viewer_output) = (
+            route_output(&admin, options),
+            route_output(&viewer, options),
+        );
         // The admin's sandbox passes all six probes. The viewer's passes only the fifth, which opens the address list.
         assert!(admin_output.contains("yyyyyy"), "{admin_output}");
         assert!(viewer_output.contains("nnnnyn"), "{viewer_output}");
     }
     let missing = scratch.file("missing.yaml", &spec.replace("[www.pem]", "[other.pem]"));
-    vic.run(&["plan", path_str(&missing)]).expect_code(2);
+    viewer
+        .run(&["plan", path_str(&missing)])
+        .expect_code(EXIT_INVALID);
 }

@@ -19,6 +19,7 @@ use hafleet_tests::spec::MARKER_HEADER;
 use hafleet_tests::{Fleet, wait_for, wait_until};
 
 const TLS_PORT: u16 = 8443;
+const SIGABRT: i32 = 6;
 
 /// Prepares a fleet with trace logging and a `secrets_dir` outside `data`. The tests treat `data` as the disk and
 /// `memory` as a tmpfs.
@@ -55,9 +56,14 @@ fn put_certificate(fleet: &Fleet, number: usize, name: &str) -> String {
     let written: v1::WriteCertificateResponse =
         fleet.client_for(number).run(&args).expect_code(0).json();
     assert!(written.committed, "{written:?}");
-    let key = fs::read_to_string(certificate.path("key.pem")).expect("a key");
-    let line = key.lines().nth(1).expect("a line of the key");
-    line[24..].to_owned()
+    unique_key_fragment(&certificate)
+}
+
+fn unique_key_fragment(certificate: &TestCertificate) -> String {
+    let key = fs::read_to_string(certificate.path("key.pem")).expect("the key is readable");
+    let first_base64_line = key.lines().nth(1).expect("the key has a body");
+    // Skip the start of the line, which encodes a header that all keys of this type have in common.
+    first_base64_line[24..].to_owned()
 }
 
 fn wait_presented(fleet: &Fleet, number: usize, name: &str) {
@@ -124,8 +130,7 @@ fn assert_not_leaked(fleet: &Fleet, key_fragment: &str) {
         }
         let peer = RawPeer::new(node, &node.settings().identity_dir);
         for kind in ["spec", "endpoints", "overrides", "secrets"] {
-            let length = u8::try_from(kind.len()).expect("a short name");
-            let request = [&[0x0a, length], kind.as_bytes()].concat();
+            let request = bytes_field(1, kind.as_bytes());
             let path = "/hafleet.v1.Peer/FetchDocument";
             if let Ok(response) = peer.call(node, path, vec![request]) {
                 assert!(
@@ -214,7 +219,7 @@ fn private_key_reaches_every_node_without_leaking() {
     let pid = fleet.node(1).agent_process().pid;
     let limits =
         fs::read_to_string(format!("/proc/{pid}/limits")).expect("the process limits are readable");
-    let core_limit_line = limits.lines().find(|core_limit_line| core_limit_line.contains("core file size"));
+    let core_limit_line = limits.lines().find(|line| line.contains("core file size"));
     let soft_limit = core_limit_line.and_then(|line| line.split_whitespace().nth(4));
     assert_eq!(soft_limit, Some("0"), "{limits}");
 
@@ -248,7 +253,7 @@ fn assert_leaves_no_core(fleet: &Fleet, number: usize) {
         let exit_status = node.with_agent(hafleet_tests::agent::Agent::exit_status);
         exit_status.ok_or("still running")
     });
-    assert_eq!(exit_status.signal(), Some(6), "{exit_status}");
+    assert_eq!(exit_status.signal(), Some(SIGABRT), "{exit_status}");
     assert!(!exit_status.core_dumped(), "{exit_status}");
 }
 
@@ -265,16 +270,18 @@ fn store_plaintext_secrets(fleet: &Fleet, number: usize, name: &str) -> String {
     let term = status.leadership.unwrap_or_default().term + 1;
     let digest = Digest::of(body.as_bytes()).to_string();
     // The nested messages of peer.proto: Stamp (a revision ID), Header, Document and StoreDocumentRequest.
+    let sequence = 1;
     let revision_id = [
         varint_field(1, term),
-        varint_field(2, 1),
+        varint_field(2, sequence),
         bytes_field(3, digest.as_bytes()),
     ]
     .concat();
+    let (document_name, author) = (b"secrets", b"ada (admin)");
     let header = [
-        bytes_field(1, b"secrets"),
+        bytes_field(1, document_name),
         bytes_field(2, &revision_id),
-        bytes_field(4, b"ada (admin)"),
+        bytes_field(4, author),
     ];
     let document = [
         bytes_field(1, &header.concat()),
@@ -286,10 +293,12 @@ fn store_plaintext_secrets(fleet: &Fleet, number: usize, name: &str) -> String {
     let path = "/hafleet.v1.Peer/StoreDocument";
     let response = peer.call(fleet.node(number), path, vec![request]);
     // Field 1 of the response is the outcome, and the value 1 means that the document was stored.
-    assert_eq!(response.as_deref().ok(), Some(&[8, 1][..]), "{response:?}");
-    let key = read("key.pem");
-    let line = key.lines().nth(1).expect("a line of the key");
-    line[24..].to_owned()
+    assert_eq!(
+        response.as_deref().ok(),
+        Some(&varint_field(1, 1)[..]),
+        "{response:?}"
+    );
+    unique_key_fragment(&certificate)
 }
 
 #[test]
@@ -434,7 +443,13 @@ fn rotated_key_is_withheld_from_a_just_revoked_node() {
     };
     assert!(!is_reported());
     let second_revoked_id = format!("n{}", others[1]);
-    let revoke = revoke.map(|arg| if arg == revoked_id { &*second_revoked_id } else { arg });
+    let revoke = revoke.map(|arg| {
+        if arg == revoked_id {
+            &*second_revoked_id
+        } else {
+            arg
+        }
+    });
     client.run(&revoke).expect_code(0);
     wait_until(
         "the security check reports the exposed key",

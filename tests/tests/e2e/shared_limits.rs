@@ -58,7 +58,10 @@ fn connection_and_rate_limits_are_shared_across_nodes() {
         .iter()
         .map(|number| fleet.node(*number).wait_single_haproxy())
         .collect();
-    assert_eq!(processes_before, processes_after, "changing the per-node limit needs no reload");
+    assert_eq!(
+        processes_before, processes_after,
+        "changing the per-node limit needs no reload"
+    );
 
     let warned = fleet.client().apply(&spec(2), &[]).expect_code(0);
     assert!(

@@ -10,6 +10,9 @@ use hafleet_tests::fleet::expect_committed;
 use hafleet_tests::host::{hafleet_binary, previous_hafleet};
 use hafleet_tests::{Fleet, wait_until};
 
+const EXIT_INVALID: i32 = 2;
+const EXIT_REJECTED: i32 = 3;
+
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A local directory with a spec and a map file. HAProxy reads the marker, which it adds to every response, from the
@@ -30,7 +33,7 @@ impl<'f> SpecDir<'f> {
 
     /// Writes `marker` to the map and returns the path of the spec.
     fn set_marker(&self, marker: &str) -> String {
-        let map = format!("# Of the site.\r\nsite {marker}\r\n");
+        let map = format!("# Site marker.\r\nsite {marker}\r\n");
         fs::write(self.directory.join("marker.map"), map).expect("a file");
         self.path("site.yaml")
     }
@@ -82,7 +85,8 @@ fn files_are_versioned_with_the_spec() {
 
     // The output of `spec get` can be applied from a directory that does not have the map.
     let exported = client.run(&["spec", "get"]).expect_code(0).stdout;
-    let third = expect_committed(&client.apply(&format!("{exported}# As it is.\n"), &[]));
+    let third =
+        expect_committed(&client.apply(&format!("{exported}# Only a comment changes.\n"), &[]));
     fleet.wait_converged(&third);
     fleet.wait_served("second");
 
@@ -144,7 +148,7 @@ fn file_commands_need_no_local_spec() {
         .expect_code(0);
     fleet.wait_served("put");
     let content = client.run(&["file", "get", "marker.map"]).expect_code(0);
-    assert_eq!(content.stdout, "# Of the site.\nsite put\n");
+    assert_eq!(content.stdout, "# Site marker.\nsite put\n");
 
     client
         .run(&["file", "put", "more.lst", &map])
@@ -161,7 +165,9 @@ fn file_commands_need_no_local_spec() {
     }
     client.run(&["file", "remove", "more.lst"]).expect_code(0);
     assert_eq!(list_file_names(), ["marker.map"]);
-    let in_use = client.run(&["file", "remove", "marker.map"]).expect_code(2);
+    let in_use = client
+        .run(&["file", "remove", "marker.map"])
+        .expect_code(EXIT_INVALID);
     in_use.expect_stderr(&["marker.map"]);
     fleet.assert_serves(1, "put");
 
@@ -170,10 +176,10 @@ fn file_commands_need_no_local_spec() {
     let viewer = fleet.client_as("eve", &fleet.node_numbers());
     viewer.run(&["file", "get", "marker.map"]).expect_code(0);
     viewer
-        .run(&["plan", &spec_dir.set_marker("seen")])
+        .run(&["plan", &spec_dir.set_marker("planned")])
         .expect_code(0);
     let rejected = viewer.run(&["file", "put", "marker.map", &map]);
-    rejected.expect_failure(3, &["admin"]);
+    rejected.expect_failure(EXIT_REJECTED, &["admin"]);
 }
 
 #[test]
@@ -184,21 +190,21 @@ fn invalid_files_are_rejected_with_a_remedy() {
     let spec_dir = SpecDir::new(&fleet);
     // The map file does not exist yet.
     let rejected = client.run(&["apply", &spec_dir.path("site.yaml")]);
-    rejected.expect_failure(2, &["files.marker.map", "./marker.map"]);
+    rejected.expect_failure(EXIT_INVALID, &["files.marker.map", "./marker.map"]);
     let key = fleet
         .scratch()
         .file("a.pem", "-----BEGIN PRIVATE KEY-----\nx\n");
     let key = key.to_str().expect("a UTF-8 path");
     let rejected = client.run(&["file", "put", "a.pem", key]);
-    rejected.expect_failure(2, &["hafleet certificate put"]);
+    rejected.expect_failure(EXIT_INVALID, &["hafleet certificate put"]);
     spec_dir.set_marker("first");
     let map = spec_dir.path("marker.map");
     let rejected = client.run(&["file", "put", "../a.map", &map]);
-    rejected.expect_failure(2, &["letters, digits"]);
+    rejected.expect_failure(EXIT_INVALID, &["letters, digits"]);
     // `file put` creates a spec if the fleet has none.
     client.run(&["file", "put", "a.map", &map]).expect_code(0);
     let rejected = client.run(&["file", "get", "b.map"]);
-    rejected.expect_failure(2, &["its files are a.map"]);
+    rejected.expect_failure(EXIT_INVALID, &["its files are a.map"]);
 }
 
 fn supports_files(program: &Path) -> bool {
@@ -265,7 +271,8 @@ frontends:
         viewer.run(&["route", "http://a/", "--file", file.to_str().unwrap()])
     };
 
-    route(&spec("%[env(PATH)]", "hello")).expect_failure(2, &["files.format.txt", "admin role"]);
+    route(&spec("%[env(PATH)]", "hello"))
+        .expect_failure(EXIT_INVALID, &["files.format.txt", "admin role"]);
     route(&spec("hello %[src]", "%[env(PATH)]")).expect_code(0);
     viewer.run(&["route", "http://a/"]).expect_code(0);
 

@@ -31,7 +31,7 @@ fn standalone_node_adopts_the_fleets_spec_when_it_joins() {
     for number in 1..=4 {
         fleet.apply(1, &fleet.spec(&format!("write-{number}")));
     }
-    let fleet_revision = fleet.apply(1, &fleet.spec("of-the-fleet"));
+    let fleet_revision = fleet.apply(1, &fleet.spec("fleet-spec"));
 
     let joining = fleet.node(STANDALONE);
     joining.set_seeds_enabled(false);
@@ -44,7 +44,7 @@ fn standalone_node_adopts_the_fleets_spec_when_it_joins() {
         fleet.restart_agent(STANDALONE);
         fleet.wait_leader_among(&[STANDALONE]);
     }
-    let standalone_revision = fleet.apply(STANDALONE, &fleet.spec("tried-alone"));
+    let standalone_revision = fleet.apply(STANDALONE, &fleet.spec("standalone-spec"));
     let term_of = |revision: &str| -> Option<u64> { revision.split('.').next()?.parse().ok() };
     assert!(
         term_of(&standalone_revision) > term_of(&fleet_revision),
@@ -81,7 +81,7 @@ fn standalone_node_adopts_the_fleets_spec_when_it_joins() {
         );
         assert_eq!(status.conflicts.len(), conflict_fleet_ids.count());
     }
-    fleet.wait_served("of-the-fleet");
+    fleet.wait_served("fleet-spec");
     joining.wait_logged("the local documents belong to a different fleet");
     for args in [["status"].as_slice(), &["spec", "history"]] {
         let output = fleet.client_for(1).run(args).expect_code(0);
@@ -102,5 +102,5 @@ fn standalone_node_adopts_the_fleets_spec_when_it_joins() {
         "restore the standalone spec",
     ]);
     restored.expect_code(0);
-    fleet.wait_served("tried-alone");
+    fleet.wait_served("standalone-spec");
 }

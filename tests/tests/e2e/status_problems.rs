@@ -77,15 +77,17 @@ fn issue_short_lived_user(fleet: &Fleet) {
 fn reports_invalid_managed_and_node_local_certificates() {
     let fleet = Fleet::builder().start();
     let directory = |name: &str| fleet.scratch().directory(name);
-    // `www.pem` is managed by the fleet, and `own.pem` is a local file on each node. Both start out expired.
-    let managed = TestCertificate::generate(directory("kept"), "www.example.com", "ec:prime256v1");
-    let local = TestCertificate::generate(directory("own"), "old.example.com", "ec:prime256v1");
+    // `www.pem` is managed by the fleet, and `local.pem` is a local file on each node. Both start out expired.
+    let managed =
+        TestCertificate::generate(directory("managed"), "www.example.com", "ec:prime256v1");
+    let local = TestCertificate::generate(directory("local"), "old.example.com", "ec:prime256v1");
     let expired = local.issue_expired();
     let read = |file: &str| fs::read_to_string(file).expect("the file is readable");
     let write_on_nodes = |pem: &str| {
         for number in fleet.node_numbers() {
             let home = &fleet.node(number).settings().home;
-            fs::write(home.join("certificates/own.pem"), pem).expect("the certificate is written");
+            fs::write(home.join("certificates/local.pem"), pem)
+                .expect("the certificate is written");
         }
     };
     write_on_nodes(
@@ -99,13 +101,13 @@ fn reports_invalid_managed_and_node_local_certificates() {
     };
     put(&managed.issue_expired(), &["--allow-expired"]);
     let _servers = fleet.start_servers([8101]);
-    let binds = "binds: [{address: node, port: 8443, tls: {certificates: [www.pem, own.pem]}}]\n  routes:\n  \
+    let binds = "binds: [{address: node, port: 8443, tls: {certificates: [www.pem, local.pem]}}]\n  routes:\n  \
                  - {host: api.example.com, backend: app}\n  - {host: www.example.com, backend: app}";
     let plain_bind = "binds: [{address: node, port: 8080}]";
     let spec = spec_with_checks(&fleet, &[8101]).replace(plain_bind, binds);
     fleet.apply_and_wait(1, &spec);
 
-    for name in ["www.pem", "own.pem"] {
+    for name in ["www.pem", "local.pem"] {
         let is_on_all_nodes =
             |problem: &v1::Problem| problem.subject == name && problem.node_ids.len() == 3;
         let problem = wait_problem(&fleet, "certificate-ends", is_on_all_nodes);
@@ -180,7 +182,10 @@ fn down_server_is_reported_across_undrains_and_reloads() {
     let revision = fleet.apply_and_wait(1, &spec);
     let after = wait_problem(&fleet, "server-down", is_s3);
     let start_seconds = |problem: &v1::Problem| problem.since.as_ref().map(|since| since.seconds);
-    assert!(start_seconds(&after) <= start_seconds(&before), "{before:?} {after:?}");
+    assert!(
+        start_seconds(&after) <= start_seconds(&before),
+        "{before:?} {after:?}"
+    );
     assert!(!after.cause.contains(&revision), "{after:?}");
 }
 

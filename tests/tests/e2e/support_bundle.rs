@@ -36,14 +36,14 @@ fn unpack(fleet: &Fleet, path: &Path) -> BTreeMap<String, String> {
 #[ignore = "needs root"]
 fn bundle_is_complete_and_contains_no_secrets() {
     let fleet = Fleet::builder().start();
-    // Every secret contains `geheim`, so that one search finds any leak.
-    let secrets = "    raw:\n      - 'http-request set-header Authorization \"Basic geheim-basic\"'\n      \
-                   - 'stats auth ada:geheim-stats'\n";
+    // Every secret contains `hunter2`, so that one search finds any leak.
+    let secrets = "    raw:\n      - 'http-request set-header Authorization \"Basic hunter2-basic\"'\n      \
+                   - 'stats auth ada:hunter2-stats'\n";
     let spec = fleet.spec("first").replace("    raw:\n", secrets);
-    assert!(spec.contains("geheim"), "{spec}");
+    assert!(spec.contains("hunter2"), "{spec}");
     let revision = fleet.apply_and_wait(1, &spec);
     // Apply a line with an unclosed quote. HAProxy repeats the line in its error, which ends up in the audit log.
-    let with_typo = spec.replace("geheim-basic\"", "geheim-refused");
+    let with_typo = spec.replace("hunter2-basic\"", "hunter2-refused");
     fleet.client().apply(&with_typo, &[]).expect_code(2);
 
     let config = fleet.node(1).settings().config_path().display().to_string();
@@ -56,7 +56,7 @@ fn bundle_is_complete_and_contains_no_secrets() {
         assert_eq!(written.json::<Value>()["file"], out.display().to_string());
         (written, unpack(&fleet, &out))
     };
-    let (_, files) = write_bundle(2, "whole.tar.gz");
+    let (_, files) = write_bundle(2, "full.tar.gz");
     for (name, fragments) in [
         ("README.txt", &["before you share it", "spec.yaml"][..]),
         (
@@ -87,13 +87,13 @@ fn bundle_is_complete_and_contains_no_secrets() {
         }
     }
     for (name, text) in &files {
-        assert!(!text.contains("geheim"), "{name}: {text}");
+        assert!(!text.contains("hunter2"), "{name}: {text}");
         assert!(!text.contains("PRIVATE KEY"), "{name}: {text}");
     }
 
     // Without the local agent, the bundle still has the machine's files, and states what is missing.
     fleet.kill_agent(1);
-    let (result, files) = write_bundle(1, "alone.tar.gz");
+    let (result, files) = write_bundle(1, "no-agent.tar.gz");
     result.expect_stderr(&[
         "not included: the fleet: ",
         "nothing is listening on the port",
@@ -111,5 +111,5 @@ fn bundle_is_complete_and_contains_no_secrets() {
             "{fragment:?} is missing in {name}:\n{text}"
         );
     }
-    assert!(files.values().all(|text| !text.contains("geheim")));
+    assert!(files.values().all(|text| !text.contains("hunter2")));
 }

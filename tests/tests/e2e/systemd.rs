@@ -42,7 +42,8 @@ fn install_files(fleet: &Fleet, directory: &Path) {
         ),
         ("group", format!("hafleet:x:{UID}:\n")),
     ] {
-        let existing = fs::read_to_string(Path::new("/etc").join(file)).expect("the host's account file is readable");
+        let existing = fs::read_to_string(Path::new("/etc").join(file))
+            .expect("the host's account file is readable");
         fs::write(etc.join(file), existing + &line).expect("the account file is written");
     }
     let settings = fleet.node(NODE).settings();
@@ -326,7 +327,10 @@ fn documented_unit_is_a_subset_of_the_packaged_unit() {
         }
         entries
     };
-    let (documented, packaged) = (settings_with_sections(&documented_unit()), settings_with_sections(&packaged));
+    let (documented, packaged) = (
+        settings_with_sections(&documented_unit()),
+        settings_with_sections(&packaged),
+    );
     assert!(
         documented.contains(&"[Unit] StartLimitIntervalSec=0".to_owned()),
         "{documented:?}"
@@ -411,7 +415,8 @@ fn systemd_managed_haproxy_starts_after_a_reboot() {
     fs::remove_dir_all(systemd.host_path("/run/hafleet"))
         .expect("the runtime directory is removed");
     let certificate = systemd.host_path("/etc/hafleet/identity/cert.pem");
-    fs::rename(&certificate, certificate.with_extension("aside")).expect("the certificate is moved away");
+    fs::rename(&certificate, certificate.with_extension("aside"))
+        .expect("the certificate is moved away");
     systemd.systemctl_checked(&[&["start"], &both_units[..]].concat());
     fleet.wait_served_by(&[NODE], "first");
     wait_for("the unit's status gives the reason", FLEET_TIMEOUT, || {
@@ -431,7 +436,8 @@ fn systemd_managed_haproxy_starts_after_a_reboot() {
         stderr.contains("managing HAProxy without the fleet") && stderr.contains("cert.pem"),
         "{stderr}"
     );
-    fs::rename(certificate.with_extension("aside"), &certificate).expect("the certificate is restored");
+    fs::rename(certificate.with_extension("aside"), &certificate)
+        .expect("the certificate is restored");
     fleet.wait_formed();
     let revision = fleet.apply(1, &fleet.spec("second"));
     fleet.wait_converged(&revision);

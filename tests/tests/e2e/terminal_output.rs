@@ -4,6 +4,12 @@ use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::terminal::Terminal;
 use hafleet_tests::{Fleet, wait_for};
 
+const EXIT_INVALID: i32 = 2;
+const EXIT_PLAN_HAS_CHANGES: i32 = 5;
+
+const CHECK_UNKNOWN: i32 = 3;
+const ESCAPE: u8 = 0x1b;
+
 /// Runs `hafleet` on an 80-column terminal of type `term`, and returns its output lines.
 fn output_lines(fleet: &Fleet, term: &str, args: &[&str]) -> Vec<String> {
     let mut terminal = Terminal::start_with_term(term, &fleet.client(), 80, args);
@@ -73,13 +79,13 @@ fn dumb_terminal_gets_no_escape_sequences() {
         assert!(terminal.wait_exit().success(), "{:?}", terminal.lines());
         let raw_output = terminal.raw_output();
         assert!(
-            !raw_output.contains(&0x1b),
+            !raw_output.contains(&ESCAPE),
             "{}",
             String::from_utf8_lossy(&raw_output)
         );
     }
     let mut top = Terminal::start_with_term("dumb", &client, 80, &["top"]);
-    assert_eq!(top.wait_exit().code(), Some(2));
+    assert_eq!(top.wait_exit().code(), Some(EXIT_INVALID));
     let output = top.lines().join(" ");
     assert!(
         output.contains("TERM=dumb") && output.contains("--output json"),
@@ -102,14 +108,14 @@ fn plan_exit_code_reports_changes() {
     };
     let (unchanged_spec, changed_spec) = (fleet.spec("first"), fleet.spec("second"));
     plan(&unchanged_spec, &["--exit-code"]).expect_code(0);
-    plan(&changed_spec, &["--exit-code"]).expect_code(5);
-    plan(&changed_spec, &["--exit-code", "--output", "json"]).expect_code(5);
+    plan(&changed_spec, &["--exit-code"]).expect_code(EXIT_PLAN_HAS_CHANGES);
+    plan(&changed_spec, &["--exit-code", "--output", "json"]).expect_code(EXIT_PLAN_HAS_CHANGES);
     plan(&changed_spec, &[]).expect_code(0);
-    plan("version: 9\n", &["--exit-code"]).expect_code(2);
+    plan("version: 9\n", &["--exit-code"]).expect_code(EXIT_INVALID);
     // A usage error exits with UNKNOWN only for the `check` command, not if another command has an argument named
     // `check`.
     client
         .run(&["node", "drain", "check", "--wrong"])
-        .expect_code(2);
-    client.run(&["check", "upp"]).expect_code(3);
+        .expect_code(EXIT_INVALID);
+    client.run(&["check", "upp"]).expect_code(CHECK_UNKNOWN);
 }

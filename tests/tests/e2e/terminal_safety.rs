@@ -14,6 +14,7 @@ const CONTROL_SEQUENCES: &str = "\u{1b}]0;owned\u{7}\u{9b}2J\u{202e}";
 /// [`CONTROL_SEQUENCES`] as the CLI prints them.
 const ESCAPED_SEQUENCES: &str = "\\u001b]0;owned\\u0007\\u009b2J\\u202e";
 
+const EXIT_DECLINED: i32 = 3;
 const EMPTY_SPEC: &str = "version: 1\n";
 
 #[track_caller]
@@ -142,7 +143,7 @@ fn destructive_commands_prompt_only_on_a_terminal() {
     for refusal in ["n\n", "\n", CTRL_D] {
         assert_eq!(
             answer_prompt(&apply, port_warning, refusal),
-            Some(3),
+            Some(EXIT_DECLINED),
             "{refusal:?}"
         );
     }
@@ -150,7 +151,7 @@ fn destructive_commands_prompt_only_on_a_terminal() {
     let leave = ["node", "leave"];
     assert_eq!(
         answer_prompt(&leave, "n1 will leave the fleet", "n\n"),
-        Some(3)
+        Some(EXIT_DECLINED)
     );
 
     // Taking out one of two servers needs no confirmation, but taking out the last one does.
@@ -168,7 +169,7 @@ fn destructive_commands_prompt_only_on_a_terminal() {
     ] {
         assert_eq!(
             answer_prompt(args, last_server_warning, "n\n"),
-            Some(3),
+            Some(EXIT_DECLINED),
             "{args:?}"
         );
     }

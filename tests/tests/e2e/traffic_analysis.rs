@@ -8,6 +8,8 @@ use hafleet_tests::fleet::{FLEET_TIMEOUT, expect_committed};
 use hafleet_tests::load::{Load, LoadPlan};
 use hafleet_tests::{Fleet, wait_for};
 
+const PROBLEM_TIMEOUT: Duration = FLEET_TIMEOUT.saturating_mul(2);
+
 /// Returns a spec that routes only the prefix `path`, to the server on `port`.
 fn spec_with_route(fleet: &Fleet, path: &str, port: u16) -> String {
     let server = fleet.outside_address();
@@ -26,16 +28,20 @@ fn start_load(fleet: &Fleet) -> Load {
     Load::start(fleet.outside(), LoadPlan { targets, rate: 60 })
 }
 
-fn wait_problem(fleet: &Fleet, id: &str, is_present: bool) -> Option<Problem> {
-    let description = format!("{id} is reported: {is_present}");
-    wait_for(&description, FLEET_TIMEOUT + FLEET_TIMEOUT, || {
-        let status = fleet.status_of(1)?;
-        let reported = status.problems.iter().find(|problem| problem.id == id);
-        match reported.is_some() == is_present {
-            true => Ok(reported.cloned()),
-            false => Err(format!("{:?}", status.problems)),
-        }
+fn wait_problem(fleet: &Fleet, id: &str) -> Problem {
+    wait_for(&format!("{id} is reported"), PROBLEM_TIMEOUT, || {
+        let problems = fleet.status_of(1)?.problems;
+        let reported = problems.iter().find(|problem| problem.id == id);
+        reported.cloned().ok_or(format!("{problems:?}"))
     })
+}
+
+fn wait_problem_cleared(fleet: &Fleet, id: &str) {
+    wait_for(&format!("{id} is cleared"), PROBLEM_TIMEOUT, || {
+        let problems = fleet.status_of(1)?.problems;
+        let is_cleared = problems.iter().all(|problem| problem.id != id);
+        is_cleared.then_some(()).ok_or(format!("{problems:?}"))
+    });
 }
 
 #[test]
@@ -61,32 +67,36 @@ fn change_that_breaks_routing_is_reported_and_rolled_back() {
     assert_eq!(bad.code, Some(1), "{bad}");
     assert!(bad.stderr.contains("no route"), "{bad}");
     assert!(
-        bad.stderr.contains(&format!("rolled back to {good_revision}")),
+        bad.stderr
+            .contains(&format!("rolled back to {good_revision}")),
         "{bad}"
     );
-    wait_problem(&fleet, "requests-unanswered", false);
+    wait_problem_cleared(&fleet, "requests-unanswered");
 
     // Nothing listens on port 8199, and there is no health check to detect that.
     let bad = client.apply(&spec_with_route(&fleet, "/", 8199), &options);
     assert_eq!(bad.code, Some(1), "{bad}");
     assert!(bad.stderr.contains("backend app"), "{bad}");
-    wait_problem(&fleet, "requests-unanswered", false);
+    wait_problem_cleared(&fleet, "requests-unanswered");
 
     // A change that does not affect clients passes.
-    let harmless = format!("{}# said otherwise\n", spec_with_route(&fleet, "/", 8101));
+    let harmless = format!(
+        "{}# only a comment changes\n",
+        spec_with_route(&fleet, "/", 8101)
+    );
     client.apply(&harmless, &options).expect_code(0);
 
     // Without `--rollback-on-failure`, status reports the problem and an operator has to roll back.
     let typo_spec = spec_with_route(&fleet, "/shop", 8101);
     let typo_revision = expect_committed(&client.apply(&typo_spec, &["--wait", "30s"]));
-    let reported = wait_problem(&fleet, "requests-unanswered", true).expect("a problem");
+    let reported = wait_problem(&fleet, "requests-unanswered");
     assert_eq!(reported.level(), problem::Level::Critical, "{reported:?}");
     assert_eq!(reported.subject, "web");
     assert!(reported.cause.contains(&typo_revision), "{reported:?}");
     let suggested_args: Vec<_> = reported.next_step.split(' ').skip(1).collect();
     assert_eq!(suggested_args[0], "rollback", "{reported:?}");
     client.run(&suggested_args).expect_code(0);
-    wait_problem(&fleet, "requests-unanswered", false);
+    wait_problem_cleared(&fleet, "requests-unanswered");
     drop(load);
 }
 
@@ -103,13 +113,13 @@ fn identifies_the_node_whose_connect_failures_are_hidden_by_retries() {
     // On node 3 only, reset 5% of the connections to the server.
     let faulty_namespace = fleet.node(3).namespace();
     let nft = |rule: &str| faulty_namespace.output(Command::new("nft").arg(rule));
-    nft("add table ip sick");
-    nft("add chain ip sick out { type filter hook output priority 0; }");
+    nft("add table ip faults");
+    nft("add chain ip faults out { type filter hook output priority 0; }");
     nft(
-        "add rule ip sick out tcp dport 8101 tcp flags syn numgen random mod 100 < 5 reject with tcp reset",
+        "add rule ip faults out tcp dport 8101 tcp flags syn numgen random mod 100 < 5 reject with tcp reset",
     );
     let started = Instant::now();
-    let reported = wait_problem(&fleet, "lb-worse", true).expect("a problem");
+    let reported = wait_problem(&fleet, "lb-worse");
     let elapsed = started.elapsed();
     assert!(
         elapsed < Duration::from_secs(60),

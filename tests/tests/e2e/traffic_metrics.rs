@@ -14,18 +14,18 @@ use hafleet_tests::statsd::Statsd;
 use hafleet_tests::{Fleet, wait_for};
 use serde_json::Value;
 
-const PORTS: [u16; 2] = [8080, 8081];
+const HTTP_PORT: u16 = 8080;
+const TCP_PORT: u16 = 8081;
 
-/// Returns a spec with both frontends. `/app` succeeds, `/never` times out, and other paths match no route.
+/// Returns a spec with an HTTP and a TCP frontend. `/app` succeeds, `/never` times out, and other paths match no route.
 fn spec(fleet: &Fleet, marker: &str) -> String {
     let server = fleet.outside_address();
-    let [http_port, tcp_port] = PORTS;
     format!(
         "version: 1\ndefaults: {{timeouts: {{client: 10m, server: 10m, http_keep_alive: 10m}}}}\nfrontends:\n\
-         - name: web\n  binds: [{{address: node, port: {http_port}}}]\n  routes:\n\
+         - name: web\n  binds: [{{address: node, port: {HTTP_PORT}}}]\n  routes:\n\
          \x20 - {{path_prefix: /app, backend: app}}\n  - {{path_prefix: /never, backend: never}}\n\
          \x20 raw: [http-response set-header x-marker {marker}]\n\
-         - {{name: plain, mode: tcp, binds: [{{address: node, port: {tcp_port}}}], default_backend: echo}}\n\
+         - {{name: plain, mode: tcp, binds: [{{address: node, port: {TCP_PORT}}}], default_backend: echo}}\n\
          backends:\n\
          - {{name: app, servers: [{{name: s1, address: {server}, port: 8101}}]}}\n\
          - {{name: echo, mode: tcp, servers: [{{name: s1, address: {server}, port: 8101}}]}}\n\
@@ -63,17 +63,37 @@ fn number_after(text: &str, prefix: &str) -> Option<f64> {
     rest[..end].replace(',', "").parse().ok()
 }
 
-fn dashboard_row(page: &str, id: &str) -> Option<[f64; 3]> {
+#[derive(Debug)]
+struct DashboardRow {
+    connections: f64,
+    requests: f64,
+    errors: f64,
+}
+
+fn dashboard_row(page: &str, id: &str) -> Option<DashboardRow> {
     let (_, row) = page.split_once(&format!("<th scope=\"row\">{id}</th>"))?;
     let mut cells = row.split("<td class=\"num").skip(1);
     let mut next = || number_after(cells.next()?, ">");
-    Some([next()?, next()?, next()?])
+    Some(DashboardRow {
+        connections: next()?,
+        requests: next()?,
+        errors: next()?,
+    })
 }
 
 /// The counts that one interface reports for node 1. A count is `None` if the interface does not provide it.
-type Readings = Vec<(&'static str, [Option<f64>; 3])>;
+#[derive(Debug, Default)]
+struct Counts {
+    connections: Option<f64>,
+    requests: Option<f64>,
+    errors: Option<f64>,
+}
 
-fn read_all_interfaces(fleet: &Fleet, identity: &Path, statsd: &Statsd) -> Readings {
+fn read_all_interfaces(
+    fleet: &Fleet,
+    identity: &Path,
+    statsd: &Statsd,
+) -> Vec<(&'static str, Counts)> {
     let json = |args: &[&str]| -> Value {
         let output = fleet.client().run(&[args, &["--output", "json"]].concat());
         serde_json::from_str(output.stdout.trim()).unwrap_or_default()
@@ -97,28 +117,51 @@ fn read_all_interfaces(fleet: &Fleet, identity: &Path, statsd: &Statsd) -> Readi
     let statsd_counter = |name: &str| Some(statsd.counter_total(&format!("hafleet.n1.{name}")));
     let dashboard = dashboard_row(&fetch_page(fleet, identity, "fleet"), "n1");
     vec![
-        ("top", [top_field("sessions"), None, top_field("errors")]),
-        ("query", [query_element(0), None, query_element(1)]),
-        ("node show", [connections, None, None]),
+        (
+            "top",
+            Counts {
+                connections: top_field("sessions"),
+                requests: None,
+                errors: top_field("errors"),
+            },
+        ),
+        (
+            "query",
+            Counts {
+                connections: query_element(0),
+                requests: None,
+                errors: query_element(1),
+            },
+        ),
+        (
+            "node show",
+            Counts {
+                connections,
+                ..Counts::default()
+            },
+        ),
         (
             "dashboard",
-            [dashboard.map(|[connections, ..]| connections), None, None],
+            Counts {
+                connections: dashboard.map(|row| row.connections),
+                ..Counts::default()
+            },
         ),
         (
             "metrics",
-            [
-                metric("connections"),
-                metric("requests_total"),
-                metric("errors_total"),
-            ],
+            Counts {
+                connections: metric("connections"),
+                requests: metric("requests_total"),
+                errors: metric("errors_total"),
+            },
         ),
         (
             "statsd",
-            [
-                statsd.gauge("hafleet.n1.current_connections"),
-                statsd_counter("requests"),
-                statsd_counter("errors"),
-            ],
+            Counts {
+                connections: statsd.gauge("hafleet.n1.current_connections"),
+                requests: statsd_counter("requests"),
+                errors: statsd_counter("errors"),
+            },
         ),
     ]
 }
@@ -146,22 +189,21 @@ fn all_interfaces_agree_across_a_reload() {
     );
     fleet.wait_converged(&fleet.apply(1, &spec(&fleet, "first")));
 
-    let [http_port, tcp_port] = PORTS;
     let request =
         |number, port, path| connect_and_request(&fleet, number, port, path).expect("a response");
-    let old_connections: Vec<_> = (0..3).map(|_| request(1, tcp_port, "/")).collect();
+    let old_connections: Vec<_> = (0..3).map(|_| request(1, TCP_PORT, "/")).collect();
     for _ in 0..30 {
-        request(1, http_port, "/app");
+        request(1, HTTP_PORT, "/app");
     }
     for _ in 0..10 {
         // No route matches, so HAProxy generates the response.
         assert_eq!(
-            connect_and_request(&fleet, 1, http_port, "/other").err(),
+            connect_and_request(&fleet, 1, HTTP_PORT, "/other").err(),
             Some(RequestError::Status(503))
         );
     }
     let start_slow_request = || {
-        let target = SocketAddr::from((fleet.node(1).address(), http_port));
+        let target = SocketAddr::from((fleet.node(1).address(), HTTP_PORT));
         let mut stream = fleet
             .outside()
             .run(|| TcpStream::connect(target))
@@ -177,9 +219,9 @@ fn all_interfaces_agree_across_a_reload() {
     let in_flight: Vec<_> = (0..4).map(|_| start_slow_request()).collect();
     fleet.wait_converged(&fleet.apply(1, &spec(&fleet, "second")));
     let new_connections = [
-        request(1, http_port, "/app"),
-        request(1, http_port, "/app"),
-        request(2, http_port, "/app"),
+        request(1, HTTP_PORT, "/app"),
+        request(1, HTTP_PORT, "/app"),
+        request(2, HTTP_PORT, "/app"),
     ];
     // The old HAProxy process responds to these requests.
     for mut stream in in_flight {
@@ -190,10 +232,12 @@ fn all_interfaces_agree_across_a_reload() {
 
     // Node 1 has 3 old and 2 new open connections. It served 3 TCP, 30 routed, 10 unrouted, 4 slow and 2 new requests,
     // of which the unrouted and the slow ones are errors.
-    let expected = [5.0, 49.0, 14.0];
+    let (connections, requests, errors) = (5.0, 49.0, 14.0);
+    let expected = [connections, requests, errors];
     wait_for("all interfaces agree", FLEET_TIMEOUT, || {
         let readings = read_all_interfaces(&fleet, &viewer_identity, &statsd);
-        let is_correct = |(_, values): &(_, [Option<f64>; 3])| {
+        let is_correct = |(_, counts): &(_, Counts)| {
+            let values = [counts.connections, counts.requests, counts.errors];
             let values = values.iter().zip(expected);
             values.clone().any(|(value, _)| value.is_some())
                 && values
@@ -234,8 +278,8 @@ fn dashboard_totals_match_its_rows() {
         for number in fleet.node_numbers() {
             for _ in 0..5 * number {
                 // Ignore the results; the dashboard is checked for them below.
-                let _ = connect_and_request(&fleet, number, PORTS[0], "/app");
-                let _ = connect_and_request(&fleet, number, PORTS[0], "/other");
+                let _ = connect_and_request(&fleet, number, HTTP_PORT, "/app");
+                let _ = connect_and_request(&fleet, number, HTTP_PORT, "/other");
             }
         }
         let page = fetch_page(&fleet, &viewer_identity, "fleet");
@@ -243,12 +287,13 @@ fn dashboard_totals_match_its_rows() {
             .iter()
             .map(|id| dashboard_row(&page, id))
             .collect();
-        let rows = rows.filter(|rows| rows.iter().all(|[_, _, errors]| *errors > 0.0));
+        let rows = rows.filter(|rows| rows.iter().all(|row| row.errors > 0.0));
         let Some(rows) = rows else {
             return Err("some nodes have not reported yet");
         };
-        for (name, column_index) in [("Requests", 1), ("Errors", 2)] {
-            let sum: f64 = rows.iter().map(|row| row[column_index]).sum();
+        let request_sum: f64 = rows.iter().map(|row| row.requests).sum();
+        let error_sum: f64 = rows.iter().map(|row| row.errors).sum();
+        for (name, sum) in [("Requests", request_sum), ("Errors", error_sum)] {
             let total = number_after(&page, &format!("{name} <b>")).expect("a total");
             // Values of 10 and above are shown without decimals.
             let tolerance = if sum < 10.0 { 0.051 } else { 0.51 };
@@ -256,7 +301,10 @@ fn dashboard_totals_match_its_rows() {
                 (sum - total).abs() < tolerance,
                 "{name}: total {total} does not match {rows:?}"
             );
-            assert!(rows.iter().all(|row| row[1] >= row[2]), "{rows:?}");
+            assert!(
+                rows.iter().all(|row| row.requests >= row.errors),
+                "{rows:?}"
+            );
         }
         Ok(())
     });

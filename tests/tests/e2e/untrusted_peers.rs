@@ -5,10 +5,12 @@ use std::time::Duration;
 
 use hafleet_tests::agent::{Agent, PORT};
 use hafleet_tests::ca::TestCa;
+use hafleet_tests::protobuf::bytes_field;
 use hafleet_tests::raw_peer::RawPeer;
 use hafleet_tests::{CliClient, Fleet, wait_until};
 use tonic::Code;
 
+const TLS_ALERT_RECORD: u8 = 21;
 /// The HTTP/2 client connection preface (RFC 9113 section 3.4), including an empty SETTINGS frame.
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
@@ -34,8 +36,10 @@ fn untrusted_callers_are_rejected_without_disruption() {
 
 fn assert_foreign_user_is_rejected(fleet: &Fleet) {
     for fleet_name in ["shop", "other"] {
-        let foreign_ca =
-            TestCa::create(fleet_name, fleet.scratch().directory(&format!("foreign-{fleet_name}")));
+        let foreign_ca = TestCa::create(
+            fleet_name,
+            fleet.scratch().directory(&format!("foreign-{fleet_name}")),
+        );
         let identity = Some(foreign_ca.issue_user("mallory", "admin"));
         let client = CliClient {
             identity,
@@ -82,7 +86,7 @@ fn assert_client_certificate_is_required(fleet: &Fleet) {
     });
     // The response is at most a TLS alert (RFC 8446 section 6), never an HTTP/2 frame.
     assert!(
-        plaintext_response.is_empty() || plaintext_response[0] == 21,
+        plaintext_response.is_empty() || plaintext_response[0] == TLS_ALERT_RECORD,
         "{plaintext_response:?}"
     );
     fleet
@@ -158,27 +162,10 @@ fn assert_malformed_peer_input_is_harmless(fleet: &Fleet, revision: &str) {
     );
     raw_client.send(target, b"");
 
-    let address = format!("{}:{PORT}", sender.address()).into_bytes();
-    let address_field = [
-        &[0x0a, u8::try_from(address.len()).expect("a short address")][..],
-        &address,
-    ]
-    .concat();
-    let opening_frame = [
-        &[
-            0x0a,
-            u8::try_from(address_field.len()).expect("a short frame"),
-        ][..],
-        &address_field,
-    ]
-    .concat();
-    let gossip = |body: &[u8]| {
-        [
-            &[0x12, u8::try_from(body.len()).expect("a short frame")][..],
-            body,
-        ]
-        .concat()
-    };
+    let address = format!("{}:{PORT}", sender.address());
+    let opening_frame = bytes_field(1, &bytes_field(1, address.as_bytes()));
+    let gossip = |body: &[u8]| bytes_field(2, body);
+    let frame_with_excessive_length = vec![0x12, 0xff, 0xff, 0xff, 0x0f];
     // Each entry is a gossip stream, which must open with the sender's address. The first three do not, and the rest
     // send garbage after that opening frame.
     let streams: Vec<Vec<Vec<u8>>> = vec![
@@ -198,7 +185,7 @@ fn assert_malformed_peer_input_is_harmless(fleet: &Fleet, revision: &str) {
         vec![
             opening_frame.clone(),
             opening_frame,
-            vec![0x12, 0xff, 0xff, 0xff, 0x0f],
+            frame_with_excessive_length,
         ],
     ];
     for messages in streams {

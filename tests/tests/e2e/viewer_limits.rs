@@ -65,7 +65,11 @@ fn runaway_queries_block_neither_gossip_nor_writes() {
         }
         fleet.wait_converged(&revision);
     });
-    assert_eq!(current_term(), term_before, "the queries must not cause a leader election");
+    assert_eq!(
+        current_term(),
+        term_before,
+        "the queries must not cause a leader election"
+    );
 }
 
 /// Counts the `haproxy -c` processes in the namespace of node `number`.
@@ -73,7 +77,9 @@ fn running_checks(fleet: &Fleet, number: usize) -> usize {
     let processes = fleet.node(number).namespace().processes().into_iter();
     let is_check = |pid: u32| {
         let command_line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-        command_line.split(|byte| *byte == 0).any(|arg| arg == b"-c")
+        command_line
+            .split(|byte| *byte == 0)
+            .any(|arg| arg == b"-c")
     };
     let checks = processes.filter(|process| process.program == "haproxy" && is_check(process.pid));
     checks.count()

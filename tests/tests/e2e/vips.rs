@@ -61,7 +61,14 @@ fn reported_holder(
     }
 }
 
-fn wait_for_problem(fleet: &Fleet, id: &str, should_exist: bool) {
+#[derive(Clone, Copy, PartialEq)]
+enum ProblemState {
+    Reported,
+    Cleared,
+}
+
+fn wait_for_problem(fleet: &Fleet, id: &str, expected: ProblemState) {
+    let should_exist = expected == ProblemState::Reported;
     wait_for("the problem appears or clears", FLEET_TIMEOUT, || {
         let problems = fleet.status_of(1)?.problems;
         let ids: Vec<_> = problems.into_iter().map(|problem| problem.id).collect();
@@ -106,8 +113,8 @@ fn vip_fails_over_to_a_healthy_node() {
 
     // keepalived is not running yet, so no node holds the VIPs.
     fleet.apply_and_wait(1, &spec(&fleet));
-    wait_for_problem(&fleet, "address-not-served", true);
-    wait_for_problem(&fleet, "address-nowhere", true);
+    wait_for_problem(&fleet, "address-not-served", ProblemState::Reported);
+    wait_for_problem(&fleet, "address-nowhere", ProblemState::Reported);
     // With VRRP blocked, every node claims the VIPs.
     fleet.network().set_vrrp_allowed(false);
     for number in fleet.node_numbers() {
@@ -118,9 +125,9 @@ fn vip_fails_over_to_a_healthy_node() {
         });
         drop(fleet.start_vrrp(number));
     }
-    wait_for_problem(&fleet, "address-twice", true);
+    wait_for_problem(&fleet, "address-twice", ProblemState::Reported);
     fleet.network().set_vrrp_allowed(true);
-    wait_for_problem(&fleet, "address-twice", false);
+    wait_for_problem(&fleet, "address-twice", ProblemState::Cleared);
     let (ipv4_vip, ipv6_vip) = (
         IpAddr::from(FREE_ADDRESSES[0]),
         IPV6_VIP.parse().expect("an address"),
@@ -135,8 +142,8 @@ fn vip_fails_over_to_a_healthy_node() {
             .ok_or("one node holds both")
     });
     let first_holder = wait_for_holder(&fleet, ipv4_vip, &all_nodes);
-    wait_for_problem(&fleet, "address-not-served", false);
-    wait_for_problem(&fleet, "address-nowhere", false);
+    wait_for_problem(&fleet, "address-not-served", ProblemState::Cleared);
+    wait_for_problem(&fleet, "address-nowhere", ProblemState::Cleared);
 
     // Draining a node moves its VIPs to other nodes. Undraining it does not move the IPv4 VIP back.
     let id = fleet.node(first_holder).id().to_owned();

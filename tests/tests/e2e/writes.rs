@@ -4,6 +4,10 @@ use hafleet_api::v1;
 use hafleet_tests::Fleet;
 use hafleet_tests::fleet::expect_committed;
 
+const EXIT_FAILED: i32 = 1;
+const EXIT_INVALID: i32 = 2;
+const EXIT_REJECTED: i32 = 3;
+
 fn revisions(fleet: &Fleet) -> Vec<v1::RevisionInfo> {
     let output = fleet
         .client()
@@ -120,14 +124,24 @@ fn plan_reports_each_nodes_action_without_applying() {
 
     let unchanged_plan = plan(&fleet.spec("first"));
     assert_eq!(
-        (unchanged_plan.base_revision.as_str(), unchanged_plan.diff.as_str()),
+        (
+            unchanged_plan.base_revision.as_str(),
+            unchanged_plan.diff.as_str()
+        ),
         (revision.as_str(), "")
     );
     assert_eq!(changes(&unchanged_plan), on_all_nodes("nothing"));
 
     let changed_plan = plan(&fleet.spec("second"));
-    assert!(changed_plan.diff.contains("x-marker second"), "{changed_plan:?}");
-    assert_eq!(changes(&changed_plan), on_all_nodes("reload"), "{changed_plan:?}");
+    assert!(
+        changed_plan.diff.contains("x-marker second"),
+        "{changed_plan:?}"
+    );
+    assert_eq!(
+        changes(&changed_plan),
+        on_all_nodes("reload"),
+        "{changed_plan:?}"
+    );
     assert_eq!(revisions(&fleet).len(), 1);
     fleet.assert_serves(1, "first");
 }
@@ -157,9 +171,9 @@ fn one_of_many_conditional_writes_wins() {
             .count()
     };
     for output in &results {
-        assert!(matches!(output.code, Some(0 | 3)), "{output}");
+        assert!(matches!(output.code, Some(0 | EXIT_REJECTED)), "{output}");
     }
-    assert_eq!((count_with_code(0), count_with_code(3)), (1, 8));
+    assert_eq!((count_with_code(0), count_with_code(EXIT_REJECTED)), (1, 8));
     assert_eq!(revisions(&fleet).len(), 2);
     fleet.wait_converged(&fleet.spec_revision(1));
 }
@@ -179,11 +193,11 @@ fn rejected_writes_change_nothing() {
 
     let stale = client
         .apply(&fleet.spec("third"), &["--expect", &first])
-        .expect_code(3);
+        .expect_code(EXIT_REJECTED);
     stale.expect_stderr(&[&first, &second, "--expect"]);
     let stale = client
         .run(&["spec", "rollback", &first, "--expect", &first])
-        .expect_code(3);
+        .expect_code(EXIT_REJECTED);
     stale.expect_stderr(&[&second]);
 
     for arguments in [
@@ -193,21 +207,25 @@ fn rejected_writes_change_nothing() {
     ] {
         client
             .run(arguments)
-            .expect_failure(1, &["no revision 9.9", "spec history"]);
+            .expect_failure(EXIT_FAILED, &["no revision 9.9", "spec history"]);
     }
     client
         .run(&["spec", "get", "newest"])
-        .expect_failure(2, &["newest", "TERM.SEQUENCE"]);
+        .expect_failure(EXIT_INVALID, &["newest", "TERM.SEQUENCE"]);
 
     let unknown_backend_spec = fleet
         .spec("third")
         .replace("default_backend: app", "default_backend: application");
-    let rejected = client.apply(&unknown_backend_spec, &[]).expect_code(2);
+    let rejected = client
+        .apply(&unknown_backend_spec, &[])
+        .expect_code(EXIT_INVALID);
     rejected.expect_stderr(&["spec.yaml:", "frontends[0].default_backend", "application"]);
     let unknown_field_spec = fleet
         .spec("third")
         .replace("default_backend", "defaultbackend");
-    let rejected = client.apply(&unknown_field_spec, &[]).expect_code(2);
+    let rejected = client
+        .apply(&unknown_field_spec, &[])
+        .expect_code(EXIT_INVALID);
     rejected.expect_stderr(&[
         "spec.yaml:6:",
         "defaultbackend",
@@ -217,7 +235,9 @@ fn rejected_writes_change_nothing() {
     let invalid_raw_line_spec = fleet
         .spec("third")
         .replace("set-header x-marker", "set-heather x-marker");
-    let rejected = client.apply(&invalid_raw_line_spec, &[]).expect_code(2);
+    let rejected = client
+        .apply(&invalid_raw_line_spec, &[])
+        .expect_code(EXIT_INVALID);
     rejected.expect_stderr(&["spec.yaml:8:", "frontends[0].raw[0]", "set-heather"]);
 
     fleet.ca().issue_user("eve", "viewer");
@@ -225,7 +245,7 @@ fn rejected_writes_change_nothing() {
     viewer.run(&["status"]).expect_code(0);
     viewer
         .apply(&fleet.spec("third"), &[])
-        .expect_failure(3, &["eve", "admin"]);
+        .expect_failure(EXIT_REJECTED, &["eve", "admin"]);
 
     let history = revisions(&fleet);
     assert_eq!(
@@ -252,17 +272,17 @@ fn concurrent_partial_edits_are_all_applied() {
     let client = fleet.client();
     let backend = |name: &str| {
         format!(
-            "- name: {name}\n  servers:\n  - {{name: s, address: 10.9.9.9, port: 80}}   # stays\n"
+            "- name: {name}\n  servers:\n  - {{name: s, address: 10.9.9.9, port: 80}}   # inline comment\n"
         )
     };
     let spec = format!(
-        "# Ours.\nversion: 1\nbackends:\n{}{}",
+        "# Header comment.\nversion: 1\nbackends:\n{}{}",
         backend("a"),
         backend("b")
     );
     client
         .run(&["server", "add", "a/n", "10.9.9.1:80"])
-        .expect_failure(2, &["no spec yet", "hafleet apply FILE"]);
+        .expect_failure(EXIT_INVALID, &["no spec yet", "hafleet apply FILE"]);
     client.apply(&spec, &["--wait", "30s"]).expect_code(0);
     std::thread::scope(|scope| {
         for number in 1..=20 {
@@ -287,7 +307,7 @@ fn concurrent_partial_edits_are_all_applied() {
     );
     let text = client.run(&["spec", "get"]).expect_code(0).stdout;
     assert_eq!(text.matches("name: n").count(), 20, "{text}");
-    assert!(text.starts_with("# Ours.") && text.matches("# stays").count() == 2);
+    assert!(text.starts_with("# Header comment.") && text.matches("# inline comment").count() == 2);
     let servers = client.run(&["servers", "a"]).expect_code(0);
     assert!(servers.stdout.contains("a/n20"), "{servers}");
     let conflicting = client.run(&["server", "add", "a/n2", "10.9.9.3:80"]);
@@ -306,10 +326,13 @@ fn concurrent_partial_edits_are_all_applied() {
     );
     client
         .run(&["backend", "add", "a", "balance=leastconn"])
-        .expect_failure(2, &["`balance` is roundrobin", "hafleet backend set"]);
+        .expect_failure(
+            EXIT_INVALID,
+            &["`balance` is roundrobin", "hafleet backend set"],
+        );
     let invalid = client.run(&["server", "set", "a/n2", "port=0"]);
     assert!(
-        invalid.code == Some(2) && invalid.stderr.contains("port"),
+        invalid.code == Some(EXIT_INVALID) && invalid.stderr.contains("port"),
         "{invalid}"
     );
     client.run(&["server", "remove", "a/n2"]).expect_code(0);
@@ -334,17 +357,17 @@ fn spec_that_fails_a_routing_test_is_rejected() {
     fleet.apply_and_wait(1, &with_route("b.test"));
     // Routing tests run even for a route change that needs no reload, and that HAProxy is certain to accept.
     let rejected = client.apply(&with_route("a.test"), &[]);
-    rejected.expect_failure(2, &["expected backend app, got backend other"]);
+    rejected.expect_failure(EXIT_INVALID, &["expected backend app, got backend other"]);
     fleet.apply_and_wait(1, &with_test("first", "app"));
 
     let mismatch =
         "expected backend other, got backend app, decided by frontends[0].default_backend";
     // Routing tests also run if only the `tests` section changes.
     let rejected = client.apply(&with_test("first", "other"), &[]);
-    rejected.expect_failure(2, &[mismatch]);
+    rejected.expect_failure(EXIT_INVALID, &[mismatch]);
     let failing_spec = with_test("second", "other");
     let rejected = client.apply(&failing_spec, &[]);
-    rejected.expect_failure(2, &["tests[0]", mismatch, "--without-tests"]);
+    rejected.expect_failure(EXIT_INVALID, &["tests[0]", mismatch, "--without-tests"]);
     fleet.assert_serves(1, "first");
     let passed = client.apply(&failing_spec, &["--without-tests", "--wait", "30s"]);
     passed.expect_code(0);
@@ -355,7 +378,7 @@ fn spec_that_fails_a_routing_test_is_rejected() {
     let change = ["backend", "set", "app", "balance=leastconn", "--yes"];
     client
         .run(&change)
-        .expect_failure(2, &[mismatch, "--without-tests"]);
+        .expect_failure(EXIT_INVALID, &[mismatch, "--without-tests"]);
     let change = [&change[..], &["--without-tests"]].concat();
     client.run(&change).expect_code(0);
 

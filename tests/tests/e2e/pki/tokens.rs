@@ -15,6 +15,10 @@ use tonic::Code;
 
 use super::{certificate_of, path_str, pki, wait_dead};
 
+const EXIT_FAILED: i32 = 1;
+const EXIT_INVALID: i32 = 2;
+const EXIT_REJECTED: i32 = 3;
+
 fn add_intermediate_ca(settings: &mut AgentSettings, lifetime: &str) {
     let ca_directory = settings.identity_dir.with_file_name("authority");
     let output = Command::new(hafleet_binary())
@@ -135,7 +139,7 @@ fn node_joins_with_a_token_and_renews_automatically() {
 
     // The token is single-use, and its secret is neither stored nor logged.
     let reused = join(&fleet, &token, &identity_dir(&fleet, "again"), &[]);
-    reused.expect_failure(3, &["already used by node n4"]);
+    reused.expect_failure(EXIT_REJECTED, &["already used by node n4"]);
     let secret = token.parse::<JoinToken>().expect("a token").secret;
     let home = &fleet.node(2).settings().home;
     let stored_tokens = fs::read_to_string(home.join("data").join("join-tokens.json"))
@@ -181,29 +185,34 @@ fn node_joins_with_a_token_and_renews_automatically() {
     assert_eq!(rejection.code(), Code::FailedPrecondition, "{rejection:?}");
     assert!(rejection.message().contains("last third"), "{rejection:?}");
 
+    revoke_and_readmit_node_4(&fleet, &identity);
+}
+
+fn revoke_and_readmit_node_4(fleet: &Fleet, identity: &Path) {
     // Without n4's entries in the root CA's ledger, revoking by name needs `--publish`, which consults the fleet.
-    let old_token = self::create_token(&fleet, &["--node", "n4"]);
+    let old_token = create_token(fleet, &["--node", "n4"]);
     let ca_directory = fleet.ca().directory();
-    let ledger = fs::read_to_string(ca_directory.join("issued.jsonl")).expect("the ledger is readable");
+    let ledger =
+        fs::read_to_string(ca_directory.join("issued.jsonl")).expect("the ledger is readable");
     fs::write(
         ca_directory.join("issued.jsonl"),
         without_lines(&ledger, "/n4\""),
     )
     .expect("the ledger is written");
-    pki(&fleet, &["revoke", "--node", "n4"]).expect_failure(2, &["node n4", "--publish"]);
-    pki(&fleet, &["revoke", "--node", "n4", "--publish"]).expect_code(0);
-    wait_dead(&fleet, &[1, 2, 3], 4);
+    pki(fleet, &["revoke", "--node", "n4"]).expect_failure(EXIT_INVALID, &["node n4", "--publish"]);
+    pki(fleet, &["revoke", "--node", "n4", "--publish"]).expect_code(0);
+    wait_dead(fleet, &[1, 2, 3], 4);
     fleet
         .node(4)
         .wait_logged("rejected the TLS handshake: the certificate has been revoked");
-    join(&fleet, &old_token, &identity_dir(&fleet, "rejected"), &[])
-        .expect_failure(3, &["revoked after the token was created"]);
+    join(fleet, &old_token, &identity_dir(fleet, "rejected"), &[])
+        .expect_failure(EXIT_REJECTED, &["revoked after the token was created"]);
     // Certificates issued after the revocation are valid immediately, and come with the revocation list.
-    let new_token = self::create_token(&fleet, &["--node", "n4"]);
-    let joined_identity = identity_dir(&fleet, "by-token");
-    join(&fleet, &new_token, &joined_identity, &[]).expect_code(0);
+    let new_token = create_token(fleet, &["--node", "n4"]);
+    let joined_identity = identity_dir(fleet, "by-token");
+    join(fleet, &new_token, &joined_identity, &[]).expect_code(0);
     assert!(joined_identity.join("revocations.pem").exists());
-    let reissued = identity_dir(&fleet, "reissued");
+    let reissued = identity_dir(fleet, "reissued");
     let address = fleet.node(4).address().to_string();
     let args = [
         "issue",
@@ -214,7 +223,7 @@ fn node_joins_with_a_token_and_renews_automatically() {
         "--out",
         path_str(&reissued),
     ];
-    pki(&fleet, &args).expect_code(0);
+    pki(fleet, &args).expect_code(0);
     assert!(reissued.join("revocations.pem").exists());
     for file in ["key.pem", "cert.pem"] {
         fs::copy(reissued.join(file), identity.join(file)).expect("the file is copied");
@@ -239,43 +248,54 @@ fn invalid_tokens_are_rejected_with_a_reason() {
         join(&fleet, token, &out, args).expect_failure(code, &[message]);
         assert!(!out.join("cert.pem").exists());
     };
-    expect_rejection("hafleet-join-1.x", &[], 2, "not a join token");
-    expect_rejection(&valid, &["--node", "n5"], 3, "is for node n4");
+    expect_rejection("hafleet-join-1.x", &[], EXIT_INVALID, "not a join token");
+    expect_rejection(&valid, &["--node", "n5"], EXIT_REJECTED, "is for node n4");
     expect_rejection(
         &valid,
         &["--address", "10.77.0.99"],
-        3,
+        EXIT_REJECTED,
         "does not grant the address 10.77.0.99",
     );
-    expect_rejection(&for_any_node, &[], 2, "--node");
-    expect_rejection(&for_any_node, &["--node", "n1"], 3, "node n1 already exists");
-    let tampered_token = |tampered_token: &dyn Fn(&mut JoinToken)| {
+    expect_rejection(&for_any_node, &[], EXIT_INVALID, "--node");
+    expect_rejection(
+        &for_any_node,
+        &["--node", "n1"],
+        EXIT_REJECTED,
+        "node n1 already exists",
+    );
+    let tampered_token = |tamper: &dyn Fn(&mut JoinToken)| {
         let mut token = valid.parse::<JoinToken>().expect("a token");
-        tampered_token(&mut token);
+        tamper(&mut token);
         token.to_text().expose().to_owned()
     };
     let other_fleet = tampered_token(&|token| {
         token.fleet = hafleet_model::FleetName::new("other").expect("a name");
     });
-    expect_rejection(&other_fleet, &[], 3, "another fleet");
-    let other_ca = tampered_token(&|token| token.root_ca_digest = hafleet_model::Digest::of(b"other"));
-    expect_rejection(&other_ca, &[], 3, "another CA");
+    expect_rejection(&other_fleet, &[], EXIT_REJECTED, "another fleet");
+    let other_ca =
+        tampered_token(&|token| token.root_ca_digest = hafleet_model::Digest::of(b"other"));
+    expect_rejection(&other_ca, &[], EXIT_REJECTED, "another CA");
     let other_secret =
         tampered_token(&|token| token.secret = hafleet_model::secrets::Confidential::new("x"));
-    expect_rejection(&other_secret, &[], 3, "unknown token");
+    expect_rejection(&other_secret, &[], EXIT_REJECTED, "unknown token");
     let parse = |token: &str| token.parse::<JoinToken>().expect("a token");
     wait_until("the token has expired", FLEET_TIMEOUT, || {
         jiff::Timestamp::now() > parse(&expired).expires_at
     });
-    expect_rejection(&expired, &[], 3, "the token expired at");
+    expect_rejection(&expired, &[], EXIT_REJECTED, "the token expired at");
     let id = parse(&for_any_node).id;
     fleet
         .client_for(3)
         .run(&["pki", "token", "remove", &id])
         .expect_code(0);
-    expect_rejection(&for_any_node, &["--node", "n4"], 3, "unknown token");
+    expect_rejection(
+        &for_any_node,
+        &["--node", "n4"],
+        EXIT_REJECTED,
+        "unknown token",
+    );
     let removed_again = fleet.client_for(3).run(&["pki", "token", "remove", &id]);
-    removed_again.expect_failure(1, &[&id]);
+    removed_again.expect_failure(EXIT_FAILED, &[&id]);
 
     // Repeated failures rate-limit the source address, even for a valid token. That token still works afterwards.
     wait_until("the source is rate-limited", FLEET_TIMEOUT, || {
@@ -285,26 +305,28 @@ fn invalid_tokens_are_rejected_with_a_reason() {
             &identity_dir(&fleet, "rejected"),
             &[],
         );
-        assert!(matches!(rejected.code, Some(1 | 3)), "{rejected}");
+        assert!(
+            matches!(rejected.code, Some(EXIT_FAILED | EXIT_REJECTED)),
+            "{rejected}"
+        );
         rejected
             .stderr
             .contains("too many invalid tokens from 10.77.0.14")
     });
     let rejected = join(&fleet, &valid, &identity_dir(&fleet, "rejected"), &[]);
-    rejected.expect_failure(1, &["10 per minute", "retry"]);
+    rejected.expect_failure(EXIT_FAILED, &["10 per minute", "retry"]);
     wait_until("the rate limit has expired", FLEET_TIMEOUT, || {
         let joined = join(&fleet, &valid, &identity_dir(&fleet, "n4"), &[]);
-        joined.code == Some(0) || {
-            assert!(
-                joined.stderr.contains("too many invalid tokens"),
-                "{joined}"
-            );
-            false
-        }
+        let has_joined = joined.code == Some(0);
+        assert!(
+            has_joined || joined.stderr.contains("too many invalid tokens"),
+            "{joined}"
+        );
+        has_joined
     });
     for role in ["viewer", "operator"] {
         fleet.ca().issue_user(role, role);
         let rejected = fleet.client_as(role, &[3]).run(&["pki", "token", "create"]);
-        rejected.expect_failure(3, &["admin"]);
+        rejected.expect_failure(EXIT_REJECTED, &["admin"]);
     }
 }

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use hafleet_tests::aws::{ACCESS_KEY_ID, AwsFault, REGION};
 
-use super::{UpdateFixture, WEB_GROUP_ARGS, listen};
+use super::{EXIT_INVALID, EXIT_REJECTED, UpdateFixture, WEB_GROUP_ARGS, listen};
 
 /// Returns an update command with no AWS credentials in its environment.
 fn command_without_credentials(fixture: &UpdateFixture, arguments: &[&str]) -> Command {
@@ -68,7 +68,7 @@ fn honours_group_region_key_and_format_options() {
 
     fixture
         .run(command_without_credentials(&fixture, &WEB_GROUP_ARGS))
-        .expect_failure(3, &["denied access", "nothing was changed"]);
+        .expect_failure(EXIT_REJECTED, &["denied access", "nothing was changed"]);
 }
 
 #[test]
@@ -96,7 +96,7 @@ fn queries_all_regions_by_default() {
     // If listing regions is denied, the command falls back to the region of the EC2 instance that it runs on. This
     // machine is not an instance, so the command fails.
     fixture.cloud.proxy().set_fault(AwsFault::RegionsDenied);
-    update(&[]).expect_failure(2, &["AWS_REGION"]);
+    update(&[]).expect_failure(EXIT_INVALID, &["AWS_REGION"]);
     fixture.expect_served(&[&local_instance]);
 }
 
@@ -117,7 +117,10 @@ fn region_that_supplied_servers_is_never_skipped() {
     update(&[]).expect_code(0);
     for fault in [AwsFault::RegionsDenied, AwsFault::AsiaDenied] {
         fixture.cloud.proxy().set_fault(fault);
-        update(&[]).expect_failure(3, &["ap-south-1", "nothing was changed", "--region"]);
+        update(&[]).expect_failure(
+            EXIT_REJECTED,
+            &["ap-south-1", "nothing was changed", "--region"],
+        );
         fixture.expect_served(&[&local_instance, &remote_instance]);
     }
     // After an update with `--region`, `ap-south-1` supplies no servers any more, so later updates may skip it.
@@ -199,7 +202,10 @@ fn uses_the_standard_aws_credential_and_region_chain() {
             .env("AWS_PROFILE", name);
         fixture.run(command)
     };
-    as_profile("person").expect_failure(3, &["aws login", "export-credentials --profile"]);
+    as_profile("person").expect_failure(
+        EXIT_REJECTED,
+        &["aws login", "export-credentials --profile"],
+    );
     as_profile("process").expect_code(0);
 
     let mut in_container = command();

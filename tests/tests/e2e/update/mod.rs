@@ -21,6 +21,11 @@ use hafleet_tests::scratch::ScratchDir;
 use hafleet_tests::{wait_for, wait_until};
 use rustix::process::Signal;
 
+const EXIT_FAILED: i32 = 1;
+const EXIT_INVALID: i32 = 2;
+const EXIT_REJECTED: i32 = 3;
+const EXIT_UNAVAILABLE: i32 = 4;
+
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The arguments that select the instances of the security group `web`.
@@ -228,10 +233,18 @@ fn failed_update_changes_nothing() {
 
     fixture.cloud.launch_instance(&web_group, &[]);
     for (fault, code, message) in [
-        (AwsFault::Down, 4, "is unreachable"),
-        (AwsFault::Throttled, 4, "RequestLimitExceeded"),
-        (AwsFault::Denied, 3, "UnauthorizedOperation"),
-        (AwsFault::CaptivePortal, 1, "returned an invalid response"),
+        (AwsFault::Down, EXIT_UNAVAILABLE, "is unreachable"),
+        (
+            AwsFault::Throttled,
+            EXIT_UNAVAILABLE,
+            "RequestLimitExceeded",
+        ),
+        (AwsFault::Denied, EXIT_REJECTED, "UnauthorizedOperation"),
+        (
+            AwsFault::CaptivePortal,
+            EXIT_FAILED,
+            "returned an invalid response",
+        ),
     ] {
         fixture.cloud.proxy().set_fault(fault);
         fixture.expect_failure(&WEB_GROUP_ARGS, code, &[message]);
@@ -240,35 +253,35 @@ fn failed_update_changes_nothing() {
     fixture.cloud.proxy().set_fault(AwsFault::Hang);
     fixture.expect_failure(
         &["--security-group", "web", "--timeout", "1s"],
-        4,
+        EXIT_UNAVAILABLE,
         &["--timeout"],
     );
     expect_unchanged();
     fixture.cloud.clear_fault();
 
     let empty_group = ["--security-group", "nobody"];
-    fixture.expect_failure(&empty_group, 3, &["nobody", "--allow-empty"]);
+    fixture.expect_failure(&empty_group, EXIT_REJECTED, &["nobody", "--allow-empty"]);
     expect_unchanged();
     fixture.expect_failure(
         &["--security-group", "web", "nobody"],
-        3,
+        EXIT_REJECTED,
         &["no running instance was found in nobody"],
     );
     expect_unchanged();
 
-    fixture.write_template(&["nonsense of a line"]);
+    fixture.write_template(&["unknown_keyword on"]);
     fixture.expect_failure(
         &WEB_GROUP_ARGS,
-        2,
+        EXIT_INVALID,
         &[
             "HAProxy refuses",
             "haproxy.cfg:9",
-            "line 9 would be: nonsense of a line",
+            "line 9 would be: unknown_keyword on",
         ],
     );
     expect_unchanged();
     fixture.write_template(&["{{ instance.id }}"]);
-    fixture.expect_failure(&WEB_GROUP_ARGS, 2, &["haproxy.j2:9"]);
+    fixture.expect_failure(&WEB_GROUP_ARGS, EXIT_INVALID, &["haproxy.j2:9"]);
     expect_unchanged();
     assert_eq!(
         fixture.files(),
@@ -294,7 +307,7 @@ defaults
     timeout server 5s
 frontend web
     bind unix@{}
-    ## who is there
+    ## a template comment
     % for instance in instances['web']:
     http-request return status 200 content-type text/plain string \"ids: ${{ instance.id }}\"
     % endfor
@@ -311,7 +324,7 @@ backend servers
     // The instance has only just been launched, so `--delay` excludes it.
     fixture
         .update(&[&base_args[..], &["--delay", "3600"]].concat())
-        .expect_failure(3, &["no running instance"]);
+        .expect_failure(EXIT_REJECTED, &["no running instance"]);
     wait_for("the instance is two seconds old", WAIT_TIMEOUT, || {
         let result = fixture.update(&[&base_args[..], &["--delay", "2", "--sleep", "0"]].concat());
         match result.code {
@@ -327,10 +340,14 @@ backend servers
     assert!(fixture.config().contains(&server), "{}", fixture.config());
 
     fs::write(fixture.path("haproxy.j2"), "global\n<% import os %>\n").unwrap();
-    fixture.expect_failure(&base_args, 2, &["haproxy.j2:2", "Python is not run"]);
+    fixture.expect_failure(
+        &base_args,
+        EXIT_INVALID,
+        &["haproxy.j2:2", "Python is not run"],
+    );
     fixture.expect_failure(
         &["--security-group", "web", "--eip", "192.0.2.1"],
-        2,
+        EXIT_INVALID,
         &["Elastic IPs"],
     );
 }

@@ -17,7 +17,12 @@ use hafleet_tests::systemd::Systemd;
 use hafleet_tests::{wait_for, wait_until};
 use rustix::process::Signal;
 
-use super::{UpdateFixture, WAIT_TIMEOUT, WEB_GROUP_ARGS, listen, request_ids};
+use super::{
+    EXIT_FAILED, EXIT_REJECTED, UpdateFixture, WAIT_TIMEOUT, WEB_GROUP_ARGS, listen, request_ids,
+};
+
+const FILE_UID: u32 = 61_990;
+const FILE_GID: u32 = 61_991;
 
 #[test]
 fn failed_reload_is_retried() {
@@ -40,7 +45,11 @@ fn failed_reload_is_retried() {
     let occupied_address = port_holder.local_addr().unwrap();
     fixture.write_template(&[&bind(address), &bind(occupied_address)]);
     for _ in 0..2 {
-        fixture.expect_failure(&WEB_GROUP_ARGS, 1, &["the next update tries again"]);
+        fixture.expect_failure(
+            &WEB_GROUP_ARGS,
+            EXIT_FAILED,
+            &["the next update tries again"],
+        );
         assert!(
             fixture.config().contains(&bind(occupied_address)),
             "the configuration is written"
@@ -111,7 +120,7 @@ fn master_is_reloaded_and_foreground_process_is_left_alone() {
     let before = fixture.config();
     fixture.expect_failure(
         &WEB_GROUP_ARGS,
-        3,
+        EXIT_REJECTED,
         &["in the foreground", "-W", "--servicename"],
     );
     assert_eq!(fixture.config(), before, "nothing was written");
@@ -143,7 +152,11 @@ fn master_is_reloaded_and_foreground_process_is_left_alone() {
     fixture.write_template(&[&bind]);
     fixture.update(&WEB_GROUP_ARGS).expect_code(0);
     fixture.write_template(&[&bind, &occupied_bind]);
-    fixture.expect_failure(&WEB_GROUP_ARGS, 1, &["the next update tries again"]);
+    fixture.expect_failure(
+        &WEB_GROUP_ARGS,
+        EXIT_FAILED,
+        &["the next update tries again"],
+    );
     request_ids(TcpStream::connect(address).unwrap()).unwrap();
     drop(port_holder);
     let result = fixture.update(&WEB_GROUP_ARGS).expect_code(0);
@@ -161,7 +174,7 @@ fn master_is_reloaded_and_foreground_process_is_left_alone() {
     command.args(arguments.into_iter().map(replace_config_path));
     fixture
         .run(command)
-        .expect_failure(3, &["haproxy.cfg", "other.cfg", "--output"]);
+        .expect_failure(EXIT_REJECTED, &["haproxy.cfg", "other.cfg", "--output"]);
     assert!(!other_config.exists());
 }
 
@@ -171,7 +184,7 @@ fn preserves_ownership_and_bind_mounts() {
     let (fixture, web, instance) = UpdateFixture::with_instance();
     fixture.update(&WEB_GROUP_ARGS).expect_code(0);
     let config = fixture.path("haproxy.cfg");
-    chown(&config, Some(61_990), Some(61_991)).unwrap();
+    chown(&config, Some(FILE_UID), Some(FILE_GID)).unwrap();
     let owner = || {
         let metadata = fs::metadata(&config).unwrap();
         (metadata.uid(), metadata.gid())
@@ -179,7 +192,7 @@ fn preserves_ownership_and_bind_mounts() {
     let second_instance = fixture.cloud.launch_instance(&web, &[]);
     fixture.update(&WEB_GROUP_ARGS).expect_code(0);
     fixture.expect_served(&[&instance, &second_instance]);
-    assert_eq!(owner(), (61_990, 61_991));
+    assert_eq!(owner(), (FILE_UID, FILE_GID));
 
     // A bind-mounted file, as in a container, cannot be replaced by a rename.
     let third_instance = fixture.cloud.launch_instance(&web, &[]);
@@ -200,7 +213,7 @@ fn preserves_ownership_and_bind_mounts() {
     fixture.expect_served(&[&instance, &second_instance, &third_instance]);
     assert_eq!(
         (owner(), fs::metadata(&config).unwrap().ino()),
-        ((61_990, 61_991), inode)
+        ((FILE_UID, FILE_GID), inode)
     );
 }
 
@@ -226,7 +239,10 @@ fn systemd_service_is_reloaded_through_systemd() {
         )
     };
     write("etc/haproxy/haproxy.cfg", &template(0));
-    write("units/haproxy.service", &fs::read_to_string(debian_unit).unwrap());
+    write(
+        "units/haproxy.service",
+        &fs::read_to_string(debian_unit).unwrap(),
+    );
     // The test machine has no log socket.
     write(
         "units/haproxy.service.d/log.conf",
@@ -269,7 +285,7 @@ fn systemd_service_is_reloaded_through_systemd() {
     }
     assert_eq!(systemd.property("haproxy.service", "NRestarts"), "0");
     let (code, printed) = update(3, &["--servicename", "nothing"]);
-    assert_eq!(code, Some(3), "{printed}");
+    assert_eq!(code, Some(EXIT_REJECTED), "{printed}");
     assert!(printed.contains("knows no service nothing"), "{printed}");
     assert_eq!(served().unwrap(), ["2"]);
 }
