@@ -9,6 +9,10 @@ use hafleet_tests::host::{hafleet_binary, python, repository_root};
 use hafleet_tests::scratch::ScratchDir;
 use hafleet_tests::{CliClient, Namespace, wait_until};
 
+use crate::{EXIT_FAILED, EXIT_INVALID};
+
+const NOBODY_ID: u32 = 65534;
+
 fn start(arguments: &[&str]) -> Demo {
     Demo::start(&hafleet_binary(), ScratchDir::new(), arguments, |_| {})
 }
@@ -18,12 +22,15 @@ fn start(arguments: &[&str]) -> Demo {
 fn demo_serves_and_exits_after_its_duration() {
     let mut demo = start(&["--for", "10s"]);
     demo.wait_ready();
-    [11, 12, 13]
-        .into_iter()
-        .for_each(|node| demo.assert_serves(node));
+    for last_octet in [11, 12, 13] {
+        demo.assert_serves(last_octet);
+    }
     let output = demo.output();
     for expected in ["127.0.0.11:8080", "HAFLEET_ENDPOINT", "HAFLEET_IDENTITY"] {
-        assert!(output.contains(expected), "{expected} is missing in {output}");
+        assert!(
+            output.contains(expected),
+            "{expected} is missing in {output}"
+        );
     }
     // The dashboard link signs the browser in and redirects to the overview.
     let link = output
@@ -51,9 +58,9 @@ fn demo_serves_and_exits_after_its_duration() {
 fn two_node_demo_exits_on_interrupt() {
     let mut demo = start(&["--nodes", "2"]);
     demo.wait_ready();
-    [11, 12]
-        .into_iter()
-        .for_each(|node| demo.assert_serves(node));
+    for last_octet in [11, 12] {
+        demo.assert_serves(last_octet);
+    }
     demo.interrupt();
     demo.wait_exit();
     demo.assert_no_leftovers();
@@ -67,7 +74,7 @@ fn demo_runs_without_root() {
     fs::copy(hafleet_binary(), &program).expect("a world-executable copy");
     for directory in ["demo", "home", "tmp", "run", "here"] {
         let path = scratch.directory(directory);
-        std::os::unix::fs::chown(&path, Some(65534), Some(65534)).expect("chown to nobody");
+        std::os::unix::fs::chown(&path, Some(NOBODY_ID), Some(NOBODY_ID)).expect("chown to nobody");
     }
     use std::os::unix::fs::PermissionsExt as _;
     fs::set_permissions(scratch.path(), fs::Permissions::from_mode(0o755))
@@ -75,15 +82,15 @@ fn demo_runs_without_root() {
     let as_nobody = |command: &mut Command| {
         use std::os::unix::process::CommandExt as _;
         command
-            .uid(65534)
-            .gid(65534)
+            .uid(NOBODY_ID)
+            .gid(NOBODY_ID)
             .env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
     };
     let mut demo = Demo::start(&program, scratch, &["--for", "5s"], as_nobody);
     demo.wait_ready();
-    [11, 12, 13]
-        .into_iter()
-        .for_each(|node| demo.assert_serves(node));
+    for last_octet in [11, 12, 13] {
+        demo.assert_serves(last_octet);
+    }
     demo.wait_exit();
     demo.assert_no_leftovers();
 }
@@ -103,12 +110,11 @@ fn demo_reports_why_it_cannot_start() {
     let dir = scratch.directory("second").display().to_string();
     let second = client
         .run(&["demo", "--nodes", "1", "--dir", &dir, "--for", "1s"])
-        .expect_code(1);
+        .expect_code(EXIT_FAILED);
     second.expect_stderr(&["127.0.0.11"]);
     first.assert_serves(11);
 
-    // A running demo's directory is rejected even where the addresses are free, as on another machine that shares the
-    // directory.
+    // A running demo's directory is rejected even if the addresses are free, as on another machine that shares it.
     let other_namespace = Namespace::new("elsewhere");
     let other_client = CliClient {
         namespace: Some(&other_namespace),
@@ -118,7 +124,7 @@ fn demo_reports_why_it_cannot_start() {
     let second = other_client.run(&["demo", "--dir", &used_dir, "--for", "1s"]);
     let running = format!("process {}", first.pid());
     second
-        .expect_code(1)
+        .expect_code(EXIT_FAILED)
         .expect_stderr(&[&used_dir, &running, "127.0.0.11"]);
     let status = first.client("127.0.0.11:7440").status();
     assert!(
@@ -129,7 +135,10 @@ fn demo_reports_why_it_cannot_start() {
     let without_haproxy = client.run_with(&["demo", "--dir", &dir, "--for", "1s"], |command| {
         command.env("PATH", "/nowhere");
     });
-    assert!(matches!(without_haproxy.code, Some(1 | 2)), "{without_haproxy}");
+    assert!(
+        matches!(without_haproxy.code, Some(EXIT_FAILED | EXIT_INVALID)),
+        "{without_haproxy}"
+    );
     without_haproxy.expect_stderr(&["haproxy"]);
     first.interrupt();
     first.wait_exit();

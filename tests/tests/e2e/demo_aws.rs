@@ -1,5 +1,4 @@
-//! `make demo-aws` prints shell commands in steps. These steps must work, and the user's AWS configuration must have no
-//! effect.
+//! The shell steps that `make demo-aws` prints must work, and the user's AWS configuration must have no effect.
 
 use std::io::ErrorKind;
 use std::net::TcpListener;
@@ -114,10 +113,11 @@ fn printed_commands_work_and_reach_only_the_emulator() {
         state: files.file("shell-state", ""),
     };
     let all_addresses = ["127.0.0.11", "127.0.0.12", "127.0.0.13"];
-    // Returns the nodes that survive `step`. A step that kills a node mentions that node's address in its shell
-    // comment.
+    // Returns the nodes that survive `step`, whose shell comment names the address of the node that it kills.
     let survivors = |step: &str| -> Vec<_> {
-        let survivors = all_addresses.into_iter().filter(|address| !step.contains(address));
+        let survivors = all_addresses
+            .into_iter()
+            .filter(|address| !step.contains(address));
         survivors.collect()
     };
 
@@ -126,12 +126,12 @@ fn printed_commands_work_and_reach_only_the_emulator() {
 
     let launched = terminal.run_until_sleep(launch);
     let instance_id = launched.lines().next().unwrap();
-    // The step sends two requests to each of the three nodes. In each pair, one response must come from the new
-    // instance.
+    // The step sends two requests to each of the three nodes. The new instance must serve one of each pair.
     terminal.wait_for_output(launch, |output| {
         let responses: Vec<_> = output.lines().collect();
         let mut per_node = responses.chunks(2);
-        responses.len() == 6 && per_node.all(|pair| pair.iter().any(|body| body.contains(instance_id)))
+        responses.len() == 6
+            && per_node.all(|pair| pair.iter().any(|body| body.contains(instance_id)))
     });
 
     terminal.run_until_sleep(terminate);
@@ -150,14 +150,17 @@ fn printed_commands_work_and_reach_only_the_emulator() {
     terminal.run_until_sleep(kill_leader);
     assert_eq!(survivors(kill_leader).len(), 2);
     terminal.wait_for_dns_addresses(kill_leader, &survivors(kill_leader));
-    let nodes = terminal.run(kill_leader.lines().nth_back(1).unwrap());
+    let list_nodes = kill_leader.lines().nth_back(1).unwrap();
+    let nodes = terminal.run(list_nodes);
     assert!(nodes.contains("lb3"), "{nodes}");
     for address in survivors(kill_leader) {
-        demo.assert_serves(address.rsplit('.').next().unwrap().parse().unwrap());
+        let last_octet = address.rsplit('.').next().unwrap();
+        demo.assert_serves(last_octet.parse().unwrap());
     }
 
     demo.interrupt();
     demo.wait_exit();
     demo.assert_no_leftovers();
-    assert_eq!(decoy.accept().unwrap_err().kind(), ErrorKind::WouldBlock);
+    let no_connection = decoy.accept().expect_err("the decoy received a connection");
+    assert_eq!(no_connection.kind(), ErrorKind::WouldBlock);
 }

@@ -16,6 +16,8 @@ use hafleet_tests::{Fleet, Namespace, short_or_full};
 
 /// The HTTP/2 client connection preface, including an empty SETTINGS frame (RFC 9113 section 3.4).
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+const TLS_HANDSHAKE_RECORD_TYPE: u8 = 0x16;
+const FLOOD_CONNECTIONS_PER_SECOND: u32 = 1_000;
 const MAX_RESIDENT_MEMORY_KB: u64 = 400_000;
 
 /// The splitmix64 pseudo-random number generator.
@@ -77,14 +79,13 @@ impl AttackState<'_> {
         }
     }
 
-    /// Holds up to 300 connections open by sending one byte on each in every iteration, so that no handshake ever
-    /// completes.
+    /// Holds up to 300 connections open by repeatedly sending one byte on each, without completing a handshake.
     fn hold_slow_connections(&self) {
         let mut streams = Vec::new();
         while self.next_attempt() {
             streams.extend(self.connect());
             for stream in &mut streams {
-                let _ = stream.write(b"\x16");
+                let _ = stream.write(&[TLS_HANDSHAKE_RECORD_TYPE]);
             }
             if streams.len() >= 300 {
                 streams.drain(..100);
@@ -143,9 +144,16 @@ impl Invariants {
             let status = fleet.status_of(number).expect("the agent responds");
             let leader = fleet.node(self.leader).id();
             let reported_leader = status.leadership.expect("a leadership").leader;
-            assert_eq!(reported_leader, leader, "the leader according to node {number}");
+            assert_eq!(
+                reported_leader, leader,
+                "the leader according to node {number}"
+            );
             for node in &status.nodes {
-                assert_eq!(node.liveness(), Liveness::Live, "node {number} reports {node:?}");
+                assert_eq!(
+                    node.liveness(),
+                    Liveness::Live,
+                    "node {number} reports {node:?}"
+                );
             }
         }
         for pid in &self.agent_pids {
@@ -191,7 +199,9 @@ fn random_bytes_do_not_disrupt_the_fleet() {
     std::thread::scope(|scope| {
         scope.spawn(|| attackers[0].run(|| attack.send_raw_bytes(1)));
         scope.spawn(|| attackers[1].run(|| attack.hold_slow_connections()));
-        scope.spawn(|| send_with_foreign_certificate(&fleet, &attackers[2], &foreign_identity, &attack));
+        scope.spawn(|| {
+            send_with_foreign_certificate(&fleet, &attackers[2], &foreign_identity, &attack);
+        });
         scope.spawn(|| {
             let node = fleet.node(3);
             let client = RawPeer::new(node, &node.settings().identity_dir);
@@ -237,7 +247,11 @@ fn apply_stays_fast_during_a_connection_flood() {
     let (fleet, _) = Fleet::start_serving();
     let invariants = Invariants::new(&fleet);
     let attacker = fleet.add_external_host(0);
-    let flood = Flood::start(&attacker, agent_address(&fleet, invariants.leader), 1_000);
+    let flood = Flood::start(
+        &attacker,
+        agent_address(&fleet, invariants.leader),
+        FLOOD_CONNECTIONS_PER_SECOND,
+    );
     hafleet_tests::wait_until("the flood is under way", Duration::from_secs(20), || {
         flood.connections() > 1_000
     });

@@ -1,5 +1,4 @@
-//! Tests the systemd units and scripts in `deploy/`, and `scripts/install-missing`. Stubs replace the programs that the
-//! scripts call.
+//! The systemd units and scripts in `deploy/`, and `scripts/install-missing`. Stubs replace the programs they call.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader};
@@ -49,8 +48,7 @@ impl Stubs {
         command.output().expect("sh runs")
     }
 
-    /// Returns the file in which a script records that it drained the node, so that it later reverts only its own
-    /// drain.
+    /// Returns the file in which a script records its drain, so that it never reverts an operator's drain.
     fn marker_path(&self) -> PathBuf {
         self.scratch.path().join("state/drained")
     }
@@ -90,8 +88,7 @@ const HOOK_ENV: Environment<'_> = &[
 ];
 
 /// Returns a `curl` stub for the metadata service of an Auto Scaling instance. `states` holds shell `case` arms that
-/// map the number of each poll (1, 2, ...) to the lifecycle state that it returns. `exit 22` is how curl reports an
-/// HTTP error.
+/// map each poll's number (1, 2, ...) to a lifecycle state. `exit 22` is how curl reports an HTTP error.
 fn metadata_stub(states: &str) -> String {
     format!(
         r#"
@@ -102,8 +99,8 @@ case $url in
     */placement/region) echo eu-central-1; exit ;;
     */spot/instance-action) exit 22 ;;
 esac
-echo . >> "$here/asked"
-case $(wc -l < "$here/asked") in
+echo . >> "$here/polls"
+case $(wc -l < "$here/polls") in
 {states}esac
 "#
     )
@@ -203,7 +200,7 @@ fn instance_is_drained_while_in_standby() {
     // This stub fails only its first call, the drain. The test then restarts the script, as its systemd unit would.
     stubs.add(
         "hafleet",
-        "echo . >> \"$here/told\"; [ \"$(wc -l < \"$here/told\")\" -ge 2 ]\n",
+        "echo . >> \"$here/attempts\"; [ \"$(wc -l < \"$here/attempts\")\" -ge 2 ]\n",
     );
     assert_exit_code(&stubs.run("aws/lifecycle-hook", &[], HOOK_ENV), 1);
     assert!(stubs.marker_path().exists());
@@ -315,8 +312,7 @@ fn manual_drain_survives_a_reboot() {
     assert_exit_code(&stubs.run("systemd/hafleet-drain", &["start"], NODE_ENV), 0);
     assert_eq!(stubs.take_calls(), [LIST_OVERRIDES_CALL]);
 
-    // If the fleet is unreachable, the script cannot tell whether an operator has drained the node, so it fails without
-    // draining.
+    // If the fleet is unreachable, the script cannot check for an operator's drain, so it fails without draining.
     stubs.add("hafleet", "exit 4\n");
     assert_exit_code(&stubs.run("systemd/hafleet-drain", &["stop"], NODE_ENV), 2);
     assert!(!stubs.marker_path().exists());

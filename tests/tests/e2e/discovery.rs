@@ -1,5 +1,4 @@
-//! Service discovery: servers are added and removed without a reload, and a failed source or leader never removes a
-//! server.
+//! Service discovery: servers are added and removed without a reload, and a failed source or leader removes none.
 
 use hafleet_api::v1;
 use hafleet_tests::backend::BackendServer;
@@ -9,6 +8,8 @@ use hafleet_tests::process::Process;
 use hafleet_tests::server_list::ServerListFile;
 use hafleet_tests::terminal::Terminal;
 use hafleet_tests::{Fleet, wait_for};
+
+use crate::{ANSWER_NO, EXIT_FAILED, EXIT_INVALID, EXIT_REFUSED};
 
 fn addresses(servers: &[BackendServer]) -> impl Iterator<Item = std::net::SocketAddr> {
     servers.iter().map(BackendServer::address)
@@ -32,8 +33,7 @@ fn haproxies(fleet: &Fleet) -> Vec<Process> {
         .collect()
 }
 
-/// Waits until all nodes have the endpoints revision that `expected_revision` returns. It is called again on every
-/// poll.
+/// Waits until all nodes have the endpoints revision that `expected_revision` returns at the time of the poll.
 #[track_caller]
 fn wait_for_endpoints_revision(fleet: &Fleet, expected_revision: impl Fn() -> String) {
     wait_for("all nodes have the same revision", FLEET_TIMEOUT, || {
@@ -56,6 +56,13 @@ fn start_load(fleet: &Fleet) -> Load {
     Load::start(fleet.outside(), LoadPlan { targets, rate: 150 })
 }
 
+fn has_failing_source(sources: &v1::ListSourcesResponse) -> bool {
+    sources
+        .sources
+        .iter()
+        .any(|source| !source.error.is_empty())
+}
+
 fn app_backend(sources: &v1::ListSourcesResponse) -> v1::BackendStatus {
     let app = sources.backends.iter().find(|item| item.backend == "app");
     app.cloned().unwrap_or_default()
@@ -71,12 +78,15 @@ fn discovered_server_reaches_all_nodes_without_a_reload() {
     list.write(addresses(&servers));
     fleet.wait_routes_to(&fleet.node_numbers(), &servers);
 
-    // Removing two of six servers stays below `max_shrink`, the threshold above which a removal is held for
-    // confirmation.
+    // Removing two of six servers stays below `max_shrink`, above which a removal is held for confirmation.
     list.write(addresses(&servers).skip(2));
     fleet.wait_routes_to(&fleet.node_numbers(), &servers[2..]);
     load.stop_expecting_no_errors();
-    assert_eq!(haproxies(&fleet), processes_before, "HAProxy must not reload");
+    assert_eq!(
+        haproxies(&fleet),
+        processes_before,
+        "HAProxy must not reload"
+    );
 
     // The status shows that all nodes have applied the endpoints, and `render` and `plan` agree with it.
     wait_for(
@@ -125,8 +135,7 @@ fn loopback_server_needs_opt_in_unless_already_present() {
     fleet.apply(1, &opt_in_spec);
     servers.push(local_server);
     fleet.wait_routes_to(&[1], &servers);
-    // Dropping the opt-in simulates a fleet that had the server before the opt-in was required. The server stays, with
-    // a warning.
+    // This simulates a fleet that had the server before the opt-in was required. The server stays, with a warning.
     fleet.apply(1, &default_spec);
     for command in [&["status"][..], &["check", "security"]] {
         wait_for("the retained server is reported", FLEET_TIMEOUT, || {
@@ -185,12 +194,7 @@ fn failing_source_removes_no_servers() {
     let follower = fleet.follower();
     let revision_before = fleet.endpoints_revision(follower);
     list.remove();
-    let sources = fleet.wait_sources(follower, "the error is reported", |sources| {
-        sources
-            .sources
-            .iter()
-            .any(|source| !source.error.is_empty())
-    });
+    let sources = fleet.wait_sources(follower, "the error is reported", has_failing_source);
     let source = &sources.sources[0];
     assert!(source.failing_since.is_some(), "{sources:#?}");
     assert_eq!((source.found, app_backend(&sources).servers), (4, 4));
@@ -206,12 +210,11 @@ fn failing_source_removes_no_servers() {
     let leader = fleet.wait_leader();
     fleet.kill_agent(leader);
     let new_leader = fleet.wait_leader();
-    fleet.wait_sources(new_leader, "the new leader has polled the source", |sources| {
-        sources
-            .sources
-            .iter()
-            .any(|source| !source.error.is_empty())
-    });
+    fleet.wait_sources(
+        new_leader,
+        "the new leader has polled the source",
+        has_failing_source,
+    );
     for number in fleet.node_numbers() {
         fleet.assert_routes_to(number, &servers);
     }
@@ -258,14 +261,14 @@ fn mass_removal_is_held_until_approved() {
     assert_ne!(denied.code, Some(0), "{denied}");
     denied.expect_stderr(&["operator"]);
     let unknown = fleet.client().run(&["sources", "confirm", "nobody"]);
-    unknown.expect_failure(2, &["nobody", "app"]);
+    unknown.expect_failure(EXIT_INVALID, &["nobody", "app"]);
 
     fleet.ca().issue_user("olaf", "operator");
     let operator = fleet.client_as("olaf", &[follower]);
     let prompt = "clients will lose 3 of the 4 servers of app: s8102, s8103, s8104";
     assert_eq!(
-        Terminal::run_with_confirmation(&operator, &confirm_args, prompt, "n\n"),
-        Some(3)
+        Terminal::run_with_confirmation(&operator, &confirm_args, prompt, ANSWER_NO),
+        Some(EXIT_REFUSED)
     );
     // If a fourth removal is held while the prompt for three is open, confirming the prompt fails.
     let wait_for_held = |count: usize| {
@@ -275,13 +278,14 @@ fn mass_removal_is_held_until_approved() {
                 .is_some_and(|held| held.going.len() == count)
         });
     };
-    let mut terminal = Terminal::start(&operator, 250, &confirm_args);
+    let columns = 250;
+    let mut terminal = Terminal::start(&operator, columns, &confirm_args);
     terminal.wait_for_text("[y/N]");
     list.write([]);
     wait_for_held(4);
     terminal.press("y\n");
     terminal.wait_for_text("the held removals have changed: 4 servers of app would now be removed");
-    assert_eq!(terminal.wait_exit().code(), Some(2));
+    assert_eq!(terminal.wait_exit().code(), Some(EXIT_INVALID));
     list.write(addresses(&servers[..1]));
     wait_for_held(3);
     let confirmed = operator.run(&confirm_args).expect_code(0);
@@ -337,12 +341,7 @@ fn restarted_agents_serve_stored_endpoints_while_the_source_is_down() {
         fleet.restart_agent(number);
     }
     fleet.wait_routes_to(&fleet.node_numbers(), &servers);
-    fleet.wait_sources(1, "the leader has polled the source", |sources| {
-        sources
-            .sources
-            .iter()
-            .any(|source| !source.error.is_empty())
-    });
+    fleet.wait_sources(1, "the leader has polled the source", has_failing_source);
     for number in fleet.node_numbers() {
         fleet.assert_routes_to(number, &servers);
     }
@@ -366,7 +365,10 @@ fn switching_to_a_new_source_is_hitless() {
     let (spec_without_servers, _) = source_spec
         .split_once("    sources:")
         .expect("the spec has sources");
-    fleet.apply(1, &format!("{spec_without_servers}    servers:\n{static_servers}"));
+    fleet.apply(
+        1,
+        &format!("{spec_without_servers}    servers:\n{static_servers}"),
+    );
     fleet.wait_routes_to(&fleet.node_numbers(), &servers[..2]);
 
     let load = start_load(&fleet);
@@ -389,7 +391,7 @@ fn switching_to_a_new_source_is_hitless() {
     let empty = fleet.scratch().file("empty.yaml", spec_without_servers);
     let empty = empty.to_str().expect("a UTF-8 path");
     let applied = fleet.client().run(&["apply", empty, "--wait", "20s"]);
-    let applied = applied.expect_code(1);
+    let applied = applied.expect_code(EXIT_FAILED);
     applied.expect_stderr(&["app has no server up", "The backend has no servers"]);
 }
 
@@ -397,8 +399,8 @@ fn switching_to_a_new_source_is_hitless() {
 #[ignore = "needs root"]
 fn removing_a_source_removes_its_servers() {
     let (fleet, list, _servers) = start_fleet(&[]);
-    fleet.apply_and_wait(1, &fleet.spec("listed"));
-    fleet.wait_served("listed");
+    fleet.apply_and_wait(1, &fleet.spec("static"));
+    fleet.wait_served("static");
     let sources = fleet.sources(1).expect("sources");
     assert!(sources.sources.is_empty(), "{sources:#?}");
     list.remove();

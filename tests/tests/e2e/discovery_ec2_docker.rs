@@ -70,13 +70,19 @@ fn instances_are_discovered_and_survive_an_ec2_outage() {
     let leader = fleet.wait_leader();
     fleet.kill_agent(leader);
     let new_leader = fleet.wait_leader();
-    fleet.wait_sources(new_leader, "the new leader has polled EC2", has_failing_source);
+    fleet.wait_sources(
+        new_leader,
+        "the new leader has polled EC2",
+        has_failing_source,
+    );
     for number in fleet.node_numbers() {
         fleet.assert_routes_to(number, &servers[1..]);
     }
     assert_eq!(fleet.endpoints_revision(new_leader), revision_before);
     cloud.clear_fault();
-    fleet.wait_sources(new_leader, "EC2 recovers", |sources| !has_failing_source(sources));
+    fleet.wait_sources(new_leader, "EC2 recovers", |sources| {
+        !has_failing_source(sources)
+    });
     assert_eq!(fleet.endpoints_revision(new_leader), revision_before);
 }
 
@@ -94,8 +100,7 @@ fn replacing_elb_instances_takes_effect_immediately() {
     };
     fleet.apply(1, &spec(&old_id, 8101));
     fleet.wait_routes_to(&fleet.node_numbers(), &[old_server]);
-    // The new spec replaces all servers at once. For an ordinary source, `shrink_confirm` would delay such a mass
-    // removal.
+    // The new spec replaces all servers. For an ordinary source, `shrink_confirm` would delay such a mass removal.
     let started = std::time::Instant::now();
     fleet.apply(1, &spec(&new_id, 8102));
     fleet.wait_routes_to(&fleet.node_numbers(), &[new_server]);
@@ -148,8 +153,7 @@ fn containers_serve_all_nodes_and_outlive_their_hosts_agent() {
     docker.run("s3", &["hafleet.backend=app"]);
     fleet.wait_routes_to_names(&fleet.node_numbers(), &["s1", "s2", "s3"]);
 
-    // After a leader change, the Docker node reports its containers again. The new leader keeps them as servers in the
-    // meantime.
+    // A new leader keeps the containers as servers until the Docker node has reported them again.
     let (leader, revision_before) = (fleet.wait_leader(), fleet.endpoints_revision(docker_node));
     fleet.kill_agent(leader);
     let new_leader = fleet.wait_leader();

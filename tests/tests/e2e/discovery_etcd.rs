@@ -1,5 +1,4 @@
-//! Discovery from a real etcd: of the servers of one backend, and of *services*, whose keys also define their routes
-//! and ports.
+//! Discovery from a real etcd: of one backend's servers, and of *services*, whose keys also define routes and ports.
 
 use std::net::TcpListener;
 
@@ -11,6 +10,13 @@ use hafleet_tests::deadline::wait_for;
 use hafleet_tests::etcd::Etcd;
 use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::server_list::spec_with_source;
+
+fn has_skipped_entry(sources: &v1::ListSourcesResponse) -> bool {
+    sources
+        .sources
+        .iter()
+        .any(|source| !source.left_out.is_empty())
+}
 
 fn start_etcd(fleet: &Fleet) -> Etcd<'_> {
     Etcd::start(fleet.outside(), fleet.outside_address(), fleet.scratch())
@@ -39,12 +45,7 @@ fn etcd_key_becomes_a_server_on_all_nodes() {
     etcd.delete(&key(&servers[0]));
     fleet.wait_routes_to(&fleet.node_numbers(), &servers[1..]);
     etcd.put("/hafleet/shop/backends/app/wrong", "nowhere");
-    let sources = fleet.wait_sources(1, "the invalid key is reported", |sources| {
-        sources
-            .sources
-            .iter()
-            .any(|source| !source.left_out.is_empty())
-    });
+    let sources = fleet.wait_sources(1, "the invalid key is reported", has_skipped_entry);
     assert!(
         sources.sources[0].left_out[0].what.contains("wrong"),
         "{sources:#?}"
@@ -133,7 +134,10 @@ fn services_are_routed_and_a_port_conflict_affects_only_that_port() {
     fleet.assert_routes_to(2, &servers[..1]);
 
     // Spec changes still reach all nodes during the conflict.
-    let next_revision = fleet.apply(1, &format!("{}# once more\n", services_spec(&etcd)));
+    let next_revision = fleet.apply(
+        1,
+        &format!("{}# forces a new revision\n", services_spec(&etcd)),
+    );
     assert_ne!(next_revision, revision);
     fleet.wait_converged(&next_revision);
     fleet.assert_routes_to(2, &servers[..1]);
@@ -159,7 +163,7 @@ fn service_certificate_is_stored_in_the_fleet() {
     };
     let default_pem_path = fleet
         .scratch()
-        .file("www.pem", &generate("own", "www.test").pem());
+        .file("www.pem", &generate("default", "www.test").pem());
     let default_pem_path = default_pem_path.display().to_string();
     let put = fleet
         .client()
@@ -205,12 +209,7 @@ fn service_certificate_is_stored_in_the_fleet() {
         "cert",
         "-----BEGIN CERTIFICATE-----\nnonsense\n-----END CERTIFICATE-----\n",
     );
-    let sources = fleet.wait_sources(1, "the invalid certificate is reported", |sources| {
-        sources
-            .sources
-            .iter()
-            .any(|source| !source.left_out.is_empty())
-    });
+    let sources = fleet.wait_sources(1, "the invalid certificate is reported", has_skipped_entry);
     assert!(
         sources.sources[0].left_out[0].what.contains("shop"),
         "{sources:#?}"

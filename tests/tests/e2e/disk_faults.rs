@@ -22,8 +22,7 @@ fn disk_failure_loses_neither_traffic_nor_writes() {
     ]);
 }
 
-/// All nodes keep serving. The fleet also keeps a leader, because the leader can publish DNS records and run discovery
-/// without a disk.
+/// All nodes keep serving. The fleet also keeps a leader, because DNS publication and discovery need no disk.
 #[test]
 #[ignore = "needs root"]
 fn fleet_keeps_a_leader_when_all_disks_fail() {
@@ -71,8 +70,7 @@ fn single_node_serves_but_rejects_writes_until_its_disk_is_repaired() {
     let rejected = fleet.client().apply(&fleet.spec("second"), &[]);
     assert_ne!(rejected.code, Some(0), "{rejected}");
     rejected.expect_stderr(&[&path, "Read-only file system", "repair "]);
-    // Unlike an apply, a drain skips HAProxy validation and reaches the store. That failed write closes the store for
-    // the second try.
+    // Unlike an apply, a drain skips HAProxy validation and reaches the store. The second drain finds the store closed.
     for _ in 0..2 {
         let drain = ["node", "drain", "n1", "-m", "a test", "--output", "json"];
         let rejected = fleet.client().run(&drain);
@@ -123,5 +121,5 @@ fn first_start_on_a_full_disk_completes_once_space_is_freed() {
     fleet.node(follower).start_agent();
     fleet.node(follower).wait_logged("No space left on device");
     disk::free_space(&data_dir);
-    fleet.apply_and_wait(fleet.wait_leader(), &fleet.spec("room"));
+    fleet.apply_and_wait(fleet.wait_leader(), &fleet.spec("space-freed"));
 }

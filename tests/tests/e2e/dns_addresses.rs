@@ -48,10 +48,12 @@ fn publishes_addresses_from_instance_metadata() {
     wait_values(&dns_fleet, "A", &["198.51.100.1", "198.51.100.2"]);
     wait_values(&dns_fleet, "AAAA", &["2001:db8::1"]);
     let (route53, zone) = (&dns_fleet.service.route53, &dns_fleet.service.zone_id);
-    assert_eq!(route53.addresses(zone, private_name), ["10.9.9.1", "10.9.9.2"]);
+    assert_eq!(
+        route53.addresses(zone, private_name),
+        ["10.9.9.1", "10.9.9.2"]
+    );
 
-    // A public address can change. The agent polls instance metadata only once per minute, so only `make test-long`
-    // checks this.
+    // A public address can change. The agent polls for it only once per minute, so only `make test-long` checks this.
     if is_long_run() {
         metadata.set_value(
             dns_fleet.fleet.node(2).address(),

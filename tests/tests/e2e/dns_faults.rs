@@ -8,12 +8,14 @@ use hafleet_tests::aws::ForwardingMode;
 use hafleet_tests::dns_fleet::{DNS_NAME, DNS_TIMEOUT, DnsFleet, LEASE_TTL, Route53Fixture, ZONE};
 use hafleet_tests::{is_long_run, repeat_for, short_or_full, wait_for};
 
+use crate::{CHECK_WARNING, NO_EXTRA_RECORD_FIELDS};
+
 const MINUTE: Duration = Duration::from_secs(60);
 
 #[test]
 #[ignore = "needs root"]
 fn write_of_a_paused_leader_is_fenced() {
-    let dns_fleet = DnsFleet::start("");
+    let dns_fleet = DnsFleet::start(NO_EXTRA_RECORD_FIELDS);
     let fleet = &dns_fleet.fleet;
     let (leader, follower) = (fleet.wait_leader(), fleet.follower());
     let (old_term, _) = dns_fleet.owner();
@@ -30,8 +32,7 @@ fn write_of_a_paused_leader_is_fenced() {
     // A long run keeps the leader suspended for a full minute.
     repeat_for(suspended_at, short_or_full(Duration::ZERO, MINUTE), || {});
 
-    // When the old leader resumes, its delayed write reaches Route53 and must be rejected, like any write that it sends
-    // next.
+    // When the old leader resumes, Route53 must reject its delayed write and any stale write that follows.
     dns_fleet.set_mode(leader, ForwardingMode::Forward);
     fleet.resume_agent(leader);
     dns_fleet.wait_batch_rejected(leader);
@@ -45,7 +46,7 @@ fn write_of_a_paused_leader_is_fenced() {
 #[test]
 #[ignore = "needs root"]
 fn majority_publishes_when_both_sides_reach_route53() {
-    let dns_fleet = DnsFleet::start("");
+    let dns_fleet = DnsFleet::start(NO_EXTRA_RECORD_FIELDS);
     let fleet = &dns_fleet.fleet;
     let leader = fleet.wait_leader();
     let (term, _) = dns_fleet.owner();
@@ -65,7 +66,7 @@ fn majority_publishes_when_both_sides_reach_route53() {
 #[test]
 #[ignore = "needs root"]
 fn partitioned_leader_does_not_reclaim_dns_from_its_successor() {
-    let dns_fleet = DnsFleet::start("");
+    let dns_fleet = DnsFleet::start(NO_EXTRA_RECORD_FIELDS);
     let fleet = &dns_fleet.fleet;
     let rounds = if is_long_run() { 4 } else { 1 };
     for _ in 0..rounds {
@@ -99,7 +100,8 @@ fn partitioned_leader_does_not_reclaim_dns_from_its_successor() {
             || {
                 let batches = dns_fleet.recorder().batches();
                 let mut later_batches = batches.iter().skip(batches_before);
-                let takeover = later_batches.find(|batch| batch.sender == old_leader_address && batch.is_applied);
+                let takeover = later_batches
+                    .find(|batch| batch.sender == old_leader_address && batch.is_applied);
                 assert!(takeover.is_none(), "{takeover:#?}");
             },
         );
@@ -117,7 +119,7 @@ fn partitioned_leader_does_not_reclaim_dns_from_its_successor() {
 #[test]
 #[ignore = "needs root"]
 fn minority_publishes_itself_when_only_it_reaches_route53() {
-    let dns_fleet = DnsFleet::start("");
+    let dns_fleet = DnsFleet::start(NO_EXTRA_RECORD_FIELDS);
     let fleet = &dns_fleet.fleet;
     let leader = fleet.wait_leader();
 
@@ -139,7 +141,7 @@ fn minority_publishes_itself_when_only_it_reaches_route53() {
 #[test]
 #[ignore = "needs root"]
 fn new_leader_publishes_changes_after_a_route53_outage() {
-    let dns_fleet = DnsFleet::start("");
+    let dns_fleet = DnsFleet::start(NO_EXTRA_RECORD_FIELDS);
     let fleet = &dns_fleet.fleet;
     let leader = fleet.wait_leader();
     let (term, _) = dns_fleet.owner();
@@ -149,7 +151,8 @@ fn new_leader_publishes_changes_after_a_route53_outage() {
     dns_fleet.kill_node(leader);
     let new_leader = fleet.wait_leader_among(&others);
     dns_fleet.wait_held_back(new_leader, "is unreachable");
-    assert_eq!(dns_fleet.owner().0, term, "nothing could be written");
+    let (term_during_outage, _) = dns_fleet.owner();
+    assert_eq!(term_during_outage, term, "nothing could be written");
 
     dns_fleet.service.route53.clear_fault();
     dns_fleet.wait_owner(&others, term);
@@ -201,8 +204,7 @@ const MAX_REMOVAL_TIME: Duration = Duration::from_secs(4);
 #[test]
 #[ignore = "needs root"]
 fn dead_node_is_removed_from_40_names_while_additions_fail() {
-    // Make additions fail: this Route53 rejects weighted record sets, and its health checks cannot reach private
-    // addresses.
+    // Make additions fail: Route53 rejects weighted record sets, and its health checks cannot reach private addresses.
     let service = Route53Fixture::start_with(&[("STRICT_R53_REFUSE", "Weight")]);
     let dns_fleet = DnsFleet::prepare("shop", 3, service);
     let fleet = &dns_fleet.fleet;
@@ -246,7 +248,7 @@ fn dead_node_is_removed_from_40_names_while_additions_fail() {
     wait_for("`check dns` warns", DNS_TIMEOUT, || {
         let check = fleet.client_for(fleet.wait_leader()).run(&["check", "dns"]);
         match check.code {
-            Some(1) => Ok(()),
+            Some(CHECK_WARNING) => Ok(()),
             _ => Err(check),
         }
     });

@@ -1,13 +1,11 @@
 //! Leadership and DNS: a leader that cannot write to DNS steps down, and no leader ignores the *ownership record*, the
 //! TXT record that names the fleet, leader and term of the last write.
 
-use std::time::Duration;
-
 use hafleet_tests::aws::ForwardingMode;
 use hafleet_tests::dns_fleet::{DNS_NAME, DnsFleet, Route53Fixture, ZONE};
-use hafleet_tests::short_or_full;
+use hafleet_tests::is_long_run;
 
-const MINUTE: Duration = Duration::from_secs(60);
+use crate::NO_EXTRA_RECORD_FIELDS;
 
 fn records() -> String {
     format!("[{{zone: {ZONE}, name: {DNS_NAME}, ttl: 5s}}]")
@@ -30,7 +28,8 @@ fn leader_without_credentials_yields_unless_it_is_the_last_node() {
     dns_fleet.wait_published(&[1, 2, 3]);
     let new_leader = fleet.wait_leader();
     assert_ne!(new_leader, 1);
-    dns_fleet.wait_owner(&[new_leader], 0);
+    let term_before_any_write = 0;
+    dns_fleet.wait_owner(&[new_leader], term_before_any_write);
     dns_fleet.wait_unfit(1, "denied access");
     let table = fleet.client().run(&["nodes"]).expect_code(0);
     assert!(table.stdout.contains("unfit to lead"), "{table}");
@@ -46,13 +45,12 @@ fn leader_without_credentials_yields_unless_it_is_the_last_node() {
 #[test]
 #[ignore = "needs root"]
 fn term_is_learned_from_the_ownership_record() {
-    let dns_fleet = DnsFleet::start("");
+    let dns_fleet = DnsFleet::start(NO_EXTRA_RECORD_FIELDS);
     let fleet = &dns_fleet.fleet;
     let (leader, follower) = (fleet.wait_leader(), fleet.follower());
     let (route53, zone) = (&dns_fleet.service.route53, &dns_fleet.service.zone_id);
 
-    // Pretend that an unknown leader wrote last, in a much higher term, as if the fleet's stores had been lost. Then
-    // force a write.
+    // Pretend that an unknown leader wrote last, in a much higher term, as if the fleet's stores had been lost.
     let (term, holder) = dns_fleet.owner();
     route53.rewrite_ownership(zone, DNS_NAME, |record| {
         let record = record.replace(&format!("term={term},"), &format!("term={},", term + 40));
@@ -75,8 +73,7 @@ fn term_is_learned_from_the_ownership_record() {
         leadership.term > term
     }));
 
-    // The record's `authority` identifies the root CA. A fleet with the same name but another root CA is a different
-    // fleet.
+    // `authority` identifies the root CA. A fleet with the same name but another root CA is a different fleet.
     route53.rewrite_ownership(zone, DNS_NAME, |record| {
         let (rest, _) = record.split_once(",authority=").unwrap_or_default();
         format!("{rest},authority=0123456789abcdef\"")
@@ -91,10 +88,10 @@ fn term_is_learned_from_the_ownership_record() {
 fn leader_yields_if_only_it_cannot_reach_route53() {
     // Only `make test-long` runs this, because the leader's 30 s grace period cannot be shortened. Unit tests cover the
     // rule itself.
-    if short_or_full(Duration::ZERO, MINUTE).is_zero() {
+    if !is_long_run() {
         return;
     }
-    let dns_fleet = DnsFleet::start("");
+    let dns_fleet = DnsFleet::start(NO_EXTRA_RECORD_FIELDS);
     let fleet = &dns_fleet.fleet;
     let leader = fleet.wait_leader();
     let (term, _) = dns_fleet.owner();

@@ -10,8 +10,9 @@ use hafleet_tests::terminal::Terminal;
 use hafleet_tests::wait_for;
 use rustix::process::Signal;
 
-/// Returns the DNS state (`Standing` in protobuf) of node `id`. `Doubtful` means that the node's records are left
-/// unchanged.
+use crate::{ANSWER_NO, EXIT_REFUSED, EXIT_TIMED_OUT, NO_EXTRA_RECORD_FIELDS};
+
+/// Returns the DNS state (`Standing` in protobuf) of node `id`. A `Doubtful` node's records are left unchanged.
 fn dns_state(list: &v1::ListDnsResponse, id: &str) -> Standing {
     let node = list.nodes.iter().find(|node| node.id == id);
     node.map_or(Standing::Unspecified, v1::DnsNode::standing)
@@ -26,7 +27,7 @@ fn held_back_reasons(list: &v1::ListDnsResponse) -> String {
 #[test]
 #[ignore = "needs root"]
 fn records_track_the_nodes_in_service() {
-    let dns_fleet = DnsFleet::start("");
+    let dns_fleet = DnsFleet::start(NO_EXTRA_RECORD_FIELDS);
     let fleet = &dns_fleet.fleet;
     let follower = fleet.follower();
     let others = dns_fleet.others(follower);
@@ -73,7 +74,7 @@ fn drain_on_stop_unpublishes_the_node_while_haproxy_still_serves() {
         settings.environment.insert(name, "20s".to_owned());
     });
     let fleet = &dns_fleet.fleet;
-    dns_fleet.publish("");
+    dns_fleet.publish(NO_EXTRA_RECORD_FIELDS);
     dns_fleet.wait_published(&fleet.node_numbers());
 
     for number in [fleet.follower(), fleet.wait_leader()] {
@@ -96,13 +97,12 @@ fn drain_on_stop_unpublishes_the_node_while_haproxy_still_serves() {
 #[test]
 #[ignore = "needs root"]
 fn dead_node_is_removed_but_node_without_agent_stays() {
-    let dns_fleet = DnsFleet::start("");
+    let dns_fleet = DnsFleet::start(NO_EXTRA_RECORD_FIELDS);
     let fleet = &dns_fleet.fleet;
     let (leader, follower) = (fleet.wait_leader(), fleet.follower());
     let id = fleet.node(follower).id().to_owned();
 
-    // When only the agent dies, the leader probes the node's HAProxy, finds that it still serves, and keeps the node in
-    // DNS.
+    // When only the agent dies, the leader's probe finds that HAProxy still serves, so the node stays in DNS.
     fleet.kill_agent(follower);
     let list = dns_fleet.wait_dns_list(leader, |list| dns_state(list, &id) == Standing::Doubtful);
     assert!(list.names[0].nodes.contains(&id), "{list:#?}");
@@ -151,11 +151,12 @@ fn foreign_records_are_untouched_until_adopted() {
     let unrelated_name = "mail.example.com";
     route53.add_a_record(zone, DNS_NAME, "192.0.2.1");
     route53.add_a_record(zone, unrelated_name, "192.0.2.2");
-    dns_fleet.publish("");
+    dns_fleet.publish(NO_EXTRA_RECORD_FIELDS);
     let list = dns_fleet.wait_held_back(2, "dns adopt");
     assert_eq!(list.names[0].name, DNS_NAME);
     assert_eq!(dns_fleet.addresses(), ["192.0.2.1"]);
-    assert_eq!(dns_fleet.owner().0, 0, "there is no ownership record");
+    let (owner_term, _) = dns_fleet.owner();
+    assert_eq!(owner_term, 0, "there is no ownership record");
 
     // Adopting the name requires the admin role and a confirmation. Any agent forwards the request to the leader.
     fleet.ca().issue_user("eve", "operator");
@@ -168,9 +169,9 @@ fn foreign_records_are_untouched_until_adopted() {
         &fleet.client_for(2),
         &adopt,
         "permanently replaced: 192.0.2.1",
-        "n\n",
+        ANSWER_NO,
     );
-    assert_eq!(exit_code, Some(3));
+    assert_eq!(exit_code, Some(EXIT_REFUSED));
     assert_eq!(dns_fleet.addresses(), ["192.0.2.1"]);
     for number in fleet.node_numbers() {
         let adopted = fleet.client_for(number).run(&adopt);
@@ -180,9 +181,13 @@ fn foreign_records_are_untouched_until_adopted() {
 
     // On a terminal, `dns release` first describes the impact on clients and asks for confirmation.
     let warning = format!("these names will no longer resolve to the fleet: {DNS_NAME} (10.");
-    let exit_code =
-        Terminal::run_with_confirmation(&fleet.client_for(3), &["dns", "release"], &warning, "n\n");
-    assert_eq!(exit_code, Some(3));
+    let exit_code = Terminal::run_with_confirmation(
+        &fleet.client_for(3),
+        &["dns", "release"],
+        &warning,
+        ANSWER_NO,
+    );
+    assert_eq!(exit_code, Some(EXIT_REFUSED));
     dns_fleet.wait_published(&fleet.node_numbers());
     let released = fleet.client_for(3).run(&["dns", "release"]).expect_code(0);
     assert!(released.stdout.contains(DNS_NAME), "{released}");
@@ -210,7 +215,7 @@ fn min_published_is_enforced() {
     // A node that cannot be removed from DNS is not reported as safe to stop.
     let id = fleet.node(follower).id().to_owned();
     let args = ["node", "drain", &id, "--wait", "5s"];
-    let timed_out = fleet.client().run(&args).expect_code(4);
+    let timed_out = fleet.client().run(&args).expect_code(EXIT_TIMED_OUT);
     timed_out.expect_stderr(&["is in DNS", DNS_NAME, "min_published"]);
     dns_fleet.wait_published(&fleet.node_numbers());
     dns_fleet.run_node_command("undrain", follower, &fleet.node_numbers());
@@ -227,16 +232,14 @@ fn min_published_is_enforced() {
     assert!(remaining >= 2, "{list:#?}");
     assert_eq!(dns_fleet.addresses().len(), remaining);
 
-    // Once one node returns, two nodes are in service, which satisfies `min_published`, so the other dead node is
-    // removed.
+    // When one node returns, two are in service. That satisfies `min_published`, so the other dead node is removed.
     fleet.restart_agent(follower);
     let mut both = vec![leader, follower];
     both.sort_unstable();
     dns_fleet.wait_published(&both);
 }
 
-/// Drains `follower`, and asserts that the command returns only after resolvers' cached records of the node have
-/// expired.
+/// Drains `follower`, and asserts that the command returns only after cached DNS records of the node have expired.
 #[track_caller]
 fn assert_drain_outlasts_resolvers(dns_fleet: &DnsFleet, follower: usize) {
     let fleet = &dns_fleet.fleet;
@@ -259,11 +262,10 @@ fn assert_drain_outlasts_resolvers(dns_fleet: &DnsFleet, follower: usize) {
 #[test]
 #[ignore = "needs root"]
 fn drain_waits_for_the_ttl_with_simple_and_weighted_routing() {
-    let dns_fleet = DnsFleet::start("");
+    let dns_fleet = DnsFleet::start(NO_EXTRA_RECORD_FIELDS);
     let (fleet, route53) = (&dns_fleet.fleet, &dns_fleet.service.route53);
     let (leader, follower) = (fleet.wait_leader(), fleet.follower());
-    // The second drain waits too, because each command counts the TTL from when it first sees that the node is out of
-    // DNS.
+    // The second drain waits too, because each command counts the TTL from when it first sees the node out of DNS.
     for _ in 0..2 {
         assert_drain_outlasts_resolvers(&dns_fleet, follower);
     }

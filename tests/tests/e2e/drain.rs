@@ -10,6 +10,8 @@ use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::host::hafleet_binary;
 use hafleet_tests::{Fleet, wait_for};
 
+use crate::EXIT_TIMED_OUT;
+
 struct DrainCommand {
     child: Child,
     stderr: BufReader<std::process::ChildStderr>,
@@ -96,14 +98,7 @@ fn connect(fleet: &Fleet, number: usize) -> TcpStream {
     let target = fleet.node(number).traffic_address();
     let connected = fleet.outside().run(|| TcpStream::connect(target));
     let stream = connected.expect("HAProxy listens");
-    wait_for(
-        "the connection is counted",
-        FLEET_TIMEOUT,
-        || match connections(fleet, number) {
-            Some(1) => Ok(()),
-            other => Err(format!("{other:?}")),
-        },
-    );
+    wait_for_connections(fleet, number, 1);
     stream
 }
 
@@ -120,7 +115,7 @@ fn drain_waits_for_clients_until_its_timeout() {
     let timed_out = fleet
         .client()
         .run(&["node", "drain", &id, "--wait", "2s", "-m", "kernel"]);
-    let timed_out = timed_out.expect_code(4);
+    let timed_out = timed_out.expect_code(EXIT_TIMED_OUT);
     timed_out.expect_stderr(&[
         "the node is still not safe to stop after 2s",
         "hafleet does not publish",
@@ -161,6 +156,6 @@ fn unreachable_node_is_not_reported_safe_to_stop() {
     let timed_out = fleet
         .client_for(leader)
         .run(&["node", "drain", &id, "--wait", "2s"]);
-    let timed_out = timed_out.expect_code(4);
+    let timed_out = timed_out.expect_code(EXIT_TIMED_OUT);
     timed_out.expect_stderr(&["connection count is unknown"]);
 }

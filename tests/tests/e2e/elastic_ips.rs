@@ -7,27 +7,39 @@ use hafleet_tests::elastic_ip::ElasticIpFleet;
 use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::{is_long_run, repeat_for, wait_until};
 
+use crate::CHECK_WARNING;
+
+const ELASTIC_IP_COUNT: u32 = 1;
+
 #[test]
 #[ignore = "needs root"]
 fn elastic_ip_fails_over_and_a_resumed_leader_does_not_move_it_back() {
-    let elastic = ElasticIpFleet::start(1);
+    let elastic = ElasticIpFleet::start(ELASTIC_IP_COUNT);
     let (fleet, allocation_id) = (&elastic.fleet, &elastic.allocation_ids[0]);
     let all_nodes = fleet.node_numbers();
     // A missing permission to disassociate the address is reported before a failover needs it.
-    all_nodes.iter()
+    all_nodes
+        .iter()
         .for_each(|node| elastic.set_fault(*node, AwsFault::DisassociateDenied));
     fleet.apply_and_wait(1, &elastic.spec());
     let first_holder = elastic.wait_held_by(allocation_id, &all_nodes);
     let missing_permission = "the permission ec2:DisassociateAddress is missing";
-    elastic.wait_problem(first_holder, "elastic-ip-immovable", Some(missing_permission));
-    let health = fleet.client().run(&["check", "health"]).expect_code(1);
+    elastic.wait_problem(
+        first_holder,
+        "elastic-ip-immovable",
+        Some(missing_permission),
+    );
+    let health = fleet
+        .client()
+        .run(&["check", "health"])
+        .expect_code(CHECK_WARNING);
     assert!(health.stdout.contains(missing_permission), "{health}");
-    all_nodes.iter()
+    all_nodes
+        .iter()
         .for_each(|node| elastic.set_fault(*node, AwsFault::None));
     elastic.wait_problem(first_holder, "elastic-ip-immovable", None);
 
-    // A drain starts a move of the address. The leader disassociates it, and is suspended before its second call can
-    // associate it.
+    // A drain moves the address in two calls. The leader is suspended between disassociating and associating it.
     let leader = fleet.wait_leader();
     let others = fleet.all_except(&[leader]);
     elastic.set_fault(leader, AwsFault::AssociationsHeld);
@@ -74,7 +86,7 @@ fn partitioned_leader_moves_no_elastic_ip_while_its_successor_renews_dns() {
     if !is_long_run() {
         return;
     }
-    let elastic = ElasticIpFleet::start(1);
+    let elastic = ElasticIpFleet::start(ELASTIC_IP_COUNT);
     let (fleet, allocation_id) = (&elastic.fleet, &elastic.allocation_ids[0]);
     elastic.add_zone("example.com");
     let dns = "dns: {lease_ttl: 20s, records: [{zone: example.com, name: www.example.com}]}\n";

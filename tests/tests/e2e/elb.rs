@@ -16,6 +16,8 @@ use hafleet_tests::terminal::Terminal;
 use hafleet_tests::{Fleet, wait_for, wait_until};
 use serde_json::Value;
 
+use crate::{ANSWER_NO, EXIT_REFUSED};
+
 fn start_fleet() -> Fleet {
     Fleet::builder().settings(elb::enable_listener).start()
 }
@@ -53,9 +55,8 @@ fn unauthenticated_requests_cannot_flood_the_audit_log() {
         command.args(["-sk", "-w", " connects=%{num_connects}\n"]);
         command.args(arguments.split(' '));
         let output = fleet.client().run_command(command);
-        // Each failed attempt must need a new connection, because connections are what the agent rate limits. curl
-        // prints ` connects=N` after each response, so each part ends with a response, and the next part starts with
-        // the connections opened for it.
+        // Each failed attempt must need a new connection, because connections are rate limited on every port.
+        // curl prints ` connects=N` after each response, so a part starts with the count for the previous response.
         let parts: Vec<_> = output.stdout.split(" connects=").collect();
         let responses = parts.windows(2).filter(|pair| pair[0].contains(code));
         let reused = responses.clone().filter(|pair| !pair[1].starts_with('1'));
@@ -121,7 +122,7 @@ fn aws_cli_and_hafleet_cli_share_one_spec() {
     let key = elb::create_key(&fleet, "deploy", "admin");
     let server = fleet.outside_address().to_string();
     let spec = "version: 1\nraw: |\n  frontend old\n    bind :8085 name http\n    timeout client 5s\n\
-                # kept\nload_balancers:\n  - name: people # theirs\n    listeners: [{port: 8081, instance_port: 8101}]\n";
+                # a preserved comment\nload_balancers:\n  - name: manual # written by a user\n    listeners: [{port: 8081, instance_port: 8101}]\n";
     fleet.apply(1, spec);
     let instance = format!("--instances={server}");
     let listener = "Protocol=HTTP,LoadBalancerPort=8080,InstanceProtocol=HTTP,InstancePort=8101";
@@ -170,7 +171,7 @@ fn aws_cli_and_hafleet_cli_share_one_spec() {
                 .iter()
                 .map(|item| item["LoadBalancerName"].clone())
                 .collect();
-            assert_eq!(names, ["people", "shop"]);
+            assert_eq!(names, ["manual", "shop"]);
         }
     }
     let text = fleet.client().run(&["spec", "get"]).expect_code(0).stdout;
@@ -189,20 +190,24 @@ fn aws_cli_and_hafleet_cli_share_one_spec() {
                 .contains("port 8085 is already in use: old binds it"),
         "{rejected}"
     );
-    // Requests are rejected if the secret is wrong, the key has expired, or the key has been removed.
-    let wrong_secret = [key[0].clone(), "not-its-secret-not-its-secret".to_owned()];
-    let rejected = aws(&fleet, 1, &wrong_secret, &["describe-load-balancers"])
+    assert_invalid_keys_are_rejected(&fleet, &key);
+}
+
+/// Asserts that a wrong secret, an expired key and a removed key are rejected. Removes `key`.
+fn assert_invalid_keys_are_rejected(fleet: &Fleet, key: &AccessKeyPair) {
+    let wrong_secret = [key[0].clone(), "wrong-secret-wrong-secret-123".to_owned()];
+    let rejected = aws(fleet, 1, &wrong_secret, &["describe-load-balancers"])
         .expect("the AWS CLI is installed");
     assert!(
         rejected.stderr.contains("SignatureDoesNotMatch"),
         "{rejected}"
     );
-    let short_lived_key = elb::create_key_valid_for(&fleet, "brief", "viewer", "2s");
+    let short_lived_key = elb::create_key_valid_for(fleet, "brief", "viewer", "2s");
     wait_for(
         "the key expires with its user's access",
         FLEET_TIMEOUT,
         || {
-            let rejected = aws(&fleet, 1, &short_lived_key, &["describe-load-balancers"])
+            let rejected = aws(fleet, 1, &short_lived_key, &["describe-load-balancers"])
                 .expect("the AWS CLI is installed");
             let expected = ["(ExpiredToken)", "hafleet elb key create"];
             let is_explained = expected.iter().all(|word| rejected.stderr.contains(word));
@@ -213,12 +218,12 @@ fn aws_cli_and_hafleet_cli_share_one_spec() {
     let remove = ["elb", "key", "remove", &key[0]];
     let prompt = "will be rejected, and the key cannot be restored";
     assert_eq!(
-        Terminal::run_with_confirmation(&client, &remove, prompt, "n\n"),
-        Some(3)
+        Terminal::run_with_confirmation(&client, &remove, prompt, ANSWER_NO),
+        Some(EXIT_REFUSED)
     );
     client.run(&remove).expect_code(0);
     let rejected =
-        aws(&fleet, 1, &key, &["describe-load-balancers"]).expect("the AWS CLI is installed");
+        aws(fleet, 1, key, &["describe-load-balancers"]).expect("the AWS CLI is installed");
     assert!(
         rejected.stderr.contains("InvalidClientTokenId"),
         "{rejected}"
@@ -304,8 +309,7 @@ fn agent_ports_and_loopback_are_rejected_as_servers() {
         );
         assert!(rejected.stderr.contains("InvalidInstance"), "{rejected}");
     }
-    // Nodes resolve anything that looks like a host name, and the resolver expands `a.b.d` to `a.b.0.d`, the server's
-    // address.
+    // Nodes resolve anything that looks like a host name, and `a.b.d` resolves to `a.b.0.d`, the server's address.
     let [first, second, _, last] = fleet.outside_address().octets();
     register("shop", &format!("{first}.{second}.{last}")).expect_code(0);
     let wait = [
@@ -365,11 +369,11 @@ fn access_logs_are_private_and_complete_across_an_agent_restart() {
         fs::metadata(&checkpoint).is_ok_and(|checkpoint| checkpoint.len() > 0)
     });
     fleet.kill_agent(1);
-    request("alone");
+    request("agent-down");
     node.start_agent();
     fleet.wait_formed();
     request("after");
-    for path in ["after", "alone", "before"] {
+    for path in ["after", "agent-down", "before"] {
         for file in wait_logged(path) {
             let mode = fs::metadata(&file).expect("a log").permissions().mode();
             assert_eq!(mode & 0o777, 0o640, "{}", file.display());

@@ -1,5 +1,4 @@
-//! The ELB-compatible API with EC2 instances. AWS *waiters*, which poll until an instance is in service or gone, must
-//! see its real state.
+//! The ELB-compatible API with EC2 instances. AWS *waiters*, which poll an instance, must see its actual state.
 
 use std::process::Command;
 
@@ -36,7 +35,8 @@ fn registration_succeeds_during_an_ec2_outage_and_status_reports_it() {
         .nodes(1)
         .settings(elb::enable_listener)
         .start_with_ec2();
-    let load_balancers = "load_balancers: [{name: shop, listeners: [{port: 8080, instance_port: 80}]}]\n";
+    let load_balancers =
+        "load_balancers: [{name: shop, listeners: [{port: 8080, instance_port: 80}]}]\n";
     fleet.apply(1, &format!("{SPEC}{load_balancers}"));
     let key = elb::create_key(&fleet, "deploy", "admin");
     let register = |key: &AccessKeyPair, id: &str| {

@@ -15,6 +15,10 @@ use hafleet_tests::fleet::{FLEET_TIMEOUT, expect_committed};
 use hafleet_tests::host::hafleet_binary;
 use hafleet_tests::{FaultRunner, Fleet, wait_for};
 
+use crate::EXIT_INVALID;
+
+const SECONDS_PER_HOUR: i64 = 3_600;
+const PACKET_LOSS_PERCENT: u8 = 30;
 const SECONDS_PER_DAY: i64 = 86_400;
 const FIVE_MEGABYTES: usize = 5_000_000;
 
@@ -29,7 +33,7 @@ fn tolerates_partitions_packet_loss_and_delay() {
     let leader = runner.fleet().wait_leader();
     runner.assert_survives([
         boxed(OneWayPartition::new(leader, Direction::Outbound)),
-        boxed(PacketLoss::new(30)),
+        boxed(PacketLoss::new(PACKET_LOSS_PERCENT)),
         boxed(NetworkDelay::new(Duration::from_millis(500))),
     ]);
     let leader = runner.fleet().wait_leader();
@@ -57,10 +61,14 @@ fn tolerates_killed_and_paused_processes() {
 fn tolerates_disk_and_clock_faults() {
     let runner = FaultRunner::start();
     let (leader, follower) = (runner.fleet().wait_leader(), runner.fleet().follower());
+    let (flipped_bits, seed) = (1_000, 1);
     runner.assert_survives([
         boxed(ReadOnlyDisk::new(follower)),
-        boxed(CorruptStore::new(follower, Corruption::Flipped(1_000, 1))),
-        boxed(ClockSkew::new(leader, -3_600)),
+        boxed(CorruptStore::new(
+            follower,
+            Corruption::Flipped(flipped_bits, seed),
+        )),
+        boxed(ClockSkew::new(leader, -SECONDS_PER_HOUR)),
         boxed(ClockSkew::new(follower, -2 * SECONDS_PER_DAY)),
         boxed(ClockSkew::new(follower, 800 * SECONDS_PER_DAY).with_restart()),
     ]);
@@ -164,7 +172,10 @@ fn replicates_a_five_megabyte_spec() {
 
     // The size limit is 16 MiB.
     let too_large = padded(&fleet.spec("too-large"), 17_000_000);
-    let rejected = fleet.client().apply(&too_large, &[]).expect_code(2);
+    let rejected = fleet
+        .client()
+        .apply(&too_large, &[])
+        .expect_code(EXIT_INVALID);
     rejected.expect_stderr(&["16777216"]);
 }
 
@@ -187,6 +198,8 @@ fn padded(spec: &str, bytes: usize) -> String {
     let routes = format!("    routes:\n{routes}    default_backend:");
     let text = spec.replacen("    default_backend:", &routes, 1);
     let comment_line = format!("# {}\n", "-".repeat(97));
-    let comment_count = bytes.saturating_sub(text.len()).div_ceil(comment_line.len());
+    let comment_count = bytes
+        .saturating_sub(text.len())
+        .div_ceil(comment_line.len());
     text + &comment_line.repeat(comment_count)
 }

@@ -19,7 +19,9 @@ use hafleet_tests::{Fleet, wait_for};
 
 /// The time until the new instance responds. The AWS CLI's waiter polls every 15 s.
 const BOOT_TIME: Duration = Duration::from_secs(8);
-const PORTS: (u16, u16) = (8080, 8101);
+const LOAD_BALANCER_PORT: u16 = 8080;
+const INSTANCE_PORT: u16 = 8101;
+const EXTERNAL_HOST_1_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 201);
 
 /// Runs `aws elb` with `action` on the load balancer `shop`, and asserts that it succeeds.
 fn aws(
@@ -47,14 +49,14 @@ fn slow_starting_instance_loses_no_requests() {
     }
     let fleet = Fleet::builder().settings(elb::enable_listener).start();
     let key = elb::create_key(&fleet, "deploy", "admin");
-    let (port, instance_port) = PORTS;
-    let _old_server = fleet.start_servers([instance_port]);
+    let _old_server = fleet.start_servers([INSTANCE_PORT]);
     let old_address = fleet.outside_address();
-    let listener = format!("Protocol=HTTP,LoadBalancerPort={port},InstancePort={instance_port}");
+    let listener =
+        format!("Protocol=HTTP,LoadBalancerPort={LOAD_BALANCER_PORT},InstancePort={INSTANCE_PORT}");
     let create_args = ["--availability-zones=a", "--listeners", &listener];
     aws(&fleet, &key, "create-load-balancer", None, &create_args);
     let check = format!(
-        "Target=HTTP:{instance_port}/,Interval=5,Timeout=2,UnhealthyThreshold=2,HealthyThreshold=10"
+        "Target=HTTP:{INSTANCE_PORT}/,Interval=5,Timeout=2,UnhealthyThreshold=2,HealthyThreshold=10"
     );
     aws(
         &fleet,
@@ -70,7 +72,8 @@ fn slow_starting_instance_loses_no_requests() {
         Some(old_address),
         &[],
     );
-    let target_of = |number: &usize| SocketAddr::from((fleet.node(*number).address(), port));
+    let target_of =
+        |number: &usize| SocketAddr::from((fleet.node(*number).address(), LOAD_BALANCER_PORT));
     let targets: Vec<_> = fleet.node_numbers().iter().map(target_of).collect();
     for target in &targets {
         wait_for("the first instance serves", FLEET_TIMEOUT, || {
@@ -86,7 +89,7 @@ fn slow_starting_instance_loses_no_requests() {
         },
     );
     let machine = fleet.add_external_host(1);
-    let new_address = Ipv4Addr::new(10, 77, 0, 201);
+    let new_address = EXTERNAL_HOST_1_ADDRESS;
     aws(
         &fleet,
         &key,
@@ -97,7 +100,7 @@ fn slow_starting_instance_loses_no_requests() {
     let _new_server = std::thread::scope(|scope| {
         let boot_thread = scope.spawn(|| {
             std::thread::sleep(BOOT_TIME);
-            BackendServer::start(&machine, (new_address, instance_port).into(), "new")
+            BackendServer::start(&machine, (new_address, INSTANCE_PORT).into(), "new")
         });
         aws(
             &fleet,

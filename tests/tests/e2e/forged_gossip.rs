@@ -1,8 +1,7 @@
 //! Forged gossip about other nodes, sent with a valid node certificate.
 //!
-//! An agent cannot verify gossip about a third node, the *victim*. No agent may panic, state from an earlier generation
-//! must be ignored, and the victim must detect an accepted forgery, exit, and recover when it restarts (invariants I5
-//! and I6).
+//! Gossip about a third node, the *victim*, cannot be verified. No agent may panic, earlier generations must be
+//! ignored, and the victim must detect an accepted forgery, exit, and recover on restart (invariants I5 and I6).
 
 use hafleet_api::v1::{self, node_status::Liveness};
 use hafleet_tests::fleet::FLEET_TIMEOUT;
@@ -12,10 +11,12 @@ use hafleet_tests::{Fleet, wait_for};
 use tonic::Code;
 
 /// A zone that no real node has.
-const FORGED_ZONE: &str = "nowhere-at-all";
+const FORGED_ZONE: &str = "forged-zone";
 
 /// The node whose certificate is used to send forged gossip.
 const FORGER: usize = 3;
+
+const FUTURE_ENTRY_VERSION: u64 = 1_000_000;
 
 /// Sends `gossip` to node `receiver` and asserts that the call succeeds.
 #[track_caller]
@@ -56,13 +57,12 @@ fn only_the_node_itself_can_announce_that_it_leaves() {
     let status = fleet.status_of(leader).expect("the agent responds");
     assert!(status.removed.is_empty(), "{status:#?}");
 
-    // Imitate a real leave: the node first gossips that it is unfit to lead, and then relays the same call, which is
-    // now accepted.
+    // Imitate a real leave: the node first gossips that it is unfit to lead, and then relays the same call.
     fleet.kill_agent(FORGER);
     let leader = fleet.wait_leader_among(&[1, 2]);
     let address = fleet.node(FORGER).endpoint();
     let gossip = ForgedGossip::about(fleet.node(FORGER).id(), generation, &address);
-    let unfit = gossip.with_entry("unfit", "it is leaving the fleet", 1_000_000);
+    let unfit = gossip.with_entry("unfit", "it is leaving the fleet", FUTURE_ENTRY_VERSION);
     send_gossip(&fleet, leader, &unfit);
     let left = node_client.announce_leave(fleet.node(leader), generation, Some(&operator));
     assert!(left.is_ok(), "{left:?}");
@@ -125,12 +125,11 @@ fn forged_gossip_causes_no_panic_and_clears_when_the_victim_restarts() {
         assert!(term < 4_000_000, "{status:#?}");
     }
 
-    // Forge a very high entry version in the current generation. It would mask the victim's own updates forever, so the
-    // victim exits.
+    // Forge a very high entry version. It would permanently mask the victim's own updates, so the victim exits.
     send_gossip(
         &fleet,
         receiver,
-        &gossip_for(first_generation).with_entry("zone", FORGED_ZONE, 1_000_000),
+        &gossip_for(first_generation).with_entry("zone", FORGED_ZONE, FUTURE_ENTRY_VERSION),
     );
     let log = fleet.node(victim).wait_agent_exit();
     assert!(log.contains("forged gossip about this node"), "{log}");

@@ -18,8 +18,8 @@ const SERVER_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 12);
 
 fn connected_namespaces() -> (Namespace, Namespace, Network) {
     let (client, server, network) = (
-        Namespace::new("one"),
-        Namespace::new("other"),
+        Namespace::new("client"),
+        Namespace::new("server"),
         Network::new(),
     );
     network.attach(&client, CLIENT_ADDRESS);
@@ -43,8 +43,8 @@ fn request_with_short_timeout(
 #[ignore = "needs root"]
 fn partition_drops_packets_until_healed() {
     let (client, server, network) = connected_namespaces();
-    let backend = BackendServer::start(&server, (SERVER_ADDRESS, 80).into(), "here");
-    assert_eq!(request(&client, backend.address()).as_deref(), Ok("here"));
+    let backend = BackendServer::start(&server, (SERVER_ADDRESS, 80).into(), "hello");
+    assert_eq!(request(&client, backend.address()).as_deref(), Ok("hello"));
     assert_eq!(
         request(&client, (SERVER_ADDRESS, 81).into()),
         Err(RequestError::Refused)
@@ -56,7 +56,7 @@ fn partition_drops_packets_until_healed() {
         Err(RequestError::TimedOut)
     );
     network.heal(CLIENT_ADDRESS, SERVER_ADDRESS);
-    assert_eq!(request(&client, backend.address()).as_deref(), Ok("here"));
+    assert_eq!(request(&client, backend.address()).as_deref(), Ok("hello"));
 }
 
 #[test]
@@ -84,7 +84,7 @@ fn fault_proxy_can_be_dropped_after_its_namespace() {
 #[ignore = "needs root"]
 fn load_keeps_its_rate_and_counts_failures_by_kind() {
     let (client, server, _network) = connected_namespaces();
-    let backend = BackendServer::start(&server, (SERVER_ADDRESS, 80).into(), "here");
+    let backend = BackendServer::start(&server, (SERVER_ADDRESS, 80).into(), "hello");
     // Nothing listens on port 81, so every second request fails.
     let targets = vec![backend.address(), (SERVER_ADDRESS, 81).into()];
     let load = Load::start(&client, LoadPlan { targets, rate: 400 });
@@ -114,7 +114,7 @@ fn load_keeps_its_rate_and_counts_failures_by_kind() {
 #[ignore = "needs root"]
 fn standalone_haproxy_forwards_requests() {
     let (client, server, _network) = connected_namespaces();
-    let backend = BackendServer::start(&client, (CLIENT_ADDRESS, 80).into(), "here");
+    let backend = BackendServer::start(&client, (CLIENT_ADDRESS, 80).into(), "hello");
     let scratch = ScratchDir::new();
     let configuration = format!(
         "defaults\n mode http\n timeout connect 5s\n timeout client 5s\n timeout server 5s\n\
@@ -125,7 +125,7 @@ fn standalone_haproxy_forwards_requests() {
     let mut command = Command::new("haproxy");
     server.output(command.arg("-D").arg("-f").arg(file).stderr(Stdio::null()));
     wait_until("HAProxy responds", Duration::from_secs(5), || {
-        request(&client, (SERVER_ADDRESS, 8080).into()).as_deref() == Ok("here")
+        request(&client, (SERVER_ADDRESS, 8080).into()).as_deref() == Ok("hello")
     });
     assert_eq!(server.processes().len(), 1);
 }
@@ -153,9 +153,9 @@ fn resources_are_cleaned_up_after_a_panic() {
         .map(|entry| entry.file_name())
         .collect();
     assert!(
-        !remaining_namespaces
+        !remaining_namespaces.iter().any(|name| namespace_names
             .iter()
-            .any(|name| namespace_names.iter().any(|created| name == created.as_str())),
+            .any(|created| name == created.as_str())),
         "{remaining_namespaces:?}"
     );
     assert!(!processes[0].is_running());

@@ -7,7 +7,14 @@ use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::load::{Load, LoadPlan};
 use hafleet_tests::{Fleet, disk, wait_for};
 
-/// Waits until node `number` reports the problem `problem_id`, or no longer reports it if `should_exist` is false.
+fn wait_problem_reported(fleet: &Fleet, number: usize, problem_id: &str) {
+    wait_for_problem(fleet, number, problem_id, true);
+}
+
+fn wait_problem_cleared(fleet: &Fleet, number: usize, problem_id: &str) {
+    wait_for_problem(fleet, number, problem_id, false);
+}
+
 fn wait_for_problem(fleet: &Fleet, number: usize, problem_id: &str, should_exist: bool) {
     wait_for(
         &format!("{problem_id} is reported: {should_exist}"),
@@ -63,9 +70,9 @@ fn write_is_relayed_around_a_broken_path() {
     fleet
         .network()
         .partition(fleet.node(leader).address(), fleet.node(follower).address());
-    wait_for_problem(&fleet, others[0], "path-cut", true);
-    fleet.apply_and_wait(follower, &fleet.spec("round"));
-    fleet.wait_served("round");
+    wait_problem_reported(&fleet, others[0], "path-cut");
+    fleet.apply_and_wait(follower, &fleet.spec("relayed"));
+    fleet.wait_served("relayed");
     // A request addressed to a specific node is also relayed.
     let shown = fleet
         .client_for(follower)
@@ -87,9 +94,9 @@ fn firewalled_node_replicates_over_outbound_connections() {
     );
     fleet.restart_agent(firewalled);
     let others = fleet.all_except(&[firewalled]);
-    fleet.apply(others[0], &fleet.spec("closed"));
-    fleet.wait_served("closed");
-    wait_for_problem(&fleet, others[0], "path-cut", true);
+    fleet.apply(others[0], &fleet.spec("firewalled"));
+    fleet.wait_served("firewalled");
+    wait_problem_reported(&fleet, others[0], "path-cut");
     assert_none_lost(load);
 }
 
@@ -107,9 +114,9 @@ fn lost_address_is_reported_until_restored() {
         |args: String| run_on_node(&fleet, affected, &format!("ip address {args} dev eth0"));
     change_address(format!("del {address}/24"));
     change_address("add 10.77.0.222/24".to_owned());
-    wait_for_problem(&fleet, observer, "address-lost", true);
+    wait_problem_reported(&fleet, observer, "address-lost");
     change_address(format!("add {address}/24"));
-    wait_for_problem(&fleet, observer, "address-lost", false);
+    wait_problem_cleared(&fleet, observer, "address-lost");
     assert_none_lost(load);
 }
 
@@ -123,7 +130,7 @@ fn duplicate_node_is_rejected_and_the_original_keeps_running() {
     let clone = fleet.duplicate_node(original);
     clone.start_agent();
     clone.wait_logged("looks like its clone");
-    wait_for_problem(&fleet, fleet.all_except(&[original])[0], "twins", true);
+    wait_problem_reported(&fleet, fleet.all_except(&[original])[0], "twins");
     assert!(process.is_running());
     fleet.apply_and_wait(original, &fleet.spec("original"));
     assert_none_lost(load);
@@ -141,7 +148,7 @@ fn leader_with_a_hung_disk_is_replaced() {
     let load = start_load(&fleet, &fleet.node_numbers());
     let data_dir = fleet.node(leader).settings().data_dir();
     // Apply a spec without waiting, so that the disk hangs while the agent is writing files, including HAProxy's.
-    fleet.apply(leader, &fleet.spec("amid"));
+    fleet.apply(leader, &fleet.spec("in-progress"));
     let frozen_disk = disk::freeze(&data_dir);
     wait_for("another node leads", Duration::from_secs(30), || {
         let status = fleet.status_of(others[0])?;
@@ -151,11 +158,11 @@ fn leader_with_a_hung_disk_is_replaced() {
             false => Ok(()),
         }
     });
-    wait_for_problem(&fleet, others[0], "disk-fails", true);
+    wait_problem_reported(&fleet, others[0], "disk-fails");
     let revision = fleet.apply(others[0], &fleet.spec("hung"));
     fleet.wait_applied(&others, &revision);
     drop(frozen_disk);
     fleet.wait_converged(&revision);
-    wait_for_problem(&fleet, others[0], "disk-fails", false);
+    wait_problem_cleared(&fleet, others[0], "disk-fails");
     assert_none_lost(load);
 }

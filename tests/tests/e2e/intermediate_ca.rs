@@ -8,12 +8,15 @@ use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::terminal::Terminal;
 use hafleet_tests::{CliClient, Fleet, wait_for, wait_until};
 
+use crate::{ANSWER_NO, EXIT_FAILED, EXIT_REFUSED};
+
+const JOIN_PORT: u16 = 7441;
+
 fn path_str(path: &Path) -> &str {
     path.to_str().expect("a UTF-8 path")
 }
 
-/// Waits until node `number` reports that the fleet has an intermediate CA and that exactly `ids` are live. Returns the
-/// status.
+/// Waits until node `number` reports an intermediate CA and exactly the nodes `ids` as live. Returns the status.
 fn wait_live(fleet: &Fleet, number: usize, ids: &[&str]) -> v1::FleetStatus {
     wait_for("the expected nodes are live", FLEET_TIMEOUT, || {
         let status = fleet.client_for(number).status()?;
@@ -25,6 +28,18 @@ fn wait_live(fleet: &Fleet, number: usize, ids: &[&str]) -> v1::FleetStatus {
             false => Err(format!("{status:#?}")),
         }
     })
+}
+
+fn assert_no_token_while_join_port_is_taken(fleet: &Fleet) {
+    let address = fleet.node(3).address();
+    let port_holder = (fleet.node(3).namespace()).run(|| TcpListener::bind((address, JOIN_PORT)));
+    let rejected = fleet.client_for(3).run(&["node", "token", "n4"]);
+    assert!(
+        port_holder.is_ok()
+            && rejected.code == Some(EXIT_FAILED)
+            && rejected.stderr.contains("issuer.port"),
+        "{port_holder:?} {rejected}"
+    );
 }
 
 #[test]
@@ -49,15 +64,7 @@ fn any_node_issues_certificates_and_node_revocation_replaces_the_ca() {
     let repeated = run_with_root_ca(&fleet, &["issuer"]);
     assert!(repeated.stdout.contains("already"), "{repeated}");
 
-    // No join token is issued while another process listens on the join port, 7441.
-    let address = fleet.node(3).address();
-    let port_holder = (fleet.node(3).namespace()).run(|| TcpListener::bind((address, 7441)));
-    let rejected = fleet.client_for(3).run(&["node", "token", "n4"]);
-    assert!(
-        port_holder.is_ok() && rejected.code == Some(1) && rejected.stderr.contains("issuer.port"),
-        "{port_holder:?} {rejected}"
-    );
-    drop(port_holder);
+    assert_no_token_while_join_port_is_taken(&fleet);
 
     // A node joins with a token from n3, which received the intermediate CA only by replication.
     let token = fleet.client_for(3).run(&["node", "token", "n4"]);
@@ -97,13 +104,14 @@ fn any_node_issues_certificates_and_node_revocation_replaces_the_ca() {
     // Once the revocation is confirmed, other nodes reject bob too.
     let revoke = ["pki", "revoke", "--person", "bob"];
     let warning = "the certificates of bob will be revoked permanently";
-    let exit_code = Terminal::run_with_confirmation(&fleet.client_for(3), &revoke, warning, "n\n");
-    assert_eq!(exit_code, Some(3));
+    let exit_code =
+        Terminal::run_with_confirmation(&fleet.client_for(3), &revoke, warning, ANSWER_NO);
+    assert_eq!(exit_code, Some(EXIT_REFUSED));
     run_as_bob(&[3]).expect_code(0);
     fleet.client_for(3).run(&revoke).expect_code(0);
     let is_rejected = |number: usize| {
         let rejected = run_as_bob(&[number]);
-        rejected.code == Some(3) && rejected.stderr.contains("has been revoked")
+        rejected.code == Some(EXIT_REFUSED) && rejected.stderr.contains("has been revoked")
     };
     for number in [1, 4] {
         wait_until("the node rejects the revoked user", FLEET_TIMEOUT, || {
@@ -117,11 +125,10 @@ fn any_node_issues_certificates_and_node_revocation_replaces_the_ca() {
         let args = [&["pki"], args, &["--authority", path_str(&ca_directory)]].concat();
         let warning = "users need new certificates, and offline nodes need a join token";
         let exit_code =
-            Terminal::run_with_confirmation(&fleet.client_for(1), &args, warning, "n\n");
-        assert_eq!(exit_code, Some(3), "{args:?}");
+            Terminal::run_with_confirmation(&fleet.client_for(1), &args, warning, ANSWER_NO);
+        assert_eq!(exit_code, Some(EXIT_REFUSED), "{args:?}");
     }
-    // An admin whose certificate comes from the old intermediate CA revokes n2, and keeps access despite the
-    // replacement.
+    // An admin whose certificate comes from the old intermediate CA revokes n2, and still has access afterwards.
     let carol = fleet.ca().directory().with_file_name("carol");
     let args = ["pki", "issue", "--person", "carol", "--role", "admin"];
     let issued = fleet

@@ -1,5 +1,4 @@
-//! The HTTP API that emulates lb-agent, another HAProxy manager: clients post a complete haproxy.cfg and query server
-//! states.
+//! The HTTP API that emulates lb-agent, another HAProxy manager. Clients post a haproxy.cfg and query server states.
 
 use std::fs;
 use std::io::Write as _;
@@ -16,8 +15,18 @@ use hafleet_tests::terminal::Terminal;
 use hafleet_tests::{CliClient, Fleet, wait_for};
 use serde_json::Value;
 
+use crate::{ANSWER_NO, CHECK_CRITICAL, EXIT_INVALID, EXIT_REFUSED};
+
 const LOCAL_URL: &str = "http://127.0.0.1:6666";
 const TOKEN: &str = "a-token-that-is-long-enough-for-this";
+const ROOT_UID: u32 = 0;
+const DAEMON_UID: u32 = 1;
+
+#[derive(Debug, PartialEq)]
+struct Response {
+    status: u16,
+    body: Value,
+}
 
 /// Starts a fleet with `section` appended to `[lb_agent]` in the agent configuration. `{pki}` stands for the
 /// certificate directory and `{address}` for the node's address.
@@ -63,17 +72,11 @@ fn fleet_config(fleet: &Fleet, marker: &str, port: u16) -> String {
     node_config(fleet, 1, marker, port).replace(&node_address, "*")
 }
 
-/// Runs curl on node `number`, and returns the HTTP status and the JSON body.
-fn curl(fleet: &Fleet, number: usize, arguments: &[&str]) -> (u16, Value) {
+fn curl(fleet: &Fleet, number: usize, arguments: &[&str]) -> Response {
     curl_with(fleet, number, Command::new("curl"), arguments)
 }
 
-fn curl_with(
-    fleet: &Fleet,
-    number: usize,
-    mut command: Command,
-    arguments: &[&str],
-) -> (u16, Value) {
+fn curl_with(fleet: &Fleet, number: usize, mut command: Command, arguments: &[&str]) -> Response {
     let client = CliClient {
         namespace: Some(fleet.node(number).namespace()),
         ..fleet.client()
@@ -87,11 +90,14 @@ fn curl_with(
         .rsplit_once('\n')
         .expect("a status");
     let body = serde_json::from_str(body).expect("a JSON response");
-    (status.parse().expect("a status"), body)
+    Response {
+        status: status.parse().expect("a status"),
+        body,
+    }
 }
 
 /// Posts `config` to node `number`, at `/reloadHaproxy` unless `extra_args` contains a URL.
-fn post(fleet: &Fleet, number: usize, config: &str, extra_args: &[&str]) -> (u16, Value) {
+fn post(fleet: &Fleet, number: usize, config: &str, extra_args: &[&str]) -> Response {
     let file = fleet.scratch().file("posted.cfg", config);
     let body = format!("@{}", file.display());
     let mut arguments = vec!["--data-binary", &body];
@@ -115,13 +121,16 @@ fn with_lua(fleet: &Fleet, config: &str) -> (String, PathBuf) {
     (config.replacen("defaults\n", &load, 1), marker)
 }
 
-fn success_response() -> (u16, Value) {
+fn success_response() -> Response {
     let message = serde_json::json!({"success": true, "message": "Haproxy up to date"});
-    (200, message)
+    Response {
+        status: 200,
+        body: message,
+    }
 }
 
-fn error_of(response: &(u16, Value)) -> &str {
-    response.1["error"].as_str().unwrap_or_default()
+fn error_of(response: &Response) -> &str {
+    response.body["error"].as_str().unwrap_or_default()
 }
 
 /// Returns the node-local configuration of node `number`, as reported by node `observer`.
@@ -132,8 +141,8 @@ fn local_config_of(fleet: &Fleet, number: usize, observer: usize) -> Option<v1::
     node.and_then(|node| node.own_configuration)
 }
 
-fn server_state_line(response: &(u16, Value), server: &str) -> String {
-    let servers = response.1["message"]
+fn server_state_line(response: &Response, server: &str) -> String {
+    let servers = response.body["message"]
         .as_array()
         .cloned()
         .unwrap_or_default();
@@ -208,36 +217,37 @@ fn posted_config_becomes_the_spec_unless_invalid() {
         &[],
     );
     assert!(
-        invalid.0 == 400 && error_of(&invalid).contains("line 2: unknown keyword 'mood'"),
+        invalid.status == 400 && error_of(&invalid).contains("line 2: unknown keyword 'mood'"),
         "{invalid:?}"
     );
     let obsolete = "frontend main *:80\n  default_backend app\nbackend app\n";
     let obsolete = post(&fleet, number, obsolete, &[]);
     assert!(
-        obsolete.0 == 400 && error_of(&obsolete).contains("use the 'bind' keyword"),
+        obsolete.status == 400 && error_of(&obsolete).contains("use the 'bind' keyword"),
         "{obsolete:?}"
     );
     let empty = post(&fleet, number, "", &[]);
     assert!(
-        empty.0 == 400 && error_of(&empty).contains("empty"),
+        empty.status == 400 && error_of(&empty).contains("empty"),
         "{empty:?}"
     );
     assert_eq!(fleet.spec_revision(number), revision);
 
-    // 5 MiB of comments, in lines of 31 bytes.
-    let padding = "# nothing, over and over again\n".repeat(5 * 1024 * 1024 / 31);
+    // A chunked upload with 5 MiB of comments is accepted.
+    let padding_line = "# padding to enlarge the file.\n";
+    let padding = padding_line.repeat(5 * 1024 * 1024 / padding_line.len());
     let large = format!("{padding}{}", fleet_config(&fleet, "large", 8001));
     let chunked = ["-H", "Transfer-Encoding: chunked"];
     assert_eq!(post(&fleet, number, &large, &chunked), success_response());
     fleet.wait_served("large");
 
-    let (status, body) = curl(
+    let Response { status, body } = curl(
         &fleet,
         number,
         &["-X", "PUT", &format!("{LOCAL_URL}/reload")],
     );
     assert_eq!(status, 405, "{body}");
-    let (status, body) = curl(&fleet, number, &[&format!("{LOCAL_URL}/stats")]);
+    let Response { status, body } = curl(&fleet, number, &[&format!("{LOCAL_URL}/stats")]);
     assert_eq!(status, 404, "{body}");
     let audit = fleet
         .client_for(number)
@@ -291,7 +301,7 @@ fn fleet_scope_needs_a_response_from_every_node() {
         FLEET_TIMEOUT,
         || {
             let response = curl(&fleet, 1, &[&fleet_url]);
-            if response.0 == 503 {
+            if response.status == 503 {
                 Ok(response)
             } else {
                 Err(format!("{response:?}"))
@@ -299,7 +309,7 @@ fn fleet_scope_needs_a_response_from_every_node() {
         },
     );
     assert!(error_of(&unavailable).contains("n3: "), "{unavailable:?}");
-    assert_eq!(curl(&fleet, 1, &[&node_url]).0, 200);
+    assert_eq!(curl(&fleet, 1, &[&node_url]).status, 200);
     fleet.resume_agent(3);
 }
 
@@ -319,19 +329,19 @@ fn public_listener_requires_a_token_or_certificate() {
         arguments.extend(extra_args);
         post(&fleet, 1, config, &arguments)
     };
-    assert_eq!(send(&first, &[]).0, 401);
+    assert_eq!(send(&first, &[]).status, 401);
     assert_eq!(
         send(
             &first,
-            &["-H", "Authorization: Bearer nobody-knows-this-one"]
+            &["-H", "Authorization: Bearer an-unknown-test-token"]
         )
-        .0,
+        .status,
         401
     );
     let viewer = ["--cert", &pki("vic/cert.pem"), "--key", &pki("vic/key.pem")];
     let denied = send(&first, &viewer);
     assert!(
-        denied.0 == 403 && error_of(&denied).contains("the admin role"),
+        denied.status == 403 && error_of(&denied).contains("the admin role"),
         "{denied:?}"
     );
     assert_eq!(fleet.spec_revision(1), "", "nothing was changed");
@@ -349,21 +359,22 @@ fn public_listener_requires_a_token_or_certificate() {
     fleet.wait_served("second");
 
     // Without TLS or tokens, the agent refuses to listen on a public address.
-    let insecure = fleet.node(1).settings().clone();
-    let mut insecure = insecure;
+    let mut insecure = fleet.node(1).settings().clone();
     insecure.extra_sections = vec![format!(
         "[lb_agent]\ndefault_backend = \"app\"\nlisten = \"{}:6666\"",
         insecure.address
     )];
-    insecure.home = fleet.scratch().directory("bare");
+    insecure.home = fleet.scratch().directory("insecure");
     insecure.write_config();
     let client = fleet.client_for(1);
     let mut start = insecure.command();
     start.arg("--check");
     client
         .run_command(start)
-        .expect_failure(2, &["is not loopback", "lb_agent.tls = true"]);
-    let output = client.run_command(insecure.command()).expect_code(2);
+        .expect_failure(EXIT_INVALID, &["is not loopback", "lb_agent.tls = true"]);
+    let output = client
+        .run_command(insecure.command())
+        .expect_code(EXIT_INVALID);
     assert!(output.stderr.contains("is not loopback"), "{output}");
 }
 
@@ -371,9 +382,9 @@ fn public_listener_requires_a_token_or_certificate() {
 #[ignore = "needs root"]
 fn node_keeps_its_local_config_until_follow_fleet() {
     let fleet = start_fleet(3, "scope = \"node\"");
-    let config = node_config(&fleet, 2, "own", 8001);
+    let config = node_config(&fleet, 2, "local", 8001);
     assert_eq!(post(&fleet, 2, &config, &[]), success_response());
-    fleet.wait_served_by(&[2], "own");
+    fleet.wait_served_by(&[2], "local");
     let reported = wait_for(
         "another node learns of the local configuration",
         FLEET_TIMEOUT,
@@ -392,7 +403,7 @@ fn node_keeps_its_local_config_until_follow_fleet() {
         "{applied}"
     );
     fleet.wait_served_by(&[1, 3], "fleet");
-    fleet.wait_served_by(&[2], "own");
+    fleet.wait_served_by(&[2], "local");
     let plan = fleet.client_for(1).run(&[
         "plan",
         path_str(&fleet.scratch().file("s.yaml", &fleet.spec("x"))),
@@ -401,7 +412,7 @@ fn node_keeps_its_local_config_until_follow_fleet() {
     let check = fleet
         .client_for(1)
         .run(&["check", "converged"])
-        .expect_code(2);
+        .expect_code(CHECK_CRITICAL);
     assert!(
         check
             .stdout
@@ -410,19 +421,19 @@ fn node_keeps_its_local_config_until_follow_fleet() {
     );
 
     let invalid = post(&fleet, 2, &config.replace("mode http", "mood http"), &[]);
-    assert_eq!(invalid.0, 400, "{invalid:?}");
+    assert_eq!(invalid.status, 400, "{invalid:?}");
     // This configuration passes validation, but HAProxy cannot bind the address.
     let unbindable = config.replace(&fleet.node(2).address().to_string(), "192.0.2.77");
     let rejected = post(&fleet, 2, &unbindable, &[]);
     assert!(
-        rejected.0 == 500 && error_of(&rejected).contains("runs what it ran before"),
+        rejected.status == 500 && error_of(&rejected).contains("runs what it ran before"),
         "{rejected:?}"
     );
-    fleet.wait_served_by(&[2], "own");
+    fleet.wait_served_by(&[2], "local");
 
     fleet.restart_agent(2);
     fleet.wait_formed();
-    fleet.wait_served_by(&[2], "own");
+    fleet.wait_served_by(&[2], "local");
     assert_eq!(
         local_config_of(&fleet, 2, 2).map(|config| config.since),
         Some(reported.since)
@@ -433,8 +444,9 @@ fn node_keeps_its_local_config_until_follow_fleet() {
 
     let follow = ["node", "follow-fleet", "n2"];
     let warning = "n2 will switch to the fleet's spec and discard a local configuration";
-    let exit_code = Terminal::run_with_confirmation(&fleet.client_for(1), &follow, warning, "n\n");
-    assert_eq!(exit_code, Some(3));
+    let exit_code =
+        Terminal::run_with_confirmation(&fleet.client_for(1), &follow, warning, ANSWER_NO);
+    assert_eq!(exit_code, Some(EXIT_REFUSED));
     fleet.client_for(1).run(&follow).expect_code(0);
     // The change is visible immediately, so the next `apply --wait` also waits for this node.
     assert_eq!(local_config_of(&fleet, 2, 1), None);
@@ -445,12 +457,12 @@ fn node_keeps_its_local_config_until_follow_fleet() {
     fleet.wait_served_by(&[2], "fleet");
 }
 
-fn post_as(fleet: &Fleet, uid: u32, config: &str) -> (u16, Value) {
+fn post_as(fleet: &Fleet, uid: u32, config: &str) -> Response {
     let url = format!("{LOCAL_URL}/reload");
     curl_as(fleet, uid, &["--data-binary", config, &url])
 }
 
-fn curl_as(fleet: &Fleet, uid: u32, arguments: &[&str]) -> (u16, Value) {
+fn curl_as(fleet: &Fleet, uid: u32, arguments: &[&str]) -> Response {
     let id = uid.to_string();
     let mut command = Command::new("setpriv");
     command.args(["--reuid", &id, "--regid", &id, "--clear-groups", "curl"]);
@@ -466,10 +478,13 @@ fn only_root_and_listed_local_users_may_write() {
         "scope = \"node\"\nusers = [\"daemon\", \"no-such-user\"]",
     );
     let config_with = |marker: &str| node_config(&fleet, 1, marker, 8001);
-    assert_eq!(post_as(&fleet, 0, &config_with("root")), success_response());
+    assert_eq!(
+        post_as(&fleet, ROOT_UID, &config_with("root")),
+        success_response()
+    );
     fleet.wait_served("root");
     assert_eq!(
-        post_as(&fleet, 1, &config_with("daemon")),
+        post_as(&fleet, DAEMON_UID, &config_with("daemon")),
         success_response()
     );
     fleet.wait_served("daemon");
@@ -478,7 +493,7 @@ fn only_root_and_listed_local_users_may_write() {
         (65_534, "this is nobody, uid 65534, who may be anybody"),
     ] {
         let rejected = post_as(&fleet, uid, &config_with("other"));
-        assert_eq!(rejected.0, 403, "{rejected:?}");
+        assert_eq!(rejected.status, 403, "{rejected:?}");
         for expected in [expected, "lb_agent.tokens"] {
             assert!(
                 error_of(&rejected).contains(expected),
@@ -486,14 +501,13 @@ fn only_root_and_listed_local_users_may_write() {
             );
         }
         assert_eq!(
-            curl_as(&fleet, uid, &[&format!("{LOCAL_URL}/getBackends")]).0,
+            curl_as(&fleet, uid, &[&format!("{LOCAL_URL}/getBackends")]).status,
             200
         );
     }
 
-    // If a client closes its socket before the agent inspects it, the kernel reports root as the owner. Such a request
-    // must be rejected. The body is one byte short, because the agent might never process a complete request on a
-    // closed socket.
+    // If a client closes its socket before the agent inspects it, the kernel reports root as the owner. The body is one
+    // byte short, because the agent might never process a complete request on a closed socket, but must reject this one.
     fleet.suspend_agent(1);
     let config = config_with("closed");
     let request = format!(
@@ -555,10 +569,10 @@ fn writes_proxied_by_haproxy_are_rejected() {
     let second = node_config(&fleet, 1, "second", 8001);
     let rejected = via_haproxy("/reload", &["--data-binary", &second]);
     assert!(
-        rejected.0 == 403 && error_of(&rejected).contains("comes through HAProxy"),
+        rejected.status == 403 && error_of(&rejected).contains("comes through HAProxy"),
         "{rejected:?}"
     );
-    assert_eq!(via_haproxy("/getBackends", &[]).0, 200);
+    assert_eq!(via_haproxy("/getBackends", &[]).status, 200);
     fleet.assert_serves(1, "first");
     assert_eq!(post(&fleet, 1, &second, &[]), success_response());
     fleet.wait_served("second");

@@ -159,8 +159,7 @@ impl AgingFleet {
         self.run(machine, &format!("hafleet {args}"))
     }
 
-    /// Sets the clocks to `day`. Touching a file in the identity directory triggers the certificate check that
-    /// otherwise runs every minute.
+    /// Sets the clocks to `day`, and touches a file to trigger the certificate check that otherwise runs every minute.
     fn advance_to(&mut self, day: i64) {
         self.day = day;
         let seconds = self.start_offset + day * DAY;

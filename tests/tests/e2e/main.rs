@@ -87,3 +87,14 @@ mod viewer_limits;
 mod vips;
 mod without_ec2;
 mod writes;
+
+// Exit statuses of `hafleet`. "Refused" includes a declined prompt, and `hafleet check` has its own statuses.
+const EXIT_FAILED: i32 = 1;
+const EXIT_INVALID: i32 = 2;
+const EXIT_REFUSED: i32 = 3;
+const EXIT_TIMED_OUT: i32 = 4;
+const CHECK_WARNING: i32 = 1;
+const CHECK_CRITICAL: i32 = 2;
+
+const ANSWER_NO: &str = "n\n";
+const NO_EXTRA_RECORD_FIELDS: &str = "";

@@ -16,6 +16,9 @@ use hafleet_tests::site::{Site, is_installed};
 use hafleet_tests::{repeat_for, wait_for};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+const REQUESTS_PER_SECOND: u32 = 100;
+const EXISTING_VIP_OCTET: u8 = 10;
+const MANAGED_VIP_OCTET: u8 = 20;
 
 #[test]
 fn readme_links_to_each_tested_page() {
@@ -114,13 +117,15 @@ fn upgrading_page_upgrades_without_failed_requests() {
     let Some(mut runner) = runner.set_up_fleet() else {
         return;
     };
-    let load = runner
-        .site
-        .start_load(&FLEET_HOSTS.map(|name| runner.machine(name)), 100);
+    let load = runner.site.start_load(
+        &FLEET_HOSTS.map(|name| runner.machine(name)),
+        REQUESTS_PER_SECOND,
+    );
     // The leader is upgraded last.
     for name in ["lb2", "lb3", "lb1"] {
         runner.run_until("apt install ./hafleet_*.deb");
-        let print_running_binary = "readlink /proc/$(systemctl show --value --property MainPID hafleet)/exe";
+        let print_running_binary =
+            "readlink /proc/$(systemctl show --value --property MainPID hafleet)/exe";
         assert_eq!(
             runner.run_command(name, print_running_binary).trim(),
             "/srv/hafleet-2",
@@ -144,8 +149,7 @@ fn api_page_calls_the_api_from_python() {
         &site.shared_dir().join("proto"),
     );
     let mut bin_dir = python.parent().expect("the binary has a parent directory");
-    // Each machine has a private /tmp, so a Python environment there is invisible and must be copied to the shared
-    // directory.
+    // Each machine has a private /tmp, so a Python environment there must be copied to the shared directory.
     if bin_dir.starts_with("/tmp") {
         copy_recursively(bin_dir.parent().unwrap(), &site.shared_dir().join("venv"));
         bin_dir = Path::new("/srv/venv/bin");
@@ -237,12 +241,12 @@ fn keepalived_page_fails_over_both_vips() {
 
 /// Waits until only the machine `name` holds the existing keepalived's VIP, and serves clients on it.
 fn wait_existing_vip(runner: &DocRunner, name: &str) {
-    wait_served_at(runner, 10, &[name]);
+    wait_served_at(runner, EXISTING_VIP_OCTET, &[name]);
 }
 
 /// Waits until exactly one of the machines `names` holds hafleet's VIP, and serves clients on it.
 fn wait_managed_vip(runner: &DocRunner, names: &[&str]) {
-    wait_served_at(runner, 20, names);
+    wait_served_at(runner, MANAGED_VIP_OCTET, names);
 }
 
 fn wait_served_at(runner: &DocRunner, last_octet: u8, names: &[&str]) {

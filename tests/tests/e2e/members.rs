@@ -1,6 +1,5 @@
-//! Fleet membership: leaving, removal and rejoining of nodes, witnesses, seeds, and agent panics. A *witness* counts
-//! towards the quorum but runs no HAProxy. In a status, `majority` is the quorum size, and `unmet_seeds` are seeds that
-//! were never reached.
+//! Fleet membership: leaving, removal and rejoining of nodes, witnesses (voting nodes without HAProxy), seeds, and
+//! agent panics. In a status, `majority` is the quorum size, and `unmet_seeds` are seeds that were never reached.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -11,6 +10,8 @@ use hafleet_tests::aws::{InstanceMetadata, MockAws};
 use hafleet_tests::fleet::{FLEET_TIMEOUT, expect_committed};
 use hafleet_tests::host::hafleet_binary;
 use hafleet_tests::{Fleet, wait_for, wait_until};
+
+use crate::{EXIT_INVALID, EXIT_REFUSED};
 
 fn node_id(fleet: &Fleet, number: usize) -> String {
     fleet.node(number).id().to_owned()
@@ -30,6 +31,11 @@ fn wait_status(
             false => Err(format!("{status:#?}")),
         }
     })
+}
+
+#[track_caller]
+fn wait_any_status(fleet: &Fleet, number: usize) -> v1::FleetStatus {
+    wait_status(fleet, number, "the node responds", |_| true)
 }
 
 fn node_ids(status: &v1::FleetStatus) -> Vec<&str> {
@@ -61,7 +67,7 @@ fn leader_leaves_the_quorum_and_rejoins_on_restart() {
     let leaving_node = fleet.wait_leader();
     let leaving_id = node_id(&fleet, leaving_node);
     let others = fleet.all_except(&[leaving_node]);
-    let old_generation = wait_status(&fleet, leaving_node, "the node responds", |_| true)
+    let old_generation = wait_any_status(&fleet, leaving_node)
         .nodes
         .iter()
         .find(|node| node.id == leaving_id)
@@ -88,7 +94,11 @@ fn leader_leaves_the_quorum_and_rejoins_on_restart() {
     let status = wait_status(&fleet, others[1], "the node has left", |status| {
         node_ids(status).len() == 2 && status.majority == 2
     });
-    assert_eq!(removal_reason(&status, &leaving_id), Some("left"), "{status:#?}");
+    assert_eq!(
+        removal_reason(&status, &leaving_id),
+        Some("left"),
+        "{status:#?}"
+    );
     let text_status = fleet.client_for(others[0]).run(&["status"]).expect_code(0);
     assert!(
         text_status
@@ -112,7 +122,7 @@ fn leader_leaves_the_quorum_and_rejoins_on_restart() {
     fleet.wait_leader_among(&[last_node]);
     fleet.apply(last_node, &fleet.spec("alone"));
     let rejected = fleet.client_for(last_node).run(&["node", "leave"]);
-    rejected.expect_failure(3, &["no other live node"]);
+    rejected.expect_failure(EXIT_REFUSED, &["no other live node"]);
 
     // After a restart the nodes rejoin with a new generation, and count towards the quorum.
     for number in &others[1..] {
@@ -131,7 +141,7 @@ fn leader_leaves_the_quorum_and_rejoins_on_restart() {
                 && status.removed.is_empty()
         });
     }
-    let status = wait_status(&fleet, last_node, "the node responds", |_| true);
+    let status = wait_any_status(&fleet, last_node);
     let rejoined = status.nodes.iter().find(|node| node.id == leaving_id);
     assert!(
         rejoined.map(|node| node.generation) > old_generation,
@@ -149,9 +159,13 @@ fn forgotten_node_rejoins_when_it_returns() {
     let others = fleet.all_except(&[dead]);
     let client = fleet.client_for(others[0]);
 
-    let forget_live = client.run(&["node", "forget", &dead_id]).expect_code(3);
+    let forget_live = client
+        .run(&["node", "forget", &dead_id])
+        .expect_code(EXIT_REFUSED);
     forget_live.expect_stderr(&["is live", "hafleet node leave"]);
-    let forget_unknown = client.run(&["node", "forget", "n9"]).expect_code(2);
+    let forget_unknown = client
+        .run(&["node", "forget", "n9"])
+        .expect_code(EXIT_INVALID);
     forget_unknown.expect_stderr(&["there is no node n9"]);
 
     fleet.kill_agent(dead);
@@ -161,7 +175,7 @@ fn forgotten_node_rejoins_when_it_returns() {
             node.is_some_and(|node| node.liveness() == Liveness::Dead)
         });
     }
-    let forgotten = client.run(&["node", "forget", &dead_id, "-m", "its disk died"]);
+    let forgotten = client.run(&["node", "forget", &dead_id, "-m", "disk failure"]);
     assert!(
         forgotten
             .clone()
@@ -185,7 +199,7 @@ fn forgotten_node_rejoins_when_it_returns() {
             ("forgotten", &*dead_id)
         );
         let provenance = removed.provenance.clone().unwrap_or_default();
-        assert_eq!(provenance.comment, "its disk died");
+        assert_eq!(provenance.comment, "disk failure");
     }
 
     // The returning node catches up with the changes that it missed. Its old generation stays dead.
@@ -217,7 +231,9 @@ fn halves_that_force_forget_each_other_merge_after_healing() {
         );
         fleet.wait_leader_among(&[number]);
         let client = fleet.client_for(number);
-        let rejected = client.run(&["node", "forget", &other_id]).expect_code(3);
+        let rejected = client
+            .run(&["node", "forget", &other_id])
+            .expect_code(EXIT_REFUSED);
         rejected.expect_stderr(&["1 of 2 known nodes", "--force-without-majority"]);
         let args = ["node", "forget", &other_id, "--force-without-majority"];
         client.run(&args).expect_code(0);
@@ -244,9 +260,11 @@ fn halves_that_force_forget_each_other_merge_after_healing() {
     let conflict = &status.conflicts[0].revision;
     let args = ["spec", "conflicts", "dismiss", conflict, "-m", "not needed"];
     let dismissed = fleet.client().run(&args);
-    // The write may be refused if the other node has just promised another leader. That node then receives the write
-    // later.
-    assert!(matches!(dismissed.code, Some(0 | 3)), "{dismissed}");
+    // The write may be refused if the other node has just promised another leader. That node gets the write later.
+    assert!(
+        matches!(dismissed.code, Some(0 | EXIT_REFUSED)),
+        "{dismissed}"
+    );
     for number in [1, 2] {
         wait_status(&fleet, number, "the conflict is dismissed", |status| {
             status.conflicts.is_empty()
@@ -265,7 +283,7 @@ fn halves_that_force_forget_each_other_merge_after_healing() {
         client.run(&["spec", "get", conflict]).expect_code(0);
     }
     let unknown = fleet.client().run(&["spec", "conflicts", "dismiss", "9.9"]);
-    unknown.expect_failure(2, &["not a conflicting revision of spec"]);
+    unknown.expect_failure(EXIT_INVALID, &["not a conflicting revision of spec"]);
 }
 
 #[test]
@@ -293,7 +311,7 @@ fn witness_counts_towards_quorum_and_serves_no_traffic() {
     fleet.wait_served_by(&[1, 2], "next");
     assert_ne!(fleet.spec_revision(1), revision);
     assert!(fleet.node(3).haproxy_processes().is_empty());
-    let status = wait_status(&fleet, 1, "the node responds", |_| true);
+    let status = wait_any_status(&fleet, 1);
     let witnesses: Vec<_> = status.nodes.iter().map(|node| node.witness).collect();
     assert_eq!(witnesses, [false, false, true]);
     assert_eq!(status.majority, 2);
@@ -319,12 +337,11 @@ fn witness_counts_towards_quorum_and_serves_no_traffic() {
             .all(|node| node.liveness() == Liveness::Dead)
     });
     let minority_write = fleet.client_for(1).apply(&fleet.spec("alone"), &[]);
-    minority_write.expect_failure(3, &["1 of 3 known nodes"]);
+    minority_write.expect_failure(EXIT_REFUSED, &["1 of 3 known nodes"]);
     fleet.heal(1);
     fleet.wait_applied(&[1], &revision);
 
-    // A witness that leads asks a node with HAProxy to validate each spec, and rejects the spec if no such node is
-    // live.
+    // A witness that leads asks a node with HAProxy to validate each spec, and rejects the spec if none is live.
     fleet.kill_agent(1);
     fleet.kill_agent(2);
     fleet.wait_leader_among(&[3]);
@@ -354,7 +371,7 @@ fn witness_counts_towards_quorum_and_serves_no_traffic() {
     let unchecked = fleet
         .client_for(3)
         .apply(&fleet.spec("unchecked"), &["--force-without-majority"]);
-    unchecked.expect_failure(3, &["witness without HAProxy"]);
+    unchecked.expect_failure(EXIT_REFUSED, &["witness without HAProxy"]);
 }
 
 #[test]
@@ -391,7 +408,7 @@ fn dead_nodes_expire_only_with_a_quorum() {
     wait_until("twice the retention has elapsed", FLEET_TIMEOUT, || {
         started.elapsed() > Duration::from_secs(8)
     });
-    let status = wait_status(&fleet, 1, "the node responds", |_| true);
+    let status = wait_any_status(&fleet, 1);
     assert_eq!(
         (node_ids(&status).len(), status.majority),
         (2, 2),
@@ -421,7 +438,7 @@ fn node_is_removed_only_when_ec2_confirms_termination() {
         let environment = [
             ("AWS_ENDPOINT_URL", cloud.endpoint()),
             ("AWS_ACCESS_KEY_ID", "AKIAIOSFODNN7EXAMPLE".to_owned()),
-            ("AWS_SECRET_ACCESS_KEY", "nobody checks it".to_owned()),
+            ("AWS_SECRET_ACCESS_KEY", "unchecked-secret".to_owned()),
             ("AWS_EC2_METADATA_SERVICE_ENDPOINT", metadata.endpoint()),
             ("HAFLEET_AGENT_INSTANCE", "imds".to_owned()),
         ];
@@ -451,7 +468,7 @@ fn node_is_removed_only_when_ec2_confirms_termination() {
     fleet
         .node(leader)
         .wait_logged("failed to query EC2 for terminated instances");
-    let status = wait_status(&fleet, leader, "the node responds", |_| true);
+    let status = wait_any_status(&fleet, leader);
     assert_eq!(node_ids(&status).len(), 3, "{status:#?}");
     cloud.clear_fault();
     let status = wait_status(&fleet, leader, "the terminated node is removed", |status| {
@@ -483,7 +500,7 @@ fn fleet_reforms_after_a_full_restart_with_or_without_seeds() {
         fleet.wait_formed();
         fleet.wait_converged(&revision);
         fleet.assert_serves(1, "second");
-        let status = wait_status(&fleet, 1, "the node responds", |_| true);
+        let status = wait_any_status(&fleet, 1);
         assert_eq!(
             (status.majority, status.unmet_seeds.len()),
             (2, 0),

@@ -15,6 +15,11 @@ use opentelemetry_proto::tonic::trace::v1::Span;
 use prost::Message as _;
 use serde_json::Value;
 
+use crate::{CHECK_CRITICAL, EXIT_FAILED};
+
+const SERVER_PORT: u16 = 8101;
+const CLOSED_PORT: u16 = 8199;
+
 /// Starts a fleet whose agents export Prometheus metrics and push StatsD metrics to localhost.
 fn start_monitored_fleet() -> Fleet {
     let builder = Fleet::builder().settings(|settings| {
@@ -25,7 +30,7 @@ fn start_monitored_fleet() -> Fleet {
     builder.start()
 }
 
-/// Returns a spec with one health-checked server on `port`. The tests listen on 8101, and never on 8199.
+/// Returns a spec with one health-checked server on `port`.
 fn health_checked_spec(fleet: &Fleet, port: u16) -> String {
     let server = fleet.outside_address();
     format!(
@@ -59,14 +64,20 @@ fn http_status(fleet: &Fleet, number: usize, path: &str) -> String {
 #[ignore = "needs root"]
 fn apply_fails_and_can_roll_back_when_a_backend_goes_down() {
     let fleet = start_monitored_fleet();
-    let _server = fleet.start_servers([8101]);
+    let _server = fleet.start_servers([SERVER_PORT]);
     let client = fleet.client();
-    let good = client.apply(&health_checked_spec(&fleet, 8101), &["--wait", "30s"]);
+    let good = client.apply(
+        &health_checked_spec(&fleet, SERVER_PORT),
+        &["--wait", "30s"],
+    );
     let good = expect_committed(&good);
     assert!(client.run(&["check", "health"]).code == Some(0));
 
-    let bad = client.apply(&health_checked_spec(&fleet, 8199), &["--wait", "30s"]);
-    assert_eq!(bad.code, Some(1), "{bad}");
+    let bad = client.apply(
+        &health_checked_spec(&fleet, CLOSED_PORT),
+        &["--wait", "30s"],
+    );
+    assert_eq!(bad.code, Some(EXIT_FAILED), "{bad}");
     assert!(bad.stderr.contains("app has no server up"), "{bad}");
     assert!(
         bad.stderr.contains(&format!("hafleet rollback {good}")),
@@ -84,7 +95,7 @@ fn apply_fails_and_can_roll_back_when_a_backend_goes_down() {
         },
     );
     let check = client.run(&["check", "health"]);
-    assert_eq!(check.code, Some(2), "{check}");
+    assert_eq!(check.code, Some(CHECK_CRITICAL), "{check}");
     let servers = client.run(&["servers", "app"]).expect_code(0);
     assert!(
         servers.stdout.contains("app/s1") && servers.stdout.contains("DOWN"),
@@ -97,14 +108,17 @@ fn apply_fails_and_can_roll_back_when_a_backend_goes_down() {
     );
 
     client
-        .apply(&health_checked_spec(&fleet, 8101), &["--wait", "30s"])
+        .apply(
+            &health_checked_spec(&fleet, SERVER_PORT),
+            &["--wait", "30s"],
+        )
         .expect_code(0);
     // Changing a server's address resets its state, so the fleet is healthy again without waiting for a health check.
     let status = client.run(&["status"]).expect_code(0);
     assert!(status.stdout.contains(": healthy"), "{status}");
     let options = ["--wait", "30s", "--rollback-on-failure"];
-    let rolled_back = client.apply(&health_checked_spec(&fleet, 8199), &options);
-    assert_eq!(rolled_back.code, Some(1), "{rolled_back}");
+    let rolled_back = client.apply(&health_checked_spec(&fleet, CLOSED_PORT), &options);
+    assert_eq!(rolled_back.code, Some(EXIT_FAILED), "{rolled_back}");
     assert!(
         rolled_back.stderr.contains("rolled back to"),
         "{rolled_back}"
@@ -117,10 +131,13 @@ fn apply_fails_and_can_roll_back_when_a_backend_goes_down() {
 #[ignore = "needs root"]
 fn prometheus_scrapes_metrics_and_problems() {
     let fleet = start_monitored_fleet();
-    let _server = fleet.start_servers([8101]);
+    let _server = fleet.start_servers([SERVER_PORT]);
     let client = fleet.client();
     client
-        .apply(&health_checked_spec(&fleet, 8101), &["--wait", "30s"])
+        .apply(
+            &health_checked_spec(&fleet, SERVER_PORT),
+            &["--wait", "30s"],
+        )
         .expect_code(0);
 
     let metrics = fetch_page(&fleet, 1, "/metrics");
@@ -153,7 +170,7 @@ fn prometheus_scrapes_metrics_and_problems() {
     );
     assert!(prometheus.series("hafleet_problem").is_empty());
     client
-        .apply(&health_checked_spec(&fleet, 8199), &[])
+        .apply(&health_checked_spec(&fleet, CLOSED_PORT), &[])
         .expect_code(0);
     wait_series_count(
         "the problem is reported once",
@@ -173,8 +190,7 @@ fn prometheus_scrapes_metrics_and_problems() {
     );
 }
 
-/// Returns the series of a metrics page as `name label,...`, with sorted labels other than `fleet` and `node`. Skips
-/// NaN values.
+/// Returns a metrics page's series as `name labels`, sorted and without `fleet` and `node`. Skips NaN values.
 fn series(page: &str) -> BTreeSet<String> {
     let lines = page.lines().filter(|line| !line.starts_with('#'));
     let lines = lines.filter_map(|line| line.rsplit_once(' '));
@@ -198,8 +214,8 @@ fn haproxy_metrics_match_the_built_in_exporter() {
         .nodes(1)
         .settings(enable_monitoring)
         .start();
-    let _server = fleet.start_servers([8101]);
-    let spec = health_checked_spec(&fleet, 8101).replace(
+    let _server = fleet.start_servers([SERVER_PORT]);
+    let spec = health_checked_spec(&fleet, SERVER_PORT).replace(
         "frontends:\n",
         "frontends:\n- name: exporter\n  binds: [{address: 127.0.0.1, port: 8405}]\n\
          \x20 raw: [\"option socket-stats\", \"http-request use-service prometheus-exporter\"]\n",
@@ -213,8 +229,7 @@ fn haproxy_metrics_match_the_built_in_exporter() {
     let built_in = series(&String::from_utf8_lossy(&built_in));
     assert!(built_in.len() > 200, "{built_in:?}");
     let exported = series(&fetch_page(&fleet, 1, "/metrics"));
-    // The agent deliberately omits three metrics here: a legacy alias, check results that did not occur, and absent
-    // check codes.
+    // The agent deliberately omits a legacy alias, check results that did not occur, and absent check codes.
     let is_required = |name: &String| {
         !name.starts_with("haproxy_backend_agg_server_check_status ")
             && !name.starts_with("haproxy_server_check_status ")
@@ -253,7 +268,7 @@ fn apply_produces_one_trace_across_all_nodes() {
     let fleet = builder.start();
     assert!(collector.contains(&fleet.outside_address().to_string()));
     let client = fleet.client();
-    let spec = health_checked_spec(&fleet, 8101);
+    let spec = health_checked_spec(&fleet, SERVER_PORT);
     let explained = client.apply(&spec, &["--explain"]).expect_code(0);
     for expected in [
         "prepare the call",
@@ -321,7 +336,8 @@ fn shipped_alert_rules_pass_their_unit_tests() {
 #[ignore = "needs root"]
 fn statsd_counters_stay_correct_across_reloads() {
     let fleet = start_monitored_fleet();
-    let counts = statsd::count_across_reloads(&fleet, 4, 100);
+    let (reloads, requests_per_second) = (4, 100);
+    let counts = statsd::count_across_reloads(&fleet, reloads, requests_per_second);
     assert_eq!(counts.reported, counts.received);
     assert!(counts.received > 100, "{counts:?}");
     let receiver = Statsd::start(fleet.node(1).namespace(), fleet.scratch());

@@ -8,13 +8,15 @@ use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::host::hafleet_binary;
 use hafleet_tests::{Fleet, wait_for, wait_until};
 
+use crate::{EXIT_TIMED_OUT, NO_EXTRA_RECORD_FIELDS};
+
 /// The TTL of the records that [`DnsFleet::start`] publishes.
 const TTL: Duration = Duration::from_secs(5);
 
 #[test]
 #[ignore = "needs root"]
 fn node_leaves_one_ttl_after_its_dns_removal() {
-    let dns_fleet = DnsFleet::start("");
+    let dns_fleet = DnsFleet::start(NO_EXTRA_RECORD_FIELDS);
     let fleet = &dns_fleet.fleet;
     let (leader, leaving_node) = (fleet.wait_leader(), fleet.follower());
     let id = fleet.node(leaving_node).id();
@@ -23,7 +25,7 @@ fn node_leaves_one_ttl_after_its_dns_removal() {
     // While the leader's Route53 writes are held, the node stays in the fleet, drained, and the command reports this.
     dns_fleet.set_mode(leader, ForwardingMode::HoldBatches);
     let timed_out = client.run(&["node", "leave", id, "--wait", "3s"]);
-    let timed_out = timed_out.expect_code(4);
+    let timed_out = timed_out.expect_code(EXIT_TIMED_OUT);
     timed_out.expect_stderr(&["drained", "--now", "hafleet node undrain"]);
     assert!(fleet.node(leaving_node).is_agent_running());
     let status = fleet.status_of(leader).expect("the node responds");
@@ -70,7 +72,7 @@ fn node_leaves_one_ttl_after_its_dns_removal() {
 #[test]
 #[ignore = "needs root"]
 fn leave_with_stop_haproxy_waits_for_open_connections() {
-    let dns_fleet = DnsFleet::start("");
+    let dns_fleet = DnsFleet::start(NO_EXTRA_RECORD_FIELDS);
     let fleet = &dns_fleet.fleet;
     let leaving_node = fleet.follower();
     let id = fleet.node(leaving_node).id();
@@ -81,7 +83,7 @@ fn leave_with_stop_haproxy_waits_for_open_connections() {
     let connection = connection.expect("HAProxy is running");
 
     let timed_out = client.run(&["node", "leave", id, "--stop-haproxy", "--wait", "8s"]);
-    let timed_out = timed_out.expect_code(4);
+    let timed_out = timed_out.expect_code(EXIT_TIMED_OUT);
     timed_out.expect_stderr(&[
         "1 connection is left",
         "the node is drained but still in the fleet",

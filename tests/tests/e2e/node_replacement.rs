@@ -31,9 +31,9 @@ fn wait_settled(fleet: &Fleet, members: &[usize]) {
 fn writes_succeed_while_all_machines_are_replaced() {
     // The initial nodes have each other as seeds, and each later node has its three predecessors.
     let seeds_of = |id: &str| -> Vec<_> {
-        let number = id.trim_start_matches('n').parse().unwrap_or(1);
-        let first = usize::max(number, FLEET_SIZE + 1) - FLEET_SIZE;
-        let seeds = first..first + FLEET_SIZE;
+        let number: usize = id.trim_start_matches('n').parse().unwrap_or(1);
+        let first_seed = number.saturating_sub(FLEET_SIZE).max(1);
+        let seeds = first_seed..first_seed + FLEET_SIZE;
         // The harness gives node N the address 10.77.0.(10 + N).
         seeds
             .map(|number| format!("10.77.0.{}:{PORT}", 10 + number))
@@ -67,7 +67,9 @@ fn writes_succeed_while_all_machines_are_replaced() {
         });
         write_spec_via(new_node);
         let id = fleet.node(old_node).id();
-        let left = fleet.client_for(new_node).run(&["node", "leave", id, "--now"]);
+        let left = fleet
+            .client_for(new_node)
+            .run(&["node", "leave", id, "--now"]);
         left.expect_code(0);
         wait_until("the old agent exits", FLEET_TIMEOUT, || {
             !fleet.node(old_node).is_agent_running()

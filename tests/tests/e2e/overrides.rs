@@ -1,5 +1,4 @@
-//! Overrides (temporary server states, weights and node drains) apply on all nodes without a reload, survive restarts,
-//! and expire.
+//! Overrides, such as drains and weights, take effect on all nodes without a reload, survive restarts, and expire.
 
 use std::collections::BTreeSet;
 
@@ -12,6 +11,10 @@ use hafleet_tests::load::{Load, LoadPlan};
 use hafleet_tests::process::Process;
 use hafleet_tests::spec::{MARKER_HEADER, TRAFFIC_PORT};
 use hafleet_tests::{CommandOutput, Fleet, wait_for};
+
+use crate::{EXIT_INVALID, EXIT_REFUSED};
+
+const TWO_HOURS_IN_SECONDS: i64 = 2 * 3_600;
 
 /// Starts three nodes whose backend `app` has the servers `s8101` to `s8104`. Each responds with its own name.
 fn start_fleet() -> (Fleet, Vec<BackendServer>) {
@@ -140,7 +143,11 @@ fn overrides_apply_without_reloads_or_failed_requests() {
     server_command(&fleet, follower, &["weight", "app/s8103"]);
     assert_served_from(&fleet, &servers);
     load.stop_expecting_no_errors();
-    assert_eq!(haproxies(&fleet), processes_before, "no HAProxy was reloaded");
+    assert_eq!(
+        haproxies(&fleet),
+        processes_before,
+        "no HAProxy was reloaded"
+    );
     assert!(list_overrides(&fleet, follower).servers.is_empty());
     assert_no_drift(&fleet);
     let repeated = fleet.client().run(&["server", "ready", "app/s8101"]);
@@ -164,7 +171,9 @@ fn overrides_survive_reloads_and_restarts() {
     fleet.wait_served("second");
     wait_for("the old processes have exited", FLEET_TIMEOUT, || {
         let current = haproxies(&fleet);
-        let is_new = current.iter().all(|process| !processes_before.contains(process));
+        let is_new = current
+            .iter()
+            .all(|process| !processes_before.contains(process));
         is_new.then_some(()).ok_or_else(|| format!("{current:?}"))
     });
     assert_served_from(&fleet, &servers[3..]);
@@ -230,17 +239,21 @@ fn overrides_apply_to_servers_in_haproxy_cfg() {
     server_command(&fleet, follower, &["drain", "app/s8101"]);
     server_command(&fleet, follower, &["maint", "app/s8102", "-m", "disks"]);
     assert_served_from(&fleet, &servers[2..]);
-    assert_eq!(haproxies(&fleet), processes_before, "no HAProxy was reloaded");
+    assert_eq!(
+        haproxies(&fleet),
+        processes_before,
+        "no HAProxy was reloaded"
+    );
     assert_no_drift(&fleet);
 
     let weight = fleet.client().run(&["server", "weight", "app/s8103", "5"]);
-    let weight = weight.expect_code(2);
+    let weight = weight.expect_code(EXIT_INVALID);
     assert!(
         weight.stderr.contains("change its weight there"),
         "{weight}"
     );
     let unknown_server = fleet.client().run(&["server", "drain", "app/s9"]);
-    let unknown_server = unknown_server.expect_code(2);
+    let unknown_server = unknown_server.expect_code(EXIT_INVALID);
     assert!(unknown_server.stderr.contains("s8101"), "{unknown_server}");
 
     fleet.apply_and_wait(1, &raw_spec("second", &servers));
@@ -291,7 +304,11 @@ fn timed_override_expires_even_without_a_quorum() {
         }
     }
     fleet.wait_routes_to(&[survivor], &servers);
-    assert_eq!(haproxies(&fleet), processes_before, "no HAProxy was reloaded");
+    assert_eq!(
+        haproxies(&fleet),
+        processes_before,
+        "no HAProxy was reloaded"
+    );
 }
 
 /// Returns the ID of each node with clock skew and how many seconds its clock is ahead, as reported by node `number`.
@@ -306,7 +323,7 @@ fn clock_offsets(fleet: &Fleet, number: usize) -> Result<Vec<(String, i64)>, Str
 fn override_duration_ignores_a_skewed_follower_clock() {
     let (fleet, servers) = start_fleet_with(clock::enable);
     let (leader, skewed) = (fleet.wait_leader(), fleet.follower());
-    clock::set_offset(fleet.node(skewed).settings(), 2 * 3_600);
+    clock::set_offset(fleet.node(skewed).settings(), TWO_HOURS_IN_SECONDS);
     server_command(&fleet, leader, &["maint", "app/s8101", "--for", "1h"]);
     assert_served_from(&fleet, &servers[1..]);
     fleet.restart_agent(skewed);
@@ -334,7 +351,7 @@ fn override_duration_survives_failover_to_a_skewed_leader() {
     let old_leader = fleet.wait_leader();
     let others = fleet.all_except(&[old_leader]);
     for number in &others {
-        clock::set_offset(fleet.node(*number).settings(), 2 * 3_600);
+        clock::set_offset(fleet.node(*number).settings(), TWO_HOURS_IN_SECONDS);
     }
     server_command(&fleet, old_leader, &["maint", "app/s8101", "--for", "1h"]);
     fleet.kill_agent(old_leader);
@@ -373,9 +390,8 @@ fn drained_node_is_reported_and_keeps_serving() {
                 .iter()
                 .filter(|node| is_drained(node))
                 .collect();
-            match drained.as_slice() {
-                [node] if node.id == "n2" => {}
-                other => return Err(format!("{number}: {other:#?}")),
+            if !matches!(drained.as_slice(), [node] if node.id == "n2") {
+                return Err(format!("{number}: {drained:#?}"));
             }
         }
         Ok(())
@@ -404,17 +420,18 @@ fn drained_node_is_reported_and_keeps_serving() {
 fn unknown_targets_are_rejected_and_orphaned_overrides_are_kept() {
     let (fleet, servers) = start_fleet();
     let run = |args: &[&str]| fleet.client().run(args);
-    run(&["node", "drain", "n9"]).expect_failure(2, &["no node n9", "n1, n2, n3"]);
-    run(&["server", "drain", "ap/s8101"]).expect_failure(2, &["no backend ap", "app"]);
-    run(&["server", "drain", "app/s810"]).expect_failure(2, &["no server s810", "s8101"]);
-    run(&["server", "drain", "app"]).expect_code(2);
-    run(&["server", "weight", "app/s8101", "257"]).expect_code(2);
-    run(&["node", "undrain", "n1", "--wait"]).expect_code(2);
+    run(&["node", "drain", "n9"]).expect_failure(EXIT_INVALID, &["no node n9", "n1, n2, n3"]);
+    run(&["server", "drain", "ap/s8101"]).expect_failure(EXIT_INVALID, &["no backend ap", "app"]);
+    run(&["server", "drain", "app/s810"])
+        .expect_failure(EXIT_INVALID, &["no server s810", "s8101"]);
+    run(&["server", "drain", "app"]).expect_code(EXIT_INVALID);
+    run(&["server", "weight", "app/s8101", "257"]).expect_code(EXIT_INVALID);
+    run(&["node", "undrain", "n1", "--wait"]).expect_code(EXIT_INVALID);
     assert!(list_overrides(&fleet, 1).servers.is_empty());
 
     server_command(&fleet, 1, &["maint", "app/s8101"]);
     let conflicting_expiry = ["server", "weight", "app/s8101", "5", "--for", "1m"];
-    run(&conflicting_expiry).expect_failure(2, &["share one expiry time"]);
+    run(&conflicting_expiry).expect_failure(EXIT_INVALID, &["share one expiry time"]);
     // An override outlives the removal of its server, and is listed as having no effect.
     fleet.apply_and_wait(1, &spec("second", &servers[1..]));
     fleet.wait_routes_to(&fleet.node_numbers(), &servers[1..]);
@@ -455,7 +472,7 @@ fn overrides_require_a_quorum() {
         &["server", "ready", "app/s8101"],
         &["node", "drain", "n1"],
     ] {
-        let rejected = client.run(args).expect_code(3);
+        let rejected = client.run(args).expect_code(EXIT_REFUSED);
         rejected.expect_stderr(&["2", "needs"]);
     }
     assert_served_from(&fleet, &servers[1..]);
@@ -468,7 +485,7 @@ fn overrides_require_a_quorum() {
 #[ignore = "needs root"]
 fn concurrent_overrides_are_all_applied() {
     let (fleet, servers) = start_fleet();
-    let set_overrides = |(index, server): (usize, &BackendServer)| {
+    let set_overrides = |index: usize, server: &BackendServer| {
         let path = format!("app/s{}", server.address().port());
         let client = fleet.client_for(1 + index % 3);
         for args in [
@@ -479,8 +496,8 @@ fn concurrent_overrides_are_all_applied() {
         }
     };
     std::thread::scope(|scope| {
-        for numbered in servers[1..].iter().enumerate() {
-            scope.spawn(move || set_overrides(numbered));
+        for (index, server) in servers[1..].iter().enumerate() {
+            scope.spawn(move || set_overrides(index, server));
         }
     });
     let list = list_overrides(&fleet, fleet.wait_leader()).servers;
@@ -510,7 +527,7 @@ fn viewers_read_overrides_and_operators_write_them() {
         &["node", "drain", "n1"],
         &["node", "undrain", "n1"],
     ] {
-        let denied = viewer.run(args).expect_code(3);
+        let denied = viewer.run(args).expect_code(EXIT_REFUSED);
         denied.expect_stderr(&["operator"]);
         operator.run(args).expect_code(0);
     }

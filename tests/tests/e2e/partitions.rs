@@ -9,6 +9,10 @@ use hafleet_tests::dns_fleet::{DNS_NAME, DNS_TIMEOUT, LEASE_TTL, ZONE};
 use hafleet_tests::elastic_ip::ElasticIpFleet;
 use hafleet_tests::{Fleet, is_long_run, repeat_for, wait_for, wait_until};
 
+use crate::EXIT_REFUSED;
+
+const ELASTIC_IP_COUNT: u32 = 1;
+
 /// How long a short partition lasts after the successor's first write. During this time, the isolated leader still
 /// counts its peers as live and rereads the DNS zone.
 const SHORT_PARTITION: Duration = Duration::from_secs(8);
@@ -98,7 +102,7 @@ fn heal(fleet: &Fleet, leader: usize, partition: Partition) {
 
 /// Partitions the leader once, or ten times in `make test-long`, where every fifth partition lasts three leases.
 fn partition_repeatedly(partition: Partition) {
-    let (elastic, route53) = ElasticIpFleet::start_with_route53(1, ZONE);
+    let (elastic, route53) = ElasticIpFleet::start_with_route53(ELASTIC_IP_COUNT, ZONE);
     let (fleet, elastic_ip) = (&elastic.fleet, &elastic.allocation_ids[0]);
     let lease = LEASE_TTL.as_secs();
     let dns =
@@ -106,7 +110,8 @@ fn partition_repeatedly(partition: Partition) {
     fleet.apply_and_wait(1, &(elastic.spec() + &dns));
     elastic.wait_held_by(elastic_ip, &fleet.node_numbers());
 
-    for round in 1..=if is_long_run() { 10 } else { 1 } {
+    let rounds = if is_long_run() { 10 } else { 1 };
+    for round in 1..=rounds {
         let leader = isolate_leader(fleet, &route53, partition);
         let isolated_address = address(fleet, leader);
         let first_write_at = wait_for("the successor writes", DNS_TIMEOUT, || {
@@ -134,7 +139,9 @@ fn partition_repeatedly(partition: Partition) {
         );
         // After the successor's first write, the old leader writes nothing and the majority stays published.
         let batches = route53.batches().into_iter();
-        for batch in batches.filter(|batch| batch.is_applied && batch.responded_at >= first_write_at) {
+        for batch in
+            batches.filter(|batch| batch.is_applied && batch.responded_at >= first_write_at)
+        {
             assert_ne!(batch.sender, isolated_address, "round {round}: {batch:#?}");
             for other in fleet.all_except(&[leader]) {
                 let is_kept = |published: Vec<IpAddr>| published.contains(&address(fleet, other));
@@ -190,7 +197,7 @@ fn partition_before_a_renewal_keeps_the_majority_in_service() {
 #[test]
 #[ignore = "needs root"]
 fn isolated_leader_keeps_the_peer_whose_connection_breaks_first() {
-    let (elastic, route53) = ElasticIpFleet::start_with_route53(1, ZONE);
+    let (elastic, route53) = ElasticIpFleet::start_with_route53(ELASTIC_IP_COUNT, ZONE);
     let fleet = &elastic.fleet;
     let dns = format!("dns: {{records: [{{zone: {ZONE}, name: {DNS_NAME}}}]}}\n");
     fleet.apply_and_wait(1, &(elastic.spec() + &dns));
@@ -200,14 +207,16 @@ fn isolated_leader_keeps_the_peer_whose_connection_breaks_first() {
     };
 
     // The leader detects a closed connection immediately, but dropped packets only after a timeout.
-    fleet
-        .network()
-        .partition(fleet.node(leader).address(), fleet.node(silent_peer).address());
+    fleet.network().partition(
+        fleet.node(leader).address(),
+        fleet.node(silent_peer).address(),
+    );
     let partitioned_at = Instant::now();
     fleet.kill_agent(disconnected_peer);
-    fleet
-        .network()
-        .partition(fleet.node(leader).address(), fleet.node(disconnected_peer).address());
+    fleet.network().partition(
+        fleet.node(leader).address(),
+        fleet.node(disconnected_peer).address(),
+    );
     fleet.node(disconnected_peer).start_agent();
 
     let isolated_address = address(fleet, leader);
@@ -217,14 +226,16 @@ fn isolated_leader_keeps_the_peer_whose_connection_breaks_first() {
             .is_some_and(|batch| batch.sender != isolated_address)
     });
     let batches = route53.batches().into_iter();
-    for batch in
-        batches.filter(|batch| batch.sender == isolated_address && batch.responded_at >= partitioned_at)
+    for batch in batches
+        .filter(|batch| batch.sender == isolated_address && batch.responded_at >= partitioned_at)
     {
-        // Once both peers are reported dead, the leader may remove both. It must never remove only the one that it
-        // detected first.
+        // The leader may remove both peers once both are reported dead, but never only the one that it detected first.
         let published = batch.addresses(DNS_NAME).unwrap_or_default();
         let is_kept = |number| published.contains(&address(fleet, number));
-        assert!(is_kept(disconnected_peer) || !is_kept(silent_peer), "{batch:#?}");
+        assert!(
+            is_kept(disconnected_peer) || !is_kept(silent_peer),
+            "{batch:#?}"
+        );
     }
 }
 
@@ -285,7 +296,9 @@ fn new_nodes_give_a_minority_a_quorum_only_after_the_majority_is_terminated() {
     });
     fleet.wait_leader_among(&[1, 4, 5]);
     let rejected = fleet.client_for(1).apply(&fleet.spec("minority"), &[]);
-    rejected.expect_code(3).expect_stderr(&["1 of 3"]);
+    rejected
+        .expect_code(EXIT_REFUSED)
+        .expect_stderr(&["1 of 3"]);
     if !is_long_run() {
         return;
     }

@@ -14,6 +14,8 @@ use hafleet_tests::terminal::Terminal;
 use hafleet_tests::{CliClient, Fleet, wait_for, wait_until};
 use tonic::Code;
 
+use crate::{ANSWER_NO, EXIT_INVALID, EXIT_REFUSED};
+
 fn path_str(path: &Path) -> &str {
     path.to_str().expect("a UTF-8 path")
 }
@@ -70,11 +72,19 @@ fn certificates_are_renewed_without_a_restart() {
         wait_until("a renewed certificate is in use", FLEET_TIMEOUT, || {
             certificate_of(&fleet, number).serial != *old_serial
         });
-        assert!(!certificate_of(&fleet, number).ending);
+        let expires_soon = certificate_of(&fleet, number).ending;
+        assert!(!expires_soon);
     }
     // Revoke the old serials. This would lock out any node that still used one, even on an open connection.
-    let serial_args: Vec<_> = old_serials.iter().flat_map(|serial| ["--serial", serial]).collect();
-    pki(&fleet, &[&["revoke", "--publish"], &serial_args[..]].concat()).expect_code(0);
+    let serial_args: Vec<_> = old_serials
+        .iter()
+        .flat_map(|serial| ["--serial", serial])
+        .collect();
+    pki(
+        &fleet,
+        &[&["revoke", "--publish"], &serial_args[..]].concat(),
+    )
+    .expect_code(0);
     wait_until("all nodes have the revocation list", FLEET_TIMEOUT, || {
         let status = fleet.client().status();
         status.is_ok_and(|status| {
@@ -86,8 +96,7 @@ fn certificates_are_renewed_without_a_restart() {
     fleet.apply_and_wait(2, &fleet.spec("second"));
     assert!(agents().eq(agents_before), "no agent was restarted");
 
-    // If its certificate file is replaced by another node's, the agent keeps the valid certificate and reports the
-    // error.
+    // Given another node's certificate file, the agent keeps its valid certificate and reports the error.
     let identity = fleet.node(1).settings().identity_dir.clone();
     let valid_serial = certificate_of(&fleet, 1).serial;
     let own_certificate = fs::read(identity.join("cert.pem")).expect("a certificate");
@@ -171,7 +180,7 @@ fn revoked_nodes_and_users_stay_locked_out() {
     fleet.ca().issue_user("eve", "operator");
     let status_as_eve = |numbers: &[usize]| fleet.client_as("eve", numbers).run(&["status"]);
     status_as_eve(&[1]).expect_code(0);
-    pki(&fleet, &["revoke", "--node", "n9"]).expect_failure(2, &["n9"]);
+    pki(&fleet, &["revoke", "--node", "n9"]).expect_failure(EXIT_INVALID, &["n9"]);
     pki(
         &fleet,
         &["revoke", "--node", "n3", "--person", "eve", "--publish"],
@@ -185,7 +194,7 @@ fn revoked_nodes_and_users_stay_locked_out() {
     let wait_rejected = |number: usize| {
         wait_until("the node rejects the revoked user", FLEET_TIMEOUT, || {
             let rejected = status_as_eve(&[number]);
-            rejected.code == Some(3) && rejected.stderr.contains("has been revoked")
+            rejected.code == Some(EXIT_REFUSED) && rejected.stderr.contains("has been revoked")
         });
     };
     wait_rejected(1);
@@ -202,7 +211,7 @@ fn revoked_nodes_and_users_stay_locked_out() {
         || {
             let rejected = status_as_eve(&[1]);
             assert_ne!(rejected.code, Some(0), "{rejected}");
-            rejected.code == Some(3) && rejected.stderr.contains("has been revoked")
+            rejected.code == Some(EXIT_REFUSED) && rejected.stderr.contains("has been revoked")
         },
     );
     wait_dead(&fleet, &[2, 1], 3);
@@ -219,8 +228,8 @@ fn revoked_nodes_and_users_stay_locked_out() {
     pki(&fleet, &["revoke", "--serial", "0a1b"]).expect_code(0);
     let args = ["pki", "publish-revocations", path_str(&list)];
     let exit_code =
-        Terminal::run_with_confirmation(&fleet.client(), &args, "cannot be undone: ", "n\n");
-    assert_eq!(exit_code, Some(3));
+        Terminal::run_with_confirmation(&fleet.client(), &args, "cannot be undone: ", ANSWER_NO);
+    assert_eq!(exit_code, Some(EXIT_REFUSED));
     let root = fleet.scratch().directory("foreign");
     let foreign_ca = hafleet_tests::ca::TestCa::create("shop", root);
     let directory = foreign_ca.directory();
@@ -233,7 +242,7 @@ fn revoked_nodes_and_users_stay_locked_out() {
         path_str(&directory),
     ];
     fleet.client().run(&args).expect_code(0);
-    publish(&directory.join("revocations.pem")).expect_failure(2, &["not signed"]);
+    publish(&directory.join("revocations.pem")).expect_failure(EXIT_INVALID, &["not signed"]);
 }
 
 #[test]
@@ -330,7 +339,7 @@ fn roles_are_enforced_and_denials_are_audited() {
         assert_eq!(record.via.is_empty(), !is_leader, "{record:?}");
     }
     let rejected = fleet.client_as("vic", &[1]).run(&["audit"]);
-    rejected.expect_failure(3, &["operator"]);
+    rejected.expect_failure(EXIT_REFUSED, &["operator"]);
     let file = fleet.node(2).settings().home.join("audit.jsonl");
     let lines = fs::read_to_string(file).expect("an audit log");
     assert!(lines.lines().count() >= denied_count, "{lines}");
