@@ -507,7 +507,7 @@ fn only_root_and_listed_local_users_may_write() {
     }
 
     // If a client closes its socket before the agent inspects it, the kernel reports root as the owner. The body is one
-    // byte short, because the agent might never process a complete request on a closed socket, but must reject this one.
+    // byte short, because the agent might never process a complete request on a closed socket.
     fleet.suspend_agent(1);
     let config = config_with("closed");
     let request = format!(
