@@ -13,6 +13,9 @@ use tokio::time::sleep;
 use crate::namespace::Namespace;
 use crate::request::runtime;
 
+/// The empty line that ends the headers of a request. Requests are assumed to have no body.
+const END_OF_HEADERS: &[u8] = b"\r\n\r\n";
+
 /// An HTTP server with a fixed response. It keeps connections alive unless the client sends `Connection: close`, and
 /// stops on drop.
 #[derive(Debug)]
@@ -28,7 +31,6 @@ impl BackendServer {
         Self::start_with_delay(namespace, address, name, Duration::ZERO)
     }
 
-    /// Starts a server that delays each response by `delay`.
     pub fn start_with_delay(
         namespace: &Namespace,
         address: SocketAddr,
@@ -112,8 +114,11 @@ async fn serve_connection(
             return Ok(());
         }
         pending.extend_from_slice(&buffer[..length]);
-        while let Some(end) = pending.windows(4).position(|window| window == b"\r\n\r\n") {
-            let head: Vec<u8> = pending.drain(..end + 4).collect();
+        while let Some(end) = pending
+            .windows(END_OF_HEADERS.len())
+            .position(|window| window == END_OF_HEADERS)
+        {
+            let head: Vec<u8> = pending.drain(..end + END_OF_HEADERS.len()).collect();
             if !delay.is_zero() {
                 sleep(delay).await;
             }

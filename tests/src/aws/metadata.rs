@@ -7,13 +7,17 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use super::http::Message;
 
-/// The token issued for every session.
-const TOKEN: &str = "a-token-of-the-tests";
+/// The metadata values, keyed by client address and category.
+type MetadataValues = BTreeMap<(IpAddr, String), String>;
 
-/// A metadata service with separate values per client address and category. Its threads run until the process exits.
+/// The token issued for every session.
+const TOKEN: &str = "test-session-token";
+
+/// A metadata service with separate values per client address and *category*, which is a path below `/latest/meta-data/`. Its
+/// threads run until the process exits.
 #[derive(Debug, Clone)]
 pub struct InstanceMetadata {
-    values: Arc<Mutex<BTreeMap<(IpAddr, String), String>>>,
+    values: Arc<Mutex<MetadataValues>>,
     endpoint: String,
 }
 
@@ -64,8 +68,6 @@ impl InstanceMetadata {
     }
 }
 
-type MetadataValues = BTreeMap<(IpAddr, String), String>;
-
 fn lock_values(values: &Mutex<MetadataValues>) -> MutexGuard<'_, MetadataValues> {
     values.lock().expect("mutex should not be poisoned")
 }
@@ -76,8 +78,8 @@ fn serve_connection(mut connection: TcpStream, values: &Mutex<MetadataValues>) -
     let client = connection.peer_addr()?.ip();
     let mut requests = BufReader::new(connection.try_clone()?);
     while let Some(request) = Message::read(&mut requests)? {
-        let mut tokens = request.start_line.split(' ');
-        let (method, path) = (tokens.next(), tokens.next().unwrap_or_default());
+        let mut parts = request.start_line.split(' ');
+        let (method, path) = (parts.next(), parts.next().unwrap_or_default());
         let has_token = request.header("x-aws-ec2-metadata-token") == Some(TOKEN);
         let category = path.strip_prefix("/latest/meta-data/").unwrap_or_default();
         let value = lock_values(values)
@@ -96,7 +98,7 @@ fn serve_connection(mut connection: TcpStream, values: &Mutex<MetadataValues>) -
 
 fn text_response(status: u16, body: &str) -> Message {
     Message {
-        start_line: format!("HTTP/1.1 {status} Said"),
+        start_line: format!("HTTP/1.1 {status} Mock"),
         headers: vec![
             "Content-Type: text/plain".to_owned(),
             "x-aws-ec2-metadata-token-ttl-seconds: 21600".to_owned(),

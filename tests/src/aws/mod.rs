@@ -1,4 +1,4 @@
-//! Mock AWS services based on moto, with a proxy that injects faults.
+//! Mock AWS services based on moto (an AWS emulator written in Python), with a proxy that injects faults.
 //!
 //! These files depend only on `std`, so that tests of other crates can include them with `#[path]`.
 //!

@@ -1,4 +1,4 @@
-//! Runs a moto server for one test, and sends raw API calls to it.
+//! Runs moto, an AWS emulator written in Python, for one test, and sends raw API calls to it.
 
 use std::env;
 use std::io::{BufRead, BufReader};
@@ -10,6 +10,7 @@ use super::http::{self, Message};
 
 /// The access key ID for calls without a role. moto maps any key of this length to its default account.
 pub const ACCESS_KEY_ID: &str = "AKIAHAFLEETTESTS0000";
+const STS_API_VERSION: &str = "2011-06-15";
 
 /// A Python wrapper that runs the given server script until its standard input closes, so that a killed test leaves no
 /// server behind.
@@ -31,8 +32,8 @@ pub struct Moto {
 impl Moto {
     /// Starts moto on an ephemeral port and waits until it listens.
     ///
-    /// Unlike stock moto, its Route 53 applies batches atomically and rejects what AWS rejects. `settings` is the
-    /// environment of `strict_moto_server.py`.
+    /// Unlike stock moto, this server applies Route 53 batches atomically and rejects what AWS rejects. `settings` holds the names and
+    /// values of environment variables for `strict_moto_server.py`.
     ///
     /// # Panics
     /// Panics, with installation instructions, if moto is missing or fails to start.
@@ -98,8 +99,7 @@ impl Moto {
         let version = match service {
             "ec2" => "2016-11-15",
             "autoscaling" => "2011-01-01",
-            // STS
-            _ => "2011-06-15",
+            _ => STS_API_VERSION,
         };
         let version = ("Version", version);
         let all_parameters = parameters.iter().chain([&version]);

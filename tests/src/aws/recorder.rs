@@ -37,7 +37,6 @@ pub struct RecordedBatch {
     pub changes: Vec<RecordedChange>,
 }
 
-/// One change in a batch.
 #[derive(Debug, Clone)]
 pub struct RecordedChange {
     /// `CREATE`, `DELETE` or `UPSERT`.
@@ -57,7 +56,7 @@ pub struct Route53Recorder {
 #[derive(Debug)]
 struct Shared {
     upstream: SocketAddr,
-    /// Locked while a batch is in flight to the server.
+    /// The recorded batches. The lock is held while a batch is in flight to the server, which serializes batches.
     batches: Mutex<Vec<RecordedBatch>>,
     state: Mutex<State>,
     changed: Condvar,
@@ -156,7 +155,7 @@ impl Route53Recorder {
     #[track_caller]
     pub fn assert_fenced(&self) {
         let batches = self.batches();
-        let mut current: BTreeMap<&str, &str> = BTreeMap::new();
+        let mut value_by_name: BTreeMap<&str, &str> = BTreeMap::new();
         let mut seen_values = BTreeSet::new();
         for batch in batches.iter().filter(|batch| batch.is_applied) {
             let ownership_value = |action: &str, name: &str| {
@@ -172,8 +171,15 @@ impl Route53Recorder {
             for name in names {
                 let before = ownership_value("DELETE", name).map(String::as_str);
                 let after = ownership_value("CREATE", name).map(String::as_str);
-                assert_eq!(before, current.get(name).copied(), "{name} in {batches:#?}");
-                assert!(before.is_some() || after.is_some(), "{name}: {batch:#?}");
+                assert_eq!(
+                    before,
+                    value_by_name.get(name).copied(),
+                    "{name} in {batches:#?}"
+                );
+                assert!(
+                    before.is_some() || after.is_some(),
+                    "{name} changed without its ownership record: {batch:#?}"
+                );
                 if let (Some(before), Some(after)) = (before, after) {
                     assert_valid_successor(before, after);
                 }
@@ -183,9 +189,9 @@ impl Route53Recorder {
                             seen_values.insert((name, after)),
                             "ownership value {after} was reused"
                         );
-                        current.insert(name, after);
+                        value_by_name.insert(name, after);
                     }
-                    None => drop(current.remove(name)),
+                    None => drop(value_by_name.remove(name)),
                 }
             }
         }
@@ -242,22 +248,22 @@ impl RecordedChange {
 /// Asserts that the ownership value `after` may replace `before`.
 #[track_caller]
 fn assert_valid_successor(before: &str, after: &str) {
-    let number = |text: &str, name: &str| {
+    let numeric_field = |text: &str, name: &str| {
         ownership_field(text, name)
             .parse::<u64>()
             .unwrap_or_default()
     };
-    let (old_term, new_term) = (number(before, "term"), number(after, "term"));
+    let (old_term, new_term) = (numeric_field(before, "term"), numeric_field(after, "term"));
     assert!(
         new_term >= old_term,
-        "{after:?} was written over {before:?}"
+        "the term decreased: {after:?} replaced {before:?}"
     );
     let is_same_writer = ownership_field(before, "leader") == ownership_field(after, "leader");
     assert!(
         new_term > old_term || is_same_writer,
-        "{after:?} over {before:?}"
+        "two writers in one term: {after:?} replaced {before:?}"
     );
-    assert!(number(after, "sequence") > number(before, "sequence"));
+    assert!(numeric_field(after, "sequence") > numeric_field(before, "sequence"));
     assert_eq!(
         ownership_field(before, "fleet"),
         ownership_field(after, "fleet")
@@ -303,7 +309,7 @@ impl Shared {
         }
     }
 
-    /// Forwards a batch and records the result. The lock serializes batches.
+    /// Forwards a batch to the server and records the result.
     fn apply(&self, sender: IpAddr, request: &Message) -> io::Result<Message> {
         let changes = parse_changes(&String::from_utf8_lossy(&request.body));
         let mut batches = self.batches();
@@ -335,9 +341,11 @@ fn accept(listener: &TcpListener, shared: &Arc<Shared>) {
                 std::thread::spawn(move || serve_connection(&connection, sender.ip(), &shared));
             }
             Err(_) => {
+                // No connection is pending on the non-blocking listener.
                 let state = shared.state();
                 let result = shared.changed.wait_timeout(state, ACCEPT_POLL_INTERVAL);
-                if result.expect("mutex should not be poisoned").0.is_stopped {
+                let (state, _) = result.expect("mutex should not be poisoned");
+                if state.is_stopped {
                     return;
                 }
             }
@@ -372,7 +380,7 @@ fn serve_connection(connection: &TcpStream, sender: IpAddr, shared: &Shared) -> 
 fn parse_changes(body: &str) -> Vec<RecordedChange> {
     let changes = element_texts(body, "Change");
     let changes = changes.iter().map(|change| {
-        let first = |name: &str| {
+        let first_text = |name: &str| {
             element_texts(change, name)
                 .into_iter()
                 .next()
@@ -380,9 +388,9 @@ fn parse_changes(body: &str) -> Vec<RecordedChange> {
         };
         let values = element_texts(change, "Value").into_iter();
         RecordedChange {
-            action: first("Action"),
-            name: first("Name").trim_end_matches('.').to_owned(),
-            record_type: first("Type"),
+            action: first_text("Action"),
+            name: first_text("Name").trim_end_matches('.').to_owned(),
+            record_type: first_text("Type"),
             values: values.map(|value| value.replace("&quot;", "\"")).collect(),
         }
     });

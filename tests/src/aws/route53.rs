@@ -1,4 +1,4 @@
-//! A strict mock of Route 53 behind a fault proxy, with helpers to inspect and modify zones.
+//! A mock of Route 53 that rejects the same changes as AWS. It runs behind a fault proxy, and has helpers to inspect and modify zones.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -16,7 +16,6 @@ pub struct MockRoute53 {
     proxy: FaultProxy,
 }
 
-/// A resource record set in a hosted zone.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Route53RecordSet {
     /// The name, with a trailing dot.
@@ -37,7 +36,7 @@ impl MockRoute53 {
         Self::start_with(address, &[])
     }
 
-    /// Like [`Self::start_at`], with `settings` as the environment of `strict_moto_server.py`.
+    /// Like [`Self::start_at`], but passes `settings` (names and values) as environment variables to `strict_moto_server.py`.
     ///
     /// # Panics
     /// Panics if moto fails to start or `address` is not local.
@@ -128,12 +127,12 @@ impl MockRoute53 {
         let response = self.call("GET", &path, "");
         let sets = element_texts(&response, "ResourceRecordSet");
         let sets = sets.iter().map(|set| {
-            let first = |name: &str| element_texts(set, name).into_iter().next();
+            let first_text = |name: &str| element_texts(set, name).into_iter().next();
             Route53RecordSet {
-                name: first("Name").unwrap_or_default(),
-                record_type: first("Type").unwrap_or_default(),
-                identifier: first("SetIdentifier").unwrap_or_default(),
-                weight: first("Weight").and_then(|weight| weight.parse().ok()),
+                name: first_text("Name").unwrap_or_default(),
+                record_type: first_text("Type").unwrap_or_default(),
+                identifier: first_text("SetIdentifier").unwrap_or_default(),
+                weight: first_text("Weight").and_then(|weight| weight.parse().ok()),
                 values: element_texts(set, "Value"),
             }
         });

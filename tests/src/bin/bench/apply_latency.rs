@@ -1,7 +1,7 @@
 //! The time from `hafleet apply` until all three nodes serve the new spec.
 //!
-//! The clock starts before the command and stops when the last node's HAProxy returns the new spec's header on a new
-//! connection. It therefore includes the command's startup and connection, as a user experiences them.
+//! Each spec sets a response header to a unique *marker*. The clock starts before the command and stops when the last node returns that
+//! marker on a new connection. The time therefore includes the command's startup and connection, as a user experiences them.
 //!
 //! Applies are spaced further apart than `haproxy.reload_min_interval`, so every node can reload immediately. A
 //! separate row shows the latency of back-to-back applies.
@@ -29,8 +29,9 @@ const BACK_TO_BACK_APPLIES: u32 = 4;
 
 /// Applies `rounds` specs, each of which needs a reload.
 pub(crate) fn measure(rounds: u32) -> Vec<Measurement> {
-    let with_defaults = Fleet::builder().settings(|settings| settings.haproxy_lines.clear());
-    let fleet = with_defaults.start();
+    let with_default_reload_interval =
+        Fleet::builder().settings(|settings| settings.haproxy_lines.clear());
+    let fleet = with_default_reload_interval.start();
     fleet.apply(1, &fleet.spec("first"));
     fleet.wait_served("first");
     let mut reloads = ReloadCounter::start(&fleet);
@@ -38,7 +39,10 @@ pub(crate) fn measure(rounds: u32) -> Vec<Measurement> {
     sleep_for(APPLY_INTERVAL);
     for round in 1..=rounds {
         let started = Instant::now();
-        let (latency, command_time) = apply(&fleet, round);
+        let ApplyTiming {
+            latency,
+            command_time,
+        } = time_apply(&fleet, round);
         latencies.push(latency);
         command_times.push(command_time);
         reloads.poll(&fleet);
@@ -52,9 +56,10 @@ pub(crate) fn measure(rounds: u32) -> Vec<Measurement> {
         sleep_for(APPLY_INTERVAL.saturating_sub(started.elapsed()));
     }
     // This apply is not measured. It only starts the reload interval that delays the next one.
-    apply(&fleet, rounds + 1);
-    for round in rounds + 2..=rounds + 1 + BACK_TO_BACK_APPLIES {
-        back_to_back.push(apply(&fleet, round).0);
+    let unmeasured_round = rounds + 1;
+    time_apply(&fleet, unmeasured_round);
+    for offset in 1..=BACK_TO_BACK_APPLIES {
+        back_to_back.push(time_apply(&fleet, unmeasured_round + offset).latency);
     }
     let p50 = percentile_ms(&latencies, 50);
     let max = percentile_ms(&latencies, 100);
@@ -80,19 +85,27 @@ pub(crate) fn measure(rounds: u32) -> Vec<Measurement> {
     ]
 }
 
-/// Applies the spec for `round`. Returns the time until all nodes serve it, and the duration of the command.
-fn apply(fleet: &Fleet, round: u32) -> (Duration, Duration) {
+struct ApplyTiming {
+    /// The time until all nodes serve the spec.
+    latency: Duration,
+    command_time: Duration,
+}
+
+/// Applies the spec for `round`. Successive rounds send the command to different nodes.
+fn time_apply(fleet: &Fleet, round: u32) -> ApplyTiming {
     let marker = format!("served-{round}");
-    let via = fleet.node_numbers()[round as usize % fleet.node_numbers().len()];
+    let entry_node = fleet.node_numbers()[round as usize % fleet.node_numbers().len()];
     let started = Instant::now();
     let poller = spawn_marker_poller(fleet.outside(), targets(fleet), marker.clone(), started);
-    let applied = fleet.client_for(via).apply(&fleet.spec(&marker), &[]);
+    let applied = fleet
+        .client_for(entry_node)
+        .apply(&fleet.spec(&marker), &[]);
     expect_committed(&applied);
     let latency = poller.join().expect("the polling thread does not panic");
-    (
-        latency.expect("the spec is served before the timeout"),
-        applied.elapsed,
-    )
+    ApplyTiming {
+        latency: latency.expect("the spec is served before the timeout"),
+        command_time: applied.elapsed,
+    }
 }
 
 /// Returns the traffic address of each node's HAProxy.

@@ -23,8 +23,7 @@ use tokio::time::sleep_until;
 use crate::measurement::{Measurement, percentile_ms, progress};
 use crate::reloads::{sleep_for, to_f64};
 
-/// Requests per second while measuring client latency.
-const RATE: u32 = 1_500;
+const LOAD_REQUESTS_PER_SECOND: u32 = 1_500;
 const LOAD_DURATION: Duration = Duration::from_secs(20);
 const CONCURRENT_CALLERS: u32 = 20;
 /// Exceeds the agents' minimum reload interval of 2 s plus up to 20% jitter.
@@ -54,20 +53,21 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Measurement
             results.push(baseline_latency(program.into(), &name, servers, scale(100)));
         }
         // The remaining measurements run only on single-node fleets.
-        match (nodes, servers) {
-            (1, 1_000) => {
-                results.push(added_latency(&fleet, &name, 20));
-                results.push(sequential_throughput(&fleet, scale(1_000)));
-                results.push(concurrent_throughput(&fleet, scale(50)));
-                results.push(add_backend_latency(&fleet, servers, scale(20)));
-            }
-            (1, _) => {
-                let memory = to_f64(fleet.node(1).agent_process().resident_bytes()) / 1e6;
-                let label = format!("agent memory afterwards, {servers} servers");
-                results.push(Measurement::must_be_below(&label, memory, "MB", 60.0));
-                results.push(added_latency(&fleet, &name, 1));
-            }
-            _ => {}
+        if nodes > 1 {
+            continue;
+        }
+        if servers == 1_000 {
+            let changes_per_second = 20;
+            results.push(added_latency(&fleet, &name, changes_per_second));
+            results.push(sequential_throughput(&fleet, scale(1_000)));
+            results.push(concurrent_throughput(&fleet, scale(50)));
+            results.push(add_backend_latency(&fleet, servers, scale(20)));
+        } else {
+            let memory = to_f64(fleet.node(1).agent_process().resident_bytes()) / 1e6;
+            let label = format!("agent memory afterwards, {servers} servers");
+            results.push(Measurement::must_be_below(&label, memory, "MB", 60.0));
+            let changes_per_second = 1;
+            results.push(added_latency(&fleet, &name, changes_per_second));
         }
     }
     results.extend(files::measure(scale, part));
@@ -185,7 +185,7 @@ pub(crate) fn add_server_latency(
         .collect();
     let (mut response_times, mut apply_times) = (Vec::new(), Vec::new());
     for round in 1..=rounds {
-        let server = format!("one{round}");
+        let server = format!("add{round}");
         let (response_time, apply_time) =
             time_change(&run_dirs, &server, || api.add_server(&server));
         response_times.push(response_time);
@@ -233,7 +233,8 @@ fn baseline_latency(binary: PathBuf, name: &str, servers: usize, rounds: u32) ->
     for added in 1..=usize::try_from(rounds).expect("the round count fits in usize") {
         let text = spec(&fleet, servers + added, 0);
         let server = format!("s{}", servers + added - 1);
-        times.push(time_change(&run_dirs, &server, || api.apply(text)).1);
+        let (_, apply_time) = time_change(&run_dirs, &server, || api.apply(text));
+        times.push(apply_time);
     }
     let label = format!("{name}: add a server with BASELINE, p50");
     Measurement::without_limit(&label, percentile_ms(&times, 50), "ms")
@@ -247,7 +248,8 @@ pub(crate) fn newest_socket(run_dir: &Path) -> PathBuf {
         let generation = name.strip_prefix("haproxy-")?.strip_suffix(".sock")?;
         Some((generation.parse::<u64>().ok()?, entry.path()))
     });
-    sockets.max().expect("HAProxy has a runtime socket").1
+    let (_, newest) = sockets.max().expect("HAProxy has a runtime socket");
+    newest
 }
 
 /// Polls until the HAProxies at `sockets` all have `server`, and returns the time since `started`.
@@ -281,7 +283,7 @@ fn sequential_throughput(fleet: &Fleet, rounds: u32) -> Measurement {
     let mut api = ApiClient::new(fleet);
     let started = Instant::now();
     for round in 1..=rounds {
-        api.add_server(&format!("row{round}"));
+        api.add_server(&format!("seq{round}"));
     }
     let rate = f64::from(rounds) / started.elapsed().as_secs_f64();
     Measurement::must_be_at_least(
@@ -300,7 +302,7 @@ fn concurrent_throughput(fleet: &Fleet, rounds: u32) -> Measurement {
             scope.spawn(move || {
                 let mut api = ApiClient::new(fleet);
                 for round in 1..=rounds {
-                    api.add_server(&format!("at{number}x{round}"));
+                    api.add_server(&format!("co{number}x{round}"));
                 }
             });
         }
@@ -347,28 +349,30 @@ fn add_backend_latency(fleet: &Fleet, servers: usize, rounds: u32) -> Measuremen
     }
 }
 
-/// Measures the request latency that `changes` changes per second add.
+/// Measures how much the p99.9 request latency increases while servers are added at `changes_per_second`.
 fn added_latency(fleet: &Fleet, name: &str, changes_per_second: u32) -> Measurement {
     let tail_latency = |changes_per_second: Option<u32>| {
-        let load = start_load(fleet, RATE);
+        let load = start_load(fleet, LOAD_REQUESTS_PER_SECOND);
         let mut api = ApiClient::new(fleet);
         let started = tokio::time::Instant::now();
         let timer = runtime();
         for number in 1.. {
-            let next = Duration::from_secs(1) / changes_per_second.unwrap_or(1) * number;
-            if next > LOAD_DURATION {
+            let due = Duration::from_secs(1) / changes_per_second.unwrap_or(1) * number;
+            if due > LOAD_DURATION {
                 break;
             }
-            timer.block_on(async { sleep_until(started + next).await });
+            timer.block_on(async { sleep_until(started + due).await });
             if changes_per_second.is_some() {
-                api.add_server(&format!("felt{number}"));
+                api.add_server(&format!("load{number}"));
             }
         }
         load.stop().percentile(99.9).as_secs_f64() * 1e3
     };
     let (quiet, busy) = (tail_latency(None), tail_latency(Some(changes_per_second)));
     let label = format!("{name}: added request latency at {changes_per_second} changes/s, p99.9");
-    let note = format!("{busy:.1} ms with changes, {quiet:.1} ms without, at {RATE} requests/s");
+    let note = format!(
+        "{busy:.1} ms with changes, {quiet:.1} ms without, at {LOAD_REQUESTS_PER_SECOND} requests/s"
+    );
     Measurement::must_be_below(&label, (busy - quiet).max(0.0), "ms", 2.0).with_note(note)
 }
 

@@ -18,9 +18,10 @@ const OPEN_PAGES: usize = 10;
 const OPEN_DURATION: Duration = Duration::from_secs(30);
 
 pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
+    // A quick run scales down the fleet, but keeps at least three nodes.
     let nodes = u8::try_from(scale(50)).unwrap_or(50).max(3);
-    let name = |label: &str| format!("{label}, {nodes} nodes with {SERVERS} servers each");
-    let load_name = name("page load, p50");
+    let row_name = |label: &str| format!("{label}, {nodes} nodes with {SERVERS} servers each");
+    let load_name = row_name("page load, p50");
     let python = python();
     let python_remedy = python
         .is_none()
@@ -54,8 +55,8 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
         serde_json::from_slice(&output.stdout).expect("the script prints JSON")
     };
     eprintln!("loading a backend page with {nodes} nodes and {SERVERS} servers in a browser");
-    let metrics = run_script("time", scale(20).into(), vec![login_url()]);
-    let metric = |name: &str| metrics[name].as_f64().unwrap_or(f64::INFINITY);
+    let browser_results = run_script("time", scale(20).into(), vec![login_url()]);
+    let metric = |name: &str| browser_results[name].as_f64().unwrap_or(f64::INFINITY);
 
     eprintln!("measuring for {OPEN_DURATION:?} each with and without {OPEN_PAGES} open pages");
     let agent = fleet.node(1).agent_process();
@@ -65,17 +66,15 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
         let used = agent.cpu_time().saturating_sub(before);
         used.as_secs_f64() / OPEN_DURATION.as_secs_f64() * 100.0
     };
-    let (idle_cpu, memory) = (
-        cpu_percent(&|| sleep_for(OPEN_DURATION)),
-        agent.resident_bytes(),
-    );
+    let idle_cpu = cpu_percent(&|| sleep_for(OPEN_DURATION));
+    let idle_memory = agent.resident_bytes();
     let urls: Vec<_> = (0..OPEN_PAGES).map(|_| login_url()).collect();
     let open_cpu = cpu_percent(&|| drop(run_script("hold", OPEN_DURATION.as_secs(), urls.clone())));
-    let added_memory = agent.resident_bytes().saturating_sub(memory);
+    let added_memory = agent.resident_bytes().saturating_sub(idle_memory);
     let pages = format!("{OPEN_PAGES} open pages");
     vec![
         Measurement::must_be_below(&load_name, metric("shown"), "ms", 300.0),
-        Measurement::must_be_below(&name("refresh, p50"), metric("updated"), "ms", 100.0),
+        Measurement::must_be_below(&row_name("refresh, p50"), metric("updated"), "ms", 100.0),
         Measurement::must_be_below(
             "page size, including assets",
             metric("bytes") / 1e3,
@@ -83,7 +82,7 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
             150.0,
         ),
         Measurement::must_be_below(
-            &name(&format!("agent CPU with {pages}")),
+            &row_name(&format!("agent CPU with {pages}")),
             open_cpu - idle_cpu,
             "% of a core",
             3.0,
@@ -92,7 +91,7 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
             "{open_cpu:.1} with the pages, {idle_cpu:.1} without"
         )),
         Measurement::must_be_below(
-            &name(&format!("agent memory with {pages}")),
+            &row_name(&format!("agent memory with {pages}")),
             to_f64(added_memory) / 1e6,
             "MB",
             10.0,

@@ -51,12 +51,17 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
     ]
 }
 
+/// Returns a spec with [`BALANCERS`] load balancers of three unique instances each, and one called `shop` without instances.
 fn spec() -> String {
     let mut text = "version: 1\nload_balancers:\n".to_owned();
     for number in 0..BALANCERS {
-        let (high, low) = (number / 80, number % 80 * 3 + 1);
-        let instances: Vec<_> = (low..low + 3)
-            .map(|low| format!("10.9.{high}.{low}"))
+        let balancers_per_subnet = 80;
+        let (subnet, first_host) = (
+            number / balancers_per_subnet,
+            number % balancers_per_subnet * 3 + 1,
+        );
+        let instances: Vec<_> = (first_host..first_host + 3)
+            .map(|host| format!("10.9.{subnet}.{host}"))
             .collect();
         writeln!(
             text,

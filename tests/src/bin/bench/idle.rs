@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use hafleet_tests::{Fleet, spec};
 
 use crate::measurement::Measurement;
-use crate::reloads::sleep_for;
+use crate::reloads::{sleep_for, to_f64};
 
 const SERVERS: u16 = 1000;
 /// The delay between applying the spec and measuring.
@@ -19,7 +19,7 @@ pub(crate) fn measure() -> Vec<Measurement> {
     let servers: Vec<SocketAddr> = (0..SERVERS)
         .map(|n| ([10, 77, 1, 1], 10_000 + n).into())
         .collect();
-    fleet.apply_and_wait(1, &spec::marked_spec("rest", &servers));
+    fleet.apply_and_wait(1, &spec::marked_spec("idle", &servers));
     sleep_for(SETTLE_TIME);
     eprintln!("measuring idle agents with {SERVERS} servers for {MEASUREMENT_WINDOW:?}");
     let agents: Vec<_> = fleet
@@ -43,7 +43,7 @@ pub(crate) fn measure() -> Vec<Measurement> {
         .collect();
     let memory: Vec<_> = agents
         .iter()
-        .map(|agent| megabytes(agent.resident_bytes()))
+        .map(|agent| to_f64(agent.resident_bytes()) / 1e6)
         .collect();
     let per_node = |values: &[f64]| {
         let values: Vec<_> = values.iter().map(|value| format!("{value:.2}")).collect();
@@ -56,12 +56,4 @@ pub(crate) fn measure() -> Vec<Measurement> {
         Measurement::must_be_below("idle agent: CPU", max(&cpu), "% of a core", 1.0)
             .with_note(per_node(&cpu)),
     ]
-}
-
-#[expect(
-    clippy::cast_precision_loss,
-    reason = "process sizes are far below 2^52 bytes"
-)]
-fn megabytes(bytes: u64) -> f64 {
-    bytes as f64 / 1e6
 }

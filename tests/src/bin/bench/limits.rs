@@ -12,21 +12,21 @@ use serde_json::{Map, Value, json};
 
 use crate::measurement::{Measurement, progress};
 
-/// The shorter of the two lengths. Ten times as many items of any list stay below the limit on a spec's values.
+/// Each list is timed with this many items, and with ten times as many. Both stay below the limit on the number of values in a spec.
 const ITEMS: usize = 3_000;
 const RUNS: usize = 5;
 
 /// Measures the lists whose paths contain `part`.
 pub(crate) fn measure(part: &str) -> Vec<Measurement> {
     let (schema, scratch) = (Schema::of_spec(), ScratchDir::new());
-    let startup = time_to_reject(&scratch, json!({"version": 1}));
+    let startup_time = time_to_reject(&scratch, json!({"version": 1}));
     let mut lists = schema.lists();
     lists.retain(|path| path.contains(part));
     let total = u32::try_from(lists.len()).expect("the spec has few lists");
     let results = lists.iter().zip(1..).map(|(path, done)| {
         let [short, long] = [ITEMS, 10 * ITEMS].map(|items| {
             let time = time_to_reject(&scratch, schema.spec_with(path, items));
-            time.saturating_sub(startup).as_secs_f64() * 1e3
+            time.saturating_sub(startup_time).as_secs_f64() * 1e3
         });
         progress("lists", done, total, path);
         let name = format!("rejecting ten times the items: {path}");
@@ -36,7 +36,7 @@ pub(crate) fn measure(part: &str) -> Vec<Measurement> {
     results.collect()
 }
 
-/// Returns the fastest of several runs of `hafleet spec check`.
+/// Adds an invalid backend to `spec`, and returns the shortest time that `hafleet spec check` takes to reject it in [`RUNS`] runs.
 fn time_to_reject(scratch: &ScratchDir, mut spec: Value) -> Duration {
     // Validation checks for this cookie error last, so the items pass through all other checks first.
     let backend = json!({"name": "rejected", "cookie": {"name": "PHPSESSID"}});
@@ -61,7 +61,7 @@ fn time_to_reject(scratch: &ScratchDir, mut spec: Value) -> Duration {
     (0..RUNS).map(run).min().unwrap_or_default()
 }
 
-/// A generator of well-typed specs.
+/// The spec's JSON Schema, from which well-typed specs are generated.
 struct Schema(Value);
 
 impl Schema {
@@ -78,8 +78,8 @@ impl Schema {
         paths
     }
 
-    fn find_lists(&self, node: &Value, path: &str, paths: &mut Vec<String>) {
-        for variant in self.variants(node) {
+    fn find_lists(&self, subschema: &Value, path: &str, paths: &mut Vec<String>) {
+        for variant in self.variants(subschema) {
             for (name, field) in variant["properties"].as_object().into_iter().flatten() {
                 self.find_lists(
                     field,
@@ -87,28 +87,28 @@ impl Schema {
                     paths,
                 );
             }
-            if let Some(item) = item_of(variant) {
+            if let Some(item) = item_schema(variant) {
                 paths.push(path.to_owned());
                 self.find_lists(item, &format!("{path}.*"), paths);
             }
         }
     }
 
-    /// Resolves references, and returns the alternatives of `node`.
-    fn variants<'a>(&'a self, node: &'a Value) -> Vec<&'a Value> {
-        if let Some(reference) = node["$ref"].as_str() {
+    /// Resolves references, and returns the alternatives of `subschema`.
+    fn variants<'a>(&'a self, subschema: &'a Value) -> Vec<&'a Value> {
+        if let Some(reference) = subschema["$ref"].as_str() {
             let target = self.0.pointer(reference.trim_start_matches('#'));
             return self.variants(target.expect("references resolve"));
         }
-        match node["anyOf"]
+        match subschema["anyOf"]
             .as_array()
-            .or_else(|| node["oneOf"].as_array())
+            .or_else(|| subschema["oneOf"].as_array())
         {
             Some(variants) => variants
                 .iter()
-                .flat_map(|node| self.variants(node))
+                .flat_map(|subschema| self.variants(subschema))
                 .collect(),
-            None => vec![node],
+            None => vec![subschema],
         }
     }
 
@@ -122,19 +122,20 @@ impl Schema {
         spec
     }
 
-    fn with_list(&self, node: &Value, path: &[&str], items: usize) -> Option<Value> {
-        self.variants(node)
+    /// Returns a value whose list at `path` has `items` items, or `None` if `subschema` has no such path. `*` means a list item.
+    fn with_list(&self, subschema: &Value, path: &[&str], items: usize) -> Option<Value> {
+        self.variants(subschema)
             .into_iter()
             .find_map(|variant| match path {
                 [] => {
-                    let item = item_of(variant)?;
+                    let item = item_schema(variant)?;
                     Some(collection(
                         variant,
                         (0..items).map(|index| self.sample(item, index)),
                     ))
                 }
                 ["*", rest @ ..] => {
-                    let item = self.with_list(item_of(variant)?, rest, items)?;
+                    let item = self.with_list(item_schema(variant)?, rest, items)?;
                     Some(collection(variant, [item].into_iter()))
                 }
                 [name, rest @ ..] => {
@@ -146,10 +147,10 @@ impl Schema {
             })
     }
 
-    /// Returns the smallest value for `node`. It differs for each `index` if the type allows that.
-    fn sample(&self, node: &Value, index: usize) -> Value {
+    /// Returns the smallest value for `subschema`. It differs for each `index` if the type allows that.
+    fn sample(&self, subschema: &Value, index: usize) -> Value {
         let address = format!("10.0.{}.{}", index / 256, index % 256);
-        let reference = node["$ref"].as_str().unwrap_or_default();
+        let reference = subschema["$ref"].as_str().unwrap_or_default();
         match reference.trim_start_matches("#/$defs/") {
             "Network" | "Resolver" => return json!(address),
             "TimeSpan" => return json!("10s"),
@@ -162,19 +163,21 @@ impl Schema {
             "Wave" => return json!(format!("n{index}")),
             _ => {}
         }
-        let node = self.variants(node)[0];
-        let kind = node["type"].as_str().or_else(|| node["type"][0].as_str());
-        let choice = node.get("const").or_else(|| node["enum"].get(0));
+        let subschema = self.variants(subschema)[0];
+        let kind = subschema["type"]
+            .as_str()
+            .or_else(|| subschema["type"][0].as_str());
+        let choice = subschema.get("const").or_else(|| subschema["enum"].get(0));
         match (choice, kind) {
             (Some(choice), _) => choice.clone(),
             (_, Some("integer")) => json!(index + 1),
-            (_, Some("array")) => json!([self.sample(&node["items"], index)]),
+            (_, Some("array")) => json!([self.sample(&subschema["items"], index)]),
             (_, Some("object")) => {
-                let required = node["required"].as_array().into_iter().flatten();
+                let required = subschema["required"].as_array().into_iter().flatten();
                 let fields = required.filter_map(Value::as_str).map(|name| {
                     (
                         name.to_owned(),
-                        self.sample(&node["properties"][name], index),
+                        self.sample(&subschema["properties"][name], index),
                     )
                 });
                 Value::Object(fields.collect())
@@ -184,16 +187,17 @@ impl Schema {
     }
 }
 
-/// Returns the schema of the items, if `node` is a list or a map.
-fn item_of(node: &Value) -> Option<&Value> {
-    let values = node
+/// Returns the schema of the items, if `subschema` is a list or a map.
+fn item_schema(subschema: &Value) -> Option<&Value> {
+    let values = subschema
         .get("additionalProperties")
         .filter(|item| item.is_object());
-    node.get("items").or(values)
+    subschema.get("items").or(values)
 }
 
-fn collection(node: &Value, items: impl Iterator<Item = Value>) -> Value {
-    if node.get("items").is_some() {
+/// Collects `items` into a list if `subschema` describes a list, and otherwise into a map with generated keys.
+fn collection(subschema: &Value, items: impl Iterator<Item = Value>) -> Value {
+    if subschema.get("items").is_some() {
         return items.collect();
     }
     let entries = items

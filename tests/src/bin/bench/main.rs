@@ -145,6 +145,7 @@ impl Group {
             Self::Reach => reach::measure(scale),
             Self::Addresses => {
                 let mut results = addresses::measure(scale, &arguments.part);
+                // The `addresses` group also contains the leader failover benchmarks.
                 if "leader".contains(&*arguments.part) {
                     results.extend(leader::measure(scale, arguments.alarms));
                 }
@@ -157,6 +158,7 @@ impl Group {
 }
 
 fn main() -> ExitCode {
+    // The `node` benchmarks run this binary again as their helper process.
     if std::env::args().nth(1).as_deref() == Some(node::HELPER_ARGUMENT) {
         return node::run_helper();
     }

@@ -12,7 +12,7 @@ pub(crate) struct Measurement {
     pub(crate) name: String,
     pub(crate) value: f64,
     pub(crate) unit: &'static str,
-    /// The limit, such as `< 1000`. `None` for a value that is only informational.
+    /// The limit that the value must meet, such as `< 1000`. `None` for a value that is only informational.
     pub(crate) must: Option<String>,
     /// Whether the value meets the limit.
     pub(crate) ok: bool,

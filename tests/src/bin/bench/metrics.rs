@@ -14,16 +14,15 @@ use crate::measurement::{Measurement, percentile_ms};
 use crate::reloads::{sleep_for, to_f64};
 
 const SERVERS: u16 = 1_000;
-/// The port of HAProxy's built-in Prometheus exporter.
-const EXPORTER_PORT: u16 = 8404;
+const HAPROXY_EXPORTER_PORT: u16 = 8404;
+const AGENT_HTTP_PORT: u16 = 7443;
 const SCRAPE_INTERVAL: Duration = Duration::from_secs(15);
-/// The number of reloads in the StatsD benchmark.
-const RELOADS: u32 = 50;
+const STATSD_RELOADS: u32 = 50;
 
 pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
     let mut results = scrape_cost(scale(100));
     results.push(memory_overhead(scale(8)));
-    results.push(statsd_accuracy(scale(RELOADS)));
+    results.push(statsd_accuracy(scale(STATSD_RELOADS)));
     results
 }
 
@@ -40,7 +39,7 @@ fn monitored_fleet() -> Fleet {
 fn spec() -> String {
     let mut text = format!(
         "version: 1\nfrontends:\n  - {{ name: web, binds: [{{ address: node, port: 8080 }}], default_backend: app }}\n\
-         \x20 - name: exporter\n    binds: [{{ address: 127.0.0.1, port: {EXPORTER_PORT} }}]\n\
+         \x20 - name: exporter\n    binds: [{{ address: 127.0.0.1, port: {HAPROXY_EXPORTER_PORT} }}]\n\
          \x20   raw: [\"http-request use-service prometheus-exporter if {{ path /metrics }}\"]\n\
          backends:\n  - name: app\n    servers:\n"
     );
@@ -52,7 +51,7 @@ fn spec() -> String {
     text
 }
 
-/// Scrapes `/metrics` at `port` (7443 for the agent) on node 1, and returns the duration and the response size.
+/// Scrapes `/metrics` at `port` on node 1, and returns the duration and the response size in bytes.
 fn scrape(fleet: &Fleet, port: u16) -> (Duration, usize) {
     let address = SocketAddr::from(([127, 0, 0, 1], port));
     fleet.node(1).namespace().run(|| {
@@ -79,16 +78,15 @@ fn scrape_cost(rounds: u32) -> Vec<Measurement> {
     let agent = fleet.node(1).agent_process();
     let (mut agent_times, mut exporter_times, mut cpu_time) =
         (Vec::new(), Vec::new(), Duration::ZERO);
-    // The response sizes of the agent and of HAProxy's exporter.
-    let mut sizes = (0, 0);
+    let (mut agent_bytes, mut exporter_bytes) = (0, 0);
     for _ in 0..rounds {
-        let (elapsed, size) = scrape(&fleet, EXPORTER_PORT);
+        let (elapsed, size) = scrape(&fleet, HAPROXY_EXPORTER_PORT);
         exporter_times.push(elapsed);
-        sizes.1 = size;
+        exporter_bytes = size;
         let before = agent.cpu_time();
-        let (elapsed, size) = scrape(&fleet, 7443);
+        let (elapsed, size) = scrape(&fleet, AGENT_HTTP_PORT);
         agent_times.push(elapsed);
-        sizes.0 = size;
+        agent_bytes = size;
         cpu_time += agent.cpu_time().saturating_sub(before);
     }
     let mean =
@@ -103,8 +101,8 @@ fn scrape_cost(rounds: u32) -> Vec<Measurement> {
         )
         .with_note(format!(
             "{agent_ms:.1} ms for {} KB, {exporter_ms:.1} ms for {} KB; p99 {:.1} and {:.1} ms",
-            sizes.0 / 1_000,
-            sizes.1 / 1_000,
+            agent_bytes / 1_000,
+            exporter_bytes / 1_000,
             percentile_ms(&agent_times, 99),
             percentile_ms(&exporter_times, 99)
         )),
@@ -117,14 +115,14 @@ fn scrape_cost(rounds: u32) -> Vec<Measurement> {
     ]
 }
 
-/// Measures the memory overhead of metrics export against the binary in `BASELINE`, or against this one without export.
+/// Compares the agent's memory with and without metrics export. If `BASELINE` names another binary, that one runs without export.
 fn memory_overhead(scrapes: u32) -> Measurement {
     let resident_mb = |fleet: &Fleet, is_monitored: bool| {
         fleet.apply_and_wait(1, &spec());
         for _ in 0..scrapes {
             sleep_for(SCRAPE_INTERVAL);
             if is_monitored {
-                scrape(fleet, 7443);
+                scrape(fleet, AGENT_HTTP_PORT);
             }
         }
         to_f64(fleet.node(1).agent_process().resident_bytes()) / 1e6
@@ -156,7 +154,8 @@ fn memory_overhead(scrapes: u32) -> Measurement {
 
 fn statsd_accuracy(reloads: u32) -> Measurement {
     eprintln!("StatsD counters during {reloads} reloads under load");
-    let counts = statsd::count_across_reloads(&monitored_fleet(), reloads, 500);
+    let requests_per_second = 500;
+    let counts = statsd::count_across_reloads(&monitored_fleet(), reloads, requests_per_second);
     let miscounted = counts.reported.abs_diff(counts.received);
     let name = format!("responses miscounted by StatsD during {reloads} reloads");
     let note = format!(

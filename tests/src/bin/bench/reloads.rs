@@ -10,14 +10,13 @@ use hafleet_tests::{Fleet, wait_until};
 use crate::apply_latency::{spawn_marker_poller, targets};
 use crate::measurement::{Measurement, percentile_ms, progress};
 
-/// New connections per second across all nodes, with one request each.
-const RATE: u32 = 1000;
+const CONNECTIONS_PER_SECOND: u32 = 1000;
 /// The duration of the control run, which has no reloads.
 const CONTROL_DURATION: Duration = Duration::from_secs(10);
 /// The minimum reload interval of test agents. The benchmark reloads about as often as they allow.
 const RELOAD_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Reloads every node `rounds` times under load.
+/// Reloads every node `rounds` times under load. The load is spread over all nodes, and each connection carries one request.
 pub(crate) fn measure(rounds: u32) -> Vec<Measurement> {
     let (fleet, _) = Fleet::start_serving();
     eprintln!("load without reloads, for {CONTROL_DURATION:?}");
@@ -48,12 +47,14 @@ pub(crate) fn measure(rounds: u32) -> Vec<Measurement> {
                 latency_to_serve.as_secs_f64() * 1e3
             ),
         );
-        sleep_for((RELOAD_INTERVAL + RELOAD_INTERVAL / 4).saturating_sub(started.elapsed()));
+        let round_duration = RELOAD_INTERVAL + RELOAD_INTERVAL / 4;
+        sleep_for(round_duration.saturating_sub(started.elapsed()));
     }
     let stats = load.stop();
     eprintln!("  {stats}");
     let handover = handover_method(&fleet);
-    let name = format!("failed connections at {RATE}/s, {rounds} reloads per node");
+    let name =
+        format!("failed connections at {CONNECTIONS_PER_SECOND}/s, {rounds} reloads per node");
     vec![
         Measurement::must_equal(&name, to_f64(stats.failed()), "requests", 0.0).with_note(format!(
             "of {}: {}; {reloads}, {handover}",
@@ -86,7 +87,7 @@ fn start_load(fleet: &Fleet) -> Load {
         fleet.outside(),
         LoadPlan {
             targets: targets(fleet),
-            rate: RATE,
+            rate: CONNECTIONS_PER_SECOND,
         },
     )
 }

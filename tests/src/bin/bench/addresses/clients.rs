@@ -1,7 +1,8 @@
-//! A load generator for a VIP that separates requests lost before the new holder's ARP announcement from those lost
-//! after it.
+//! A load generator for a VIP. When the VIP moves, its new holder announces the move with ARP, which the clients see as a new MAC
+//! address. Requests lost before and after that announcement are counted separately.
 
 use std::fs;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
@@ -10,8 +11,6 @@ use std::time::{Duration, Instant};
 use hafleet_tests::Namespace;
 use hafleet_tests::request::{http_get, runtime};
 use tokio::task::JoinSet;
-
-use super::Target;
 
 /// A request that takes longer counts as lost.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -25,18 +24,21 @@ pub(super) struct RequestCounts {
     pub(super) lost_in_flight: u32,
 }
 
-/// A running load generator.
+struct RequestOutcome {
+    started: Instant,
+    is_lost: bool,
+}
+
 pub(super) struct Clients {
     stop: Arc<AtomicBool>,
-    /// Returns each request's start time and whether the request was lost.
-    requests: JoinHandle<Vec<(Instant, bool)>>,
+    requests: JoinHandle<Vec<RequestOutcome>>,
     /// Returns the time at which the VIP's MAC address last changed.
     arp_watcher: JoinHandle<Option<Instant>>,
 }
 
 impl Clients {
     /// Starts sending `rate` requests per second from `namespace`.
-    pub(super) fn start(namespace: &Namespace, target: Target, rate: u32) -> Self {
+    pub(super) fn start(namespace: &Namespace, target: SocketAddr, rate: u32) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
         let requests = namespace
@@ -69,7 +71,7 @@ impl Clients {
         let announced_at = self.arp_watcher.join().expect("the thread does not panic");
         let requests = self.requests.join().expect("the thread does not panic");
         let mut counts = RequestCounts::default();
-        for (started, is_lost) in requests {
+        for RequestOutcome { started, is_lost } in requests {
             counts.sent += 1;
             if is_lost {
                 match announced_at.is_some_and(|announced_at| started > announced_at) {
@@ -82,17 +84,15 @@ impl Clients {
     }
 }
 
-async fn send_requests(target: Target, rate: u32, stopped: &AtomicBool) -> Vec<(Instant, bool)> {
+async fn send_requests(target: SocketAddr, rate: u32, stopped: &AtomicBool) -> Vec<RequestOutcome> {
     let (mut in_flight, mut finished) = (JoinSet::new(), Vec::new());
     let mut ticks = tokio::time::interval(Duration::from_secs(1) / rate);
     while !stopped.load(Ordering::Relaxed) {
         ticks.tick().await;
         in_flight.spawn(async move {
             let started = Instant::now();
-            (
-                started,
-                http_get(target, "/", REQUEST_TIMEOUT).await.is_err(),
-            )
+            let is_lost = http_get(target, "/", REQUEST_TIMEOUT).await.is_err();
+            RequestOutcome { started, is_lost }
         });
         while let Some(Ok(request)) = in_flight.try_join_next() {
             finished.push(request);
@@ -110,6 +110,7 @@ fn mac_address(address: &str) -> Option<String> {
     let line = table
         .lines()
         .find(|line| line.split_whitespace().next() == Some(address))?;
-    let mac = line.split_whitespace().nth(3)?;
-    (mac != "00:00:00:00:00:00").then(|| mac.to_owned())
+    let (mac_column, unresolved_mac) = (3, "00:00:00:00:00:00");
+    let mac = line.split_whitespace().nth(mac_column)?;
+    (mac != unresolved_mac).then(|| mac.to_owned())
 }

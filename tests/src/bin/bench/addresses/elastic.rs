@@ -1,4 +1,4 @@
-//! Elastic IP failover: the time from losing a machine until moto's EC2 associates its address with another instance.
+//! Elastic IP failover: the time from losing a machine until the mock EC2 associates the machine's Elastic IP with another instance.
 
 use std::time::{Duration, Instant};
 
@@ -8,13 +8,19 @@ use hafleet_tests::wait_for;
 use super::FAILOVER_TIMEOUT;
 use crate::measurement::{Measurement, percentile_ms, progress};
 
-/// Runs `rounds` failovers each from the leader and from a follower. The lost machine returns before the next round.
+#[derive(Clone, Copy)]
+enum HolderRole {
+    Leader,
+    Follower,
+}
+
+/// Runs `rounds` failovers from the leader, and as many from a follower. The lost machine is reconnected before the next round.
 pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
     let elastic = ElasticIpFleet::start(1);
     elastic.fleet.apply_and_wait(1, &elastic.spec());
-    let measure_role = |label: &str, is_leader: bool, limit_s: f64| {
+    let measure_role = |label: &str, role: HolderRole, limit_s: f64| {
         let times = (1..=rounds).map(|round| {
-            let elapsed = time_failover(&elastic, is_leader);
+            let elapsed = time_failover(&elastic, role);
             progress(label, round, rounds, &format!("{elapsed:.2?}"));
             elapsed
         });
@@ -24,23 +30,28 @@ pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
         Measurement::must_be_below(&format!("{label}, p99"), percentile_s(99), "s", limit_s)
             .with_note(note)
     };
+    let (leader_limit_s, follower_limit_s) = (4.5, 2.5);
     vec![
-        measure_role("leader machine lost until its Elastic IP moves", true, 4.5),
+        measure_role(
+            "leader machine lost until its Elastic IP moves",
+            HolderRole::Leader,
+            leader_limit_s,
+        ),
         measure_role(
             "follower machine lost until its Elastic IP moves",
-            false,
-            2.5,
+            HolderRole::Follower,
+            follower_limit_s,
         ),
     ]
 }
 
-/// Steers the address to the leader or a follower, isolates that machine, and returns the time until the address moves.
-fn time_failover(elastic: &ElasticIpFleet, is_leader: bool) -> Duration {
+/// Moves the Elastic IP to a node with `role`, isolates that node's machine, and returns the time until the address moves again.
+fn time_failover(elastic: &ElasticIpFleet, role: HolderRole) -> Duration {
     let (fleet, id) = (&elastic.fleet, &elastic.allocation_ids[0]);
     let leader = fleet.wait_leader();
-    let candidates = match is_leader {
-        true => vec![leader],
-        false => fleet.all_except(&[leader]),
+    let candidates = match role {
+        HolderRole::Leader => vec![leader],
+        HolderRole::Follower => fleet.all_except(&[leader]),
     };
     let others: Vec<_> = fleet
         .node_numbers()

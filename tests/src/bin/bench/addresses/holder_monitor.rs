@@ -7,6 +7,8 @@ use std::time::{Duration, Instant};
 
 use super::{Fixture, VIP};
 
+const NO_NODE: usize = 0;
+
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct HolderStats {
     /// The longest time for which two connected nodes both held the VIP.
@@ -15,10 +17,9 @@ pub(super) struct HolderStats {
     pub(super) moves: u32,
 }
 
-/// A thread that polls the holders until it is stopped.
 pub(super) struct HolderMonitor {
     stop: Arc<AtomicBool>,
-    /// The number of the partitioned node, or 0 if there is none.
+    /// The number of the partitioned node, or [`NO_NODE`]. Nodes are numbered from 1.
     partitioned: Arc<AtomicUsize>,
     stats: Arc<Mutex<HolderStats>>,
     thread: JoinHandle<()>,
@@ -28,7 +29,7 @@ impl HolderMonitor {
     pub(super) fn start(fixture: Arc<Fixture>) -> Self {
         let (stop, partitioned) = (
             Arc::new(AtomicBool::new(false)),
-            Arc::new(AtomicUsize::new(0)),
+            Arc::new(AtomicUsize::new(NO_NODE)),
         );
         let stats = Arc::new(Mutex::new(HolderStats::default()));
         let (stopped, ignored_node, shared_stats) = (
@@ -50,12 +51,13 @@ impl HolderMonitor {
                     overlap_start = None;
                 }
                 if let [holder] = holders.as_slice() {
-                    stats.moves +=
-                        u32::from(last_holder.is_some_and(|last_holder| last_holder != *holder));
+                    let has_moved = last_holder.is_some_and(|last_holder| last_holder != *holder);
+                    stats.moves += u32::from(has_moved);
                     last_holder = Some(*holder);
                 }
                 drop(stats);
-                hafleet_tests::repeat_for(Instant::now(), Duration::from_millis(1), || ());
+                let (poll_interval, no_check) = (Duration::from_millis(1), || ());
+                hafleet_tests::repeat_for(Instant::now(), poll_interval, no_check);
             }
         });
         Self {
@@ -69,7 +71,7 @@ impl HolderMonitor {
     /// Sets the node that is partitioned from the others, and therefore ignored as a holder.
     pub(super) fn set_partitioned(&self, node: Option<usize>) {
         self.partitioned
-            .store(node.unwrap_or_default(), Ordering::Relaxed);
+            .store(node.unwrap_or(NO_NODE), Ordering::Relaxed);
     }
 
     pub(super) fn longest_overlap(&self) -> Duration {

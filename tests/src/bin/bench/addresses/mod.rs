@@ -1,10 +1,11 @@
-//! VIP failover with real keepalived processes: failover time, lost requests, duplicate holders and spurious moves.
+//! VIP failover with real keepalived processes: failover time, lost requests, duplicate holders and spurious moves. The *holder* is
+//! the node that currently has the VIP. The [`elastic`] module measures the failover of Elastic IPs.
 
 mod clients;
 mod elastic;
 mod holder_monitor;
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::process::Child;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -19,10 +20,18 @@ use crate::measurement::{Measurement, log_results, percentile_ms, progress};
 use clients::Clients;
 use holder_monitor::HolderMonitor;
 
+/// The VIP whose failover is measured.
+const VIP: IpAddr = IpAddr::V4(FREE_ADDRESSES[0]);
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
 /// A live machine responds within this time. A lost machine never responds.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
 const STRESS_SECS: u32 = 600;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Agents {
+    Running,
+    Killed,
+}
 
 /// Runs the parts (`keepalived` and `elastic`) whose names contain `part`. `scale` maps a full round count to the count
 /// for this run.
@@ -35,11 +44,12 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Measurement
         return elastic;
     }
     let fixture = Arc::new(Fixture::start());
-    let mut results = log_results(fixture.machine_loss(scale(50), true));
+    let mut results = log_results(fixture.machine_loss(scale(50), Agents::Running));
     results.extend(log_results(fixture.drain_losses(scale(10))));
     results.extend(log_results(fixture.duplicate_holders(scale(50))));
     results.extend(log_results(fixture.spurious_moves(scale(STRESS_SECS))));
-    results.extend(log_results(fixture.machine_loss(scale(50), false)));
+    // This measurement comes last, because it leaves the agents dead.
+    results.extend(log_results(fixture.machine_loss(scale(50), Agents::Killed)));
     results.extend(elastic);
     results
 }
@@ -87,34 +97,34 @@ impl Fixture {
 
     /// Waits until each VIP has had the same single holder for 3 s.
     fn wait_settled(&self) {
-        let mut last = (Vec::new(), Instant::now());
+        let (mut last_holders, mut unchanged_since) = (Vec::new(), Instant::now());
         wait_for("the VIPs settle", FAILOVER_TIMEOUT, || {
             let holders_by_vip = FREE_ADDRESSES[..2]
                 .iter()
                 .map(|address| self.fleet.holders_of((*address).into()));
             let holders_by_vip: Vec<_> = holders_by_vip.collect();
-            if last.0 != holders_by_vip {
-                last = (holders_by_vip.clone(), Instant::now());
+            if last_holders != holders_by_vip {
+                last_holders.clone_from(&holders_by_vip);
+                unchanged_since = Instant::now();
             }
             let has_single_holders = holders_by_vip.iter().all(|holders| holders.len() == 1);
-            (has_single_holders && last.1.elapsed() > Duration::from_secs(3))
+            (has_single_holders && unchanged_since.elapsed() > Duration::from_secs(3))
                 .then_some(())
                 .ok_or_else(|| format!("{holders_by_vip:?}"))
         });
     }
 
-    /// Measures the time from losing the holder's machine until the VIP responds on another node, with all agents
-    /// either running or killed.
-    fn machine_loss(&self, rounds: u32, with_agents: bool) -> Vec<Measurement> {
-        if !with_agents {
+    /// Measures the time from losing the holder's machine until the VIP responds on another node.
+    fn machine_loss(&self, rounds: u32, agents: Agents) -> Vec<Measurement> {
+        if agents == Agents::Killed {
             self.fleet
                 .node_numbers()
                 .into_iter()
                 .for_each(|number| self.fleet.kill_agent(number));
         }
-        let label = match with_agents {
-            true => "machine lost until its VIP responds elsewhere, max",
-            false => "the same without agents, max",
+        let label = match agents {
+            Agents::Running => "machine lost until its VIP responds elsewhere, max",
+            Agents::Killed => "the same without agents, max",
         };
         let mut times = Vec::new();
         for round in 1..=rounds {
@@ -149,7 +159,7 @@ impl Fixture {
             let holder = self.wait_single_holder();
             let id = self.fleet.node(holder).id();
             let clients = Clients::start(self.fleet.outside(), (VIP, TRAFFIC_PORT).into(), 1_000);
-            repeat_for(Instant::now(), Duration::from_secs(1), || ());
+            pause(Duration::from_secs(1));
             self.fleet
                 .client()
                 .run(&["node", "drain", id])
@@ -160,13 +170,11 @@ impl Fixture {
                     _ => Ok(()),
                 }
             });
-            repeat_for(Instant::now(), Duration::from_secs(1), || ());
+            pause(Duration::from_secs(1));
             let counts = clients.stop();
-            (lost_after_move, lost_in_flight, sent) = (
-                lost_after_move + counts.lost_after_move,
-                lost_in_flight + counts.lost_in_flight,
-                sent + counts.sent,
-            );
+            lost_after_move += counts.lost_after_move;
+            lost_in_flight += counts.lost_in_flight;
+            sent += counts.sent;
             progress("drains under load", round, rounds, &format!("{counts:?}"));
             self.fleet
                 .client()
@@ -186,8 +194,8 @@ impl Fixture {
         ]
     }
 
-    /// Measures how long two connected nodes hold the same VIP while the holder's keepalived is killed, restarted and
-    /// partitioned.
+    /// Measures how long two connected nodes hold the same VIP. Each round kills the holder's keepalived, then restarts the holder's
+    /// `hafleet vrrp`, and finally partitions the holder from the other nodes.
     fn duplicate_holders(self: &Arc<Self>, rounds: u32) -> Vec<Measurement> {
         let monitor = HolderMonitor::start(Arc::clone(self));
         for round in 1..=rounds {
@@ -198,9 +206,11 @@ impl Fixture {
                 }
             }
             self.wait_settled();
+
             let holder = self.wait_single_holder();
             self.restart_vrrp(holder);
             self.wait_settled();
+
             let holder = self.wait_single_holder();
             monitor.set_partitioned(Some(holder));
             self.fleet.unplug(holder);
@@ -254,10 +264,10 @@ impl Fixture {
     /// Counts spurious VIP moves under client traffic with all cores busy.
     fn spurious_moves(self: &Arc<Self>, seconds: u32) -> Vec<Measurement> {
         let monitor = HolderMonitor::start(Arc::clone(self));
-        let busy = CpuHog::on_all_cpus();
+        let cpu_hog = CpuHog::on_all_cpus();
         let clients = Clients::start(self.fleet.outside(), (VIP, TRAFFIC_PORT).into(), 500);
-        repeat_for(Instant::now(), Duration::from_secs(seconds.into()), || ());
-        drop(busy);
+        pause(Duration::from_secs(seconds.into()));
+        drop(cpu_hog);
         let counts = clients.stop();
         let name = "spurious VIP moves with all cores busy";
         vec![
@@ -267,7 +277,6 @@ impl Fixture {
     }
 }
 
-/// The VIP whose failover is measured.
-const VIP: IpAddr = IpAddr::V4(FREE_ADDRESSES[0]);
-
-pub(super) type Target = SocketAddr;
+fn pause(duration: Duration) {
+    repeat_for(Instant::now(), duration, || ());
+}

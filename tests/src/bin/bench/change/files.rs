@@ -1,4 +1,4 @@
-//! Spec files: the latency of adding a line to a large map, and the effect of large files on other changes.
+//! Files attached to the spec: the latency of adding a line to a large HAProxy map file, and the effect of large files on other changes.
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
@@ -11,8 +11,7 @@ use hafleet_tests::request::KeepAliveConnection;
 use super::{ApiClient, CHANGE_TIMEOUT, add_server_latency, newest_socket, spec};
 use crate::measurement::{Measurement, percentile_ms, progress};
 
-/// The initial size of the map to which lines are added.
-const ENTRIES: usize = 100_000;
+const INITIAL_MAP_ENTRIES: usize = 100_000;
 /// The number of entries in a 5 MB map.
 const LARGE_MAP_ENTRIES: usize = 200_000;
 
@@ -33,7 +32,8 @@ pub(super) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Measurement
             spec_with_map(&fleet, 1_000),
             build_map(LARGE_MAP_ENTRIES),
         );
-        results.push(add_server_latency(&fleet, name, scale(100), 12.0));
+        let limit_ms = 12.0;
+        results.push(add_server_latency(&fleet, name, scale(100), limit_ms));
     }
     results
 }
@@ -91,7 +91,7 @@ impl ApiClient {
 fn add_line_latency(name: &str, rounds: u32) -> Measurement {
     let fleet = Fleet::builder().start();
     let mut api = ApiClient::new(&fleet);
-    let mut map = build_map(ENTRIES);
+    let mut map = build_map(INITIAL_MAP_ENTRIES);
     api.apply_with_map(&fleet, spec_with_map(&fleet, 2), map.clone());
     wait_for_entry(&fleet, "/path/number1", Instant::now());
     let runtime_sockets = || -> Vec<_> {
@@ -110,6 +110,7 @@ fn add_line_latency(name: &str, rounds: u32) -> Measurement {
         progress("add a line", round, rounds, "served");
     }
     let after = runtime_sockets();
+    // A reload starts a new HAProxy process, whose runtime socket has a new name.
     let reloads = before.iter().zip(&after).filter(|(a, b)| a != b).count();
     let label = format!("{name}: add a line, until requests to all nodes use it, p50");
     let result = Measurement::must_be_below(&label, percentile_ms(&times, 50), "ms", 100.0);
@@ -123,6 +124,7 @@ fn add_line_latency(name: &str, rounds: u32) -> Measurement {
     }
 }
 
+/// Polls each node until its response to `path` shows that the map has an entry for that path.
 fn wait_for_entry(fleet: &Fleet, path: &str, started: Instant) {
     for number in fleet.node_numbers() {
         let probe = || {

@@ -20,22 +20,23 @@ pub(crate) fn measure(applies: u32) -> Vec<Measurement> {
     wait_until("the flood starts", Duration::from_secs(30), || {
         flood.connections() > u64::from(CONNECTIONS_PER_SECOND)
     });
-    let (started, before) = (Instant::now(), flood.connections());
+    let (started, connections_before) = (Instant::now(), flood.connections());
     let mut times = Vec::new();
-    for apply in 1..=applies {
-        let spec = fleet.spec(&format!("flood-{apply}"));
+    for round in 1..=applies {
+        let spec = fleet.spec(&format!("flood-{round}"));
         let apply_started = Instant::now();
         let revision = fleet.apply(leader, &spec);
         times.push(apply_started.elapsed());
         progress(
             "apply during a flood",
-            apply,
+            round,
             applies,
             &format!("{:.1?}", apply_started.elapsed()),
         );
         fleet.wait_converged(&revision);
     }
-    let actual_rate = (flood.connections() - before) as f64 / started.elapsed().as_secs_f64();
+    let actual_rate =
+        (flood.connections() - connections_before) as f64 / started.elapsed().as_secs_f64();
     let slowest = percentile_ms(&times, 100) / 1e3;
     vec![
         Measurement::without_limit("invalid connections to the peer port", actual_rate, "/s")

@@ -13,6 +13,7 @@ use hafleet_tests::process::Process;
 use tokio::runtime::Builder;
 
 use crate::measurement::{Measurement, log_results, percentile_ms, progress};
+use crate::reloads::to_f64;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(240);
 /// The largest fleet that this machine's cores can run at the default gossip interval.
@@ -21,7 +22,7 @@ const MAX_NODES_AT_DEFAULT_INTERVAL: usize = 200;
 const SLOW_GOSSIP_INTERVAL: Duration = Duration::from_secs(3);
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 
-/// The minimum delay between writes, which is multiplied by the fleet size.
+/// The delay between writes is this duration multiplied by the number of nodes.
 const WRITE_DELAY_PER_NODE: Duration = Duration::from_millis(15);
 
 #[derive(Debug, Clone, Copy)]
@@ -29,6 +30,7 @@ pub(super) struct Rounds {
     pub(super) writes: u32,
     /// The number of failures of each kind: killed processes and lost machines.
     pub(super) failures: u32,
+    /// How many seconds to measure the idle fleet.
     pub(super) idle_s: u32,
 }
 
@@ -95,17 +97,16 @@ async fn measure_all(
 /// Measures the traffic, CPU usage and memory per idle node.
 async fn idle_cost(fleet: &MemoryFleet, size: usize, seconds: u32) -> Vec<Measurement> {
     let process = Process::find(std::process::id()).expect("the current process exists");
-    let (sent, cpu_time) = (fleet.network().bytes_sent(), process.cpu_time());
+    let (sent_before, cpu_time_before) = (fleet.network().bytes_sent(), process.cpu_time());
     tokio::time::sleep(Duration::from_secs(seconds.into())).await;
-    let sent = fleet.network().bytes_sent() - sent;
-    let cpu_time = process.cpu_time().saturating_sub(cpu_time);
+    let bytes_sent = fleet.network().bytes_sent() - sent_before;
+    let cpu_time = process.cpu_time().saturating_sub(cpu_time_before);
     let per_node_second = |total: f64| total / f64::from(seconds) / size_f64(size);
-    // `Duration` serves only to divide by a million without a lossy cast, here and below.
-    let megabytes = Duration::from_micros(process.resident_bytes()).as_secs_f64() / size_f64(size);
+    let megabytes = to_f64(process.resident_bytes()) / 1e6 / size_f64(size);
     vec![
         Measurement::without_limit(
             &row_name(size, "idle traffic sent per node"),
-            per_node_second(Duration::from_micros(sent).as_secs_f64() * 1e3),
+            per_node_second(to_f64(bytes_sent) / 1e3),
             "kB/s",
         )
         .with_note("without TCP and TLS"),
@@ -132,7 +133,7 @@ async fn write_latency(
         let started = Instant::now();
         let body = format!("# revision {round} of {size} nodes\n");
         let receipt = match fleet.write(leader, &body).await {
-            Ok(written) => written,
+            Ok(receipt) => receipt,
             Err(reason) => {
                 return vec![Measurement::missing(
                     &row_name(size, "stored by all"),
@@ -152,7 +153,7 @@ async fn write_latency(
             &format!("{:.1?}", started.elapsed()),
         );
     }
-    self::percentile_results(
+    percentile_results(
         &row_name(size, "write stored by all"),
         &times,
         limits.map(|limits| limits.stored_s),
@@ -177,7 +178,7 @@ async fn failure_detection(
             &format_last(&killed),
         );
         let leader = fleet.wait_until_converged(WAIT_TIMEOUT).await;
-        let victim = self::choose_victim(size, leader, round);
+        let victim = choose_victim(size, leader, round);
         lost.push(time_detection(fleet, victim, MemoryFleet::lose_machine).await);
         progress(
             "lost machine detected by all",
@@ -257,5 +258,5 @@ fn row_name(size: usize, label: &str) -> String {
 }
 
 fn size_f64(size: usize) -> f64 {
-    crate::reloads::to_f64(size as u64)
+    to_f64(size as u64)
 }

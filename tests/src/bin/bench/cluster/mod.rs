@@ -16,29 +16,70 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Measurement
             true => run_part(name, measure),
             false => Vec::new(),
         };
-    let scaled_rounds = |writes, failures, idle_s| Rounds {
-        writes: scale(writes),
-        failures: scale(failures),
-        idle_s: scale(idle_s).max(5),
+    let scaled = |full: Rounds| Rounds {
+        writes: scale(full.writes),
+        failures: scale(full.failures),
+        idle_s: scale(full.idle_s).max(5),
     };
-    let limits = |stored_s| Limits {
+    let limits_with_write_s = |stored_s| Limits {
         stored_s,
         killed_s: 2.0,
         lost_s: 8.0,
     };
     let run_in_process = |size, rounds: Rounds, limits| {
         run_if_selected(&format!("{size} nodes in one process"), &|results| {
-            in_process::measure(size, rounds, limits, results);
+            in_process::measure(size, scaled(rounds), limits, results);
         })
     };
     [
-        run_in_process(3, scaled_rounds(60, 4, 10), Some(limits(0.3))),
-        run_in_process(10, scaled_rounds(30, 2, 10), None),
-        run_in_process(50, scaled_rounds(30, 4, 15), Some(limits(1.0))),
-        run_in_process(200, scaled_rounds(12, 4, 20), Some(limits(3.0))),
-        run_in_process(500, scaled_rounds(2, 1, 20), None),
+        run_in_process(
+            3,
+            Rounds {
+                writes: 60,
+                failures: 4,
+                idle_s: 10,
+            },
+            Some(limits_with_write_s(0.3)),
+        ),
+        run_in_process(
+            10,
+            Rounds {
+                writes: 30,
+                failures: 2,
+                idle_s: 10,
+            },
+            None,
+        ),
+        run_in_process(
+            50,
+            Rounds {
+                writes: 30,
+                failures: 4,
+                idle_s: 15,
+            },
+            Some(limits_with_write_s(1.0)),
+        ),
+        run_in_process(
+            200,
+            Rounds {
+                writes: 12,
+                failures: 4,
+                idle_s: 20,
+            },
+            Some(limits_with_write_s(3.0)),
+        ),
+        run_in_process(
+            500,
+            Rounds {
+                writes: 2,
+                failures: 1,
+                idle_s: 20,
+            },
+            None,
+        ),
         run_if_selected("3 agents", &|results| {
-            real_agents::measure(scale(15), scale(4), limits(0.3), results);
+            let (writes, failures) = (scale(15), scale(4));
+            real_agents::measure(writes, failures, limits_with_write_s(0.3), results);
         }),
         run_if_selected("a flood of bad connections", &|results| {
             results.extend(log_results(flood::measure(scale(12))));

@@ -9,7 +9,7 @@ use hafleet_tests::{Fleet, wait_for};
 use super::in_process::{Limits, percentile_results};
 use crate::measurement::{Measurement, log_results, progress};
 
-/// Measures `writes` writes, and `failures` failures of each kind. Panics if the fleet does not recover in time.
+/// Times `writes` applies, then `failures` killed agents and as many lost machines. Panics if the fleet does not recover in time.
 pub(super) fn measure(writes: u32, failures: u32, limits: Limits, results: &mut Vec<Measurement>) {
     let (fleet, _) = Fleet::start_serving();
     let summarize = |label: &str, durations: &[Duration], limit| {
@@ -31,7 +31,7 @@ pub(super) fn measure(writes: u32, failures: u32, limits: Limits, results: &mut 
         killed.push(time_detection(&fleet, victim, || fleet.kill_agent(victim)));
         fleet.node(victim).start_agent();
         fleet.wait_formed();
-        let victim = self::choose_victim(&fleet, round);
+        let victim = choose_victim(&fleet, round);
         lost.push(time_detection(&fleet, victim, || fleet.isolate(victim)));
         fleet.reconnect(victim);
         fleet.wait_formed();

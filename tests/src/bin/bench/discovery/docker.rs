@@ -18,44 +18,43 @@ use crate::reloads::sleep_for;
 const LABELS: [&str; 1] = ["hafleet.backend=app"];
 /// The delay that lets the fleet become idle between changes.
 const ROUND_DELAY: Duration = Duration::from_millis(1500);
+const P99_LIMIT_MS: f64 = 1000.0;
 
 /// Starts `rounds` containers sequentially.
 pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
     let name = "container start until served by all nodes";
     match run_rounds(rounds) {
-        Ok(times) => percentile_results(name, &times, 1000.0, "from Docker's start event"),
+        Ok(times) => percentile_results(name, &times, P99_LIMIT_MS, "from Docker's start event"),
         Err(reason) => vec![Measurement::missing(name, "ms", &reason)],
     }
 }
 
-/// Returns the latency of each round. At most two containers run concurrently: the new one and a permanent one.
+/// Returns the latency of each round. At most two containers run concurrently: the round's own, and a permanent one from round 0.
 fn run_rounds(rounds: u32) -> Result<Vec<Duration>, String> {
     let mut fleet = Fleet::builder().start();
-    let host = fleet.follower();
-    let docker = Docker::start(fleet.node(host).namespace())?;
+    let docker_node = fleet.follower();
+    let docker = Docker::start(fleet.node(docker_node).namespace())?;
     let section = format!("[docker]\nendpoint = {:?}", docker.endpoint());
     fleet
-        .node_mut(host)
+        .node_mut(docker_node)
         .settings_mut()
         .extra_sections
         .push(section);
-    fleet.restart_agent(host);
+    fleet.restart_agent(docker_node);
     fleet.wait_formed();
-    let gateway = fleet.node(host).address().to_string();
-    for number in fleet
-        .node_numbers()
-        .into_iter()
-        .filter(|number| *number != host)
-    {
+
+    let gateway = fleet.node(docker_node).address().to_string();
+    for number in fleet.all_except(&[docker_node]) {
         let mut ip = Command::new("ip");
         ip.args(["route", "add", CONTAINER_SUBNET, "via", &gateway]);
         fleet.node(number).namespace().output(&mut ip);
     }
-    // Each round removes one of two servers. The high `max_shrink` lets that pass without confirmation.
+    // Each round removes one of two servers. The high `max_shrink` lets discovery drop half of a backend without confirmation.
     fleet.apply(
         1,
         &spec_with_source("docker: { port: 80 }", &["max_shrink: 90"]),
     );
+
     let mut times = Vec::new();
     for round in 0..=rounds {
         let name = format!("c{round}");

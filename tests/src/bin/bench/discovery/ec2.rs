@@ -15,6 +15,7 @@ use super::mock_ec2::{self, polls};
 use crate::measurement::{Measurement, percentile_ms, progress};
 
 const FIRST_PORT: u16 = 8101;
+const P99_LIMIT_MS: f64 = 500.0;
 
 /// Launches `rounds` instances sequentially.
 pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
@@ -33,7 +34,7 @@ pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
             percentile_results(
                 name,
                 &durations_of(|timing| timing.since_poll),
-                500.0,
+                P99_LIMIT_MS,
                 &note,
             )
         }
@@ -50,8 +51,7 @@ struct ChangeTiming {
     since_change: Duration,
 }
 
-/// Launches one instance per round. Earlier instances have weight 0 by then, so the first response comes from the new
-/// one.
+/// Launches one instance per round, and first sets the previous instance's weight to 0, so that only the new instance gets requests.
 fn run_rounds(rounds: u32) -> Result<Vec<ChangeTiming>, String> {
     let fleet = Fleet::builder().prepare();
     let cloud = mock_ec2::start_cloud(&fleet);
@@ -73,20 +73,21 @@ fn run_rounds(rounds: u32) -> Result<Vec<ChangeTiming>, String> {
         }
         let poller = ServerPoller::start(&fleet, &name);
         wait_for_poll(cloud.proxy());
-        let changed = Instant::now();
+        let launch_started_at = Instant::now();
         previous_id = Some(launch_instance(&fleet, &cloud, &group, port));
-        let added = Instant::now();
+        let launched_at = Instant::now();
         let served = poller.wait()?;
-        let poll = polls(cloud.proxy());
-        let poll = poll.into_iter().find(|(poll, _)| poll.received_at >= added);
-        let (poll, ec2_response) = poll.ok_or("the instance was served before EC2 was polled")?;
+        let mut all_polls = polls(cloud.proxy()).into_iter();
+        let next_poll = all_polls.find(|(poll, _)| poll.received_at >= launched_at);
+        let (poll, ec2_response) =
+            next_poll.ok_or("the instance was served before EC2 was polled")?;
         let since_poll = served.at.saturating_duration_since(poll.received_at);
         // Round 0 is the fleet's initial discovery, and is not measured.
         if round > 0 {
             timings.push(ChangeTiming {
                 since_poll,
                 ec2_response,
-                since_change: served.at - changed,
+                since_change: served.at - launch_started_at,
             });
             let detail = format!("{:.0} ms", since_poll.as_secs_f64() * 1e3);
             progress(

@@ -16,8 +16,8 @@ const SMALL_FLEET: u8 = 3;
 const LARGE_FLEETS: [u8; 2] = [50, 20];
 /// How long a fleet may take to form, and then to apply the discovered servers.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(180);
-/// The allowed excess of the large fleet's rate. Each poll interval has up to 10% jitter, which averages out to far
-/// less than this.
+/// The fraction by which the large fleet's call rate may exceed the small fleet's. Each poll interval has up to 10% jitter, but over
+/// many polls the jitter averages out to far less than this fraction.
 const JITTER_TOLERANCE: f64 = 0.05;
 
 /// Counts each fleet's calls for `seconds`, with a poll interval of 1 s.
@@ -29,25 +29,31 @@ pub(super) fn measure(seconds: u32) -> Vec<Measurement> {
 }
 
 fn compare_fleets(seconds: u32) -> Result<Vec<Measurement>, String> {
-    let small = calls_per_minute(SMALL_FLEET, seconds)?;
+    let small_rate = calls_per_minute(SMALL_FLEET, seconds)?;
     let mut last_error = String::new();
     for nodes in LARGE_FLEETS {
         match calls_per_minute(nodes, seconds) {
-            Ok(large) => return Ok(build_results(small, nodes, large, &last_error)),
+            Ok(large_rate) => return Ok(build_results(small_rate, nodes, large_rate, &last_error)),
             Err(error) => last_error = error,
         }
     }
     Err(last_error)
 }
 
-fn build_results(small: f64, nodes: u8, large: f64, note: &str) -> Vec<Measurement> {
+/// Builds the result rows from both fleets' calls per minute. `nodes` is the large fleet's size, and `note` says why a larger one failed.
+fn build_results(small_rate: f64, nodes: u8, large_rate: f64, note: &str) -> Vec<Measurement> {
     let name = |nodes| format!("EC2 calls per minute, {nodes} nodes, 1 s poll interval");
     let ratio = format!("EC2 calls of {nodes} nodes relative to {SMALL_FLEET}");
     vec![
-        Measurement::without_limit(&name(SMALL_FLEET), small, "calls"),
-        Measurement::without_limit(&name(nodes), large, "calls").with_note(note),
-        Measurement::must_be_below(&ratio, large / small, "times", 1.0 + JITTER_TOLERANCE)
-            .with_note("expected to be equal, apart from up to 10% jitter per poll"),
+        Measurement::without_limit(&name(SMALL_FLEET), small_rate, "calls"),
+        Measurement::without_limit(&name(nodes), large_rate, "calls").with_note(note),
+        Measurement::must_be_below(
+            &ratio,
+            large_rate / small_rate,
+            "times",
+            1.0 + JITTER_TOLERANCE,
+        )
+        .with_note("expected to be equal, apart from up to 10% jitter per poll"),
     ]
 }
 
@@ -80,8 +86,7 @@ fn calls_per_minute(nodes: u8, seconds: u32) -> Result<f64, String> {
     let (calls_before, started) = (proxy.calls().len(), Instant::now());
     sleep_for(Duration::from_secs(seconds.into()));
     let (calls, elapsed) = (proxy.calls().len() - calls_before, started.elapsed());
-    // Drop these before the fleet, whose network they use. Otherwise the proxy would wait for a final connection that
-    // cannot arrive.
+    // Drop the mock and its proxy before the fleet's network. Otherwise the proxy would wait for a final connection that cannot arrive.
     drop((instances, proxy));
     Ok(to_f64(calls as u64) / elapsed.as_secs_f64() * 60.0)
 }

@@ -49,8 +49,7 @@ struct PollingCost {
 impl PollingCost {
     fn to_measurements(&self) -> Vec<Measurement> {
         let ms = self.cpu_per_poll.as_secs_f64() * 1e3;
-        // `Duration` serves only to divide by a million without a lossy cast.
-        let megabytes = |bytes: u64| Duration::from_micros(bytes).as_secs_f64();
+        let megabytes = |bytes: u64| to_f64(bytes) / 1e6;
         let transferred = megabytes(self.bytes_per_poll as u64);
         let response_ms = percentile_ms(&self.response_times, 50);
         vec![
@@ -83,19 +82,21 @@ fn measure_cost(seconds: u32) -> Result<PollingCost, String> {
     fleet.wait_formed();
     let leader = fleet.wait_leader();
     let agent = fleet.node(leader).agent_process();
-    let before = agent.cpu_time();
+
+    let cpu_time_before = agent.cpu_time();
     sleep_for(IDLE_WINDOW);
-    let idle_per_second = (agent.cpu_time() - before).div_f64(IDLE_WINDOW.as_secs_f64());
+    let idle_per_second = (agent.cpu_time() - cpu_time_before).div_f64(IDLE_WINDOW.as_secs_f64());
+
     fleet.apply(1, &mock_ec2::spec());
     wait_for("all nodes have all instances", DISCOVERY_TIMEOUT, || {
         check_all_applied(&fleet)
     });
     sleep_for(SETTLE_TIME);
 
-    let (pages_before, before) = (mock_ec2::polls(&proxy).len(), agent.cpu_time());
+    let (pages_before, cpu_time_before) = (mock_ec2::polls(&proxy).len(), agent.cpu_time());
     let window = Duration::from_secs(seconds.into());
     sleep_for(window);
-    let cpu_time = agent.cpu_time() - before;
+    let cpu_time = agent.cpu_time() - cpu_time_before;
     let pages = mock_ec2::polls(&proxy).split_off(pages_before);
     if pages.len() < PAGES || fleet.wait_leader() != leader {
         return Err(format!(
@@ -123,7 +124,7 @@ fn measure_cost(seconds: u32) -> Result<PollingCost, String> {
     })
 }
 
-/// Checks that the nodes report a server for every instance.
+/// Checks that discovery has found a server for every instance, and that all nodes have applied those servers.
 fn check_all_applied(fleet: &Fleet) -> Result<(), String> {
     let sources = fleet.sources(1)?;
     let servers: u32 = sources.backends.iter().map(|backend| backend.servers).sum();

@@ -11,6 +11,7 @@ use crate::measurement::{Measurement, progress};
 use crate::reloads::sleep_for;
 
 const FIRST_PORT: u16 = 8101;
+const P99_LIMIT_MS: f64 = 1000.0;
 /// The delay that lets the fleet become idle between changes.
 const ROUND_DELAY: Duration = Duration::from_secs(1);
 
@@ -21,14 +22,14 @@ pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
         Ok(times) => percentile_results(
             name,
             &times,
-            1000.0,
+            P99_LIMIT_MS,
             "includes connecting and writing to etcd",
         ),
         Err(reason) => vec![Measurement::missing(name, "ms", &reason)],
     }
 }
 
-/// Adds one server per round. Earlier servers have weight 0 by then, so the first response comes from the new one.
+/// Adds one server per round, and first sets the previous server's weight to 0, so that only the new server gets requests.
 fn run_rounds(rounds: u32) -> Result<Vec<Duration>, String> {
     let fleet = Fleet::builder().start();
     let etcd = Etcd::start(fleet.outside(), fleet.outside_address(), fleet.scratch());
@@ -45,7 +46,8 @@ fn run_rounds(rounds: u32) -> Result<Vec<Duration>, String> {
         let (server, name) = start_server(&fleet, port);
         servers.push(server);
         if round > 0 {
-            put_server(port - 1, 0);
+            let previous_port = port - 1;
+            put_server(previous_port, 0);
         }
         sleep_for(ROUND_DELAY);
         let poller = ServerPoller::start(&fleet, &name);

@@ -79,7 +79,7 @@ async fn wait_for_response(target: SocketAddr, name: String) -> Option<FirstResp
     None
 }
 
-/// Starts a server on all addresses of the outside namespace. Returns it with its name, `s<port>`, which is also its
+/// Starts a server on all addresses of the clients' network namespace. Returns the server and its name, `s<port>`, which is also its
 /// response body.
 pub(super) fn start_server(fleet: &Fleet, port: u16) -> (BackendServer, String) {
     let (any, name) = (Ipv4Addr::UNSPECIFIED, format!("s{port}"));

@@ -20,7 +20,7 @@ pub(super) fn start_agents(mut fleet: Fleet, proxy: &FaultProxy) -> Fleet {
     let environment = [
         ("AWS_ENDPOINT_URL", proxy.endpoint()),
         ("AWS_ACCESS_KEY_ID", ACCESS_KEY_ID.to_owned()),
-        ("AWS_SECRET_ACCESS_KEY", "nobody checks it".to_owned()),
+        ("AWS_SECRET_ACCESS_KEY", "unchecked-test-secret".to_owned()),
         ("AWS_REGION", REGION.to_owned()),
         ("AWS_EC2_METADATA_DISABLED", "true".to_owned()),
         ("AWS_CONFIG_FILE", "/dev/null".to_owned()),
@@ -35,7 +35,7 @@ pub(super) fn start_agents(mut fleet: Fleet, proxy: &FaultProxy) -> Fleet {
     fleet
 }
 
-/// Starts moto in the outside namespace, and routes all instance addresses to that namespace.
+/// Starts moto in the outside namespace (that of clients and backend servers), and routes all instance addresses there.
 pub(super) fn start_cloud(fleet: &Fleet) -> MockAws {
     let ip = |arguments: &[&str]| {
         let mut command = Command::new("ip");

@@ -5,7 +5,7 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use hafleet_tests::dns_fleet::{DNS_NAME, DnsFleet as Inner, Route53Fixture, ZONE};
+use hafleet_tests::dns_fleet::{DNS_NAME, DnsFleet, Route53Fixture, ZONE};
 use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::wait_for;
 use rustix::process::Signal;
@@ -14,22 +14,23 @@ const HAPROXY_BINARY: &str = "/usr/sbin/haproxy";
 
 /// A fleet whose leader publishes [`DNS_NAME`] through a recording proxy.
 pub(crate) struct DnsFixture {
-    pub(crate) dns: Inner,
+    pub(crate) dns: DnsFleet,
 }
 
 impl DnsFixture {
     /// Starts the fleet, and waits until its three nodes are published.
     pub(crate) fn start() -> Self {
-        let inner = Inner::prepare_with("shop", 3, Route53Fixture::start(), |_, settings| {
+        // Each agent runs HAProxy through its own symlink, which `break_haproxy` can remove.
+        let dns = DnsFleet::prepare_with("shop", 3, Route53Fixture::start(), |_, settings| {
             let binary = haproxy_link(&settings.home);
             symlink(HAPROXY_BINARY, &binary)
                 .expect("the symlink is created in the node's directory");
             settings.haproxy_lines.push(format!("binary = {binary:?}"));
         });
         let record = format!("{{zone: {ZONE}, name: {DNS_NAME}, ttl: 5s}}");
-        let spec = inner.fleet.spec("first") + &format!("dns: {{records: [{record}]}}\n");
-        inner.fleet.apply(1, &spec);
-        let fixture = Self { dns: inner };
+        let spec = dns.fleet.spec("first") + &format!("dns: {{records: [{record}]}}\n");
+        dns.fleet.apply(1, &spec);
+        let fixture = Self { dns };
         fixture.wait_settled();
         fixture
     }

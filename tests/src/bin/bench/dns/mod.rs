@@ -1,7 +1,7 @@
 //! DNS failover: the time until failed nodes are removed from DNS records, and the costs of planning and of an idle
 //! fleet.
 //!
-//! Real agents and HAProxies publish one name in moto, patched to apply batches as atomically and strictly as Route 53.
+//! Real agents and HAProxies publish one name in the moto AWS emulator, patched to apply batches as atomically and strictly as Route 53.
 //! A proxy in front of moto records when each batch is accepted.
 
 pub(crate) mod fixture;
@@ -12,11 +12,12 @@ mod plan;
 use crate::measurement::Measurement;
 
 pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
+    let (small_fleet_nodes, default_fleet_nodes) = (2, 3);
     [
         plan::measure(scale(200)),
         node_loss::haproxy_loss(scale(12)),
-        node_loss::quorum_loss(2, scale(3)),
-        node_loss::quorum_loss(3, scale(3)),
+        node_loss::quorum_loss(small_fleet_nodes, scale(3)),
+        node_loss::quorum_loss(default_fleet_nodes, scale(3)),
         idle::measure(scale(120)),
     ]
     .concat()

@@ -10,15 +10,15 @@ use crate::measurement::{Measurement, percentile_ms, progress};
 /// The documented time until a node becomes leader without a quorum.
 const ELECTION_WITHOUT_QUORUM: Duration = Duration::from_secs(15);
 
-/// Loses a follower's machine `followers` times and the leader's machine `leaders` times. Each machine returns before
-/// the next round.
-pub(crate) fn machine_loss(followers: u32, leaders: u32) -> Vec<Measurement> {
+/// Disconnects a follower's machine `follower_rounds` times and the leader's machine `leader_rounds` times. Each machine is
+/// reconnected before the next round.
+pub(crate) fn machine_loss(follower_rounds: u32, leader_rounds: u32) -> Vec<Measurement> {
     let fixture = DnsFixture::start();
     let label = "follower machine lost";
-    let follower_times = run_rounds(&fixture, label, followers, |number| {
-        time_machine_loss(&fixture, fixture.followers()[number % 2])
+    let follower_times = run_rounds(&fixture, label, follower_rounds, |round| {
+        time_machine_loss(&fixture, fixture.followers()[round % 2])
     });
-    let leader_times = run_rounds(&fixture, "leader machine lost", leaders, |_| {
+    let leader_times = run_rounds(&fixture, "leader machine lost", leader_rounds, |_| {
         time_machine_loss(&fixture, fixture.dns.fleet.wait_leader())
     });
     [
@@ -32,7 +32,7 @@ pub(crate) fn machine_loss(followers: u32, leaders: u32) -> Vec<Measurement> {
     .concat()
 }
 
-/// Measures the failover when the machines of the leader and of all other nodes but one are lost, so that no quorum remains.
+/// Measures the failover when every machine except one follower's is lost, so that no quorum remains.
 pub(super) fn quorum_loss(nodes: u8, round_count: u32) -> Vec<Measurement> {
     let label = format!(
         "{} of {nodes} machines lost, including the leader, until DNS update",
@@ -40,11 +40,13 @@ pub(super) fn quorum_loss(nodes: u8, round_count: u32) -> Vec<Measurement> {
     );
     let dns = dns_fleet::DnsFleet::prepare("shop", nodes, Route53Fixture::start());
     let fleet = &dns.fleet;
-    dns.publish("");
+    let no_extra_fields = "";
+    dns.publish(no_extra_fields);
     let round = |number| {
         fleet.wait_formed();
         dns.wait_published(&fleet.node_numbers());
-        dns.wait_owner(&[fleet.wait_leader()], 0);
+        let after_term = 0;
+        dns.wait_owner(&[fleet.wait_leader()], after_term);
         let survivor = fleet.follower();
         let (lost, started) = (fleet.all_except(&[survivor]), Instant::now());
         lost.iter().for_each(|node| fleet.unplug(*node));
@@ -65,13 +67,14 @@ pub(super) fn quorum_loss(nodes: u8, round_count: u32) -> Vec<Measurement> {
 /// Kills an HAProxy `round_count` times. Each HAProxy is restarted before the next round.
 pub(super) fn haproxy_loss(round_count: u32) -> Vec<Measurement> {
     let fixture = DnsFixture::start();
-    let killed = run_rounds(&fixture, "HAProxy killed", round_count, |number| {
-        time_haproxy_loss(&fixture, number % 3 + 1)
+    let killed = run_rounds(&fixture, "HAProxy killed", round_count, |round| {
+        let node_number = round % 3 + 1;
+        time_haproxy_loss(&fixture, node_number)
     });
     percentile_results("HAProxy killed until DNS update", &killed, 1.0)
 }
 
-/// Runs `round` `round_count` times, and lets the fleet recover after each run.
+/// Calls `round` with each round number from 1 to `round_count`, and lets the fleet recover after each call.
 fn run_rounds(
     fixture: &DnsFixture,
     label: &str,

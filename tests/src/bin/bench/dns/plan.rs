@@ -16,9 +16,9 @@ use crate::measurement::{Measurement, percentile_ms};
 
 const NODES: u8 = 50;
 const NAMES: usize = 20;
-/// The maximum number of changes per batch, and of characters in their values (Amazon Route 53 Developer Guide,
-/// "Quotas").
-const BATCH_LIMITS: (usize, usize) = (1000, 32_000);
+// The limits of one batch (Amazon Route 53 Developer Guide, "Quotas").
+const MAX_BATCH_CHANGES: usize = 1000;
+const MAX_BATCH_VALUE_CHARACTERS: usize = 32_000;
 
 /// Plans the failure of one of 50 nodes `rounds` times. Each node has its own record set in each of 20 names.
 pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
@@ -28,7 +28,7 @@ pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
         .iter()
         .flat_map(|name| initial_records(name, &owner))
         .collect();
-    let nodes = nodes(true);
+    let nodes = observations(Some(NODES));
     let run_round = || {
         let started = Instant::now();
         let batches = plan_batches(&names, &owner, &nodes, &zone);
@@ -56,7 +56,7 @@ pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
     ]
 }
 
-/// Computes the fenced change batches from the state of the nodes and the zone.
+/// Computes the change batches that update `zone` for `nodes`. Each change also replaces the name's ownership record, as a fence.
 fn plan_batches(
     names: &[PublishedName],
     owner: &Ownership,
@@ -71,18 +71,20 @@ fn plan_batches(
         let in_service = select_nodes(nodes, &published, name.min_published);
         let checks = HealthCheckIds::default();
         for (name, sets) in desired_records(name, &owner.fleet, nodes, &in_service, &checks) {
-            let present = plan::current_records(&name, zone);
-            let difference = plan::diff_records(&name, &present, &sets, &owner.fleet);
+            let current = plan::current_records(&name, zone);
+            let difference = plan::diff_records(&name, &current, &sets, &owner.fleet);
             let difference = difference.expect("the name has no foreign records");
-            let next = highest.successor(owner.term, &owner.leader, 1);
-            changes.push(plan::with_fence(&name, &present, difference, &next));
+            let nonce = 1;
+            let next = highest.successor(owner.term, &owner.leader, nonce);
+            changes.push(plan::with_fence(&name, &current, difference, &next));
         }
     }
     assert_eq!(
-        plan::owned_names(|found| found.fleet == owner.fleet, zone).len(),
+        plan::owned_names(|record| record.fleet == owner.fleet, zone).len(),
         names.len()
     );
-    let (batches, rejected) = plan::pack_batches(changes, BATCH_LIMITS.0, BATCH_LIMITS.1);
+    let (batches, rejected) =
+        plan::pack_batches(changes, MAX_BATCH_CHANGES, MAX_BATCH_VALUE_CHARACTERS);
     assert_eq!(rejected, []);
     batches
 }
@@ -102,7 +104,7 @@ fn ownership() -> Ownership {
     Ownership {
         fleet: FleetName::new("shop").expect("a valid fleet name"),
         term: Term(7),
-        leader: id(1),
+        leader: node_id(1),
         sequence: 3,
         nonce: 0,
         ca_fingerprint: None,
@@ -111,7 +113,7 @@ fn ownership() -> Ownership {
 
 /// Returns the record sets of `name` when all nodes are in service.
 fn initial_records(name: &PublishedName, owner: &Ownership) -> Vec<RecordSet> {
-    let nodes = nodes(false);
+    let nodes = observations(None);
     let in_service = select_nodes(&nodes, &nodes.keys().cloned().collect(), 1);
     let sets = desired_records(
         name,
@@ -124,9 +126,9 @@ fn initial_records(name: &PublishedName, owner: &Ownership) -> Vec<RecordSet> {
     sets.chain([owner.record(&name.name)]).collect()
 }
 
-fn nodes(is_one_dead: bool) -> BTreeMap<NodeId, NodeObservation> {
+fn observations(dead_node: Option<u8>) -> BTreeMap<NodeId, NodeObservation> {
     let node = |number: u8| {
-        let is_up = !is_one_dead || number < NODES;
+        let is_up = dead_node != Some(number);
         let observation = NodeObservation {
             addresses: [(NodeAddress::Private, [10, 0, 0, number].into())].into(),
             weight: 1,
@@ -136,11 +138,11 @@ fn nodes(is_one_dead: bool) -> BTreeMap<NodeId, NodeObservation> {
             is_drained: false,
             probe: (!is_up).then_some(ProbeResult::Failed),
         };
-        (id(number), observation)
+        (node_id(number), observation)
     };
     (1..=NODES).map(node).collect()
 }
 
-fn id(number: u8) -> NodeId {
+fn node_id(number: u8) -> NodeId {
     NodeId::new(format!("n{number}")).expect("a valid node ID")
 }

@@ -17,8 +17,9 @@ const STOP_WINDOW: Duration = Duration::from_millis(1_500);
 pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
     let fleet = Fleet::builder().nodes(5).start();
     fleet.apply_and_wait(1, &fleet.spec("first"));
-    let leader_killed = time_kills(&fleet, rounds, 1);
-    let successor_killed = time_kills(&fleet, rounds, 2);
+    let (leader_only, leader_and_successor) = (1, 2);
+    let leader_killed = time_kills(&fleet, rounds, leader_only);
+    let successor_killed = time_kills(&fleet, rounds, leader_and_successor);
     let added_latencies = time_graceful_stops(&fleet, rounds);
     [
         percentile_results(
@@ -40,7 +41,7 @@ pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
     .concat()
 }
 
-/// Kills the leader and its successors, `victim_count` nodes in total. Returns each round's time until an apply
+/// Kills `victim_count` agents per round: the leader and the nodes that would succeed it. Returns each round's time until an apply
 /// succeeds.
 fn time_kills(fleet: &Fleet, rounds: u32, victim_count: usize) -> Vec<Duration> {
     let round = |number: u32| {
@@ -74,8 +75,8 @@ fn time_kills(fleet: &Fleet, rounds: u32, victim_count: usize) -> Vec<Duration> 
     (1..=rounds).map(round).collect()
 }
 
-/// Stops the leader gracefully during a series of applies. Returns each round's slowest apply minus the median before
-/// the stop.
+/// Stops the leader gracefully during a series of applies. Returns the latency that the stop added in each round: the duration of the
+/// slowest apply minus the median duration before the stop.
 fn time_graceful_stops(fleet: &Fleet, rounds: u32) -> Vec<Duration> {
     let round = |number: u32| {
         let leader = fleet.wait_leader();
@@ -87,16 +88,21 @@ fn time_graceful_stops(fleet: &Fleet, rounds: u32) -> Vec<Duration> {
             (started.elapsed(), revision)
         };
         let mut baseline: Vec<_> = (0..5)
-            .map(|write| apply(format!("before-{write}")).0)
+            .map(|write| apply(format!("before-{write}")))
+            .map(|(elapsed, _revision)| elapsed)
             .collect();
         baseline.sort_unstable();
+
         fleet.node(leader).agent_process().signal(Signal::TERM);
         let started = Instant::now();
-        let mut during = Vec::new();
+        let mut applies_during_stop = Vec::new();
         while started.elapsed() < STOP_WINDOW {
-            during.push(apply(format!("during-{}", during.len())));
+            applies_during_stop.push(apply(format!("during-{}", applies_during_stop.len())));
         }
-        let slowest = during.iter().map(|(elapsed, _)| *elapsed).max();
+        let slowest = applies_during_stop
+            .iter()
+            .map(|(elapsed, _)| *elapsed)
+            .max();
         let added_latency = slowest
             .unwrap_or_default()
             .saturating_sub(baseline[baseline.len() / 2]);
@@ -108,7 +114,7 @@ fn time_graceful_stops(fleet: &Fleet, rounds: u32) -> Vec<Duration> {
         );
         fleet.restart_agent(leader);
         fleet.wait_formed();
-        if let Some((_, revision)) = during.last() {
+        if let Some((_, revision)) = applies_during_stop.last() {
             fleet.wait_converged(revision);
         }
         added_latency

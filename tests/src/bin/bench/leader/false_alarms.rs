@@ -37,8 +37,8 @@ struct MonitoredFleet {
 
 /// Runs four three-node fleets that publish DNS records for `seconds`, with all cores busy.
 ///
-/// Three of them have a further fault: agents limited to 5% of a core, a slow and lossy network, or agents that are
-/// periodically suspended. Each combination is harsher than either fault alone.
+/// Three of the fleets have a second fault: agents limited to 5% of a core, a slow and lossy network, or agents that are
+/// periodically suspended. Together with the busy cores, each fault is harsher than it would be alone.
 pub(super) fn measure(seconds: u32) -> Vec<Measurement> {
     let duration = Duration::from_secs(seconds.into());
     let [mut busy, mut throttled, mut distant, mut paused] =
@@ -48,7 +48,7 @@ pub(super) fn measure(seconds: u32) -> Vec<Measurement> {
         let agents = throttled.fixture.dns.fleet.node_numbers().into_iter();
         let agents = agents.map(|number| throttled.fixture.dns.fleet.node(number).agent_process());
         let throttle = CpuThrottle::limit(agents.collect(), CPU_LIMIT_PERCENT);
-        let _busy = CpuHog::on_all_cpus();
+        let _cpu_hog = CpuHog::on_all_cpus();
         poll_fleets(
             [&mut busy, &mut throttled, &mut distant],
             &mut paused,
@@ -106,14 +106,14 @@ fn poll_fleets(
         let changes: usize = fleets.iter().map(|fleet| fleet.leader_changes()).sum();
         let changes = changes + paused.leader_changes();
         let detail = format!("{changes} leader changes");
-        let (done, total) = (
+        let (done_secs, total_secs) = (
             started.elapsed().min(duration).as_secs(),
             duration.as_secs(),
         );
         progress(
             "seconds of stress",
-            saturating_u32(done),
-            saturating_u32(total),
+            saturating_u32(done_secs),
+            saturating_u32(total_secs),
             &detail,
         );
         sleep_for(POLL_INTERVAL);

@@ -4,12 +4,12 @@ use super::protocol::{HelperRequest, HelperResponse};
 use super::testbed::Testbed;
 use crate::measurement::{Measurement, percentile_ms};
 
-const NAME: &str = "time to replace one of 1,000 certificates, relative to one of 10, p50";
+const ROW_NAME: &str = "time to replace one of 1,000 certificates, relative to one of 10, p50";
 
 /// Replaces one of 1,000 certificates of a bind, and one of 10, `rounds` times each.
 pub(crate) fn measure(rounds: u32) -> Vec<Measurement> {
     let results = measure_ratio(rounds);
-    results.unwrap_or_else(|reason| vec![Measurement::missing(NAME, "times", &reason)])
+    results.unwrap_or_else(|reason| vec![Measurement::missing(ROW_NAME, "times", &reason)])
 }
 
 fn measure_ratio(rounds: u32) -> Result<Vec<Measurement>, String> {
@@ -26,7 +26,7 @@ fn measure_ratio(rounds: u32) -> Result<Vec<Measurement>, String> {
         describe(&few)
     );
     Ok(vec![
-        Measurement::must_be_below(NAME, ratio, "times", 1.2).with_note(note),
+        Measurement::must_be_below(ROW_NAME, ratio, "times", 1.2).with_note(note),
     ])
 }
 

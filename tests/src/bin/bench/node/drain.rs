@@ -27,8 +27,8 @@ const LATER_REQUESTS: u64 = 50;
 const SERVER_DELAY: Duration = Duration::from_secs(3);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
-const LEAVING: ([u8; 4], u16) = ([127, 0, 0, 1], 9002);
-const STAYING: ([u8; 4], u16) = ([127, 0, 0, 1], 9003);
+const LEAVING_ADDRESS: ([u8; 4], u16) = ([127, 0, 0, 1], 9002);
+const STAYING_ADDRESS: ([u8; 4], u16) = ([127, 0, 0, 1], 9003);
 
 pub(crate) fn measure() -> Vec<Measurement> {
     let name =
@@ -46,22 +46,26 @@ fn drain_and_remove() -> Result<(u64, String), String> {
     eprintln!("draining a server with {IN_FLIGHT} requests in flight");
     raise_file_limit();
     let testbed = Testbed::new();
-    let _leaving =
-        BackendServer::start_with_delay(&testbed.node, LEAVING.into(), "leaving", SERVER_DELAY);
-    let _staying = BackendServer::start(&testbed.node, STAYING.into(), "staying");
+    let _leaving = BackendServer::start_with_delay(
+        &testbed.node,
+        LEAVING_ADDRESS.into(),
+        "leaving",
+        SERVER_DELAY,
+    );
+    let _staying = BackendServer::start(&testbed.node, STAYING_ADDRESS.into(), "staying");
     let mut helper = testbed.start_helper()?;
     // `staying` starts with weight 0, so that all in-flight requests go to `leaving`.
     let initial_spec = spec(&[
-        ("leaving", LEAVING.into(), 100),
-        ("staying", STAYING.into(), 0),
+        ("leaving", LEAVING_ADDRESS.into(), 100),
+        ("staying", STAYING_ADDRESS.into(), 0),
     ]);
     // `staying` now accepts requests. `leaving` keeps its weight, so that only the drain can keep new requests away
     // from it.
     let draining_spec = spec(&[
-        ("leaving", LEAVING.into(), 100),
-        ("staying", STAYING.into(), 100),
+        ("leaving", LEAVING_ADDRESS.into(), 100),
+        ("staying", STAYING_ADDRESS.into(), 100),
     ]);
-    let final_spec = spec(&[("staying", STAYING.into(), 100)]);
+    let final_spec = spec(&[("staying", STAYING_ADDRESS.into(), 100)]);
     helper.apply(&HelperRequest::Apply { spec: initial_spec })?;
 
     let target = Testbed::targets()[0];
@@ -85,7 +89,7 @@ fn drain_and_remove() -> Result<(u64, String), String> {
     let finished_early = in_flight.is_finished();
     let in_flight = in_flight.join().map_err(|_| "the clients panicked")?;
 
-    let lost = |responses: &[Result<HttpResponse, RequestError>], server: &str| {
+    let count_lost = |responses: &[Result<HttpResponse, RequestError>], server: &str| {
         let is_success = |response: &&Result<HttpResponse, RequestError>| {
             response
                 .as_ref()
@@ -93,11 +97,10 @@ fn drain_and_remove() -> Result<(u64, String), String> {
         };
         responses.len() - responses.iter().filter(is_success).count()
     };
-    let losses = [
-        lost(&in_flight, "leaving"),
-        lost(&during_drain, "staying"),
-        lost(&after_removal, "staying"),
-    ];
+    let lost_in_flight = count_lost(&in_flight, "leaving");
+    let lost_during_drain = count_lost(&during_drain, "staying");
+    let lost_after_removal = count_lost(&after_removal, "staying");
+    // The run proves nothing if the slow requests finished before the removal, or if either change needed a reload.
     if finished_early || [drain.change, removed.change] != [ApplyMethod::Runtime; 2] {
         return Err(format!(
             "invalid run: drained by {:?} ({}), removed by {:?} ({}), in-flight requests finished early: {finished_early}",
@@ -107,13 +110,14 @@ fn drain_and_remove() -> Result<(u64, String), String> {
     let note = format!(
         "lost: {} in flight, {} of {LATER_REQUESTS} during the drain, {} of {LATER_REQUESTS} after the removal; drain \
          {:.0} ms, removal {:.0} ms",
-        losses[0],
-        losses[1],
-        losses[2],
+        lost_in_flight,
+        lost_during_drain,
+        lost_after_removal,
         drain.took.as_secs_f64() * 1e3,
         removed.took.as_secs_f64() * 1e3
     );
-    Ok((losses.iter().sum::<usize>() as u64, note))
+    let lost = lost_in_flight + lost_during_drain + lost_after_removal;
+    Ok((lost as u64, note))
 }
 
 /// Returns a spec with `servers`, each given as its name, address and weight.
@@ -147,7 +151,8 @@ fn wait_until_in_flight(socket: &RuntimeSocket) -> Result<(), String> {
             loop {
                 let stat = socket.stat().await.map_err(|error| error.to_string())?;
                 let server = stat.server("app", "leaving");
-                if server.and_then(|server| server.number("scur")) == Some(IN_FLIGHT) {
+                let current_sessions = server.and_then(|server| server.number("scur"));
+                if current_sessions == Some(IN_FLIGHT) {
                     return Ok(());
                 }
                 tokio::time::sleep(Duration::from_millis(10)).await;

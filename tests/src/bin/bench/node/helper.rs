@@ -1,6 +1,6 @@
 //! The helper process, which drives one HAProxy inside the load balancer's namespace.
 //!
-//! It cannot be a thread, because `/proc` shows the namespace of the process.
+//! The helper cannot be a thread of the benchmark, because `/proc` shows the network namespace of the process, not of a thread.
 
 use std::error::Error;
 use std::io::{BufRead as _, Write as _};
@@ -29,9 +29,9 @@ const STOP_GRACE_PERIOD: Duration = Duration::from_millis(500);
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
 #[derive(Default)]
-struct State {
+struct HelperState {
     proxy: Option<Proxy>,
-    sequence: u64,
+    last_sequence: u64,
 }
 
 /// Handles requests until standard input closes.
@@ -41,7 +41,7 @@ pub(crate) fn run() -> ExitCode {
         .enable_all()
         .build()
         .expect("the runtime starts");
-    let mut state = State::default();
+    let mut state = HelperState::default();
     for line in std::io::stdin().lock().lines() {
         let line = line.expect("stdin is UTF-8");
         let helper_request: HelperRequest = serde_json::from_str(&line).expect("a valid request");
@@ -60,7 +60,7 @@ pub(crate) fn run() -> ExitCode {
     ExitCode::SUCCESS
 }
 
-impl State {
+impl HelperState {
     async fn handle(&mut self, helper_request: HelperRequest) -> Result<HelperResponse> {
         match helper_request {
             HelperRequest::Open { home } => self.open(&home).await,
@@ -119,8 +119,8 @@ impl State {
     }
 
     async fn apply(&mut self, rendered: &RenderedConfig) -> Result<HelperResponse> {
-        self.sequence += 1;
-        let revision = Revision::new(Term(1), self.sequence);
+        self.last_sequence += 1;
+        let revision = Revision::new(Term(1), self.last_sequence);
         let started = Instant::now();
         let applied = self.proxy()?.apply(rendered, revision).await?;
         Ok(HelperResponse::Done {
@@ -177,6 +177,7 @@ impl State {
         let proxy = self.proxy()?;
         let rendered = proxy.render(&spec)?;
         proxy.apply(&rendered, Revision::new(Term(1), 1)).await?;
+        let first_replacement_sequence = 2;
         let mut times = Vec::new();
         for round in 0..=rounds {
             certificates[0] = generate_certificate(0)?;
@@ -185,7 +186,7 @@ impl State {
             store.store(updated)?;
             let rendered = proxy.render(&spec)?;
             let plan = proxy.plan_fast(&rendered).await?;
-            let revision = Revision::new(Term(1), u64::from(round) + 2);
+            let revision = Revision::new(Term(1), first_replacement_sequence + u64::from(round));
             let applied = proxy.execute(plan, &rendered, revision).await?;
             // Skip the first round, which includes a one-time query of HAProxy's state after the reload.
             if round > 0 {

@@ -18,9 +18,9 @@ pub(crate) use helper::run as run_helper;
 /// The argument that runs this binary as the [`helper`] process.
 pub(crate) const HELPER_ARGUMENT: &str = "node-helper";
 
-/// Runs the parts whose names contain `part`. `reloads` scales the round counts, with 100 for a full run.
-pub(crate) fn measure(reloads: u32, part: &str) -> Vec<Measurement> {
-    let scale = |full: u32| (full * reloads / 100).clamp(1, full);
+/// Runs the parts whose names contain `part`. `rounds_percent` (from `--reloads`) is the percentage of the full round counts to run.
+pub(crate) fn measure(rounds_percent: u32, part: &str) -> Vec<Measurement> {
+    let scale = |full: u32| (full * rounds_percent / 100).clamp(1, full);
     let parts: [(&str, &dyn Fn() -> Vec<Measurement>); 4] = [
         ("servers", &|| servers::measure(scale(50), scale(20))),
         ("certificates", &|| certificates::measure(scale(100))),

@@ -51,15 +51,14 @@ pub(crate) enum HelperRequest {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum HelperResponse {
     Opened,
-    /// The outcome and duration of an apply. `served` is the time until the expected response, if the request specified
-    /// one.
+    /// The outcome of an apply, with the fields of [`ApplyOutcome`]. `served` is set only for [`HelperRequest::ApplyAndWait`].
     Done {
         change: ApplyMethod,
         reason: String,
         took: Duration,
         served: Option<Duration>,
     },
-    /// The rendering and planning times of each round.
+    /// The result of [`HelperRequest::Plan`]. `times` has one pair per round: the rendering time and the planning time.
     Planned {
         change: ApplyMethod,
         times: Vec<(Duration, Duration)>,
@@ -74,12 +73,12 @@ pub(crate) enum HelperResponse {
     },
 }
 
-/// The outcome and timing of a successful apply.
 #[derive(Debug)]
 pub(crate) struct ApplyOutcome {
     pub(crate) change: ApplyMethod,
     pub(crate) reason: String,
     pub(crate) took: Duration,
+    /// The time until HAProxy returned the expected response, or zero if the request did not wait for one.
     pub(crate) served: Duration,
 }
 
@@ -129,12 +128,12 @@ impl Helper {
             HelperResponse::Done {
                 change,
                 reason,
-                took: elapsed,
+                took,
                 served,
             } => Ok(ApplyOutcome {
                 change,
                 reason,
-                took: elapsed,
+                took,
                 served: served.unwrap_or_default(),
             }),
             HelperResponse::Failed { message } => Err(message),

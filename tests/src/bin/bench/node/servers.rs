@@ -11,15 +11,17 @@ use hafleet_tests::{Fleet, spec};
 use super::protocol::{ApplyOutcome, Helper, HelperRequest, HelperResponse};
 use super::testbed::{TRAFFIC_PORT, Testbed};
 use crate::measurement::{Measurement, percentile_ms, progress};
-use crate::reloads::sleep_for;
+use crate::reloads::{sleep_for, to_f64};
 
 /// The new server's name and response body.
 const NEW_SERVER_NAME: &str = "new";
 const NEW_SERVER: ([u8; 4], u16) = ([127, 0, 0, 1], 9010);
+const WITH_NEW_SERVER: bool = true;
+const WITHOUT_NEW_SERVER: bool = false;
 /// The delay before the agent's memory is measured.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 
-/// Adds a server `rounds` times, and plans `plans` times.
+/// Times `rounds` additions of a server and `plans` runs of the planner, and measures the agent's memory.
 pub(crate) fn measure(rounds: u32, plans: u32) -> Vec<Measurement> {
     let added = add_server_latency(rounds).unwrap_or_else(|reason| {
         let name = "add a server to a backend of 1,000, from planning until served, p50";
@@ -32,8 +34,8 @@ pub(crate) fn measure(rounds: u32, plans: u32) -> Vec<Measurement> {
     [added, planned, vec![agent_memory()]].concat()
 }
 
-/// Adds a server alternately at runtime and with a reload. The existing servers have weight 0, so the first response
-/// comes from the new server.
+/// Adds a server twice per round: at runtime, and with a reload. The existing servers have weight 0, so only the new server gets
+/// requests.
 fn add_server_latency(rounds: u32) -> Result<Vec<Measurement>, String> {
     let testbed = Testbed::new();
     let _new_server = BackendServer::start(&testbed.node, NEW_SERVER.into(), NEW_SERVER_NAME);
@@ -41,7 +43,7 @@ fn add_server_latency(rounds: u32) -> Result<Vec<Measurement>, String> {
     let (mut runtime_times, mut reload_times) = (Vec::new(), Vec::new());
     let (mut apply_times, mut reload_note) = (Vec::new(), String::new());
     helper.apply(&HelperRequest::Apply {
-        spec: large_spec("0", false),
+        spec: large_spec("0", WITHOUT_NEW_SERVER),
     })?;
     for round in 1..=rounds {
         let (before, after) = ((round - 1).to_string(), round.to_string());
@@ -79,24 +81,26 @@ fn add_server_latency(rounds: u32) -> Result<Vec<Measurement>, String> {
     ])
 }
 
-/// Removes the new server and adds it again. The addition needs a reload if the markers `before` and `after` differ.
+/// Removes the new server and adds it again. `before` and `after` are markers for [`large_spec`]: if they differ, the addition reloads.
 fn readd_server(helper: &mut Helper, before: &str, after: &str) -> Result<ApplyOutcome, String> {
     helper.apply(&HelperRequest::Apply {
-        spec: large_spec(before, false),
+        spec: large_spec(before, WITHOUT_NEW_SERVER),
     })?;
     helper.apply(&HelperRequest::ApplyAndWait {
-        spec: large_spec(after, true),
+        spec: large_spec(after, WITH_NEW_SERVER),
         address: (Ipv4Addr::LOCALHOST, TRAFFIC_PORT).into(),
         body: NEW_SERVER_NAME.to_owned(),
     })
 }
 
-/// Returns a spec with 1,000 servers of weight 0, and optionally the new server. Changing `marker` forces a reload.
+/// Returns a spec with 1,000 servers of weight 0, and optionally the new server. A new `marker`, a response header, forces a reload.
 fn large_spec(marker: &str, has_new_server: bool) -> String {
     let mut text = frontend(marker, "app0");
-    write_backend(&mut text, 0, 0);
+    let (backend_number, weight) = (0, 0);
+    write_backend(&mut text, backend_number, weight);
     if has_new_server {
-        let (address, port) = (Ipv4Addr::from(NEW_SERVER.0), NEW_SERVER.1);
+        let endpoint = SocketAddr::from(NEW_SERVER);
+        let (address, port) = (endpoint.ip(), endpoint.port());
         writeln!(
             text,
             "  - {{name: {NEW_SERVER_NAME}, address: {address}, port: {port}, weight: 100}}"
@@ -182,11 +186,7 @@ fn agent_memory() -> Measurement {
     fleet.apply_and_wait(1, &spec::marked_spec("many", &servers));
     sleep_for(SETTLE_TIME);
     let agent = fleet.node(1).agent_process();
-    #[expect(
-        clippy::cast_precision_loss,
-        reason = "process sizes are far below 2^52 bytes"
-    )]
-    let bytes = agent.resident_bytes() as f64;
+    let bytes = to_f64(agent.resident_bytes());
     Measurement::must_be_below(
         "10,000 servers: agent's resident memory",
         bytes / 1e6,

@@ -1,4 +1,4 @@
-//! The cost of many idle TCP services for the agent, HAProxy and the servers.
+//! The cost of many idle TCP services (one frontend and one backend each) for the agent, HAProxy and the servers.
 
 use std::fmt::Write as _;
 use std::net::TcpListener;
@@ -33,6 +33,7 @@ pub(crate) fn measure() -> Vec<Measurement> {
             counter.fetch_add(1, Ordering::Relaxed);
         }
     });
+
     let mut spec = "version: 1\nfrontends:\n".to_owned();
     for number in 0..SERVICES {
         let port = 20_000 + number;

@@ -11,7 +11,7 @@ pub(crate) use rolling_restart::spec;
 
 use crate::measurement::Measurement;
 
-/// Runs the group. `scale` divides a full run's count by `--divide`, which shortens a quick run.
+/// Runs the group. `scale` maps a full round count to the count for this run.
 pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
     let parse_rounds = scale(100);
 

@@ -10,6 +10,7 @@ use hafleet_tests::{Fleet, wait_for};
 
 use crate::measurement::{Measurement, percentile_ms, progress};
 use crate::neighbours;
+use crate::reloads::to_f64;
 
 /// How long to wait until all nodes report all servers as up.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(300);
@@ -40,8 +41,8 @@ pub(crate) fn spec(server: &BackendServer, servers: usize) -> String {
 pub(super) fn measure(size: &FleetSize, rounds: u32, limit_ms: f64) -> Vec<Measurement> {
     let FleetSize { nodes, servers } = size;
     eprintln!("checking {nodes} nodes with {servers} servers each");
-    let name = |label: &str| format!("{label} over {nodes} nodes with {servers} servers each");
-    let latency_name = name("check rolling-restart, p99");
+    let row_name = |label: &str| format!("{label} over {nodes} nodes with {servers} servers each");
+    let latency_name = row_name("check rolling-restart, p99");
     if let Some(remedy) = neighbours::remedy_for(*nodes) {
         return vec![Measurement::missing(&latency_name, "ms", &remedy)];
     }
@@ -68,15 +69,14 @@ pub(super) fn measure(size: &FleetSize, rounds: u32, limit_ms: f64) -> Vec<Measu
         .client_for(1)
         .run(&["check", "rolling-restart", "app", "--output", "json"])
         .expect_code(0);
-    // `Duration` serves only to convert without a lossy cast.
-    let kilobytes = Duration::from_micros(output.stdout.len() as u64).as_secs_f64() * 1e3;
+    let kilobytes = to_f64(output.stdout.len() as u64) / 1e3;
     vec![
         Measurement::must_be_below(&latency_name, percentile_ms(&times, 99), "ms", limit_ms)
             .with_note(format!(
                 "{rounds} rounds, the whole command; median {:.0} ms",
                 percentile_ms(&times, 50)
             )),
-        Measurement::must_be_below(&name("JSON response size"), kilobytes, "kB", 20.0),
+        Measurement::must_be_below(&row_name("JSON response size"), kilobytes, "kB", 20.0),
     ]
 }
 

@@ -8,6 +8,7 @@ use hafleet_query::{RowKind, Statistics};
 use crate::measurement::{Measurement, percentile_ms, progress};
 
 const ROWS: usize = 10_000;
+const SERVER_ROW_TYPE: char = '2';
 
 /// Returns a header line with the columns of all HAProxy versions.
 fn header() -> String {
@@ -25,7 +26,7 @@ fn build_page() -> String {
                 "pxname" => text.push_str("app"),
                 "svname" => write!(text, "server{row}").expect("writing to a String cannot fail"),
                 "status" => text.push_str("UP"),
-                "type" => text.push('2'),
+                "type" => text.push(SERVER_ROW_TYPE),
                 "addr" => {
                     write!(text, "10.0.{}.{}:8080", row / 250, row % 250)
                         .expect("writing to a String cannot fail");
@@ -56,10 +57,8 @@ pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
         assert_eq!(rows, ROWS, "all rows are parsed");
         progress("statistics page", round, rounds, "parsed");
     }
-    let (name, size) = (
-        format!("parse a statistics page of {ROWS} rows, p99"),
-        page.len(),
-    );
+    let name = format!("parse a statistics page of {ROWS} rows, p99");
+    let size = page.len();
     let result = Measurement::must_be_below(&name, percentile_ms(&times, 99), "ms", 30.0);
     vec![result.with_note(format!("{rounds} rounds, {size} bytes"))]
 }

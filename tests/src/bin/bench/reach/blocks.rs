@@ -14,12 +14,13 @@ use crate::reloads::{sleep_for, to_f64};
 
 const ENTRIES: u32 = 100_000;
 const LIST_FILE: &str = "blocklist.txt";
-/// Requests per second while the list is replaced.
-const RATE: u32 = 300;
+const REQUESTS_PER_SECOND: u32 = 300;
 /// The duration of each latency measurement, with and without replacements.
 const LOAD_DURATION: Duration = Duration::from_secs(20);
 const REPLACEMENT_INTERVAL: Duration = Duration::from_secs(4);
 const BLOCK_TIMEOUT: Duration = Duration::from_secs(60);
+/// The address that `Fleet::add_external_host(1)` assigns.
+const ATTACKER_ADDRESS: &str = "10.77.0.201";
 
 pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
     vec![block_latency(scale(50)), added_latency()]
@@ -84,13 +85,13 @@ fn block_latency(rounds: u32) -> Measurement {
     for round in 1..=rounds {
         wait_for_status(Ok(()));
         let started = Instant::now();
-        let arguments = ["block", "10.77.0.201", "--for", "1h"];
+        let arguments = ["block", ATTACKER_ADDRESS, "--for", "1h"];
         fleet.client().run(&arguments).expect_code(0);
         wait_for_status(Err(RequestError::Status(403)));
         times.push(started.elapsed());
         fleet
             .client()
-            .run(&["unblock", "10.77.0.201"])
+            .run(&["unblock", ATTACKER_ADDRESS])
             .expect_code(0);
         let detail = format!("{:?}", started.elapsed());
         progress("blocks", round, rounds, &detail);
@@ -109,7 +110,7 @@ fn added_latency() -> Measurement {
             fleet.outside(),
             LoadPlan {
                 targets,
-                rate: RATE,
+                rate: REQUESTS_PER_SECOND,
             },
         );
         let started = Instant::now();
@@ -121,7 +122,8 @@ fn added_latency() -> Measurement {
             sleep_for(REPLACEMENT_INTERVAL);
         }
         let latency = load.stop_expecting_no_errors().latency;
-        to_f64(latency.value_at_quantile(0.999)) / 1e3
+        let tail_micros = latency.value_at_quantile(0.999);
+        to_f64(tail_micros) / 1e3
     };
     let quiet = tail_latency(&|_| {});
     let replaced = tail_latency(&|round| put_list(&fleet, (round + 1) * ENTRIES));

@@ -1,4 +1,4 @@
-//! Client blocking, fleet-wide rate limits and routing tests.
+//! The `reach` benchmark group, which covers which requests reach a backend: client blocking, fleet-wide rate limits and routing tests.
 
 mod blocks;
 mod limits;

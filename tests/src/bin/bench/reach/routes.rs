@@ -1,4 +1,4 @@
-//! The time that routing tests add to changes of the spec.
+//! The time that routing tests add to changes of the spec. They are the spec's `tests`, which state the backend that a URL must reach.
 
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
@@ -27,12 +27,13 @@ fn add_server_latency(rounds: u32) -> Measurement {
     }
     fleet.apply_and_wait(1, &text);
     let name = "1,000 servers and 1,000 routing tests, 1 node";
-    change::add_server_latency(&fleet, name, rounds, 12.0)
+    let limit_ms = 12.0;
+    change::add_server_latency(&fleet, name, rounds, limit_ms)
 }
 
 fn apply_overhead() -> Measurement {
     let fleet = Fleet::builder().nodes(1).start();
-    let directory = fleet.scratch().directory("tests-of-routes");
+    let directory = fleet.scratch().directory("routing-tests");
     let generated = TestCertificate::generate(directory, "www.example.com", "ec:prime256v1");
     let [certificate, key] = ["cert.pem", "key.pem"].map(|name| generated.path(name));
     let put_command = ["certificate", "put", "www.pem", &certificate, &key];
@@ -43,6 +44,7 @@ fn apply_overhead() -> Measurement {
         applied.expect_code(0);
         started.elapsed()
     };
+    // The first apply creates the backends and is not measured.
     apply("first", &["--without-tests", "--wait", "60s"]);
     let without_tests = apply("second", &["--without-tests"]);
     let with_tests = apply("third", &[]);
@@ -72,11 +74,10 @@ fn spec(marker: &str) -> String {
     }
     line("tests:".to_owned());
     for number in 0..COUNT {
-        let listener = match number % 2 {
+        let (scheme, port) = match number % 2 {
             0 => ("http", 8080),
             _ => ("https", 8443),
         };
-        let (scheme, port) = listener;
         line(format!(
             "  - {{url: '{scheme}://s{number}.test:{port}/', backend: b{number}}}"
         ));

@@ -1,4 +1,4 @@
-//! Bad and good changes to the shop's spec. HAProxy accepts all of them.
+//! Bad and good changes to the spec of the benchmark's web shop (see [`super::shop`]). HAProxy accepts all of them.
 
 use super::shop::{SERVERS, port};
 
@@ -11,13 +11,14 @@ pub(super) enum Impact {
     Partial,
     /// Every request to the site with 2% of the traffic fails.
     SmallSite,
-    /// Like `Total`, and applied with `--now --rollback-on-failure`.
+    /// Like `Total`, but applied to all nodes without a canary, with `--now --rollback-on-failure`.
     Direct,
 }
 
 /// Returns a changed copy of a spec's text.
 pub(super) type Edit = fn(&str) -> String;
 
+/// Changes that must be rolled back, each as its description, its impact and the edit.
 pub(super) const BAD: [(&str, Impact, Edit); 18] = [
     ("a route to an empty backend", Impact::Total, |spec| {
         spec.replace("backend: s2}", "backend: nowhere}") + "  - name: nowhere\n"
@@ -26,16 +27,16 @@ pub(super) const BAD: [(&str, Impact, Edit); 18] = [
         spec.replace("host: s2.test", "host: s2.tset")
     }),
     ("a timeout that is too short", Impact::Total, |spec| {
-        in_backend(spec, 3, "server: 5s", "server: 50ms")
+        edit_backend(spec, 3, "server: 5s", "server: 50ms")
     }),
     ("a rate limit that is too low", Impact::Partial, |spec| {
-        in_frontend(
+        add_frontend_field(
             spec,
             "rate_limits: [{requests: 100, per: 10s, host: s1.test}]",
         )
     }),
     ("a wrong health check", Impact::Total, |spec| {
-        in_backend(spec, 2, "path: /health", "path: /healthz")
+        edit_backend(spec, 2, "path: /health", "path: /healthz")
     }),
     ("no TLS to servers", Impact::Total, |spec| {
         spec.replace(", tls: {verify: false}", "")
@@ -44,26 +45,27 @@ pub(super) const BAD: [(&str, Impact, Edit); 18] = [
         spec.replace("[shop.pem]", "[other.pem]")
     }),
     ("a wrong server port", Impact::Total, |spec| {
-        in_backend(spec, 1, "port: 811", "port: 911")
+        edit_backend(spec, 1, "port: 811", "port: 911")
     }),
     (
         "an allow list that locks clients out",
         Impact::Total,
-        |spec| in_frontend(spec, "access: [{host: s2.test, allow: [192.0.2.0/24]}]"),
+        |spec| add_frontend_field(spec, "access: [{host: s2.test, allow: [192.0.2.0/24]}]"),
     ),
     (
         "a header that breaks the application",
         Impact::Total,
-        |spec| set_header(spec, "content-encoding gzip"),
+        |spec| set_request_header(spec, "content-encoding gzip"),
     ),
     ("maxconn 1", Impact::Partial, |spec| {
-        in_frontend(spec, "maxconn: 1")
+        add_frontend_field(spec, "maxconn: 1")
     }),
     ("only one server left", Impact::Partial, |spec| {
-        keep_servers(spec, 1, 1)
+        let (service, count) = (1, 1);
+        keep_servers(spec, service, count)
     }),
     ("a rule that denies everything", Impact::Total, |spec| {
-        in_frontend(spec, "raw: [http-request deny]")
+        add_frontend_field(spec, "raw: [http-request deny]")
     }),
     (
         "a small site falls to the default backend",
@@ -77,7 +79,9 @@ pub(super) const BAD: [(&str, Impact, Edit); 18] = [
     (
         "a renamed frontend that denies everything",
         Impact::Total,
-        |spec| in_frontend(spec, "raw: [http-request deny]").replace("name: web", "name: edge"),
+        |spec| {
+            add_frontend_field(spec, "raw: [http-request deny]").replace("name: web", "name: edge")
+        },
     ),
     (
         "an unexpected PROXY header in TCP mode",
@@ -85,11 +89,11 @@ pub(super) const BAD: [(&str, Impact, Edit); 18] = [
         |spec| spec.replace("port: 8139}", "port: 8139, send_proxy: true}"),
     ),
     ("servers respond with 503", Impact::Direct, |spec| {
-        set_header(spec, "x-pool none")
+        set_request_header(spec, "x-pool none")
     }),
 ];
 
-/// Each change is applied to the original spec, so it also reverts the previous change.
+/// Changes that must be promoted, each as its description and the edit. Each edits the original spec, and so reverts the previous one.
 pub(super) const GOOD: [(&str, Edit); 11] = [
     ("a renamed frontend", |spec| {
         spec.replace("name: web", "name: edge")
@@ -99,56 +103,56 @@ pub(super) const GOOD: [(&str, Edit); 11] = [
             .replace("name: s1\n", "name: main\n")
     }),
     ("a blue/green swap", |spec| {
-        let blue = backend(spec, 2);
+        let blue = backend_section(spec, 2);
         spec.replace("backend: s2}", "backend: green}")
             + &blue.replace("name: s2\n", "name: green\n")
     }),
     ("a new backend with a route", |spec| {
-        let new = backend(spec, 3).replace("name: s3\n", "name: new\n");
+        let new = backend_section(spec, 3).replace("name: s3\n", "name: new\n");
         spec.replace("routes:", "routes:\n      - {host: new.test, backend: new}") + &new
     }),
     ("two servers removed", |spec| {
         keep_servers(spec, 2, SERVERS - 2)
     }),
     ("a longer timeout", |spec| {
-        in_backend(spec, 3, "server: 5s", "server: 8s")
+        edit_backend(spec, 3, "server: 5s", "server: 8s")
     }),
     ("a request header", |spec| {
-        in_frontend(spec, "request_headers: {set: {X-Env: production}}")
+        add_frontend_field(spec, "request_headers: {set: {X-Env: production}}")
     }),
     ("another balancing algorithm", |spec| {
-        in_backend(spec, 1, "servers:", "balance: leastconn\n    servers:")
+        edit_backend(spec, 1, "servers:", "balance: leastconn\n    servers:")
     }),
     ("one client denied", |spec| {
-        in_frontend(spec, "access: [{deny: [203.0.113.66]}]")
+        add_frontend_field(spec, "access: [{deny: [203.0.113.66]}]")
     }),
     ("slower health checks", |spec| {
-        in_backend(spec, 0, "interval: 2s", "interval: 3s")
+        edit_backend(spec, 0, "interval: 2s", "interval: 3s")
     }),
     ("a global setting", |spec| {
         spec.replace("{threads: 1}", "{threads: 1, maxconn: 3000}")
     }),
 ];
 
-fn in_frontend(spec: &str, field: &str) -> String {
+fn add_frontend_field(spec: &str, field: &str) -> String {
     spec.replace("    routes:", &format!("    {field}\n    routes:"))
 }
 
-fn backend(spec: &str, service: u16) -> &str {
+fn backend_section(spec: &str, service: u16) -> &str {
     let start = spec.find(&format!("  - name: s{service}\n"));
     let rest = &spec[start.expect("a service has a backend")..];
     rest.find("\n  - name: s").map_or(rest, |end| &rest[..=end])
 }
 
-/// Replaces `from` with `to` in the backend `s<service>`.
-fn in_backend(spec: &str, service: u16, from: &str, to: &str) -> String {
-    let backend = backend(spec, service);
+/// Replaces `from` with `to` in the backend of service number `service`, which is called `s<service>`.
+fn edit_backend(spec: &str, service: u16, from: &str, to: &str) -> String {
+    let backend = backend_section(spec, service);
     spec.replace(backend, &backend.replace(from, to))
 }
 
-fn set_header(spec: &str, header: &str) -> String {
+fn set_request_header(spec: &str, header: &str) -> String {
     let raw = format!("[http-reuse always, http-request set-header {header}]");
-    in_backend(spec, 2, "[http-reuse always]", &raw)
+    edit_backend(spec, 2, "[http-reuse always]", &raw)
 }
 
 /// Removes all but the first `count` servers of the backend `s<service>`.

@@ -1,4 +1,4 @@
-//! An open-loop load generator that checks every response.
+//! An open-loop load generator, which sends requests on schedule without waiting for earlier responses. It checks every response.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -17,13 +17,13 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::change::runtime;
 
-/// Opportunities per second and node to send a request. Using them at random approximates Poisson arrivals.
-pub(super) const SLOTS: u32 = 400;
+/// Each second has this many *slots*, in which a node may get one request. Filling slots at random approximates Poisson arrivals.
+pub(super) const SLOTS_PER_SECOND: u32 = 400;
 const TIMEOUT: Duration = Duration::from_secs(4);
-/// The name that certificates must have.
-pub(super) const NAME: &str = "shop.test";
+/// The host name that TLS clients expect in the certificate.
+pub(super) const TLS_HOST_NAME: &str = "shop.test";
 
-/// A request, over TLS if it has `trust`. The response's status line must contain `status`.
+/// A request, which uses TLS if `trust` is set. It counts as lost unless the response's status line contains `status`.
 pub(super) struct Request {
     pub(super) port: u16,
     pub(super) trust: Option<ExternalTrust>,
@@ -54,7 +54,7 @@ impl Clients {
             .iter()
             .map(|number| (*number, fleet.node(*number).address()));
         let (losses, stop) = (Arc::default(), Arc::default());
-        let run = run(
+        let traffic = send_traffic(
             nodes.collect(),
             choose,
             Arc::clone(&losses),
@@ -63,7 +63,7 @@ impl Clients {
         let thread = Some(
             fleet
                 .outside()
-                .spawn_thread(move || runtime().block_on(run)),
+                .spawn_thread(move || runtime().block_on(traffic)),
         );
         Self {
             losses,
@@ -91,7 +91,7 @@ impl Drop for Clients {
     }
 }
 
-async fn run(
+async fn send_traffic(
     nodes: Vec<(usize, Ipv4Addr)>,
     mut choose: impl FnMut(f64, usize, &mut StdRng) -> Option<Request>,
     losses: Arc<Mutex<Losses>>,
@@ -99,8 +99,8 @@ async fn run(
 ) {
     let (mut rng, start) = (StdRng::seed_from_u64(1), Instant::now());
     for slot in (0..).take_while(|_| !stop.load(Ordering::Relaxed)) {
-        let due = Duration::from_secs(1) * slot / SLOTS;
-        // Every fourth slot is enough for the timer. A late request is still sent and counted.
+        let due = Duration::from_secs(1) * slot / SLOTS_PER_SECOND;
+        // Sleeping in every fourth slot is precise enough. A late request is still sent and counted.
         if slot.is_multiple_of(4) {
             sleep_until(start + due).await;
         }
@@ -144,7 +144,7 @@ async fn fetch_status_line(
 ) -> Option<String> {
     let stream = TcpStream::connect(address).await.ok()?;
     match trust {
-        Some(trust) => exchange(trust.connect(stream, NAME).await.ok()?, request).await,
+        Some(trust) => exchange(trust.connect(stream, TLS_HOST_NAME).await.ok()?, request).await,
         None => exchange(stream, request).await,
     }
 }

@@ -6,19 +6,19 @@ use std::time::Duration;
 use hafleet_tests::Fleet;
 use hafleet_tests::process::Process;
 
-use super::shop::{MARKER, PORTS};
+use super::shop::{HTTP_PORT, MARKER};
 use crate::measurement::Measurement;
 use crate::reloads::sleep_for;
 
 const MEASUREMENT_WINDOW: Duration = Duration::from_secs(20);
 const SETTLE_TIME: Duration = Duration::from_secs(5);
-/// The sizes of HAProxy's statistics page in rows, each with its limit as a percentage of one core.
-const ROWS: [(usize, Option<f64>); 2] = [(20, Some(1.0)), (500, None)];
+/// The cases to measure: the number of rows in HAProxy's statistics page, and the limit on added CPU as a percentage of one core.
+const CASES: [(usize, Option<f64>); 2] = [(20, Some(1.0)), (500, None)];
 
 /// Measures the CPU usage that a canary adds in a fleet without clients.
 pub(super) fn measure(fleet: &Fleet) -> Vec<Measurement> {
     let mut results = Vec::new();
-    for (rows, limit) in ROWS {
+    for (rows, limit) in CASES {
         eprintln!(
             "measuring the cost of a canary with {rows} statistics rows for {MEASUREMENT_WINDOW:?}"
         );
@@ -70,7 +70,7 @@ pub(super) fn measure(fleet: &Fleet) -> Vec<Measurement> {
 
 /// Returns a spec whose statistics page has `rows` rows.
 fn spec(rows: usize, marker: &str) -> String {
-    let port = PORTS[0];
+    let port = HTTP_PORT;
     let mut text = format!(
         "version: 1
 frontends:

@@ -1,4 +1,4 @@
-//! Records which spec each load balancer runs, as a client sees it.
+//! Records which spec each load balancer runs, as a client sees it. Each spec has a *marker*, a label that it returns in a header.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -9,12 +9,12 @@ use hafleet_tests::Fleet;
 use hafleet_tests::request::http_get;
 
 use super::clients::locked;
-use super::shop::{MARKER, PORTS};
+use super::shop::{MARKER, MARKER_PORT};
 use crate::change::runtime;
 
-const INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The times at which a node started to serve a different marker.
+/// The markers that a node has served, in order, each with the time at which it was first seen.
 type MarkerHistory = Arc<Mutex<Vec<(Instant, String)>>>;
 
 /// Polls all load balancers until it is dropped.
@@ -27,7 +27,7 @@ impl MarkerRecorder {
     pub(super) fn start(fleet: &Fleet) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let spawn_poller = |number: usize| {
-            let address = (fleet.node(number).address(), PORTS[2]).into();
+            let address = (fleet.node(number).address(), MARKER_PORT).into();
             let (stop, changes) = (Arc::clone(&stop), MarkerHistory::default());
             let shared = Arc::clone(&changes);
             let poll = async move {
@@ -42,7 +42,7 @@ impl MarkerRecorder {
                             changes.push((Instant::now(), marker.to_owned()));
                         }
                     }
-                    tokio::time::sleep(INTERVAL).await;
+                    tokio::time::sleep(POLL_INTERVAL).await;
                 }
             };
             (
@@ -56,16 +56,18 @@ impl MarkerRecorder {
         Self { stop, nodes }
     }
 
-    /// Returns when node `number` first ran the spec with `marker`, and when it next ran another one.
+    /// Returns when node `number` first ran the spec with `marker`, and when it next ran another spec (or now, if it has not).
     pub(super) fn first_run(&self, number: usize, marker: &str) -> Option<(Instant, Instant)> {
-        let changes = locked(&self.nodes[number - 1].0);
+        let (history, _) = &self.nodes[number - 1];
+        let changes = locked(history);
         let index = changes
             .iter()
             .position(|(_, recorded)| recorded == marker)?;
         let end = changes
             .get(index + 1)
             .map_or_else(Instant::now, |(at, _)| *at);
-        Some((changes[index].0, end))
+        let (start, _) = changes[index];
+        Some((start, end))
     }
 }
 

@@ -23,8 +23,23 @@ use shop::Shop;
 const ROLLOUT: &str = "rollout: {}\n";
 /// How long a fleet serves traffic before the first change.
 const WARM_UP: Duration = Duration::from_secs(25);
-/// The number of nodes, and whether only the leader has clients.
-const TOPOLOGIES: [(u8, bool); 2] = [(3, false), (2, true)];
+const TOPOLOGIES: [Topology; 2] = [
+    Topology {
+        nodes: 3,
+        is_active_passive: false,
+    },
+    Topology {
+        nodes: 2,
+        is_active_passive: true,
+    },
+];
+
+#[derive(Clone, Copy)]
+struct Topology {
+    nodes: u8,
+    /// Whether only the leader has clients.
+    is_active_passive: bool,
+}
 
 /// Runs the parts whose names contain any comma-separated item of `part`. `scale` maps a full round count to the count
 /// for this run.
@@ -35,7 +50,7 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Measurement
     let mut results = std::thread::scope(|scope| {
         let parts = [
             is_selected("bad").then(|| scope.spawn(|| measure_bad_changes(bad_runs))),
-            // Twenty changes are few already, so a quick run keeps them all.
+            // A full run has only ten good changes per topology, so a quick run does not reduce them.
             is_selected("good").then(|| scope.spawn(|| measure_good_changes(good_runs.max(10)))),
             is_selected("replay")
                 .then(|| scope.spawn(|| replay::measure(recording_length, replays))),
@@ -46,7 +61,8 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Measurement
         }))
     });
     if is_selected("waves") || is_selected("cost") {
-        let shop = Shop::start(10, "");
+        let (nodes, no_rollout_section) = (10, "");
+        let shop = Shop::start(nodes, no_rollout_section);
         if is_selected("waves") {
             let _clients = shop.clients(&shop.fleet.node_numbers());
             results.extend(log_results(waves::measure(&shop.fleet)));
@@ -61,9 +77,12 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Measurement
 /// Runs `measure` on a fleet of each topology, passing the topology's index, and returns all results.
 fn on_each_topology<T: Send>(measure: impl Fn(&Shop, Clients, usize) -> Vec<T> + Sync) -> Vec<T> {
     let run = |index: usize| {
-        let (nodes, is_pair) = TOPOLOGIES[index];
+        let Topology {
+            nodes,
+            is_active_passive,
+        } = TOPOLOGIES[index];
         let shop = Shop::start(nodes, ROLLOUT);
-        let clients = match is_pair {
+        let clients = match is_active_passive {
             true => shop.clients(&[shop.fleet.wait_leader()]),
             false => shop.clients(&shop.fleet.node_numbers()),
         };
@@ -95,7 +114,8 @@ fn measure_bad_changes(runs: u32) -> Vec<Measurement> {
     let runs = on_each_topology(|shop, clients, topology| {
         let markers = MarkerRecorder::start(&shop.fleet);
         sleep_for(Duration::from_secs(5));
-        let runs = (0..runs as usize).map(|run| bad_run(shop, &clients, &markers, (run, topology)));
+        let runs =
+            (0..runs as usize).map(|run| run_bad_change(shop, &clients, &markers, run, topology));
         runs.collect()
     });
     let missed = runs.iter().filter(|run| !run.was_rolled_back);
@@ -105,7 +125,7 @@ fn measure_bad_changes(runs: u32) -> Vec<Measurement> {
         let runs = runs.iter().filter(|run| impacts.contains(&run.impact));
         percentile_ms(&Vec::from_iter(runs.map(|run| run.exposure)), percentile) / 1000.0
     };
-    let total = [Impact::Total, Impact::Direct];
+    let total_outages = [Impact::Total, Impact::Direct];
     let lost = runs.iter().map(|run| run.lost).sum::<u64>();
     let lost_elsewhere = runs.iter().map(|run| run.lost_elsewhere).sum();
     vec![
@@ -113,11 +133,11 @@ fn measure_bad_changes(runs: u32) -> Vec<Measurement> {
             .with_note(format!("of {}; missed: {missed:?}", runs.len())),
         Measurement::must_be_below(
             "first rollback when all requests fail, p95",
-            exposure(&total, 95),
+            exposure(&total_outages, 95),
             "s",
             6.0,
         )
-        .with_note(format!("median {:.1} s", exposure(&total, 50))),
+        .with_note(format!("median {:.1} s", exposure(&total_outages, 50))),
         Measurement::must_be_below(
             "first rollback when a 2% site loses its route, median",
             exposure(&[Impact::SmallSite], 50),
@@ -144,11 +164,12 @@ fn measure_bad_changes(runs: u32) -> Vec<Measurement> {
     ]
 }
 
-fn bad_run(
+fn run_bad_change(
     shop: &Shop,
     clients: &Clients,
     markers: &MarkerRecorder,
-    (run, topology): (usize, usize),
+    run: usize,
+    topology: usize,
 ) -> BadRun {
     let (fleet, marker) = (&shop.fleet, format!("bad{run}"));
     let (name, impact, edit) = BAD[run % BAD.len()];
@@ -163,8 +184,8 @@ fn bad_run(
     sleep_for(Duration::from_secs(5));
     let losses = clients.take_losses();
     sleep_for(Duration::from_secs(3));
-    let later = clients.take_losses();
-    let was_rolled_back = applied.code == Some(1) && later.is_empty();
+    let later_losses = clients.take_losses();
+    let was_rolled_back = applied.code == Some(1) && later_losses.is_empty();
     // If the bad change was not rolled back, restore the original spec for the next run.
     if applied.code != Some(1) {
         let restore = shop::spec(fleet, "old") + ROLLOUT;
@@ -182,11 +203,11 @@ fn bad_run(
         .iter()
         .filter(|((number, _), _)| first_run(*number).is_none());
     let result = BadRun {
-        name: format!("{name} on {} nodes", TOPOLOGIES[topology].0),
+        name: format!("{name} on {} nodes", TOPOLOGIES[topology].nodes),
         impact,
         was_rolled_back,
         exposure: exposure.unwrap_or(applied.elapsed),
-        lost: losses.values().chain(later.values()).sum(),
+        lost: losses.values().chain(later_losses.values()).sum(),
         lost_elsewhere: elsewhere.map(|(_, lost)| lost).sum(),
     };
     let mut lines = applied.stderr.lines();
@@ -194,10 +215,17 @@ fn bad_run(
         .find(|line| line.contains("exit_status"))
         .unwrap_or(&applied.stderr);
     eprintln!(
-        "{}: {:.1?}, {} lost, later {later:?}: {reason}",
+        "{}: {:.1?}, {} lost, later {later_losses:?}: {reason}",
         result.name, result.exposure, result.lost
     );
     result
+}
+
+struct GoodRun {
+    name: &'static str,
+    was_promoted: bool,
+    was_retried: bool,
+    lost: u64,
 }
 
 fn measure_good_changes(runs: u32) -> Vec<Measurement> {
@@ -218,7 +246,7 @@ fn measure_good_changes(runs: u32) -> Vec<Measurement> {
                 .as_ref()
                 .map(Clients::take_losses)
                 .unwrap_or_default();
-            // Older binaries print the second text.
+            // Older binaries print "until a retry".
             let was_retried = ["pending a retry", "until a retry"]
                 .iter()
                 .any(|text| applied.stderr.contains(text));
@@ -228,17 +256,18 @@ fn measure_good_changes(runs: u32) -> Vec<Measurement> {
                 "good change, {name}: {:.0?}, lost {losses:?}: {log_lines:?}",
                 applied.elapsed
             );
-            // The change's name if it was not promoted, whether it was retried, and the number of lost requests.
-            (
-                (applied.code != Some(0)).then_some(name),
+            GoodRun {
+                name,
+                was_promoted: applied.code == Some(0),
                 was_retried,
-                losses.values().sum::<u64>(),
-            )
+                lost: losses.values().sum(),
+            }
         };
         (0..runs).map(run).collect()
     });
-    let failed: Vec<_> = runs.iter().filter_map(|run| run.0).collect();
-    let retried = runs.iter().filter(|run| run.1).count();
+    let failed = runs.iter().filter(|run| !run.was_promoted);
+    let failed: Vec<_> = failed.map(|run| run.name).collect();
+    let retried = runs.iter().filter(|run| run.was_retried).count();
     vec![
         Measurement::must_equal(
             "good changes that were not promoted",
@@ -252,7 +281,7 @@ fn measure_good_changes(runs: u32) -> Vec<Measurement> {
         )),
         Measurement::must_equal(
             "requests lost during good changes",
-            to_f64(runs.iter().map(|run| run.2).sum()),
+            to_f64(runs.iter().map(|run| run.lost).sum()),
             "",
             0.0,
         ),

@@ -1,8 +1,8 @@
 //! Records the counters of three HAProxies with 50 backends, under noisy traffic and without any change.
 //!
-//! Backends get Zipf-distributed shares of 100 requests per second and node, and have steady error rates from 0.1% to 15%. Every fifth
-//! has bursts of five times its traffic. Every ten minutes one backend has an incident, and each node has a misbehaving client four
-//! times an hour.
+//! Each node gets 100 requests per second, which a Zipf distribution spreads over the backends. Backends have steady error rates from
+//! 0.1% to 15%. Three kinds of temporary *episodes* add noise: every fifth backend has bursts of five times its traffic, one backend has
+//! an incident every ten minutes, and each node gets a misbehaving client (a *scanner*) four times an hour.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -13,12 +13,31 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use super::clients::{Clients, Request, SLOTS};
+use super::clients::{Clients, Request, SLOTS_PER_SECOND};
 use crate::change::{newest_socket, runtime};
 
 const BACKENDS: usize = 50;
 pub(super) const NODES: usize = 3;
-const RATE: f64 = 100.0;
+const REQUESTS_PER_SECOND: f64 = 100.0;
+const STEADY_ERROR_RATIOS: [f64; 7] = [0.001, 0.01, 0.001, 0.15, 0.001, 0.03, 0.005];
+const BURST_PERIOD_SECS: f64 = 200.0;
+const INCIDENT_PERIOD_SECS: f64 = 600.0;
+const SCANNER_PERIOD_SECS: f64 = 900.0;
+// Each source of episodes has its own stream of random numbers. Scanners use their node's number.
+const INCIDENT_STREAM: usize = 0;
+const FIRST_BURST_STREAM: usize = 100;
+
+struct BackendTraffic {
+    rate: f64,
+    error_ratio: f64,
+}
+
+#[derive(Clone, Copy)]
+struct Scanner {
+    rate: f64,
+    host: usize,
+    path: &'static str,
+}
 
 /// For each second: its time, and the statistics page of each node.
 pub(super) type Recording = Vec<(Duration, Vec<String>)>;
@@ -52,8 +71,8 @@ frontends:
     )
 }
 
-/// Returns a random generator for the episode in progress at `seconds`, if any. Each `period` has one episode of 5 to
-/// 60 seconds.
+/// If an episode of `stream` is in progress at `seconds`, returns a random generator that is the same throughout that episode. Each
+/// `period` has one episode of 5 to 60 seconds.
 fn episode(stream: usize, period: f64, seconds: f64) -> Option<StdRng> {
     let mut rng = StdRng::seed_from_u64(((stream as u64) << 32) + (seconds / period) as u64);
     let (start, length) = (
@@ -65,54 +84,54 @@ fn episode(stream: usize, period: f64, seconds: f64) -> Option<StdRng> {
         .then_some(rng)
 }
 
-/// Returns the request rate and error ratio of each backend at `seconds`.
-fn backends_at(seconds: f64) -> Vec<(f64, f64)> {
+fn backend_traffic_at(seconds: f64) -> Vec<BackendTraffic> {
     let harmonic: f64 = (1..=BACKENDS).map(|rank| 1.0 / rank as f64).sum();
     let backend = |index: usize| {
-        let has_burst = index % 5 == 2 && episode(100 + index, 200.0, seconds).is_some();
-        let rate = RATE / harmonic / (index + 1) as f64 * if has_burst { 5.0 } else { 1.0 };
-        (
-            rate,
-            [0.001, 0.01, 0.001, 0.15, 0.001, 0.03, 0.005][index % 7],
-        )
+        let has_burst = index % 5 == 2
+            && episode(FIRST_BURST_STREAM + index, BURST_PERIOD_SECS, seconds).is_some();
+        let zipf_rate = REQUESTS_PER_SECOND / harmonic / (index + 1) as f64;
+        BackendTraffic {
+            rate: zipf_rate * if has_burst { 5.0 } else { 1.0 },
+            error_ratio: STEADY_ERROR_RATIOS[index % STEADY_ERROR_RATIOS.len()],
+        }
     };
     let mut backends: Vec<_> = (0..BACKENDS).map(backend).collect();
-    if let Some(mut rng) = episode(0, 600.0, seconds) {
-        backends[rng.random_range(0..10)].1 = rng.random_range(0.2..1.0);
+    if let Some(mut rng) = episode(INCIDENT_STREAM, INCIDENT_PERIOD_SECS, seconds) {
+        backends[rng.random_range(0..10)].error_ratio = rng.random_range(0.2..1.0);
     }
     backends
 }
 
-/// Returns the request generator for [`Clients::start`]. A scanner is a misbehaving client: its rate, host and path.
+/// Returns the request generator for [`Clients::start`]. It recomputes the rates of backends and scanners once per second.
 fn traffic() -> impl FnMut(f64, usize, &mut StdRng) -> Option<Request> {
     let (mut second, mut backends, mut scanners) = (-1.0, Vec::new(), Vec::new());
     move |seconds, node, rng| {
         if seconds.floor() > second {
             second = seconds.floor();
-            backends = backends_at(second);
+            backends = backend_traffic_at(second);
             scanners = Vec::from_iter((1..=NODES).map(|node| {
-                let mut rng = episode(node, 900.0, second)?;
+                let mut rng = episode(node, SCANNER_PERIOD_SECS, second)?;
                 // A host beyond the last backend matches no route.
                 let host = [BACKENDS, rng.random_range(0..10)][rng.random_range(0..2)];
-                Some((
-                    rng.random_range(1.0..20.0),
+                Some(Scanner {
+                    rate: rng.random_range(1.0..20.0),
                     host,
-                    ["/missing", "/broken"][rng.random_range(0..2)],
-                ))
+                    path: ["/missing", "/broken"][rng.random_range(0..2)],
+                })
             }));
         }
-        // Each source of requests takes a slice of `0..SLOTS` as wide as its rate. The remainder sends nothing.
-        let mut drawn = rng.random_range(0.0..f64::from(SLOTS));
+        // Each scanner and backend takes a part of the range that is as wide as its rate. A draw beyond all parts sends nothing.
+        let mut drawn = rng.random_range(0.0..f64::from(SLOTS_PER_SECOND));
         let mut hits = |rate: f64| {
             drawn -= rate;
             drawn < 0.0
         };
-        let (host, path) = match scanners[node - 1].filter(|scanner| hits(scanner.0)) {
-            Some((_, host, path)) => (host, path),
+        let (host, path) = match scanners[node - 1].filter(|scanner| hits(scanner.rate)) {
+            Some(scanner) => (scanner.host, scanner.path),
             None => {
-                let host = backends.iter().position(|(rate, _)| hits(*rate))?;
+                let host = backends.iter().position(|backend| hits(backend.rate))?;
                 match rng.random::<f64>() {
-                    drawn if drawn < backends[host].1 => (host, "/broken"),
+                    drawn if drawn < backends[host].error_ratio => (host, "/broken"),
                     drawn if drawn > 0.98 => (host, "/missing"),
                     _ => (host, "/"),
                 }
@@ -163,7 +182,7 @@ async fn record(sockets: &[RuntimeSocket], length: Duration) -> Recording {
         let mut pages = Vec::new();
         for socket in sockets {
             let page = socket.stat().await.expect("HAProxy responds").to_csv();
-            // Omit the emulated application, which a real load balancer would not list, and the rows of servers.
+            // Omit the emulated application, which a real load balancer would not list, and the rows of servers, which are called `s`.
             let lines = page
                 .split_inclusive('\n')
                 .filter(|line| !line.starts_with("application,"));

@@ -1,4 +1,5 @@
-//! Replays whole rollouts of a harmless change over recorded counters, to measure the false-alarm rate.
+//! Measures the false-alarm rate by replaying whole rollouts over recorded counters. Nothing changed during the recording, so every
+//! failed or retried rollout is a false alarm.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,17 +18,21 @@ use rand::{RngExt as _, SeedableRng as _};
 use super::recording::{self, NODES};
 use crate::measurement::Measurement;
 
-/// The minimum and maximum seconds of history before a replay.
-const HISTORY: (usize, usize) = (60, 600);
+const MIN_HISTORY_SECS: usize = 60;
+const MAX_HISTORY_SECS: usize = 600;
 /// The seconds of the recording that are reserved for the replay itself.
 const MAX_REPLAY_SECS: usize = 300;
 /// The agents' sampling interval in seconds while nothing changes.
 const IDLE_INTERVAL: usize = 5;
+// The recording has no reloads and no wall-clock times, so all samples use the same placeholders.
+const PROCESS_ID: u64 = 1;
+const WALL_CLOCK_MS: i64 = 0;
 
 struct Replay {
+    /// For each second of the recording: its time, and each node's counters.
     samples: Vec<(Duration, Vec<Sample>)>,
-    ids: Vec<NodeId>,
-    /// A change of the frontend, of a global setting, and of the busiest backend.
+    node_ids: Vec<NodeId>,
+    /// The parts of the configuration that a replayed change can affect: the frontend, a global setting, or the busiest backend.
     scopes: [Scope; 3],
 }
 
@@ -38,16 +43,20 @@ struct Outcome {
 }
 
 pub(super) fn measure(length: Duration, replays: u32) -> Vec<Measurement> {
-    let parse = |page: &String| Sample::parse(&Statistics::parse(page).expect("statistics"), 1);
+    let parse = |page: &String| {
+        Sample::parse(
+            &Statistics::parse(page).expect("a valid statistics page"),
+            PROCESS_ID,
+        )
+    };
     let recording = recording::load_or_record(length).into_iter();
     let samples = recording.map(|(at, pages)| (at, pages.iter().map(parse).collect()));
-    let (text, load) = (recording::spec(), |text: &str| {
-        spec::load(text).expect("a valid spec").spec
-    });
+    let text = recording::spec();
+    let load = |text: &str| spec::load(text).expect("a valid spec").spec;
     let scope = |from, to| Scope::between(&load(&text), &load(&text.replace(from, to)));
     let replay = Replay {
         samples: samples.collect(),
-        ids: Vec::from_iter(
+        node_ids: Vec::from_iter(
             (0..NODES).map(|node| NodeId::new(format!("n{node}")).expect("a valid node ID")),
         ),
         scopes: [
@@ -88,10 +97,10 @@ pub(super) fn measure(length: Duration, replays: u32) -> Vec<Measurement> {
 }
 
 impl Replay {
-    /// Replays one rollout from a random moment. Half of them have no peers and no traffic in the last wave, like an active/passive pair.
+    /// Replays one rollout from a random moment. In half of the replays, only the canary has traffic, as in an active/passive pair.
     fn run(&self, seed: u64) -> Outcome {
         let mut rng = StdRng::seed_from_u64(seed);
-        let start = rng.random_range(HISTORY.0..self.samples.len() - MAX_REPLAY_SECS);
+        let start = rng.random_range(MIN_HISTORY_SECS..self.samples.len() - MAX_REPLAY_SECS);
         let (node, has_peers) = (rng.random_range(0..NODES), rng.random_bool(0.5));
         let scope = &self.scopes[rng.random_range(0..self.scopes.len())];
         let defaults = RolloutRules::default();
@@ -101,10 +110,14 @@ impl Replay {
             stop_at: defaults.stop_at,
             accepted: BTreeSet::new(),
         };
-        let baselines = [(self.ids[node].clone(), self.monitor(node, start).baseline())];
+        let baselines = [(
+            self.node_ids[node].clone(),
+            self.monitor(node, start).baseline(),
+        )];
         let mut canary = Canary::new(Arc::new(scope.clone()), rules, baselines.into());
         let (mut outcome, mut is_candidate) = (Outcome::default(), true);
         for (second, (now, samples)) in self.samples.iter().enumerate().skip(start) {
+            // Without peers, the analysis sees only the canary.
             let polled = (0..NODES).filter(|other| has_peers || *other == node);
             let observations: BTreeMap<_, _> = polled
                 .map(|other| {
@@ -113,7 +126,7 @@ impl Replay {
                         sample: samples[other].clone(),
                         degraded: Vec::new(),
                     };
-                    (self.ids[other].clone(), observation)
+                    (self.node_ids[other].clone(), observation)
                 })
                 .collect();
             match canary.observe(*now, observations) {
@@ -127,7 +140,7 @@ impl Replay {
                 }
                 None if matches!(canary.progress(*now).assessment, Assessment::Done(_)) => {
                     outcome.failure = has_peers
-                        .then(|| self.last_wave(node, second, scope))
+                        .then(|| self.last_wave_failure(node, second, scope))
                         .flatten();
                     break;
                 }
@@ -139,17 +152,17 @@ impl Replay {
 
     /// Returns the monitor of `node` with its history up to `second`.
     fn monitor(&self, node: usize, second: usize) -> Monitor {
-        let mut monitor = Monitor::default();
-        let history = &self.samples[second.saturating_sub(HISTORY.1)..=second];
+        let (mut monitor, is_canary) = (Monitor::default(), false);
+        let history = &self.samples[second.saturating_sub(MAX_HISTORY_SECS)..=second];
         for (now, samples) in history.iter().rev().step_by(IDLE_INTERVAL).rev() {
-            monitor.observe(*now, 0, samples[node].clone(), false);
+            monitor.observe(*now, WALL_CLOCK_MS, samples[node].clone(), is_canary);
         }
         monitor
     }
 
-    /// Returns why the last wave fails, if it does.
-    fn last_wave(&self, canary: usize, start: usize, scope: &Scope) -> Option<String> {
-        let revision = Revision::new(Term(1), 2);
+    /// Replays the last wave, which covers all nodes except `canary`, from second `start`. Returns the reason if that wave fails.
+    fn last_wave_failure(&self, canary: usize, start: usize, scope: &Scope) -> Option<String> {
+        let (revision, is_canary) = (Revision::new(Term(1), 2), false);
         let others = (0..NODES).filter(|node| *node != canary);
         let mut monitors: Vec<_> = others
             .map(|node| (node, self.monitor(node, start)))
@@ -164,11 +177,11 @@ impl Replay {
         }
         for (now, samples) in &self.samples[start..] {
             for (node, monitor) in &mut monitors {
-                monitor.observe(*now, 0, samples[*node].clone(), false);
+                monitor.observe(*now, WALL_CLOCK_MS, samples[*node].clone(), is_canary);
             }
             let reports = monitors
                 .iter()
-                .map(|(node, monitor)| (&self.ids[*node], monitor.change_report()));
+                .map(|(node, monitor)| (&self.node_ids[*node], monitor.change_report()));
             if let Assessment::Done(end) =
                 combine(revision, &Vec::from_iter(reports), &BTreeSet::new())
             {

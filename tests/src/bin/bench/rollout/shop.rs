@@ -9,21 +9,23 @@ use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::{Fleet, wait_until};
 use rand::RngExt as _;
 
-use super::clients::{Clients, NAME, Request, SLOTS};
+use super::clients::{Clients, Request, SLOTS_PER_SECOND, TLS_HOST_NAME};
 
-/// The services, each with a host and a backend, and their shares of the requests. The rest goes to the TCP frontend.
+/// The fraction of requests for each service. Service `n` has the host `s<n>.test` and the backend `s<n>`. The rest uses the TCP frontend.
 const SHARES: [f64; 5] = [0.15, 0.50, 0.15, 0.10, 0.02];
 const SERVICES: u16 = SHARES.len() as u16;
-/// Requests per second to each load balancer.
-const RATE: u32 = 100;
+const REQUESTS_PER_SECOND_PER_NODE: u32 = 100;
 const TCP_PORT: u16 = 8082;
+const SERVICE_BEHIND_TCP: usize = 3;
 pub(super) const SERVERS: u16 = 8;
 /// Each server's `maxconn`. It limits a single server to 20 requests per second from each load balancer.
 const SERVER_MAXCONN: u16 = 2;
 const SERVER_DELAY_MS: u32 = 100;
 
-/// The load balancers' ports for plain HTTP, for TLS, and for the marker that identifies their current spec.
-pub(super) const PORTS: [u16; 3] = [8080, 8443, 8081];
+pub(super) const HTTP_PORT: u16 = 8080;
+const TLS_PORT: u16 = 8443;
+/// The port that returns the *marker*, a label that identifies the node's current spec.
+pub(super) const MARKER_PORT: u16 = 8081;
 /// The response header that carries the marker.
 pub(super) const MARKER: &str = "x-marker";
 
@@ -56,6 +58,7 @@ impl Application {
                 0 => format!(" ssl crt {}", pem.display()),
                 _ => String::new(),
             };
+            // The range has spare ports beyond the `SERVERS` in use. The TCP backend uses the last port of service 3.
             let (first, last) = (port(service, 0), port(service, 9));
             write!(
                 text,
@@ -90,7 +93,6 @@ pub(super) fn port(service: u16, server: u16) -> u16 {
 /// on a machine with few cores.
 pub(super) fn spec(fleet: &Fleet, marker: &str) -> String {
     let address = fleet.outside_address();
-    let [plain, tls, marker_port] = PORTS;
     let mut text = format!(
         "version: 1
 global: {{threads: 1}}
@@ -101,8 +103,8 @@ frontends:
     default_backend: db
   - name: web
     binds:
-      - {{address: node, port: {plain}}}
-      - {{address: node, port: {tls}, tls: {{certificates: [shop.pem]}}}}
+      - {{address: node, port: {HTTP_PORT}}}
+      - {{address: node, port: {TLS_PORT}, tls: {{certificates: [shop.pem]}}}}
     routes:
 "
     );
@@ -116,7 +118,7 @@ frontends:
     line(format!(
         "    default_backend: rest
   - name: marker
-    binds: [{{address: node, port: {marker_port}}}]
+    binds: [{{address: node, port: {MARKER_PORT}}}]
     raw: [http-request return status 200 hdr {MARKER} {marker}]
 backends:
   - name: rest
@@ -156,14 +158,15 @@ pub(super) struct Shop {
 }
 
 impl Shop {
-    /// Starts `nodes` load balancers whose spec ends with `rollout`.
+    /// Starts `nodes` load balancers, and applies the shop's spec with the YAML text `rollout` appended.
     pub(super) fn start(nodes: u8, rollout: &str) -> Self {
         let fleet = Fleet::builder().nodes(nodes).start();
         let certificate = |name: &str| {
             let directory = fleet.scratch().directory(name);
             TestCertificate::generate(directory, name, "ec:prime256v1")
         };
-        let (shop_certificate, other_certificate) = (certificate(NAME), certificate("other.test"));
+        let (shop_certificate, other_certificate) =
+            (certificate(TLS_HOST_NAME), certificate("other.test"));
         for (name, certificate) in [
             ("shop.pem", &shop_certificate),
             ("other.pem", &other_certificate),
@@ -182,11 +185,12 @@ impl Shop {
         }
     }
 
-    /// Starts clients of `nodes`. They get 2% 404s and 0.1% 500s, and 5% use TLS. Each node has a scanner for 30 s in every 30 minutes.
+    /// Starts clients of `nodes`. Normally 2% of requests get a 404, 0.1% get a 500, and 5% use TLS. For 30 s in every 30 minutes, a
+    /// scanner raises a node's 404s to 20%.
     pub(super) fn clients(&self, nodes: &[usize]) -> Clients {
         let trust = self.trust.clone();
         Clients::start(&self.fleet, nodes, move |seconds, node, rng| {
-            if !rng.random_ratio(RATE, SLOTS) {
+            if !rng.random_ratio(REQUESTS_PER_SECOND_PER_NODE, SLOTS_PER_SECOND) {
                 return None;
             }
             let mut drawn = rng.random::<f64>();
@@ -196,16 +200,22 @@ impl Shop {
             });
             // Each node is scanned in one of every 60 half-minutes. The primes stagger the nodes.
             let is_scanned = (seconds as usize / 30 * 7 + node * 13).is_multiple_of(60);
+            let missing_ratio = if is_scanned { 0.2 } else { 0.02 };
             let (path, status) = match rng.random::<f64>() {
-                drawn if drawn < if is_scanned { 0.2 } else { 0.02 } => ("/missing", "404"),
+                drawn if drawn < missing_ratio => ("/missing", "404"),
                 drawn if drawn > 0.999 => ("/broken", "500"),
                 _ => ("/", "200"),
             };
             let trust = (service.is_some() && rng.random_bool(0.05)).then(|| trust.clone());
+            let port = match (service, &trust) {
+                (None, _) => TCP_PORT,
+                (Some(_), None) => HTTP_PORT,
+                (Some(_), Some(_)) => TLS_PORT,
+            };
             Some(Request {
-                port: service.map_or(TCP_PORT, |_| PORTS[usize::from(trust.is_some())]),
+                port,
                 trust,
-                host: format!("s{}.test", service.unwrap_or(3)),
+                host: format!("s{}.test", service.unwrap_or(SERVICE_BEHIND_TCP)),
                 path,
                 status,
             })

@@ -26,12 +26,12 @@ pub(super) fn measure(fleet: &Fleet) -> Vec<Measurement> {
     eprintln!("a good change in {WAVES} waves of {SETTLE_SECS} s");
     let markers = MarkerRecorder::start(fleet);
     sleep_for(Duration::from_secs(10));
-    let (start, override_writes) = (Instant::now(), overrides_sequence(fleet));
+    let (start, sequence_before) = (Instant::now(), overrides_sequence(fleet));
     let applied = fleet
         .client()
         .apply(&spec_with_waves("after"), &["--wait", "5m"]);
     applied.expect_code(0);
-    let override_writes = overrides_sequence(fleet) - override_writes;
+    let override_writes = overrides_sequence(fleet) - sequence_before;
     let first_runs = fleet
         .node_numbers()
         .into_iter()
@@ -44,13 +44,16 @@ pub(super) fn measure(fleet: &Fleet) -> Vec<Measurement> {
         .client()
         .apply(&spec(fleet, "end"), &["--now", "--wait", "30s"]);
     direct_apply.expect_code(0);
-    let (limit, write_limit) = (f64::from(2 * SETTLE_SECS + 5), f64::from(WAVES + 1));
+    // The last node gets the change once all earlier waves have settled.
+    let (earlier_waves, margin_secs) = (WAVES - 1, 5);
+    let time_limit = f64::from(earlier_waves * SETTLE_SECS + margin_secs);
+    let write_limit = f64::from(WAVES + 1);
     vec![
         Measurement::must_be_below(
             "good change on all nodes, in waves",
             last_node_secs,
             "s",
-            limit,
+            time_limit,
         ),
         Measurement::must_be_below(
             "override writes per rollout",
@@ -66,8 +69,8 @@ fn overrides_sequence(fleet: &Fleet) -> u64 {
     let overrides = fleet.client().run(&["overrides", "--output", "json"]);
     let overrides: v1::ListOverridesResponse = overrides.expect_code(0).json();
     let revision = overrides.revision.unwrap_or_default().revision;
-    let number = revision.split('.').nth(1);
-    number
-        .and_then(|number| number.parse().ok())
+    let sequence = revision.split_once('.').map(|(_term, sequence)| sequence);
+    sequence
+        .and_then(|sequence| sequence.parse().ok())
         .unwrap_or_default()
 }
