@@ -1,7 +1,6 @@
-//! Analyses one change on one node, and combines the analyses of several nodes into a verdict.
-//! Each metric of a proxy is compared with the proxy's *references*: its own earlier counts, and the counts on *peers*,
-//! the nodes that still run the old spec. [`Scope`] defines gainers and donors, and [`crate::metric`] defines evidence
-//! and scores.
+//! Analyses one change on one node, and combines several nodes' analyses into a verdict. A proxy is compared with its
+//! *references*: its own earlier counts, and its counts on *peers*, the nodes that still run the old spec.
+//! [`Scope`] defines gainers and donors, and [`crate::metric`] defines evidence and scores.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,6 +26,10 @@ const SUSPICION_SECONDS: f64 = 20.0;
 const RELOAD_SECONDS: f64 = 3.0;
 /// Multiplies [`Metric::slack`] for [`Scope::watched`] proxies, which are many and easily disturbed by one client.
 const WATCHED_SLACK: f64 = 4.0;
+const TOLERATED_LATENCY_FACTOR: f64 = 3.0;
+const TOLERATED_EXTRA_SECONDS: f64 = 0.25;
+const TOLERATED_EXTRA_REQUESTS: f64 = 3.0;
+const MAX_LATENCY_EVIDENCE_PER_SECOND: f64 = 1.5;
 
 const FRONTEND_METRICS: [Metric; 6] = [
     Metric::Errors,
@@ -120,8 +123,9 @@ impl Analysis {
     pub(crate) fn observe(&mut self, interval: &Interval, peers: &[&Interval]) {
         let scope = Arc::clone(&self.scope);
         let covered = interval.proxies.keys().filter(|proxy| scope.covers(proxy));
-        let requests = interval.total(true).requests;
-        let gains = [false, true].map(|of_frontends| self.gain(interval, of_frontends));
+        let frontend_requests = interval.frontend_total().requests;
+        let taken_by_frontends = self.gain(interval, true);
+        let taken_by_backends = self.gain(interval, false);
         let (start, seconds) = (self.totals.seconds, interval.seconds);
         for proxy in covered.chain(&scope.replaced) {
             if self.rules.accepted.contains(&*proxy.name) {
@@ -138,8 +142,17 @@ impl Analysis {
                 let evidence = match metric {
                     Metric::Traffic | Metric::Latency if interval.is_partial => 0.0,
                     Metric::Traffic => {
-                        let gain = gains[usize::from(proxy.is_frontend)];
-                        self.traffic_evidence(proxy, (&counts, gain), requests, seconds)
+                        let taken_over = match proxy.is_frontend {
+                            true => taken_by_frontends,
+                            false => taken_by_backends,
+                        };
+                        self.traffic_evidence(
+                            proxy,
+                            &counts,
+                            taken_over,
+                            frontend_requests,
+                            seconds,
+                        )
                     }
                     Metric::Latency => self.latency_evidence(proxy, &counts, &references, seconds),
                     Metric::Saturation => {
@@ -152,7 +165,7 @@ impl Analysis {
                     Metric::Empty if counts.bytes_out > 0 => f64::NEG_INFINITY,
                     _ => self.ratio_evidence(proxy, metric, &counts, &references),
                 };
-                self.add_evidence((metric, proxy.clone()), evidence, counts, (start, seconds));
+                self.add_evidence((metric, proxy.clone()), evidence, counts, start, seconds);
             }
         }
         self.totals.add(interval);
@@ -163,9 +176,9 @@ impl Analysis {
         key: (Metric, ProxyId),
         evidence: f64,
         counts: Counts,
-        span: (f64, f64),
+        start: f64,
+        seconds: f64,
     ) {
-        let (start, seconds) = span;
         let mut test = self.tests.remove(&key).unwrap_or(MetricTest {
             onset: start,
             ..MetricTest::default()
@@ -259,8 +272,9 @@ impl Analysis {
     fn traffic_evidence(
         &self,
         proxy: &ProxyId,
-        (counts, gain): (&Counts, f64),
-        requests: u64,
+        counts: &Counts,
+        taken_over: f64,
+        frontend_requests: u64,
         seconds: f64,
     ) -> f64 {
         let baseline = self.baseline.get(proxy);
@@ -268,16 +282,15 @@ impl Analysis {
             true if self.totals.seconds < RELOAD_SECONDS => return 0.0,
             true if !self.scope.rebound.contains(proxy) => return 0.0,
             true => baseline.min_rate * seconds,
-            // Use the lower estimate: the share is unaffected if all traffic drops, and the rate if another backend has
-            // a burst.
-            false => (baseline.min_share * requests as f64).min(baseline.rate * seconds),
+            // Use the lower estimate: the share survives a drop in all traffic, and the rate another backend's burst.
+            false => (baseline.min_share * frontend_requests as f64).min(baseline.rate * seconds),
         };
         if expected <= 0.0 || self.is_excused(proxy) {
             return 0.0;
         }
         let served = match self.scope.gainers.contains(proxy) {
-            true => gain,
-            false => gain + counts.served() as f64,
+            true => taken_over,
+            false => taken_over + counts.served() as f64,
         };
         poisson_evidence(served, expected / 2.0, expected / 16.0)
     }
@@ -301,10 +314,12 @@ impl Analysis {
             return 0.0;
         };
         let rate = (counts.requests as f64 / seconds).max(self.baseline.get(proxy).rate);
-        let tolerated = 3.0 + rate * (3.0 * usual + 0.25);
+        let tolerated_seconds = TOLERATED_LATENCY_FACTOR * usual + TOLERATED_EXTRA_SECONDS;
+        let tolerated = TOLERATED_EXTRA_REQUESTS + rate * tolerated_seconds;
         let in_progress = counts.busy_ms as f64 / 1000.0 / seconds;
         // Successive samples count the same slow requests, so they weigh less than other evidence.
-        poisson_evidence(in_progress, tolerated, 2.0 * tolerated).min(1.5 * seconds)
+        poisson_evidence(in_progress, tolerated, 2.0 * tolerated)
+            .min(MAX_LATENCY_EVIDENCE_PER_SECOND * seconds)
     }
 
     fn is_excused(&self, proxy: &ProxyId) -> bool {
@@ -356,7 +371,8 @@ impl Analysis {
             let is_candidate = *metric == Metric::Traffic && !other.is_frontend && other != proxy;
             is_candidate && test.counts.served() == 0 && test.score.0 >= 1.0
         });
-        let starved = starved.max_by(|left, right| left.1.score.0.total_cmp(&right.1.score.0));
+        let starved =
+            starved.max_by(|(_, left), (_, right)| left.score.0.total_cmp(&right.score.0));
         let description = self.describe(proxy, metric, test);
         match starved.filter(|_| metric != Metric::Traffic) {
             Some(((_, other), test)) => {
@@ -431,7 +447,7 @@ pub(crate) fn assess(analyses: &[&Analysis], rules: &AnalysisRules, seconds: f64
     let Some(first) = first.filter(|_| seconds >= rules.min_duration.as_secs_f64()) else {
         return Assessment::Pending(String::new());
     };
-    let inconclusive = |reason: String, can_wait: bool| match can_wait {
+    let pending_or_inconclusive = |reason: String, can_wait: bool| match can_wait {
         true => Assessment::Pending(reason),
         false => Assessment::Done(Conclusion::inconclusive(reason)),
     };
@@ -444,14 +460,14 @@ pub(crate) fn assess(analyses: &[&Analysis], rules: &AnalysisRules, seconds: f64
         };
         if let Some(suspect) = analysis.suspects(analyses.len()).into_iter().next() {
             let can_wait = seconds < rules.deadline() && analysis.tests.values().any(is_rising);
-            return inconclusive(suspect.description, can_wait);
+            return pending_or_inconclusive(suspect.description, can_wait);
         }
     }
     let timeout = rules.timeout.as_secs_f64();
-    let will_suffice = |successes: u64| {
+    let may_suffice_by_timeout = |successes: u64| {
         seconds < timeout && successes as f64 / seconds * timeout >= REQUIRED_SUCCESSES as f64
     };
-    let successes = totals.total(true).succeeded;
+    let successes = totals.frontend_total().succeeded;
     if successes < REQUIRED_SUCCESSES {
         let reason = match successes {
             0 => "there were no successful requests, so nothing was verified".to_owned(),
@@ -459,7 +475,7 @@ pub(crate) fn assess(analyses: &[&Analysis], rules: &AnalysisRules, seconds: f64
                 format!("only {successes} of the required {REQUIRED_SUCCESSES} requests succeeded")
             }
         };
-        return inconclusive(reason, will_suffice(successes));
+        return pending_or_inconclusive(reason, may_suffice_by_timeout(successes));
     }
     let changed = first
         .scope
@@ -468,7 +484,7 @@ pub(crate) fn assess(analyses: &[&Analysis], rules: &AnalysisRules, seconds: f64
         .filter(|proxy| !first.is_excused(proxy));
     let changed = changed.map(|proxy| (proxy, totals.get(proxy).succeeded));
     let undersampled: Vec<_> = changed
-        .filter(|entry| entry.1 < REQUIRED_SUCCESSES)
+        .filter(|(_, successes)| *successes < REQUIRED_SUCCESSES)
         .collect();
     if let Some((proxy, successes)) = undersampled.first() {
         let others = match undersampled.len() - 1 {
@@ -478,9 +494,11 @@ pub(crate) fn assess(analyses: &[&Analysis], rules: &AnalysisRules, seconds: f64
         let reason = format!(
             "{proxy} had {successes} of the required {REQUIRED_SUCCESSES} successful requests{others}"
         );
-        return inconclusive(
+        return pending_or_inconclusive(
             reason,
-            undersampled.iter().any(|entry| will_suffice(entry.1)),
+            undersampled
+                .iter()
+                .any(|(_, successes)| may_suffice_by_timeout(*successes)),
         );
     }
     if analyses
@@ -488,14 +506,14 @@ pub(crate) fn assess(analyses: &[&Analysis], rules: &AnalysisRules, seconds: f64
         .all(|analysis| analysis.baseline.seconds == 0.0)
     {
         let reason = "there is no traffic history, because the agent is older or has just started";
-        return inconclusive(reason.to_owned(), false);
+        return Assessment::Done(Conclusion::inconclusive(reason.to_owned()));
     }
     if let Some(proxy) = analyses
         .iter()
         .find_map(|analysis| analysis.unexplained_failures())
     {
         let reason = format!("{proxy} has errors, and no history to compare them with");
-        return inconclusive(reason, false);
+        return Assessment::Done(Conclusion::inconclusive(reason));
     }
     Assessment::Done(Conclusion::passed(format!(
         "{successes} requests succeeded in {seconds:.0} s, and no metric became worse"

@@ -23,16 +23,13 @@ pub(crate) struct Window(VecDeque<Interval>);
 impl Window {
     pub(crate) fn push(&mut self, interval: Interval, window_seconds: f64) {
         self.0.push_back(interval);
-        while self
-            .0
-            .iter()
-            .skip(1)
-            .map(|newer| newer.seconds)
-            .sum::<f64>()
-            >= window_seconds
-        {
+        while self.seconds_without_oldest() >= window_seconds {
             self.0.pop_front();
         }
+    }
+
+    fn seconds_without_oldest(&self) -> f64 {
+        self.0.iter().skip(1).map(|newer| newer.seconds).sum()
     }
 
     pub(crate) fn sum(&self) -> Interval {
@@ -144,7 +141,7 @@ impl Baseline {
     }
 
     fn update_minimums(&mut self, period: &Interval, update_min_rate: bool) {
-        let requests = period.total(true).requests;
+        let requests = period.frontend_total().requests;
         for (proxy, baseline) in &mut self.proxies {
             let served = period.get(proxy).served() as f64;
             if update_min_rate {

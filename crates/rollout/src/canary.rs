@@ -20,13 +20,15 @@ use crate::process::{Observation, ProcessCheck};
 use crate::scope::Scope;
 
 /// The minimum and maximum length of a suspension. Within them, it lasts as long as the alarm took to appear.
-const SUSPENSION_SECONDS: (f64, f64) = (10.0, 60.0);
+const MIN_SUSPENSION_SECONDS: f64 = 10.0;
+const MAX_SUSPENSION_SECONDS: f64 = 60.0;
 /// Traffic at the start of a suspension is not used as a baseline, because the reload may still be in progress.
 const ROLLBACK_TIME: Duration = Duration::from_secs(2);
 /// The wave fails if a suspension has not produced a baseline after this time.
 const SUSPENSION_TIMEOUT: Duration = Duration::from_secs(120);
 /// The minimum time after a retry in which a new alarm confirms an earlier alarm.
 const CONFIRMATION_SECONDS: f64 = 30.0;
+const CONFIRMATION_TO_DETECTION_RATIO: f64 = 3.0;
 /// The wave fails at this many alarms, even if none confirms another.
 const MAX_ALARMS: usize = 4;
 /// How long servers must be down before an alarm, since nodes notice the same failure at different times.
@@ -72,6 +74,7 @@ struct CanaryNode {
     was_candidate: bool,
     started_at: Option<Duration>,
     recovery: Interval,
+    /// A backend with most of its servers down on this node only, and the time when that began.
     servers_down: Option<(Duration, DegradedBackend)>,
 }
 
@@ -90,7 +93,7 @@ struct Suspension {
     node: NodeId,
     reason: String,
     since: Duration,
-    seconds: f64,
+    required_seconds: f64,
 }
 
 /// An alarm that is confirmed if one of its `proxies` is suspect in another alarm within `window_seconds` of a retry.
@@ -154,7 +157,7 @@ impl Canary {
         // If most peers are unreachable too, the leader's network is at fault instead.
         let unreachable = canaries
             .iter()
-            .filter(|entry| entry.1 == Observation::Unreachable);
+            .filter(|(_, observation)| *observation == Observation::Unreachable);
         let blames_canaries =
             !self.peers.is_mostly_unreachable && unreachable.count() * 10 >= canaries.len();
         let peer_traffic = self.peers.latest.sum();
@@ -235,7 +238,8 @@ impl Canary {
         let alarm = self.nodes.iter().find_map(|(id, node)| {
             let analysis = node.analysis.as_ref().filter(|_| !self.is_finished);
             let mut suspects = Vec::from_iter(node.servers_alarm(now));
-            suspects.extend(analysis.map_or_else(Vec::new, |analysis| analysis.suspects(node_count)));
+            suspects
+                .extend(analysis.map_or_else(Vec::new, |analysis| analysis.suspects(node_count)));
             let alarm = suspects.iter().find(|suspect| suspect.is_alarm)?;
             let reason = format!("on {id}, {}", alarm.description);
             Some((
@@ -256,7 +260,8 @@ impl Canary {
         if is_confirmed || self.alarms.len() + 1 >= MAX_ALARMS {
             return Some(CanaryAction::Fail(reason));
         }
-        let window_seconds = (3.0 * detection_seconds).min(self.rules.deadline());
+        let window_seconds =
+            (CONFIRMATION_TO_DETECTION_RATIO * detection_seconds).min(self.rules.deadline());
         self.alarms.push(Alarm {
             proxies,
             window_seconds: window_seconds.max(CONFIRMATION_SECONDS),
@@ -266,7 +271,8 @@ impl Canary {
             node,
             reason: reason.clone(),
             since: now,
-            seconds: detection_seconds.clamp(SUSPENSION_SECONDS.0, SUSPENSION_SECONDS.1),
+            required_seconds: detection_seconds
+                .clamp(MIN_SUSPENSION_SECONDS, MAX_SUSPENSION_SECONDS),
         });
         Some(CanaryAction::Suspend(reason))
     }
@@ -292,7 +298,7 @@ impl Canary {
     /// Retries once the suspension has produced a fresh baseline, or fails the wave if that takes too long.
     fn check_suspension(&mut self, now: Duration) -> Option<CanaryAction> {
         let suspension = self.suspension.as_ref()?;
-        if self.nodes.get(&suspension.node)?.recovery.seconds < suspension.seconds {
+        if self.nodes.get(&suspension.node)?.recovery.seconds < suspension.required_seconds {
             let is_late = now >= suspension.since + SUSPENSION_TIMEOUT;
             return is_late.then(|| CanaryAction::Fail(suspension.reason.clone()));
         }
@@ -329,7 +335,8 @@ impl Canary {
             .filter(|_| self.suspension.is_none());
         CanaryProgress {
             elapsed: elapsed.unwrap_or_default(),
-            remaining: since_last_start.map(|elapsed| self.rules.min_duration.saturating_sub(elapsed)),
+            remaining: since_last_start
+                .map(|elapsed| self.rules.min_duration.saturating_sub(elapsed)),
             assessment: self.assessment.clone(),
             suspension: self
                 .suspension
@@ -343,7 +350,7 @@ impl Canary {
 
 /// Returns the counts of all frontends, including the failures of their backends. `unanswered` holds only failed TCP connections.
 fn client_totals(interval: &Interval) -> Counts {
-    let (mut totals, backends) = (interval.total(true), interval.total(false));
+    let (mut totals, backends) = (interval.frontend_total(), interval.backend_total());
     totals.errors = totals.errors.saturating_add(backends.errors);
     totals.rejections = totals.rejections.saturating_add(backends.rejections);
     let tcp = interval
@@ -359,7 +366,8 @@ fn client_totals(interval: &Interval) -> Counts {
 }
 
 fn is_mostly_down(backend: &DegradedBackend) -> bool {
-    backend.up.saturating_mul(2) < backend.wanted
+    let (up, expected) = (backend.up, backend.wanted);
+    up.saturating_mul(2) < expected
 }
 
 impl CanaryNode {
@@ -369,7 +377,7 @@ impl CanaryNode {
 
     fn servers_alarm(&self, now: Duration) -> Option<Suspect> {
         let (since, backend) = self.servers_down.as_ref()?;
-        let proxy = ProxyId::new(false, &backend.backend);
+        let proxy = ProxyId::backend(&backend.backend);
         let (up, expected, cause) = (backend.up, backend.wanted, &backend.cause);
         (now >= *since + SERVERS_DOWN_TIME).then(|| Suspect {
             description: format!("only {up} of {expected} servers of {proxy} are up ({cause})"),
@@ -413,7 +421,7 @@ impl Peers {
 
     /// Returns whether `backend` has working servers on the old spec.
     fn has_servers(&self, backend: &str) -> bool {
-        let proxy = ProxyId::new(false, backend);
+        let proxy = ProxyId::backend(backend);
         let mut rows = self
             .samplers
             .values()

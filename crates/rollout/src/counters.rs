@@ -23,6 +23,14 @@ impl ProxyId {
         let name = name.into();
         Self { is_frontend, name }
     }
+
+    pub(crate) fn frontend(name: &str) -> Self {
+        Self::new(true, name)
+    }
+
+    pub(crate) fn backend(name: &str) -> Self {
+        Self::new(false, name)
+    }
 }
 
 impl fmt::Display for ProxyId {
@@ -231,7 +239,7 @@ impl ProxyRow {
 /// The statistics of one HAProxy process at one moment.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Sample {
-    process: u64,
+    process_id: u64,
     pub(crate) rows: BTreeMap<ProxyId, ProxyRow>,
 }
 
@@ -246,14 +254,14 @@ impl Sample {
         names.split(' ').chain(RESPONSE_COLUMNS)
     }
 
-    pub fn parse(page: &Statistics, process: u64) -> Self {
+    pub fn parse(page: &Statistics, process_id: u64) -> Self {
         let rows = page.rows().filter(|row| Self::KINDS.contains(&row.kind()));
         let rows = rows.map(|row| {
             let proxy = ProxyId::new(row.kind() == RowKind::Frontend, row.proxy());
             (proxy, ProxyRow::parse(row))
         });
         let rows = rows.collect();
-        Self { process, rows }
+        Self { process_id, rows }
     }
 
     /// Returns whether this sample continues the counters of `earlier`.
@@ -262,7 +270,7 @@ impl Sample {
             let before = earlier.rows.get(proxy).filter(|_| proxy.is_frontend);
             before.is_some_and(|before| row.counts.requests < before.counts.requests)
         });
-        self.process == earlier.process && !was_reset
+        self.process_id == earlier.process_id && !was_reset
     }
 }
 
@@ -291,8 +299,15 @@ impl Interval {
         self.proxies.get(proxy).copied().unwrap_or_default()
     }
 
-    /// Returns the sum over all frontends, or over all backends.
-    pub(crate) fn total(&self, of_frontends: bool) -> Counts {
+    pub(crate) fn frontend_total(&self) -> Counts {
+        self.total(true)
+    }
+
+    pub(crate) fn backend_total(&self) -> Counts {
+        self.total(false)
+    }
+
+    fn total(&self, of_frontends: bool) -> Counts {
         let mut total = Counts::default();
         for (proxy, counts) in &self.proxies {
             if proxy.is_frontend == of_frontends {
@@ -311,7 +326,8 @@ pub(crate) struct Sampler {
 
 impl Sampler {
     pub(crate) fn row(&self, proxy: &ProxyId) -> Option<&ProxyRow> {
-        self.last.as_ref()?.1.rows.get(proxy)
+        let (_, sample) = self.last.as_ref()?;
+        sample.rows.get(proxy)
     }
 
     /// Stores `sample`, and returns the interval since the previous sample, if there is one.
@@ -345,8 +361,10 @@ impl Sampler {
 fn attribute(rows: &[(&ProxyId, ProxyRow)], length: Duration) -> BTreeMap<ProxyId, Counts> {
     let frontend_excess = |value: fn(&ProxyRow) -> u64| {
         let total = |is_frontend| {
-            let rows = rows.iter().filter(|row| row.0.is_frontend == is_frontend);
-            rows.fold(0, |sum, row| value(&row.1).saturating_add(sum))
+            let rows = rows
+                .iter()
+                .filter(|(proxy, _)| proxy.is_frontend == is_frontend);
+            rows.fold(0, |sum, (_, row)| value(row).saturating_add(sum))
         };
         total(true).saturating_sub(total(false))
     };

@@ -9,7 +9,7 @@ use hafleet_model::report::BackendPerformance;
 use serde::{Deserialize, Serialize};
 
 use crate::counters::{Counts, Ratio};
-use crate::metric::{DEFAULT_FACTOR, Metric, Score};
+use crate::metric::{DEFAULT_FACTOR, Metric, PRIOR_ERROR_FRACTION, Score};
 
 const WINDOW: Duration = Duration::from_secs(60);
 /// The window grows up to this length if [`WINDOW`] holds fewer than [`WINDOW_REQUESTS`] requests.
@@ -68,7 +68,14 @@ pub(crate) struct Detector {
     pub(crate) incident: Option<Incident>,
     score: Score,
     /// The intervals with requests since the score left zero, oldest first.
-    window: VecDeque<(i64, Duration, Ratio)>,
+    window: VecDeque<WindowEntry>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct WindowEntry {
+    start_ms: i64,
+    end: Duration,
+    requests: Ratio,
 }
 
 /// How a [`Detector`] treats an interval.
@@ -88,19 +95,22 @@ impl Detector {
             false => Ratio::new(counts.unanswered, counts.completed),
         };
         if ratio.all > 0 {
-            self.window
-                .push_back((interval.start_ms, interval.end, ratio));
+            self.window.push_back(WindowEntry {
+                start_ms: interval.start_ms,
+                end: interval.end,
+                requests: ratio,
+            });
         }
         // Drop old intervals. Outside an incident, they become part of the usual failure ratio.
-        while let Some(&(_, end, oldest)) = self.window.front() {
-            let age = interval.end.saturating_sub(end);
-            let is_needed = self.total().all - oldest.all < WINDOW_REQUESTS;
+        while let Some(&oldest) = self.window.front() {
+            let age = interval.end.saturating_sub(oldest.end);
+            let is_needed = self.total().all - oldest.requests.all < WINDOW_REQUESTS;
             if age <= WINDOW || (age <= LONG_WINDOW && is_needed) {
                 break;
             }
             self.window.pop_front();
             if self.incident.is_none() {
-                self.learn(oldest);
+                self.learn(oldest.requests);
             }
         }
         match self.incident {
@@ -112,11 +122,13 @@ impl Detector {
     fn detect(&mut self, ratio: Ratio, seconds: f64, policy: DetectorPolicy) {
         let prior = Metric::Errors.prior();
         let knows_usual_ratio = self.usual.all >= WINDOW_REQUESTS;
-        let odds = match (policy.is_frontend, policy.counts_responses && !knows_usual_ratio) {
-            (true, _) => self.usual.odds(),
-            (false, true) => prior,
+        let odds = if policy.is_frontend {
+            self.usual.odds()
+        } else if policy.counts_responses && !knows_usual_ratio {
+            prior
+        } else {
             // A high failure ratio never becomes normal, however long it lasts.
-            (false, false) => self.usual.odds().min(prior),
+            self.usual.odds().min(prior)
         };
         let evidence = ratio.evidence(DEFAULT_FACTOR * odds + Metric::Errors.slack());
         self.score.add(evidence, seconds);
@@ -135,8 +147,8 @@ impl Detector {
             self.window.clear();
             self.learn(requests);
         } else if self.score.0 >= THRESHOLD && requests.fraction() >= min_fraction {
-            self.incident = self.window.front().map(|&(since_ms, ..)| Incident {
-                since_ms,
+            self.incident = self.window.front().map(|oldest| Incident {
+                since_ms: oldest.start_ms,
                 change: policy.change,
                 requests,
                 counts_responses: policy.counts_responses,
@@ -145,17 +157,19 @@ impl Detector {
         self.score.0 = self.score.0.min(THRESHOLD);
     }
 
-    /// Closes `incident` if failures are under a quarter of its rate or near the usual rate. Otherwise updates its
-    /// counts.
+    /// Closes `incident` if failures are under a quarter of its rate or near the usual rate, or else updates it.
     fn update_incident(&mut self, mut incident: Incident, policy: DetectorPolicy) {
         let rate = incident.requests.fraction();
         let mut latest = Ratio::default();
-        let has_enough = self.window.iter().rev().any(|(.., ratio)| {
-            latest += *ratio;
+        let has_enough_requests = self.window.iter().rev().any(|entry| {
+            latest += entry.requests;
             latest.all as f64 * rate >= RECOVERY_FAILURES
         });
-        let (total, usual) = (self.total(), self.usual.fraction().min(0.15));
-        let has_recovered = (has_enough && latest.fraction() < rate / 4.0)
+        let (total, usual) = (
+            self.total(),
+            self.usual.fraction().min(PRIOR_ERROR_FRACTION),
+        );
+        let has_recovered = (has_enough_requests && latest.fraction() < rate / 4.0)
             || (total.all >= WINDOW_REQUESTS && total.fraction() <= 1.5 * usual);
         // Without requests, a backend's state is unknown. A frontend's missing route, however, is still missing.
         if has_recovered || (self.window.is_empty() && !policy.is_frontend) {
@@ -166,11 +180,11 @@ impl Detector {
         } else if self
             .window
             .back()
-            .is_some_and(|(.., ratio)| ratio.failed > 0)
+            .is_some_and(|newest| newest.requests.failed > 0)
         {
             // After a restart of the agent, the window needs time to fill again.
             if total.failed >= incident.requests.failed.min(WINDOW_REQUESTS)
-                || self.covers_a_minute()
+                || self.is_window_nearly_full()
             {
                 incident.requests = total;
             }
@@ -178,14 +192,14 @@ impl Detector {
         }
     }
 
-    fn covers_a_minute(&self) -> bool {
+    fn is_window_nearly_full(&self) -> bool {
         let ends = self.window.front().zip(self.window.back());
-        ends.is_some_and(|(first, last)| last.1.saturating_sub(first.1) >= WINDOW * 9 / 10)
+        ends.is_some_and(|(first, last)| last.end.saturating_sub(first.end) >= WINDOW * 9 / 10)
     }
 
     fn total(&self) -> Ratio {
         let mut total = Ratio::default();
-        self.window.iter().for_each(|(.., ratio)| total += *ratio);
+        self.window.iter().for_each(|entry| total += entry.requests);
         total
     }
 

@@ -15,10 +15,12 @@ const MAX_EVIDENCE_PER_SECOND: f64 = 3.0;
 const SMOOTHING: u64 = 10;
 /// The tolerated multiple of the baseline's failure odds, unless `stop_at` overrides it.
 pub(crate) const DEFAULT_FACTOR: f64 = 2.0;
+pub(crate) const PRIOR_ERROR_FRACTION: f64 = 0.15;
 
 /// A measure that can regress at a proxy. Alarms are reported in this order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Metric {
+    /// Most servers of a backend are down.
     Servers,
     Errors,
     Connects,
@@ -27,6 +29,7 @@ pub(crate) enum Metric {
     Empty,
     Rejections,
     Saturation,
+    /// A proxy has lost most of its usual requests.
     Traffic,
     Aborts,
     Latency,
@@ -62,7 +65,7 @@ impl Metric {
     /// Returns the failure odds that are assumed for a proxy without a baseline.
     pub(crate) fn prior(self) -> f64 {
         match self {
-            Self::Errors | Self::Connects => 0.15 / 0.85,
+            Self::Errors | Self::Connects => PRIOR_ERROR_FRACTION / (1.0 - PRIOR_ERROR_FRACTION),
             _ => 1.0,
         }
     }

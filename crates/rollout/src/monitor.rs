@@ -23,8 +23,7 @@ use crate::scope::Scope;
 const MIN_ANALYSIS_DURATION: Duration = Duration::from_secs(10);
 const ANALYSIS_TIMEOUT: Duration = Duration::from_secs(30);
 const MIN_IDLE_ANALYSIS_DURATION: Duration = Duration::from_secs(3);
-/// Without a canary, no retry can confirm an alarm, so the change is blamed only for alarms that begin this soon after
-/// it.
+/// No retry can confirm an alarm here, so the change is blamed only for alarms that begin this soon after it.
 const ONSET_SECONDS: f64 = 5.0;
 /// An incident that begins within this time after a change of its proxy is attributed to the change.
 const ATTRIBUTION: Duration = Duration::from_secs(60);
@@ -33,6 +32,7 @@ const AFTER_CANARY: Duration = Duration::from_secs(2);
 const AFTER_ALARM: Duration = Duration::from_secs(60);
 /// The most entries of each kind that fit into gossip.
 const MAX_REPORTED: usize = 8;
+const OUTAGE_FRACTION: f64 = 0.9;
 
 /// An entry of `traffic.json`: a proxy, its usual failure ratio, and its incident.
 pub type SavedIncident = (ProxyId, Ratio, Incident);
@@ -287,14 +287,13 @@ impl ChangeAnalysis {
         } else {
             1
         };
-        // Scripts add deny rules and shorten timeouts on purpose. If that cuts off a backend, `Metric::Traffic` still
-        // alarms.
+        // Scripts add deny rules and shorten timeouts on purpose. A backend that is cut off still raises a traffic alarm.
         let may_be_intended = matches!(alarm.metric, Metric::Rejections | Metric::Aborts);
         TrafficAlarm {
             names: names.take(max_names).map(str::to_owned).collect(),
             description: alarm.description.clone(),
             is_attributable: alarm.onset <= ONSET_SECONDS && !may_be_intended,
-            is_outage: alarm.ratio.fraction() >= 0.9,
+            is_outage: alarm.ratio.fraction() >= OUTAGE_FRACTION,
         }
     }
 }
@@ -309,7 +308,7 @@ pub fn combine(
         .iter()
         .filter_map(|(id, report)| Some((*id, (*report)?)));
     let current: Vec<_> = current
-        .filter(|entry| entry.1.revision == revision)
+        .filter(|(_, report)| report.revision == revision)
         .collect();
     let total_load: u64 = current.iter().map(|(_, report)| report.load).sum();
     let mut unconfirmed_alarm = None;
@@ -320,9 +319,8 @@ pub fn combine(
             };
             let agreeing_nodes = current
                 .iter()
-                .filter(|entry| entry.1.alarms.iter().any(is_same));
-            // One node may just have a misbehaving client. Require an outage, a node with over 3/4 of the load, or two
-            // nodes.
+                .filter(|(_, report)| report.alarms.iter().any(is_same));
+            // One node may just have a bad client. Require an outage, a node with over 3/4 of the load, or two nodes.
             let is_certain =
                 alarm.is_outage || report.load * 4 > total_load * 3 || agreeing_nodes.count() >= 2;
             let is_accepted = alarm.names.iter().any(|name| accepted.contains(name));
@@ -333,14 +331,16 @@ pub fn combine(
             unconfirmed_alarm.get_or_insert(reason);
         }
     }
-    // A node is pending if it has no report, an older revision, or this revision without a conclusion.
     let is_pending = |report: Option<&ChangeReport>| {
-        report
-            .is_none_or(|report| (report.revision, report.conclusion.is_some()) < (revision, true))
+        report.is_none_or(|report| {
+            report.revision < revision
+                || (report.revision == revision && report.conclusion.is_none())
+        })
     };
     if let Some((id, _)) = reports.iter().find(|(_, report)| is_pending(*report)) {
         return Assessment::Pending(format!("{id} is still analysing its traffic"));
     }
+    // Prefer a node that passed, and then the busiest node.
     let concluded = current.iter().filter_map(|(id, report)| {
         let conclusion = report.conclusion.as_ref()?;
         Some((

@@ -46,7 +46,7 @@ impl Scope {
         let only_in = |outline: &Outline<'_>, other: &Outline<'_>| -> BTreeSet<ProxyId> {
             let routes = outline.routes.iter();
             let routes = routes.filter(|(route, _)| !other.routes.contains_key(*route));
-            let rerouted = routes.map(|((backend, _), _)| ProxyId::new(false, backend));
+            let rerouted = routes.map(|((backend, _), _)| ProxyId::backend(backend));
             let proxies = outline.proxies.keys();
             let proxies = proxies.filter(|proxy| !other.proxies.contains_key(*proxy));
             proxies.cloned().chain(rerouted).collect()
@@ -65,10 +65,10 @@ impl Scope {
         // Watch the backends of modified frontends. A name with `%[` is computed per request, and may be any backend.
         let (mut routed_backends, mut has_dynamic_route) = (BTreeSet::new(), false);
         for ((backend, _), frontends) in old.routes.iter().chain(&new.routes) {
-            let frontends = frontends.iter().map(|name| ProxyId::new(true, name));
+            let frontends = frontends.iter().map(|name| ProxyId::frontend(name));
             for frontend in frontends.filter(|frontend| modified.contains(frontend)) {
                 scope.is_global |= backend.contains("%[");
-                scope.watched.insert(ProxyId::new(false, backend));
+                scope.watched.insert(ProxyId::backend(backend));
                 let names = scope.frontends.entry((*backend).into()).or_default();
                 names.insert(frontend.name);
             }
@@ -160,7 +160,7 @@ impl<'a> Outline<'a> {
         for frontend in &spec.frontends {
             let name = frontend.name.as_str();
             let definition = Definition::Frontend(frontend);
-            outline.proxies.insert(ProxyId::new(true, name), definition);
+            outline.proxies.insert(ProxyId::frontend(name), definition);
             for route in &frontend.routes {
                 outline.add_route(name, &route.backend, format!("{route:?}"));
             }
@@ -172,7 +172,7 @@ impl<'a> Outline<'a> {
             }
         }
         for backend in &spec.backends {
-            let proxy = ProxyId::new(false, &backend.name);
+            let proxy = ProxyId::backend(&backend.name);
             outline.proxies.insert(proxy, Definition::Backend(backend));
         }
         for text in spec.raw.iter().chain(&spec.haproxy_cfg) {

@@ -20,6 +20,10 @@ frontends:
 backends: [{name: big}, {name: small}, {name: green}]
 ";
 
+/// The values of HAProxy's `type` column.
+const FRONTEND: u8 = 0;
+const BACKEND: u8 = 1;
+
 /// Returns the scope of replacing `from` with `to` in `SPEC`.
 fn scope(from: &str, to: &str) -> Scope {
     let load = |text: &str| spec::load(text).unwrap().spec;
@@ -50,20 +54,23 @@ impl Haproxy {
     /// Counts responses in the column `class`. Without a backend, the frontend produces them.
     fn respond(&mut self, backend: Option<&'static str>, class: &'static str, count: u64) {
         self.add(
-            0,
+            FRONTEND,
             self.frontend,
             &["req_tot", "stot", "conn_tot", class],
             count,
         );
         if let Some(backend) = backend {
-            self.add(1, backend, &["stot", class], count);
+            self.add(BACKEND, backend, &["stot", class], count);
         }
     }
 
     fn sample(&mut self, process: u64) -> Sample {
-        self.rows.entry((0, self.frontend)).or_default();
+        self.rows.entry((FRONTEND, self.frontend)).or_default();
         for backend in ["big", "small", "green"] {
-            self.rows.entry((1, backend)).or_default().insert("act", 1);
+            self.rows
+                .entry((BACKEND, backend))
+                .or_default()
+                .insert("act", 1);
         }
         let columns: Vec<_> = Sample::columns().collect();
         let mut page = format!("# pxname,svname,type,{},\n", columns.join(","));
@@ -142,7 +149,8 @@ impl Node {
         for _ in 0..seconds {
             let sample = self.tick(traffic);
             let now_ms = self.now.as_millis().try_into().unwrap();
-            self.monitor.observe(self.now, now_ms, sample, false);
+            let is_canary = false;
+            self.monitor.observe(self.now, now_ms, sample, is_canary);
         }
     }
 
@@ -235,9 +243,10 @@ fn outage_is_rolled_back_within_five_seconds_without_peers() {
         (failing, "5xx at backend big"),
     ] {
         let mut node = Node::after_a_minute_of(normal);
-        let (conclusion, seconds) = node.run_canary(frontend_change(), &[], normal, traffic);
+        let (conclusion, rollback_seconds) =
+            node.run_canary(frontend_change(), &[], normal, traffic);
         assert_verdict(&conclusion, Verdict::Failed, text);
-        assert!(seconds.unwrap() <= 5);
+        assert!(rollback_seconds.unwrap() <= 5);
     }
 }
 
@@ -250,14 +259,14 @@ fn small_site_that_loses_its_route_is_named() {
     let misrouted: Traffic = |haproxy| haproxy.respond(Some("big"), "hrsp_2xx", 100);
     for traffic in [unrouted, misrouted] {
         let typo = scope("small.test", "smal.test");
-        let (conclusion, seconds) =
+        let (conclusion, rollback_seconds) =
             Node::after_a_minute_of(normal).run_canary(typo, &[], normal, traffic);
         assert_verdict(
             &conclusion,
             Verdict::Failed,
             "backend small served 0 requests",
         );
-        assert!(seconds.unwrap() < 20);
+        assert!(rollback_seconds.unwrap() < 20);
     }
 }
 
@@ -299,7 +308,7 @@ fn slow_responses_fail() {
         normal(haproxy);
         haproxy
             .rows
-            .get_mut(&(1, "big"))
+            .get_mut(&(BACKEND, "big"))
             .unwrap()
             .insert("scur", 300);
     };
@@ -348,9 +357,11 @@ fn unreachable_node_never_passes() {
     let mut node = Node::after_a_minute_of(normal);
     let mut canary = node.start_canary(frontend_change(), &[]);
     let action = (0..60).find_map(|second| {
-        let observation = match (node.tick(normal), second < 25) {
-            (sample, true) => running(sample, true),
-            (_, false) => Observation::Unreachable,
+        let sample = node.tick(normal);
+        let is_reachable = second < 25;
+        let observation = match is_reachable {
+            true => running(sample, true),
+            false => Observation::Unreachable,
         };
         assert!(matches!(
             canary.progress(node.now).assessment,
@@ -509,7 +520,7 @@ fn incidents_saved_by_release_0_3_are_restored() {
 fn steadily_failing_connections_are_gossiped() {
     let retried: Traffic = |haproxy| {
         normal(haproxy);
-        haproxy.add(1, "big", &["wretr"], 5);
+        haproxy.add(BACKEND, "big", &["wretr"], 5);
     };
     let mut node = Node::after_a_minute_of(normal);
     node.run(10, retried);
@@ -540,12 +551,12 @@ fn scope_of_a_haproxy_cfg_follows_its_sections() {
     let between = |from, to| Scope::between(&spec_with(text), &spec_with(&text.replace(from, to)));
     assert_eq!(
         between("retries 1", "retries 2").changed,
-        [ProxyId::new(false, "a")].into()
+        [ProxyId::backend("a")].into()
     );
     assert_eq!(between("retries 1", "retries 1 # why"), Scope::default());
     assert_eq!(
         between("default_backend a", "default_backend b").gainers,
-        [ProxyId::new(false, "b")].into()
+        [ProxyId::backend("b")].into()
     );
     assert!(between("mode http", "mode tcp").is_global);
 }

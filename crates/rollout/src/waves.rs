@@ -47,9 +47,12 @@ impl Scope {
         };
         let coverage = baselines.iter().map(|(node, baseline)| {
             let proxies = busiest.iter();
-            let busy =
+            let busy_proxies =
                 proxies.filter(|(proxy, max_rate)| baseline.get(proxy).rate * 4.0 > **max_rate);
-            (node.clone(), busy.map(|(proxy, _)| weight(*proxy)).sum())
+            (
+                node.clone(),
+                busy_proxies.map(|(proxy, _)| weight(*proxy)).sum(),
+            )
         });
         coverage.collect()
     }
@@ -81,9 +84,9 @@ pub fn next_wave(
         if nodes.len() >= eligible.len() {
             let others = eligible
                 .iter()
-                .filter(|candidate| !current.contains(&candidate.node));
-            let baseline_node =
-                others.max_by_key(|candidate| (candidate.rank(), candidate.node.clone()));
+                .filter(|eligible_node| !current.contains(&eligible_node.node));
+            let baseline_node = others
+                .max_by_key(|eligible_node| (eligible_node.rank(), eligible_node.node.clone()));
             nodes.retain(|node| {
                 baseline_node.is_none_or(|baseline_node| baseline_node.node != *node)
             });
@@ -96,7 +99,9 @@ pub fn next_wave(
 }
 
 fn ids(eligible: &[EligibleNode]) -> impl Iterator<Item = NodeId> {
-    eligible.iter().map(|candidate| candidate.node.clone())
+    eligible
+        .iter()
+        .map(|eligible_node| eligible_node.node.clone())
 }
 
 fn extend(wave: &Wave, current: &BTreeSet<NodeId>, eligible: &[EligibleNode]) -> BTreeSet<NodeId> {
@@ -110,17 +115,23 @@ fn extend(wave: &Wave, current: &BTreeSet<NodeId>, eligible: &[EligibleNode]) ->
         }
     };
     while nodes.len() < target_size {
-        let is_selected = |candidate: &&EligibleNode| nodes.contains(&candidate.node);
+        let is_selected = |eligible_node: &&EligibleNode| nodes.contains(&eligible_node.node);
         let versions: BTreeSet<_> = eligible
             .iter()
             .filter(is_selected)
-            .map(|candidate| &candidate.version)
+            .map(|eligible_node| &eligible_node.version)
             .collect();
-        let others = eligible.iter().filter(|candidate| !is_selected(candidate));
+        let others = eligible
+            .iter()
+            .filter(|eligible_node| !is_selected(eligible_node));
         // Every HAProxy version should see the spec early.
-        let next = others.min_by_key(|candidate| {
-            let has_version = versions.contains(&candidate.version);
-            (candidate.rank(), has_version, candidate.node.clone())
+        let next = others.min_by_key(|eligible_node| {
+            let has_version = versions.contains(&eligible_node.version);
+            (
+                eligible_node.rank(),
+                has_version,
+                eligible_node.node.clone(),
+            )
         });
         let Some(next) = next else {
             break;
