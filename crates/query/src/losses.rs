@@ -7,8 +7,7 @@ use serde_json::{Value, json};
 
 use crate::Expression;
 
-/// Builds a query that lists, per load balancer, the serving servers of each backend that has a server in `removed`.
-/// Returns `None` if `removed` is empty.
+/// Builds a query for each load balancer's serving servers in the backends of `removed`, unless `removed` is empty.
 pub fn serving_servers_query(removed: &[ServerPath]) -> Option<Expression> {
     if removed.is_empty() {
         return None;

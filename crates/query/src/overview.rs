@@ -95,6 +95,9 @@ const COLUMNS: [&str; 7] = [
     "scur", "qcur", "rate", "req_rate", "hrsp_5xx", "econ", "eresp",
 ];
 
+const BACKEND_LEADING_CELLS: usize = 2;
+const SERVER_LEADING_CELLS: usize = 9;
+
 /// Returns a function that looks up a column of [`COLUMNS`] in `cells`.
 fn column_lookup(cells: &[String]) -> Option<impl Fn(&str) -> Option<u64>> {
     let cells: &[String; COLUMNS.len()] = cells.try_into().ok()?;
@@ -110,7 +113,8 @@ impl Overview {
     /// # Errors
     /// Fails only if a column has been renamed, which would be a bug.
     pub fn query() -> Result<Expression, ExpressionError> {
-        Self::query_with("'', '', ''")
+        let absent_counters = "'', '', ''";
+        Self::query_with(absent_counters)
     }
 
     /// Like [`Self::query`], but includes the requests and errors of old processes that are draining or have exited.
@@ -124,9 +128,8 @@ impl Overview {
         Self::query_with(&counters.join(", "))
     }
 
-    /// Builds a query that yields, per node, a list of rows of strings. A row starts with its kind, such as `server`,
-    /// and `''` means absent or false. `counters` holds three expressions: the node's connections, request rate and
-    /// errors.
+    /// Builds a query that yields rows of strings per node. A row starts with its kind, such as `server`; `''` means
+    /// absent or false. `counters` holds three expressions: the node's connections, request rate and errors.
     fn query_with(counters: &str) -> Result<Expression, ExpressionError> {
         let cells = |row: &str| {
             let cell = |column| format!("has({row}.{column}) ? string({row}.{column}) : ''");
@@ -135,15 +138,15 @@ impl Overview {
         let text = format!(
             "lbs.map(lb, [['node', lb.id, lb.zone, lb.leader ? '1' : '', lb.drained ? '1' : '', lb.applied_revision, \
              has(lb.info.Version) ? lb.info.Version : '', lb.apply_error, string(lb.old_connections), {counters}]] \
-             + lb.frontends.map(f, ['frontend', {of_frontend}]) \
-             + lb.backends.map(b, ['backend', b.name, b.status, {of_backend}]) \
+             + lb.frontends.map(f, ['frontend', {frontend_cells}]) \
+             + lb.backends.map(b, ['backend', b.name, b.status, {backend_cells}]) \
              + lb.servers.map(s, ['server', s.backend, s.name, s.backup ? '1' : '', s.status, \
              has(s.check_status) ? s.check_status : '', has(s.check_desc) ? s.check_desc : '', \
              has(s.last_chk) ? s.last_chk : '', string(has(s.lastchg) ? s.lastchg : 0), \
-             string(has(s.weight) ? s.weight : 0), {of_server}]))",
-            of_frontend = cells("f"),
-            of_backend = cells("b"),
-            of_server = cells("s"),
+             string(has(s.weight) ? s.weight : 0), {server_cells}]))",
+            frontend_cells = cells("f"),
+            backend_cells = cells("b"),
+            server_cells = cells("s"),
         );
         Expression::compile(&text)
     }
@@ -214,9 +217,9 @@ fn parse_node(rows: &[Vec<String>]) -> Option<NodeView> {
         match kind.as_str() {
             "frontend" => row_totals.add_row(RowKind::Frontend, column_lookup(cells)?),
             "backend" => {
-                let (text_cells, cells) = cells.split_at_checked(2)?;
+                let (leading_cells, cells) = cells.split_at_checked(BACKEND_LEADING_CELLS)?;
                 row_totals.add_row(RowKind::Backend, column_lookup(cells)?);
-                node.backends.push(parse_backend(text_cells, cells)?);
+                node.backends.push(parse_backend(leading_cells, cells)?);
             }
             "server" => node.servers.push(parse_server(cells)?),
             _ => return None,
@@ -225,7 +228,9 @@ fn parse_node(rows: &[Vec<String>]) -> Option<NodeView> {
     let old_connections: u64 = old_connections.parse().ok()?;
     // Older agents report no node totals, so fall back to the sums of the rows.
     node.traffic = Traffic {
-        sessions: connections.parse().unwrap_or(row_totals.connections + old_connections),
+        sessions: connections
+            .parse()
+            .unwrap_or(row_totals.connections + old_connections),
         queue: 0,
         rate: request_rate.parse().unwrap_or(row_totals.request_rate),
         errors: errors.parse().unwrap_or(row_totals.errors),
@@ -233,8 +238,8 @@ fn parse_node(rows: &[Vec<String>]) -> Option<NodeView> {
     (kind == "node").then_some(node)
 }
 
-fn parse_backend(text_cells: &[String], cells: &[String]) -> Option<BackendView> {
-    let [name, status] = text_cells else {
+fn parse_backend(leading_cells: &[String], cells: &[String]) -> Option<BackendView> {
+    let [name, status] = leading_cells else {
         return None;
     };
     Some(BackendView {
@@ -245,7 +250,7 @@ fn parse_backend(text_cells: &[String], cells: &[String]) -> Option<BackendView>
 }
 
 fn parse_server(cells: &[String]) -> Option<ServerView> {
-    let (text_cells, cells) = cells.split_at_checked(9)?;
+    let (leading_cells, cells) = cells.split_at_checked(SERVER_LEADING_CELLS)?;
     let [
         backend,
         name,
@@ -256,7 +261,7 @@ fn parse_server(cells: &[String]) -> Option<ServerView> {
         last_check,
         seconds,
         weight,
-    ] = text_cells
+    ] = leading_cells
     else {
         return None;
     };
@@ -338,13 +343,13 @@ mod tests {
         assert_eq!(totals(node.servers[0].traffic), (2, 20, 2));
         assert_eq!(node.servers[0].detail, "fine: 200");
         assert_eq!(node.servers[0].weight, 100);
-        for value in [
+        for malformed in [
             json!(1),
             json!([[["node"]]]),
             json!([[["server", "a"]]]),
             json!([[[]]]),
         ] {
-            assert!(parse(value).is_err());
+            assert!(parse(malformed).is_err());
         }
         let no_response = Evaluation {
             outcome: Err("1 of 1 load balancers did not respond: n1".into()),

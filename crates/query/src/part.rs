@@ -14,6 +14,7 @@ use crate::wire::parse_timestamp;
 
 /// The maximum number of backend names that a node returns as suggestions for an unknown backend.
 const MAX_SUGGESTED_BACKENDS: usize = 20;
+const MAX_LISTED_MISSING_NODES: usize = 5;
 
 /// The data that a query needs from each load balancer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -25,6 +26,7 @@ pub struct PartRequest {
     pub counters: bool,
     /// Include the certificates that expire by this time.
     pub certificates_until: Option<Timestamp>,
+    /// Whether to include the node's security problems.
     pub problems: bool,
     pub baseline: bool,
     /// The statistics rows and columns to include.
@@ -75,7 +77,8 @@ impl PartRequest {
             let counters = reading
                 .counters
                 .unwrap_or_else(|| TrafficTotals::from_statistics(stats));
-            let current_process_connections = counters.connections.saturating_sub(message.old_connections);
+            let current_process_connections =
+                counters.connections.saturating_sub(message.old_connections);
             message.connections = Some(current_process_connections);
             message.request_rate = Some(counters.request_rate);
             message.errors = Some(counters.errors);
@@ -152,8 +155,7 @@ pub struct NodeReading {
 /// One load balancer's contribution to a query.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Part {
-    /// The protobuf message. Its `age`, `problems`, `table` and `info` are empty, because they are decoded into the
-    /// fields below.
+    /// The protobuf message, without `age`, `problems`, `table` and `info`, which are decoded into the fields below.
     pub message: NodePart,
     /// The time since HAProxy produced the statistics.
     pub age: Duration,
@@ -272,7 +274,7 @@ impl GatheredParts {
         let listed: Vec<_> = self
             .missing
             .iter()
-            .take(5)
+            .take(MAX_LISTED_MISSING_NODES)
             .map(|missing| missing.node_id.as_str())
             .collect();
         let more = self.missing.len() - listed.len();

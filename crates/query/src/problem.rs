@@ -78,8 +78,8 @@ impl Problem {
         let mut merged: Vec<Self> = Vec::new();
         for problem in problems {
             let is_same = |other: &&mut Self| {
-                let key = |problem: &Self| (problem.level, problem.id.clone());
-                key(other) == key(&problem)
+                other.level == problem.level
+                    && other.id == problem.id
                     && other.subject == problem.subject
                     && other.sentence == problem.sentence
                     && other.cause == problem.cause

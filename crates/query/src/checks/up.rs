@@ -83,7 +83,9 @@ pub(super) fn evaluate(tally: &Tally) -> (Standing, String) {
         let ignored_states = ServerState::ALL
             .into_iter()
             .filter(|state| state.is_deliberate() || *state == Unchecked);
-        let ignored: u32 = ignored_states.map(|state| count(&tally.active, state)).sum();
+        let ignored: u32 = ignored_states
+            .map(|state| count(&tally.active, state))
+            .sum();
         let is_healthy = up + ignored + count(&tally.active, GoingUp) + untested == total;
         let standing = if is_healthy {
             Standing::Ok
@@ -96,7 +98,9 @@ pub(super) fn evaluate(tally: &Tally) -> (Standing, String) {
         let servers = pluralize(unchecked, "server");
         return (
             Standing::Unknown,
-            format!("{servers} without health checks ({total} in total); none is up{not_up_suffix}"),
+            format!(
+                "{servers} without health checks ({total} in total); none is up{not_up_suffix}"
+            ),
         );
     }
     if untested > 0 {
@@ -118,5 +122,8 @@ pub(super) fn evaluate(tally: &Tally) -> (Standing, String) {
             format!("none of {total} up, and the backups have no health checks{not_up_suffix}"),
         );
     }
-    (Standing::Critical, format!("none of {total} up{not_up_suffix}"))
+    (
+        Standing::Critical,
+        format!("none of {total} up{not_up_suffix}"),
+    )
 }

@@ -117,7 +117,7 @@ impl<'a> Evaluator<'a> {
 
     fn variable(&mut self, name: &str) -> EvalResult {
         let mut scope = self.scope.iter_mut().rev();
-        let binding = scope.find(|(binding, _)| *binding == name);
+        let binding = scope.find(|(bound_name, _)| *bound_name == name);
         let (_, value) =
             binding.ok_or_else(|| EvalError::failed(format!("unknown variable {name}")))?;
         // Move a loop's accumulator (`@…`) out: it is read once per iteration, and sharing it would force a copy.
@@ -281,7 +281,11 @@ impl<'a> Evaluator<'a> {
     }
 
     /// Converts a value to JSON with sorted keys. A shared value is charged and written once per occurrence.
-    fn convert_to_json(&mut self, value: &Value, remaining_depth: usize) -> Result<Json, EvalError> {
+    fn convert_to_json(
+        &mut self,
+        value: &Value,
+        remaining_depth: usize,
+    ) -> Result<Json, EvalError> {
         self.budget.allocate(size_of::<Json>())?;
         let inner_depth = remaining_depth.checked_sub(1);
         let inner_depth =

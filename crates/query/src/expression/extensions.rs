@@ -106,17 +106,17 @@ fn run_check(
     budget.step(
         gathered.row_count() * CHECK_STEPS_PER_ROW + gathered.parts.len() * CHECK_STEPS_PER_PART,
     )?;
-    let with_tallies = |with_tallies: &Part| Part {
+    let with_tallies = |part: &Part| Part {
         message: NodePart {
-            tallies: with_tallies.table.as_ref().map(&count_servers).unwrap_or_default(),
-            backends: with_tallies
+            tallies: part.table.as_ref().map(&count_servers).unwrap_or_default(),
+            backends: part
                 .table
                 .as_ref()
                 .map(backend_suggestions)
                 .unwrap_or_default(),
-            ..with_tallies.message.clone()
+            ..part.message.clone()
         },
-        age: with_tallies.age,
+        age: part.age,
         ..Part::default()
     };
     let gathered = GatheredParts {

@@ -31,7 +31,7 @@ pub(super) fn call(
 }
 
 fn unary(name: &str, value: Value, budget: &mut Budget) -> Result<Value, EvalError> {
-    let int_value = |int_value: usize| Value::Int(i64::try_from(int_value).unwrap_or(i64::MAX));
+    let int_value = |count: usize| Value::Int(i64::try_from(count).unwrap_or(i64::MAX));
     budget.read_string(&value)?;
     let result = match (name, &value) {
         (op::LOGICAL_NOT, Value::Bool(value)) => Some(Value::Bool(!value)),

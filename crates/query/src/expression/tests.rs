@@ -118,8 +118,7 @@ fn expressions_are_evaluated_over_all_load_balancers() {
 
 #[test]
 fn compile_errors_report_their_column() {
-    // Each case is an expression, the 1-based column of its error, and a part of the message.
-    for (source, column, expected) in [
+    for (source, column, message_part) in [
         (
             "lbs.all(lb, lb.server.all(s, true))",
             16,
@@ -165,7 +164,10 @@ fn compile_errors_report_their_column() {
     ] {
         let error = Expression::compile(source).expect_err(source);
         assert_eq!(error.column, column, "{source}: {error}");
-        assert!(error.to_string().contains(expected), "{source}: {error}");
+        assert!(
+            error.to_string().contains(message_part),
+            "{source}: {error}"
+        );
     }
     let error = Expression::compile("1 +\n  b").unwrap_err();
     assert_eq!(
@@ -272,7 +274,8 @@ fn manual_documents_every_function() {
 fn eval_with_small_budget(source: &str) -> Result<Value, String> {
     let expression = Expression::compile(source).map_err(|error| error.to_string())?;
     let gathered = gather(&expression, &["lb1", "lb2"]);
-    let mut budget = Budget::for_test(1_000_000, 1 << 20);
+    let (steps, bytes) = (1_000_000, 1 << 20);
+    let mut budget = Budget::for_test(steps, bytes);
     with_large_stack(|| {
         evaluate::evaluate(
             &expression.root,
