@@ -1,5 +1,5 @@
-//! hafleet uses the `cel` crate's parser but its own evaluator, so that it can charge each step to a [`Budget`] before
-//! performing it. Values that are used twice are shared rather than copied.
+//! The expression evaluator. hafleet uses only the parser of the `cel` crate, so that it can charge each step to a
+//! [`Budget`] before performing it. Values that are used twice are shared rather than copied.
 //!
 //! The parser expands macros such as `all`, `map` and `filter` into *comprehensions*: loops that fold a list into an
 //! accumulator variable, whose name starts with `@`.
