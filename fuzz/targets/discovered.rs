@@ -13,7 +13,8 @@ use hickory_resolver::proto::rr::RData;
 use libfuzzer_sys::fuzz_target;
 use prost::Message as _;
 
-// The source files are included directly, because the crate depends on a whole cloud SDK that the parsers do not need.
+// The source files are included directly, because their crate depends on a cloud SDK that the parsers do not need. This
+// alias and the re-exports below let their imports resolve.
 extern crate self as hafleet_discovery;
 
 pub use response::{
@@ -85,7 +86,8 @@ fuzz_target!(|bytes: &[u8]| {
     });
     let pairs: BTreeMap<_, _> = pairs.collect();
     let count = pairs.len();
-    let keys = keys::Keys::new(pairs, 1);
+    let etcd_revision = 1;
+    let keys = keys::Keys::new(pairs, etcd_revision);
     let result = servers::parse_keys(PREFIX, &keys);
     assert_eq!(
         result.servers.len() + result.skipped.len(),

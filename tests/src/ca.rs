@@ -1,12 +1,12 @@
 //! A fleet's root CA, managed through `hafleet pki`.
 
 use std::net::Ipv4Addr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
 use crate::host::hafleet_binary;
 
-/// A root CA and the identities that it has issued, each in a subdirectory of one directory.
+/// A root CA and the identities (certificates with keys) that it has issued. Each is a subdirectory of `root`.
 #[derive(Debug)]
 pub struct TestCa {
     root: PathBuf,
@@ -19,9 +19,10 @@ impl TestCa {
             root,
             fleet_name: fleet.to_owned(),
         };
-        run_pki(
-            &["init", "--fleet", fleet, "--dir"],
-            &[&ca.root.join("authority")],
+        run_checked(
+            Command::new(hafleet_binary())
+                .args(["pki", "init", "--fleet", fleet, "--dir"])
+                .arg(ca.directory()),
         );
         ca
     }
@@ -40,10 +41,17 @@ impl TestCa {
         self.issue(id, &["--node", id, "--address", &address.to_string()])
     }
 
-    /// Issues a second identity to the node `id` for another address, and returns its directory, which is called
-    /// `name`.
-    pub fn issue_duplicate_node(&self, name: &str, id: &str, address: Ipv4Addr) -> PathBuf {
-        self.issue(name, &["--node", id, "--address", &address.to_string()])
+    /// Issues a second identity to the node `id` for another address, and returns the new directory `directory_name`.
+    pub fn issue_duplicate_node(
+        &self,
+        directory_name: &str,
+        id: &str,
+        address: Ipv4Addr,
+    ) -> PathBuf {
+        self.issue(
+            directory_name,
+            &["--node", id, "--address", &address.to_string()],
+        )
     }
 
     /// Issues an identity to a user and returns its directory.
@@ -64,15 +72,6 @@ impl TestCa {
         run_checked(&mut command);
         out
     }
-}
-
-fn run_pki(arguments: &[&str], paths: &[&Path]) {
-    run_checked(
-        Command::new(hafleet_binary())
-            .arg("pki")
-            .args(arguments)
-            .args(paths),
-    );
 }
 
 fn run_checked(command: &mut Command) {

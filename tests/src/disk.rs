@@ -1,7 +1,5 @@
-//! Small file systems that tests can fill, make read-only, break or freeze.
-//!
-//! A disk is a tmpfs, or ext4 on a loop device if it must fail like a real disk. Callers must spell the path of a disk
-//! identically in every call.
+//! A disk is a tmpfs, or ext4 on a loop device if it must fail like a real disk. The functions identify a disk by the
+//! path of its mount point, so callers must spell that path identically in every call.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write as _};
@@ -29,6 +27,24 @@ impl Disk {
             directory: directory.to_owned(),
         }
     }
+
+    /// Mounts an ext4 file system on `directory` that becomes read-only after an error. Its image file is next to the
+    /// directory.
+    pub fn mount_breakable(directory: &Path, mebibytes: u32) -> Self {
+        fs::create_dir_all(directory).expect("mount point should be created");
+        make_file_system(directory, mebibytes);
+        let output = mount_image(directory);
+        assert!(output.status.success(), "{output:?}");
+        Self {
+            directory: directory.to_owned(),
+        }
+    }
+}
+
+impl Drop for Disk {
+    fn drop(&mut self) {
+        unmount(&self.directory);
+    }
 }
 
 /// Returns whether this host can mount loop devices, which most containers cannot. Prints a skip notice if not.
@@ -48,20 +64,6 @@ pub fn supports_loop_devices() -> bool {
         );
     }
     can_mount
-}
-
-impl Disk {
-    /// Mounts an ext4 file system on `directory` that becomes read-only after an error. Its image file is next to the
-    /// directory.
-    pub fn mount_breakable(directory: &Path, mebibytes: u32) -> Self {
-        fs::create_dir_all(directory).expect("mount point should be created");
-        make_file_system(directory, mebibytes);
-        let output = mount_image(directory);
-        assert!(output.status.success(), "{output:?}");
-        Self {
-            directory: directory.to_owned(),
-        }
-    }
 }
 
 /// Simulates a fatal error of a file system from [`Disk::mount_breakable`]. The kernel then rejects all writes, even to
@@ -97,12 +99,6 @@ fn mount_image(directory: &Path) -> Output {
     command.args(["-t", "ext4", "-o", "loop,errors=remount-ro"]);
     let output = command.arg(image_path(directory)).arg(directory).output();
     output.expect("command should start")
-}
-
-impl Drop for Disk {
-    fn drop(&mut self) {
-        unmount(&self.directory);
-    }
 }
 
 /// Uses up all free space on the disk at `directory`, and returns the number of bytes written.
@@ -156,11 +152,11 @@ fn unmount(directory: &Path) {
     let _ = Command::new("umount").arg("--lazy").arg(directory).output();
 }
 
-fn run(program: &str, arguments: &[&str], directory: &Path) {
+fn run(program: &str, arguments: &[&str], target: &Path) {
     let mut command = Command::new(program);
     let output = command
         .args(arguments)
-        .arg(directory)
+        .arg(target)
         .output()
         .expect("command should start");
     assert!(

@@ -20,6 +20,8 @@ use crate::request::{RequestError, http_get, runtime};
 
 /// The timeout of one request, which allows for two retransmissions of a lost SYN.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
+const HISTOGRAM_MAX_MICROS: u64 = 60_000_000;
+const HISTOGRAM_SIGNIFICANT_DIGITS: u8 = 3;
 
 #[derive(Debug, Clone)]
 pub struct LoadPlan {
@@ -36,7 +38,6 @@ pub struct Load {
     thread: Option<JoinHandle<LoadStats>>,
 }
 
-/// The results of a load generator's requests.
 #[derive(Debug, Clone)]
 pub struct LoadStats {
     /// The number of requests started.
@@ -50,8 +51,8 @@ impl Load {
     /// Starts sending requests from `namespace`.
     pub fn start(namespace: &Namespace, plan: LoadPlan) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
-        let stopped = Arc::clone(&stop);
-        let thread = namespace.spawn_thread(move || runtime().block_on(run(plan, &stopped)));
+        let stop_flag = Arc::clone(&stop);
+        let thread = namespace.spawn_thread(move || runtime().block_on(run(plan, &stop_flag)));
         Self {
             stop,
             thread: Some(thread),
@@ -91,14 +92,14 @@ impl Drop for Load {
     }
 }
 
-async fn run(plan: LoadPlan, stopped: &AtomicBool) -> LoadStats {
+async fn run(plan: LoadPlan, stop_flag: &AtomicBool) -> LoadStats {
     let mut stats = LoadStats::default();
     let mut in_flight = JoinSet::new();
     let (start, interval) = (Instant::now(), Duration::from_secs(1) / plan.rate);
     for (number, target) in plan.targets.iter().cycle().enumerate() {
         let scheduled = start + interval * u32::try_from(number).unwrap_or(u32::MAX);
         sleep_until(scheduled).await;
-        if stopped.load(Ordering::Relaxed) {
+        if stop_flag.load(Ordering::Relaxed) {
             break;
         }
         let target = *target;
@@ -122,7 +123,8 @@ async fn run(plan: LoadPlan, stopped: &AtomicBool) -> LoadStats {
 impl Default for LoadStats {
     fn default() -> Self {
         let latency =
-            Histogram::new_with_bounds(1, 60_000_000, 3).expect("histogram bounds should be valid");
+            Histogram::new_with_bounds(1, HISTOGRAM_MAX_MICROS, HISTOGRAM_SIGNIFICANT_DIGITS)
+                .expect("histogram bounds should be valid");
         Self {
             sent: 0,
             errors: BTreeMap::new(),
@@ -141,7 +143,6 @@ impl LoadStats {
         }
     }
 
-    /// Returns the total number of failed requests.
     pub fn failed(&self) -> u64 {
         self.errors.values().sum()
     }

@@ -30,15 +30,11 @@ pub const OUTSIDE_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
 const DEFAULT_SUBNET: [u8; 3] = [10, 77, 0];
 /// The /24 subnet used in the manual's examples.
 const DOCS_SUBNET: [u8; 3] = [192, 0, 2];
-/// The machine number that gets the host name `witness` instead of `lb9`, for a node that only counts towards the
-/// quorum.
+/// The number of the machine named `witness`, for a node that runs no HAProxy and only counts towards the quorum.
 pub const WITNESS_NUMBER: u8 = 9;
-/// The time allowed for HAProxy to start serving.
 const HAPROXY_START_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The name of the agent's systemd unit.
 pub const AGENT_UNIT: &str = "hafleet.service";
-/// The units that manage VIPs.
 const VRRP_UNITS: [&str; 2] = ["hafleet-vrrp.service", "hafleet-vrrp.path"];
 /// The file to which the agent's unit redirects its output.
 pub const AGENT_LOG: &str = "/run/hafleet.log";
@@ -86,7 +82,6 @@ pub struct SiteMachine {
     _namespace: Namespace,
 }
 
-/// The result of a command that ran on a [`SiteMachine`].
 #[derive(Debug)]
 pub struct MachineOutput {
     pub code: Option<i32>,
@@ -103,8 +98,8 @@ impl Site {
 
     /// Creates a site for running the manual's examples, whose machines have the manual's addresses in 192.0.2.0/24.
     ///
-    /// The ranges of [`MockAws::PRIVATE_RANGES`] are local to the outside namespace, so tests can start servers on any
-    /// private address that an example uses.
+    /// The outside namespace treats all of [`MockAws::PRIVATE_RANGES`] as local addresses, so tests can start servers
+    /// on any private address that an example uses.
     pub fn for_docs() -> Self {
         Self::in_subnet(DOCS_SUBNET)
     }
@@ -200,14 +195,14 @@ impl Site {
         Some(machine)
     }
 
-    /// Boots a machine with `services` installed but not started.
+    /// Boots the machine `lb<number>` with `services` installed but not started. Its address ends in `10 + number`.
     pub fn boot_with_services(
         &self,
         number: u8,
         services: &[ServiceUnit<'_>],
     ) -> Option<SiteMachine> {
-        let address = |number: u8| address_in(self.subnet, 10 + number);
-        let (name, machine_address) = (host_name(number), address(number));
+        let address_of = |number: u8| address_in(self.subnet, 10 + number);
+        let (name, machine_address) = (host_name(number), address_of(number));
         let namespace = Namespace::new(&name);
         self.switch.attach(&namespace, machine_address);
         ip(&[
@@ -224,13 +219,13 @@ impl Site {
         fs::create_dir_all(&etc).expect("directory should be accessible");
         fs::create_dir_all(&units).expect("directory should be accessible");
         let hosts: String = (1..=9)
-            .map(|number| format!("{} {}\n", address(number), self::host_name(number)))
+            .map(|number| format!("{} {}\n", address_of(number), self::host_name(number)))
             .collect();
         fs::write(etc.join("hosts"), format!("127.0.0.1 localhost\n{hosts}"))
             .expect("file should be writable");
         fs::write(etc.join("hostname"), format!("{name}\n")).expect("file should be writable");
-        for (name, unit, files) in services {
-            fs::write(units.join(name), unit).expect("unit file should be writable");
+        for (unit_name, unit_file, files) in services {
+            fs::write(units.join(unit_name), unit_file).expect("unit file should be writable");
             for (path, text) in *files {
                 let path = etc.join(path);
                 fs::create_dir_all(path.parent().expect("directory should be accessible"))
@@ -297,7 +292,7 @@ impl AgentUnit {
         for (name, value) in environment {
             service += &format!("Environment={name}={value}\n");
         }
-        let append_to = |file: &str, line: String| {
+        let host_file_with_line = |file: &str, line: String| {
             let existing = fs::read_to_string(Path::new("/etc").join(file));
             existing.expect("passwd and group should be readable") + &line
         };
@@ -306,11 +301,11 @@ impl AgentUnit {
             text: unit
                 .expect("unit file should be readable")
                 .replace("[Service]\n", &service),
-            users: append_to(
+            users: host_file_with_line(
                 "passwd",
                 format!("hafleet:x:{AGENT_UID}:{AGENT_UID}::{home_and_shell}\n"),
             ),
-            groups: append_to("group", format!("hafleet:x:{AGENT_UID}:\n")),
+            groups: host_file_with_line("group", format!("hafleet:x:{AGENT_UID}:\n")),
         }
     }
 
@@ -318,8 +313,7 @@ impl AgentUnit {
         &self.text
     }
 
-    /// Returns the `/etc/passwd` and `/etc/group` files that define the agent's user. Pass them to [`Self::service`],
-    /// which borrows them.
+    /// Returns the `/etc/passwd` and `/etc/group` files that define the agent's user, for use with [`Self::service`].
     pub fn files(&self) -> [(&str, &str); 2] {
         [("passwd", &self.users), ("group", &self.groups)]
     }
@@ -332,16 +326,16 @@ impl AgentUnit {
 impl Distribution {
     /// Returns the distribution's HAProxy unit, without logging, because the machines have no log daemon.
     pub fn unit(self) -> String {
-        let (files, master, restart) = match self {
+        let (config_args, master_socket_args, restart_policy) = match self {
             Self::Debian => ("-f $CONFIG", "-S /run/haproxy-master.sock", "always"),
             Self::RedHat => ("-f $CONFIG -f $CFGDIR", "", "no"),
         };
         format!(
-            "[Unit]\nDescription=HAProxy\nDefaultDependencies=no\n[Service]\nType=notify\nKillMode=mixed\nRestart={restart}\nSuccessExitStatus=143\n\
+            "[Unit]\nDescription=HAProxy\nDefaultDependencies=no\n[Service]\nType=notify\nKillMode=mixed\nRestart={restart_policy}\nSuccessExitStatus=143\n\
              EnvironmentFile=-/etc/default/haproxy\nEnvironmentFile=-/etc/sysconfig/haproxy\n\
              Environment=CONFIG=/etc/haproxy/haproxy.cfg CFGDIR=/etc/haproxy/conf.d\n\
-             ExecStart=/usr/sbin/haproxy -Ws {files} -p /run/haproxy.pid {master}\n\
-             ExecReload=/usr/sbin/haproxy {files} -c -q\nExecReload=/bin/kill -USR2 $MAINPID\n"
+             ExecStart=/usr/sbin/haproxy -Ws {config_args} -p /run/haproxy.pid {master_socket_args}\n\
+             ExecReload=/usr/sbin/haproxy {config_args} -c -q\nExecReload=/bin/kill -USR2 $MAINPID\n"
         )
     }
 }
@@ -376,7 +370,7 @@ impl SiteMachine {
         fs::read_to_string(self.systemd.host_path(path)).unwrap_or_default()
     }
 
-    /// Returns the path of the Runtime API socket that hafleet added to the configuration file `path`.
+    /// Returns the Runtime API socket (`haproxy-N.sock`) that hafleet added to the configuration file `path`.
     pub fn hafleet_socket(&self, path: &str) -> String {
         let text = self.read(path);
         let mut lines = text
@@ -390,12 +384,12 @@ impl SiteMachine {
     /// Returns the `status` column of `show stat`, such as `UP` or `MAINT`, for `server` in the backend named `site`.
     /// `socket_path` is the Runtime API socket on the machine.
     pub fn server_state(&self, socket_path: &str, server: &str) -> String {
+        const STATUS_COLUMN: usize = 17;
         let stat = self.runtime_command(socket_path, "show stat");
         let row = stat
             .lines()
             .find(|line| line.starts_with(&format!("site,{server},")));
-        // Column 17 is `status`.
-        let status = row.and_then(|row| row.split(',').nth(17));
+        let status = row.and_then(|row| row.split(',').nth(STATUS_COLUMN));
         status.unwrap_or_else(|| panic!("{stat}")).to_owned()
     }
 
@@ -428,14 +422,12 @@ impl SiteMachine {
 }
 
 impl MachineOutput {
-    /// Asserts that the exit status is `code`.
     #[track_caller]
     pub fn expect_code(self, code: i32) -> Self {
         assert_eq!(self.code, Some(code), "{}", self.text);
         self
     }
 
-    /// Asserts that the output contains all `fragments`.
     #[track_caller]
     pub fn expect_output(self, fragments: &[&str]) -> Self {
         for fragment in fragments {
@@ -449,7 +441,7 @@ impl MachineOutput {
     }
 }
 
-/// Returns whether `program` is installed. Prints a skip notice if not.
+/// Returns whether `program` is installed. If it is not, prints a notice that the test is skipped.
 pub fn is_installed(program: &str) -> bool {
     let output = Command::new("sh")
         .args(["-c", "command -v \"$0\"", program])

@@ -98,8 +98,8 @@ pub struct ResponseCounts {
     pub received: u64,
 }
 
-/// Reloads the HAProxy of node 1 `reloads` times under `rate` requests per second, each on a new connection, and counts
-/// the responses.
+/// Reloads node 1's HAProxy `reloads` times while clients send `rate` requests per second, each on a new connection.
+/// Returns the number of responses according to StatsD and according to the clients.
 ///
 /// The node's agent must push its metrics to 127.0.0.1 every second, in the plain StatsD format.
 ///
@@ -108,17 +108,16 @@ pub struct ResponseCounts {
 pub fn count_across_reloads(fleet: &Fleet, reloads: u32, rate: u32) -> ResponseCounts {
     let node = fleet.node(1);
     let statsd = Statsd::start(node.namespace(), fleet.scratch());
-    let name = format!("hafleet.{}.frontend.web.responses_2xx", node.id());
-    let wait_stable = |description: &str| {
-        // The latest total, and when it last changed.
-        let mut last = (f64::NAN, Instant::now());
+    let counter_name = format!("hafleet.{}.frontend.web.responses_2xx", node.id());
+    let wait_for_stable_total = |description: &str| {
+        let (mut last_total, mut changed_at) = (f64::NAN, Instant::now());
         wait_for(description, FLEET_TIMEOUT, || {
-            let total = statsd.counter_total(&name);
-            if total.to_bits() != last.0.to_bits() {
-                last = (total, Instant::now());
+            let total = statsd.counter_total(&counter_name);
+            if total.to_bits() != last_total.to_bits() {
+                (last_total, changed_at) = (total, Instant::now());
             }
             // Allow for several pushes by the agent and flushes by the server.
-            let is_stable = total > 0.0 && last.1.elapsed() > Duration::from_secs(4);
+            let is_stable = total > 0.0 && changed_at.elapsed() > Duration::from_secs(4);
             is_stable.then_some(total).ok_or(total)
         })
     };
@@ -128,10 +127,12 @@ pub fn count_across_reloads(fleet: &Fleet, reloads: u32, rate: u32) -> ResponseC
     // Metrics that were pushed before the server started listening are lost.
     wait_for("StatsD receives the counter", FLEET_TIMEOUT, || {
         fleet.http_get(1).map_err(|error| error.to_string())?;
-        let total = statsd.counter_total(&name);
-        (total > 0.0).then_some(()).ok_or("nothing yet".to_owned())
+        let total = statsd.counter_total(&counter_name);
+        (total > 0.0)
+            .then_some(())
+            .ok_or("the counter is still zero".to_owned())
     });
-    let before = wait_stable("the counter is stable before the reloads");
+    let total_before = wait_for_stable_total("the counter is stable before the reloads");
     let plan = LoadPlan {
         targets: vec![node.traffic_address()],
         rate,
@@ -142,7 +143,7 @@ pub fn count_across_reloads(fleet: &Fleet, reloads: u32, rate: u32) -> ResponseC
         fleet.wait_applied(&[1], &revision);
     }
     let stats = load.stop();
-    let reported = wait_stable("the counter is stable after the reloads") - before;
+    let reported = wait_for_stable_total("the counter is stable after the reloads") - total_before;
     #[expect(
         clippy::cast_possible_truncation,
         clippy::cast_sign_loss,

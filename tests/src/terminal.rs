@@ -12,11 +12,12 @@ use crate::fleet::FLEET_TIMEOUT;
 use crate::host::hafleet_binary;
 
 const ROWS: u16 = 20;
+const COLUMNS_WITHOUT_WRAPPING: u16 = 250;
 
 /// Ctrl-D, which signals the end of input.
 pub const CTRL_D: &str = "\u{4}";
 
-/// A command on a pseudo-terminal provided by `script`. The command is killed on drop.
+/// A command on a pseudo-terminal, which the `script(1)` utility provides. The command is killed on drop.
 #[derive(Debug)]
 pub struct Terminal {
     process: Child,
@@ -90,7 +91,7 @@ impl Terminal {
         warning: &str,
         keys: &str,
     ) -> Option<i32> {
-        let mut terminal = Self::start(client, 250, arguments);
+        let mut terminal = Self::start(client, COLUMNS_WITHOUT_WRAPPING, arguments);
         terminal.wait_for_text("[y/N]");
         terminal.wait_for_text(warning);
         terminal.press(keys);
@@ -118,6 +119,7 @@ impl Terminal {
         // `script` adds a header and a footer line.
         let lines = output.lines().filter(|line| !line.starts_with("Script "));
         let plain = lines.map(|line| {
+            // A colour code starts with `ESC [` and ends with `m`.
             let mut parts = line.split("\u{1b}[");
             let first = parts.next().unwrap_or_default().to_owned();
             parts.fold(first, |text, part| {
@@ -136,7 +138,6 @@ impl Terminal {
         terminal.screen().contents()
     }
 
-    /// Waits until `text` is on the screen.
     #[track_caller]
     pub fn wait_for_text(&self, text: &str) {
         wait_for("the text appears on the screen", FLEET_TIMEOUT, || {
@@ -148,7 +149,6 @@ impl Terminal {
         });
     }
 
-    /// Waits for the command to exit.
     #[track_caller]
     pub fn wait_exit(&mut self) -> ExitStatus {
         let process = &mut self.process;

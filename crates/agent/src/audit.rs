@@ -30,16 +30,14 @@ use crate::config::AuditConfig;
 const MAX_RECORDS: usize = 1_000;
 /// The number of records of unauthenticated callers. They have a separate buffer, so they cannot evict other records.
 const MAX_UNAUTHENTICATED_RECORDS: usize = 200;
-/// The rate limits for recording unauthenticated callers: per address, and in total.
-const UNAUTHENTICATED_PER_MINUTE: [NonZeroU32; 2] = [
-    const { NonZeroU32::new(10).unwrap() },
-    const { NonZeroU32::new(30).unwrap() },
-];
+/// The rate limits for recording the requests of unauthenticated callers.
+const PER_ADDRESS_PER_MINUTE: NonZeroU32 = const { NonZeroU32::new(10).unwrap() };
+const TOTAL_PER_MINUTE: NonZeroU32 = const { NonZeroU32::new(30).unwrap() };
 /// The tracing target of audit records, for use in log filters.
 const TARGET: &str = "hafleet::audit";
 const FILE_MODE: u32 = 0o640;
 
-/// The most recent records, with sequence numbers that order them across both buffers.
+/// The most recent records. Each is paired with a sequence number, which orders the records across both buffers.
 #[derive(Default)]
 struct RecentRecords {
     count: u64,
@@ -61,7 +59,6 @@ impl RecentRecords {
     }
 }
 
-/// The rate limiter for records of unauthenticated callers.
 struct UnauthenticatedLimiter {
     per_address: KeyedRateLimiter<SourceKey>,
     total: KeyedRateLimiter<()>,
@@ -70,10 +67,9 @@ struct UnauthenticatedLimiter {
 
 impl UnauthenticatedLimiter {
     fn new() -> Self {
-        let [per_address, total] = UNAUTHENTICATED_PER_MINUTE;
         Self {
-            per_address: KeyedRateLimiter::per_minute(per_address),
-            total: KeyedRateLimiter::per_minute(total),
+            per_address: KeyedRateLimiter::per_minute(PER_ADDRESS_PER_MINUTE),
+            total: KeyedRateLimiter::per_minute(TOTAL_PER_MINUTE),
             suppressed: Mutex::default(),
         }
     }
@@ -91,7 +87,6 @@ impl UnauthenticatedLimiter {
     }
 }
 
-/// A shared handle to this node's audit log.
 #[derive(Clone)]
 pub(crate) struct AuditLog {
     node: NodeId,
@@ -239,6 +234,7 @@ impl AuditFile {
         self.file.write_all(line.as_bytes())
     }
 
+    /// Renames `FILE.1` to `FILE.2` and so on, which overwrites the oldest file, then `FILE` to `FILE.1`.
     fn rotate(&mut self) -> io::Result<()> {
         for number in (1..self.keep).rev() {
             // Some of the rotated files may not exist yet.

@@ -2,6 +2,8 @@
 
 use super::*;
 
+const ONE_MIB: u64 = 1 << 20;
+
 fn record(subject: &str) -> v1::AuditRecord {
     v1::AuditRecord {
         caller: "ada (admin)".into(),
@@ -23,8 +25,8 @@ fn open_log(file: &Path, max_bytes: u64, keep: u32) -> AuditLog {
 
 fn subjects(path: &Path) -> Vec<String> {
     let text = std::fs::read_to_string(path).unwrap();
-    let read = |line| serde_json::from_str::<v1::AuditRecord>(line).unwrap();
-    let records: Vec<_> = text.lines().map(read).collect();
+    let parse_record = |line| serde_json::from_str::<v1::AuditRecord>(line).unwrap();
+    let records: Vec<_> = text.lines().map(parse_record).collect();
     assert!(records.iter().all(|record| record.node_id == "lb1"));
     records.into_iter().map(|record| record.subject).collect()
 }
@@ -45,7 +47,7 @@ fn keeps_bounded_records_newest_first() {
 fn unauthenticated_callers_do_not_evict_other_records() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("audit.jsonl");
-    let log = open_log(&file, 1 << 20, 0);
+    let log = open_log(&file, ONE_MIB, 0);
     (0..MAX_RECORDS).for_each(|number| log.record(record(&number.to_string())));
     let record_unauthenticated = |last_octet: u8| {
         log.record_unauthenticated([127, 0, 0, last_octet].into(), record("stranger"));
@@ -88,22 +90,22 @@ fn moved_file_is_recreated_and_existing_file_is_appended() {
         directory.path().join("audit.jsonl"),
         directory.path().join("moved"),
     );
-    let first = open_log(&file, 1 << 20, 2);
-    first.record(record("a"));
+    let log = open_log(&file, ONE_MIB, 2);
+    log.record(record("a"));
     std::fs::rename(&file, &moved).unwrap();
-    first.record(record("b"));
+    log.record(record("b"));
     assert_eq!(
         (subjects(&moved), subjects(&file)),
         (vec!["a".into()], vec!["b".into()])
     );
-    open_log(&file, 1 << 20, 2).record(record("c"));
+    open_log(&file, ONE_MIB, 2).record(record("c"));
     assert_eq!(subjects(&file), ["b", "c"]);
 }
 
 #[test]
 fn open_fails_if_directory_is_missing() {
     let config = AuditConfig {
-        file: Some("/nowhere/at/all/audit.jsonl".into()),
+        file: Some("/nonexistent/directory/audit.jsonl".into()),
         ..AuditConfig::default()
     };
     assert!(AuditLog::open(NodeId::new("lb1").unwrap(), &config).is_err());

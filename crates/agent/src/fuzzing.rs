@@ -33,10 +33,10 @@ pub fn agent_config(path: &Path) {
         }
         Err(error) => {
             let message = error.to_string();
-            let first = message.lines().next().unwrap_or_default();
+            let first_line = message.lines().next().unwrap_or_default();
             let source = path.display().to_string();
             assert!(
-                first.starts_with(&source) || first.starts_with("environment"),
+                first_line.starts_with(&source) || first_line.starts_with("environment"),
                 "{message}"
             );
         }
@@ -52,7 +52,7 @@ pub fn local_config(path: &Path) {
     let document = config.document().expect("the document is well-formed");
     assert_eq!(document.revision(), Revision::LOCAL);
     let _ = (config.describe(), config.report(None));
-    let json = serde_json::to_vec(&*config).expect("JSON");
+    let json = serde_json::to_vec(&*config).expect("the configuration serializes");
     let reparsed: LocalConfig = serde_json::from_slice(&json).expect("the JSON parses");
     assert_eq!(reparsed, *config);
 }
@@ -79,7 +79,7 @@ pub fn join_tokens(path: &Path) {
     };
     let now = Timestamp::UNIX_EPOCH;
     for token in tokens.list(now) {
-        let checked = tokens.check(&token.id, "a secret", None, now);
+        let checked = tokens.check(&token.id, "wrong secret", None, now);
         assert!(checked.is_err(), "a wrong secret must be rejected");
         if let Ok(true) = tokens.remove(&token.id, now) {
             let reopened = TokenStore::open(path.to_owned()).expect("the saved file loads");
@@ -90,7 +90,7 @@ pub fn join_tokens(path: &Path) {
 
 /// Checks that a node's report of its Docker containers survives a protobuf round trip.
 pub fn container_report(request: v1::PublishFoundRequest) {
-    // `said` is the wire name of the report. Malformed messages and reported errors are skipped.
+    // The protobuf field `said` holds the report. Malformed messages and errors reported by the node are skipped.
     let Some(Ok(Ok(report))) = request.said.map(|message| decode_report(message, "lb2")) else {
         return;
     };

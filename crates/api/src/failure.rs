@@ -23,7 +23,6 @@ pub enum Failure {
         /// The invalid value and the allowed values.
         problem: String,
     },
-    /// The caller's role does not permit the call.
     #[error(
         "{caller} may not call {method}: the {needed} role is required. Ask an admin for a certificate with that role"
     )]
@@ -50,7 +49,7 @@ pub enum Failure {
         "{0}: create an intermediate CA with `hafleet pki issuer`, which requires the root CA's key"
     )]
     NoIntermediateCa(String),
-    /// The listed live nodes run a version that does not support the request.
+    /// Some live nodes run a version that does not support the request. The string lists those nodes.
     #[error("some agents run an older version that does not support this: upgrade {0} first")]
     Outdated(String),
     /// The caller's certificate is temporary, and the call would extend their access. The string completes the message.
@@ -63,7 +62,6 @@ pub enum Failure {
          the node, or set http.dashboard = true in its agent.toml"
     )]
     NoDashboard(NodeId),
-    /// It is too early to renew the caller's certificate.
     #[error(
         "the fleet renews a certificate only in the last third of its lifetime, which starts at \
          {from}; `hafleet pki renew` with the root CA's key works at any time"
@@ -82,13 +80,13 @@ pub enum Failure {
         /// The parts of the spec that refer to the certificate.
         users: Vec<String>,
     },
-    /// The leader is a witness, and no node with HAProxy is available to validate the spec.
+    /// The leader is a witness (a node without HAProxy), and no other node is available to validate the spec.
     #[error(
         "this node is a witness without HAProxy, and no live node with HAProxy responded to \
          validate the spec: {0}; retry when one is available"
     )]
     NoHaproxy(String),
-    /// The block would lock out clients that must keep access.
+    /// Adding `network` to the blocklist would lock out clients that must keep access.
     #[error("{network} was not blocked: {why}. Use --force to block it anyway")]
     LocksOut {
         network: Network,
@@ -112,7 +110,6 @@ pub enum Failure {
     NoRollout,
     #[error("the canary was started manually and has no waves: promote it or abort it")]
     NoWaves,
-    /// Another spec is being rolled out.
     #[error(
         "a rollout by {author} is in progress (wave {wave} of {waves}). See `hafleet rollout`, and use --wait to queue behind it or --replace to abort it"
     )]
@@ -135,10 +132,8 @@ pub enum Failure {
         "nothing was applied: this spec {0}, which was written while the command waited; merge that change into your file, or use --overwrite"
     )]
     WouldUndo(String),
-    /// The last live node cannot leave the fleet.
     #[error("no other live node would remain: stop the agent on {0} instead of leaving the fleet")]
     LastNode(NodeId),
-    /// The expected revision is no longer current.
     #[error("the current revision is {}, not {expected}; review `hafleet spec diff {expected}` and \
          apply again with --expect {}", revision_or_none(*.current), revision_or_none(*.current))]
     Conflict {
@@ -177,13 +172,12 @@ pub enum Failure {
 }
 
 impl Failure {
-    /// Returns the error for an invalid `field` of a request.
     pub fn invalid(field: &'static str, problem: impl Into<String>) -> Self {
         let problem = problem.into();
         Self::InvalidArgument { field, problem }
     }
 
-    /// Returns whether a concurrent write won, on this node or on the node that handled the call.
+    /// Returns whether a concurrent write came first, on this node or on the node that handled the call.
     pub fn is_conflict(&self) -> bool {
         match self {
             Self::Conflict { .. } => true,
@@ -216,7 +210,6 @@ pub mod reason {
     pub const REVISION_CONFLICT: &str = "REVISION_CONFLICT";
     /// There is no quorum. Metadata: `live`, `known`, `needed` and the human-readable `missing`.
     pub const NO_MAJORITY: &str = "NO_MAJORITY";
-    /// There is no reachable leader.
     pub const NO_LEADER: &str = "NO_LEADER";
     /// The node is live, so it cannot be removed.
     pub const NODE_LIVE: &str = "NODE_LIVE";
@@ -394,9 +387,9 @@ mod tests {
             Diagnostic {
                 line: Some(12),
                 column: Some(3),
-                ..Diagnostic::new("frontends[0].name", "no: use a-z")
+                ..Diagnostic::new("frontends[0].name", "invalid name: use a-z")
             },
-            Diagnostic::new("", "9 lives: none left"),
+            Diagnostic::new("", "2 errors: see above"),
         ];
         let status = Status::from(Failure::InvalidSpec(Diagnostics(sent.clone())));
         assert_eq!(status.code(), Code::InvalidArgument);

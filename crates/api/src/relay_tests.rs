@@ -49,7 +49,8 @@ impl Service<Request<Body>> for MockService {
     }
 }
 
-/// Starts a server that accepts every call, and reports the non-ASCII audit subject `Größe`.
+/// Starts a server that accepts and logs every call, and returns the log and a channel to the server. Each response
+/// carries the audit subject `Größe`, to test that non-ASCII text survives the header.
 async fn start_remote_agent() -> (RequestLog, Channel) {
     let requests = RequestLog::default();
     let log = Arc::clone(&requests);
@@ -130,6 +131,7 @@ struct Fixture {
 }
 
 impl Fixture {
+    /// Creates a relay on lb1. The parameters are the fields of [`ScriptedLocator`].
     fn new(leaders: &[Result<Option<Channel>, &'static str>], lb2: Option<Channel>) -> Self {
         let leaders = Mutex::new(leaders.iter().cloned().collect());
         let local = MockService::default();
@@ -145,6 +147,7 @@ impl Fixture {
         status.map_or(Code::Ok, |status| status.code())
     }
 
+    /// Calls the `Admin` method with the encoded protobuf `message`, and returns the error, if any.
     async fn call_for_error(&mut self, method: &str, message: &[u8]) -> Option<Status> {
         // gRPC framing: a compression flag and a four-byte length.
         let mut framed = vec![0];
@@ -172,7 +175,7 @@ async fn forwards_message_unchanged_and_copies_audit_details() {
     assert_eq!(fixture.call("ApplySpec", &message).await, Code::Ok);
     let (path, sent) = requests.lock().unwrap().pop().unwrap();
     assert_eq!(
-        (path.as_str(), &sent[5..]),
+        (path.as_str(), &sent[FRAME_HEADER_BYTES..]),
         ("/hafleet.v1.Admin/ApplySpec", message.as_slice())
     );
     assert_eq!(fixture.local_calls(), 0);
@@ -191,18 +194,23 @@ async fn forwards_message_unchanged_and_copies_audit_details() {
 #[tokio::test(start_paused = true)]
 async fn waits_for_leader_until_timeout() {
     let mut fixture = Fixture::new(
-        &[Err("nobody leads yet"), Err("nobody leads yet"), Ok(None)],
+        &[
+            Err("no leader is elected yet"),
+            Err("no leader is elected yet"),
+            Ok(None),
+        ],
         None,
     );
     // After this node becomes the leader, its handler still rejects two attempts.
     *fixture.local.rejections.lock().unwrap() = 2;
     assert_eq!(fixture.call("DrainNode", &[]).await, Code::Ok);
     assert_eq!(fixture.local_calls(), 3);
-    let mut leaderless = Fixture::new(&[Err("nobody leads yet")], None);
+    // If no leader is ever elected, the call fails after the timeout.
+    let mut leaderless = Fixture::new(&[Err("no leader is elected yet")], None);
     let start = Instant::now();
     let status = leaderless.call_for_error("DrainNode", &[]).await.unwrap();
     assert_eq!(status.code(), Code::Unavailable);
-    let reason = "nobody leads yet".to_owned();
+    let reason = "no leader is elected yet".to_owned();
     let expected = Failure::NoLeader { reason }.to_string();
     assert_eq!(status.message(), expected);
     assert_eq!(leaderless.local_calls(), 0);

@@ -14,8 +14,9 @@ use crate::settings::StaticKey;
 
 /// Returns a loader for the shared configuration. `timeout` applies to each attempt.
 ///
-/// The behaviour version is the newest one tested. It refreshes credentials minutes before they expire, keeps using the
-/// old ones while the provider is unavailable, and discards credentials that a service reports as expired.
+/// The SDK's `BehaviorVersion` is pinned to the newest tested version. With it, the SDK refreshes credentials minutes
+/// before they expire, keeps the old credentials while the provider is unavailable, and discards credentials that a
+/// service reports as expired.
 pub async fn loader(
     region: String,
     timeout: Duration,

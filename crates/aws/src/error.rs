@@ -14,13 +14,12 @@ pub enum SourceError {
     /// The source is unreachable or timed out.
     #[error("{what} is unreachable: {reason}")]
     Unreachable { what: String, reason: String },
-    /// The source reported an internal error, which any other client would get too.
+    /// The source reported an internal error, so the failure is not specific to this node or its credentials.
     #[error("{what} failed: {reason}")]
     ServerError { what: String, reason: String },
     /// The source rejected the credentials, or they lack a permission.
     #[error("{what} denied access: {reason}")]
     Denied { what: String, reason: String },
-    /// The source's rate limit was exceeded.
     #[error("{what} is throttled: {reason}")]
     Throttled { what: String, reason: String },
     /// The response was incomplete or invalid.
@@ -131,6 +130,7 @@ impl SourceError {
         } else if status >= 500 {
             Self::ServerError { what, reason }
         } else if code.is_empty() {
+            // Every real AWS error has a code. Any code not matched above means an invalid request.
             Self::Malformed { what, reason }
         } else {
             Self::Unconfigured { what, reason }
@@ -142,6 +142,7 @@ impl SourceError {
 mod tests {
     use super::*;
 
+    /// Classifies a response with the AWS error `code` and the HTTP `status`.
     fn classify(code: &str, status: u16) -> SourceError {
         SourceError::from_response("EC2".into(), code, status, String::new())
     }

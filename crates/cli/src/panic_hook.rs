@@ -1,5 +1,4 @@
-//! Prints backtrace offsets on panic. Debug symbols ship in a separate package, so the offsets are resolved later with
-//! `addr2line`.
+//! Prints backtrace offsets on panic, to be resolved later with `addr2line`: debug symbols ship in a separate package.
 
 use std::{fs, panic};
 
@@ -35,6 +34,7 @@ fn return_addresses() -> Vec<usize> {
 /// Converts the `frames` that lie within the executable to offsets from its load address. `maps` is the content of
 /// `/proc/PID/maps`, which lists the executable first.
 fn executable_offsets(frames: &[usize], maps: &str) -> Vec<String> {
+    // Parse each line into its start address, end address and file path.
     let mappings = maps.lines().filter_map(|line| {
         let mut fields = line.split_whitespace();
         let (start, end) = fields.next()?.split_once('-')?;
@@ -44,17 +44,17 @@ fn executable_offsets(frames: &[usize], maps: &str) -> Vec<String> {
         Some((start, end, fields.nth(4)?))
     });
     let mappings: Vec<_> = mappings.collect();
-    let Some((start, _, executable)) = mappings.first() else {
+    let Some((load_address, _, executable)) = mappings.first() else {
         return Vec::new();
     };
     let segments = mappings.iter().filter(|(.., path)| path == executable);
     let end = segments.map(|(_, end, _)| *end).max().unwrap_or_default();
-    let frames = frames
+    let frames_in_executable = frames
         .iter()
-        .filter(|address| (*start..end).contains(address));
+        .filter(|address| (*load_address..end).contains(address));
     // Subtract one to point at the call instruction instead of the return address.
-    frames
-        .map(|address| format!("{:#x}", (address - start).saturating_sub(1)))
+    frames_in_executable
+        .map(|address| format!("{:#x}", (address - load_address).saturating_sub(1)))
         .collect()
 }
 

@@ -1,4 +1,4 @@
-//! Encodes a node's report as small gossip key-value pairs, and decodes it.
+//! Encodes a node's [`Facts`] (its report and cluster metadata) as small gossip key-value pairs, and decodes them.
 //!
 //! This is the only place that parses the gossip state of peers. One invalid value invalidates the whole report, which
 //! is then treated as absent. Unknown keys are ignored for forward compatibility.
@@ -10,13 +10,13 @@ use std::sync::Arc;
 use hafleet_model::report::{
     ApplyState, CertificateState, CertificateWarnings, ChangeReport, CrashLoop, DataPlane,
     DegradedBackends, ElasticIpPlacement, EndpointsState, LocalConfiguration, NodeCondition,
-    NodeReport, VipOwnership,
+    NodeReport, TrafficFailures, VipOwnership,
 };
 use hafleet_model::{Digest, DocumentKind, NodeId, RevisionId, Term};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// The maximum length of a value, in bytes. A larger value could starve the node's other keys.
+/// The maximum length of a value, in bytes. A larger value could crowd the node's other keys out of gossip messages.
 pub(crate) const MAX_VALUE_LEN: usize = 1024;
 /// The highest valid term. A higher term must be forged, and could leave no room for its successors.
 pub(crate) const MAX_TERM: Term = Term(1 << 53);
@@ -24,10 +24,12 @@ pub(crate) const MAX_TERM: Term = Term(1 << 53);
 const MAX_TEXT_LEN: usize = 480;
 /// The maximum length of a node condition's message.
 const MAX_CONDITION_LEN: usize = 240;
+const MAX_SHORT_TEXT_LEN: usize = 40;
+const MAX_KEY_CHARS_IN_ERROR: usize = 64;
 /// The bytes reserved per node condition for its name, quotes and JSON escapes.
 const CONDITION_OVERHEAD: usize = 40;
 
-// Gossip keys are released names. Where a constant's name differs from its key, the name gives the meaning.
+// Gossip keys and report fields keep their released names, such as `paces`. The constant's name gives the meaning.
 const DATA_ADDRESS: &str = "data_address";
 const ADDRESSES: &str = "addresses";
 const WEIGHT: &str = "weight";
@@ -58,14 +60,14 @@ const REVOCATIONS: &str = "revocations";
 const REVOCATION_DIGESTS: &str = "revocation_digests";
 const ADMISSIONS: &str = "admissions";
 const CAPABILITIES: &str = "capabilities";
-const JOIN: &str = "join";
+const JOIN_ADDRESS: &str = "join";
 const PORTS: &str = "ports";
-const MACHINE: &str = "machine";
+const MACHINE_ADDRESSES: &str = "machine";
 const VIPS: &str = "moving";
 const ELASTIC_IPS: &str = "elastic_ips";
-const ISSUERS: &str = "issuers";
-const FILES: &str = "files";
-const CLOCK: &str = "clock";
+const SUPPORTS_ISSUERS: &str = "issuers";
+const SUPPORTS_FILES: &str = "files";
+const CLOCK_OFFSET: &str = "clock";
 const UNSENT_METRICS: &str = "unsent_figures";
 const UNSENT_TRACES: &str = "unsent_traces";
 const CONDITIONS: &str = "troubles";
@@ -98,8 +100,8 @@ pub struct Facts {
     /// The nodes that recently became unreachable from this node, with their generations. Peers treat this only as a
     /// hint to check for themselves.
     pub gone: BTreeMap<NodeId, u64>,
-    /// The new nodes that this node admits, as an established leader with a quorum. They become established when they
-    /// see this.
+    /// The new nodes that this node admits to the fleet, if it is an established leader with a quorum. A new node
+    /// becomes established (a confirmed member) when it sees its ID here.
     pub admitted: BTreeSet<NodeId>,
     /// The node that should take over, if this node is a leader that is shutting down.
     pub successor: Option<NodeId>,
@@ -170,18 +172,18 @@ pub fn blank_report(id: NodeId, generation: u64, address: SocketAddr) -> NodeRep
 
 /// Encodes `facts` as key-value pairs, truncating long strings.
 ///
-/// An absent field gets an empty value so that no key is ever deleted: deletion in chitchat needs a grace period, and
-/// resets the peers that missed it.
+/// An absent field gets an empty value so that no key is ever deleted. In chitchat, the gossip library, a deletion
+/// needs a grace period, and resets the peers that missed it.
 pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
     let report = &facts.report;
     let certificate = report.certificate.as_ref().map(truncate_certificate);
-    let own_configuration = report
+    let local_configuration = report
         .own_configuration
         .as_ref()
         .map(truncate_local_configuration);
-    let served = json_to_fit(&report.served, CertificateWarnings::drop_last);
-    let paces = json_to_fit(&report.paces, |paces| paces.pop().is_some());
-    let required = [
+    let certificate_warnings = json_to_fit(&report.served, CertificateWarnings::drop_last);
+    let backend_performance = json_to_fit(&report.paces, |list| list.pop().is_some());
+    let always_set = [
         (DATA_ADDRESS, report.data_address.to_string()),
         (ADDRESSES, json(&report.addresses)),
         (WEIGHT, report.weight.to_string()),
@@ -189,26 +191,26 @@ pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
         (CERTIFICATE, json(&certificate)),
         (REVOCATIONS, json(&report.revocations)),
         (REVOCATION_DIGESTS, json(&report.revocation_digests)),
-        (CLOCK, json(&report.clock)),
-        (MACHINE, json(&limit_addresses(&report.machine))),
+        (CLOCK_OFFSET, json(&report.clock)),
+        (MACHINE_ADDRESSES, json(&limit_addresses(&report.machine))),
         (VIPS, json_to_fit(&report.moving, shorten_vips)),
         (
             ELASTIC_IPS,
             json_to_fit(&report.elastic_ips, shorten_elastic_ips),
         ),
         (APPLY, json(&truncate_apply(&report.apply))),
-        (LOCAL_CONFIGURATION, json(&own_configuration)),
+        (LOCAL_CONFIGURATION, json(&local_configuration)),
         (ENDPOINTS, json(&truncate_endpoints(&report.endpoints))),
         (DATA_PLANE, json(&truncate_data_plane(&report.data_plane))),
         (BACKENDS, encode_backends(&report.backends)),
-        (CERTIFICATE_WARNINGS, served),
+        (CERTIFICATE_WARNINGS, certificate_warnings),
         (CONDITIONS, encode_conditions(&report.troubles)),
-        (BACKEND_PERFORMANCE, paces),
+        (BACKEND_PERFORMANCE, backend_performance),
         (CAPABILITIES, json(&report.capabilities)),
     ];
     let optional = [
         (ZONE, report.zone.as_deref().map(truncate)),
-        (WITNESS, report.is_witness.then(|| "yes".to_owned())),
+        (WITNESS, encode_flag(report.is_witness)),
         (INSTANCE, report.instance.as_ref().map(ToString::to_string)),
         (SEALING_KEY, report.sealing_key.as_deref().map(truncate)),
         (UNFIT, report.unfit.as_deref().map(truncate)),
@@ -217,29 +219,32 @@ pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
             report.unsent_figures.as_deref().map(truncate),
         ),
         (UNSENT_TRACES, report.unsent_traces.as_deref().map(truncate)),
-        (SETTLING, report.is_settling.then(|| "yes".to_owned())),
-        (NEW, report.is_new.then(|| "yes".to_owned())),
-        (STOPPING, report.is_stopping.then(|| "yes".to_owned())),
-        (ISSUERS, report.knows_issuers.then(|| "yes".to_owned())),
-        (FILES, report.knows_files.then(|| "yes".to_owned())),
+        (SETTLING, encode_flag(report.is_settling)),
+        (NEW, encode_flag(report.is_new)),
+        (STOPPING, encode_flag(report.is_stopping)),
+        (SUPPORTS_ISSUERS, encode_flag(report.knows_issuers)),
+        (SUPPORTS_FILES, encode_flag(report.knows_files)),
         (CLAIM, report.claim.map(|term| term.to_string())),
         (
             ADMISSIONS,
             report.admissions.map(|digest| digest.to_string()),
         ),
-        (JOIN, report.join_address.map(|address| address.to_string())),
-        (LEFT, facts.has_left.then(|| "yes".to_owned())),
+        (
+            JOIN_ADDRESS,
+            report.join_address.map(|address| address.to_string()),
+        ),
+        (LEFT, encode_flag(facts.has_left)),
         (GONE, Some(encode_gone(&facts.gone))),
         (ADMITTED, Some(encode_admitted(&facts.admitted))),
         (SUCCESSOR, facts.successor.as_ref().map(ToString::to_string)),
     ];
     let optional = optional.map(|(key, value)| (key, value.unwrap_or_default()));
-    let values = required.into_iter().chain(optional);
+    let values = always_set.into_iter().chain(optional);
     let mut values: BTreeMap<_, _> = values.map(|(key, value)| (key.to_owned(), value)).collect();
     // The mere presence of the next two keys tells peers that this agent supports the feature.
     if report.knows_origins {
-        let origin = report.origin.map(|origin| origin.to_string());
-        values.insert(FLEET_ID.to_owned(), origin.unwrap_or_default());
+        let fleet_id = report.origin.map(|fleet_id| fleet_id.to_string());
+        values.insert(FLEET_ID.to_owned(), fleet_id.unwrap_or_default());
     }
     if report.knows_rollouts {
         values.insert(CANARY.to_owned(), json(&report.tries));
@@ -250,10 +255,8 @@ pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
     if let Some(ports) = &report.ports {
         values.insert(PORTS.to_owned(), json(ports));
     }
-    if let Some(answers) = &report.answers {
-        let text = json_to_fit(answers, |answers| {
-            (answers.failing.pop().or_else(|| answers.unanswered.pop())).is_some()
-        });
+    if let Some(traffic_failures) = &report.answers {
+        let text = json_to_fit(traffic_failures, shorten_traffic_failures);
         values.insert(TRAFFIC_FAILURES.to_owned(), text);
     }
     if let Some(analysis) = &report.analysis {
@@ -298,8 +301,8 @@ pub(crate) fn from_gossip<'a>(
             SETTLING => report.is_settling = !value.is_empty(),
             NEW => report.is_new = !value.is_empty(),
             STOPPING => report.is_stopping = !value.is_empty(),
-            ISSUERS => report.knows_issuers = !value.is_empty(),
-            FILES => report.knows_files = !value.is_empty(),
+            SUPPORTS_ISSUERS => report.knows_issuers = !value.is_empty(),
+            SUPPORTS_FILES => report.knows_files = !value.is_empty(),
             FLEET_ID => {
                 report.knows_origins = true;
                 report.origin = parse_optional(key, value)?;
@@ -329,18 +332,18 @@ pub(crate) fn from_gossip<'a>(
             REVOCATION_DIGESTS => report.revocation_digests = from_json(key, value)?,
             ADMISSIONS => report.admissions = parse_optional(key, value)?,
             CAPABILITIES => report.capabilities = from_json(key, value)?,
-            JOIN => report.join_address = parse_optional(key, value)?,
+            JOIN_ADDRESS => report.join_address = parse_optional(key, value)?,
             PORTS => {
                 let ports: BTreeSet<u16> = from_json(key, value)?;
                 report.ports = Some(ports.into_iter().take(MAX_PORTS).collect());
             }
             VIPS => report.moving = from_json(key, value)?,
             ELASTIC_IPS => report.elastic_ips = from_json(key, value)?,
-            MACHINE => report.machine = limit_addresses(&from_json(key, value)?),
-            CLOCK => report.clock = from_json(key, value)?,
+            MACHINE_ADDRESSES => report.machine = limit_addresses(&from_json(key, value)?),
+            CLOCK_OFFSET => report.clock = from_json(key, value)?,
             LEFT => has_left = !value.is_empty(),
-            GONE => gone = self::parse_gone(value)?,
-            ADMITTED => admitted = self::parse_admitted(value)?,
+            GONE => gone = parse_gone(value)?,
+            ADMITTED => admitted = parse_admitted(value)?,
             SUCCESSOR => successor = parse_optional(key, value)?,
             _ => {
                 if let Some(kind) = kind_after(HEAD_PREFIX, key) {
@@ -394,7 +397,15 @@ fn json_to_fit<T: Clone + Serialize>(value: &T, shorten: impl Fn(&mut T) -> bool
     }
 }
 
-/// Drops the last alarm, or else the end of the longest text. The first alarm stays, because it may fail the change.
+fn encode_flag(is_set: bool) -> Option<String> {
+    is_set.then(|| "yes".to_owned())
+}
+
+fn shorten_traffic_failures(failures: &mut TrafficFailures) -> bool {
+    failures.failing.pop().is_some() || failures.unanswered.pop().is_some()
+}
+
+/// Drops the last alarm, or else shortens the longest text. The first alarm stays, because it may fail the change.
 fn shorten_analysis(analysis: &mut ChangeReport) -> bool {
     if analysis.alarms.len() > 1 {
         return analysis.alarms.pop().is_some();
@@ -411,11 +422,9 @@ fn shorten_analysis(analysis: &mut ChangeReport) -> bool {
 
 /// Clears the longest failover cause of a VIP. Returns `false` if all causes were already empty.
 fn shorten_vips(vips: &mut BTreeMap<IpAddr, Option<VipOwnership>>) -> bool {
-    let mut assignments = vips.values_mut().flatten();
-    let longest = assignments
-        .by_ref()
-        .max_by_key(|assignment| assignment.cause.len());
-    longest.is_some_and(|assignment| !std::mem::take(&mut assignment.cause).is_empty())
+    let ownerships = vips.values_mut().flatten();
+    let longest = ownerships.max_by_key(|ownership| ownership.cause.len());
+    longest.is_some_and(|ownership| !std::mem::take(&mut ownership.cause).is_empty())
 }
 
 /// Clears the longest cause of an Elastic IP move, or drops an address once all causes are empty.
@@ -437,7 +446,7 @@ fn limit_addresses(addresses: &BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
 }
 
 fn encode_conditions(conditions: &BTreeMap<NodeCondition, String>) -> String {
-    // All conditions share one value.
+    // All conditions are encoded in a single value, so each gets an equal part of the size limit.
     let budget = MAX_VALUE_LEN / conditions.len().max(1);
     let limit = budget
         .saturating_sub(CONDITION_OVERHEAD)
@@ -545,7 +554,7 @@ fn from_json<T: DeserializeOwned>(key: &str, value: &str) -> Result<T, FactsErro
 
 fn invalid_value(key: &str, reason: &str) -> FactsError {
     FactsError::InvalidValue {
-        key: key.chars().take(64).collect(),
+        key: key.chars().take(MAX_KEY_CHARS_IN_ERROR).collect(),
         reason: reason.to_owned(),
     }
 }
@@ -614,7 +623,7 @@ fn truncate_certificate(certificate: &CertificateState) -> CertificateState {
 
 /// Truncates the handover message and three short strings so that together they fit in one value.
 fn truncate_data_plane(data_plane: &DataPlane) -> DataPlane {
-    let shorten = |text: &String| truncate_to(text, 40);
+    let shorten = |text: &String| truncate_to(text, MAX_SHORT_TEXT_LEN);
     DataPlane {
         handover: truncate(&data_plane.handover),
         version: data_plane.version.as_ref().map(shorten),

@@ -1,4 +1,4 @@
-//! Converts chitchat's state into a [`GossipState`] snapshot.
+//! Converts the state of chitchat, the gossip library, into a [`GossipState`] snapshot.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -19,12 +19,17 @@ use crate::roster::{GossipNode, GossipState};
 #[derive(Debug)]
 pub(crate) struct GossipReader {
     heartbeats: HeartbeatMonitor,
-    /// Each node's last parsed version and its facts, or `None` if they were invalid.
-    parsed: HashMap<ChitchatId, (u64, Option<Arc<Facts>>)>,
+    parsed: HashMap<ChitchatId, ParsedFacts>,
     /// The fingerprint of chitchat's state at the last read.
     last_fingerprint: u64,
-    /// The nodes and generations that live peers advertise as gone.
     gone: BTreeSet<(NodeId, u64)>,
+}
+
+#[derive(Debug)]
+struct ParsedFacts {
+    version: u64,
+    /// `None` if the node's state was invalid at this version.
+    facts: Option<Arc<Facts>>,
 }
 
 impl GossipReader {
@@ -48,7 +53,7 @@ impl GossipReader {
         fingerprint(chitchat) != self.last_fingerprint
     }
 
-    /// Returns the nodes and generations that live peers advertised as gone at the last read.
+    /// Returns the ID and generation of each node that a live peer reported as unreachable at the last read.
     pub(crate) fn gone(&self) -> &BTreeSet<(NodeId, u64)> {
         &self.gone
     }
@@ -87,8 +92,8 @@ impl GossipReader {
                 facts,
             });
         }
-        // Prune departed nodes. The states include this node but the cache does not, so an equal length means a stale
-        // entry.
+        // Remove departed nodes from the cache. Chitchat's states include this node but the cache does not, so even an
+        // equal length means that the cache has a stale entry.
         if self.parsed.len() >= chitchat.node_states().len() {
             let states = chitchat.node_states();
             self.parsed.retain(|id, _| states.contains_key(id));
@@ -99,10 +104,10 @@ impl GossipReader {
 
     fn facts(&mut self, id: &ChitchatId, state: &NodeState) -> Option<Arc<Facts>> {
         let version = state.max_version();
-        if let Some((parsed_version, facts)) = self.parsed.get(id)
-            && *parsed_version == version
+        if let Some(cached) = self.parsed.get(id)
+            && cached.version == version
         {
-            return facts.clone();
+            return cached.facts.clone();
         }
         let facts = facts::from_gossip(
             &id.node_id,
@@ -110,12 +115,16 @@ impl GossipReader {
             id.gossip_advertise_addr,
             state.key_values(),
         );
-        // Parsing normally fails for a node of which only the heartbeat has arrived so far.
+        // A failure is normal for a new node whose heartbeat has arrived before its key-value pairs.
         let facts = facts.inspect_err(
             |error| tracing::trace!(node = ?id, %error, "gossip state is not a valid report"),
         );
         let facts = facts.ok().map(Arc::new);
-        self.parsed.insert(id.clone(), (version, facts.clone()));
+        let cached = ParsedFacts {
+            version,
+            facts: facts.clone(),
+        };
+        self.parsed.insert(id.clone(), cached);
         facts
     }
 }

@@ -1,7 +1,7 @@
-//! Persistent connections to peers, one per address.
+//! Persistent outgoing connections to peers, called *links*, one per address.
 //!
 //! Each link carries gossip and shares its channel with all other RPCs to the peer. Links also detect a process exit
-//! immediately: the stream closes, and the reconnection is refused.
+//! immediately: the stream closes, and the reconnection is refused. See `peer_set` for the links of a large fleet.
 
 mod runner;
 
@@ -39,7 +39,7 @@ const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 /// How long the first connection attempt may run before the peer counts as unreachable. The attempt itself times out
 /// later.
 const UNREACHABLE_AFTER: Duration = Duration::from_millis(1500);
-/// The initial delay between *introductions*: gossip sent to a connected peer that chitchat does not know yet.
+/// The initial delay between *introductions*: gossip sent to a connected peer that is not in the gossip state yet.
 const INITIAL_INTRODUCTION_BACKOFF: Duration = Duration::from_millis(200);
 const MAX_INTRODUCTION_BACKOFF: Duration = Duration::from_secs(3);
 /// The maximum number of introductions started at one time.
@@ -52,7 +52,7 @@ pub struct LinkStatus {
     pub state: LinkState,
     /// The node that last responded at this address.
     pub peer: Option<NodeId>,
-    /// Available from the first connection until a reconnection fails.
+    /// The channel for RPCs, which is available from the first connection until a reconnection fails.
     pub(crate) channel: Option<Channel>,
 }
 
@@ -90,11 +90,11 @@ struct LinkTable {
     peers: PeerSet,
     /// The addresses of all peers, for lazy connections in a fleet that is too large for a full mesh.
     directory: HashMap<NodeId, SocketAddr>,
-    /// The peers that receive the next gossip frame regardless of sampling.
+    /// The peers marked for a *push*: their next gossip frame bypasses the sampling in `LinkTable::destination`.
     pushes: HashSet<SocketAddr>,
     /// The peers that gossip with this node but have no outgoing link.
     unlinked_peers: HashSet<SocketAddr>,
-    /// The response streams of incoming gossip connections.
+    /// The *reverse streams*: response streams on which this node gossips over connections that its peers opened.
     reverse_streams: HashMap<SocketAddr, ReverseSender>,
 }
 
@@ -105,11 +105,17 @@ struct Link {
     /// The last time at which either end needed the link.
     last_needed_at: Instant,
     created_at: Instant,
-    /// The time of the next introduction and the number of attempts, while chitchat does not know the peer.
-    introduction: Option<(Instant, u32)>,
+    introduction: Option<Introduction>,
     /// Interrupts the reconnection backoff.
     retry_now: Arc<Notify>,
     stop: CancellationToken,
+}
+
+/// The retry state of the introductions to a peer that the gossip library does not know yet.
+#[derive(Debug, Clone, Copy)]
+struct Introduction {
+    due: Instant,
+    attempts: u32,
 }
 
 impl Links {
@@ -141,7 +147,6 @@ impl Links {
         self.network.identity().node_id() == Some(node)
     }
 
-    /// Sets the inbox for the gossip that peers send on outgoing connections.
     pub(crate) fn set_inbox(&self, inbox: Inbox) {
         // Each agent has one inbox, so a second call can be ignored.
         let _ = self.inbox.set(inbox);
@@ -160,7 +165,6 @@ impl Links {
         (sender, ReceiverStream::new(stream))
     }
 
-    /// Unregisters a reverse stream after its connection has closed.
     pub(crate) fn close_reverse_stream(&self, address: SocketAddr, sender: &ReverseSender) {
         let mut table = self.table.lock();
         // A newer connection may have replaced it.
@@ -221,14 +225,14 @@ impl Links {
         }
     }
 
-    /// Closes the links to all other addresses, except those that are connecting or connected. Outside a full mesh,
-    /// these are closed too after [`IDLE_TIMEOUT`].
+    /// Closes the links to addresses that are not in `addresses`. A link that is connecting or connected is kept
+    /// anyway: in a full mesh indefinitely, and otherwise until it has been unneeded for [`IDLE_TIMEOUT`].
     pub(crate) fn retain(&self, addresses: &HashSet<SocketAddr>) {
         let mut table = self.table.lock();
         let is_full_mesh = table.peers.is_all();
         let now = Instant::now();
         table.links.retain(|address, link| {
-            // A peer that has just opened its stream is not in gossip yet, and needs this link to get there.
+            // A peer that has just connected is not a known member yet, and needs this link to become one.
             let is_in_use = matches!(
                 link.status.state,
                 LinkState::Connecting | LinkState::Connected
@@ -265,13 +269,21 @@ impl Links {
                 link.introduction = None;
                 continue;
             }
-            let (due, attempts) = link.introduction.unwrap_or((now, 0));
+            let first = Introduction {
+                due: now,
+                attempts: 0,
+            };
+            let Introduction { due, attempts } = link.introduction.unwrap_or(first);
             if due <= now && started.len() < MAX_INTRODUCTIONS {
                 let attempts = attempts.saturating_add(1);
                 let delay = Backoff::new(INITIAL_INTRODUCTION_BACKOFF, MAX_INTRODUCTION_BACKOFF)
                     .delay(attempts);
-                let delay = delay.mul_f64(rand::rng().random_range(0.5..1.0));
-                link.introduction = Some((now + delay, attempts));
+                let jitter = rand::rng().random_range(0.5..1.0);
+                let delay = delay.mul_f64(jitter);
+                link.introduction = Some(Introduction {
+                    due: now + delay,
+                    attempts,
+                });
                 started.push(*address);
             }
         }
@@ -342,10 +354,10 @@ impl Links {
         let Some(link) = table.links.get_mut(&address) else {
             return;
         };
-        let before = (link.status.state.clone(), link.status.peer.clone());
+        let (old_state, old_peer) = (link.status.state.clone(), link.status.peer.clone());
         change(&mut link.status);
         // A repeated identical failure does not need to wake the driver.
-        let has_changed = before.0 != link.status.state || before.1 != link.status.peer;
+        let has_changed = old_state != link.status.state || old_peer != link.status.peer;
         drop(table);
         if has_changed {
             self.changed.notify_one();
@@ -368,10 +380,10 @@ impl LinkTable {
         link.is_some_and(|link| link.status.state == LinkState::Connected)
     }
 
-    /// Returns the actual recipient of a frame that chitchat addressed to `to`, or `None` to drop the frame.
+    /// Returns the actual recipient of a frame that the gossip library addressed to `to`, or `None` to drop the frame.
     ///
-    /// An opening message suits any peer, so a neighbour receives it if there is no link to the chosen peer. In a very
-    /// large fleet only a fraction of these messages is sent, because their size grows with the fleet.
+    /// A frame that opens an exchange (`is_opening`) suits any peer, so a neighbour receives it if there is no link to
+    /// `to`. A very large fleet sends only a sample of these frames, because their size grows with the fleet.
     fn destination(&mut self, to: SocketAddr, is_opening: bool) -> Option<SocketAddr> {
         let PeerSet::Partial { neighbours, .. } = &self.peers else {
             return Some(to);
@@ -423,7 +435,6 @@ impl FrameSender for Links {
     }
 }
 
-/// Sends gossip to a peer over its own incoming connection.
 pub(crate) type ReverseSender = mpsc::Sender<Result<proto::Frame, Status>>;
 pub(crate) type ReverseStream = ReceiverStream<Result<proto::Frame, Status>>;
 

@@ -1,5 +1,8 @@
-//! The membership state machine, which derives the members, the term, the leader and this node's gossip state from its
-//! observations.
+//! The membership state machine. Each [`Membership::refresh`] derives the members, the term, the leader and this node's
+//! gossip state from its observations of the peers.
+//!
+//! A node is *new* until it becomes *established* as a member, in one of two ways: a leader *admits* it, or it *founds*
+//! a fleet together with most of its seeds. Until then, seeds that it has never reached count as dead members.
 //!
 //! The invariants depend on the order within a refresh: a new term is durable before any decision uses it, and a claim
 //! is durable before it is published. Methods may block on an fsync.
@@ -94,19 +97,30 @@ pub struct Membership {
     leader_evidence: LeaderEvidence,
     /// How long a condition must persist before this node acts on it, such as switching fleets or admitting a node.
     settle_delay: Duration,
-    /// When this node established itself through its seeds, until that is confirmed (see [`Membership::confirm_founding`]).
+    /// When this node founded a fleet. `None` once [`Membership::confirm_founding`] has confirmed the founding.
     founded_at: Option<Instant>,
     /// When each live peer that is still new was first seen.
     joining_since: BTreeMap<NodeId, Instant>,
     /// The Unix time at which this node started.
     started_at_ms: i64,
-    /// The time and message of the last failure to persist a term.
-    store_error: Option<(Instant, String)>,
+    store_error: Option<TermStoreFailure>,
     /// The reason why this node currently defers leadership to its peers.
     deferral_reason: Option<&'static str>,
-    /// The fleet ID to which this node is about to switch, and the time of that decision.
-    pending_switch: Option<(Option<FleetId>, Instant)>,
+    pending_switch: Option<PendingFleetSwitch>,
     throttle: LogThrottle,
+}
+
+#[derive(Debug)]
+struct TermStoreFailure {
+    failed_at: Instant,
+    message: String,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct PendingFleetSwitch {
+    /// The fleet to switch to. `None` is a fleet without an ID.
+    fleet_id: Option<FleetId>,
+    decided_at: Instant,
 }
 
 impl Membership {
@@ -269,14 +283,15 @@ impl Membership {
         let is_handing_over =
             self.local_report.is_handing_over() && self.leadership.claim().is_some();
         let mut eligible = observations.iter().filter(can_lead);
-        is_handing_over
-            .then(|| eligible.next())?
-            .map(|(id, _)| id.clone())
+        if !is_handing_over {
+            return None;
+        }
+        eligible.next().map(|(id, _)| id.clone())
     }
 
-    /// Returns the new nodes that this node admits, as an established leader with a quorum.
+    /// Returns the new nodes that this node admits, if it is an established leader with a quorum.
     ///
-    /// A node is admitted only after the failure detector's delay, because the leader may just have been partitioned from its quorum.
+    /// A node must first be live for `settle_delay`, so that a partitioned leader notices the loss of its quorum.
     fn admitted_nodes(&mut self, view: &View) -> BTreeSet<NodeId> {
         let now = self.clock.now();
         let joining = view
@@ -322,16 +337,17 @@ impl Membership {
         (is_new && observations.iter().any(can_lead)).then_some(UNFIT_NOT_ADMITTED)
     }
 
-    /// Decides which fleet the local documents belong to. Switches fleets only after the decision has been stable for a
-    /// while, because gossip takes time to propagate.
+    /// Decides which fleet the local documents belong to, and adopts that fleet's ID or switches to its documents. A
+    /// switch waits until the decision has been stable for `settle_delay`, because gossip takes time to propagate.
     fn reconcile_fleet_id(
         &mut self,
         observations: &BTreeMap<NodeId, PeerObservation>,
         unreached_seeds: usize,
     ) {
         let removed = self.removed.nodes();
-        // When two halves have removed each other, only the half that leads can readmit the other. The half that follows has to
-        // count the removed nodes, or it would keep its own documents, and with them the removals, forever.
+        // Two sides of a partition may have removed each other's nodes, and only the side with the leader can readmit
+        // nodes. So if the leader is a removed node, count live removed nodes too, or this side would keep its
+        // documents forever.
         let leader = self
             .reachable_leader
             .as_ref()
@@ -378,10 +394,13 @@ impl Membership {
             FleetIdDecision::Switch(fleet_id) => {
                 let previous = self
                     .pending_switch
-                    .filter(|(previous, _)| *previous == fleet_id);
-                let since = previous.map_or(now, |(_, since)| since);
-                self.pending_switch = Some((fleet_id, since));
-                if now.saturating_duration_since(since) < self.settle_delay {
+                    .filter(|pending| pending.fleet_id == fleet_id);
+                let decided_at = previous.map_or(now, |pending| pending.decided_at);
+                self.pending_switch = Some(PendingFleetSwitch {
+                    fleet_id,
+                    decided_at,
+                });
+                if now.saturating_duration_since(decided_at) < self.settle_delay {
                     return;
                 }
                 tracing::warn!(
@@ -433,18 +452,18 @@ impl Membership {
             terms.push(local_term);
         }
         let majority_term = terms::majority_term(terms);
-        let known = local_term.max(majority_term);
+        let known_term = local_term.max(majority_term);
         if terms::is_far_above(majority_term, local_term) {
             self.raise_term(majority_term);
         }
         for (id, observation) in &mut *observations {
             let reported_term = terms::highest_reported(&observation.report);
-            if terms::strip_implausible(&mut observation.report, known)
+            if terms::strip_implausible(&mut observation.report, known_term)
                 && self
                     .throttle
                     .should_log(self.clock.now(), "far term", id.as_str())
             {
-                tracing::warn!(node = %id, term = %reported_term, %known, "ignoring an implausibly high term reported by a peer");
+                tracing::warn!(node = %id, term = %reported_term, known = %known_term, "ignoring an implausibly high term reported by a peer");
             }
         }
         if has_peers {
@@ -460,8 +479,8 @@ impl Membership {
             && terms::is_far_above(local_term, written_term.unwrap_or_default())
     }
 
-    /// Returns the effect of the seeds on the quorum. They have none once this node has been part of a quorum that
-    /// included them.
+    /// Returns the effect of the seeds on the quorum, and establishes this node if it was admitted or can found a
+    /// fleet. The seeds have no effect once this node has been part of a quorum that included them.
     fn evaluate_seeds(
         &mut self,
         observations: &BTreeMap<NodeId, PeerObservation>,
@@ -474,7 +493,7 @@ impl Membership {
         if inputs.gossip.has_admitted(&self.local_id) {
             return self.establish(seed_status);
         }
-        // A running fleet admits its new nodes itself. Its seeds may be on the minority side of a partition.
+        // If a fleet is running, wait for admission: the live seeds could be on the minority side of a partition.
         let is_running = |peer: &PeerObservation| {
             let report = &peer.report;
             peer.liveness().is_live()
@@ -488,18 +507,19 @@ impl Membership {
         let removed = self.removed.nodes();
         let counted = observations.iter().filter(|(id, _)| !removed.contains(*id));
         let local_count = usize::from(!removed.contains(&self.local_id));
-        let known = local_count + counted.clone().count() + seed_status.unreached_seeds.len();
+        let known_count = local_count + counted.clone().count() + seed_status.unreached_seeds.len();
         let live = counted.filter(|(_, observation)| observation.liveness().is_live());
-        if (local_count + live.count()) * 2 <= known || seed_status.seed_shortfall.is_some() {
+        let is_majority_live = (local_count + live.count()) * 2 > known_count;
+        if !is_majority_live || seed_status.seed_shortfall.is_some() {
             return seed_status;
         }
         self.founded_at = Some(self.clock.now());
         self.establish(seed_status)
     }
 
-    /// Keeps requiring a majority of the seeds until they have outlived the failure detector's delay, or the fleet has stored a change.
+    /// Keeps requiring a majority of live seeds until `settle_delay` after the founding, or until a change is stored.
     ///
-    /// If the network is partitioned while a fleet forms, nodes on both sides may have seen the same seed for a moment.
+    /// If the network is partitioned while a fleet forms, both sides may briefly have counted the same seed as live.
     fn confirm_founding(
         &mut self,
         observations: &BTreeMap<NodeId, PeerObservation>,
@@ -576,7 +596,10 @@ impl Membership {
         if self.throttle.should_log(now, "term", &message) {
             tracing::error!(%error, "failed to persist the term, so this node cannot lead");
         }
-        self.store_error = Some((now, message));
+        self.store_error = Some(TermStoreFailure {
+            failed_at: now,
+            message,
+        });
     }
 
     fn election_observation(
@@ -589,7 +612,7 @@ impl Membership {
         let removed = self.removed.nodes();
         let counted = observations.iter().filter(|(id, _)| !removed.contains(*id));
         let local_count = usize::from(!removed.contains(&self.local_id));
-        let known = local_count + counted.clone().count() + unreached_seeds;
+        let known_count = local_count + counted.clone().count() + unreached_seeds;
         let connected = counted.filter(|(_, observation)| observation.is_connected());
         let connected = local_count + connected.count();
         Observation {
@@ -600,16 +623,19 @@ impl Membership {
             unfit: self.unfit_reason(),
             highest_term: highest,
             have_all_responded: self.have_all_responded(observations, inputs),
-            is_majority_connected: connected * 2 > known,
+            is_majority_connected: connected * 2 > known_count,
         }
     }
 
     fn unfit_reason(&self) -> Option<String> {
-        let store_error = self.store_error.as_ref().filter(|(since, _)| {
-            self.clock.now().saturating_duration_since(*since) < STORE_ERROR_COOLDOWN
+        let store_error = self.store_error.as_ref().filter(|failure| {
+            self.clock
+                .now()
+                .saturating_duration_since(failure.failed_at)
+                < STORE_ERROR_COOLDOWN
         });
         store_error
-            .map(|(_, reason)| reason.clone())
+            .map(|failure| failure.message.clone())
             .or_else(|| self.local_report.resignation_reason())
             .or_else(|| self.deferral_reason.map(str::to_owned))
             .or_else(|| self.local_report.snapshot().report.unfit.clone())

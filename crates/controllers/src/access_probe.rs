@@ -1,7 +1,8 @@
-//! Finds out whether another node can access the resources that the leader cannot.
+//! Finds out whether another node can access the AWS resources, such as DNS zones, that the leader cannot.
 //!
-//! The leader gossips the resources that it cannot access. Each follower probes those, and gossips the results. The leader hands
-//! over only if a follower succeeded, so a resource that is denied to every node causes no leader change.
+//! The leader gossips a *key* (a digest) for each resource that it cannot access. Each follower probes those resources
+//! and gossips the results. Leadership moves only if a follower succeeded, so a resource denied to every node causes no
+//! leader change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,12 +24,12 @@ use crate::virtual_ip::elastic::read::check_access;
 
 /// The shortest interval between two probes of a resource by one node.
 const MIN_INTERVAL: Duration = Duration::from_secs(30);
-/// The average interval between probes by any two nodes of a large fleet. AWS limits the request rate per account.
+/// In a large fleet, the probe interval is this times the number of live nodes, because AWS rate-limits the account.
 const INTERVAL_PER_NODE: Duration = Duration::from_secs(3);
 /// The delay between the first probes of consecutive nodes.
 const STAGGER: Duration = Duration::from_millis(200);
 
-/// The control loop that maintains `NodeReport::access`.
+/// The control loop that probes the resources and publishes the results in `NodeReport::access`.
 pub struct AccessLoop {
     cluster: Cluster,
     view: watch::Receiver<Arc<View>>,
@@ -36,11 +37,15 @@ pub struct AccessLoop {
     required: RequiredResources,
     ec2: Arc<dyn Ec2Api>,
     zones: Arc<dyn ZoneLookup>,
-    /// The keys that the leader listed in the last round, or `None` if this node was the leader.
+    /// The keys of the resources that the leader could not access in the last round. `None` if this node was leader.
     requested: Option<BTreeSet<String>>,
-    /// For each requested key: whether the last probe succeeded (`None` before the first), and when the next probe is
-    /// due.
-    results: BTreeMap<String, (Option<bool>, Instant)>,
+    results: BTreeMap<String, ProbeState>,
+}
+
+struct ProbeState {
+    /// The result of the last probe, or `None` before the first.
+    has_access: Option<bool>,
+    next_probe_at: Instant,
 }
 
 impl AccessLoop {
@@ -76,7 +81,7 @@ impl AccessLoop {
         }
     }
 
-    /// Probes the resources in `keys` that are due.
+    /// Probes those resources in `keys` whose next probe is due, and forgets the results for all other resources.
     async fn probe_requested(&mut self, keys: &BTreeSet<String>, view: &View) {
         let to_u32 = |nodes: usize| u32::try_from(nodes).unwrap_or(u32::MAX);
         let position = view.live().position(|member| member.is_self).unwrap_or(0);
@@ -85,16 +90,26 @@ impl AccessLoop {
         for (resource, probe) in self.required.current() {
             let key = resource.key();
             if keys.contains(&key) {
-                let unprobed = (None, now + STAGGER * to_u32(position));
-                let result = self.results.remove(&key).unwrap_or(unprobed);
-                due.extend((result.1 <= now).then(|| (key.clone(), probe.clone())));
-                results.insert(key, result);
+                let unprobed = ProbeState {
+                    has_access: None,
+                    next_probe_at: now + STAGGER * to_u32(position),
+                };
+                let state = self.results.remove(&key).unwrap_or(unprobed);
+                if state.next_probe_at <= now {
+                    due.push((key.clone(), probe.clone()));
+                }
+                results.insert(key, state);
             }
         }
         let outcomes = join_all(due.iter().map(|(_, probe)| self.probe(probe, view))).await;
-        let next = Instant::now() + MIN_INTERVAL.max(INTERVAL_PER_NODE * to_u32(view.live_count()));
+        let interval = MIN_INTERVAL.max(INTERVAL_PER_NODE * to_u32(view.live_count()));
+        let next_probe_at = Instant::now() + interval;
         for ((key, _), has_access) in due.into_iter().zip(outcomes) {
-            results.insert(key, (Some(has_access), next));
+            let state = ProbeState {
+                has_access: Some(has_access),
+                next_probe_at,
+            };
+            results.insert(key, state);
         }
         self.results = results;
     }
@@ -140,12 +155,13 @@ impl Reconcile for AccessLoop {
             Some(keys) => self.probe_requested(&keys, &view).await,
             None => self.results.clear(),
         }
+        // Publish the resources on which this node's own leader jobs failed, and the results of its probes.
         let denied = faults.keys().filter_map(Job::resource);
         let denied = denied.map(|resource| (resource.key(), false));
         let results = self.results.iter();
-        let probed = results.filter_map(|(key, (result, _))| Some((key.clone(), (*result)?)));
+        let probed = results.filter_map(|(key, state)| Some((key.clone(), state.has_access?)));
         self.publish(&view, denied.chain(probed));
-        match self.results.values().map(|(_, due)| *due).min() {
+        match self.results.values().map(|state| state.next_probe_at).min() {
             Some(until) => Outcome::Deferred {
                 until,
                 reason: "the leader cannot access a resource",

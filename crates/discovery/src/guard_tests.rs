@@ -12,12 +12,11 @@ fn limits() -> GuardLimits {
     }
 }
 
-/// Returns a set with one item per character.
+/// Returns a set with one item per character, so `"abc"` stands for three servers.
 fn set(keys: &str) -> BTreeSet<char> {
     keys.chars().collect()
 }
 
-/// A guard with its current items and a simulated clock.
 struct Fixture {
     guard: RemovalGuard<char>,
     current: BTreeSet<char>,
@@ -36,10 +35,11 @@ impl Fixture {
     /// Applies the response `desired` without advancing the clock. Returns the resulting items and the deferral reason.
     fn respond(&mut self, desired: &str) -> (String, Option<DeferralReason>) {
         let desired = set(desired);
-        let decision = self.guard.check(&self.current, &desired, true, self.now);
+        let is_poll = true;
+        let decision = self.guard.check(&self.current, &desired, is_poll, self.now);
         self.current = desired.union(&decision.kept).copied().collect();
-        let served = self.current.iter().collect();
-        (served, decision.deferred.map(|deferred| deferred.reason))
+        let items = self.current.iter().collect();
+        (items, decision.deferred.map(|deferred| deferred.reason))
     }
 
     /// Advances the clock by one interval and applies the response `desired`.
@@ -81,8 +81,8 @@ fn empty_response_applies_after_three_consecutive_polls() {
 fn large_removal_is_deferred_while_additions_apply() {
     let mut fixture = Fixture::new("abcd");
     for _ in 0..2 {
-        let (served, reason) = fixture.poll("ax");
-        assert_eq!(served, "abcdx");
+        let (items, reason) = fixture.poll("ax");
+        assert_eq!(items, "abcdx");
         assert!(
             matches!(reason, Some(DeferralReason::Shrink { removed: 3, .. })),
             "{reason:?}"
@@ -133,10 +133,12 @@ fn burst_of_responses_counts_as_one_poll() {
 fn removals_within_an_interval_add_up() {
     let mut fixture = Fixture::new("abcdef");
     fixture.poll("abcdef");
-    assert_eq!(fixture.respond("abcd").0, "abcd");
-    assert_eq!(fixture.respond("abc").0, "abc");
-    let (served, reason) = fixture.respond("ab");
-    assert_eq!(served, "abc");
+    let (items, _) = fixture.respond("abcd");
+    assert_eq!(items, "abcd");
+    let (items, _) = fixture.respond("abc");
+    assert_eq!(items, "abc");
+    let (items, reason) = fixture.respond("ab");
+    assert_eq!(items, "abc");
     assert_eq!(
         reason,
         Some(DeferralReason::Shrink {
@@ -144,9 +146,9 @@ fn removals_within_an_interval_add_up() {
             total: 6
         })
     );
+    let (items, _) = fixture.poll("ab");
     assert_eq!(
-        fixture.poll("ab").0,
-        "ab",
+        items, "ab",
         "in the next interval, only one of three items is removed"
     );
 }
@@ -158,8 +160,9 @@ fn approval_applies_a_deferred_removal() {
     fixture.guard.approve();
     assert_eq!(fixture.respond(""), (String::new(), None));
     fixture.poll("abc");
+    let (_, reason) = fixture.poll("");
     assert_eq!(
-        fixture.poll("").1,
+        reason,
         Some(DeferralReason::Empty),
         "an approval applies only once"
     );
@@ -181,7 +184,8 @@ fn approval_is_discarded_if_the_items_reappear() {
 fn removal_of_a_flapping_item_is_deferred() {
     let mut fixture = Fixture::new("abcd");
     for _ in 0..3 {
-        assert_eq!(fixture.poll("abc").1, None);
+        let (_, reason) = fixture.poll("abc");
+        assert_eq!(reason, None);
         fixture.poll("abcd");
     }
     assert_eq!(
@@ -204,7 +208,7 @@ fn removal_of_a_flapping_item_is_deferred() {
 }
 
 proptest! {
-    /// No reported item is ever missing, and a stable response eventually takes effect.
+    /// Every item of a response is kept, and a response that is repeated eventually takes effect.
     #[test]
     fn converges_to_a_stable_response(responses in prop::collection::vec("[a-f]{0,6}", 1..30), last in "[a-f]{0,6}") {
         let mut fixture = Fixture::new("abcdef");

@@ -86,9 +86,9 @@ fn unusable_servers_are_skipped_with_a_reason() {
     ];
     let mapped = endpoints(&Source::Ec2(ec2()), "app", "ec2", &servers);
     assert_eq!(mapped.endpoints.len(), 1);
-    let fragments = ["number", "256", "no private", "out of service"];
-    for (reason, fragment) in skip_reasons(&mapped).into_iter().zip(fragments) {
-        assert!(reason.contains(fragment), "{reason}");
+    let expected_in_reasons = ["number", "256", "no private", "out of service"];
+    for (reason, expected) in skip_reasons(&mapped).into_iter().zip(expected_in_reasons) {
+        assert!(reason.contains(expected), "{reason}");
     }
 }
 
@@ -115,7 +115,7 @@ fn containers_are_selected_by_label_and_network() {
     let matching = DiscoveredServer {
         addresses: vec![network("a", 1), network("b", 2)],
         port: Some(80),
-        ..labelled("mine", 1, &[(BACKEND_LABEL, "app")])
+        ..labelled("matching", 1, &[(BACKEND_LABEL, "app")])
     };
     let other = labelled("other", 1, &[(BACKEND_LABEL, "shop")]);
     let source = |network: Option<&str>| {

@@ -1,5 +1,5 @@
 //! The on-disk files of an HAProxy instance: the current and previous configuration and the applied state. All are
-//! replaced atomically.
+//! replaced atomically. A *service* is an HAProxy that a service manager, such as systemd, starts instead of the agent.
 
 use std::fs::{self, File};
 use std::io;
@@ -19,8 +19,8 @@ pub(crate) const MAX_SOCKET_PATH: usize = 107 - ".4194304.tmp".len();
 /// The digits reserved in a socket path for the generation, which numbers the HAProxy processes started on this node.
 const GENERATION_DIGITS: usize = 8;
 
-/// The name prefixes of temporary files and directories: candidates for validation, and files that are being written
-/// ([`write`]).
+/// The name prefixes of temporary files and directories: `candidate-` for configurations being validated, and `.tmp`
+/// for files that [`write`] has not yet renamed into place.
 const TEMPORARY_PREFIXES: [&str; 2] = ["candidate-", ".tmp"];
 
 /// A failure to access a file or to use a directory.
@@ -88,7 +88,8 @@ pub fn is_in_use(dir: &Path) -> bool {
 impl Files {
     /// Creates and locks the directories, resolving symbolic links in their paths.
     pub(crate) fn open(dir: &Path, runtime_dir: &Path) -> Result<Self, FileError> {
-        Self::acquire(dir, runtime_dir, false)
+        let keep_symlinks = false;
+        Self::acquire(dir, runtime_dir, keep_symlinks)
     }
 
     /// Creates and locks the directories. With `keep_symlinks`, the paths are not canonicalized, because a
@@ -128,7 +129,7 @@ impl Files {
         Ok(files)
     }
 
-    /// Uses `path`, if set, as the configuration file. This is where a service reads its configuration.
+    /// Uses `path`, if set, as the configuration file. It is the file from which a service reads its configuration.
     #[must_use]
     pub(crate) fn with_config(self, path: Option<&Path>) -> Self {
         Self {
@@ -181,12 +182,10 @@ impl Files {
         self.dir.join("haproxy.cfg.previous")
     }
 
-    /// Reads the current configuration, if it exists.
     pub(crate) fn read_config(&self) -> Result<Option<String>, FileError> {
         read(&self.config())
     }
 
-    /// Reads the previous configuration, if it exists.
     pub(crate) fn read_previous(&self) -> Result<Option<String>, FileError> {
         read(&self.previous())
     }
@@ -303,7 +302,7 @@ impl UnsyncedFiles {
 }
 
 impl Drop for UnsyncedFiles {
-    /// Syncs even after a failure, because a retry finds the files up to date and does not write them again.
+    /// Syncs the files even if the apply failed, because a retry would find them up to date and never sync them.
     fn drop(&mut self) {
         let _ = self.sync();
     }
@@ -398,18 +397,18 @@ mod tests {
     fn service_config_keeps_its_permissions() {
         use std::os::unix::fs::PermissionsExt as _;
         let dir = tempfile::tempdir().unwrap();
-        let config = dir.path().join("theirs.cfg");
-        fs::write(&config, "theirs\n").unwrap();
+        let config = dir.path().join("service.cfg");
+        fs::write(&config, "original\n").unwrap();
         fs::set_permissions(&config, fs::Permissions::from_mode(0o644)).unwrap();
-        let files = Files::open(&dir.path().join("own"), dir.path()).unwrap();
+        let files = Files::open(&dir.path().join("agent"), dir.path()).unwrap();
         let files = files.with_config(Some(&config));
         let mode = || fs::metadata(&config).unwrap().permissions().mode() & 0o777;
-        files.replace_config("ours\n").unwrap();
+        files.replace_config("replacement\n").unwrap();
         assert_eq!(mode(), 0o644);
         files.restore_config().unwrap();
         assert_eq!(
             (mode(), &*fs::read_to_string(&config).unwrap()),
-            (0o644, "theirs\n")
+            (0o644, "original\n")
         );
     }
 

@@ -1,7 +1,7 @@
 //! Join tokens, with which a new node requests its first certificate.
 //!
 //! A token is one line of text. It contains the address of the node that created it, the digest of the root CA, and a
-//! secret that this node verifies. Until it expires, it is as sensitive as a private key.
+//! secret that the creating node verifies. Until it expires, a token is as sensitive as a private key.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -15,8 +15,8 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 const PREFIX: &str = "hafleet-join-1.";
-/// The maximum length of an encoded token, in bytes.
 const MAX_LEN: usize = 4096;
+const ID_BYTES: usize = 6;
 const SECRET_LEN: usize = 32;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -72,7 +72,7 @@ impl JoinToken {
             Ok(URL_SAFE_NO_PAD.encode(bytes))
         };
         // Keep the ID alphanumeric.
-        let id = random(6)?.replace(['-', '_'], "x");
+        let id = random(ID_BYTES)?.replace(['-', '_'], "x");
         Ok((id, Confidential::new(random(SECRET_LEN)?)))
     }
 
@@ -142,7 +142,7 @@ mod tests {
             secret,
             fleet: FleetName::new("shop").unwrap(),
             node: Some(NodeId::new("lb9").unwrap()),
-            root_ca_digest: Digest::of(b"authority"),
+            root_ca_digest: Digest::of(b"root CA"),
             join_address: "10.0.0.1:7441".parse().unwrap(),
             expires_at: Timestamp::from_second(1_800_000_000).unwrap(),
         }

@@ -1,8 +1,8 @@
 //! The trust anchors: the root CAs in `ca.pem`, and the fleet-wide intermediate CAs that they signed.
 //!
-//! A fleet-wide intermediate CA is recognised by its subject, which the root CA assigns to nothing else. It is a trust
-//! anchor of its own, so its certificates verify without a chain. Forwarded calls need this, because they carry only
-//! the caller's leaf certificate. It stops being a trust anchor when a root CA revokes it.
+//! A fleet-wide intermediate CA is recognised by its subject, which the root CA assigns to nothing else. It is itself a
+//! trust anchor, so the certificates that it signed verify without a chain. RPCs forwarded to the leader need this,
+//! because they carry only the caller's leaf certificate. The trust ends when a root CA revokes the intermediate CA.
 
 use std::sync::Arc;
 
@@ -29,7 +29,6 @@ struct KnownIntermediate {
 /// when the CAs or the revocations change.
 #[derive(Debug)]
 pub(crate) struct TrustStore {
-    /// The intermediate CAs that are not revoked.
     trusted_intermediates: Vec<CertificateDer<'static>>,
     /// All intermediate CAs, including revoked ones, so that [`Self::revocation_keys`] can link a certificate to its
     /// revoked issuer even if the chain omits that issuer.
@@ -57,10 +56,13 @@ impl TrustStore {
         let local_chain = material.certified.cert.iter().skip(1);
         let mut known: Vec<KnownIntermediate> = Vec::new();
         for candidate in candidates.iter().chain(local_chain) {
-            let is_new = known.iter().all(|ca| ca.certificate != *candidate);
-            known.extend(
-                KnownIntermediate::verify(fleet, candidate, &material.root_cas).filter(|_| is_new),
-            );
+            if known.iter().all(|ca| ca.certificate != *candidate) {
+                known.extend(KnownIntermediate::verify(
+                    fleet,
+                    candidate,
+                    &material.root_cas,
+                ));
+            }
         }
         // Start with only the root CAs, then add the unrevoked intermediate CAs as further trust anchors.
         let mut trust = Self {
@@ -79,9 +81,12 @@ impl TrustStore {
         let roots = Arc::new(roots);
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider());
         // Without a usable intermediate CA, keep the verifier that trusts only the root CAs.
-        if let (true, Ok(verifier)) = (added_count > 0, verifier.build()) {
-            (trust.trusted_intermediates, trust.roots, trust.verifier) =
-                (unrevoked, roots, verifier);
+        if added_count > 0
+            && let Ok(verifier) = verifier.build()
+        {
+            trust.trusted_intermediates = unrevoked;
+            trust.roots = roots;
+            trust.verifier = verifier;
         }
         trust
     }
@@ -98,14 +103,16 @@ impl TrustStore {
         &*self.verifier
     }
 
-    /// Returns the revocation keys of the certificates in `chain`, and of each known intermediate CA that signed one of
-    /// them but is not in the chain.
+    /// Returns the keys under which revocations are looked up for each certificate in `chain`, and for each known
+    /// intermediate CA that signed one of these certificates but is not itself in the chain.
     pub(crate) fn revocation_keys(&self, chain: &[CertificateDer<'_>]) -> Vec<RevocationKey> {
         let omitted = self.known_intermediates.iter().filter(|ca| {
             let issuer = std::slice::from_ref(&ca.certificate);
-            let mut chain = chain.iter();
-            !chain.clone().any(|presented| *presented == ca.certificate)
-                && chain.any(|presented| certificate::is_signed_by_any(presented, issuer))
+            let is_in_chain = chain.contains(&ca.certificate);
+            !is_in_chain
+                && chain
+                    .iter()
+                    .any(|presented| certificate::is_signed_by_any(presented, issuer))
         });
         let omitted = omitted.map(|ca| ca.revocation_key.clone());
         // The handshake has already parsed the whole chain, so parsing it again is not expected to fail.

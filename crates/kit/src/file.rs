@@ -63,7 +63,6 @@ impl StagedFile {
         &self.file
     }
 
-    /// Copies the owner, group and permissions from `other`.
     pub fn copy_owner_and_mode(&self, other: &Metadata) -> io::Result<()> {
         let current = self.file.metadata()?;
         if (current.uid(), current.gid()) != (other.uid(), other.gid()) {
@@ -97,7 +96,7 @@ impl StagedFile {
 
 impl Drop for StagedFile {
     fn drop(&mut self) {
-        // Either the file has its final name by now, or it is being discarded.
+        // Remove the temporary name. After `replace` that name no longer exists, so the error is ignored.
         let _ = block_in_place(|| self.location.remove());
     }
 }
@@ -174,7 +173,6 @@ pub fn open(path: &Path) -> io::Result<File> {
     block_in_place(|| Location::follow(path)?.open(OFlags::RDWR))
 }
 
-/// Opens a file for reading and writing, creating it if necessary.
 pub fn open_or_create(path: &Path, mode: u32) -> io::Result<File> {
     block_in_place(|| open_or_create_with_flags(path, OFlags::RDWR, mode))
 }
@@ -266,7 +264,7 @@ pub fn remove_all(path: &Path) -> io::Result<()> {
 }
 
 /// Returns `path` or its closest ancestor that a non-root user can modify, and could thus use to replace the file.
-/// `path` must be absolute and free of symlinks.
+/// `path` must be absolute and free of symlinks. An unreadable path counts as modifiable.
 pub fn find_writable_by_non_root(path: &Path) -> Option<&Path> {
     let is_protected = |part: &Path| {
         std::fs::metadata(part).is_ok_and(|metadata| is_writable_only_by_root(&metadata))
@@ -274,12 +272,11 @@ pub fn find_writable_by_non_root(path: &Path) -> Option<&Path> {
     path.ancestors().find(|part| !is_protected(part))
 }
 
-/// Returns whether only root can modify a file with this `metadata`.
 pub fn is_writable_only_by_root(metadata: &Metadata) -> bool {
     let (other_write, group_write) = (0o002, 0o020);
-    let is_shared = metadata.mode() & other_write != 0
-        || metadata.mode() & group_write != 0 && metadata.gid() != 0;
-    metadata.uid() == 0 && !is_shared
+    let is_writable_by_others = metadata.mode() & other_write != 0
+        || (metadata.mode() & group_write != 0 && metadata.gid() != 0);
+    metadata.uid() == 0 && !is_writable_by_others
 }
 
 /// Returns the parent directory of `path`, or `.` if it has none.

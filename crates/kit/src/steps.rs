@@ -4,7 +4,6 @@ use std::time::{Duration, Instant, SystemTime};
 
 use tokio::runtime::{Handle, RuntimeFlavor};
 
-/// A timed step of an operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Step {
     pub name: &'static str,
@@ -13,19 +12,28 @@ pub struct Step {
     pub duration: Duration,
 }
 
-/// Measures consecutive steps.
 #[derive(Debug, Default)]
 pub struct Stopwatch {
     finished: Vec<Step>,
-    /// The current step's name, and its start by the wall clock and by the monotonic clock.
-    running: Option<(&'static str, SystemTime, Instant)>,
+    running: Option<RunningStep>,
+}
+
+#[derive(Debug)]
+struct RunningStep {
+    name: &'static str,
+    wall_clock_start: SystemTime,
+    monotonic_start: Instant,
 }
 
 impl Stopwatch {
     /// Finishes the current step and starts the step `name`.
     pub fn start(&mut self, name: &'static str) {
         self.finish_current();
-        self.running = Some((name, SystemTime::now(), Instant::now()));
+        self.running = Some(RunningStep {
+            name,
+            wall_clock_start: SystemTime::now(),
+            monotonic_start: Instant::now(),
+        });
     }
 
     /// Finishes the current step, and records a step `name` that ended just now after `duration`.
@@ -47,12 +55,11 @@ impl Stopwatch {
     }
 
     fn finish_current(&mut self) {
-        if let Some((name, started_at, start)) = self.running.take() {
-            let duration = start.elapsed();
+        if let Some(step) = self.running.take() {
             self.finished.push(Step {
-                name,
-                started_at,
-                duration,
+                name: step.name,
+                started_at: step.wall_clock_start,
+                duration: step.monotonic_start.elapsed(),
             });
         }
     }
@@ -61,8 +68,8 @@ impl Stopwatch {
 /// Runs blocking code, such as disk I/O or rendering a large spec, without stalling other tasks.
 ///
 /// The worker thread's other tasks move to another thread in the meantime. This matters because peers consider an agent
-/// dead if it does not respond within a second or two. Unlike tokio's function, this one does not panic on a
-/// current-thread runtime.
+/// dead if it does not respond within a second or two. Unlike `tokio::task::block_in_place`, this function does not
+/// panic on a current-thread runtime.
 pub fn block_in_place<T>(body: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|handle| handle.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(body),

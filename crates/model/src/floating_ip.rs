@@ -1,7 +1,7 @@
-//! The assignment of floating IPs (VIPs and Elastic IPs) to nodes.
+//! The assignment of floating IPs (VIPs and Elastic IPs) to nodes. The node that has an address is its *holder*.
 //!
-//! [`plan`] spreads the addresses evenly, so that the counts of two nodes differ by at most one. Otherwise a node keeps
-//! its addresses while it is in service, so a fleet's only address never fails back automatically.
+//! [`plan`] spreads the addresses evenly, so that the counts of two nodes differ by at most one. It moves no other
+//! address off a holder that is in service, so a fleet's only address never returns to its old holder automatically.
 
 mod fence;
 
@@ -45,7 +45,7 @@ pub struct FailoverOrder {
 }
 
 impl FailoverOrder {
-    /// The number of distinct priorities.
+    /// The maximum length of `nodes`, which is the number of distinct failover priorities.
     pub const MAX_NODES: usize = 4;
 
     fn unchanged() -> Self {
@@ -80,7 +80,7 @@ impl fmt::Display for MoveReason {
     }
 }
 
-/// Computes the failover order of each address, given its current holder.
+/// Computes the failover order of each address, given the current `holders`.
 ///
 /// Each standby is the node that would be chosen if the nodes before it failed. An address therefore ends up on the
 /// same node whether it fails over to its standby or moves under a new plan.
@@ -95,8 +95,10 @@ pub fn plan<A: Ord + Clone>(
     let initial = cache.excluding(&BTreeSet::new(), holders);
     let addresses: BTreeSet<_> = hosts.values().flat_map(|host| &host.assignable).collect();
     let orders = addresses.into_iter().map(|address| {
-        let (mut nodes, mut failed, mut assignment) =
-            (Vec::new(), BTreeSet::new(), initial.clone());
+        // Simulate the failure of each chosen node in turn, to find the next standby.
+        let mut nodes = Vec::new();
+        let mut failed = BTreeSet::new();
+        let mut assignment = initial.clone();
         while let Some(next) = assignment.get(address).cloned() {
             failed.insert(next.clone());
             nodes.push(next);
@@ -121,12 +123,12 @@ fn move_reason<A: Ord>(
     hosts: &BTreeMap<NodeId, FailoverHost<A>>,
     address: &A,
     holder: Option<&NodeId>,
-    next: &NodeId,
+    new_holder: &NodeId,
 ) -> Option<MoveReason> {
     let Some(holder) = holder else {
         return Some(MoveReason::Unassigned);
     };
-    if holder == next {
+    if holder == new_holder {
         return None;
     }
     let node = holder.clone();
@@ -142,7 +144,7 @@ fn move_reason<A: Ord>(
 
 type Holders<A> = BTreeMap<A, NodeId>;
 
-/// Assignments memoized by the set of failed nodes, because many addresses need the same one.
+/// Assignments memoized by the set of failed nodes, because many addresses simulate the same failures.
 struct AssignmentCache<'h, A> {
     hosts: &'h BTreeMap<NodeId, FailoverHost<A>>,
     by_failed_nodes: BTreeMap<BTreeSet<NodeId>, Holders<A>>,
@@ -168,14 +170,15 @@ fn assign<A: Ord + Clone>(
     holders: &Holders<A>,
 ) -> Holders<A> {
     let remaining = hosts.iter().filter(|(id, _)| !failed.contains(*id));
+    // The nodes that can hold `address` and are in service or, if there are none, the failing nodes that can.
     let best_hosts = |address: &A| {
         let eligible = remaining.clone().filter(|(_, host)| {
             host.eligibility <= Eligibility::Failing
                 && host.assignable.contains(address)
                 && host.capacity > 0
         });
-        let best = eligible.clone().map(|(_, host)| host.eligibility).min();
-        let best = eligible.filter(|(_, host)| Some(host.eligibility) == best);
+        let best_eligibility = eligible.clone().map(|(_, host)| host.eligibility).min();
+        let best = eligible.filter(|(_, host)| Some(host.eligibility) == best_eligibility);
         best.collect::<Vec<_>>()
     };
     let addresses: BTreeSet<_> = remaining
@@ -195,14 +198,13 @@ fn assign<A: Ord + Clone>(
             *counts.entry(id).or_default() += 1;
         }
     }
-    // Assign the remaining addresses.
+    // Give each unassigned address to the node with the fewest addresses that has spare capacity.
     let least_loaded = |address: &A, counts: &BTreeMap<&NodeId, usize>| {
-        let loads = best_hosts(address).into_iter().map(|(id, host)| {
+        let with_spare_capacity = best_hosts(address).into_iter().filter_map(|(id, host)| {
             let count = counts.get(id).copied().unwrap_or_default();
-            (count, id, host.capacity)
+            (count < host.capacity).then_some((count, id))
         });
-        let free = loads.filter(|(count, _, capacity)| count < capacity);
-        free.min().map(|(count, id, _)| (count, id))
+        with_spare_capacity.min()
     };
     for address in &addresses {
         if assignment.contains_key(*address) {
@@ -213,12 +215,12 @@ fn assign<A: Ord + Clone>(
             *counts.entry(id).or_default() += 1;
         }
     }
-    // Rebalance. Each move narrows the gap between two nodes, so the loop terminates.
+    // Move addresses while a holder has at least two more than another node. Each move narrows a gap, so this ends.
     while let Some((address, from, to)) = addresses.iter().find_map(|address| {
         let from = assignment.get(*address)?;
         let (from, from_count) = counts.get_key_value(from)?;
-        let (count, to) = least_loaded(address, &counts)?;
-        (*from_count >= count + 2).then_some((*address, *from, to))
+        let (to_count, to) = least_loaded(address, &counts)?;
+        (*from_count >= to_count + 2).then_some((*address, *from, to))
     }) {
         assignment.insert(address.clone(), to.clone());
         *counts.entry(from).or_default() -= 1;

@@ -1,6 +1,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use Eligibility::{Drained, Failing, InService, Unreachable};
 
 type Hosts = BTreeMap<NodeId, FailoverHost<u8>>;
 
@@ -8,12 +9,12 @@ fn id(number: usize) -> NodeId {
     NodeId::new(format!("lb{number}")).unwrap()
 }
 
-/// Returns one node per entry of `eligibility`. Each can hold all of the addresses.
-fn hosts(eligibility: &[Eligibility], addresses: u8) -> Hosts {
+/// Returns lb1, lb2, …, one node per entry of `eligibility`. Each can hold all of the addresses `0..address_count`.
+fn hosts(eligibility: &[Eligibility], address_count: u8) -> Hosts {
     let hosts = eligibility.iter().enumerate().map(|(index, eligibility)| {
         let host = FailoverHost {
             eligibility: *eligibility,
-            assignable: (0..addresses).collect(),
+            assignable: (0..address_count).collect(),
             capacity: usize::MAX,
         };
         (id(index + 1), host)
@@ -37,12 +38,10 @@ fn describe(plan: &BTreeMap<u8, FailoverOrder>, address: u8) -> (String, String)
     (nodes, cause.unwrap_or_default())
 }
 
-use Eligibility::{Drained, Failing, InService, Unreachable};
-
 #[test]
 fn address_stays_until_holder_is_ineligible() {
     let held_by = |number| BTreeMap::from([(0, id(number))]);
-    for (eligibility, holders, nodes, reason) in [
+    for (eligibility, holders, expected_order, expected_cause) in [
         (
             [InService; 3],
             BTreeMap::new(),
@@ -74,20 +73,22 @@ fn address_stays_until_holder_is_ineligible() {
         ([Drained; 3], held_by(2), "", ""),
     ] {
         let plan = plan(&hosts(&eligibility, 1), &holders);
-        let expected = (nodes.to_owned(), reason.to_owned());
+        let expected = (expected_order.to_owned(), expected_cause.to_owned());
         assert_eq!(describe(&plan, 0), expected, "{eligibility:?} {holders:?}");
     }
 }
 
 #[test]
 fn addresses_are_balanced_across_nodes() {
-    let six = plan(&hosts(&[InService; 3], 6), &BTreeMap::new());
-    let orders: Vec<_> = (0..6).map(|address| describe(&six, address).0).collect();
+    let initial = plan(&hosts(&[InService; 3], 6), &BTreeMap::new());
+    let orders: Vec<_> = (0..6)
+        .map(|address| describe(&initial, address).0)
+        .collect();
     assert_eq!(orders, ["123", "213", "312", "132", "231", "321"]);
     // A recovered node gets addresses again, but an imbalance of one moves nothing.
     let without_third = holders_of(&plan(
         &hosts(&[InService, InService, Unreachable], 6),
-        &holders_of(&six),
+        &holders_of(&initial),
     ));
     let recovered = plan(&hosts(&[InService; 3], 6), &without_third);
     let moved = recovered
@@ -108,10 +109,10 @@ fn addresses_are_balanced_across_nodes() {
 
 #[test]
 fn capacity_and_assignable_addresses_are_respected() {
-    let mut all = hosts(&[InService; 2], 3);
-    all.get_mut(&id(1)).unwrap().capacity = 1;
-    all.get_mut(&id(2)).unwrap().assignable = BTreeSet::from([1]);
-    let plan = plan(&all, &BTreeMap::from([(1, id(1)), (2, id(2))]));
+    let mut nodes = hosts(&[InService; 2], 3);
+    nodes.get_mut(&id(1)).unwrap().capacity = 1;
+    nodes.get_mut(&id(2)).unwrap().assignable = BTreeSet::from([1]);
+    let plan = plan(&nodes, &BTreeMap::from([(1, id(1)), (2, id(2))]));
     assert_eq!(describe(&plan, 0).0, "", "lb1 is at capacity");
     assert_eq!(describe(&plan, 1), ("12".into(), String::new()));
     assert_eq!(describe(&plan, 2).0, "");
@@ -127,28 +128,28 @@ proptest! {
     #[test]
     fn plan_is_stable_and_predicts_failover(
         eligibility in prop::collection::vec(any_eligibility(), 1..6),
-        held in prop::collection::btree_map(0u8..8, 1usize..7, 0..8),
+        initial_holders in prop::collection::btree_map(0u8..8, 1usize..7, 0..8),
         failed_node in 1usize..6,
     ) {
-        let mut all = hosts(&eligibility, 8);
-        let held = held.into_iter().map(|(address, number)| (address, id(number)));
-        let before = plan(&all, &held.collect());
+        let mut nodes = hosts(&eligibility, 8);
+        let initial_holders = initial_holders.into_iter().map(|(address, number)| (address, id(number)));
+        let before = plan(&nodes, &initial_holders.collect());
         let holders = holders_of(&before);
-        let again = plan(&all, &holders);
-        prop_assert_eq!(holders_of(&again), holders.clone());
-        prop_assert!(again.values().all(|order| order.cause.is_none()));
-        let counts = |plan: &BTreeMap<u8, NodeId>| {
+        let replanned = plan(&nodes, &holders);
+        prop_assert_eq!(holders_of(&replanned), holders.clone());
+        prop_assert!(replanned.values().all(|order| order.cause.is_none()));
+        let addresses_per_best_node = |holders: &BTreeMap<u8, NodeId>| {
             let best = eligibility.iter().min();
             let best_nodes = (1..=eligibility.len()).filter(|number| eligibility.get(number - 1) == best);
-            let counts = best_nodes.map(|number| plan.values().filter(|node| **node == id(number)).count());
+            let counts = best_nodes.map(|number| holders.values().filter(|node| **node == id(number)).count());
             counts.collect::<Vec<_>>()
         };
-        let counted = counts(&holders);
-        prop_assert!(counted.iter().max().unwrap() - counted.iter().min().unwrap() <= 1);
+        let counts = addresses_per_best_node(&holders);
+        prop_assert!(counts.iter().max().unwrap() - counts.iter().min().unwrap() <= 1);
         // The first standby gets the address, whether or not the plan is recomputed.
-        if let Some(dead) = all.get_mut(&id(failed_node)) {
+        if let Some(dead) = nodes.get_mut(&id(failed_node)) {
             dead.eligibility = Unreachable;
-            let after_failure = holders_of(&plan(&all, &holders));
+            let after_failure = holders_of(&plan(&nodes, &holders));
             for (address, order) in before {
                 if order.nodes.first() == Some(&id(failed_node)) {
                     prop_assert_eq!(order.nodes.get(1), after_failure.get(&address));

@@ -9,6 +9,8 @@ use schemars::JsonSchema;
 /// The maximum length of a fleet name or node ID, in bytes (that of a DNS label, RFC 1035 section 2.3.4).
 pub const MAX_NAME_LEN: usize = 63;
 
+const MAX_CHARS_IN_ERROR: usize = 80;
+
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{kind} {found:?} is not allowed: use 1 to {MAX_NAME_LEN} characters from {allowed}, starting \
@@ -23,20 +25,20 @@ pub struct NameError {
 fn validate_name(
     kind: &'static str,
     allowed: &'static str,
-    found: &str,
+    text: &str,
     is_allowed: fn(char) -> bool,
 ) -> Result<(), NameError> {
-    let starts_alphanumeric = found
+    let starts_alphanumeric = text
         .chars()
         .next()
         .is_some_and(|c| c.is_ascii_alphanumeric());
-    if starts_alphanumeric && found.len() <= MAX_NAME_LEN && found.chars().all(is_allowed) {
+    if starts_alphanumeric && text.len() <= MAX_NAME_LEN && text.chars().all(is_allowed) {
         return Ok(());
     }
     Err(NameError {
         kind,
         allowed,
-        found: found.chars().take(80).collect(),
+        found: text.chars().take(MAX_CHARS_IN_ERROR).collect(),
     })
 }
 

@@ -5,6 +5,9 @@ use super::*;
 const OLD: &str = "version: 1\nbackends: [{name: app}]\n";
 const NEW: &str = "version: 1\nbackends: [{name: api}, {name: app}]\n";
 
+const DEADLINE_MS: i64 = 10;
+const BEFORE_DEADLINE_MS: i64 = DEADLINE_MS - 1;
+
 fn node(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
 }
@@ -33,7 +36,7 @@ fn canary_until(until_ms: i64) -> Overrides {
     }
 }
 
-/// Returns the spec text that a node should run.
+/// Returns the spec text that a node without a local configuration should run.
 fn desired_text(node_id: &str, spec: &str, overrides: &Overrides, now_ms: i64) -> String {
     match desired_config(false, digest(spec), overrides, now_ms, &node(node_id)) {
         DesiredConfig::Candidate(patch) => patch.apply(spec).unwrap(),
@@ -43,21 +46,37 @@ fn desired_text(node_id: &str, spec: &str, overrides: &Overrides, now_ms: i64) -
 
 #[test]
 fn canary_runs_candidate_until_deadline() {
-    let overrides = canary_until(10);
-    assert_eq!(desired_text("lb3", OLD, &overrides, 9), NEW);
-    assert_eq!(desired_text("lb3", OLD, &overrides, 10), OLD);
-    assert_eq!(desired_text("lb1", OLD, &overrides, 9), OLD);
+    let overrides = canary_until(DEADLINE_MS);
     assert_eq!(
-        desired_config(true, digest(OLD), &overrides, 9, &node("lb3")),
+        desired_text("lb3", OLD, &overrides, BEFORE_DEADLINE_MS),
+        NEW
+    );
+    assert_eq!(desired_text("lb3", OLD, &overrides, DEADLINE_MS), OLD);
+    assert_eq!(
+        desired_text("lb1", OLD, &overrides, BEFORE_DEADLINE_MS),
+        OLD
+    );
+    let has_local_config = true;
+    assert_eq!(
+        desired_config(
+            has_local_config,
+            digest(OLD),
+            &overrides,
+            BEFORE_DEADLINE_MS,
+            &node("lb3")
+        ),
         DesiredConfig::Local
     );
 }
 
 #[test]
 fn rollout_does_not_apply_to_another_spec() {
-    let overrides = canary_until(10);
+    let overrides = canary_until(DEADLINE_MS);
     for other in ["version: 1\n", NEW] {
-        assert_eq!(desired_text("lb3", other, &overrides, 9), other);
+        assert_eq!(
+            desired_text("lb3", other, &overrides, BEFORE_DEADLINE_MS),
+            other
+        );
     }
 }
 
@@ -69,25 +88,40 @@ fn spec_edit_is_applied_to_candidate() {
         rollout: Some(Arc::new(rollout)),
         ..Overrides::default()
     };
-    let before = canary_until(10).rollout.unwrap();
+    let before = canary_until(DEADLINE_MS).rollout.unwrap();
     let after = overrides_with(before.with_edit((OLD, &edited), &candidate));
     // A node may store the overrides and the edited spec in either order.
-    assert_eq!(desired_text("lb3", OLD, &after, 9), NEW);
-    assert_eq!(desired_text("lb3", &edited, &after, 9), candidate);
-    assert_eq!(desired_text("lb1", &edited, &after, 9), edited);
+    assert_eq!(desired_text("lb3", OLD, &after, BEFORE_DEADLINE_MS), NEW);
+    assert_eq!(
+        desired_text("lb3", &edited, &after, BEFORE_DEADLINE_MS),
+        candidate
+    );
+    assert_eq!(
+        desired_text("lb1", &edited, &after, BEFORE_DEADLINE_MS),
+        edited
+    );
     let rollout = after.rollout.unwrap();
     assert!(rollout.has_candidate(digest(NEW)) && rollout.has_candidate(digest(&candidate)));
     assert_eq!(rollout.given, digest(NEW));
 
-    let next = rollout.with_edit((&edited, &edit(&edited)), &edit(&candidate));
-    assert_eq!(next.changes.len(), 2);
+    // After a second edit, only the patches for the last two spec texts are kept.
+    let edited_twice = rollout.with_edit((&edited, &edit(&edited)), &edit(&candidate));
+    assert_eq!(edited_twice.changes.len(), 2);
     assert_eq!(
-        desired_text("lb3", &edited, &overrides_with(next), 9),
+        desired_text(
+            "lb3",
+            &edited,
+            &overrides_with(edited_twice),
+            BEFORE_DEADLINE_MS
+        ),
         candidate
     );
     // The spec already contained the edit, so only the candidate changes.
     let candidate_only = overrides_with(before.with_edit((OLD, OLD), &candidate));
-    assert_eq!(desired_text("lb3", OLD, &candidate_only, 9), candidate);
+    assert_eq!(
+        desired_text("lb3", OLD, &candidate_only, BEFORE_DEADLINE_MS),
+        candidate
+    );
 }
 
 #[test]
@@ -139,7 +173,8 @@ struct Snapshot {
     started_by: Option<usize>,
 }
 
-/// Performs `operation`, and appends each write to `history` in the order in which a leader makes them.
+/// Performs `operation` on the last snapshot, and appends one snapshot per write in the order in which a leader writes.
+/// Starts and edits add a line that contains `index` to the text, so that the test can trace them.
 fn perform(history: &mut Vec<Snapshot>, index: usize, operation: Operation) {
     let mut state = history.last().unwrap().clone();
     let spec_digest = digest(&state.spec);
@@ -151,28 +186,30 @@ fn perform(history: &mut Vec<Snapshot>, index: usize, operation: Operation) {
     let edited = |text: &str| format!("{text}edit {index}\n");
     match (operation, rollout.zip(candidate)) {
         (Operation::Start, _) => {
-            let candidate = format!("{}try {index}\n", state.spec);
+            let candidate = format!("{}candidate {index}\n", state.spec);
             let rollout = Rollout {
                 changes: vec![SpecPatch::between(&state.spec, &candidate)],
                 given: digest(&candidate),
-                ..Rollout::clone(canary_until(10).rollout.as_ref().unwrap())
+                ..Rollout::clone(canary_until(DEADLINE_MS).rollout.as_ref().unwrap())
             };
             state.overrides.rollout = Some(Arc::new(rollout));
             state.started_by = Some(index);
             history.push(state);
         }
         (Operation::Edit, active) => {
-            let next = edited(&state.spec);
+            let next_spec = edited(&state.spec);
             if let Some((rollout, candidate)) = active {
-                let rollout = rollout.with_edit((&state.spec, &next), &edited(&candidate));
+                let rollout = rollout.with_edit((&state.spec, &next_spec), &edited(&candidate));
                 state.overrides.rollout = Some(Arc::new(rollout));
                 history.push(state.clone());
             }
-            state.spec = next;
+            state.spec = next_spec;
             history.push(state);
         }
         (Operation::Abort, Some(_)) => {
-            state.overrides.roll_back("it was aborted".into(), 9);
+            state
+                .overrides
+                .roll_back("the rollout was aborted".into(), BEFORE_DEADLINE_MS);
             state.started_by = None;
             history.push(state);
         }
@@ -182,14 +219,17 @@ fn perform(history: &mut Vec<Snapshot>, index: usize, operation: Operation) {
         }
         (Operation::Abort | Operation::Promote, None) => {}
         (Operation::Revert, _) => {
-            let next = history[0].spec.clone();
-            if next != state.spec && state.overrides.rollout_for(digest(&next)).is_some() {
-                state.overrides.roll_back("the spec was replaced".into(), 9);
+            let next_spec = history[0].spec.clone();
+            if next_spec != state.spec && state.overrides.rollout_for(digest(&next_spec)).is_some()
+            {
+                state
+                    .overrides
+                    .roll_back("the spec was replaced".into(), BEFORE_DEADLINE_MS);
                 state.started_by = None;
                 history.push(state.clone());
             }
-            state.started_by = state.started_by.filter(|_| next == state.spec);
-            state.spec = next;
+            state.started_by = state.started_by.filter(|_| next_spec == state.spec);
+            state.spec = next_spec;
             history.push(state);
         }
     }
@@ -200,8 +240,8 @@ fn perform(history: &mut Vec<Snapshot>, index: usize, operation: Operation) {
 #[test]
 fn desired_config_is_correct_in_any_delivery_order() {
     // Each base-5 number with five digits encodes one sequence of five operations.
-    let histories = 5_usize.pow(5);
-    for code in 0..histories {
+    let sequence_count = 5_usize.pow(5);
+    for code in 0..sequence_count {
         let operations = (0..5).map(|digit| OPERATIONS[code / 5_usize.pow(digit) % 5]);
         let operations: Vec<_> = operations.collect();
         let mut history = vec![Snapshot {
@@ -212,24 +252,28 @@ fn desired_config_is_correct_in_any_delivery_order() {
         for (index, operation) in operations.iter().enumerate() {
             perform(&mut history, index, *operation);
         }
+        // With any pair of revisions, the canary lb3 loses no edit of its spec, and lb1 runs the spec unchanged.
         for spec in history.iter().map(|snapshot| &snapshot.spec) {
-            for other in &history {
-                let text = desired_text("lb3", spec, &other.overrides, 9);
+            for snapshot in &history {
+                let text = desired_text("lb3", spec, &snapshot.overrides, BEFORE_DEADLINE_MS);
                 let contains = |edit: &&str| text.lines().any(|line| line == *edit);
                 let edits = spec.lines().filter(|line| line.starts_with("edit "));
                 let lost: Vec<_> = edits.filter(|edit| !contains(edit)).collect();
                 assert!(lost.is_empty(), "{operations:?}: {text} lacks {lost:?}");
-                assert_eq!(desired_text("lb1", spec, &other.overrides, 9), *spec);
+                assert_eq!(
+                    desired_text("lb1", spec, &snapshot.overrides, BEFORE_DEADLINE_MS),
+                    *spec
+                );
             }
         }
         // A node that misses no write runs the candidate exactly as long as the rollout is active.
         for state in &history {
-            let text = desired_text("lb3", &state.spec, &state.overrides, 9);
-            let running = text.lines().rfind(|line| line.starts_with("try "));
+            let text = desired_text("lb3", &state.spec, &state.overrides, BEFORE_DEADLINE_MS);
+            let running = text.lines().rfind(|line| line.starts_with("candidate "));
             let running = running.filter(|_| text != state.spec);
             let expected = state
                 .started_by
-                .map(|started_by| format!("try {started_by}"));
+                .map(|started_by| format!("candidate {started_by}"));
             assert_eq!(running, expected.as_deref(), "{operations:?}: {text}");
         }
     }
@@ -237,7 +281,7 @@ fn desired_config_is_correct_in_any_delivery_order() {
 
 #[test]
 fn promoted_rollout_has_no_canaries() {
-    let mut rollout = Rollout::clone(canary_until(10).rollout.as_deref().unwrap());
+    let mut rollout = Rollout::clone(canary_until(DEADLINE_MS).rollout.as_deref().unwrap());
     let revision_id = |sequence, text: &str| RevisionId {
         revision: Revision::new(crate::Term(1), sequence),
         digest: digest(text),
@@ -246,7 +290,7 @@ fn promoted_rollout_has_no_canaries() {
     assert!(!rollout.is_promoted_to(revision_id(2, NEW)));
     rollout.plan = Some(RolloutPlan::new(RolloutRules::default()));
     rollout.renew(0);
-    // The deadline is the longest analysis of a wave plus one minute.
+    // The deadline is the longest analysis of a wave (10 minutes by default) plus `DEADLINE_MARGIN`.
     assert_eq!(rollout.provenance.until_ms, Some(660_000));
     assert!(!rollout.needs_renewal(1_000));
     assert!(rollout.needs_renewal(60_000));
@@ -257,8 +301,8 @@ fn promoted_rollout_has_no_canaries() {
     assert!(!rollout.is_promoted_to(revision_id(3, NEW)));
     // Even if the previous spec becomes current again, no node runs the candidate.
     assert_eq!(rollout.patch_for(digest(OLD)), None);
-    let mut overrides = canary_until(10);
+    let mut overrides = canary_until(DEADLINE_MS);
     overrides.rollout = Some(Arc::new(rollout));
-    overrides.roll_back("the rollout was aborted".into(), 9);
+    overrides.roll_back("the rollout was aborted".into(), BEFORE_DEADLINE_MS);
     assert_eq!((overrides.rollout, overrides.tried), (None, None));
 }

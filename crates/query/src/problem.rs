@@ -57,7 +57,6 @@ pub struct Problem {
     /// The affected object other than a node, such as a backend, `BACKEND/SERVER`, a certificate or a DNS name. May be
     /// empty.
     pub subject: String,
-    /// The IDs of the affected nodes.
     pub nodes: Vec<String>,
     /// The time at which the problem started, if known.
     pub since: Option<Timestamp>,
@@ -79,8 +78,8 @@ impl Problem {
         let mut merged: Vec<Self> = Vec::new();
         for problem in problems {
             let is_same = |other: &&mut Self| {
-                let key = |problem: &Self| (problem.level, problem.id.clone());
-                key(other) == key(&problem)
+                other.level == problem.level
+                    && other.id == problem.id
                     && other.subject == problem.subject
                     && other.sentence == problem.sentence
                     && other.cause == problem.cause
@@ -173,7 +172,7 @@ mod tests {
             subject: String::new(),
             nodes: vec![node.into()],
             since: None,
-            sentence: format!("{id} is wrong"),
+            sentence: format!("symptom of {id}"),
             cause: String::new(),
             next: String::new(),
         }
@@ -198,7 +197,7 @@ mod tests {
     fn different_causes_are_not_merged() {
         let first = problem("root", Level::Warning, "lb1");
         let second = Problem {
-            cause: "the spec says so".into(),
+            cause: "a different cause".into(),
             ..problem("root", Level::Warning, "lb2")
         };
         assert_eq!(Problem::merge([first, second]).len(), 2);

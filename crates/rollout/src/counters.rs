@@ -1,8 +1,6 @@
-//! Parses HAProxy's statistics, and turns successive samples into counts per interval.
-//!
 //! HAProxy 2.6 to 3.4 count in the same way. A response is counted when it completes, in the rows of both its frontend
-//! and its backend. No column shows that the frontend generated a response, so that count is the total of all frontends
-//! minus the total of all backends.
+//! and its backend. No column counts the responses that a frontend generated itself, so they are computed as the total
+//! of all frontends minus the total of all backends.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,7 +11,6 @@ use std::time::Duration;
 use hafleet_statistics::{RESPONSE_COLUMNS, Row, RowKind, Statistics};
 use serde::{Deserialize, Serialize};
 
-/// A frontend or a backend.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ProxyId {
     /// Whether the proxy is a frontend. A `listen` section is both.
@@ -25,6 +22,14 @@ impl ProxyId {
     pub(crate) fn new(is_frontend: bool, name: &str) -> Self {
         let name = name.into();
         Self { is_frontend, name }
+    }
+
+    pub(crate) fn frontend(name: &str) -> Self {
+        Self::new(true, name)
+    }
+
+    pub(crate) fn backend(name: &str) -> Self {
+        Self::new(false, name)
     }
 }
 
@@ -234,7 +239,7 @@ impl ProxyRow {
 /// The statistics of one HAProxy process at one moment.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Sample {
-    process: u64,
+    process_id: u64,
     pub(crate) rows: BTreeMap<ProxyId, ProxyRow>,
 }
 
@@ -249,14 +254,14 @@ impl Sample {
         names.split(' ').chain(RESPONSE_COLUMNS)
     }
 
-    pub fn parse(page: &Statistics, process: u64) -> Self {
+    pub fn parse(page: &Statistics, process_id: u64) -> Self {
         let rows = page.rows().filter(|row| Self::KINDS.contains(&row.kind()));
         let rows = rows.map(|row| {
             let proxy = ProxyId::new(row.kind() == RowKind::Frontend, row.proxy());
             (proxy, ProxyRow::parse(row))
         });
         let rows = rows.collect();
-        Self { process, rows }
+        Self { process_id, rows }
     }
 
     /// Returns whether this sample continues the counters of `earlier`.
@@ -265,7 +270,7 @@ impl Sample {
             let before = earlier.rows.get(proxy).filter(|_| proxy.is_frontend);
             before.is_some_and(|before| row.counts.requests < before.counts.requests)
         });
-        self.process == earlier.process && !was_reset
+        self.process_id == earlier.process_id && !was_reset
     }
 }
 
@@ -273,7 +278,8 @@ impl Sample {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Interval {
     pub(crate) seconds: f64,
-    /// Whether a new process started during the interval. The counts cover only that process, so they give no rates.
+    /// Whether a new process started during the interval. The counts cover only that process, so rates cannot be
+    /// derived.
     pub(crate) is_partial: bool,
     pub(crate) proxies: BTreeMap<ProxyId, Counts>,
 }
@@ -293,8 +299,15 @@ impl Interval {
         self.proxies.get(proxy).copied().unwrap_or_default()
     }
 
-    /// Returns the sum over all frontends, or over all backends.
-    pub(crate) fn total(&self, of_frontends: bool) -> Counts {
+    pub(crate) fn frontend_total(&self) -> Counts {
+        self.total(true)
+    }
+
+    pub(crate) fn backend_total(&self) -> Counts {
+        self.total(false)
+    }
+
+    fn total(&self, of_frontends: bool) -> Counts {
         let mut total = Counts::default();
         for (proxy, counts) in &self.proxies {
             if proxy.is_frontend == of_frontends {
@@ -313,10 +326,11 @@ pub(crate) struct Sampler {
 
 impl Sampler {
     pub(crate) fn row(&self, proxy: &ProxyId) -> Option<&ProxyRow> {
-        self.last.as_ref()?.1.rows.get(proxy)
+        let (_, sample) = self.last.as_ref()?;
+        sample.rows.get(proxy)
     }
 
-    /// Returns the interval that ends with `sample`, unless it is the first.
+    /// Stores `sample`, and returns the interval since the previous sample, if there is one.
     pub(crate) fn advance(&mut self, now: Duration, mut sample: Sample) -> Option<Interval> {
         let interval = self.last.take().map(|(previous_time, mut earlier)| {
             let is_partial = !sample.continues(&earlier);
@@ -325,7 +339,7 @@ impl Sampler {
             }
             let rows = sample.rows.iter_mut().map(|(proxy, row)| {
                 let before = earlier.rows.get(proxy).copied().unwrap_or_default();
-                // A handshake in progress looks like a failed one, so only a new maximum counts.
+                // A handshake in progress looks like a failed handshake, so the count can fall again. Keep its maximum.
                 let failed = &mut row.counts.failed_handshakes;
                 *failed = before.counts.failed_handshakes.max(*failed);
                 (proxy, row.since(&before))
@@ -342,22 +356,25 @@ impl Sampler {
     }
 }
 
-/// Subtracts the backends' counts from each frontend, leaving only those that the frontend caused.
+/// Returns each proxy's own counts. HAProxy's frontend rows include the failures of their backends, so each frontend is
+/// capped at the excess of all frontends over all backends.
 fn attribute(rows: &[(&ProxyId, ProxyRow)], length: Duration) -> BTreeMap<ProxyId, Counts> {
-    let excess = |value: fn(&ProxyRow) -> u64| {
+    let frontend_excess = |value: fn(&ProxyRow) -> u64| {
         let total = |is_frontend| {
-            let rows = rows.iter().filter(|row| row.0.is_frontend == is_frontend);
-            rows.fold(0, |sum, row| value(&row.1).saturating_add(sum))
+            let rows = rows
+                .iter()
+                .filter(|(proxy, _)| proxy.is_frontend == is_frontend);
+            rows.fold(0, |sum, (_, row)| value(row).saturating_add(sum))
         };
         total(true).saturating_sub(total(false))
     };
-    let errors = excess(|row| row.counts.errors);
-    let rejections = excess(|row| row.counts.rejections);
-    let in_progress = excess(|row| row.in_progress);
-    let unrouted_http = excess(|row| row.routable * u64::from(row.is_http));
+    let errors = frontend_excess(|row| row.counts.errors);
+    let rejections = frontend_excess(|row| row.counts.rejections);
+    let in_progress = frontend_excess(|row| row.in_progress);
+    let unrouted_http = frontend_excess(|row| row.routable * u64::from(row.is_http));
     // A TCP frontend may route to an HTTP backend.
-    let unrouted_tcp = excess(|row| row.routable * u64::from(!row.is_http));
-    let unrouted_tcp = unrouted_tcp.min(excess(|row| row.routable));
+    let unrouted_tcp = frontend_excess(|row| row.routable * u64::from(!row.is_http));
+    let unrouted_tcp = unrouted_tcp.min(frontend_excess(|row| row.routable));
     let millis = u64::try_from(length.as_millis()).unwrap_or(u64::MAX);
     let attributed = rows.iter().map(|&(proxy, mut row)| {
         let counts = &mut row.counts;

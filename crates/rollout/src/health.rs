@@ -1,4 +1,5 @@
-//! Continuous checks of one proxy, whose results `status` reports.
+//! Continuous checks of one proxy, whose results `hafleet status` reports. A [`Detector`] opens an [`Incident`] when
+//! more requests fail than usual, and [`Reachability`] tracks connection failures and response times.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -8,21 +9,21 @@ use hafleet_model::report::BackendPerformance;
 use serde::{Deserialize, Serialize};
 
 use crate::counters::{Counts, Ratio};
-use crate::metric::{DEFAULT_FACTOR, Metric, Score};
+use crate::metric::{DEFAULT_FACTOR, Metric, PRIOR_ERROR_FRACTION, Score};
 
 const WINDOW: Duration = Duration::from_secs(60);
-/// A proxy with fewer than [`WINDOW_REQUESTS`] requests in a minute is checked over up to this long.
+/// The window grows up to this length if [`WINDOW`] holds fewer than [`WINDOW_REQUESTS`] requests.
 const LONG_WINDOW: Duration = Duration::from_secs(300);
 const WINDOW_REQUESTS: u64 = 50;
 /// The score that opens an incident. It takes five seconds or more, so a restarting server does not reach it.
 const THRESHOLD: f64 = 15.0;
-/// The usual failure ratio is halved at this many requests, so that old traffic weighs less.
+/// Both counts of the usual failure ratio are halved above this many requests, so that old traffic weighs less.
 const USUAL_REQUESTS: u64 = 50_000;
-/// An incident closes once this many failures were expected at its rate, and under a quarter of them occurred.
+/// An incident closes once its failure rate predicts this many failures, and under a quarter of them have occurred.
 const RECOVERY_FAILURES: f64 = 12.0;
 
-/// Failed connection attempts are steady if there are this many, in as many samples, over [`STEADY_TIME`]. Health checks remove a
-/// dead server sooner.
+/// Connection failures are *steady* if this many intervals have some, spread over at least [`STEADY_TIME`]. Health
+/// checks remove a dead server sooner than that.
 const STEADY_FAILURES: usize = 5;
 const STEADY_TIME: Duration = Duration::from_secs(25);
 /// HAProxy averages response times over this many requests.
@@ -46,7 +47,7 @@ pub struct Incident {
     pub(crate) since_ms: i64,
     /// The revision that had just changed the proxy when the incident began.
     pub(crate) change: Option<Revision>,
-    /// The latest requests that included failures.
+    /// The requests in the detector's window, as of the latest failure.
     pub(crate) requests: Ratio,
     /// Whether the failures are 5xx responses from any source, rather than unanswered requests.
     #[serde(default)]
@@ -66,8 +67,15 @@ pub(crate) struct Detector {
     pub(crate) usual: Ratio,
     pub(crate) incident: Option<Incident>,
     score: Score,
-    /// The intervals since the score left zero: start (Unix milliseconds), end (monotonic clock) and requests.
-    window: VecDeque<(i64, Duration, Ratio)>,
+    /// The intervals with requests since the score left zero, oldest first.
+    window: VecDeque<WindowEntry>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct WindowEntry {
+    start_ms: i64,
+    end: Duration,
+    requests: Ratio,
 }
 
 /// How a [`Detector`] treats an interval.
@@ -87,19 +95,22 @@ impl Detector {
             false => Ratio::new(counts.unanswered, counts.completed),
         };
         if ratio.all > 0 {
-            self.window
-                .push_back((interval.start_ms, interval.end, ratio));
+            self.window.push_back(WindowEntry {
+                start_ms: interval.start_ms,
+                end: interval.end,
+                requests: ratio,
+            });
         }
         // Drop old intervals. Outside an incident, they become part of the usual failure ratio.
-        while let Some(&(_, end, oldest)) = self.window.front() {
-            let age = interval.end.saturating_sub(end);
-            let is_needed = self.total().all - oldest.all < WINDOW_REQUESTS;
+        while let Some(&oldest) = self.window.front() {
+            let age = interval.end.saturating_sub(oldest.end);
+            let is_needed = self.total().all - oldest.requests.all < WINDOW_REQUESTS;
             if age <= WINDOW || (age <= LONG_WINDOW && is_needed) {
                 break;
             }
             self.window.pop_front();
             if self.incident.is_none() {
-                self.learn(oldest);
+                self.learn(oldest.requests);
             }
         }
         match self.incident {
@@ -110,17 +121,19 @@ impl Detector {
 
     fn detect(&mut self, ratio: Ratio, seconds: f64, policy: DetectorPolicy) {
         let prior = Metric::Errors.prior();
-        let is_known = self.usual.all >= WINDOW_REQUESTS;
-        let odds = match (policy.is_frontend, policy.counts_responses && !is_known) {
-            (true, _) => self.usual.odds(),
-            (false, true) => prior,
+        let knows_usual_ratio = self.usual.all >= WINDOW_REQUESTS;
+        let odds = if policy.is_frontend {
+            self.usual.odds()
+        } else if policy.counts_responses && !knows_usual_ratio {
+            prior
+        } else {
             // A high failure ratio never becomes normal, however long it lasts.
-            (false, false) => self.usual.odds().min(prior),
+            self.usual.odds().min(prior)
         };
         let evidence = ratio.evidence(DEFAULT_FACTOR * odds + Metric::Errors.slack());
         self.score.add(evidence, seconds);
         // Scanners send requests that match no route, so these count only after a change.
-        if policy.is_frontend && (policy.change.is_none() || !is_known) {
+        if policy.is_frontend && (policy.change.is_none() || !knows_usual_ratio) {
             self.score = Score::default();
         }
         let requests = self.total();
@@ -134,8 +147,8 @@ impl Detector {
             self.window.clear();
             self.learn(requests);
         } else if self.score.0 >= THRESHOLD && requests.fraction() >= min_fraction {
-            self.incident = self.window.front().map(|&(since_ms, ..)| Incident {
-                since_ms,
+            self.incident = self.window.front().map(|oldest| Incident {
+                since_ms: oldest.start_ms,
                 change: policy.change,
                 requests,
                 counts_responses: policy.counts_responses,
@@ -144,17 +157,19 @@ impl Detector {
         self.score.0 = self.score.0.min(THRESHOLD);
     }
 
-    /// Closes `incident` if failures are back to a quarter of its rate or near the usual rate, and otherwise refreshes
-    /// it.
+    /// Closes `incident` if failures are under a quarter of its rate or near the usual rate, or else updates it.
     fn update_incident(&mut self, mut incident: Incident, policy: DetectorPolicy) {
         let rate = incident.requests.fraction();
         let mut latest = Ratio::default();
-        let has_enough = self.window.iter().rev().any(|(.., ratio)| {
-            latest += *ratio;
+        let has_enough_requests = self.window.iter().rev().any(|entry| {
+            latest += entry.requests;
             latest.all as f64 * rate >= RECOVERY_FAILURES
         });
-        let (total, usual) = (self.total(), self.usual.fraction().min(0.15));
-        let has_recovered = (has_enough && latest.fraction() < rate / 4.0)
+        let (total, usual) = (
+            self.total(),
+            self.usual.fraction().min(PRIOR_ERROR_FRACTION),
+        );
+        let has_recovered = (has_enough_requests && latest.fraction() < rate / 4.0)
             || (total.all >= WINDOW_REQUESTS && total.fraction() <= 1.5 * usual);
         // Without requests, a backend's state is unknown. A frontend's missing route, however, is still missing.
         if has_recovered || (self.window.is_empty() && !policy.is_frontend) {
@@ -165,11 +180,11 @@ impl Detector {
         } else if self
             .window
             .back()
-            .is_some_and(|(.., ratio)| ratio.failed > 0)
+            .is_some_and(|newest| newest.requests.failed > 0)
         {
             // After a restart of the agent, the window needs time to fill again.
             if total.failed >= incident.requests.failed.min(WINDOW_REQUESTS)
-                || self.covers_a_minute()
+                || self.is_window_nearly_full()
             {
                 incident.requests = total;
             }
@@ -177,14 +192,14 @@ impl Detector {
         }
     }
 
-    fn covers_a_minute(&self) -> bool {
+    fn is_window_nearly_full(&self) -> bool {
         let ends = self.window.front().zip(self.window.back());
-        ends.is_some_and(|(first, last)| last.1.saturating_sub(first.1) >= WINDOW * 9 / 10)
+        ends.is_some_and(|(first, last)| last.end.saturating_sub(first.end) >= WINDOW * 9 / 10)
     }
 
     fn total(&self) -> Ratio {
         let mut total = Ratio::default();
-        self.window.iter().for_each(|(.., ratio)| total += *ratio);
+        self.window.iter().for_each(|entry| total += entry.requests);
         total
     }
 

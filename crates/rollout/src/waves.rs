@@ -29,8 +29,9 @@ impl EligibleNode {
 }
 
 impl Scope {
-    /// Counts for each node the affected proxies for which it has at least a quarter of the busiest node's traffic. Changed proxies
-    /// outweigh all others. Health probes to a passive node therefore do not make it a canary.
+    /// Scores each node by how much of the change its traffic exercises. A proxy counts only if the node has over a
+    /// quarter of the busiest node's traffic for it, so health probes do not make a passive node a canary. Changed
+    /// proxies weigh most.
     pub fn coverage(&self, baselines: &BTreeMap<NodeId, Baseline>) -> BTreeMap<NodeId, usize> {
         let mut busiest = BTreeMap::new();
         for (proxy, baseline) in baselines.values().flat_map(|baseline| &baseline.proxies) {
@@ -40,14 +41,18 @@ impl Scope {
         let weight = |proxy| match self.changed.contains(proxy) || self.donors.contains(proxy) {
             true => busiest.len() * busiest.len(),
             false if self.covers(proxy) => busiest.len(),
-            // A new proxy has no traffic yet, and will get it where the other proxies do.
+            // Unaffected proxies break ties: a new proxy has no traffic yet, and is likely to get it on the nodes that
+            // are busy.
             false => 1,
         };
         let coverage = baselines.iter().map(|(node, baseline)| {
             let proxies = busiest.iter();
-            let busy =
+            let busy_proxies =
                 proxies.filter(|(proxy, max_rate)| baseline.get(proxy).rate * 4.0 > **max_rate);
-            (node.clone(), busy.map(|(proxy, _)| weight(*proxy)).sum())
+            (
+                node.clone(),
+                busy_proxies.map(|(proxy, _)| weight(*proxy)).sum(),
+            )
         });
         coverage.collect()
     }
@@ -79,9 +84,9 @@ pub fn next_wave(
         if nodes.len() >= eligible.len() {
             let others = eligible
                 .iter()
-                .filter(|candidate| !current.contains(&candidate.node));
-            let baseline_node =
-                others.max_by_key(|candidate| (candidate.rank(), candidate.node.clone()));
+                .filter(|eligible_node| !current.contains(&eligible_node.node));
+            let baseline_node = others
+                .max_by_key(|eligible_node| (eligible_node.rank(), eligible_node.node.clone()));
             nodes.retain(|node| {
                 baseline_node.is_none_or(|baseline_node| baseline_node.node != *node)
             });
@@ -94,7 +99,9 @@ pub fn next_wave(
 }
 
 fn ids(eligible: &[EligibleNode]) -> impl Iterator<Item = NodeId> {
-    eligible.iter().map(|candidate| candidate.node.clone())
+    eligible
+        .iter()
+        .map(|eligible_node| eligible_node.node.clone())
 }
 
 fn extend(wave: &Wave, current: &BTreeSet<NodeId>, eligible: &[EligibleNode]) -> BTreeSet<NodeId> {
@@ -108,17 +115,23 @@ fn extend(wave: &Wave, current: &BTreeSet<NodeId>, eligible: &[EligibleNode]) ->
         }
     };
     while nodes.len() < target_size {
-        let is_selected = |candidate: &&EligibleNode| nodes.contains(&candidate.node);
+        let is_selected = |eligible_node: &&EligibleNode| nodes.contains(&eligible_node.node);
         let versions: BTreeSet<_> = eligible
             .iter()
             .filter(is_selected)
-            .map(|candidate| &candidate.version)
+            .map(|eligible_node| &eligible_node.version)
             .collect();
-        let others = eligible.iter().filter(|candidate| !is_selected(candidate));
+        let others = eligible
+            .iter()
+            .filter(|eligible_node| !is_selected(eligible_node));
         // Every HAProxy version should see the spec early.
-        let next = others.min_by_key(|candidate| {
-            let has_version = versions.contains(&candidate.version);
-            (candidate.rank(), has_version, candidate.node.clone())
+        let next = others.min_by_key(|eligible_node| {
+            let has_version = versions.contains(&eligible_node.version);
+            (
+                eligible_node.rank(),
+                has_version,
+                eligible_node.node.clone(),
+            )
         });
         let Some(next) = next else {
             break;
@@ -149,10 +162,10 @@ mod tests {
     }
 
     /// Returns the canaries of each wave before the last, in a fleet of `nodes`.
-    fn waves(rules: &[Wave], nodes: usize) -> Vec<String> {
+    fn waves(planned: &[Wave], nodes: usize) -> Vec<String> {
         let (eligible, mut canaries, mut from) = (fleet(nodes), BTreeSet::new(), 0);
         let mut waves = Vec::new();
-        while let NextWave::Wave(index, nodes) = next_wave(rules, from, &canaries, &eligible) {
+        while let NextWave::Wave(index, nodes) = next_wave(planned, from, &canaries, &eligible) {
             assert!(nodes.is_superset(&canaries));
             let names: Vec<_> = nodes.iter().map(NodeId::as_str).collect();
             waves.push(names.join(" "));

@@ -1,5 +1,6 @@
 //! Generates the schedule of faults and client requests from a seed. The schedule is a plain list, built before the
-//! simulation starts, so that it can be shrunk. `seed ^ CONSTANT` gives a feature its own random sequence.
+//! simulation starts, so that it can be shrunk. Each feature seeds its own generator with `seed ^ arbitrary_constant`,
+//! so that its random choices do not affect the rest of the plan.
 
 use std::fmt;
 
@@ -172,13 +173,17 @@ impl fmt::Display for Action {
             } => write!(f, "n{node} loses power"),
             Self::PowerLoss {
                 node,
-                interrupted_write: write,
-                keeps_interrupted_write: is_kept,
+                interrupted_write,
+                keeps_interrupted_write,
             } => {
-                let kept = if *is_kept { "kept" } else { "lost" };
+                let kept = if *keeps_interrupted_write {
+                    "kept"
+                } else {
+                    "lost"
+                };
                 write!(
                     f,
-                    "n{node} will lose power during disk write {write}, which is {kept}"
+                    "n{node} will lose power during disk write {interrupted_write}, which is {kept}"
                 )
             }
             Self::Start { node } => write!(f, "n{node} starts"),
@@ -213,9 +218,13 @@ impl fmt::Display for Action {
             Self::Rollout { node, command } => write!(f, "a client of n{node} requests {command}"),
             Self::SetAwsOutage {
                 node,
-                is_unreachable: is_cut,
+                is_unreachable,
             } => {
-                let state = if *is_cut { "cannot reach" } else { "can reach" };
+                let state = if *is_unreachable {
+                    "cannot reach"
+                } else {
+                    "can reach"
+                };
                 write!(f, "n{node} {state} Route 53")
             }
         }
@@ -228,10 +237,9 @@ fn format_node_set(bits: u16) -> String {
     format!("{{{}}}", names.join(" "))
 }
 
-/// The history of the fleet's last node. Every kind except `Founder` starts late.
+/// How the node with the highest index joins the fleet. Only a `Founder` starts together with the other nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LastNode {
-    /// The node starts together with the others.
     Founder,
     /// The node replaces a decommissioned machine, and two of its three seed addresses no longer exist.
     Replacement,
@@ -262,10 +270,14 @@ pub struct Plan {
 
 /// The fault-free period at the end of a simulation, within which the fleet must converge.
 pub const RECOVERY_PERIOD: Millis = 45_000;
-/// One in this many seeds uses the real store.
+
+// A seed has one of these features if `seed % FEATURE_EVERY == FEATURE_REMAINDER`.
 const REAL_STORE_EVERY: u64 = 64;
-/// One in this many seeds has a node that joins late.
+const REAL_STORE_REMAINDER: u64 = 63;
 const LATE_JOIN_EVERY: u64 = 16;
+const LATE_JOIN_REMAINDER: u64 = 13;
+const LEADER_ISOLATION_EVERY: u64 = 8;
+const LEADER_ISOLATION_REMAINDER: u64 = 6;
 
 impl Plan {
     pub fn from_seed(seed: u64) -> Self {
@@ -314,7 +326,7 @@ impl Plan {
         Self {
             seed,
             nodes,
-            has_real_store: seed % REAL_STORE_EVERY == REAL_STORE_EVERY - 1,
+            has_real_store: seed % REAL_STORE_EVERY == REAL_STORE_REMAINDER,
             late_join_at,
             last_node: match last_node {
                 _ if late_join_at.is_some() => LastNode::Founder,
@@ -353,9 +365,9 @@ impl Plan {
     }
 }
 
-/// In one seed of eight, appends a partition of the leader that lasts up to three leases. Returns the end of the last fault.
+/// In one seed of eight, appends a leader partition of up to three DNS leases. Returns the end of the last fault.
 fn isolate_leader(seed: u64, after: Millis, actions: &mut Vec<(Millis, Action)>) -> Millis {
-    if seed % 8 != 6 {
+    if seed % LEADER_ISOLATION_EVERY != LEADER_ISOLATION_REMAINDER {
         return after;
     }
     let mut rng = Rng::new(seed ^ 0x150);
@@ -372,7 +384,7 @@ fn isolate_leader(seed: u64, after: Millis, actions: &mut Vec<(Millis, Action)>)
 
 /// Returns when the last node joins, for the seeds in which it joins late.
 fn late_join_time(seed: u64, faults_end_at: Millis) -> Option<Millis> {
-    let has_late_join = seed % LATE_JOIN_EVERY == LATE_JOIN_EVERY - 3;
+    let has_late_join = seed % LATE_JOIN_EVERY == LATE_JOIN_REMAINDER;
     has_late_join.then(|| Rng::new(seed ^ 0x0e3).between(3_000, faults_end_at))
 }
 
@@ -457,7 +469,7 @@ impl ActionGenerator {
         }
     }
 
-    /// Schedules a random fault from `at` to `until`. The width of each match arm is the fault's weight.
+    /// Schedules a random fault from `at` to `until`. The more numbers a match arm covers, the likelier its fault is.
     fn add_fault(&mut self, rng: &mut Rng, at: Millis, until: Millis) {
         let node = rng.index(self.nodes);
         let mut schedule = |at, action| self.actions.push((at, action));
@@ -475,6 +487,7 @@ impl ActionGenerator {
                 );
                 schedule(until, Action::Heal);
             }
+            // Isolate a single node.
             4 | 5 => {
                 let (from, to) = (1 << node, !(1 << node));
                 let is_bidirectional = rng.chance(60);
@@ -515,14 +528,14 @@ impl ActionGenerator {
                 schedule(until, Action::SetNetworkQuality(NetworkQuality::HEALTHY));
             }
             9..=11 => {
-                let write = if rng.chance(50) { 0 } else { rng.between(1, 6) };
-                let is_kept = rng.chance(50);
+                let interrupted_write = if rng.chance(50) { 0 } else { rng.between(1, 6) };
+                let keeps_interrupted_write = rng.chance(50);
                 schedule(
                     at,
                     Action::PowerLoss {
                         node,
-                        interrupted_write: write,
-                        keeps_interrupted_write: is_kept,
+                        interrupted_write,
+                        keeps_interrupted_write,
                     },
                 );
                 schedule(until, Action::Start { node });

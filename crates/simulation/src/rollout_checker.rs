@@ -1,5 +1,5 @@
-//! Checks the rollout invariants, I15 to I19. In a simulated spec, a rollout adds the line `try ID` and an edit `edit
-//! ID`.
+//! Checks the rollout invariants, I15 to I19. A simulated spec is plain text, to which a rollout adds the line `try ID`
+//! and an edit adds the line `edit ID`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,13 +19,14 @@ const CLEANUP_LIMIT: Millis = 10_000;
 /// How long a node may keep running a canary that has ended, while no fault is in effect (invariant I16).
 const PROPAGATION_LIMIT: Millis = 10_000;
 
-/// The union of what all nodes' overrides have contained about one rollout.
+/// The accumulated state of one rollout, as seen in the overrides of all nodes.
 #[derive(Debug, Default)]
 struct ObservedRollout {
     /// The nodes that may run the candidate.
     nodes: BTreeSet<NodeId>,
-    /// The highest wave, and when it was first seen.
-    wave: (usize, Millis),
+    /// The highest wave seen so far.
+    wave: usize,
+    wave_first_seen_at: Millis,
     /// Whether the rollout advances automatically and no client has requested its promotion.
     is_automatic: bool,
 }
@@ -40,16 +41,23 @@ pub(crate) struct RolloutChecker {
     ended_at: BTreeMap<u64, Millis>,
     faults_end_at: Millis,
     /// The highest revisions of the spec and of the overrides that a leader held when it committed a write.
-    committed: Heads,
+    committed: Option<Heads>,
 }
 
-/// The revisions of the spec and of the overrides, if there is a spec.
-type Heads = Option<(Revision, Option<Revision>)>;
+/// The newest revisions of the spec and of the overrides.
+#[derive(Debug, Clone, Copy)]
+struct Heads {
+    spec: Revision,
+    overrides: Option<Revision>,
+}
 
-fn current_heads(process: &NodeProcess) -> Heads {
+fn current_heads(process: &NodeProcess) -> Option<Heads> {
     let head = |kind| process.documents.newest(kind).map(|head| head.revision());
     let spec = head(DocumentKind::Spec)?;
-    Some((spec, head(DocumentKind::Overrides)))
+    Some(Heads {
+        spec,
+        overrides: head(DocumentKind::Overrides),
+    })
 }
 
 impl RolloutChecker {
@@ -62,7 +70,7 @@ impl RolloutChecker {
 
     pub(crate) fn record_command(
         &mut self,
-        id: u64,
+        write_id: u64,
         command: &RolloutCommand,
         process: &mut NodeProcess,
     ) {
@@ -74,13 +82,14 @@ impl RolloutChecker {
         if let (RolloutCommand::Promote, Some(rollout_id)) = (command, rollout_id) {
             self.rollouts.entry(rollout_id).or_default().is_automatic = false;
         }
-        self.commands.insert(id, (command.clone(), rollout_id));
+        self.commands
+            .insert(write_id, (command.clone(), rollout_id));
     }
 
     /// Records an acknowledged write and checks it if it is a promotion.
     pub(crate) fn check_write(
         &mut self,
-        id: u64,
+        write_id: u64,
         process: &NodeProcess,
         receipt: &WriteReceipt,
         now: Millis,
@@ -97,14 +106,15 @@ impl RolloutChecker {
         let has_changed = before.as_ref().map(|before| before.revision_id().digest)
             != after.as_ref().map(|after| after.revision_id().digest);
         if let (Some(before), Some(after)) = (before, after) {
-            self.check_promotion((before.body(), after.body()), now)?;
+            self.check_promotion(before.body(), after.body(), now)?;
         }
-        // A leader that was stalled acknowledges its write late, when it holds outdated revisions.
-        if let Some((spec, overrides)) = current_heads(process).filter(|_| receipt.committed) {
-            let committed = self.committed.get_or_insert((spec, overrides));
-            *committed = (committed.0.max(spec), committed.1.max(overrides));
+        // Keep the maximum, because a leader that was stalled acknowledges its write late, with outdated revisions.
+        if let Some(heads) = current_heads(process).filter(|_| receipt.committed) {
+            let committed = self.committed.get_or_insert(heads);
+            committed.spec = committed.spec.max(heads.spec);
+            committed.overrides = committed.overrides.max(heads.overrides);
         }
-        let Some((command, rollout_id)) = self.commands.get(&id) else {
+        let Some((command, rollout_id)) = self.commands.get(&write_id) else {
             return Ok(());
         };
         let ends_rollout = match command {
@@ -121,11 +131,12 @@ impl RolloutChecker {
 
     /// Checks that a promoted candidate contains every line of the spec that it replaces, and that its last wave was
     /// observed for long enough (I17).
-    fn check_promotion(&self, (before, after): (&str, &str), now: Millis) -> CheckResult {
+    fn check_promotion(&self, before: &str, after: &str, now: Millis) -> CheckResult {
         let has_line = |text: &str, line: &str| text.lines().any(|other| other == line);
-        let promoted = after.lines().filter(|line| !has_line(before, line));
-        let mut promoted = promoted.filter_map(|line| line.strip_prefix("try ")?.parse().ok());
-        let Some(rollout_id) = promoted.next_back() else {
+        let added_lines = after.lines().filter(|line| !has_line(before, line));
+        let mut promoted_rollouts =
+            added_lines.filter_map(|line| line.strip_prefix("try ")?.parse().ok());
+        let Some(rollout_id) = promoted_rollouts.next_back() else {
             return Ok(());
         };
         if let Some(line) = before.lines().find(|line| !has_line(after, line)) {
@@ -135,13 +146,14 @@ impl RolloutChecker {
             return Err(("I17", message));
         }
         let observed = self.rollouts.get(&rollout_id);
-        let premature = observed
-            .filter(|observed| observed.is_automatic && now < observed.wave.1 + OBSERVATION_PERIOD);
+        let premature = observed.filter(|observed| {
+            observed.is_automatic && now < observed.wave_first_seen_at + OBSERVATION_PERIOD
+        });
         match premature {
             Some(observed) => {
                 let message = format!(
                     "rollout {rollout_id} was promoted before wave {} was observed",
-                    observed.wave.0
+                    observed.wave
                 );
                 Err(("I17", message))
             }
@@ -155,12 +167,14 @@ impl RolloutChecker {
         let observed = self.rollouts.entry(id_of_rollout(rollout));
         let observed = observed.or_insert_with(|| ObservedRollout {
             is_automatic: wave.is_some(),
-            wave: (0, now),
+            wave: 0,
+            wave_first_seen_at: now,
             ..ObservedRollout::default()
         });
         observed.nodes.extend(rollout.nodes.iter().cloned());
-        if let Some(wave) = wave.filter(|wave| *wave > observed.wave.0) {
-            observed.wave = (wave, now);
+        if let Some(wave) = wave.filter(|wave| *wave > observed.wave) {
+            observed.wave = wave;
+            observed.wave_first_seen_at = now;
         }
     }
 
@@ -174,39 +188,41 @@ impl RolloutChecker {
         let Some(candidate) = process.running_candidate(now) else {
             return Ok(());
         };
-        let (id, rollout_id) = (&process.id, candidate.rollout_id);
+        let (node, rollout_id) = (&process.id, candidate.rollout_id);
         let nodes = self
             .rollouts
             .get(&rollout_id)
             .map(|observed| &observed.nodes);
-        if !nodes.is_some_and(|nodes| nodes.contains(id)) {
+        if !nodes.is_some_and(|nodes| nodes.contains(node)) {
             return Err((
                 "I15",
-                format!("{id} runs rollout {rollout_id}, whose canaries are {nodes:?}"),
+                format!("{node} runs rollout {rollout_id}, whose canaries are {nodes:?}"),
             ));
         }
         let heads = current_heads(process).zip(self.committed);
-        let is_up_to_date = heads
-            .is_some_and(|(local, committed)| local.0 >= committed.0 && local.1 >= committed.1);
+        let is_up_to_date = heads.is_some_and(|(local, committed)| {
+            local.spec >= committed.spec && local.overrides >= committed.overrides
+        });
         let is_overdue =
             |ended_at: &Millis| now > self.faults_end_at.max(*ended_at) + PROPAGATION_LIMIT;
         let ended_at = self.ended_at.get(&rollout_id);
+        // A node must stop an ended rollout once it has the committed revisions, or when the time limit passes.
         if ended_at.is_some_and(|ended_at| is_up_to_date || is_overdue(ended_at)) {
             return Err((
                 "I16",
-                format!("{id} runs rollout {rollout_id}, which has ended"),
+                format!("{node} runs rollout {rollout_id}, which has ended"),
             ));
         }
         let deadline = rollout.provenance.until_ms;
         if deadline.is_some_and(|deadline| i64::try_from(now).unwrap_or(i64::MAX) >= deadline) {
             return Err((
                 "I16",
-                format!("{id} runs rollout {rollout_id} after its deadline"),
+                format!("{node} runs rollout {rollout_id} after its deadline"),
             ));
         }
         let Some(text) = candidate.text else {
             let message =
-                format!("{id} runs rollout {rollout_id}, which is based on a different spec");
+                format!("{node} runs rollout {rollout_id}, which is based on a different spec");
             return Err(("I16", message));
         };
         let edits = candidate.spec.body().lines();
@@ -214,7 +230,7 @@ impl RolloutChecker {
         match edits.find(|edit| !text.lines().any(|line| line == *edit)) {
             Some(edit) => Err((
                 "I19",
-                format!("{id} runs rollout {rollout_id} without {edit}"),
+                format!("{node} runs rollout {rollout_id} without {edit}"),
             )),
             None => Ok(()),
         }

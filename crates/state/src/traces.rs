@@ -14,10 +14,11 @@ use hafleet_model::{Digest, Header, NodeId, Revision};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
-/// The maximum number of records kept in memory.
 const MAX_RECORDS: usize = 100;
 /// The capacity of the export queue. Further records are dropped.
 const EXPORT_QUEUE_CAPACITY: usize = 1_000;
+const TRACE_ID_DIGITS: usize = 32;
+const SPAN_ID_DIGITS: usize = 16;
 
 /// This agent's recent trace records. Clones share the records.
 #[derive(Clone)]
@@ -48,17 +49,18 @@ impl TraceId {
         Self(Digest::of(text.as_bytes()))
     }
 
-    /// Returns the ID of the root span, which belongs to the leader: the 16 digest digits that follow the 32 of the
-    /// trace ID.
+    /// Returns the ID of the leader's span, which is the root of the trace. It comes from the 16 hexadecimal digits of
+    /// the digest that follow the trace ID's 32 digits.
     pub fn root_span_id(self) -> [u8; 8] {
-        self.hex_slice(32, 16).to_be_bytes()[8..]
+        self.hex_slice(TRACE_ID_DIGITS, SPAN_ID_DIGITS)
+            .to_be_bytes()[8..]
             .try_into()
             .unwrap_or_default()
     }
 
     /// Returns the ID as OpenTelemetry encodes it.
     pub fn to_bytes(self) -> [u8; 16] {
-        self.hex_slice(0, 32).to_be_bytes()
+        self.hex_slice(0, TRACE_ID_DIGITS).to_be_bytes()
     }
 
     /// Parses `digits` hexadecimal digits of the digest, starting at `offset`.
@@ -71,7 +73,7 @@ impl TraceId {
 
 impl std::fmt::Display for TraceId {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{:032x}", self.hex_slice(0, 32))
+        write!(f, "{:032x}", self.hex_slice(0, TRACE_ID_DIGITS))
     }
 }
 
@@ -176,7 +178,7 @@ mod tests {
             started_at: UNIX_EPOCH + Duration::from_millis(1_500),
             duration: Duration::from_millis(20),
         };
-        for error in [Some("no"), None] {
+        for error in [Some("reload failed"), None] {
             traces.record(
                 &header("1.2"),
                 Work::Apply,

@@ -52,10 +52,9 @@ impl RowKind {
 /// An error from parsing a statistics page. Row numbers start at 1 and exclude the header.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StatisticsError {
-    /// The text does not start with the header. The string is its actual start.
+    /// The text does not start with the header. Contains the first characters of the text.
     #[error("expected HAProxy's statistics header `# pxname,svname,`, but found {0:?}")]
     NoHeader(String),
-    /// A required column is missing.
     #[error("missing column {0}")]
     MissingColumn(&'static str),
     /// A row has fewer columns than the header.
@@ -82,7 +81,6 @@ pub struct Selection {
     pub proxies: Option<BTreeSet<String>>,
 }
 
-/// A set of column names.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Columns {
     Some(BTreeSet<String>),
@@ -132,7 +130,7 @@ fn index_columns(header: &StringRecord) -> BTreeMap<Box<str>, usize> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Statistics {
     header: StringRecord,
-    /// An index by name, because HAProxy has about 200 columns.
+    /// Maps column names to indexes. HAProxy has about 200 columns, so a linear search would be slow.
     columns: BTreeMap<Box<str>, usize>,
     /// The index of each of [`KEY_COLUMNS`].
     key_indexes: [usize; 3],
@@ -158,12 +156,14 @@ impl<'a> Row<'a> {
 
     /// Returns the name of the frontend or backend (`pxname`).
     pub fn proxy(self) -> &'a str {
-        self.field_at(self.page.key_indexes[0]).unwrap_or_default()
+        let [proxy_index, _, _] = self.page.key_indexes;
+        self.field_at(proxy_index).unwrap_or_default()
     }
 
     /// Returns the name of the server or listener, or `FRONTEND` or `BACKEND` (`svname`).
     pub fn service(self) -> &'a str {
-        self.field_at(self.page.key_indexes[1]).unwrap_or_default()
+        let [_, service_index, _] = self.page.key_indexes;
+        self.field_at(service_index).unwrap_or_default()
     }
 
     /// Returns the value in the column `name`, or `None` if it is empty or the column does not exist.
@@ -233,6 +233,7 @@ impl Statistics {
             find_column(KEY_COLUMNS[1])?,
             find_column(KEY_COLUMNS[2])?,
         ];
+        let [_, _, type_index] = key_indexes;
         let (mut kinds, mut cells) = (Vec::new(), Cells::default());
         let mut record = StringRecord::new();
         while reader.read_record(&mut record).map_err(invalid_csv)? {
@@ -246,7 +247,7 @@ impl Statistics {
             }
             // Ignore values beyond the last column of the header.
             record.truncate(header.len());
-            let row_type = record.get(key_indexes[2]).unwrap_or_default();
+            let row_type = record.get(type_index).unwrap_or_default();
             let kind = RowKind::parse(row_type).ok_or_else(|| StatisticsError::UnknownKind {
                 row,
                 found: row_type.chars().take(40).collect(),

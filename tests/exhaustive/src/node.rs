@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hafleet_cluster::machines::repair::{RepairAction, RepairState, adopt_fetched};
-use hafleet_cluster::machines::{Clock, Documents, Storage, answer, blank_report};
+use hafleet_cluster::machines::{Clock, Documents, Storage, blank_report, handlers};
 use hafleet_cluster::{LeadershipStatus, LinkState, Liveness, Member, Role, View};
 use hafleet_model::{DocumentKind, NodeId, RevisionId, Term};
 use hafleet_simulation::disk::MemoryStorage;
@@ -97,6 +97,7 @@ impl Node {
         self.disk.highest_term().unwrap_or_default()
     }
 
+    /// Returns the ID of the newest revision.
     pub(crate) fn head(&self) -> Option<RevisionId> {
         self.inspect(|documents| documents.newest(KIND).map(|newest| newest.revision_id()))?
     }
@@ -106,7 +107,9 @@ impl Node {
         let stored = self.inspect(|documents| {
             let history = documents.history(KIND).unwrap_or_default();
             let history = history.into_iter().map(|header| header.stamp);
-            history.chain(answer::conflicts(documents, KIND)).collect()
+            history
+                .chain(handlers::conflicts(documents, KIND))
+                .collect()
         });
         stored.unwrap_or_default()
     }
@@ -121,10 +124,11 @@ impl Node {
         lineage.unwrap_or_default()
     }
 
-    /// Fetches one revision from `other`, whose index is `peer`. Returns `None` if there is nothing to repair.
+    /// Fetches one revision from `other` (node `peer`) to this node (`index`). Returns `None` if nothing is fetched.
     pub(crate) fn repair(&mut self, index: usize, peer: usize, other: &Self) -> Option<()> {
         let view = view_of(index, None, [(peer, other.head())])?;
-        let mut repair_state = RepairState::new(KIND, Duration::ZERO, Duration::from_secs(1));
+        let (push_grace_period, poll_interval) = (Duration::ZERO, Duration::from_secs(1));
+        let mut repair_state = RepairState::new(KIND, push_grace_period, poll_interval);
         let mut fetch =
             self.inspect(
                 |documents| match repair_state.next(&view, documents, Instant::now()) {
@@ -135,7 +139,7 @@ impl Node {
         fetch.next_holder(index_of)?;
         let revision_id = fetch.revision_id();
         let fetched =
-            other.inspect(|documents| answer::fetch(documents, KIND, Some(revision_id)))?;
+            other.inspect(|documents| handlers::fetch(documents, KIND, Some(revision_id)))?;
         let (document, ancestry) = fetched.ok()?;
         self.update(|documents| adopt_fetched(documents, document, &ancestry))?
             .ok()
@@ -143,12 +147,12 @@ impl Node {
 
     /// Copies the conflicts of `other` and returns whether any were new.
     pub(crate) fn gather(&mut self, other: &Self) -> Option<bool> {
-        let revision_ids = other.inspect(|documents| answer::conflicts(documents, KIND))?;
+        let revision_ids = other.inspect(|documents| handlers::conflicts(documents, KIND))?;
         let mut has_changed = false;
         for revision_id in revision_ids {
             let is_known = self.inspect(|documents| documents.is_known(KIND, revision_id))?;
             let fetched =
-                other.inspect(|documents| answer::fetch(documents, KIND, Some(revision_id)))?;
+                other.inspect(|documents| handlers::fetch(documents, KIND, Some(revision_id)))?;
             if let (false, Ok((document, _))) = (is_known, fetched) {
                 self.update(|documents| documents.adopt_conflict(document))?
                     .ok()?;

@@ -12,7 +12,6 @@ use hafleet_model::{Attachments, NodeId, RevisionId, Term};
 
 use crate::node::{KIND, Node, id, view_of};
 
-/// The progress of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Phase {
     CollectingHeads,
@@ -21,7 +20,7 @@ pub(crate) enum Phase {
     Finished(Option<RevisionId>),
 }
 
-/// A peer's reply to a request for heads: its newest revision, or a later term.
+/// A peer's reply to a request for heads: `Ok` with its newest revision, or `Err` with a later term.
 pub(crate) type Heads = Result<Option<RevisionId>, Term>;
 
 /// A write that has started, and the delivery state of its messages.
@@ -48,7 +47,7 @@ pub(crate) struct WriteState {
 /// An attempt to take over from an unreachable leader, with the promise of one peer that cannot reach it either.
 #[derive(Debug, Clone)]
 pub(crate) struct Election {
-    /// Determined by the other fields, and therefore not compared or hashed.
+    /// The production state machine. The other fields determine its state, so it is neither compared nor hashed.
     pub(crate) machine: Succession,
     pub(crate) candidate: usize,
     pub(crate) peer: usize,
@@ -98,7 +97,7 @@ pub struct State {
 }
 
 impl WriteState {
-    /// Recreates the write's state machine in its initial state.
+    /// Recreates the write's production state machine for a fleet of `nodes` nodes, and returns it with its first step.
     pub(crate) fn machine(
         &self,
         nodes: usize,
@@ -111,10 +110,11 @@ impl WriteState {
             author: "a client".to_owned(),
             comment: String::new(),
             force: false,
-            texts: Attachments::default(),
+            attachments: Attachments::default(),
         };
         let view = self.view(nodes)?;
-        PendingWrite::begin(&id(self.leader)?, request, &view, prepared_term, 0).ok()
+        let now_ms = 0;
+        PendingWrite::begin(&id(self.leader)?, request, &view, prepared_term, now_ms).ok()
     }
 
     /// Returns the leader's view, in which all nodes are live.

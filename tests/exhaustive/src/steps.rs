@@ -1,11 +1,11 @@
-//! Executes each [`WriteStep`] by driving the production state machines as an agent would.
+//! Executes each [`Step`] of the model by driving the production state machines as an agent would.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use hafleet_cluster::machines::repair::adopt_fetched;
 use hafleet_cluster::machines::succession::{Succession, SuccessionAction, SuccessionOutcome};
-use hafleet_cluster::machines::write::{self, Push, PushStatus};
-use hafleet_cluster::machines::{Documents, HandlerError, PeerCallError, PushOutcome, answer};
+use hafleet_cluster::machines::write::{Push, PushStatus, WriteStep};
+use hafleet_cluster::machines::{Documents, HandlerError, PeerCallError, PushOutcome, handlers};
 use hafleet_model::{RevisionId, Term};
 
 use crate::model::{FleetModel, Step};
@@ -35,7 +35,7 @@ impl FleetModel {
                 is_reply_delivered,
             } => self.deliver_push(state, write, peer, is_reply_delivered),
             Step::Acknowledge(write) => self.acknowledge(state, write),
-            Step::Repair(node, peer) => {
+            Step::Repair { node, peer } => {
                 let other = state.nodes.get(peer)?.clone();
                 state.nodes.get_mut(node)?.repair(node, peer, &other)
             }
@@ -64,6 +64,7 @@ impl FleetModel {
         let peers = (0..self.bounds.nodes).filter(|node| *node != candidate);
         let view = view_of(candidate, None, peers.map(|node| (node, None)))?;
         let mut machine = Succession::begin(&id(candidate)?, &view);
+        // `Ok(None)` is the peer's response that it cannot reach a leader either.
         let SuccessionAction::RequestPromises(_) = machine.on_leader_response(&id(peer)?, Ok(None))
         else {
             return None;
@@ -93,7 +94,7 @@ impl FleetModel {
         let (leader, term) = (id(election.candidate)?, election.term);
         let voter = state.nodes.get_mut(election.peer)?;
         let has_promised = voter.update(|documents| match self.keeps_promises {
-            true => answer::heads(documents, &leader, term).is_ok(),
+            true => handlers::heads(documents, &leader, term).is_ok(),
             false => true,
         })?;
         let action = election
@@ -148,7 +149,7 @@ impl FleetModel {
         let (leader, term) = (id(write_state.leader)?, write_state.term);
         let peer_node = state.nodes.get_mut(peer)?;
         let heads = peer_node.update(|documents| match self.keeps_promises {
-            true => answer::heads(documents, &leader, term),
+            true => handlers::heads(documents, &leader, term),
             false => Ok(documents.heads()),
         })?;
         let heads = match heads {
@@ -175,13 +176,14 @@ impl FleetModel {
         self.advance_write(state, write, step)
     }
 
-    fn advance_write(&self, state: &mut State, write: usize, step: write::WriteStep) -> Option<()> {
+    fn advance_write(&self, state: &mut State, write: usize, step: WriteStep) -> Option<()> {
         let leader_index = state.writes.get(write)?.leader;
         match step {
-            write::WriteStep::RequestHeads { .. } => Some(()),
-            write::WriteStep::Fetch { from } => {
+            // Later `DeliverHeadsRequest` steps deliver the requests.
+            WriteStep::RequestHeads { .. } => Some(()),
+            WriteStep::Fetch { from } => {
                 let holder = state.nodes.get(index_of(&from)?)?;
-                let fetched = holder.inspect(|documents| answer::fetch(documents, KIND, None))?;
+                let fetched = holder.inspect(|documents| handlers::fetch(documents, KIND, None))?;
                 let (document, ancestry) = fetched.ok()?;
                 let leader = state.nodes.get_mut(leader_index)?;
                 let adopted =
@@ -189,11 +191,11 @@ impl FleetModel {
                 let (machine, _) = state.writes.get(write)?.machine(self.bounds.nodes, None)?;
                 self.advance_write(state, write, machine.on_fetched(adopted))
             }
-            write::WriteStep::Reject { later_term, .. } => {
+            WriteStep::Reject { later_term, .. } => {
                 state.writes.get_mut(write)?.phase = Phase::Finished(None);
                 learn_term(state, leader_index, later_term)
             }
-            write::WriteStep::Append => self.append(state, write),
+            WriteStep::Append => self.append(state, write),
         }
     }
 
@@ -203,7 +205,7 @@ impl FleetModel {
         let leader = state.nodes.get_mut(write_state.leader)?;
         leader.prepared_term = Some(write_state.term);
         let leader_term = leader.leader_term;
-        // Real leaders draw distinct random origins; deriving the value from the term keeps the model deterministic.
+        // Real leaders draw distinct random fleet IDs. Deriving the value from the term keeps the model deterministic.
         let entropy = u128::from(write_state.term.0) << 64;
         let appended = leader.update(|documents| {
             let document = machine
@@ -247,21 +249,25 @@ impl FleetModel {
             .get(leader_index)?
             .inspect(|documents| documents.revision_by_id(KIND, revision_id))?;
         let document = revision.ok()??;
-        let origin = state.nodes.get(leader_index)?.inspect(Documents::origin)?;
+        let fleet_id = state
+            .nodes
+            .get(leader_index)?
+            .inspect(Documents::fleet_id)?;
         let mut push = Push::new(write_state.ancestry.clone().into());
         let peer_node = state.nodes.get_mut(peer)?;
+        // To model a broken promise, raise the push's term so that the peer cannot reject it as outdated.
         let term = match self.keeps_promises {
             true => write_state.term,
             false => write_state.term.max(peer_node.highest_term()),
         };
         let leader = id(leader_index)?;
         let stored = peer_node.update(|documents| {
-            let leader = answer::Leader {
+            let leader = handlers::Leader {
                 id: &leader,
                 term,
-                origin,
+                fleet_id,
             };
-            answer::store(documents, leader, document, push.ancestry())
+            handlers::store(documents, leader, document, push.ancestry())
         })?;
         write_state.pushed_to.insert(peer);
         let response = match stored {
@@ -301,7 +307,7 @@ impl FleetModel {
         );
         let leader = state.nodes.get_mut(write_state.leader)?;
         leader
-            .update(|documents| machine.commit_origin(documents, &receipt))?
+            .update(|documents| machine.commit_fleet_id(documents, &receipt))?
             .ok()?;
         write_state.phase = Phase::Finished(Some(revision_id));
         let committed_before: Vec<RevisionId> = state

@@ -8,6 +8,7 @@ const ELLIPSIS: char = '…';
 /// An action on one host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Step {
+    /// The line number in the page.
     pub(super) line: usize,
     pub(super) host: String,
     pub(super) action: Action,
@@ -26,7 +27,7 @@ pub(super) enum Action {
     Append(String, String),
 }
 
-/// The directive in the first line of a code block.
+/// A comment in the first line of a code block that says which file the block is, or on which hosts it runs.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct BlockHeader {
     /// The file that the block replaces or is appended to.
@@ -53,13 +54,13 @@ pub(super) fn parse_steps(page: &str) -> Vec<Step> {
 }
 
 fn parse_block(language: &str, block: &[(usize, &str)]) -> Vec<Step> {
-    let Some(((first_line, header), rest)) = block.split_first() else {
+    let Some(((first_line_number, first_line), rest)) = block.split_first() else {
         return Vec::new();
     };
     if language == "console" {
         return parse_session(block);
     }
-    let header = BlockHeader::parse(header);
+    let header = BlockHeader::parse(first_line);
     let hosts = match header.as_ref().map(|header| header.hosts.clone()) {
         Some(hosts) if !hosts.is_empty() => hosts,
         _ => vec![DEFAULT_HOST.to_owned()],
@@ -70,6 +71,7 @@ fn parse_block(language: &str, block: &[(usize, &str)]) -> Vec<Step> {
         host: host.clone(),
         action,
     };
+    // A block that names a file is that file's content. Of the other blocks, only `sh` blocks are executed.
     if let (Some(path), Some(header)) = (path, &header) {
         let text: String = block.iter().flat_map(|(_, line)| [*line, "\n"]).collect();
         let action = match header.appends {
@@ -78,7 +80,7 @@ fn parse_block(language: &str, block: &[(usize, &str)]) -> Vec<Step> {
         };
         let steps = hosts
             .iter()
-            .map(|host| step(*first_line, host, action.clone()));
+            .map(|host| step(*first_line_number, host, action.clone()));
         return steps.collect();
     }
     if language != "sh" {
@@ -96,8 +98,8 @@ fn parse_block(language: &str, block: &[(usize, &str)]) -> Vec<Step> {
 fn parse_session(block: &[(usize, &str)]) -> Vec<Step> {
     let mut steps: Vec<Step> = Vec::new();
     for (line, text) in block {
-        let command = text.split_once("# ").filter(|(host, _)| is_host_name(host));
-        let (host, action) = match (command, steps.last()) {
+        let prompt_and_command = text.split_once("# ").filter(|(host, _)| is_host_name(host));
+        let (host, action) = match (prompt_and_command, steps.last()) {
             (Some((host, text)), _) => (host.to_owned(), Action::Type(text.to_owned())),
             (None, Some(last)) => (last.host.clone(), Action::See((*text).to_owned())),
             (None, None) => continue,
@@ -149,6 +151,7 @@ pub(super) fn matches_pattern(line: &str, expected: &str) -> bool {
         return false;
     };
     let mut parts = parts.peekable();
+    // Without a wildcard, the whole line must match. Otherwise the last part must match the end of the line.
     if parts.peek().is_none() {
         return rest.is_empty();
     }

@@ -1,7 +1,6 @@
-//! Injects faults into a fleet under load, and checks that the fleet recovers.
-//!
-//! During a fault, each HAProxy receives requests at a constant rate, and a writer applies specs back to back.
-//! Afterwards the fleet must settle: it accepts a write, all nodes serve that write, and all agree on one leader. The
+//! During a fault, each HAProxy receives requests at a constant rate, and a background thread applies specs back to
+//! back. Each of these *writes* sets a unique *marker* header, so a response shows which write its node serves.
+//! Afterwards the fleet must *settle*: it accepts a write, all nodes serve that write, and all agree on one leader. The
 //! [`FaultReport`] lists the impact of the fault and any violated guarantees.
 
 mod report;
@@ -14,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use hafleet_api::v1::{self, apply_status::State, node_status::Liveness};
 
-use crate::deadline::{poll_delay, repeat_for, wait_until};
+use crate::deadline::{poll_delay, sleep, wait_until};
 use crate::fault::{Fault, FaultDuration};
 use crate::fleet::{FLEET_TIMEOUT, Fleet, leadership};
 use crate::load::{Load, LoadPlan};
@@ -64,7 +63,7 @@ impl FaultRunner {
             fault.inject(self);
             match fault.duration() {
                 FaultDuration::UntilWrites(count) => self.wait_for_writes(count),
-                FaultDuration::Fixed(duration) => repeat_for(Instant::now(), duration, || {}),
+                FaultDuration::Fixed(duration) => sleep(duration),
             }
             fault.recover(self);
         })
@@ -97,7 +96,7 @@ impl FaultRunner {
             .into_iter()
             .map(|number| (number, self.start_load(number)))
             .collect();
-        let before = self.writes.counts();
+        let counts_before = self.writes.counts();
         self.while_writing(scenario);
         let settled = self.wait_settled();
         let traffic = loads
@@ -109,7 +108,7 @@ impl FaultRunner {
             settled,
             traffic,
             disrupted_nodes: disrupted_nodes.into_iter().copied().collect(),
-            writes: self.writes.counts() - before,
+            writes: self.writes.counts() - counts_before,
             lost_writes: self.lost_writes(),
             leftovers: self.leftovers(),
         }
@@ -187,7 +186,7 @@ impl FaultRunner {
                     continue;
                 }
             };
-            // A write that was in flight when the fault ended may supersede this one.
+            // A write that was in flight when the fault ended may supersede this one, so write again after a timeout.
             let written_at = Instant::now();
             while written_at.elapsed() < PROPAGATION_TIMEOUT {
                 match self.disagreement(&write) {
@@ -227,9 +226,10 @@ impl FaultRunner {
             leaders.push(leadership(&status));
         }
         let is_agreed = leaders.windows(2).all(|pair| pair[0] == pair[1]);
-        (!is_agreed || leaders[0].0.is_empty()).then(|| format!("leaders: {leaders:?}"))
+        (!is_agreed || leaders[0].leader_id.is_empty()).then(|| format!("leaders: {leaders:?}"))
     }
 
+    /// Returns whether `status` shows that all nodes are live and that node `number` has applied `revision`.
     fn is_settled(&self, number: usize, status: &v1::FleetStatus, revision: &str) -> bool {
         let is_live = |node: &&v1::NodeStatus| node.liveness() == Liveness::Live;
         let live = status.nodes.iter().filter(is_live).count();
@@ -245,7 +245,8 @@ impl FaultRunner {
             && apply.revision == revision
     }
 
-    /// Returns the acknowledged writes that are missing from both the history and the conflicts of some node.
+    /// Returns the acknowledged writes that some node has in neither its history nor its conflicts. Polls first, to let
+    /// replication catch up.
     fn lost_writes(&self) -> Vec<String> {
         let start = Instant::now();
         loop {

@@ -1,4 +1,5 @@
-//! A fleet under test: its nodes, the switch between them, and the outside namespace with clients and backend servers.
+//! A fleet under test: its nodes, the switch between them, and the *outside* namespace with clients and backend
+//! servers.
 //!
 //! Nodes are numbered from 1. Node `i` has the ID `n<i>` and the address `10.77.0.<10 + i>`.
 
@@ -31,6 +32,7 @@ pub(crate) use state::leadership;
 /// host. The benchmarks measure the actual times.
 pub const FLEET_TIMEOUT: Duration = Duration::from_secs(60);
 
+pub(crate) const ADMIN_USER: &str = "ada";
 const OUTSIDE_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
 
 /// A running fleet. Dropping it removes all its resources, and prints the end of each agent's log if the test has
@@ -61,7 +63,6 @@ impl Fleet {
         (fleet, revision)
     }
 
-    /// Returns node `number`, counting from 1.
     pub fn node(&self, number: usize) -> &Node {
         &self.nodes[number - 1]
     }
@@ -81,7 +82,7 @@ impl Fleet {
 
     /// Attaches a new namespace at `10.77.0.<200 + number>`, for a host that is unknown to the fleet.
     pub fn add_external_host(&self, number: u8) -> Namespace {
-        let namespace = Namespace::new("bystander");
+        let namespace = Namespace::new("external");
         let address = Ipv4Addr::new(10, 77, 0, 200 + number);
         self.network.attach(&namespace, address);
         namespace
@@ -96,7 +97,6 @@ impl Fleet {
         &self.scratch
     }
 
-    /// Returns the numbers of all nodes except `excluded`.
     pub fn all_except(&self, excluded: &[usize]) -> Vec<usize> {
         let all = self.node_numbers().into_iter();
         all.filter(|number| !excluded.contains(number)).collect()
@@ -108,12 +108,12 @@ impl Fleet {
 
     /// Returns an admin CLI client with the endpoints of all nodes.
     pub fn client(&self) -> CliClient<'_> {
-        self.client_as("ada", &self.node_numbers())
+        self.client_as(ADMIN_USER, &self.node_numbers())
     }
 
     /// Returns an admin CLI client that connects only to node `number`.
     pub fn client_for(&self, number: usize) -> CliClient<'_> {
-        self.client_as("ada", &[number])
+        self.client_as(ADMIN_USER, &[number])
     }
 
     /// Returns a CLI client for `user` with the endpoints of the nodes `numbers`. The CA must already have issued the
@@ -130,7 +130,8 @@ impl Fleet {
         }
     }
 
-    /// Returns a spec that forwards to the fleet's backend servers and marks responses with `marker`.
+    /// Returns a spec that forwards to the fleet's backend servers. It adds a response header with the value `marker`,
+    /// which shows a test which spec a node is serving.
     pub fn spec(&self, marker: &str) -> String {
         self.spec_on_ports(marker, &[spec::TRAFFIC_PORT])
     }

@@ -17,6 +17,7 @@ const RULES: &str = "\tbind :80\n\terrorfile 503 /etc/haproxy/503.http\n\
     \thttp-request return status 200 content-type text/plain lf-string \"%[path,map(/etc/haproxy/who.map,nobody)] %[lua.hello]\" if { path_beg /who }\n";
 const HELLO_LUA: &str = "core.register_fetches(\"hello\", function(txn) return \"hello\" end)\n";
 
+/// Returns the body of `/who`: the value in `who.map`, followed by the output of the Lua script.
 fn get_who(machine: &SiteMachine) -> String {
     machine.run("curl", &["-s", "localhost/who"]).text
 }
@@ -38,7 +39,11 @@ fn referenced_files_are_adopted_with_the_config() {
     let text = GLOBAL.to_owned() + &Site::haproxy_config().replace("\tbind :80\n", RULES);
     let page = "HTTP/1.0 503 Sorry\r\nContent-Length: 0\r\n\r\n";
     let mut machines = Vec::new();
-    for (number, map) in [(1, "/who most\n"), (2, "/who most\n"), (3, "/who other\n")] {
+    for (number, map) in [
+        (1, "/who common\n"),
+        (2, "/who common\n"),
+        (3, "/who other\n"),
+    ] {
         let files = [
             ("haproxy/haproxy.cfg", text.as_str()),
             ("haproxy/hello.lua", HELLO_LUA),
@@ -60,7 +65,7 @@ fn referenced_files_are_adopted_with_the_config() {
     };
     assert_eq!(
         (&*get_who(lb1), &*get_who(lb3)),
-        ("most hello", "other hello")
+        ("common hello", "other hello")
     );
 
     lb1.hafleet(&["init", "--fleet", "shop"]).expect_code(0);
@@ -80,13 +85,13 @@ fn referenced_files_are_adopted_with_the_config() {
     merged.expect_output(&[
         "503.http, blocked.lst, hello.lua, who-lb3.map and who.map are copied into the spec",
         "/etc/haproxy/who.map differs between nodes, and each node keeps its own version",
-        "    - /who most\n    + /who other",
+        "    - /who common\n    + /who other",
         "/etc/haproxy/secret.lst is not copied into the spec: on lb1, it is not world-readable",
         "with 1 difference",
     ]);
     for (machine, expected) in [
-        (lb1, "most hello"),
-        (lb2, "most hello"),
+        (lb1, "common hello"),
+        (lb2, "common hello"),
         (lb3, "other hello"),
     ] {
         wait_for_who_response(machine, expected);
@@ -102,13 +107,13 @@ fn referenced_files_are_adopted_with_the_config() {
         "-f /etc/haproxy/secret.lst",
     ]);
 
-    // `--settle 1=lb3` resolves difference 1 by distributing lb3's version to all nodes.
-    let repeated = lb1.hafleet(&["adopt", "--settle", "1=lb1", "--settle", "1=lb3"]);
-    let repeated = repeated.expect_code(2);
+    // The merge reported `who.map` as difference 1. `--settle 1=lb3` resolves it by giving all nodes lb3's version.
+    let conflicting_choices = lb1.hafleet(&["adopt", "--settle", "1=lb1", "--settle", "1=lb3"]);
+    let conflicting_choices = conflicting_choices.expect_code(2);
     assert!(
-        repeated.text.contains("more than once"),
+        conflicting_choices.text.contains("more than once"),
         "{}",
-        repeated.text
+        conflicting_choices.text
     );
     lb1.hafleet(&["adopt", "--settle", "1=lb3"]).expect_code(0);
     for machine in &machines {
@@ -116,7 +121,7 @@ fn referenced_files_are_adopted_with_the_config() {
     }
     load.stop_expecting_no_errors();
     let spec = lb1.hafleet(&["spec", "get"]).expect_code(0).text;
-    assert!(!spec.contains("/who most"), "{spec}");
+    assert!(!spec.contains("/who common"), "{spec}");
 
     lb3.hafleet(&["adopt", "--undo", "--yes"]).expect_code(0);
     assert_eq!(lb3.read(CONFIG), text);

@@ -1,4 +1,5 @@
-//! Browser tests of the dashboard: layout, accessibility, search, forms and sign-in.
+//! Browser tests of the dashboard's layout, accessibility, search, forms and sign-in. Each test prepares a fleet; the
+//! steps and assertions are in the named scenario of `tests/python/test_pages.py`.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -9,8 +10,8 @@ use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::host::{hafleet_binary, python, repository_root};
 use hafleet_tests::{Fleet, wait_until};
 
-/// Runs `scenario` of `test_pages.py` against the dashboard. The script receives `path`, empty if unused, in `FILE`.
-fn run_browser_scenario(fleet: &Fleet, scenario: &str, path: &Path) {
+/// Runs `scenario` against the dashboard. The scenario receives `file` in the environment variable `FILE`.
+fn run_browser_scenario(fleet: &Fleet, scenario: &str, file: Option<&Path>) {
     let Some(python) = python() else { return };
     let user = |name: &str, role: &str| fleet.ca().issue_user(name, role);
     let mut command = Command::new(python);
@@ -22,7 +23,7 @@ fn run_browser_scenario(fleet: &Fleet, scenario: &str, path: &Path) {
         .env("HAFLEET_ENDPOINT", fleet.node(1).endpoint())
         .env("ADMIN", user("boss", "admin"))
         .env("OPERATOR", user("otto", "operator"))
-        .env("FILE", path);
+        .env("FILE", file.unwrap_or_else(|| Path::new("")));
     fleet.client().run_command(command).expect_code(0);
 }
 
@@ -33,25 +34,25 @@ fn apply(fleet: &Fleet, spec: &str) {
 #[test]
 #[ignore = "needs root"]
 fn pages_fit_phone_and_desktop_screens() {
-    run_browser_scenario(&fleet_with_long_names(), "fit", Path::new(""));
+    run_browser_scenario(&fleet_with_long_names(), "fit", None);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn pages_are_accessible_and_hide_forbidden_actions() {
-    run_browser_scenario(&fleet_with_long_names(), "read", Path::new(""));
+    run_browser_scenario(&fleet_with_long_names(), "read", None);
 }
 
 /// Starts a fleet whose names and comments are wider than a screen.
 fn fleet_with_long_names() -> Fleet {
     let fleet = Fleet::builder().nodes(1).start();
     let server = fleet.outside_address();
-    let long = "word-".repeat(60);
+    let long_text = "word-".repeat(60);
     let spec = |ports: &str| {
         format!(
-            "version: 1\n# {long}\nfrontends:\n  - name: web\n    binds: [{ports}]\n    default_backend: {name}\nbackends:\n  - name: {name}\n    \
+            "version: 1\n# {long_text}\nfrontends:\n  - name: web\n    binds: [{ports}]\n    default_backend: {name}\nbackends:\n  - name: {name}\n    \
              health_check: {{type: tcp, interval: 200ms, fall: 1}}\n    servers:\n      - {{name: {name}, address: {server}, port: 8199}}\n",
-            name = &long[..100],
+            name = &long_text[..100],
         )
     };
     apply(&fleet, &spec("{address: node, port: 8080}"));
@@ -59,7 +60,7 @@ fn fleet_with_long_names() -> Fleet {
         &fleet,
         &spec("{address: node, port: 8080}, {address: node, port: 8081}"),
     );
-    let block = ["block", "2001:db8:1234:5678::/64", "-m", &long];
+    let block = ["block", "2001:db8:1234:5678::/64", "-m", &long_text];
     fleet.client().run(&block).expect_code(0);
     fleet
 }
@@ -85,10 +86,10 @@ fn forms_act_on_the_displayed_state_or_fail() {
     apply(&fleet, &spec("{address: node, port: 8080}"));
     let newest = spec("{address: node, port: 8080}, {address: node, port: 8081}");
     apply(&fleet, &newest);
-    let later = fleet
+    let later_spec_file = fleet
         .scratch()
         .file("later.yaml", &format!("# later\n{newest}"));
-    run_browser_scenario(&fleet, "act", &later);
+    run_browser_scenario(&fleet, "act", Some(&later_spec_file));
 }
 
 #[test]
@@ -105,7 +106,7 @@ fn search_finds_one_of_300_backends() {
         .expect("writing to a String cannot fail");
     }
     apply(&fleet, &spec);
-    run_browser_scenario(&fleet, "find", Path::new(""));
+    run_browser_scenario(&fleet, "find", None);
 }
 
 #[test]
@@ -119,9 +120,10 @@ fn user_is_prompted_to_sign_in_after_an_agent_restart() {
     });
     let fleet = fleet.start();
     apply(&fleet, "version: 1\n");
-    let signed_in_marker = fleet.scratch().new_path("inside");
+    let signed_in_marker = fleet.scratch().new_path("signed-in");
     thread::scope(|scope| {
-        let browser = scope.spawn(|| run_browser_scenario(&fleet, "come_back", &signed_in_marker));
+        let browser =
+            scope.spawn(|| run_browser_scenario(&fleet, "come_back", Some(&signed_in_marker)));
         wait_until("the browser has signed in", 2 * FLEET_TIMEOUT, || {
             signed_in_marker.exists() || browser.is_finished()
         });

@@ -52,11 +52,13 @@ fn haproxy_outlives_its_agent_and_is_adopted() {
     let load = start_load(&fleet, 150);
     let mut connection =
         KeepAliveConnection::open(fleet.outside(), fleet.node(2).traffic_address())
-            .expect("a connection");
-    connection.get("/").expect("a response");
+            .expect("node should accept the connection");
+    connection.get("/").expect("node should respond");
 
     fleet.kill_agent(2);
-    connection.get("/").expect("a response without an agent");
+    connection
+        .get("/")
+        .expect("HAProxy should respond without an agent");
     fleet.restart_agent(2);
     fleet.wait_formed();
     assert_eq!(
@@ -67,11 +69,14 @@ fn haproxy_outlives_its_agent_and_is_adopted() {
     assert_eq!(fleet.node(2).wait_single_haproxy(), process);
     connection
         .get("/")
-        .expect("a response after the agent restarted");
+        .expect("HAProxy should respond after the agent restarts");
 
     fleet.apply_and_wait(1, &fleet.spec("second"));
     assert_eq!(
-        fleet.http_get(2).expect("a response").header(MARKER_HEADER),
+        fleet
+            .http_get(2)
+            .expect("node should respond")
+            .header(MARKER_HEADER),
         Some("second"),
         "the adopted HAProxy can be reloaded"
     );
@@ -116,16 +121,15 @@ fn idle_connections_survive_automatic_and_manual_reloads() {
     for round in 0..3 {
         let mut connection =
             KeepAliveConnection::open(fleet.outside(), fleet.node(1).traffic_address())
-                .expect("a connection");
-        connection.get("/").expect("a response");
+                .expect("node should accept the connection");
+        connection.get("/").expect("node should respond");
         let marker = format!("round-{round}");
         fleet.apply_and_wait(1, &fleet.spec(&marker));
         fleet.wait_served(&marker);
-        connection
-            .get("/")
-            .expect("a response from the old process");
+        connection.get("/").expect("old process should respond");
     }
 
+    // The connection also survives a manual `hafleet node reload` of all nodes.
     let before = fleet
         .node_numbers()
         .into_iter()
@@ -133,8 +137,8 @@ fn idle_connections_survive_automatic_and_manual_reloads() {
     let before: Vec<_> = before.collect();
     let mut connection =
         KeepAliveConnection::open(fleet.outside(), fleet.node(2).traffic_address())
-            .expect("a connection");
-    connection.get("/").expect("a response");
+            .expect("node should accept the connection");
+    connection.get("/").expect("node should respond");
     // SIGHUP, from a closed terminal or an operator who expects a reload, must not stop the agent.
     fleet.node(1).agent_process().signal(Signal::HUP);
     let ids: Vec<_> = fleet
@@ -158,9 +162,7 @@ fn idle_connections_survive_automatic_and_manual_reloads() {
         assert_eq!(reload.reason, "reload requested");
     }
     assert_eq!(reloaded.len(), ids.len());
-    connection
-        .get("/")
-        .expect("a response from the old process");
+    connection.get("/").expect("old process should respond");
 }
 
 #[test]
@@ -189,6 +191,7 @@ fn killing_the_agent_during_a_reload_loses_no_requests() {
 #[test]
 #[ignore = "needs root"]
 fn killing_the_agent_during_drop_syn_does_not_block_traffic() {
+    // A `drop-syn` handover drops new connections with a firewall rule while HAProxy reloads.
     let drop_syn = |settings: &mut AgentSettings| {
         settings
             .haproxy_lines
@@ -226,7 +229,7 @@ fn dead_haproxy_is_restarted() {
 #[test]
 #[ignore = "needs root"]
 fn apply_rejects_a_port_in_use_on_any_node() {
-    let (fleet, first) = Fleet::start_serving();
+    let (fleet, first_revision) = Fleet::start_serving();
     let address = fleet.node(2).address();
     let listener = fleet
         .node(2)
@@ -235,14 +238,18 @@ fn apply_rejects_a_port_in_use_on_any_node() {
     let listener = listener.expect("the port is free for another program");
     let load = start_load(&fleet, 150);
 
-    let second = fleet.spec_on_ports("second", &[8080, 9090]);
+    let second_spec = fleet.spec_on_ports("second", &[8080, 9090]);
     let client = fleet.client_for(1);
-    let rejected = client.apply(&second, &["--wait", "60s"]).expect_code(2);
+    let rejected = client
+        .apply(&second_spec, &["--wait", "60s"])
+        .expect_code(2);
     rejected.expect_stderr(&["n2", "9090", "free this one"]);
-    assert_eq!(fleet.spec_revision(1), first);
+    assert_eq!(fleet.spec_revision(1), first_revision);
 
     drop(listener);
-    client.apply(&second, &["--wait", "60s"]).expect_code(0);
+    client
+        .apply(&second_spec, &["--wait", "60s"])
+        .expect_code(0);
     fleet.wait_served("second");
     load.stop_expecting_no_errors();
 }
@@ -262,7 +269,7 @@ fn spec_must_be_valid_for_every_haproxy_version_in_the_fleet() {
         }
     });
     let fleet = fleet.start();
-    let first = fleet.apply_and_wait(1, &fleet.spec("first"));
+    let first_revision = fleet.apply_and_wait(1, &fleet.spec("first"));
     let spec_with = |line: &str| {
         let lines = format!("    raw:\n      - {line}\n");
         fleet.spec("second").replacen("    raw:\n", &lines, 1)
@@ -271,6 +278,7 @@ fn spec_must_be_valid_for_every_haproxy_version_in_the_fleet() {
         .scratch()
         .file("new.yaml", &spec_with("http-request pause 1ms"));
     let check = ["spec", "check", file.to_str().expect("a UTF-8 path")];
+    // Both checks fail. The node whose own HAProxy accepts `pause` reports that another node rejects it.
     let rejections = [1, 3].map(|number| fleet.client_for(number).run(&check).expect_code(2));
     let matching = rejections.iter().filter(|rejection| {
         let message = rejection
@@ -289,8 +297,9 @@ fn spec_must_be_valid_for_every_haproxy_version_in_the_fleet() {
         .client()
         .apply(&spec_with("http-request pause 1ms"), &[]);
     rejected.expect_failure(2, &["pause"]);
-    assert_eq!(fleet.spec_revision(1), first);
+    assert_eq!(fleet.spec_revision(1), first_revision);
 
+    // If the only node with the other version does not respond, the spec is applied with a warning.
     fleet.suspend_agent(3);
     let applied = fleet.client_for(1).apply(&fleet.spec("second"), &[]);
     expect_committed(&applied);
@@ -337,7 +346,8 @@ fn unsupported_haproxy_version_is_reported() {
         "haproxy",
         "#!/bin/sh\necho 'HAProxy version 2.2.9-2+deb11u6 2023/12/30'\n",
     );
-    fs::set_permissions(&old, fs::Permissions::from_mode(0o755)).expect("a program");
+    fs::set_permissions(&old, fs::Permissions::from_mode(0o755))
+        .expect("script should be made executable");
     for stderr in startup_errors(&old.display().to_string()) {
         assert!(
             stderr.contains("2.2.9") && stderr.contains("2.4"),

@@ -1,5 +1,5 @@
-//! Serving traffic comes first. A booting node starts HAProxy with its last configuration even if the agent cannot join
-//! the fleet, and the agent joins automatically once the cause is fixed.
+//! A booting node starts HAProxy with its last configuration even if its agent cannot join the fleet. The agent then
+//! runs in a *degraded* state, and joins automatically once the cause is fixed.
 
 use std::fs::{self, File};
 use std::io::Read as _;
@@ -17,7 +17,7 @@ use hafleet_tests::{Fleet, clock, wait_for, wait_until};
 
 /// The longest time from the agent's start until clients are served.
 const MAX_TIME_TO_SERVE: Duration = Duration::from_secs(2);
-/// The node that loses power and boots again.
+/// The number of the node that loses power and boots again.
 const NODE: usize = 2;
 
 /// Simulates a power loss on [`NODE`]: kills its processes and deletes its in-memory directories.
@@ -74,9 +74,10 @@ fn node_boots_degraded_and_joins_once_the_fault_is_fixed() {
         settings.identity_dir.join("cert.pem"),
     );
 
+    // Four faults follow: a damaged store, a missing certificate, an expired certificate and an occupied port.
     power_off(&fleet);
-    let contents = fs::read(&store).expect("a store");
-    fs::write(&store, vec![b'?'; contents.len()]).expect("a store");
+    let contents = fs::read(&store).expect("store should be readable");
+    fs::write(&store, vec![b'?'; contents.len()]).expect("store should be writable");
     boot(&fleet, "first");
     wait_degraded(&fleet, "damaged or not a hafleet store");
     // The degraded agent still supervises HAProxy.
@@ -88,10 +89,10 @@ fn node_boots_degraded_and_joins_once_the_fault_is_fixed() {
 
     power_off(&fleet);
     let moved = certificate.with_extension("aside");
-    fs::rename(&certificate, &moved).expect("a certificate");
+    fs::rename(&certificate, &moved).expect("certificate should be moved");
     boot(&fleet, "first");
     wait_degraded(&fleet, "cert.pem");
-    fs::rename(&moved, &certificate).expect("a certificate");
+    fs::rename(&moved, &certificate).expect("certificate should be restored");
     fleet.wait_formed();
 
     power_off(&fleet);
@@ -118,7 +119,8 @@ fn node_boots_degraded_and_joins_once_the_fault_is_fixed() {
     fleet.wait_served("second");
 }
 
-/// Waits until the problem `port-taken` has `cause` in its cause, or, for `None`, until that problem clears.
+/// Waits until the problem `port-taken` is reported with a cause that contains `cause`, or, for `None`, until it
+/// clears.
 fn wait_port_problem(fleet: &Fleet, cause: Option<&str>) {
     wait_for(
         "the port problem is in the expected state",
@@ -150,10 +152,14 @@ fn occupied_optional_ports_do_not_stop_the_agent() {
     let occupy = |port: u16| {
         let address = SocketAddr::from((node.address(), port));
         let listener = node.namespace().run(|| TcpListener::bind(address));
-        listener.expect("a free port")
+        listener.expect("port should be free")
     };
     let loopback = node.namespace().run(|| TcpListener::bind("127.0.0.1:6666"));
-    let port_holders = [occupy(7442), occupy(7443), loopback.expect("a free port")];
+    let port_holders = [
+        occupy(7442),
+        occupy(7443),
+        loopback.expect("port should be free"),
+    ];
     node.start_agent();
     fleet.wait_formed();
     for setting in [
@@ -164,7 +170,7 @@ fn occupied_optional_ports_do_not_stop_the_agent() {
         wait_port_problem(&fleet, Some(setting));
     }
     fleet.apply_and_wait(1, &fleet.spec("first"));
-    // A login link would lead to the other process.
+    // `dashboard login` fails, because its link would lead to the process that occupies the dashboard's port.
     let rejected = fleet.client().run(&["dashboard", "login"]);
     assert!(
         rejected.code == Some(1) && rejected.stderr.contains("http.listen"),
@@ -183,13 +189,14 @@ fn occupied_optional_ports_do_not_stop_the_agent() {
 #[ignore = "needs root"]
 fn boot_serves_despite_a_rejected_spec_and_an_occupied_port() {
     let fleet = Fleet::builder().start();
-    let first = fleet.apply_and_wait(1, &fleet.spec_on_ports("first", &[8080, 9090]));
+    let first_revision = fleet.apply_and_wait(1, &fleet.spec_on_ports("first", &[8080, 9090]));
     // All nodes but one have the certificate that the next spec references.
     for number in fleet.all_except(&[NODE]) {
         let generated =
             TestCertificate::generate(fleet.scratch().directory("site"), "site", "ec:prime256v1");
         let directory = fleet.node(number).settings().home.join("certificates");
-        fs::write(directory.join("site.pem"), generated.pem()).expect("a certificate");
+        fs::write(directory.join("site.pem"), generated.pem())
+            .expect("certificate should be writable");
     }
     let binds =
         "    binds:\n      - { address: node, port: 8443, tls: { certificates: [site.pem] } }\n";
@@ -207,7 +214,7 @@ fn boot_serves_despite_a_rejected_spec_and_an_occupied_port() {
     boot(&fleet, "first");
     fleet.node(NODE).wait_logged("port 9090 is taken by");
     fleet.wait_apply_status(NODE, |apply| {
-        apply.state() == State::Failed && apply.running_revision == first
+        apply.state() == State::Failed && apply.running_revision == first_revision
     });
     fleet.assert_serves(NODE, "first");
     drop(port_holder);
@@ -248,24 +255,24 @@ fn certificates_in_memory_are_restored_before_haproxy_starts() {
     let settings = fleet.node(NODE).settings();
     let certificate = settings.identity_dir.join("cert.pem");
 
-    // The node cannot join the fleet, and has only the contents of its disk.
+    // Without its node certificate, the agent cannot join, and must restore `www.pem` from its own store.
     power_off(&fleet);
     let moved = certificate.with_extension("aside");
-    fs::rename(&certificate, &moved).expect("a certificate");
+    fs::rename(&certificate, &moved).expect("certificate should be moved");
     boot(&fleet, "first");
     assert_eq!(presented_name().as_deref(), Some("www"));
 
     // If the store is damaged too, HAProxy serves without the certificates until the node rejoins.
     power_off(&fleet);
     let store = settings.data_dir().join("state.redb");
-    fs::write(&store, "?").expect("a store");
+    fs::write(&store, "?").expect("store should be writable");
     boot(&fleet, "first");
     assert_eq!(presented_name(), None);
     fleet
         .node(NODE)
         .wait_logged("HAProxy is running without this resource");
     fs::remove_file(&store).expect("the damaged store is removed");
-    fs::rename(&moved, &certificate).expect("a certificate");
+    fs::rename(&moved, &certificate).expect("certificate should be restored");
     fleet.wait_formed();
     wait_for("the certificate is presented again", FLEET_TIMEOUT, || {
         presented_name()
@@ -314,13 +321,13 @@ fn unwritable_log_neither_kills_nor_blocks_the_agent() {
     let fleet = Fleet::builder().nodes(1).prepare();
     let namespace = fleet.node(1).namespace();
     let full = File::options().write(true).open("/dev/full");
-    let (closed_reader, writer) = std::io::pipe().expect("a pipe");
+    let (closed_reader, writer) = std::io::pipe().expect("pipe should be created");
     drop(closed_reader);
-    let (mut idle_reader, blocked_writer) = std::io::pipe().expect("a pipe");
+    let (mut idle_reader, blocked_writer) = std::io::pipe().expect("pipe should be created");
     let sinks = [
-        ("full", Stdio::from(full.expect("/dev/full exists"))),
-        ("gone", Stdio::from(writer)),
-        ("stuck", Stdio::from(blocked_writer)),
+        ("full-disk", Stdio::from(full.expect("/dev/full exists"))),
+        ("closed-pipe", Stdio::from(writer)),
+        ("unread-pipe", Stdio::from(blocked_writer)),
     ];
     for (marker, sink) in sinks {
         let mut agent = start_logging_to(&fleet, namespace, sink);
@@ -337,7 +344,7 @@ fn unwritable_log_neither_kills_nor_blocks_the_agent() {
         let pid = i32::try_from(agent.id()).ok();
         let pid = pid
             .and_then(rustix::process::Pid::from_raw)
-            .expect("a process");
+            .expect("PID should be valid");
         rustix::process::kill_process(pid, rustix::process::Signal::TERM)
             .expect("the process runs");
         wait_until("the agent exits on SIGTERM", FLEET_TIMEOUT, || {

@@ -1,6 +1,4 @@
-//! `hafleet demo` serves traffic, prints how to use it, exits on request and cleans up.
-//!
-//! Its nodes listen on 127.0.0.11 and up, and `Demo::assert_serves` takes the last octet.
+//! Its nodes listen on 127.0.0.11 and up. `Demo::assert_serves` identifies a node by the last octet of its address.
 
 use std::fs;
 use std::process::Command;
@@ -11,6 +9,10 @@ use hafleet_tests::host::{hafleet_binary, python, repository_root};
 use hafleet_tests::scratch::ScratchDir;
 use hafleet_tests::{CliClient, Namespace, wait_until};
 
+use crate::{EXIT_FAILED, EXIT_INVALID};
+
+const NOBODY_ID: u32 = 65534;
+
 fn start(arguments: &[&str]) -> Demo {
     Demo::start(&hafleet_binary(), ScratchDir::new(), arguments, |_| {})
 }
@@ -20,17 +22,20 @@ fn start(arguments: &[&str]) -> Demo {
 fn demo_serves_and_exits_after_its_duration() {
     let mut demo = start(&["--for", "10s"]);
     demo.wait_ready();
-    [11, 12, 13]
-        .into_iter()
-        .for_each(|node| demo.assert_serves(node));
+    for last_octet in [11, 12, 13] {
+        demo.assert_serves(last_octet);
+    }
     let output = demo.output();
-    for word in ["127.0.0.11:8080", "HAFLEET_ENDPOINT", "HAFLEET_IDENTITY"] {
-        assert!(output.contains(word), "{word} is missing in {output}");
+    for expected in ["127.0.0.11:8080", "HAFLEET_ENDPOINT", "HAFLEET_IDENTITY"] {
+        assert!(
+            output.contains(expected),
+            "{expected} is missing in {output}"
+        );
     }
     // The dashboard link signs the browser in and redirects to the overview.
     let link = output
         .split_whitespace()
-        .find(|word| word.contains("/enter/"));
+        .find(|expected| expected.contains("/enter/"));
     let mut curl = Command::new("curl");
     curl.args(["-s", "-L", "-c", "-", link.unwrap_or_default()]);
     let page = demo.namespace().output(&mut curl);
@@ -53,9 +58,9 @@ fn demo_serves_and_exits_after_its_duration() {
 fn two_node_demo_exits_on_interrupt() {
     let mut demo = start(&["--nodes", "2"]);
     demo.wait_ready();
-    [11, 12]
-        .into_iter()
-        .for_each(|node| demo.assert_serves(node));
+    for last_octet in [11, 12] {
+        demo.assert_serves(last_octet);
+    }
     demo.interrupt();
     demo.wait_exit();
     demo.assert_no_leftovers();
@@ -69,7 +74,7 @@ fn demo_runs_without_root() {
     fs::copy(hafleet_binary(), &program).expect("a world-executable copy");
     for directory in ["demo", "home", "tmp", "run", "here"] {
         let path = scratch.directory(directory);
-        std::os::unix::fs::chown(&path, Some(65534), Some(65534)).expect("chown to nobody");
+        std::os::unix::fs::chown(&path, Some(NOBODY_ID), Some(NOBODY_ID)).expect("chown to nobody");
     }
     use std::os::unix::fs::PermissionsExt as _;
     fs::set_permissions(scratch.path(), fs::Permissions::from_mode(0o755))
@@ -77,15 +82,15 @@ fn demo_runs_without_root() {
     let as_nobody = |command: &mut Command| {
         use std::os::unix::process::CommandExt as _;
         command
-            .uid(65534)
-            .gid(65534)
+            .uid(NOBODY_ID)
+            .gid(NOBODY_ID)
             .env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
     };
     let mut demo = Demo::start(&program, scratch, &["--for", "5s"], as_nobody);
     demo.wait_ready();
-    [11, 12, 13]
-        .into_iter()
-        .for_each(|node| demo.assert_serves(node));
+    for last_octet in [11, 12, 13] {
+        demo.assert_serves(last_octet);
+    }
     demo.wait_exit();
     demo.assert_no_leftovers();
 }
@@ -105,11 +110,11 @@ fn demo_reports_why_it_cannot_start() {
     let dir = scratch.directory("second").display().to_string();
     let second = client
         .run(&["demo", "--nodes", "1", "--dir", &dir, "--for", "1s"])
-        .expect_code(1);
+        .expect_code(EXIT_FAILED);
     second.expect_stderr(&["127.0.0.11"]);
     first.assert_serves(11);
 
-    // A directory in use is rejected even if the addresses are free, as on another machine that shares it.
+    // A running demo's directory is rejected even if the addresses are free, as on another machine that shares it.
     let other_namespace = Namespace::new("elsewhere");
     let other_client = CliClient {
         namespace: Some(&other_namespace),
@@ -119,7 +124,7 @@ fn demo_reports_why_it_cannot_start() {
     let second = other_client.run(&["demo", "--dir", &used_dir, "--for", "1s"]);
     let running = format!("process {}", first.pid());
     second
-        .expect_code(1)
+        .expect_code(EXIT_FAILED)
         .expect_stderr(&[&used_dir, &running, "127.0.0.11"]);
     let status = first.client("127.0.0.11:7440").status();
     assert!(
@@ -127,11 +132,14 @@ fn demo_reports_why_it_cannot_start() {
         "the first demo's files must be intact: {status:?}"
     );
 
-    let missing = client.run_with(&["demo", "--dir", &dir, "--for", "1s"], |command| {
+    let without_haproxy = client.run_with(&["demo", "--dir", &dir, "--for", "1s"], |command| {
         command.env("PATH", "/nowhere");
     });
-    assert!(matches!(missing.code, Some(1 | 2)), "{missing}");
-    missing.expect_stderr(&["haproxy"]);
+    assert!(
+        matches!(without_haproxy.code, Some(EXIT_FAILED | EXIT_INVALID)),
+        "{without_haproxy}"
+    );
+    without_haproxy.expect_stderr(&["haproxy"]);
     first.interrupt();
     first.wait_exit();
     wait_until("all processes have exited", Duration::from_secs(10), || {
@@ -154,9 +162,9 @@ fn documented_elb_example_works_on_all_demo_nodes() {
     let output = demo.output();
     assert!(output.contains("http://127.0.0.11:7442"), "{output}");
     let program = hafleet_binary();
-    let programs = [program.parent(), python.parent()];
-    let programs = programs.into_iter().flatten();
-    let programs = programs.map(|directory| format!("{}:", directory.display()));
+    let path_entries = [program.parent(), python.parent()];
+    let path_entries = path_entries.into_iter().flatten();
+    let path_entries = path_entries.map(|directory| format!("{}:", directory.display()));
     let mut shell = Command::new("bash");
     shell
         .args(["-euo", "pipefail", "-c", example])
@@ -165,7 +173,7 @@ fn documented_elb_example_works_on_all_demo_nodes() {
             "PATH",
             format!(
                 "{}/usr/sbin:/usr/bin:/sbin:/bin",
-                programs.collect::<String>()
+                path_entries.collect::<String>()
             ),
         )
         .env("AWS_CONFIG_FILE", "/dev/null")

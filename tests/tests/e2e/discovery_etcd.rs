@@ -1,4 +1,4 @@
-//! Discovery of servers and services from a real etcd.
+//! Discovery from a real etcd: of one backend's servers, and of *services*, whose keys also define routes and ports.
 
 use std::net::TcpListener;
 
@@ -10,6 +10,13 @@ use hafleet_tests::deadline::wait_for;
 use hafleet_tests::etcd::Etcd;
 use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::server_list::spec_with_source;
+
+fn has_skipped_entry(sources: &v1::ListSourcesResponse) -> bool {
+    sources
+        .sources
+        .iter()
+        .any(|source| !source.left_out.is_empty())
+}
 
 fn start_etcd(fleet: &Fleet) -> Etcd<'_> {
     Etcd::start(fleet.outside(), fleet.outside_address(), fleet.scratch())
@@ -38,12 +45,7 @@ fn etcd_key_becomes_a_server_on_all_nodes() {
     etcd.delete(&key(&servers[0]));
     fleet.wait_routes_to(&fleet.node_numbers(), &servers[1..]);
     etcd.put("/hafleet/shop/backends/app/wrong", "nowhere");
-    let sources = fleet.wait_sources(1, "the invalid key is reported", |sources| {
-        sources
-            .sources
-            .iter()
-            .any(|source| !source.left_out.is_empty())
-    });
+    let sources = fleet.wait_sources(1, "the invalid key is reported", has_skipped_entry);
     assert!(
         sources.sources[0].left_out[0].what.contains("wrong"),
         "{sources:#?}"
@@ -58,7 +60,7 @@ fn etcd_key_becomes_a_server_on_all_nodes() {
     );
 }
 
-/// Returns a spec that defines only the frontend `web` and discovers services under `/haproxy`.
+/// Returns a spec that defines only the frontend `web` and discovers services under the key prefix `/haproxy`.
 fn services_spec(etcd: &Etcd<'_>) -> String {
     format!(
         "version: 1\ndiscovery:\n  poll_interval: 1s\n  etcd: {{ endpoints: ['{}'] }}\n  \
@@ -132,9 +134,12 @@ fn services_are_routed_and_a_port_conflict_affects_only_that_port() {
     fleet.assert_routes_to(2, &servers[..1]);
 
     // Spec changes still reach all nodes during the conflict.
-    let next = fleet.apply(1, &format!("{}# once more\n", services_spec(&etcd)));
-    assert_ne!(next, revision);
-    fleet.wait_converged(&next);
+    let next_revision = fleet.apply(
+        1,
+        &format!("{}# forces a new revision\n", services_spec(&etcd)),
+    );
+    assert_ne!(next_revision, revision);
+    fleet.wait_converged(&next_revision);
     fleet.assert_routes_to(2, &servers[..1]);
 
     drop(listener);
@@ -156,13 +161,13 @@ fn service_certificate_is_stored_in_the_fleet() {
     let generate = |directory: &str, name: &str| {
         TestCertificate::generate(fleet.scratch().directory(directory), name, "ec:prime256v1")
     };
-    let default_pem = fleet
+    let default_pem_path = fleet
         .scratch()
-        .file("www.pem", &generate("own", "www.test").pem());
-    let default_pem = default_pem.display().to_string();
+        .file("www.pem", &generate("default", "www.test").pem());
+    let default_pem_path = default_pem_path.display().to_string();
     let put = fleet
         .client()
-        .run(&["certificate", "put", "www.pem", &default_pem]);
+        .run(&["certificate", "put", "www.pem", &default_pem_path]);
     put.expect_code(0);
     let bind = "binds: [{ address: node, port: 8080 }";
     let tls_binds =
@@ -178,10 +183,10 @@ fn service_certificate_is_stored_in_the_fleet() {
 
     let show_certificate = || {
         let args = ["certificate", "show", "etcd-shop.pem", "--output", "json"];
-        let finished = fleet.client_for(fleet.follower()).run(&args);
-        match finished.code {
-            Some(0) => Ok(finished.json::<v1::CertificateInfo>()),
-            _ => Err(finished.to_string()),
+        let output = fleet.client_for(fleet.follower()).run(&args);
+        match output.code {
+            Some(0) => Ok(output.json::<v1::CertificateInfo>()),
+            _ => Err(output.to_string()),
         }
     };
     let wait_for_name = |name: &str| {
@@ -204,12 +209,7 @@ fn service_certificate_is_stored_in_the_fleet() {
         "cert",
         "-----BEGIN CERTIFICATE-----\nnonsense\n-----END CERTIFICATE-----\n",
     );
-    let sources = fleet.wait_sources(1, "the invalid certificate is reported", |sources| {
-        sources
-            .sources
-            .iter()
-            .any(|source| !source.left_out.is_empty())
-    });
+    let sources = fleet.wait_sources(1, "the invalid certificate is reported", has_skipped_entry);
     assert!(
         sources.sources[0].left_out[0].what.contains("shop"),
         "{sources:#?}"

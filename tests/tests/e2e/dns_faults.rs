@@ -8,15 +8,17 @@ use hafleet_tests::aws::ForwardingMode;
 use hafleet_tests::dns_fleet::{DNS_NAME, DNS_TIMEOUT, DnsFleet, LEASE_TTL, Route53Fixture, ZONE};
 use hafleet_tests::{is_long_run, repeat_for, short_or_full, wait_for};
 
+use crate::{CHECK_WARNING, NO_EXTRA_RECORD_FIELDS};
+
 const MINUTE: Duration = Duration::from_secs(60);
 
 #[test]
 #[ignore = "needs root"]
 fn write_of_a_paused_leader_is_fenced() {
-    let dns_fleet = DnsFleet::start("");
+    let dns_fleet = DnsFleet::start(NO_EXTRA_RECORD_FIELDS);
     let fleet = &dns_fleet.fleet;
     let (leader, follower) = (fleet.wait_leader(), fleet.follower());
-    let (term, _) = dns_fleet.owner();
+    let (old_term, _) = dns_fleet.owner();
     let others = dns_fleet.others(leader);
 
     dns_fleet.set_mode(leader, ForwardingMode::HoldBatches);
@@ -24,13 +26,13 @@ fn write_of_a_paused_leader_is_fenced() {
     dns_fleet.wait_batch_held(leader);
     let suspended_at = Instant::now();
     fleet.suspend_agent(leader);
-    dns_fleet.wait_owner(&others, term);
+    dns_fleet.wait_owner(&others, old_term);
     dns_fleet.run_node_command("undrain", follower, &others);
     dns_fleet.wait_published(&fleet.node_numbers());
     // A long run keeps the leader suspended for a full minute.
     repeat_for(suspended_at, short_or_full(Duration::ZERO, MINUTE), || {});
 
-    // The held write reaches Route53 when the old leader resumes, followed by whatever that leader sends next.
+    // When the old leader resumes, Route53 must reject its delayed write and any stale write that follows.
     dns_fleet.set_mode(leader, ForwardingMode::Forward);
     fleet.resume_agent(leader);
     dns_fleet.wait_batch_rejected(leader);
@@ -44,7 +46,7 @@ fn write_of_a_paused_leader_is_fenced() {
 #[test]
 #[ignore = "needs root"]
 fn majority_publishes_when_both_sides_reach_route53() {
-    let dns_fleet = DnsFleet::start("");
+    let dns_fleet = DnsFleet::start(NO_EXTRA_RECORD_FIELDS);
     let fleet = &dns_fleet.fleet;
     let leader = fleet.wait_leader();
     let (term, _) = dns_fleet.owner();
@@ -64,7 +66,7 @@ fn majority_publishes_when_both_sides_reach_route53() {
 #[test]
 #[ignore = "needs root"]
 fn partitioned_leader_does_not_reclaim_dns_from_its_successor() {
-    let dns_fleet = DnsFleet::start("");
+    let dns_fleet = DnsFleet::start(NO_EXTRA_RECORD_FIELDS);
     let fleet = &dns_fleet.fleet;
     let rounds = if is_long_run() { 4 } else { 1 };
     for _ in 0..rounds {
@@ -72,8 +74,9 @@ fn partitioned_leader_does_not_reclaim_dns_from_its_successor() {
         let (term, holder) = dns_fleet.owner();
         let others = dns_fleet.others(leader);
 
-        // The old leader must read a newer term while it still counts its peers as live. A real successor wins that race only
-        // sometimes, so the test writes the term itself, and then releases a write of the old leader, which is rejected.
+        // The old leader must see a newer term in DNS while it still counts its peers as live. A real successor only
+        // sometimes writes that early, so the test writes the newer term itself, and then lets a delayed write of the
+        // old leader through to be rejected.
         dns_fleet.set_mode(leader, ForwardingMode::HoldBatches);
         dns_fleet.run_node_command("drain", follower, &others);
         dns_fleet.wait_batch_held(leader);
@@ -90,14 +93,15 @@ fn partitioned_leader_does_not_reclaim_dns_from_its_successor() {
         let batches_before = dns_fleet.recorder().batches().len();
         dns_fleet.set_mode(leader, ForwardingMode::Forward);
 
-        let isolated = fleet.node(leader).address();
+        let old_leader_address = fleet.node(leader).address();
         repeat_for(
             Instant::now(),
             short_or_full(LEASE_TTL / 3, 3 * LEASE_TTL),
             || {
                 let batches = dns_fleet.recorder().batches();
-                let mut later = batches.iter().skip(batches_before);
-                let takeover = later.find(|batch| batch.sender == isolated && batch.is_applied);
+                let mut later_batches = batches.iter().skip(batches_before);
+                let takeover = later_batches
+                    .find(|batch| batch.sender == old_leader_address && batch.is_applied);
                 assert!(takeover.is_none(), "{takeover:#?}");
             },
         );
@@ -115,7 +119,7 @@ fn partitioned_leader_does_not_reclaim_dns_from_its_successor() {
 #[test]
 #[ignore = "needs root"]
 fn minority_publishes_itself_when_only_it_reaches_route53() {
-    let dns_fleet = DnsFleet::start("");
+    let dns_fleet = DnsFleet::start(NO_EXTRA_RECORD_FIELDS);
     let fleet = &dns_fleet.fleet;
     let leader = fleet.wait_leader();
 
@@ -137,7 +141,7 @@ fn minority_publishes_itself_when_only_it_reaches_route53() {
 #[test]
 #[ignore = "needs root"]
 fn new_leader_publishes_changes_after_a_route53_outage() {
-    let dns_fleet = DnsFleet::start("");
+    let dns_fleet = DnsFleet::start(NO_EXTRA_RECORD_FIELDS);
     let fleet = &dns_fleet.fleet;
     let leader = fleet.wait_leader();
     let (term, _) = dns_fleet.owner();
@@ -147,7 +151,8 @@ fn new_leader_publishes_changes_after_a_route53_outage() {
     dns_fleet.kill_node(leader);
     let new_leader = fleet.wait_leader_among(&others);
     dns_fleet.wait_held_back(new_leader, "is unreachable");
-    assert_eq!(dns_fleet.owner().0, term, "nothing could be written");
+    let (term_during_outage, _) = dns_fleet.owner();
+    assert_eq!(term_during_outage, term, "nothing could be written");
 
     dns_fleet.service.route53.clear_fault();
     dns_fleet.wait_owner(&others, term);
@@ -181,14 +186,14 @@ fn fleet_never_writes_a_name_that_another_fleet_owns() {
         }
     });
     winner.wait_published(&winner.fleet.node_numbers());
-    let expected = "belongs to another fleet";
-    loser.wait_held_back(loser.fleet.wait_leader(), expected);
+    let reason = "belongs to another fleet";
+    loser.wait_held_back(loser.fleet.wait_leader(), reason);
 
-    // The losing fleet's next leader has a higher term than the owner, and is still blocked.
+    // The losing fleet's next leader has a higher term than the owner of the name, but still may not write.
     let leader = loser.fleet.wait_leader();
     loser.fleet.kill_agent(leader);
     let new_leader = loser.fleet.wait_leader_among(&loser.others(leader));
-    loser.wait_held_back(new_leader, expected);
+    loser.wait_held_back(new_leader, reason);
     winner.wait_published(&winner.fleet.node_numbers());
     winner.recorder().assert_fenced();
 }
@@ -199,11 +204,11 @@ const MAX_REMOVAL_TIME: Duration = Duration::from_secs(4);
 #[test]
 #[ignore = "needs root"]
 fn dead_node_is_removed_from_40_names_while_additions_fail() {
-    // Route53 rejects weighted record sets here, and its health checks cannot reach private addresses.
+    // Make additions fail: Route53 rejects weighted record sets, and its health checks cannot reach private addresses.
     let service = Route53Fixture::start_with(&[("STRICT_R53_REFUSE", "Weight")]);
     let dns_fleet = DnsFleet::prepare("shop", 3, service);
     let fleet = &dns_fleet.fleet;
-    let apply = |routing: [&str; 2]| {
+    let apply_alternating_routing = |routing: [&str; 2]| {
         let record = |number: usize| {
             let routing = routing[number % 2];
             format!("{{zone: {ZONE}, name: w{number}.{ZONE}, ttl: 5s, routing: {routing}}}")
@@ -211,7 +216,7 @@ fn dead_node_is_removed_from_40_names_while_additions_fail() {
         let records: Vec<_> = (0..40).map(record).collect();
         dns_fleet.apply_records(&format!("[{}]", records.join(", ")));
     };
-    let wait_sets = |address: &str, expected: usize, timeout| {
+    let wait_sets_containing = |address: &str, expected: usize, timeout| {
         wait_for(
             "the expected number of sets contain the node",
             timeout,
@@ -230,20 +235,20 @@ fn dead_node_is_removed_from_40_names_while_additions_fail() {
     };
     let follower = fleet.follower();
     let address = fleet.node(follower).address().to_string();
-    apply(["multivalue"; 2]);
-    wait_sets(&address, 40, DNS_TIMEOUT);
-    apply(["weighted", "multivalue, health_check: {port: 80}"]);
+    apply_alternating_routing(["multivalue"; 2]);
+    wait_sets_containing(&address, 40, DNS_TIMEOUT);
+    apply_alternating_routing(["weighted", "multivalue, health_check: {port: 80}"]);
     for expected in ["the provider rejected the change", "without a health check"] {
         dns_fleet.wait_held_back(fleet.wait_leader(), expected);
     }
     let died_at = Instant::now();
     dns_fleet.kill_node(follower);
-    wait_sets(&address, 0, MAX_REMOVAL_TIME);
+    wait_sets_containing(&address, 0, MAX_REMOVAL_TIME);
     println!("removed from 40 names after {:?}", died_at.elapsed());
     wait_for("`check dns` warns", DNS_TIMEOUT, || {
         let check = fleet.client_for(fleet.wait_leader()).run(&["check", "dns"]);
         match check.code {
-            Some(1) => Ok(()),
+            Some(CHECK_WARNING) => Ok(()),
             _ => Err(check),
         }
     });

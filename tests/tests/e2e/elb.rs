@@ -16,6 +16,8 @@ use hafleet_tests::terminal::Terminal;
 use hafleet_tests::{Fleet, wait_for, wait_until};
 use serde_json::Value;
 
+use crate::{ANSWER_NO, EXIT_REFUSED};
+
 fn start_fleet() -> Fleet {
     Fleet::builder().settings(elb::enable_listener).start()
 }
@@ -41,20 +43,20 @@ fn unauthenticated_requests_cannot_flood_the_audit_log() {
         .start();
     fleet.apply(1, &fleet.spec("first"));
     let url = format!("https://{}:7442/?n=", fleet.node(1).address());
-    let unknown = "aws:amz:eu-west-1:elasticloadbalancing --user AKIANOBODY:secret";
-    let unknown =
-        format!("--aws-sigv4 {unknown} --data Action=DescribeLoadBalancers {url}[1-1100]");
+    let unknown_key = "aws:amz:eu-west-1:elasticloadbalancing --user AKIANOBODY:secret";
+    let unknown_key =
+        format!("--aws-sigv4 {unknown_key} --data Action=DescribeLoadBalancers {url}[1-1100]");
     let unsigned = format!("-H authorization:AWS4-HMAC-SHA256 {url}[1-3]");
     for (arguments, code) in [
         (unsigned, "IncompleteSignature"),
-        (unknown, "InvalidClientTokenId"),
+        (unknown_key, "InvalidClientTokenId"),
     ] {
         let mut command = Command::new("curl");
         command.args(["-sk", "-w", " connects=%{num_connects}\n"]);
         command.args(arguments.split(' '));
         let output = fleet.client().run_command(command);
-        // Each failed attempt needs a new connection, and connections are rate limited on every port.
-        // Each part ends with a response, and the next part starts with the number of connections opened for it.
+        // Each failed attempt must need a new connection, because connections are rate limited on every port.
+        // curl prints ` connects=N` after each response, so a part starts with the count for the previous response.
         let parts: Vec<_> = output.stdout.split(" connects=").collect();
         let responses = parts.windows(2).filter(|pair| pair[0].contains(code));
         let reused = responses.clone().filter(|pair| !pair[1].starts_with('1'));
@@ -67,8 +69,8 @@ fn unauthenticated_requests_cannot_flood_the_audit_log() {
     let audit = ["audit", "--limit", "2000", "--output", "json"];
     let audit = fleet.client().run(&audit).expect_code(0);
     assert!(audit.stdout.contains("ApplySpec"), "{audit}");
-    let audited = audit.stdout.matches("AKIANOBODY").count();
-    assert!((1..30).contains(&audited), "{audited}");
+    let audit_records = audit.stdout.matches("AKIANOBODY").count();
+    assert!((1..30).contains(&audit_records), "{audit_records}");
 }
 
 #[test]
@@ -101,8 +103,8 @@ fn boto3_manages_load_balancers_that_serve_clients() {
         .env("LOGS", elb::access_log_dir(fleet.node(1).settings()))
         .env("CERTIFICATE", certificate.path("cert.pem"))
         .env("KEY", certificate.path("key.pem"));
-    let finished = elb::run_client(&fleet, 2, &key, command);
-    finished.expect_code(0);
+    let output = elb::run_client(&fleet, 2, &key, command);
+    output.expect_code(0);
     let history = fleet.client().run(&["spec", "history"]).expect_code(0);
     assert!(
         history.stdout.contains("DeleteLoadBalancer shop"),
@@ -120,7 +122,7 @@ fn aws_cli_and_hafleet_cli_share_one_spec() {
     let key = elb::create_key(&fleet, "deploy", "admin");
     let server = fleet.outside_address().to_string();
     let spec = "version: 1\nraw: |\n  frontend old\n    bind :8085 name http\n    timeout client 5s\n\
-                # kept\nload_balancers:\n  - name: people # theirs\n    listeners: [{port: 8081, instance_port: 8101}]\n";
+                # a preserved comment\nload_balancers:\n  - name: manual # written by a user\n    listeners: [{port: 8081, instance_port: 8101}]\n";
     fleet.apply(1, spec);
     let instance = format!("--instances={server}");
     let listener = "Protocol=HTTP,LoadBalancerPort=8080,InstanceProtocol=HTTP,InstancePort=8101";
@@ -156,12 +158,12 @@ fn aws_cli_and_hafleet_cli_share_one_spec() {
         &["describe-load-balancers"],
     ];
     for (index, arguments) in calls.into_iter().enumerate() {
-        let Some(finished) = aws(&fleet, index % 3 + 1, &key, arguments) else {
+        let Some(output) = aws(&fleet, index % 3 + 1, &key, arguments) else {
             return;
         };
-        let finished = finished.expect_code(0);
+        let output = output.expect_code(0);
         if arguments == ["describe-load-balancers"] {
-            let response: Value = finished.json();
+            let response: Value = output.json();
             let names = response["LoadBalancerDescriptions"]
                 .as_array()
                 .expect("a list");
@@ -169,11 +171,12 @@ fn aws_cli_and_hafleet_cli_share_one_spec() {
                 .iter()
                 .map(|item| item["LoadBalancerName"].clone())
                 .collect();
-            assert_eq!(names, ["people", "shop"]);
+            assert_eq!(names, ["manual", "shop"]);
         }
     }
     let text = fleet.client().run(&["spec", "get"]).expect_code(0).stdout;
     assert!(text.starts_with(spec), "{text}");
+    // A port that the spec's `raw` section binds cannot become a listener.
     let conflicting_listener = [
         "create-load-balancer-listeners",
         "--load-balancer-name=shop",
@@ -187,19 +190,24 @@ fn aws_cli_and_hafleet_cli_share_one_spec() {
                 .contains("port 8085 is already in use: old binds it"),
         "{rejected}"
     );
-    let wrong_secret = [key[0].clone(), "not-its-secret-not-its-secret".to_owned()];
-    let rejected = aws(&fleet, 1, &wrong_secret, &["describe-load-balancers"])
+    assert_invalid_keys_are_rejected(&fleet, &key);
+}
+
+/// Asserts that a wrong secret, an expired key and a removed key are rejected. Removes `key`.
+fn assert_invalid_keys_are_rejected(fleet: &Fleet, key: &AccessKeyPair) {
+    let wrong_secret = [key[0].clone(), "wrong-secret-wrong-secret-123".to_owned()];
+    let rejected = aws(fleet, 1, &wrong_secret, &["describe-load-balancers"])
         .expect("the AWS CLI is installed");
     assert!(
         rejected.stderr.contains("SignatureDoesNotMatch"),
         "{rejected}"
     );
-    let short_lived_key = elb::create_key_valid_for(&fleet, "brief", "viewer", "2s");
+    let short_lived_key = elb::create_key_valid_for(fleet, "brief", "viewer", "2s");
     wait_for(
         "the key expires with its user's access",
         FLEET_TIMEOUT,
         || {
-            let rejected = aws(&fleet, 1, &short_lived_key, &["describe-load-balancers"])
+            let rejected = aws(fleet, 1, &short_lived_key, &["describe-load-balancers"])
                 .expect("the AWS CLI is installed");
             let expected = ["(ExpiredToken)", "hafleet elb key create"];
             let is_explained = expected.iter().all(|word| rejected.stderr.contains(word));
@@ -210,12 +218,12 @@ fn aws_cli_and_hafleet_cli_share_one_spec() {
     let remove = ["elb", "key", "remove", &key[0]];
     let prompt = "will be rejected, and the key cannot be restored";
     assert_eq!(
-        Terminal::run_with_confirmation(&client, &remove, prompt, "n\n"),
-        Some(3)
+        Terminal::run_with_confirmation(&client, &remove, prompt, ANSWER_NO),
+        Some(EXIT_REFUSED)
     );
     client.run(&remove).expect_code(0);
     let rejected =
-        aws(&fleet, 1, &key, &["describe-load-balancers"]).expect("the AWS CLI is installed");
+        aws(fleet, 1, key, &["describe-load-balancers"]).expect("the AWS CLI is installed");
     assert!(
         rejected.stderr.contains("InvalidClientTokenId"),
         "{rejected}"
@@ -286,7 +294,7 @@ fn agent_ports_and_loopback_are_rejected_as_servers() {
     };
     for (name, instance, expected) in [
         ("bad", "127.0.0.11", "127.0.0.11:6666 is an agent port of"),
-        // The system resolver expands this to 127.0.0.1.
+        // The system resolver expands `127.1` to 127.0.0.1.
         ("bad", "127.1", "127.0.0.1:6666 is an agent port of"),
         (
             "shop",
@@ -301,7 +309,7 @@ fn agent_ports_and_loopback_are_rejected_as_servers() {
         );
         assert!(rejected.stderr.contains("InvalidInstance"), "{rejected}");
     }
-    // This short form expands to the server's address, because nodes resolve anything that looks like a host name.
+    // Nodes resolve anything that looks like a host name, and `a.b.d` resolves to `a.b.0.d`, the server's address.
     let [first, second, _, last] = fleet.outside_address().octets();
     register("shop", &format!("{first}.{second}.{last}")).expect_code(0);
     let wait = [
@@ -361,11 +369,11 @@ fn access_logs_are_private_and_complete_across_an_agent_restart() {
         fs::metadata(&checkpoint).is_ok_and(|checkpoint| checkpoint.len() > 0)
     });
     fleet.kill_agent(1);
-    request("alone");
+    request("agent-down");
     node.start_agent();
     fleet.wait_formed();
     request("after");
-    for path in ["after", "alone", "before"] {
+    for path in ["after", "agent-down", "before"] {
         for file in wait_logged(path) {
             let mode = fs::metadata(&file).expect("a log").permissions().mode();
             assert_eq!(mode & 0o777, 0o640, "{}", file.display());

@@ -18,8 +18,8 @@ const SERVER_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 12);
 
 fn connected_namespaces() -> (Namespace, Namespace, Network) {
     let (client, server, network) = (
-        Namespace::new("one"),
-        Namespace::new("other"),
+        Namespace::new("client"),
+        Namespace::new("server"),
         Network::new(),
     );
     network.attach(&client, CLIENT_ADDRESS);
@@ -32,7 +32,6 @@ fn request(namespace: &Namespace, address: SocketAddr) -> Result<String, Request
     http_get_from(namespace, address, Duration::from_secs(5)).map(|response| response.body)
 }
 
-/// Sends one request that is expected to time out, and waits only half a second.
 fn request_with_short_timeout(
     namespace: &Namespace,
     address: SocketAddr,
@@ -44,8 +43,8 @@ fn request_with_short_timeout(
 #[ignore = "needs root"]
 fn partition_drops_packets_until_healed() {
     let (client, server, network) = connected_namespaces();
-    let backend = BackendServer::start(&server, (SERVER_ADDRESS, 80).into(), "here");
-    assert_eq!(request(&client, backend.address()).as_deref(), Ok("here"));
+    let backend = BackendServer::start(&server, (SERVER_ADDRESS, 80).into(), "hello");
+    assert_eq!(request(&client, backend.address()).as_deref(), Ok("hello"));
     assert_eq!(
         request(&client, (SERVER_ADDRESS, 81).into()),
         Err(RequestError::Refused)
@@ -57,7 +56,7 @@ fn partition_drops_packets_until_healed() {
         Err(RequestError::TimedOut)
     );
     network.heal(CLIENT_ADDRESS, SERVER_ADDRESS);
-    assert_eq!(request(&client, backend.address()).as_deref(), Ok("here"));
+    assert_eq!(request(&client, backend.address()).as_deref(), Ok("hello"));
 }
 
 #[test]
@@ -85,7 +84,7 @@ fn fault_proxy_can_be_dropped_after_its_namespace() {
 #[ignore = "needs root"]
 fn load_keeps_its_rate_and_counts_failures_by_kind() {
     let (client, server, _network) = connected_namespaces();
-    let backend = BackendServer::start(&server, (SERVER_ADDRESS, 80).into(), "here");
+    let backend = BackendServer::start(&server, (SERVER_ADDRESS, 80).into(), "hello");
     // Nothing listens on port 81, so every second request fails.
     let targets = vec![backend.address(), (SERVER_ADDRESS, 81).into()];
     let load = Load::start(&client, LoadPlan { targets, rate: 400 });
@@ -115,7 +114,7 @@ fn load_keeps_its_rate_and_counts_failures_by_kind() {
 #[ignore = "needs root"]
 fn standalone_haproxy_forwards_requests() {
     let (client, server, _network) = connected_namespaces();
-    let backend = BackendServer::start(&client, (CLIENT_ADDRESS, 80).into(), "here");
+    let backend = BackendServer::start(&client, (CLIENT_ADDRESS, 80).into(), "hello");
     let scratch = ScratchDir::new();
     let configuration = format!(
         "defaults\n mode http\n timeout connect 5s\n timeout client 5s\n timeout server 5s\n\
@@ -126,7 +125,7 @@ fn standalone_haproxy_forwards_requests() {
     let mut command = Command::new("haproxy");
     server.output(command.arg("-D").arg("-f").arg(file).stderr(Stdio::null()));
     wait_until("HAProxy responds", Duration::from_secs(5), || {
-        request(&client, (SERVER_ADDRESS, 8080).into()).as_deref() == Ok("here")
+        request(&client, (SERVER_ADDRESS, 8080).into()).as_deref() == Ok("hello")
     });
     assert_eq!(server.processes().len(), 1);
 }
@@ -134,31 +133,31 @@ fn standalone_haproxy_forwards_requests() {
 #[test]
 #[ignore = "needs root"]
 fn resources_are_cleaned_up_after_a_panic() {
-    let (mut names, mut processes, mut path) = (Vec::new(), Vec::new(), None);
+    let (mut namespace_names, mut processes, mut scratch_path) = (Vec::new(), Vec::new(), None);
     let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
         let (client, server, _network) = connected_namespaces();
         let scratch = ScratchDir::new();
         client.output(Command::new("sh").args(["-c", "sleep 1000 >/dev/null 2>&1 &"]));
-        names = vec![client.name().to_owned(), server.name().to_owned()];
+        namespace_names = vec![client.name().to_owned(), server.name().to_owned()];
         wait_until("a process starts", Duration::from_secs(5), || {
             client.processes().len() == 1
         });
         processes = client.processes();
-        path = Some(scratch.path().to_owned());
-        panic!("on purpose");
+        scratch_path = Some(scratch.path().to_owned());
+        panic!("deliberate panic to test cleanup");
     }));
     assert!(outcome.is_err());
-    let listed: Vec<_> = fs::read_dir("/run/netns")
+    let remaining_namespaces: Vec<_> = fs::read_dir("/run/netns")
         .unwrap()
         .flatten()
         .map(|entry| entry.file_name())
         .collect();
     assert!(
-        !listed
+        !remaining_namespaces.iter().any(|name| namespace_names
             .iter()
-            .any(|name| names.iter().any(|created| name == created.as_str())),
-        "{listed:?}"
+            .any(|created| name == created.as_str())),
+        "{remaining_namespaces:?}"
     );
     assert!(!processes[0].is_running());
-    assert!(!path.unwrap().exists());
+    assert!(!scratch_path.unwrap().exists());
 }

@@ -1,4 +1,4 @@
-//! Files of a spec: they share its history, replicate to every node, and can be changed separately.
+//! A spec's `files`, such as maps: they are versioned and replicated with the spec, and edited with `hafleet file`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,9 +10,13 @@ use hafleet_tests::fleet::expect_committed;
 use hafleet_tests::host::{hafleet_binary, previous_hafleet};
 use hafleet_tests::{Fleet, wait_until};
 
+const EXIT_INVALID: i32 = 2;
+const EXIT_REJECTED: i32 = 3;
+
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A local directory with a spec and a map file that holds the spec's response marker.
+/// A local directory with a spec and a map file. HAProxy reads the marker, which it adds to every response, from the
+/// map.
 struct SpecDir<'f> {
     fleet: &'f Fleet,
     directory: PathBuf,
@@ -29,7 +33,7 @@ impl<'f> SpecDir<'f> {
 
     /// Writes `marker` to the map and returns the path of the spec.
     fn set_marker(&self, marker: &str) -> String {
-        let map = format!("# Of the site.\r\nsite {marker}\r\n");
+        let map = format!("# Site marker.\r\nsite {marker}\r\n");
         fs::write(self.directory.join("marker.map"), map).expect("a file");
         self.path("site.yaml")
     }
@@ -71,9 +75,9 @@ fn files_are_versioned_with_the_spec() {
         .run(&["spec", "diff", &first, &second])
         .expect_code(0);
     assert!(diff.stdout.contains("+site second"), "{diff}");
-    let again = client.run(&["apply", &spec_dir.path("site.yaml"), "--output", "json"]);
+    let reapplied = client.run(&["apply", &spec_dir.path("site.yaml"), "--output", "json"]);
     assert!(
-        again
+        reapplied
             .expect_code(0)
             .json::<v1::WriteSpecResponse>()
             .unchanged
@@ -81,17 +85,18 @@ fn files_are_versioned_with_the_spec() {
 
     // The output of `spec get` can be applied from a directory that does not have the map.
     let exported = client.run(&["spec", "get"]).expect_code(0).stdout;
-    let third = expect_committed(&client.apply(&format!("{exported}# As it is.\n"), &[]));
+    let third =
+        expect_committed(&client.apply(&format!("{exported}# Only a comment changes.\n"), &[]));
     fleet.wait_converged(&third);
     fleet.wait_served("second");
 
     // A full export can be applied to an empty fleet.
     let copy = spec_dir.path("copy");
     client.run(&["spec", "get", "--into", &copy]).expect_code(0);
-    let other = Fleet::builder().named("other").nodes(1).start();
+    let empty_fleet = Fleet::builder().named("other").nodes(1).start();
     let spec = format!("{copy}/spec.yaml");
-    other.client().run(&["apply", &spec]).expect_code(0);
-    let map = other.client().run(&["file", "get", "marker.map"]);
+    empty_fleet.client().run(&["apply", &spec]).expect_code(0);
+    let map = empty_fleet.client().run(&["file", "get", "marker.map"]);
     assert!(map.expect_code(0).stdout.contains("site second"));
 
     let rolled_back =
@@ -143,24 +148,26 @@ fn file_commands_need_no_local_spec() {
         .expect_code(0);
     fleet.wait_served("put");
     let content = client.run(&["file", "get", "marker.map"]).expect_code(0);
-    assert_eq!(content.stdout, "# Of the site.\nsite put\n");
+    assert_eq!(content.stdout, "# Site marker.\nsite put\n");
 
     client
         .run(&["file", "put", "more.lst", &map])
         .expect_code(0);
-    let listed = || -> Vec<String> {
-        let listed = client.run(&["file", "list", "--output", "json"]);
-        let listed: v1::GetSpecFilesResponse = listed.expect_code(0).json();
-        listed.files.into_iter().map(|file| file.name).collect()
+    let list_file_names = || -> Vec<String> {
+        let output = client.run(&["file", "list", "--output", "json"]);
+        let response: v1::GetSpecFilesResponse = output.expect_code(0).json();
+        response.files.into_iter().map(|file| file.name).collect()
     };
-    assert_eq!(listed(), ["marker.map", "more.lst"]);
+    assert_eq!(list_file_names(), ["marker.map", "more.lst"]);
     let history = client.run(&["spec", "history"]).expect_code(0);
     for expected in ["another marker", "put file more.lst"] {
         assert!(history.stdout.contains(expected), "{history}");
     }
     client.run(&["file", "remove", "more.lst"]).expect_code(0);
-    assert_eq!(listed(), ["marker.map"]);
-    let in_use = client.run(&["file", "remove", "marker.map"]).expect_code(2);
+    assert_eq!(list_file_names(), ["marker.map"]);
+    let in_use = client
+        .run(&["file", "remove", "marker.map"])
+        .expect_code(EXIT_INVALID);
     in_use.expect_stderr(&["marker.map"]);
     fleet.assert_serves(1, "put");
 
@@ -169,10 +176,10 @@ fn file_commands_need_no_local_spec() {
     let viewer = fleet.client_as("eve", &fleet.node_numbers());
     viewer.run(&["file", "get", "marker.map"]).expect_code(0);
     viewer
-        .run(&["plan", &spec_dir.set_marker("seen")])
+        .run(&["plan", &spec_dir.set_marker("planned")])
         .expect_code(0);
     let rejected = viewer.run(&["file", "put", "marker.map", &map]);
-    rejected.expect_failure(3, &["admin"]);
+    rejected.expect_failure(EXIT_REJECTED, &["admin"]);
 }
 
 #[test]
@@ -183,21 +190,21 @@ fn invalid_files_are_rejected_with_a_remedy() {
     let spec_dir = SpecDir::new(&fleet);
     // The map file does not exist yet.
     let rejected = client.run(&["apply", &spec_dir.path("site.yaml")]);
-    rejected.expect_failure(2, &["files.marker.map", "./marker.map"]);
+    rejected.expect_failure(EXIT_INVALID, &["files.marker.map", "./marker.map"]);
     let key = fleet
         .scratch()
         .file("a.pem", "-----BEGIN PRIVATE KEY-----\nx\n");
     let key = key.to_str().expect("a UTF-8 path");
     let rejected = client.run(&["file", "put", "a.pem", key]);
-    rejected.expect_failure(2, &["hafleet certificate put"]);
+    rejected.expect_failure(EXIT_INVALID, &["hafleet certificate put"]);
     spec_dir.set_marker("first");
     let map = spec_dir.path("marker.map");
     let rejected = client.run(&["file", "put", "../a.map", &map]);
-    rejected.expect_failure(2, &["letters, digits"]);
+    rejected.expect_failure(EXIT_INVALID, &["letters, digits"]);
     // `file put` creates a spec if the fleet has none.
     client.run(&["file", "put", "a.map", &map]).expect_code(0);
     let rejected = client.run(&["file", "get", "b.map"]);
-    rejected.expect_failure(2, &["its files are a.map"]);
+    rejected.expect_failure(EXIT_INVALID, &["its files are a.map"]);
 }
 
 fn supports_files(program: &Path) -> bool {
@@ -220,8 +227,8 @@ fn files_are_rejected_until_all_agents_support_them() {
         node.terminate_agent();
         node.start_agent_with(&settings);
     };
-    let old = fleet.follower();
-    fleet.all_except(&[old]).into_iter().for_each(upgrade);
+    let old_node = fleet.follower();
+    fleet.all_except(&[old_node]).into_iter().for_each(upgrade);
     fleet.wait_formed();
     let spec_dir = SpecDir::new(&fleet);
     let spec = spec_dir.set_marker("first");
@@ -229,8 +236,8 @@ fn files_are_rejected_until_all_agents_support_them() {
     if !supports_files(&previous) {
         let rejected = apply();
         assert_ne!(rejected.code, Some(0), "{rejected}");
-        rejected.expect_stderr(&[fleet.node(old).id(), "upgrade"]);
-        upgrade(old);
+        rejected.expect_stderr(&[fleet.node(old_node).id(), "upgrade"]);
+        upgrade(old_node);
         fleet.wait_formed();
     }
     wait_until("the fleet accepts files", TIMEOUT, || {
@@ -264,7 +271,8 @@ frontends:
         viewer.run(&["route", "http://a/", "--file", file.to_str().unwrap()])
     };
 
-    route(&spec("%[env(PATH)]", "hello")).expect_failure(2, &["files.format.txt", "admin role"]);
+    route(&spec("%[env(PATH)]", "hello"))
+        .expect_failure(EXIT_INVALID, &["files.format.txt", "admin role"]);
     route(&spec("hello %[src]", "%[env(PATH)]")).expect_code(0);
     viewer.run(&["route", "http://a/"]).expect_code(0);
 

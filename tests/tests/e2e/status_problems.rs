@@ -40,7 +40,7 @@ fn wait_healthy(fleet: &Fleet) {
         "status has no problems",
         FLEET_TIMEOUT,
         || match problems_seen_by(fleet, "ada")? {
-            none if none.is_empty() => Ok(()),
+            problems if problems.is_empty() => Ok(()),
             problems => Err(format!("{problems:#?}")),
         },
     );
@@ -60,7 +60,6 @@ fn spec_with_checks(fleet: &Fleet, ports: &[u16]) -> String {
     )
 }
 
-/// Issues the viewer `tom` a certificate that is valid for 30 seconds.
 fn issue_short_lived_user(fleet: &Fleet) {
     let ca_directory = fleet.ca().directory();
     let mut command = Command::new(hafleet_binary());
@@ -78,14 +77,17 @@ fn issue_short_lived_user(fleet: &Fleet) {
 fn reports_invalid_managed_and_node_local_certificates() {
     let fleet = Fleet::builder().start();
     let directory = |name: &str| fleet.scratch().directory(name);
-    let managed = TestCertificate::generate(directory("kept"), "www.example.com", "ec:prime256v1");
-    let local = TestCertificate::generate(directory("own"), "old.example.com", "ec:prime256v1");
+    // `www.pem` is managed by the fleet, and `local.pem` is a local file on each node. Both start out expired.
+    let managed =
+        TestCertificate::generate(directory("managed"), "www.example.com", "ec:prime256v1");
+    let local = TestCertificate::generate(directory("local"), "old.example.com", "ec:prime256v1");
     let expired = local.issue_expired();
     let read = |file: &str| fs::read_to_string(file).expect("the file is readable");
     let write_on_nodes = |pem: &str| {
         for number in fleet.node_numbers() {
             let home = &fleet.node(number).settings().home;
-            fs::write(home.join("certificates/own.pem"), pem).expect("the certificate is written");
+            fs::write(home.join("certificates/local.pem"), pem)
+                .expect("the certificate is written");
         }
     };
     write_on_nodes(
@@ -99,13 +101,13 @@ fn reports_invalid_managed_and_node_local_certificates() {
     };
     put(&managed.issue_expired(), &["--allow-expired"]);
     let _servers = fleet.start_servers([8101]);
-    let binds = "binds: [{address: node, port: 8443, tls: {certificates: [www.pem, own.pem]}}]\n  routes:\n  \
+    let binds = "binds: [{address: node, port: 8443, tls: {certificates: [www.pem, local.pem]}}]\n  routes:\n  \
                  - {host: api.example.com, backend: app}\n  - {host: www.example.com, backend: app}";
     let plain_bind = "binds: [{address: node, port: 8080}]";
     let spec = spec_with_checks(&fleet, &[8101]).replace(plain_bind, binds);
     fleet.apply_and_wait(1, &spec);
 
-    for name in ["www.pem", "own.pem"] {
+    for name in ["www.pem", "local.pem"] {
         let is_on_all_nodes =
             |problem: &v1::Problem| problem.subject == name && problem.node_ids.len() == 3;
         let problem = wait_problem(&fleet, "certificate-ends", is_on_all_nodes);
@@ -155,7 +157,7 @@ fn down_server_is_reported_across_undrains_and_reloads() {
         let drained = servers.stdout.contains("DRAIN") && !servers.stdout.contains("DOWN");
         drained.then_some(()).ok_or(servers.to_string())
     });
-    // The agents now sample two of three servers in service, which is expected and raises no problem.
+    // Only two of three servers are in service now, but a drain is intentional and must not be reported as a problem.
     repeat_for(Instant::now(), Duration::from_secs(6), || {
         let problems = problems_seen_by(&fleet, "ada");
         assert!(problems.as_ref().is_ok_and(Vec::is_empty), "{problems:#?}");
@@ -166,8 +168,8 @@ fn down_server_is_reported_across_undrains_and_reloads() {
         problem.sentence == "s3 of app is DOWN on all load balancers (2 of 3 up)"
     };
     let before = wait_problem(&fleet, "server-down", is_s3);
-    // A spec applied in the same second could be blamed for the problem, because HAProxy counts whole seconds and
-    // clocks differ. Wait until that is ruled out.
+    // Wait before changing the spec. HAProxy counts whole seconds and clocks differ, so a spec applied right after the
+    // server went down could be blamed for it.
     repeat_for(Instant::now(), Duration::from_secs(3), || {
         let problems = problems_seen_by(&fleet, "ada");
         assert!(problems.is_ok_and(|all| all.iter().any(is_s3)));
@@ -179,12 +181,15 @@ fn down_server_is_reported_across_undrains_and_reloads() {
     let spec = spec_with_checks(&fleet, &[8101, 8102, 8103]).replace("fall: 1", "fall: 2");
     let revision = fleet.apply_and_wait(1, &spec);
     let after = wait_problem(&fleet, "server-down", is_s3);
-    let seconds = |problem: &v1::Problem| problem.since.as_ref().map(|at| at.seconds);
-    assert!(seconds(&after) <= seconds(&before), "{before:?} {after:?}");
+    let start_seconds = |problem: &v1::Problem| problem.since.as_ref().map(|since| since.seconds);
+    assert!(
+        start_seconds(&after) <= start_seconds(&before),
+        "{before:?} {after:?}"
+    );
     assert!(!after.cause.contains(&revision), "{after:?}");
 }
 
-/// Returns a copy of the HAProxy binary in `home`, which the test may replace.
+/// Returns the path of a copy of the HAProxy binary in `home`, creating it on first use. The test may replace the copy.
 fn copy_of_haproxy(home: &Path) -> PathBuf {
     let binary = home.join("bin/haproxy");
     if !binary.exists() {
@@ -219,7 +224,7 @@ fn simulate_package_upgrade(binary: &Path) {
     let temporary = binary.with_extension("new");
     fs::write(&temporary, bytes).expect("a file");
     fs::set_permissions(&temporary, fs::Permissions::from_mode(0o755))
-        .expect("the binary is accessible");
+        .expect("the permissions are set");
     fs::rename(&temporary, binary).expect("the binary is replaced");
 }
 

@@ -14,19 +14,18 @@ use hafleet_tests::statsd::Statsd;
 use hafleet_tests::{Fleet, wait_for};
 use serde_json::Value;
 
-/// The ports of the HTTP frontend and the TCP frontend.
-const PORTS: [u16; 2] = [8080, 8081];
+const HTTP_PORT: u16 = 8080;
+const TCP_PORT: u16 = 8081;
 
-/// Returns a spec with both frontends. `/app` succeeds, `/never` times out, and other paths match no route.
+/// Returns a spec with an HTTP and a TCP frontend. `/app` succeeds, `/never` times out, and other paths match no route.
 fn spec(fleet: &Fleet, marker: &str) -> String {
     let server = fleet.outside_address();
-    let [http_port, tcp_port] = PORTS;
     format!(
         "version: 1\ndefaults: {{timeouts: {{client: 10m, server: 10m, http_keep_alive: 10m}}}}\nfrontends:\n\
-         - name: web\n  binds: [{{address: node, port: {http_port}}}]\n  routes:\n\
+         - name: web\n  binds: [{{address: node, port: {HTTP_PORT}}}]\n  routes:\n\
          \x20 - {{path_prefix: /app, backend: app}}\n  - {{path_prefix: /never, backend: never}}\n\
          \x20 raw: [http-response set-header x-marker {marker}]\n\
-         - {{name: plain, mode: tcp, binds: [{{address: node, port: {tcp_port}}}], default_backend: echo}}\n\
+         - {{name: plain, mode: tcp, binds: [{{address: node, port: {TCP_PORT}}}], default_backend: echo}}\n\
          backends:\n\
          - {{name: app, servers: [{{name: s1, address: {server}, port: 8101}}]}}\n\
          - {{name: echo, mode: tcp, servers: [{{name: s1, address: {server}, port: 8101}}]}}\n\
@@ -64,26 +63,45 @@ fn number_after(text: &str, prefix: &str) -> Option<f64> {
     rest[..end].replace(',', "").parse().ok()
 }
 
-/// Returns the connections, requests and errors in the dashboard row of node `id`.
-fn dashboard_row(page: &str, id: &str) -> Option<[f64; 3]> {
+#[derive(Debug)]
+struct DashboardRow {
+    connections: f64,
+    requests: f64,
+    errors: f64,
+}
+
+fn dashboard_row(page: &str, id: &str) -> Option<DashboardRow> {
     let (_, row) = page.split_once(&format!("<th scope=\"row\">{id}</th>"))?;
     let mut cells = row.split("<td class=\"num").skip(1);
     let mut next = || number_after(cells.next()?, ">");
-    Some([next()?, next()?, next()?])
+    Some(DashboardRow {
+        connections: next()?,
+        requests: next()?,
+        errors: next()?,
+    })
 }
 
-/// Each interface's name, with the connections, requests and errors that it reports for node 1, if any.
-type Readings = Vec<(&'static str, [Option<f64>; 3])>;
+/// The counts that one interface reports for node 1. A count is `None` if the interface does not provide it.
+#[derive(Debug, Default)]
+struct Counts {
+    connections: Option<f64>,
+    requests: Option<f64>,
+    errors: Option<f64>,
+}
 
-fn read_all_interfaces(fleet: &Fleet, identity: &Path, statsd: &Statsd) -> Readings {
+fn read_all_interfaces(
+    fleet: &Fleet,
+    identity: &Path,
+    statsd: &Statsd,
+) -> Vec<(&'static str, Counts)> {
     let json = |args: &[&str]| -> Value {
-        let finished = fleet.client().run(&[args, &["--output", "json"]].concat());
-        serde_json::from_str(finished.stdout.trim()).unwrap_or_default()
+        let output = fleet.client().run(&[args, &["--output", "json"]].concat());
+        serde_json::from_str(output.stdout.trim()).unwrap_or_default()
     };
-    let top = json(&["top", "--count", "1"]);
-    let top = |name: &str| top["nodes"][0][name].as_f64();
+    let top_snapshot = json(&["top", "--count", "1"]);
+    let top_field = |name: &str| top_snapshot["nodes"][0][name].as_f64();
     let query = json(&["query", "lbs.map(lb, [lb.connections, lb.errors])[0]"]);
-    let value = |index: usize| query[index].as_f64();
+    let query_element = |index: usize| query[index].as_f64();
     let detail = json(&["node", "show", "n1"]);
     let detail: v1::NodeDetail = serde_json::from_value(detail).unwrap_or_default();
     let connections = detail
@@ -96,31 +114,54 @@ fn read_all_interfaces(fleet: &Fleet, identity: &Path, statsd: &Statsd) -> Readi
             &format!("\nhafleet_client_{name}{{fleet=\"shop\",node=\"n1\"}} "),
         )
     };
-    let counted = |name: &str| Some(statsd.counter_total(&format!("hafleet.n1.{name}")));
+    let statsd_counter = |name: &str| Some(statsd.counter_total(&format!("hafleet.n1.{name}")));
     let dashboard = dashboard_row(&fetch_page(fleet, identity, "fleet"), "n1");
     vec![
-        ("top", [top("sessions"), None, top("errors")]),
-        ("query", [value(0), None, value(1)]),
-        ("node show", [connections, None, None]),
+        (
+            "top",
+            Counts {
+                connections: top_field("sessions"),
+                requests: None,
+                errors: top_field("errors"),
+            },
+        ),
+        (
+            "query",
+            Counts {
+                connections: query_element(0),
+                requests: None,
+                errors: query_element(1),
+            },
+        ),
+        (
+            "node show",
+            Counts {
+                connections,
+                ..Counts::default()
+            },
+        ),
         (
             "dashboard",
-            [dashboard.map(|[connections, ..]| connections), None, None],
+            Counts {
+                connections: dashboard.map(|row| row.connections),
+                ..Counts::default()
+            },
         ),
         (
             "metrics",
-            [
-                metric("connections"),
-                metric("requests_total"),
-                metric("errors_total"),
-            ],
+            Counts {
+                connections: metric("connections"),
+                requests: metric("requests_total"),
+                errors: metric("errors_total"),
+            },
         ),
         (
             "statsd",
-            [
-                statsd.gauge("hafleet.n1.current_connections"),
-                counted("requests"),
-                counted("errors"),
-            ],
+            Counts {
+                connections: statsd.gauge("hafleet.n1.current_connections"),
+                requests: statsd_counter("requests"),
+                errors: statsd_counter("errors"),
+            },
         ),
     ]
 }
@@ -137,7 +178,7 @@ fn all_interfaces_agree_across_a_reload() {
     });
     let fleet = fleet.start();
     let statsd = Statsd::start(fleet.node(1).namespace(), fleet.scratch());
-    let vic = fleet.ca().issue_user("vic", "viewer");
+    let viewer_identity = fleet.ca().issue_user("vic", "viewer");
     let _server = fleet.start_servers([8101]);
     let slow_address: SocketAddr = (fleet.outside_address(), 8102).into();
     let _slow_server = BackendServer::start_with_delay(
@@ -148,22 +189,21 @@ fn all_interfaces_agree_across_a_reload() {
     );
     fleet.wait_converged(&fleet.apply(1, &spec(&fleet, "first")));
 
-    let [http_port, tcp_port] = PORTS;
     let request =
         |number, port, path| connect_and_request(&fleet, number, port, path).expect("a response");
-    let old_connections: Vec<_> = (0..3).map(|_| request(1, tcp_port, "/")).collect();
+    let old_connections: Vec<_> = (0..3).map(|_| request(1, TCP_PORT, "/")).collect();
     for _ in 0..30 {
-        request(1, http_port, "/app");
+        request(1, HTTP_PORT, "/app");
     }
     for _ in 0..10 {
         // No route matches, so HAProxy generates the response.
         assert_eq!(
-            connect_and_request(&fleet, 1, http_port, "/other").err(),
+            connect_and_request(&fleet, 1, HTTP_PORT, "/other").err(),
             Some(RequestError::Status(503))
         );
     }
     let start_slow_request = || {
-        let target = SocketAddr::from((fleet.node(1).address(), http_port));
+        let target = SocketAddr::from((fleet.node(1).address(), HTTP_PORT));
         let mut stream = fleet
             .outside()
             .run(|| TcpStream::connect(target))
@@ -179,9 +219,9 @@ fn all_interfaces_agree_across_a_reload() {
     let in_flight: Vec<_> = (0..4).map(|_| start_slow_request()).collect();
     fleet.wait_converged(&fleet.apply(1, &spec(&fleet, "second")));
     let new_connections = [
-        request(1, http_port, "/app"),
-        request(1, http_port, "/app"),
-        request(2, http_port, "/app"),
+        request(1, HTTP_PORT, "/app"),
+        request(1, HTTP_PORT, "/app"),
+        request(2, HTTP_PORT, "/app"),
     ];
     // The old HAProxy process responds to these requests.
     for mut stream in in_flight {
@@ -190,11 +230,14 @@ fn all_interfaces_agree_across_a_reload() {
         assert!(response.starts_with("HTTP/1.1 504"), "{response}");
     }
 
-    // Node 1 has 3 + 2 open connections, 3 + 30 + 10 + 4 + 2 requests, and 10 + 4 errors.
-    let expected = [5.0, 49.0, 14.0];
+    // Node 1 has 3 old and 2 new open connections. It served 3 TCP, 30 routed, 10 unrouted, 4 slow and 2 new requests,
+    // of which the unrouted and the slow ones are errors.
+    let (connections, requests, errors) = (5.0, 49.0, 14.0);
+    let expected = [connections, requests, errors];
     wait_for("all interfaces agree", FLEET_TIMEOUT, || {
-        let readings = read_all_interfaces(&fleet, &vic, &statsd);
-        let is_correct = |(_, values): &(_, [Option<f64>; 3])| {
+        let readings = read_all_interfaces(&fleet, &viewer_identity, &statsd);
+        let is_correct = |(_, counts): &(_, Counts)| {
+            let values = [counts.connections, counts.requests, counts.errors];
             let values = values.iter().zip(expected);
             values.clone().any(|(value, _)| value.is_some())
                 && values
@@ -228,28 +271,29 @@ fn dashboard_totals_match_its_rows() {
         ));
     });
     let fleet = fleet.start();
-    let vic = fleet.ca().issue_user("vic", "viewer");
+    let viewer_identity = fleet.ca().issue_user("vic", "viewer");
     let _server = fleet.start_servers([8101]);
     fleet.wait_converged(&fleet.apply(1, &spec(&fleet, "first")));
     wait_for("all nodes have reported traffic", FLEET_TIMEOUT, || {
         for number in fleet.node_numbers() {
             for _ in 0..5 * number {
                 // Ignore the results; the dashboard is checked for them below.
-                let _ = connect_and_request(&fleet, number, PORTS[0], "/app");
-                let _ = connect_and_request(&fleet, number, PORTS[0], "/other");
+                let _ = connect_and_request(&fleet, number, HTTP_PORT, "/app");
+                let _ = connect_and_request(&fleet, number, HTTP_PORT, "/other");
             }
         }
-        let page = fetch_page(&fleet, &vic, "fleet");
+        let page = fetch_page(&fleet, &viewer_identity, "fleet");
         let rows: Option<Vec<_>> = ["n1", "n2", "n3"]
             .iter()
             .map(|id| dashboard_row(&page, id))
             .collect();
-        let rows = rows.filter(|rows| rows.iter().all(|[_, _, errors]| *errors > 0.0));
+        let rows = rows.filter(|rows| rows.iter().all(|row| row.errors > 0.0));
         let Some(rows) = rows else {
             return Err("some nodes have not reported yet");
         };
-        for (name, column_index) in [("Requests", 1), ("Errors", 2)] {
-            let sum: f64 = rows.iter().map(|row| row[column_index]).sum();
+        let request_sum: f64 = rows.iter().map(|row| row.requests).sum();
+        let error_sum: f64 = rows.iter().map(|row| row.errors).sum();
+        for (name, sum) in [("Requests", request_sum), ("Errors", error_sum)] {
             let total = number_after(&page, &format!("{name} <b>")).expect("a total");
             // Values of 10 and above are shown without decimals.
             let tolerance = if sum < 10.0 { 0.051 } else { 0.51 };
@@ -257,7 +301,10 @@ fn dashboard_totals_match_its_rows() {
                 (sum - total).abs() < tolerance,
                 "{name}: total {total} does not match {rows:?}"
             );
-            assert!(rows.iter().all(|row| row[1] >= row[2]), "{rows:?}");
+            assert!(
+                rows.iter().all(|row| row.requests >= row.errors),
+                "{rows:?}"
+            );
         }
         Ok(())
     });

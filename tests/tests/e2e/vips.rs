@@ -27,7 +27,8 @@ fn spec(fleet: &Fleet) -> String {
     format!("{spec}addresses: [{{ip: {ipv4_vip}}}, {{ip: '{IPV6_VIP}'}}]\n")
 }
 
-/// Waits until exactly one node holds `address`, is one of `numbers` and responds on that address. Returns its number.
+/// Waits until `address` responds and is held by exactly one node, which must be in `numbers`. Returns that node's
+/// number.
 fn wait_for_holder(fleet: &Fleet, address: IpAddr, numbers: &[usize]) -> usize {
     wait_for("one node holds the VIP", FLEET_TIMEOUT, || {
         let holders = fleet.holders_of(address);
@@ -60,7 +61,14 @@ fn reported_holder(
     }
 }
 
-fn wait_for_problem(fleet: &Fleet, id: &str, should_exist: bool) {
+#[derive(Clone, Copy, PartialEq)]
+enum ProblemState {
+    Reported,
+    Cleared,
+}
+
+fn wait_for_problem(fleet: &Fleet, id: &str, expected: ProblemState) {
+    let should_exist = expected == ProblemState::Reported;
     wait_for("the problem appears or clears", FLEET_TIMEOUT, || {
         let problems = fleet.status_of(1)?.problems;
         let ids: Vec<_> = problems.into_iter().map(|problem| problem.id).collect();
@@ -105,8 +113,8 @@ fn vip_fails_over_to_a_healthy_node() {
 
     // keepalived is not running yet, so no node holds the VIPs.
     fleet.apply_and_wait(1, &spec(&fleet));
-    wait_for_problem(&fleet, "address-not-served", true);
-    wait_for_problem(&fleet, "address-nowhere", true);
+    wait_for_problem(&fleet, "address-not-served", ProblemState::Reported);
+    wait_for_problem(&fleet, "address-nowhere", ProblemState::Reported);
     // With VRRP blocked, every node claims the VIPs.
     fleet.network().set_vrrp_allowed(false);
     for number in fleet.node_numbers() {
@@ -117,27 +125,27 @@ fn vip_fails_over_to_a_healthy_node() {
         });
         drop(fleet.start_vrrp(number));
     }
-    wait_for_problem(&fleet, "address-twice", true);
+    wait_for_problem(&fleet, "address-twice", ProblemState::Reported);
     fleet.network().set_vrrp_allowed(true);
-    wait_for_problem(&fleet, "address-twice", false);
+    wait_for_problem(&fleet, "address-twice", ProblemState::Cleared);
     let (ipv4_vip, ipv6_vip) = (
         IpAddr::from(FREE_ADDRESSES[0]),
         IPV6_VIP.parse().expect("an address"),
     );
-    let all = fleet.node_numbers();
+    let all_nodes = fleet.node_numbers();
     // Once every node is eligible, the VIPs are spread over two nodes and no further failover is pending.
     wait_for("the VIPs are on different nodes", FLEET_TIMEOUT, || {
         let [ipv4_holder, ipv6_holder] =
-            [ipv4_vip, ipv6_vip].map(|address| wait_for_holder(&fleet, address, &all));
+            [ipv4_vip, ipv6_vip].map(|address| wait_for_holder(&fleet, address, &all_nodes));
         (ipv4_holder != ipv6_holder)
             .then_some(())
             .ok_or("one node holds both")
     });
-    let first_holder = wait_for_holder(&fleet, ipv4_vip, &all);
-    wait_for_problem(&fleet, "address-not-served", false);
-    wait_for_problem(&fleet, "address-nowhere", false);
+    let first_holder = wait_for_holder(&fleet, ipv4_vip, &all_nodes);
+    wait_for_problem(&fleet, "address-not-served", ProblemState::Cleared);
+    wait_for_problem(&fleet, "address-nowhere", ProblemState::Cleared);
 
-    // A drained node holds no VIP, and a single VIP does not fail back automatically.
+    // Draining a node moves its VIPs to other nodes. Undraining it does not move the IPv4 VIP back.
     let id = fleet.node(first_holder).id().to_owned();
     let others = fleet.all_except(&[first_holder]);
     let drained = fleet.client().run(&["node", "drain", &id]);
@@ -183,7 +191,7 @@ fn vip_fails_over_to_a_healthy_node() {
     fleet.node(second_holder).wait_single_haproxy().kill();
     let third_holder = wait_for_holder(&fleet, ipv4_vip, &fleet.all_except(&[second_holder]));
     fleet.unplug(third_holder);
-    let last = fleet.all_except(&[second_holder, third_holder]);
+    let remaining_nodes = fleet.all_except(&[second_holder, third_holder]);
     let started = Instant::now();
     wait_for("another node responds", FLEET_TIMEOUT, || {
         let target = SocketAddr::new(ipv4_vip, 80);
@@ -191,7 +199,7 @@ fn vip_fails_over_to_a_healthy_node() {
             .map_err(|error| error.to_string())
     });
     assert!(
-        fleet.holders_of(ipv4_vip).contains(&last[0]),
+        fleet.holders_of(ipv4_vip).contains(&remaining_nodes[0]),
         "after {:?}",
         started.elapsed()
     );

@@ -1,4 +1,5 @@
-//! The agent's side of [`hafleet_gateways::lb_agent`]. It applies requests to the fleet or to this node only.
+//! Connects the lb-agent gateway ([`hafleet_gateways::lb_agent`]) to this agent. A client posts a whole haproxy.cfg,
+//! which becomes the fleet's spec or only this node's local configuration, depending on the configured [`Scope`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,21 +29,20 @@ const MAX_ATTEMPTS: u32 = 3;
 /// The time allowed for this node's HAProxy to apply a spec: two reloads and the delay between them.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// Implements [`LbAgent`] with the administration API.
 struct LbAgentAdapter {
     api: AdminApi,
     scope: Scope,
 }
 
-/// Serves the lb-agent listener, if one is configured, until `stop` is cancelled.
+/// Serves the lb-agent listener until `stop` is cancelled. Without one it only waits, as tasks must not exit early.
 pub(crate) async fn serve(
-    endpoint: Option<(Settings, Port)>,
+    configured_listener: Option<(Settings, Port)>,
     api: AdminApi,
     gate: Gate,
     limits: LimitsConfig,
     stop: CancellationToken,
 ) -> Result<(), String> {
-    let Some((config, port)) = endpoint else {
+    let Some((config, port)) = configured_listener else {
         stop.cancelled().await;
         return Ok(());
     };
@@ -146,6 +146,7 @@ impl LbAgentAdapter {
         })
     }
 
+    /// Writes `configuration` as the fleet's spec, retrying on conflicts, and waits until this node has applied it.
     async fn configure_fleet(
         &self,
         configuration: &str,
@@ -219,9 +220,11 @@ impl LbAgentAdapter {
     /// Waits until this node's HAProxy runs `revision` or a later one.
     async fn wait_until_applied(&self, revision: Revision) -> Result<(), Failure> {
         let mut view = self.api.fleet.cluster.view();
-        // Yields `None` while the outcome is pending.
+        // Returns `None` until this node has either applied the revision or failed to apply it.
         let apply_outcome = |view: &View| {
-            let apply = view.local_member().map(|own| own.report.apply.clone())?;
+            let apply = view
+                .local_member()
+                .map(|member| member.report.apply.clone())?;
             match apply {
                 apply if apply.running().is_some_and(|running| running >= revision) => Some(Ok(())),
                 ApplyState::Failed {

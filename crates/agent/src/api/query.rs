@@ -31,7 +31,6 @@ use crate::health::status::{StatusSource, caller_certificate};
 use crate::health::traffic::SharedMonitor;
 use crate::trust::security::SecurityChecker;
 
-/// An HAProxy statistics page without rows.
 const EMPTY_STATS_PAGE: &str = "# pxname,svname,type\n";
 
 /// Evaluates checks and expressions over the parts from this node and its peers.
@@ -64,7 +63,7 @@ impl QueryHandler for QueryApi {
 
     #[expect(
         clippy::disallowed_methods,
-        reason = "each expression has a budget, and permits limit concurrency"
+        reason = "each expression has an evaluation budget, and permits limit concurrency"
     )]
     async fn evaluate(
         &self,
@@ -117,7 +116,9 @@ impl QueryApi {
         options: QueryOptions,
     ) -> GatheredParts {
         let view = self.fleet.view();
-        let members = || queried_members(&view, request.problems);
+        // A witness has no statistics, but it can have security problems.
+        let with_witnesses = request.problems;
+        let members = || queried_members(&view, with_witnesses);
         let parts = members().map(|member| self.fetch_part(member, request, options.node_timeout));
         let mut gathered = empty_result(&view);
         for (member, part) in members().zip(join_all(parts).await) {
@@ -148,7 +149,8 @@ impl QueryApi {
     fn gather_from_gossip(&self) -> GatheredParts {
         let view = self.fleet.view();
         let mut gathered = empty_result(&view);
-        for member in queried_members(&view, false) {
+        let with_witnesses = false;
+        for member in queried_members(&view, with_witnesses) {
             match &member.liveness {
                 Liveness::Dead { reason } => {
                     gathered
@@ -199,7 +201,7 @@ impl QueryApi {
     async fn local_part(&self, request: &PartRequest) -> Result<Part, String> {
         let view = self.fleet.view();
         let local_member = view.local_member().ok_or("this node is still starting")?;
-        let observed = self.local.observation.borrow().clone();
+        let observation = self.local.observation.borrow().clone();
         let traffic = match request.counters {
             true => {
                 let traffic = self.local.traffic().await;
@@ -212,12 +214,12 @@ impl QueryApi {
             false => None,
         };
         let old_connections = || {
-            let old = observed.old_processes.iter();
+            let old = observation.old_processes.iter();
             old.map(|old| u64::from(old.connections)).sum()
         };
         let baseline =
             (request.baseline).then(|| block_in_place(|| self.monitor.lock().baseline().to_json()));
-        let message = v1::NodePart {
+        let node_part = v1::NodePart {
             baseline: baseline.unwrap_or_default(),
             drained: self
                 .fleet
@@ -225,7 +227,7 @@ impl QueryApi {
                 .unexpired()
                 .nodes
                 .contains_key(&local_member.report.id),
-            old_processes: u32::try_from(observed.old_processes.len()).unwrap_or(u32::MAX),
+            old_processes: u32::try_from(observation.old_processes.len()).unwrap_or(u32::MAX),
             old_connections: traffic
                 .as_ref()
                 .map_or_else(old_connections, NodeTraffic::old_connections),
@@ -242,7 +244,7 @@ impl QueryApi {
             None => Vec::new(),
         };
         Ok(request.extract(&NodeReading {
-            node: message,
+            node: node_part,
             statistics,
             info,
             certificates,
@@ -252,15 +254,16 @@ impl QueryApi {
         }))
     }
 
+    /// Reads the statistics rows and the `show info` fields that `request` needs from HAProxy.
     async fn statistics(&self, request: &PartRequest) -> Result<(Statistics, ProcessInfo), String> {
-        let mask = request
+        let row_kind_mask = request
             .kinds()
             .into_iter()
             .map(hafleet_query::RowKind::mask)
             .sum();
         let needs_info = request.needs_info();
         let parse_error = |error| format!("cannot parse HAProxy's statistics: {error}");
-        if mask == 0 && !needs_info {
+        if row_kind_mask == 0 && !needs_info {
             let page = Statistics::parse(EMPTY_STATS_PAGE).map_err(parse_error)?;
             return Ok((page, ProcessInfo::default()));
         }
@@ -268,11 +271,11 @@ impl QueryApi {
             .local
             .renderer
             .inspector
-            .raw_stats(mask, needs_info)
+            .raw_stats(row_kind_mask, needs_info)
             .await;
         let output = output.map_err(|error| with_causes(&error))?;
         let output = output.ok_or("HAProxy is not running")?;
-        let page = if mask == 0 {
+        let page = if row_kind_mask == 0 {
             EMPTY_STATS_PAGE
         } else {
             &output.stat
@@ -298,8 +301,9 @@ impl QueryApi {
         });
         let mut expiries: Vec<_> = served.collect();
         let node_certificate = self.credentials.certificate_details();
-        // The node renews its certificate until the intermediate CA expires, so report the CA's validity. The
-        // certificate's own expiry matters only if renewal is overdue.
+        // The node renews its own certificate until the intermediate CA expires, so the CA's validity period is
+        // reported. The node certificate's own period is reported only if its renewal is overdue or there is no such
+        // CA.
         let is_renewal_on_schedule = Timestamp::now() < node_certificate.renewable_from();
         let ca = self
             .status
@@ -339,10 +343,10 @@ fn missing(node: &NodeId, reason: String) -> Missing {
 
 /// Returns a result with the newest revisions and no parts. Seeds not yet contacted are listed as missing.
 fn empty_result(view: &View) -> GatheredParts {
-    let newest = |kind| {
+    let newest_revision_of = |kind| {
         let live = view.live();
-        let held = live.filter_map(|member| member.report.held.get(&kind));
-        let newest = held.map(|revision_id| revision_id.revision).max();
+        let stored = live.filter_map(|member| member.report.held.get(&kind));
+        let newest = stored.map(|revision_id| revision_id.revision).max();
         newest
             .map(|revision| revision.to_string())
             .unwrap_or_default()
@@ -354,13 +358,12 @@ fn empty_result(view: &View) -> GatheredParts {
     GatheredParts {
         parts: Vec::new(),
         missing: unreached.collect(),
-        newest_revision: newest(DocumentKind::Spec),
-        newest_endpoints: newest(DocumentKind::Endpoints),
+        newest_revision: newest_revision_of(DocumentKind::Spec),
+        newest_endpoints: newest_revision_of(DocumentKind::Endpoints),
         at: Timestamp::now(),
     }
 }
 
-/// Builds a member's part from its gossiped report.
 fn part_from_report(view: &View, member: &Member) -> v1::NodePart {
     let report = &member.report;
     let format_revision = |revision: Option<hafleet_model::Revision>| {
@@ -368,8 +371,8 @@ fn part_from_report(view: &View, member: &Member) -> v1::NodePart {
             .map(|revision| revision.to_string())
             .unwrap_or_default()
     };
-    let held = report.held.get(&DocumentKind::Spec);
-    // `tries` marks a canary, which reports the candidate spec as its `own_configuration`.
+    let stored_spec = report.held.get(&DocumentKind::Spec);
+    // `tries` is set on a canary, which reports the candidate spec as its `own_configuration` (local configuration).
     let apply_error = match (&report.own_configuration, &report.apply) {
         (Some(local_config), _) if report.tries.is_some() => {
             local_config.error.clone().unwrap_or_default()
@@ -393,7 +396,7 @@ fn part_from_report(view: &View, member: &Member) -> v1::NodePart {
         zone: report.zone.clone().unwrap_or_default(),
         address: report.data_address.to_string(),
         agent_version: report.version.clone(),
-        held_revision: format_revision(held.map(|revision_id| revision_id.revision)),
+        held_revision: format_revision(stored_spec.map(|revision_id| revision_id.revision)),
         applied_revision: format_revision(report.apply.running()),
         apply_error,
         applied_endpoints: format_revision(report.endpoints.applied),

@@ -14,17 +14,14 @@ pub struct DockerConfig {
     pub ca: Option<PathBuf>,
     /// The agent's client certificate.
     pub certificate: Option<PathBuf>,
-    /// The private key of the client certificate.
     pub key: Option<PathBuf>,
 }
 
 impl DockerConfig {
-    /// Returns the engine's endpoint, or `None` if no engine is configured.
-    ///
-    /// # Errors
-    /// Fails if the endpoint is invalid, or the TLS keys do not match its scheme.
+    /// Fails if the endpoint is invalid, if an https endpoint lacks a TLS file, or if any other endpoint has TLS files.
     pub fn engine(&self) -> Result<Option<DockerEngine>, String> {
-        let tls_keys = |is_set: bool| {
+        // Lists the TLS settings that are set (`true`) or unset (`false`), for error messages.
+        let list_tls_settings = |is_set: bool| {
             let files = [
                 ("docker.ca", &self.ca),
                 ("docker.certificate", &self.certificate),
@@ -35,11 +32,13 @@ impl DockerConfig {
                 .filter(|(_, file)| file.is_some() == is_set);
             matching.map(|(key, _)| key).collect::<Vec<_>>().join(", ")
         };
-        let configured = tls_keys(true);
+        let configured_tls_settings = list_tls_settings(true);
         let Some(endpoint) = &self.endpoint else {
-            return match configured.is_empty() {
+            return match configured_tls_settings.is_empty() {
                 true => Ok(None),
-                false => Err(format!("{configured}: requires docker.endpoint")),
+                false => Err(format!(
+                    "{configured_tls_settings}: requires docker.endpoint"
+                )),
             };
         };
         let engine = match endpoint.split_once("://") {
@@ -55,7 +54,7 @@ impl DockerConfig {
             Some(("https", address)) => {
                 let files = (&self.ca, &self.certificate, &self.key);
                 let (Some(ca), Some(certificate), Some(key)) = files else {
-                    let missing = tls_keys(false);
+                    let missing = list_tls_settings(false);
                     return Err(format!("{missing}: required for an https endpoint"));
                 };
                 return Ok(Some(DockerEngine::Tls {
@@ -72,9 +71,9 @@ impl DockerConfig {
                 "docker.endpoint: invalid endpoint {endpoint:?}; use unix:///var/run/docker.sock, \
                  https://HOST:PORT with ca, certificate and key, or tcp://127.0.0.1:PORT"
             )),
-            Some(_) if !configured.is_empty() => {
-                Err(format!("{configured}: applies only to an https endpoint"))
-            }
+            Some(_) if !configured_tls_settings.is_empty() => Err(format!(
+                "{configured_tls_settings}: applies only to an https endpoint"
+            )),
             engine => Ok(engine),
         }
     }
@@ -83,6 +82,9 @@ impl DockerConfig {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const WITH_TLS_FILES: bool = true;
+    const WITHOUT_TLS_FILES: bool = false;
 
     fn parse_engine(endpoint: &str, with_tls_files: bool) -> Result<Option<DockerEngine>, String> {
         let file = |name: &str| with_tls_files.then(|| PathBuf::from(name));
@@ -97,21 +99,21 @@ mod tests {
 
     #[test]
     fn endpoint_must_be_local_or_use_tls() {
-        let socket = parse_engine("unix:///var/run/docker.sock", false).unwrap();
+        let socket = parse_engine("unix:///var/run/docker.sock", WITHOUT_TLS_FILES).unwrap();
         assert_eq!(
             socket,
             Some(DockerEngine::Socket("/var/run/docker.sock".into()))
         );
-        assert!(parse_engine("tcp://127.0.0.1:2375", false).is_ok());
+        assert!(parse_engine("tcp://127.0.0.1:2375", WITHOUT_TLS_FILES).is_ok());
         assert!(
-            parse_engine("https://docker.test:2376", true)
+            parse_engine("https://docker.test:2376", WITH_TLS_FILES)
                 .unwrap()
                 .is_some()
         );
         let error = |endpoint, with_files| parse_engine(endpoint, with_files).unwrap_err();
-        assert!(error("tcp://192.0.2.1:2375", false).contains("docker.endpoint"));
-        assert!(error("/var/run/docker.sock", false).contains("unix:///"));
-        assert!(error("https://docker.test:2376", false).contains("docker.key"));
-        assert!(error("unix:///x", true).contains("only to an https endpoint"));
+        assert!(error("tcp://192.0.2.1:2375", WITHOUT_TLS_FILES).contains("docker.endpoint"));
+        assert!(error("/var/run/docker.sock", WITHOUT_TLS_FILES).contains("unix:///"));
+        assert!(error("https://docker.test:2376", WITHOUT_TLS_FILES).contains("docker.key"));
+        assert!(error("unix:///x", WITH_TLS_FILES).contains("only to an https endpoint"));
     }
 }

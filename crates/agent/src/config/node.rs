@@ -6,14 +6,13 @@ use std::str::FromStr;
 use hafleet_model::report::InstanceName;
 use serde::Deserialize;
 
-/// The source of a property of the host.
+/// Where a value, such as an address of the node, comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(
     try_from = "String",
     bound = "Self: TryFrom<String, Error: std::fmt::Display>"
 )]
 pub enum ValueSource<T> {
-    /// A literal value from the configuration.
     Given(T),
     /// The EC2 instance metadata service, written as `imds`.
     Metadata,

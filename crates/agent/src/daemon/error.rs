@@ -25,7 +25,6 @@ pub enum AgentError {
         path: String,
         source: std::io::Error,
     },
-    /// Another machine already runs a node with this ID.
     #[error(
         "node {node} is already running at {address}, and this machine at {own} looks like its \
          clone; give this machine its own node_id and certificate (`hafleet pki issue --node NAME \
@@ -64,7 +63,6 @@ pub enum AgentError {
         address: SocketAddr,
         source: std::io::Error,
     },
-    /// The cluster layer failed to start.
     #[error(transparent)]
     Cluster(#[from] ClusterError),
     /// An essential task of the cluster layer failed after startup.
@@ -74,14 +72,13 @@ pub enum AgentError {
     TaskFailed(TaskFailure),
     #[error("failed to start the gRPC server: {0}")]
     Server(String),
-    /// An essential system call failed.
     #[error(transparent)]
     System(#[from] std::io::Error),
 }
 
 impl AgentError {
-    /// Returns whether the cause may be fixed while the agent waits in standalone mode. Errors in `agent.toml`, and
-    /// errors that leave no HAProxy to manage, make the agent exit immediately.
+    /// Returns whether the agent should wait in standalone mode, managing only its HAProxy, and retry. It exits instead
+    /// after an error in `agent.toml`, or an error that leaves it no HAProxy to manage.
     pub(crate) fn is_retryable(&self) -> bool {
         match self {
             Self::Certificate(error) => matches!(

@@ -25,7 +25,7 @@ pub(crate) struct RouteMonitor {
     renderer: Renderer,
     view: watch::Receiver<Arc<View>>,
     spec: watch::Receiver<Option<Arc<Document>>>,
-    /// Whether this node was responsible for the tests in the last round.
+    /// Whether this node was the test runner in the last round.
     is_responsible: bool,
     tested_spec: Option<RevisionId>,
     last_run: Instant,
@@ -51,17 +51,18 @@ impl RouteMonitor {
             return;
         }
         self.reported_failure.clone_from(&failure);
+        let failed_routing_test = NodeCondition::Ways;
         self.cluster.update_report(|report| match failure {
-            Some(failure) => drop(report.troubles.insert(NodeCondition::Ways, failure)),
-            None => drop(report.troubles.remove(&NodeCondition::Ways)),
+            Some(failure) => drop(report.troubles.insert(failed_routing_test, failure)),
+            None => drop(report.troubles.remove(&failed_routing_test)),
         });
     }
 
-    /// Returns the first failing test as `URL: reason`, or `None` if all tests pass.
+    /// Returns the first failing test as `URL: reason`, `None` if all pass, or an error if the tests could not run.
     async fn first_failure(&self, document: &Document) -> Result<Option<String>, String> {
-        let candidate = self.renderer.read(document.body(), SpecOrigin::Stored);
-        let candidate = candidate.map_err(|error| error.to_string())?;
-        let (diagnostics, _) = candidate
+        let spec = self.renderer.read(document.body(), SpecOrigin::Stored);
+        let spec = spec.map_err(|error| error.to_string())?;
+        let (diagnostics, _uncovered_rules) = spec
             .run_tests(&self.renderer.inspector)
             .await
             .map_err(|error| error.to_string())?;
@@ -75,32 +76,34 @@ impl RouteMonitor {
 /// Returns whether this node has the lowest ID of all live load balancers.
 fn is_test_runner(view: &View) -> bool {
     let balancers = view.live().filter(|member| !member.report.is_witness);
-    let first = balancers.min_by(|left, right| left.report.id.cmp(&right.report.id));
-    first.is_some_and(|member| member.is_self)
+    let lowest = balancers.min_by(|left, right| left.report.id.cmp(&right.report.id));
+    lowest.is_some_and(|member| member.is_self)
 }
 
 impl Reconcile for RouteMonitor {
     const NAME: &'static str = "tests of routes";
 
     async fn changed(&mut self) {
-        let was_responsible = self.is_responsible;
+        let was_test_runner = self.is_responsible;
         tokio::select! {
             Ok(()) = self.spec.changed() => {}
-            () = watch_for(&mut self.view, |view| is_test_runner(view) != was_responsible) => {}
+            () = watch_for(&mut self.view, |view| is_test_runner(view) != was_test_runner) => {}
         }
         tokio::time::sleep_until(self.last_run + MIN_RUN_INTERVAL).await;
     }
 
     async fn reconcile(&mut self, _: Activation) -> Outcome {
-        self.is_responsible = is_test_runner(&self.view.borrow_and_update());
+        let runs_tests = is_test_runner(&self.view.borrow_and_update());
+        self.is_responsible = runs_tests;
         let document = self.spec.borrow_and_update().clone();
-        let Some(document) = document.filter(|_| self.is_responsible) else {
+        let Some(document) = document.filter(|_| runs_tests) else {
             self.tested_spec = None;
             self.report_failure(None);
             return Outcome::Idle("another load balancer runs the tests, or there is no spec");
         };
         let loaded = self.renderer.fleet.specs.read(&document);
-        if !loaded.is_ok_and(|loaded| !loaded.spec.tests.is_empty()) {
+        let has_tests = loaded.is_ok_and(|loaded| !loaded.spec.tests.is_empty());
+        if !has_tests {
             self.report_failure(None);
             return Outcome::Idle("the spec has no tests");
         }

@@ -1,5 +1,5 @@
-//! Encodes metrics in the Prometheus text format 0.0.4 or OpenMetrics 1.0. The formats differ in the family names of
-//! counters and in the final `# EOF` line.
+//! Encodes metrics in the Prometheus text format 0.0.4 or OpenMetrics 1.0. A *family* is a metric name with all its
+//! samples. The formats differ in the family names of counters and in the final `# EOF` line.
 
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write as _};
@@ -72,11 +72,11 @@ impl FamilyFilter {
 /// The size of a response chunk in bytes. Thousands of servers produce megabytes, and the allocator would retain a
 /// single buffer of that size.
 const CHUNK_SIZE: usize = 64 * 1024;
+const CHUNK_HEADROOM: usize = CHUNK_SIZE / 16;
 
 /// A metrics response under construction. The samples of a family must be written consecutively.
 pub(crate) struct Exposition {
     format: Format,
-    /// The encoded labels that all samples share.
     labels: String,
     chunks: Vec<String>,
     text: String,
@@ -159,7 +159,6 @@ impl Exposition {
         Labels(encoded)
     }
 
-    /// Writes a sample of the current family.
     pub(crate) fn sample(&mut self, labels: &[(&str, &str)], value: impl Display) -> &mut Self {
         let names = labels.iter().map(|(name, _)| name);
         debug_assert!(self.label_names.is_none_or(|expected| names.eq(expected)));
@@ -178,7 +177,7 @@ impl Exposition {
             return self;
         }
         // Start a new chunk early, so that this sample fits without a reallocation.
-        if self.text.len() > CHUNK_SIZE - CHUNK_SIZE / 16 {
+        if self.text.len() > CHUNK_SIZE - CHUNK_HEADROOM {
             let chunk = std::mem::replace(&mut self.text, String::with_capacity(CHUNK_SIZE));
             self.chunks.push(chunk);
         }
@@ -194,7 +193,6 @@ impl Exposition {
         self
     }
 
-    /// Returns the response body in chunks.
     pub(crate) fn finish(mut self) -> Vec<String> {
         if self.format == Format::OpenMetrics {
             self.text.push_str("# EOF\n");
@@ -206,7 +204,8 @@ impl Exposition {
 
 /// Appends `name="value"` to the labels at the end of `text`, escaping the value.
 fn push_label(text: &mut String, name: &str, value: &str) {
-    if text.ends_with('"') {
+    let follows_another_label = text.ends_with('"');
+    if follows_another_label {
         text.push(',');
     }
     text.push_str(name);
@@ -246,9 +245,15 @@ mod tests {
             hafleet_applies_total{node=\"lb1\",change=\"a \\\"b\\\"\\\\\\n\"} 3\n\
             # HELP hafleet_term The term.\n# TYPE hafleet_term gauge\nhafleet_term{node=\"lb1\"} 4\n";
         assert_eq!(text, expected);
-        let open = page(Format::OpenMetrics);
-        assert!(open.contains("# TYPE hafleet_applies counter\n"), "{open}");
-        assert!(open.contains("\nhafleet_applies_total{"), "{open}");
-        assert!(open.ends_with("\n# EOF\n"), "{open}");
+        let open_metrics = page(Format::OpenMetrics);
+        assert!(
+            open_metrics.contains("# TYPE hafleet_applies counter\n"),
+            "{open_metrics}"
+        );
+        assert!(
+            open_metrics.contains("\nhafleet_applies_total{"),
+            "{open_metrics}"
+        );
+        assert!(open_metrics.ends_with("\n# EOF\n"), "{open_metrics}");
     }
 }

@@ -12,11 +12,10 @@ use super::names::{CHECK_STATES, COLUMNS, KINDS, PROCESS, RESPONSES, SERVER_STAT
 use super::selection::{Scope, ScrapeFilter};
 use MetricType::{Counter, Gauge};
 
-/// The backend metrics that count servers by state and by check result. They require server rows.
-const AGGREGATES: [&str; 2] = [
-    "haproxy_backend_agg_server_status",
-    "haproxy_backend_agg_check_status",
-];
+/// The backend metrics that count servers by state and by check result. They are computed from the server rows.
+const AGGREGATES: [&str; 2] = [SERVERS_BY_STATE, SERVERS_BY_CHECK_RESULT];
+const SERVERS_BY_STATE: &str = "haproxy_backend_agg_server_status";
+const SERVERS_BY_CHECK_RESULT: &str = "haproxy_backend_agg_check_status";
 
 /// Returns the status metric of a row kind and its possible states.
 fn states(kind: RowKind) -> (&'static str, &'static [&'static str]) {
@@ -66,8 +65,8 @@ pub(super) async fn write_metrics(
 }
 
 fn has_aggregates(filter: &ScrapeFilter) -> bool {
-    let has = |name: &&str| filter.selection.includes(name);
-    filter.has_scope(Scope::Rows(RowKind::Backend)) && AGGREGATES.iter().any(has)
+    let is_selected = |name: &&str| filter.selection.includes(name);
+    filter.has_scope(Scope::Rows(RowKind::Backend)) && AGGREGATES.iter().any(is_selected)
 }
 
 fn write_process(exposition: &mut Exposition, info: &ProcessInfo) {
@@ -139,15 +138,16 @@ fn write_stick_tables(exposition: &mut Exposition, headers: &str) {
 /// A row with its encoded proxy, server or listener labels.
 type LabeledRow<'s> = (Row<'s>, Labels);
 
+/// Writes the frontend, backend, server and listener metrics from `show stat` that `filter` selects.
 fn write_rows(exposition: &mut Exposition, statistics: &Statistics, filter: &ScrapeFilter) {
-    for (index, kind) in KINDS.into_iter().enumerate() {
+    for (kind_index, kind) in KINDS.into_iter().enumerate() {
         if filter.has_scope(Scope::Rows(kind)) {
             let is_shown = |row: &Row<'_>| {
                 filter.includes_maintenance || kind != RowKind::Server || state(*row) != "MAINT"
             };
             let rows = statistics.rows_of_kind(kind).filter(is_shown);
             let rows: Vec<_> = rows.map(|row| with_labels(exposition, row)).collect();
-            write_row_kind(exposition, statistics, index, &rows);
+            write_row_kind(exposition, statistics, kind_index, &rows);
             if filter.includes_extra_counters {
                 write_extra_counters(exposition, statistics, kind, &rows);
             }
@@ -158,21 +158,21 @@ fn write_rows(exposition: &mut Exposition, statistics: &Statistics, filter: &Scr
     }
 }
 
-/// Writes the metrics of `rows`, which are all of kind `KINDS[index]`.
+/// Writes the metrics of `rows`, which are all of kind `KINDS[kind_index]`.
 fn write_row_kind(
     exposition: &mut Exposition,
     statistics: &Statistics,
-    index: usize,
+    kind_index: usize,
     rows: &[LabeledRow<'_>],
 ) {
-    let kind = KINDS[index];
+    let kind = KINDS[kind_index];
     write_status(exposition, kind, rows);
     if rows.is_empty() {
         return;
     }
     for column in COLUMNS {
         let position = statistics.column(column.name);
-        let (Some(metric), Some(position)) = (column.metrics[index], position) else {
+        let (Some(metric), Some(position)) = (column.metrics[kind_index], position) else {
             continue;
         };
         let help = format!("The {} column of HAProxy's `show stat`.", column.name);
@@ -210,13 +210,13 @@ fn write_extra_counters(
         RowKind::Server => "server",
         RowKind::Listener => "listener",
     };
-    let is_name = |name: &str| {
+    let is_valid_metric_name = |name: &str| {
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_';
         !name.is_empty() && name.bytes().all(is_plain)
     };
     let columns = statistics.columns().enumerate();
     let extra = columns.skip_while(|(_, name)| *name != "-");
-    for (position, name) in extra.filter(|(_, name)| is_name(name)) {
+    for (position, name) in extra.filter(|(_, name)| is_valid_metric_name(name)) {
         if !rows.iter().any(|(row, _)| number(*row, position).is_some()) {
             continue;
         }
@@ -257,7 +257,7 @@ fn with_labels<'s>(exposition: &Exposition, row: Row<'s>) -> LabeledRow<'s> {
 fn state<'s>(row: Row<'s>) -> &'s str {
     let word = row.status().split([' ', '(']).next().unwrap_or_default();
     match (row.kind(), word) {
-        // A server with "no check" accepts requests, and a listening frontend is OPEN.
+        // "no check" marks a server without health checks, which is up. A listening frontend has the status "OPEN".
         (RowKind::Server, "no") | (RowKind::Frontend, "OPEN") => "UP",
         (RowKind::Frontend, _) => "DOWN",
         (_, word) => word,
@@ -305,33 +305,48 @@ fn write_check_status(
     }
 }
 
+struct ServerHealth<'s> {
+    state: &'s str,
+    check_result: &'s str,
+}
+
 fn write_aggregates(exposition: &mut Exposition, statistics: &Statistics) {
     let position = statistics.column("check_status");
-    // The state and last check result of each server, by backend.
-    let mut backends: BTreeMap<&str, Vec<[&str; 2]>> = BTreeMap::new();
+    let mut backends: BTreeMap<&str, Vec<ServerHealth<'_>>> = BTreeMap::new();
     for row in statistics.rows_of_kind(RowKind::Server) {
         let servers = backends.entry(row.proxy()).or_default();
-        servers.push([state(row), check_result(row, position)]);
+        servers.push(ServerHealth {
+            state: state(row),
+            check_result: check_result(row, position),
+        });
     }
     if backends.is_empty() {
         return;
     }
-    let mut count = |metric, help: &str, states: &[&str], field: usize| {
-        exposition.family(metric, Gauge, help);
-        for (backend, servers) in &backends {
-            for state in states {
-                let number = servers
-                    .iter()
-                    .filter(|server| server[field] == *state)
-                    .count();
-                exposition.sample(&[("proxy", backend), ("state", state)], number);
+    let mut write_counts =
+        |metric, help: &str, states: &[&str], has_state: fn(&ServerHealth<'_>, &str) -> bool| {
+            exposition.family(metric, Gauge, help);
+            for (backend, servers) in &backends {
+                for state in states {
+                    let number = servers
+                        .iter()
+                        .filter(|server| has_state(server, state))
+                        .count();
+                    exposition.sample(&[("proxy", backend), ("state", state)], number);
+                }
             }
-        }
-    };
+        };
     let help = "Number of servers in the backend, by state.";
-    count(AGGREGATES[0], help, &SERVER_STATES, 0);
+    write_counts(SERVERS_BY_STATE, help, &SERVER_STATES, |server, state| {
+        server.state == state
+    });
     let help = "Number of servers in the backend, by last health check result.";
-    count(AGGREGATES[1], help, &CHECK_STATES, 1);
+    write_counts(
+        SERVERS_BY_CHECK_RESULT,
+        help,
+        &CHECK_STATES,
+        |server, result| server.check_result == result,
+    );
 }
 
 fn write_responses(

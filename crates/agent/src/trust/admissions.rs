@@ -1,6 +1,6 @@
-//! The record of which users and nodes the agents have certified, and at whose request.
+//! The record of *admissions*: which users and nodes (*holders*) were issued a certificate, and at whose request.
 //!
-//! Certifying needs no quorum, so the record is not a replicated document. It is a set that only grows: each node stores a copy,
+//! Issuing needs no quorum, so the record is not a replicated document. It is a grow-only set: each node stores a copy,
 //! gossips its digest, and merges the copies of peers whose digest differs.
 
 use std::collections::BTreeMap;
@@ -25,7 +25,6 @@ pub(crate) const SCHEDULE: Schedule = super::revocations::SCHEDULE;
 /// The record's capacity. When it is full, the oldest nodes are dropped before any user, as autoscaling keeps adding
 /// nodes.
 const MAX_ADMISSIONS: usize = 20_000;
-/// The timeout for fetching one peer's record.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Admissions by holder, role and admitting caller.
@@ -35,8 +34,13 @@ type Entries = BTreeMap<[String; 3], Admission>;
 #[derive(Clone)]
 pub(crate) struct Admissions {
     path: Arc<Path>,
-    /// The entries, and the digest of their file if it exists.
-    state: Arc<Mutex<(Entries, Option<Digest>)>>,
+    state: Arc<Mutex<State>>,
+}
+
+#[derive(Default)]
+struct State {
+    entries: Entries,
+    file_digest: Option<Digest>,
 }
 
 impl Admissions {
@@ -45,7 +49,10 @@ impl Admissions {
         let path: PathBuf = data_dir.join("admissions.json");
         let stored = std::fs::read(&path).and_then(|bytes| {
             let admissions: Vec<Admission> = serde_json::from_slice(&bytes)?;
-            Ok((merged(Entries::new(), admissions), Some(Digest::of(&bytes))))
+            Ok(State {
+                entries: merged(Entries::new(), admissions),
+                file_digest: Some(Digest::of(&bytes)),
+            })
         });
         if let Err(error) = &stored
             && error.kind() != io::ErrorKind::NotFound
@@ -59,7 +66,7 @@ impl Admissions {
     }
 
     pub(crate) fn list(&self) -> Vec<Admission> {
-        self.state.lock().0.values().cloned().collect()
+        self.state.lock().entries.values().cloned().collect()
     }
 
     /// Persists that `certificate` was issued at the request of `admitted_by`, and announces it to the peers.
@@ -72,7 +79,7 @@ impl Admissions {
         let Some(identity) = &certificate.identity else {
             return Ok(());
         };
-        let at = |at: Timestamp| Some(timestamp(at.as_millisecond()));
+        let to_protobuf = |to_protobuf: Timestamp| Some(timestamp(to_protobuf.as_millisecond()));
         self.merge(vec![Admission {
             holder: Holder::from(&identity.principal).to_path(),
             role: match &identity.principal {
@@ -80,16 +87,16 @@ impl Admissions {
                 Principal::Node(_) => String::new(),
             },
             admitted_by: admitted_by.to_path(),
-            admitted_at: at(Timestamp::now()),
-            not_before: at(certificate.not_before),
-            expires_at: at(certificate.not_after).filter(|_| certificate.is_temporary),
+            admitted_at: to_protobuf(Timestamp::now()),
+            not_before: to_protobuf(certificate.not_before),
+            expires_at: to_protobuf(certificate.not_after).filter(|_| certificate.is_temporary),
             revoked: false,
         }])?;
         self.announce(cluster);
         Ok(())
     }
 
-    /// Merges the record of `node` into this one.
+    /// Fetches the record of `node` and merges it into this node's record.
     pub(crate) async fn fetch(&self, cluster: &Cluster, node: &NodeId) -> Result<(), String> {
         let response = tokio::time::timeout(FETCH_TIMEOUT, Peer::admissions(cluster, node)).await;
         let response = response.map_err(|_| format!("{node}: timed out"))??;
@@ -99,17 +106,20 @@ impl Admissions {
 
     fn merge(&self, admissions: Vec<Admission>) -> io::Result<()> {
         let mut state = self.state.lock();
-        let entries = merged(state.0.clone(), admissions);
-        if entries != state.0 {
+        let entries = merged(state.entries.clone(), admissions);
+        if entries != state.entries {
             let bytes = serde_json::to_vec(&entries.values().collect::<Vec<_>>())?;
             file::write(&self.path, &bytes, file::PRIVATE)?;
-            *state = (entries, Some(Digest::of(&bytes)));
+            *state = State {
+                entries,
+                file_digest: Some(Digest::of(&bytes)),
+            };
         }
         Ok(())
     }
 
     fn digest(&self) -> Option<Digest> {
-        self.state.lock().1
+        self.state.lock().file_digest
     }
 
     fn announce(&self, cluster: &Cluster) {
@@ -121,8 +131,9 @@ impl Admissions {
 /// Adds `admissions` to `entries`. The result does not depend on their order, so all nodes converge.
 fn merged(mut entries: Entries, admissions: Vec<Admission>) -> Entries {
     let instant = |at: Option<pbjson_types::Timestamp>| at.map(|at| (at.seconds, at.nanos));
-    // A renewable certificate outlasts a later temporary one, unless the holder was revoked in between. The merge cannot know that,
-    // so it keeps the latest start and the latest end: the entry may overstate access, but never understates it.
+    // A renewable certificate outlasts a later temporary one, unless the holder was revoked in between. The merge
+    // cannot detect that, so it keeps the latest start and expiry times. An entry may overstate access, but never
+    // understates it.
     let latest = |a, b| std::cmp::max_by_key(a, b, |at| instant(*at));
     for admission in admissions {
         if Holder::from_path(&admission.holder).is_none()
@@ -134,31 +145,28 @@ fn merged(mut entries: Entries, admissions: Vec<Admission>) -> Entries {
         let entry = entries.entry(key).or_insert_with(|| admission.clone());
         entry.admitted_at = latest(entry.admitted_at, admission.admitted_at);
         entry.not_before = latest(entry.not_before, admission.not_before);
-        let both_expire = entry.expires_at.and(admission.expires_at);
-        entry.expires_at = both_expire.and(latest(entry.expires_at, admission.expires_at));
+        let both_expire = entry.expires_at.is_some() && admission.expires_at.is_some();
+        entry.expires_at = latest(entry.expires_at, admission.expires_at).filter(|_| both_expire);
     }
     let excess = entries.len().saturating_sub(MAX_ADMISSIONS);
     if excess > 0 {
-        // Nodes have an empty role, so they sort before users.
-        let mut by_age: Vec<_> = entries
+        // Evict nodes before users (`false` sorts first), and within each group the oldest admission first.
+        let mut eviction_order: Vec<_> = entries
             .iter()
             .map(|(key, entry)| {
-                (
-                    !entry.role.is_empty(),
-                    instant(entry.admitted_at),
-                    key.clone(),
-                )
+                let is_user = !entry.role.is_empty();
+                (is_user, instant(entry.admitted_at), key.clone())
             })
             .collect();
-        by_age.sort();
-        for (.., key) in by_age.iter().take(excess) {
+        eviction_order.sort();
+        for (.., key) in eviction_order.iter().take(excess) {
             entries.remove(key);
         }
     }
     entries
 }
 
-/// The anti-entropy loop for the record.
+/// The control loop that merges the records of peers whose gossiped digest differs from this node's.
 pub(crate) struct AdmissionsLoop {
     admissions: Admissions,
     cluster: Cluster,

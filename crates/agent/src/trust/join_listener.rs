@@ -1,6 +1,6 @@
 //! The listener at which new nodes request their certificates.
 //!
-//! It is open only while a join token is valid, or permanently if this node has a per-node intermediate CA.
+//! It is open only while a join token is valid, or permanently if `agent.toml` gives this node its own intermediate CA.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use crate::ports::Port;
 
 /// The interval between checks whether the listener is still needed.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The time that the creation of a token waits for the listener to open.
+/// How long a request to create a join token waits for the listener to open.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A handle for opening the join listener on demand.
@@ -71,6 +71,7 @@ pub(crate) async fn serve(
             }
             continue;
         }
+        // Binding retries while the port is in use, so give up if the listener is no longer needed.
         tokio::select! {
             listener = handle.port.listen() => serve_on(listener, &enrollment, limits.clone(), &stop).await?,
             () = wait_until_unneeded(&enrollment) => handle.port.clear_error(),

@@ -1,6 +1,7 @@
 //! Issues certificates to new nodes that present a join token, and renews the certificates of callers.
 //!
-//! New nodes connect to a dedicated port ([`super::join_listener`]).
+//! New nodes connect to a dedicated port ([`super::join_listener`]). Certificates are signed by the fleet's
+//! intermediate CA or, if there is none, by a *per-node* intermediate CA from the `issuer` section of `agent.toml`.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -36,6 +37,8 @@ const DEFAULT_TOKEN_TTL: Duration = Duration::from_secs(15 * 60);
 const MAX_TOKEN_TTL: Duration = Duration::from_secs(24 * 3600);
 /// The maximum number of IP addresses in a node's certificate.
 const MAX_ADDRESSES: usize = 16;
+/// The length to which the audit log truncates text from an unauthenticated request.
+const MAX_AUDITED_CHARS: usize = 80;
 /// The rate limit for invalid tokens from one source address.
 const MAX_INVALID_PER_MINUTE: NonZeroU32 = const { NonZeroU32::new(10).unwrap() };
 
@@ -159,7 +162,6 @@ impl Enrollment {
         })
     }
 
-    /// Lists the tokens that this node created.
     pub(crate) fn list_tokens(&self) -> Vec<v1::JoinTokenInfo> {
         let stored = self.tokens.list(Timestamp::now());
         stored.iter().map(|token| self.token_info(token)).collect()
@@ -200,9 +202,11 @@ impl Enrollment {
         if details.is_temporary {
             return Err(Failure::TemporaryCertificate("cannot be renewed"));
         }
-        let from = details.renewable_from();
-        if Timestamp::now() < from {
-            return Err(Failure::NotRenewable { from });
+        let renewable_from = details.renewable_from();
+        if Timestamp::now() < renewable_from {
+            return Err(Failure::NotRenewable {
+                from: renewable_from,
+            });
         }
         let valid_for = match &caller.identity.principal {
             Principal::Node(_) => self.config().issuer.valid_for(),
@@ -278,7 +282,8 @@ impl Enrollment {
             revoked_before,
             ..IssueRequest::node(node.clone(), addresses)
         };
-        let certificate_pem = self.issue(&request.request, &issue_request)?;
+        let csr = &request.request;
+        let certificate_pem = self.issue(csr, &issue_request)?;
         if let Some(creator) = token.creator() {
             self.record(&certificate_pem, &creator)
                 .map_err(JoinError::Internal)?;
@@ -293,7 +298,7 @@ impl Enrollment {
         }
     }
 
-    /// Records a new certificate. It must not be handed out if this fails.
+    /// Records the admission of a new certificate. If this fails, the certificate must not be given to its holder.
     pub(crate) fn record(&self, certificate_pem: &str, admitted_by: &Holder) -> Result<(), String> {
         let details = certificate::parse_pem(certificate_pem).map_err(|error| error.to_string())?;
         self.admissions
@@ -322,14 +327,14 @@ impl Enrollment {
         Ok(node)
     }
 
-    /// See [`StoredToken::revoked_up_to_ms`].
+    /// Returns the time, in Unix milliseconds, of the latest known revocation of a user or node, or 0 if there is none.
     fn revoked_up_to_ms(&self) -> i64 {
         let latest = self.credentials.revocations().latest_cutoff();
         latest.map_or(0, Timestamp::as_millisecond)
     }
 
     fn audit_join(&self, request: &wire::JoinRequest, remote: SocketAddr, result: &JoinResult) {
-        let truncate = |text: &str| text.chars().take(80).collect::<String>();
+        let truncate = |text: &str| text.chars().take(MAX_AUDITED_CHARS).collect::<String>();
         let (outcome, subject, message) = match result {
             Ok((node, _)) => (Outcome::Done, node.to_string(), String::new()),
             Err(error) => (
@@ -356,7 +361,6 @@ impl Enrollment {
     }
 }
 
-/// Sets the time of `record` to now.
 fn timestamped(record: v1::AuditRecord) -> v1::AuditRecord {
     let now = Timestamp::now().as_millisecond();
     v1::AuditRecord {

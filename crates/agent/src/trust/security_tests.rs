@@ -3,10 +3,10 @@ use std::fs::{self, Permissions};
 
 use super::*;
 
-fn checker_with(lb_agent: &str) -> (tempfile::TempDir, SecurityChecker) {
+fn checker_with(extra_toml: &str) -> (tempfile::TempDir, SecurityChecker) {
     let dir = tempfile::tempdir().unwrap();
     let text = format!(
-        "node_id = \"lb1\"\nfleet = \"shop\"\naddress = \"192.0.2.1\"\ntls = {{ ca = \"{0}/ca.pem\", certificate = \"{0}/cert.pem\", key = \"{0}/key.pem\" }}\n{lb_agent}",
+        "node_id = \"lb1\"\nfleet = \"shop\"\naddress = \"192.0.2.1\"\ntls = {{ ca = \"{0}/ca.pem\", certificate = \"{0}/cert.pem\", key = \"{0}/key.pem\" }}\n{extra_toml}",
         dir.path().display()
     );
     let path = dir.path().join("agent.toml");
@@ -27,7 +27,7 @@ fn documented_id(problem: Option<Problem>) -> Option<String> {
 fn world_readable_key_is_reported() {
     let (dir, checker) = checker_with("");
     let key = dir.path().join("key.pem");
-    fs::write(&key, "made for this test").unwrap();
+    fs::write(&key, "placeholder").unwrap();
     for (mode, is_reported) in [(0o600, false), (0o640, false), (0o644, true)] {
         fs::set_permissions(&key, Permissions::from_mode(mode)).unwrap();
         assert_eq!(
@@ -41,11 +41,12 @@ fn world_readable_key_is_reported() {
 #[test]
 fn root_ca_key_on_a_node_is_reported() {
     let (dir, mut checker) = checker_with("");
-    checker.root_ca_key_paths[1] = dir.path().join("made-by-init");
+    let [_beside_root_ca, left_by_init] = &mut checker.root_ca_key_paths;
+    *left_by_init = dir.path().join("made-by-init");
     assert_eq!(documented_id(checker.check_root_ca_key()), None);
     for file in ["made-by-init", "ca-key.pem"] {
         let path = dir.path().join(file);
-        fs::write(&path, "made for this test").unwrap();
+        fs::write(&path, "placeholder").unwrap();
         let problem = checker.check_root_ca_key().unwrap();
         assert_eq!(problem.id, "authority-key-here");
         assert!(problem.cause.contains(file), "{problem:?}");
@@ -77,7 +78,7 @@ fn world_readable_access_logs_are_reported() {
     fs::create_dir_all(&bucket).unwrap();
     checker.access_logs = Some(logs.clone());
     let file = bucket.join("shop.log");
-    fs::write(&file, "made for this test").unwrap();
+    fs::write(&file, "placeholder").unwrap();
     let set_mode =
         |path: &Path, mode| fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
     for (logs_mode, bucket_mode, file_mode, is_reported) in [
@@ -101,14 +102,15 @@ fn world_readable_access_logs_are_reported() {
 #[test]
 fn binary_writable_by_others_is_reported() {
     let (dir, checker) = checker_with("");
-    let system = Path::new("/bin/sh");
+    let system_binary = Path::new("/bin/sh");
     assert_eq!(
-        documented_id(checker.check_binary_permissions([Some(system), None])),
+        documented_id(checker.check_binary_permissions([Some(system_binary), None])),
         None
     );
     let writable = dir.path().join("haproxy");
-    fs::copy(system, &writable).unwrap();
+    fs::copy(system_binary, &writable).unwrap();
     fs::set_permissions(&writable, Permissions::from_mode(0o777)).unwrap();
-    let id = documented_id(checker.check_binary_permissions([Some(system), Some(&writable)]));
+    let id =
+        documented_id(checker.check_binary_permissions([Some(system_binary), Some(&writable)]));
     assert_eq!(id.as_deref(), Some("program-open"));
 }

@@ -1,7 +1,6 @@
-//! Persistent storage of the join tokens that this node created.
+//! Persistent storage of the join tokens that this node created. New nodes exchange them for certificates.
 //!
-//! A token is valid only at the node that created it, so single use can be enforced without consensus. Only a digest of
-//! the secret is stored.
+//! A token is valid only at the node that created it, so single use can be enforced without consensus.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -17,28 +16,29 @@ use serde::{Deserialize, Serialize};
 
 /// The time for which a token is kept after its expiry, so that a rejection can state the reason.
 const RETENTION: Duration = Duration::from_secs(24 * 3600);
-/// The maximum number of tokens that are valid at the same time.
 const MAX_VALID_TOKENS: usize = 1_000;
 
-/// A join token as stored on disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StoredToken {
-    /// The public part of the token. `secret` is the digest of the private part.
+    /// The public part of the token.
     pub(crate) id: String,
+    /// The digest of the token's private part, which is itself never stored.
     pub(crate) secret: Digest,
+    /// The only node that may use the token, or `None` for any node.
     pub(crate) node: Option<NodeId>,
+    /// The addresses granted to the joining node. If empty, the node is granted the address from which it connects.
     pub(crate) addresses: Vec<IpAddr>,
     pub(crate) expires_at_ms: i64,
     pub(crate) author: String,
     pub(crate) used_by: Option<NodeId>,
-    /// The latest revocation cutoff that was known when the token was created. A later cutoff for the joining node
-    /// invalidates the token.
+    /// The latest revocation cutoff (the time before which all of a holder's certificates are revoked) that was known
+    /// when the token was created. A later cutoff for the joining node invalidates the token.
     #[serde(default)]
     pub(crate) revoked_up_to_ms: i64,
     /// The serial number of the author's certificate. Empty in tokens that were created before 0.4.0.
     #[serde(default)]
     pub(crate) author_serial: String,
-    /// [`RevocationKey::held_since`] of the author's certificate.
+    /// The start of the author's chain of certificate renewals, which is compared with the author's revocation cutoff.
     #[serde(default)]
     pub(crate) author_held_since_ms: i64,
 }
@@ -60,7 +60,6 @@ impl StoredToken {
     }
 }
 
-/// The reason why a token is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum JoinTokenError {
     /// The token was not created here or is no longer stored, or the secret is wrong.
@@ -112,10 +111,6 @@ impl TokenStore {
         })
     }
 
-    /// Stores a new token.
-    ///
-    /// # Errors
-    /// Fails if [`MAX_VALID_TOKENS`] tokens are already valid, or if the file cannot be written.
     pub(crate) fn add(&self, token: StoredToken, now: Timestamp) -> std::io::Result<()> {
         let mut tokens = self.tokens.lock();
         let mut updated = retained(&tokens, now);
@@ -143,12 +138,10 @@ impl TokenStore {
         find_valid(&self.tokens.lock(), id, secret, node, now).cloned()
     }
 
-    /// Marks the token `id` as used by `node`, and persists that before returning. Only one of several concurrent
-    /// callers succeeds.
+    /// Marks the token `id` as used by `node`, and saves the file. Only one of several concurrent callers succeeds.
     ///
     /// # Errors
-    /// The inner error says why the token is invalid, and the outer error is a failed write. In both cases the token is
-    /// unchanged.
+    /// The inner error says why the token is invalid; the outer error is a failed write. Neither changes the token.
     pub(crate) fn redeem(
         &self,
         id: &str,
@@ -200,6 +193,7 @@ impl TokenStore {
             .any(|token| token.used_by.as_ref() == Some(node))
     }
 
+    /// Writes `updated` to the file, and replaces the in-memory `tokens` only if that succeeds.
     fn persist(
         &self,
         tokens: &mut Vec<StoredToken>,
@@ -232,9 +226,9 @@ fn find_valid<'a>(
     now: Timestamp,
 ) -> Result<&'a StoredToken, JoinTokenError> {
     // Compare digests, so that the timing of the comparison reveals nothing about the secret.
-    let secret = Digest::of(secret.as_bytes());
+    let secret_digest = Digest::of(secret.as_bytes());
     let mut tokens = stored.iter();
-    let token = tokens.find(|token| token.id == id && token.secret == secret);
+    let token = tokens.find(|token| token.id == id && token.secret == secret_digest);
     let token = token.ok_or(JoinTokenError::Unknown)?;
     if let Some(used_by) = &token.used_by {
         return Err(JoinTokenError::Used(used_by.clone()));

@@ -12,7 +12,7 @@ fn at(ms: i64) -> Timestamp {
     Timestamp::from_millisecond(1_800_000_000_000 + ms).unwrap()
 }
 
-/// Returns a token with the secret "secret" that expires at `at(60_000)`.
+/// Returns a token with the secret "secret" that expires after 60 s, optionally restricted to `node`.
 fn token(id: &str, node: Option<&str>) -> StoredToken {
     StoredToken {
         id: id.into(),
@@ -86,9 +86,9 @@ fn rejection_states_the_reason() {
         Err(JoinTokenError::Unknown)
     );
     assert_eq!(check("a", "", None, at(1)), Err(JoinTokenError::Unknown));
-    let other = node_id("lb8");
+    let other_node = node_id("lb8");
     assert_eq!(
-        check("a", "secret", Some(&other), at(1)),
+        check("a", "secret", Some(&other_node), at(1)),
         Err(JoinTokenError::WrongNode(node_id("lb9")))
     );
     let expired = check("a", "secret", None, at(60_000));
@@ -112,17 +112,17 @@ fn valid_tokens_are_limited_and_expired_tokens_are_pruned() {
     }
     assert!(tokens.add(token("more", None), at(0)).is_err());
     assert_eq!(tokens.list(at(61_000)).len(), MAX_VALID_TOKENS);
-    let next_day = at(86_400_000 + 60_000);
+    let after_retention = at(i64::try_from(RETENTION.as_millis()).unwrap() + 60_000);
     tokens
         .add(
             StoredToken {
                 expires_at_ms: i64::MAX,
                 ..token("more", None)
             },
-            next_day,
+            after_retention,
         )
         .unwrap();
-    assert_eq!(open(&directory).list(next_day).len(), 1);
+    assert_eq!(open(&directory).list(after_retention).len(), 1);
 }
 
 #[test]
@@ -130,6 +130,7 @@ fn failed_write_does_not_redeem_the_token() {
     let directory = tempfile::tempdir().unwrap();
     let tokens = open(&directory);
     tokens.add(token("a", None), at(0)).unwrap();
+    // Point the store at a directory that does not exist, so that every write fails.
     let missing_directory = directory.path().join("gone");
     let tokens = TokenStore {
         path: missing_directory.join("tokens.json"),

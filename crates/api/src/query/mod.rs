@@ -1,5 +1,5 @@
-//! The `Query` service, which runs checks and expressions across all nodes. It validates each request and delegates it
-//! to a [`QueryHandler`]. `terms` is the wire name of [`QueryOptions`].
+//! The `Query` service, which runs checks and expressions over the [`Part`] (the local data) of every node. It
+//! validates each request and delegates it to a [`QueryHandler`]. `terms` is the wire name of [`QueryOptions`].
 
 pub mod convert;
 
@@ -91,7 +91,6 @@ impl QueryService {
     }
 }
 
-/// Runs `work` on tokio's blocking thread pool.
 #[expect(
     clippy::disallowed_methods,
     reason = "the sizes of the expression and of the result are bounded"

@@ -1,8 +1,6 @@
-//! Keeps a backend in service while it moves from static servers to service discovery.
-//!
-//! A source has no servers until it is first polled, and the backend must not be empty in the meantime. The old servers
-//! are therefore copied into the endpoints before the new spec is written. The copies are removed once all sources have
-//! responded.
+//! A discovery source has no servers until it is first polled, and the backend must not be empty in the meantime. The
+//! old servers are therefore copied into the endpoints (the document of discovered servers) before the new spec is
+//! written. The copies are removed once all sources have responded.
 
 use std::collections::BTreeSet;
 use std::future::ready;
@@ -62,8 +60,7 @@ fn with_static_servers(before: &Spec, after: &Spec, endpoints: &Endpoints) -> Op
     Some(desired)
 }
 
-/// Returns the servers that `after` no longer lists, as endpoints. Backup servers and servers addressed by host name
-/// are omitted.
+/// Returns the servers that `after` no longer lists, as endpoints. Omits backups and servers with a host name.
 fn removed_servers(before: &Backend, after: &Backend) -> Vec<Endpoint> {
     let remaining: BTreeSet<_> = after.servers.iter().map(|server| &server.name).collect();
     let servers = before.servers.iter();

@@ -1,4 +1,6 @@
-//! Reads and edits the `files` mapping in the text of a spec.
+//! Reads and edits the `files` mapping in the text of a spec: block-style YAML, flow-style YAML (`{…}`) or JSON.
+//!
+//! An entry is inline text, or an attachment (`SpecFile::Kept`) that is stored separately and named by `sha256`.
 
 use std::collections::BTreeMap;
 
@@ -47,8 +49,7 @@ impl<'t> FilesSection<'t> {
     }
 }
 
-/// Parses the `files` entries of the valid spec `text`. Fails if their YAML syntax cannot be parsed separately from the
-/// spec.
+/// Parses the `files` entries of the valid spec `text`. Fails if their YAML cannot be parsed on its own.
 pub(crate) fn entries(text: &str) -> Result<FileEntries, Failure> {
     let parse = |text: &str| {
         let root = spec::parse_yaml(text, MAX_VALUES).ok()?;
@@ -106,8 +107,7 @@ pub(crate) fn without_entry(text: &str, name: &str) -> Result<String, Failure> {
     }
 }
 
-/// Returns `text` with the `sha256` field of each named entry set to its digest. Fails if the text cannot be edited in
-/// place.
+/// Returns `text` with the `sha256` of each named entry set. Fails if the text cannot be edited in place.
 pub(crate) fn with_digests(text: &str, digests: &[(&str, Digest)]) -> Result<String, Failure> {
     if digests.is_empty() {
         return Ok(text.to_owned());
@@ -192,7 +192,7 @@ mod tests {
     fn digest_is_inserted_in_every_notation() {
         let texts = [
             "version: 1\nfiles:\n  a.map: {from: ./a.map}\n  b.map: {from: b}\nbackends: [] # none\n",
-            "version: 1\nfiles:\n  # Of the week.\n  a.map:\n    from: ./a.map\n\n# Servers.\nbackends: []\n",
+            "version: 1\nfiles:\n  # Updated weekly.\n  a.map:\n    from: ./a.map\n\n# Servers.\nbackends: []\n",
             "{version: 1, files: {a.map: {from: ./a.map}}}\n",
             r#"{"version": 1, "files": {"a.map": {"from": "./a.map"}}}"#,
             "version: 1\nfiles:\n  a.map: {}\n",

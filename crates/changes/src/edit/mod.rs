@@ -1,5 +1,4 @@
-//! Adds, changes and removes servers, backends and load balancers in the text of a spec, preserving comments and
-//! formatting.
+//! Edits the servers, backends and load balancers in the text of a spec, preserving comments and formatting.
 //!
 //! Each edit is applied twice: to the parsed spec and to the text. It succeeds only if the edited text parses to the
 //! edited spec.
@@ -26,6 +25,13 @@ use text::{SpecText, format_flow};
 
 type Fields = Map<String, Value>;
 
+/// The part of the spec's text that is parsed and patched for each edit.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PatchScope {
+    Excerpt,
+    WholeText,
+}
+
 /// Applies `edits` to `text`, whose parsed form is `spec`, and verifies the result with `parse`. Returns `None` if
 /// nothing changes. Fails if an edit is invalid or the text cannot be edited in place.
 pub(crate) fn apply_edits(
@@ -34,11 +40,11 @@ pub(crate) fn apply_edits(
     edits: &[v1::SpecEdit],
     parse: impl Fn(&str) -> Result<Arc<LoadedSpec>, Diagnostics>,
 ) -> Result<Option<String>, Failure> {
-    // Parsing an excerpt is faster than parsing the whole text, and works for nearly all specs.
-    if let Ok(result) = try_apply_edits(text, spec, edits, &parse, true) {
+    // Patching only an `Excerpt` is faster, and works for nearly all specs. Fall back to the whole text.
+    if let Ok(result) = try_apply_edits(text, spec, edits, &parse, PatchScope::Excerpt) {
         return Ok(result);
     }
-    try_apply_edits(text, spec, edits, &parse, false)
+    try_apply_edits(text, spec, edits, &parse, PatchScope::WholeText)
 }
 
 /// Rewrites the JSON `text`, parsed as `root`, from `spec` to `desired`. Unchanged values keep their original form.
@@ -56,8 +62,8 @@ fn edit_json(text: &str, mut root: Value, spec: &Spec, desired: &Spec) -> Option
     Some(format!("{text}\n"))
 }
 
-/// Applies the difference between `before` and `after` to `source`, the original JSON of `before`. List items are
-/// matched by name.
+/// Applies the difference between `before` and `after` to `source`, which is `before` as the user wrote it, without the
+/// defaults that parsing adds. List items are matched by name.
 fn merge(source: &mut Value, before: &Value, after: &Value) {
     match (&mut *source, before, after) {
         _ if before == after => {}
@@ -88,20 +94,21 @@ fn merge(source: &mut Value, before: &Value, after: &Value) {
     }
 }
 
-/// Implements [`apply_edits`]. With `use_excerpts`, only the lines around each edited item are parsed and patched.
+/// Implements [`apply_edits`] for one choice of `scope`.
 fn try_apply_edits(
     text: &str,
     spec: &Spec,
     edits: &[v1::SpecEdit],
     parse: impl Fn(&str) -> Result<Arc<LoadedSpec>, Diagnostics>,
-    use_excerpts: bool,
+    scope: PatchScope,
 ) -> Result<Option<String>, Failure> {
+    let use_excerpts = scope == PatchScope::Excerpt;
     let mut desired = spec.clone();
-    // For YAML this fails early, at the first character or the first unquoted word.
+    // `None` for YAML. The attempt is cheap, because it fails at the first character or the first unquoted word.
     let json = serde_json::from_str(text).ok();
     let mut patched = SpecText::from(text.to_owned());
     patched.is_json = json.is_some();
-    // File edits are applied afterwards; see `files`.
+    // Edits of files are skipped here, because `crate::files` applies them afterwards.
     for edit in edits.iter().filter(|edit| edit.file.is_empty()) {
         let root = Route::default();
         // An edit names a load balancer, a backend, or a server of a backend.
@@ -158,7 +165,8 @@ fn try_apply_edits(
     }
 }
 
-/// Two adjacent items of a long list, extracted as a small YAML document.
+/// Two adjacent items of a long list, extracted as a small YAML document that is fast to parse. The second item keeps
+/// the list from becoming empty on a removal. `before` and `after` are the rest of the spec's text.
 struct Excerpt {
     /// The list's key and a newline, which are prepended to the items.
     head: String,
@@ -177,12 +185,14 @@ impl Excerpt {
         lines: impl Fn(Range<usize>) -> Option<Range<usize>>,
     ) -> Option<Self> {
         let position = list.iter().position(|item| item.name() == name);
+        // The neighbour is the preceding item, except for the first item of the list.
         let end_index = position.map_or(list.len(), |index| usize::max(index + 1, 2));
         let start_index = end_index
             .checked_sub(2)
             .filter(|_| end_index <= list.len())?;
         let lines = lines(start_index..end_index)?;
         let head = format!("{}:\n", T::LIST);
+        // Convert the line numbers to byte offsets.
         let mut line_ends = text.match_indices('\n').map(|(offset, _)| offset + 1);
         let start = match lines.start.checked_sub(1) {
             Some(before) => line_ends.nth(before)?,
@@ -267,7 +277,6 @@ fn index_of<T: NamedItem>(list: &[T], name: &str) -> Result<usize, Failure> {
     })
 }
 
-/// A parsed edit of one list item.
 struct ItemEdit<'a> {
     action: Action,
     name: &'a str,
@@ -329,10 +338,10 @@ impl<'a> ItemEdit<'a> {
                 text.append(parent, T::LIST, &Value::Object(item), list.len() - 1)
             }
             (Action::Add, Some((_, item))) => match self.merged_with(item)? {
-                same if same == *item => Ok(()),
-                other => {
+                merged if merged == *item => Ok(()),
+                requested => {
                     let (name, command) = (self.name, T::SET_COMMAND);
-                    let differences = differences(item, &other);
+                    let differences = differences(item, &requested);
                     let problem = format!(
                         "{name} already exists with different values: {differences}; use `{command}` to change them"
                     );

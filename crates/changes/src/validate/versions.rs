@@ -24,6 +24,7 @@ const VERSION_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 const HEDGE_DELAY: Duration = Duration::from_secs(1);
 /// The maximum number of nodes that are queried per version.
 const MAX_NODES_PER_VERSION: usize = 3;
+const MAX_LISTED_NODES: usize = 4;
 
 /// The result of validating a spec with one HAProxy version.
 #[derive(Debug)]
@@ -47,13 +48,9 @@ enum Verdict {
 }
 
 impl Validator {
-    /// Validates `candidate`, the rendered form of `spec`, with the local HAProxy and with one node of every other
-    /// version.
-    ///
+    /// Validates `candidate`, the rendered form of `spec`, with the local HAProxy and one node of every other version.
+    /// Fails if any version rejects the spec, except that only the local HAProxy can reject a previously stored spec.
     /// `permit` is released after the local check, because the other nodes acquire their own permits.
-    ///
-    /// # Errors
-    /// Fails if any version rejects the spec. Only the local HAProxy can reject a previously stored spec.
     pub(crate) async fn check_all_versions(
         &self,
         candidate: &RenderedSpec,
@@ -66,23 +63,24 @@ impl Validator {
             drop(permit);
             report
         };
-        let (mut report, others) = match self.renderer.is_witness {
+        let (mut report, other_checks) = match self.renderer.is_witness {
             true => {
                 let report = local_check.await?;
-                let others = self.check_other_versions(&report.node, spec).await;
-                (report, others)
+                let other_checks = self.check_other_versions(&report.node, spec).await;
+                (report, other_checks)
             }
             false => {
-                let others = self.check_other_versions(&self.fleet.node, spec);
-                try_join(local_check, others.map(Ok)).await?
+                let other_checks = self.check_other_versions(&self.fleet.node, spec);
+                try_join(local_check, other_checks.map(Ok)).await?
             }
         };
-        merge_checks(&mut report.warnings, others, origin != SpecOrigin::Stored)?;
+        let is_strict = origin != SpecOrigin::Stored;
+        merge_checks(&mut report.warnings, other_checks, is_strict)?;
         Ok(report)
     }
 
-    /// Queries one node of each version other than that of `checked_node`. Agents that do not advertise rollout support
-    /// are skipped, because they would forward the request or fail to parse the spec.
+    /// Validates `spec` on one node of each version other than that of `checked_node`. Agents that predate rollouts are
+    /// skipped, because they would forward the request or fail to parse the spec.
     async fn check_other_versions(&self, checked_node: &NodeId, spec: &str) -> Vec<VersionCheck> {
         let view = self.fleet.view();
         let checked_version = view.member(checked_node).and_then(version);
@@ -101,6 +99,7 @@ impl Validator {
         join_all(versions.map(|(version, nodes)| self.check_version(version, nodes, spec))).await
     }
 
+    /// Validates `spec` on `nodes`, which all run `version`, with staggered requests. The first verdict is used.
     async fn check_version(
         &self,
         version: Version,
@@ -108,7 +107,7 @@ impl Validator {
         spec: &str,
     ) -> VersionCheck {
         let names = nodes.iter().map(|member| member.report.id.to_string());
-        let names = abridged(names, 4);
+        let names = abridged(names, MAX_LISTED_NODES);
         let mut live: Vec<_> = nodes
             .into_iter()
             .filter(|member| member.liveness.is_live())
@@ -145,7 +144,11 @@ impl Validator {
         let peer = Peer::new(&self.fleet.cluster, &member.report.id);
         let peer = peer.map_err(|_| unreachable())?;
         // Skip the routing tests, whose results are the same in all versions.
-        match peer.check(spec, self.files.new_files(spec), true).await {
+        let without_tests = true;
+        match peer
+            .check(spec, self.files.new_files(spec), without_tests)
+            .await
+        {
             Ok(warnings) => Ok(Verdict::Accepted(warnings)),
             Err(PeerCallError::Final(Failure::Remote(status))) => {
                 match failure::diagnostics(&status) {
@@ -192,11 +195,12 @@ fn merge_checks(
         };
         match verdict {
             Verdict::Accepted(peer_warnings) => {
-                let new = peer_warnings
+                let new_warnings = peer_warnings
                     .into_iter()
                     .filter(|warning| !warnings.contains(warning));
-                let new: Vec<_> = new.map(|warning| labelled("", warning)).collect();
-                warnings.extend(new);
+                let new_warnings: Vec<_> =
+                    new_warnings.map(|warning| labelled("", warning)).collect();
+                warnings.extend(new_warnings);
             }
             Verdict::Rejected {
                 errors: rejections,
@@ -239,8 +243,9 @@ mod tests {
             },
         };
         let local_warnings = || vec![Diagnostic::new("", "known")];
+        let (is_behind, is_strict) = (false, true);
         let Err(Failure::InvalidSpec(errors)) =
-            merge_checks(&mut local_warnings(), vec![rejection(false)], true)
+            merge_checks(&mut local_warnings(), vec![rejection(is_behind)], is_strict)
         else {
             panic!("the rejection should be an error");
         };
@@ -263,7 +268,7 @@ mod tests {
             label: "HAProxy 3.4.7 on lb2".to_owned(),
             verdict,
         });
-        merge_checks(&mut warnings, others.into(), true).unwrap();
+        merge_checks(&mut warnings, others.into(), is_strict).unwrap();
         let messages: Vec<_> = warnings.iter().map(ToString::to_string).collect();
         let expected = [
             "known",

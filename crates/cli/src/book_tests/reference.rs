@@ -86,8 +86,11 @@ fn command_line_page() -> String {
     text
 }
 
-/// The number of commands that have each option, keyed by its ID and help text.
-struct CommonOptions(BTreeMap<(String, String), usize>);
+/// An option's ID and help text, which identify the same option across commands.
+type OptionKey = (String, String);
+
+/// The number of commands that have each option.
+struct CommonOptions(BTreeMap<OptionKey, usize>);
 
 impl CommonOptions {
     fn contains(&self, option: &Arg) -> bool {
@@ -98,10 +101,7 @@ impl CommonOptions {
 
     /// Formats all common options, each as defined by the first command that has it.
     fn list(&self, command: &Command) -> String {
-        fn collect_options<'c>(
-            command: &'c Command,
-            by_key: &mut BTreeMap<(String, String), &'c Arg>,
-        ) {
+        fn collect_options<'c>(command: &'c Command, by_key: &mut BTreeMap<OptionKey, &'c Arg>) {
             for command in visible_subcommands(command) {
                 for option in options(command) {
                     by_key.entry(option_key(option)).or_insert(option);
@@ -115,12 +115,12 @@ impl CommonOptions {
     }
 }
 
-fn option_key(option: &Arg) -> (String, String) {
+fn option_key(option: &Arg) -> OptionKey {
     let help_text = option.get_help().map(ToString::to_string);
     (option.get_id().to_string(), help_text.unwrap_or_default())
 }
 
-fn count_options(command: &Command, counts: &mut BTreeMap<(String, String), usize>) {
+fn count_options(command: &Command, counts: &mut BTreeMap<OptionKey, usize>) {
     for command in visible_subcommands(command) {
         for option in options(command) {
             *counts.entry(option_key(option)).or_default() += 1;
@@ -156,17 +156,17 @@ fn write_command(command: &Command, path: &str, common: &CommonOptions, text: &m
         .filter(|argument| is_documented(argument));
     // An alias does not repeat the arguments of its target.
     let arguments = arguments.filter(|_| !about.starts_with("Alias for "));
-    let (shared, specific): (Vec<_>, Vec<_>) =
+    let (common_arguments, specific_arguments): (Vec<_>, Vec<_>) =
         arguments.partition(|argument| common.contains(argument));
     write!(text, "\n### hafleet {path}\n\n").unwrap();
-    if !specific.is_empty() || !shared.is_empty() {
+    if !specific_arguments.is_empty() || !common_arguments.is_empty() {
         let usage = command.clone().render_usage().to_string();
         let usage = usage.lines().next().unwrap_or_default();
         write!(text, "`{}`: ", usage.trim_start_matches("Usage: ")).unwrap();
     }
     let period = if about.ends_with('?') { "" } else { "." };
     write!(text, "{about}{period}").unwrap();
-    // Keep only the notes between the examples and the pointer to global options.
+    // The text after the help has examples, notes and a pointer to the global options. Keep only the notes.
     let after_help = command.get_after_help().map(ToString::to_string);
     let after_help = after_help.unwrap_or_default();
     let notes = after_help.split("\n\n").filter(|part| {
@@ -176,11 +176,18 @@ fn write_command(command: &Command, path: &str, common: &CommonOptions, text: &m
         write!(text, " {}", note.replace('\n', " ")).unwrap();
     }
     text.push('\n');
-    if !specific.is_empty() || !shared.is_empty() {
-        write!(text, "\n{}", format_arguments(specific.into_iter())).unwrap();
+    if !specific_arguments.is_empty() || !common_arguments.is_empty() {
+        write!(
+            text,
+            "\n{}",
+            format_arguments(specific_arguments.into_iter())
+        )
+        .unwrap();
     }
-    if !shared.is_empty() {
-        let names = shared.iter().filter_map(|option| option.get_long());
+    if !common_arguments.is_empty() {
+        let names = common_arguments
+            .iter()
+            .filter_map(|option| option.get_long());
         let names: Vec<_> = names.map(|name| format!("`--{name}`")).collect();
         let names = names.join(", ");
         writeln!(text, "- [Common options](#common-options): {names}").unwrap();

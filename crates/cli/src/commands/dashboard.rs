@@ -29,6 +29,8 @@ use crate::failure::Failure;
 use crate::options::Target;
 use crate::print::{self, Printer};
 
+const REDIRECT_FILE_LIFETIME: Duration = Duration::from_secs(60);
+
 /// Options of `dashboard`.
 #[derive(Debug, Args)]
 pub(crate) struct DashboardArgs {
@@ -49,7 +51,7 @@ pub(crate) enum DashboardCommand {
     Login,
 }
 
-/// A dashboard host with one session, granted to the first browser that opens the login link.
+/// A session provider with a single session, which goes to the first browser that opens the login link.
 struct SingleUserHost {
     /// The digest of the login link's secret, or `None` once the link has been used.
     secret: Mutex<Option<Digest>>,
@@ -106,7 +108,7 @@ pub(crate) async fn run(
             args.listen
         )));
     }
-    // Report connection errors in the terminal instead of the browser.
+    // Test the connection now, so that errors appear in the terminal instead of the browser.
     Client::connect(target).await?;
     let (credentials, _) = load_credentials(target.identity.as_deref())?;
     let user = DashboardUser::from_identity(credentials.identity()).ok_or_else(|| {
@@ -118,7 +120,7 @@ pub(crate) async fn run(
         .await
         .map_err(|error| Failure::invalid(format_args!("--listen {}: {error}", args.listen)))?;
     let address = listener.local_addr().map_err(anyhow::Error::from)?;
-    let (secret, digest) = new_secret();
+    let (secret, secret_digest) = new_secret();
     let url = format!("http://{address}{}", login_path(&secret));
     printer.print(&json!({"url": url}), |_| {
         format!("{url}\nserving until Ctrl-C")
@@ -133,7 +135,9 @@ pub(crate) async fn run(
             Err(_) => print::note("no browser found; open the URL above"),
         }
     }
-    let connections = HttpIncoming::listen(listener, None, ConnectionLimits::default(), None);
+    let (tls_credentials, uid_lookup) = (None, None);
+    let limits = ConnectionLimits::default();
+    let connections = HttpIncoming::listen(listener, tls_credentials, limits, uid_lookup);
     let connections = connections.map_err(Failure::invalid)?;
     let stop = CancellationToken::new();
     let session = Session::new(
@@ -141,13 +145,13 @@ pub(crate) async fn run(
         Arc::new(FleetConnector(target.clone())),
         Arc::default(),
     );
-    let host = SingleUserHost {
-        secret: Mutex::new(Some(digest)),
+    let provider = SingleUserHost {
+        secret: Mutex::new(Some(secret_digest)),
         session,
         logged_in,
     };
     let is_tls = false;
-    let app = router(Arc::new(Authenticator::new(Arc::new(host), is_tls)));
+    let app = router(Arc::new(Authenticator::new(Arc::new(provider), is_tls)));
     tokio::select! {
         () = hafleet_api::http::serve(connections, app, stop.clone()) => {}
         _ = tokio::signal::ctrl_c() => stop.cancel(),
@@ -155,7 +159,8 @@ pub(crate) async fn run(
     Ok(())
 }
 
-/// Opens `url` through a private redirect file, because other users could read its secret from the browser's command line.
+/// Opens `url` through a private HTML redirect file, because other users could read the URL's secret from the browser's
+/// command line. Returns the file's directory, which is deleted when dropped.
 fn open_in_browser(url: &str) -> io::Result<TempDir> {
     let mut directory = tempfile::Builder::new();
     directory
@@ -177,7 +182,7 @@ fn open_in_browser(url: &str) -> io::Result<TempDir> {
 
 async fn remove_when_used(redirect_dir: TempDir, logged_in: Arc<Notify>) {
     // After the timeout, the user can still open the printed URL.
-    let _ = tokio::time::timeout(Duration::from_secs(60), logged_in.notified()).await;
+    let _ = tokio::time::timeout(REDIRECT_FILE_LIFETIME, logged_in.notified()).await;
     drop(redirect_dir);
 }
 

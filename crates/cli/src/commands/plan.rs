@@ -36,12 +36,8 @@ pub(crate) async fn run(
         .into_inner();
     printer.print(&plan, format_plan)?;
     print_warnings(&plan.warnings, &file);
-    match plan
-        .nodes
-        .iter()
-        .filter(|node| !node.error.is_empty())
-        .count()
-    {
+    let rejecting_nodes = plan.nodes.iter().filter(|node| !node.error.is_empty());
+    match rejecting_nodes.count() {
         0 if args.exit_code && !plan.diff.is_empty() => Ok(EXIT_HAS_CHANGES.into()),
         0 => Ok(ExitCode::SUCCESS),
         failed => Err(Failure::new(
@@ -112,7 +108,7 @@ fn summary(plan: &v1::PlanSpecResponse) -> String {
     }
 }
 
-/// Groups the IDs of nodes with equal keys, in order of first appearance.
+/// Groups the nodes by `key_of`, and returns `(key, node IDs)` pairs in order of first appearance.
 fn group_nodes<K: PartialEq>(
     nodes: &[v1::NodePlan],
     key_of: impl Fn(&v1::NodePlan) -> K,
@@ -136,8 +132,14 @@ fn outcome_cells(node: &v1::NodePlan) -> Vec<(String, Tone)> {
         "nothing" | "runtime" => Tone::Good,
         _ => Tone::Warning,
     };
-    let taken = node.taken_ports.iter().map(|taken| taken.message.as_str());
-    let reasons: Vec<_> = [node.reason.as_str()].into_iter().chain(taken).collect();
+    let port_conflicts = node
+        .taken_ports
+        .iter()
+        .map(|conflict| conflict.message.as_str());
+    let reasons: Vec<_> = [node.reason.as_str()]
+        .into_iter()
+        .chain(port_conflicts)
+        .collect();
     vec![(node.change.clone(), tone), plain(reasons.join("; "))]
 }
 

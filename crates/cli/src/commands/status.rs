@@ -15,7 +15,7 @@ use crate::failure::{Exit, Failure};
 use crate::options::{AGENT_CONFIG_PATH, Target};
 use crate::print::{self, Printer, Tone, plain};
 
-/// The width of the label column in the summary of the fleet.
+/// The width of the labels, such as `leader`, that start the lines of the fleet summary.
 const LABEL_WIDTH: usize = 8;
 const SECONDS_PER_HOUR: i64 = 3_600;
 const SECONDS_PER_DAY: i64 = 86_400;
@@ -60,8 +60,8 @@ pub(crate) async fn status(
     }
 }
 
-/// Adds a diagnosis to a connection error if the local agent is managing HAProxy without the fleet. Only that agent
-/// knows the cause.
+/// Adds the cause to a connection error if the local agent is managing HAProxy without the fleet. That agent cannot be
+/// queried, so the cause is read from the marker file that it writes.
 fn add_local_diagnosis(failure: Failure, agent_config_path: &Path) -> Failure {
     let config = hafleet_agent::Config::load(agent_config_path).ok();
     let standalone = config.and_then(|config| hafleet_agent::StandaloneMarker::read(&config));
@@ -84,7 +84,6 @@ pub(crate) async fn list_nodes(target: &Target, printer: Printer) -> Result<(), 
     printer.print(&status.nodes, |nodes| node_table(nodes))
 }
 
-/// Formats the health summary, the fleet's state and the node table.
 pub(super) fn format_status(status: &v1::FleetStatus) -> String {
     let leadership = status.leadership.clone().unwrap_or_default();
     let leader = match (leadership.leader.as_str(), leadership.reason.as_str()) {
@@ -146,7 +145,6 @@ pub(super) fn format_status(status: &v1::FleetStatus) -> String {
     format!("{health_summary}\n\n{}\n\n{nodes}", lines.join("\n"))
 }
 
-/// Formats a floating IP with its holders, and when and why they acquired it.
 fn format_floating_ip(status: &v1::AddressStatus) -> String {
     let holders = status.holders.iter().map(|holder| {
         let since = format_timestamp(holder.since.as_ref());
@@ -168,8 +166,8 @@ fn format_floating_ip(status: &v1::AddressStatus) -> String {
 
 const MAX_LISTED_CONFLICTS: usize = 5;
 
-/// Formats the revisions lost in conflicts, newest first: one line for this fleet's, and one for those that a node
-/// brought from another fleet.
+/// Formats the revisions lost in conflicts, newest first. One line lists the revisions written in this fleet, and
+/// another lists those that a joining node brought from a different fleet.
 fn format_conflicts(status: &v1::FleetStatus) -> Vec<String> {
     let (from_other_fleets, from_this_fleet): (Vec<_>, Vec<_>) = status
         .conflicts
@@ -229,12 +227,9 @@ fn format_removed_nodes(status: &v1::FleetStatus) -> Option<String> {
             )
         });
     let mut entries: Vec<_> = entries.collect();
-    if let Some(more) = removed
-        .len()
-        .checked_sub(MAX_LISTED_REMOVED_NODES)
-        .filter(|more| *more > 0)
-    {
-        entries.push(format!("{more} more"));
+    let unlisted_count = removed.len().saturating_sub(MAX_LISTED_REMOVED_NODES);
+    if unlisted_count > 0 {
+        entries.push(format!("{unlisted_count} more"));
     }
     (!entries.is_empty()).then(|| format!("removed {}", entries.join(", ")))
 }
@@ -288,7 +283,7 @@ pub(crate) fn node_table(nodes: &[v1::NodeStatus]) -> String {
     let notes = nodes.iter().filter_map(node_problem).chain(certificates);
     let local_configs = nodes.iter().filter_map(|node| {
         let config = node.own_configuration.as_ref();
-        // A canary (non-empty `tries`) has no local configuration to report, even if the field is set.
+        // Skip canaries (`tries` is the digest of a node's candidate), even if `own_configuration` is set.
         let config = config.filter(|_| node.tries.is_empty())?;
         let (id, description) = (&node.id, describe_local_config(config));
         let error_suffix = match config.error.as_str() {
@@ -314,7 +309,6 @@ pub(crate) fn node_table(nodes: &[v1::NodeStatus]) -> String {
     }
 }
 
-/// Describes the local configuration that a node runs instead of the fleet's spec.
 pub(crate) fn describe_local_config(config: &v1::OwnConfiguration) -> String {
     let comment = match config.comment.as_str() {
         "" => String::new(),
@@ -328,61 +322,72 @@ pub(crate) fn describe_local_config(config: &v1::OwnConfiguration) -> String {
 }
 
 fn row(node: &v1::NodeStatus) -> Vec<(String, Tone)> {
+    let pid = match node.haproxy.as_ref().map_or(0, |haproxy| haproxy.pid) {
+        0 => "-".to_owned(),
+        pid => pid.to_string(),
+    };
+    let last_change = node.apply.clone().unwrap_or_default().change;
+    vec![
+        plain(&node.id),
+        plain(&node.address),
+        state_cell(node),
+        haproxy_cell(node),
+        plain(pid),
+        spec_cell(node),
+        plain(last_change),
+        certificate_cell(node),
+    ]
+}
+
+fn state_cell(node: &v1::NodeStatus) -> (String, Tone) {
     let is_live = node.liveness() == node_status::Liveness::Live;
-    let state = match (is_live, node.leader) {
+    let (mut label, mut tone) = match (is_live, node.leader) {
         (true, true) => ("leader".to_owned(), Tone::Good),
         (true, false) => ("live".to_owned(), Tone::Good),
         (false, _) => ("dead".to_owned(), Tone::Bad),
     };
-    let state = match (node.witness, node.removed) {
-        (_, true) => (format!("{}, not in quorum yet", state.0), Tone::Warning),
-        (true, false) => (format!("{}, witness", state.0), state.1),
-        (false, false) => state,
-    };
-    let state = match node.drained {
-        Some(_) if is_live => (format!("{}, drained", state.0), Tone::Warning),
-        _ => state,
-    };
+    // A removed node does not count toward the quorum until it is readmitted. A witness votes, but runs no HAProxy.
+    if node.removed {
+        label.push_str(", not in quorum yet");
+        tone = Tone::Warning;
+    } else if node.witness {
+        label.push_str(", witness");
+    }
+    if is_live && node.drained.is_some() {
+        label.push_str(", drained");
+        tone = Tone::Warning;
+    }
+    (label, tone)
+}
+
+fn haproxy_cell(node: &v1::NodeStatus) -> (String, Tone) {
+    if node.witness {
+        return plain("-");
+    }
+    if node.liveness() != node_status::Liveness::Live {
+        return ("?".to_owned(), Tone::Warning);
+    }
     let haproxy = node.haproxy.clone().unwrap_or_default();
     // Strip the distribution's suffix, such as `-1+deb12u4`.
     let version = haproxy.version.split(['-', '+', '~']).next();
     let version = version.unwrap_or_default();
-    let health = match haproxy.health() {
+    match haproxy.health() {
         haproxy_status::Health::Up => (format!("up {version}"), Tone::Good),
         haproxy_status::Health::Down => (format!("down {version}"), Tone::Bad),
         _ => (format!("idle {version}"), Tone::Plain),
-    };
-    let pid = if haproxy.pid == 0 {
-        "-".to_owned()
-    } else {
-        haproxy.pid.to_string()
-    };
+    }
+}
+
+fn spec_cell(node: &v1::NodeStatus) -> (String, Tone) {
     let apply = node.apply.clone().unwrap_or_default();
-    let spec = match apply.state() {
+    match apply.state() {
         apply_status::State::Applied => (apply.revision.clone(), Tone::Good),
         apply_status::State::Applying => (format!("{} applying", apply.revision), Tone::Warning),
         apply_status::State::Failed => (format!("{} rejected", apply.revision), Tone::Bad),
         _ if !node.tries.is_empty() => ("canary".to_owned(), Tone::Warning),
         _ if node.own_configuration.is_some() => ("local".to_owned(), Tone::Warning),
         _ => ("-".to_owned(), Tone::Plain),
-    };
-    let health = if node.witness {
-        plain("-")
-    } else if is_live {
-        health
-    } else {
-        ("?".to_owned(), Tone::Warning)
-    };
-    vec![
-        plain(&node.id),
-        plain(&node.address),
-        state,
-        health,
-        plain(pid),
-        spec,
-        plain(apply.change),
-        certificate_cell(node),
-    ]
+    }
 }
 
 fn certificate_cell(node: &v1::NodeStatus) -> (String, Tone) {
@@ -448,8 +453,8 @@ fn node_problem(node: &v1::NodeStatus) -> Option<String> {
             reason => format!("{}: dead: {reason}", node.id),
         });
     }
-    let failed = |apply: &&v1::ApplyStatus| apply.state() == apply_status::State::Failed;
-    let Some(apply) = node.apply.as_ref().filter(failed) else {
+    let has_failed = |apply: &&v1::ApplyStatus| apply.state() == apply_status::State::Failed;
+    let Some(apply) = node.apply.as_ref().filter(has_failed) else {
         let endpoints = node.endpoints.as_ref();
         let endpoints = endpoints.filter(|endpoints| !endpoints.error.is_empty())?;
         return Some(format!(

@@ -1,8 +1,6 @@
-//! Reads the spec named on the command line: one YAML or JSON file, or a haproxy.cfg in one file, several files or a
-//! directory.
+//! Reads the spec named on the command line: a YAML or JSON file, or a haproxy.cfg in one or more files or a directory.
 //!
-//! A haproxy.cfg is wrapped in a spec's `haproxy_cfg` field. Its diagnostics are mapped back to the original files and
-//! lines.
+//! A haproxy.cfg is wrapped in a spec's `haproxy_cfg` field. Its diagnostics are mapped back to the original files.
 
 mod encoding;
 mod referenced_files;
@@ -37,7 +35,7 @@ pub(crate) struct SpecFile {
     pub(crate) text: String,
     /// The display name of the first file.
     pub(crate) name: String,
-    /// The directory against which `from` paths are resolved.
+    /// The directory against which the `from` paths of the spec's `files` entries are resolved.
     directory: PathBuf,
     /// The files of a haproxy.cfg. Empty for a YAML or JSON spec.
     parts: Vec<ConfigPart>,
@@ -94,7 +92,7 @@ impl SpecFile {
         file
     }
 
-    /// Wraps the haproxy.cfg in a spec, and copies the fields that are independent of HAProxy from `current`.
+    /// Sets `text` to a spec with the joined haproxy.cfg files, and the HAProxy-independent settings of `current`.
     fn wrap_in_spec(&mut self, current: &Spec) {
         let mut joined = String::new();
         for part in &self.parts {
@@ -151,8 +149,8 @@ impl SpecFile {
         referenced_files::read_all(&self.directory, loaded)
     }
 
-    /// Inlines the referenced files into `loaded` and converts its address lists, as an agent would, for use without a
-    /// fleet.
+    /// Inlines the referenced files into `loaded`, and normalises the files that serve as allow or deny lists. An agent
+    /// normally does both, so this is for commands that work without a fleet.
     pub(crate) fn inline_files(&self, loaded: &mut LoadedSpec) -> Result<(), Failure> {
         for (name, content) in self.read_referenced_files(loaded)? {
             let content = spec::SpecFile::Text(content.into());
@@ -211,11 +209,8 @@ impl SpecFile {
     /// For a syntax error, quotes the offending line and the line before it, which often holds the cause.
     fn excerpt(&self, diagnostic: &Diagnostic) -> String {
         // Only a syntax error has a position but no field path.
-        let (true, Some(line), Some(_)) = (
-            diagnostic.path.is_empty(),
-            diagnostic.line,
-            diagnostic.column,
-        ) else {
+        let is_syntax_error = diagnostic.path.is_empty() && diagnostic.column.is_some();
+        let Some(line) = diagnostic.line.filter(|_| is_syntax_error) else {
             return String::new();
         };
         let line = usize::try_from(line).unwrap_or(usize::MAX);
@@ -231,13 +226,13 @@ impl SpecFile {
 
     /// Maps a line of the joined haproxy.cfg to a file name and a line in that file. Line numbers start at 1.
     fn source_location(&self, line: usize) -> Option<(&str, usize)> {
-        let mut offset = 0;
+        let mut preceding_lines = 0;
         for part in &self.parts {
             let lines = part.text.lines().count();
-            if line <= offset + lines {
-                return Some((&part.name, line.checked_sub(offset)?));
+            if line <= preceding_lines + lines {
+                return Some((&part.name, line.checked_sub(preceding_lines)?));
             }
-            offset += lines;
+            preceding_lines += lines;
         }
         None
     }
@@ -257,8 +252,7 @@ impl ConfigPart {
     }
 }
 
-/// Expands a directory to the files that HAProxy would load from it (Management Guide, section 3, `-f`). Other paths
-/// are returned unchanged.
+/// Returns `path`, or for a directory the files that HAProxy would load from it (Management Guide, section 3, `-f`).
 fn expand_path(path: &Path) -> Result<Vec<PathBuf>, Failure> {
     if !path.is_dir() {
         return Ok(vec![path.to_owned()]);

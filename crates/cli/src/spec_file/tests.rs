@@ -2,9 +2,9 @@
 
 use super::*;
 
-fn write_files(files: &[(&str, &str)]) -> (tempfile::TempDir, Vec<PathBuf>) {
+fn write_files(names_and_contents: &[(&str, &str)]) -> (tempfile::TempDir, Vec<PathBuf>) {
     let dir = tempfile::tempdir().unwrap();
-    let paths = files.iter().map(|(name, text)| {
+    let paths = names_and_contents.iter().map(|(name, text)| {
         let path = dir.path().join(name);
         fs::write(&path, text).unwrap();
         path
@@ -25,7 +25,7 @@ fn haproxy_cfg_errors_map_to_their_source_files() {
     let (dir, _) = write_files(&[
         ("10-global.cfg", "# ours\nglobal\n  maxconn 9"),
         ("20-web.cfg", "frontend web\n  bnid :80\n"),
-        ("web.cfg.old", "nonsense"),
+        ("web.cfg.old", "ignored because of its extension"),
     ]);
     let file = SpecFile::read(&[dir.path().to_owned()]).unwrap();
     let spec = file.load().unwrap().spec;

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use super::retention::RevisionSize;
 use crate::history::History;
 use crate::storage::Storage;
-use crate::store::{Conflict, HistoryRecord, StoreChange, StoreError};
+use crate::store::{Conflict, StoreChange, StoreError};
 
 /// The cached history, newest revision and conflicts of one document kind.
 #[derive(Debug)]
@@ -22,26 +22,26 @@ pub(super) struct DocumentCache {
     pub(super) conflicts: watch::Sender<ConflictSet>,
     /// The size of each revision whose body is stored.
     pub(super) sizes: Mutex<BTreeMap<RevisionId, RevisionSize>>,
-    /// The revisions of which only the ID is known, or `None` if the store must be queried. Cached because repair needs
-    /// the list on every change, and the history may be long.
+    /// The revisions in the history of which only the ID is known. `None` means that the list must be read from the
+    /// store. It is cached because the repairer, which fetches these revisions, needs it after every change, and the
+    /// history may be long.
     pub(super) missing: Mutex<Option<Vec<RevisionId>>>,
     /// Whether a store write has failed since loading, so that the history on disk may differ.
     pub(super) needs_reload: AtomicBool,
 }
 
 impl DocumentCache {
-    /// Updates [`Self::missing`] after `change`. `None` stands for a failed change, which may or may not have reached
-    /// the disk.
+    /// Updates [`Self::missing`] after `change`. `None` stands for a failed change, which may have reached the disk.
     pub(super) fn update_missing(&self, change: Option<&StoreChange>) {
         let mut missing = self.missing.lock();
         let simple_change =
             change.filter(|change| change.between.is_empty() && change.lost.is_empty());
         match (simple_change, &mut *missing) {
             (Some(change), Some(missing)) => missing.retain(|revision_id| {
-                let put = change.put.as_ref().map(Document::revision_id);
-                put != Some(*revision_id) && !change.trimmed.contains(revision_id)
+                let stored_id = change.put.as_ref().map(Document::revision_id);
+                stored_id != Some(*revision_id) && !change.trimmed.contains(revision_id)
             }),
-            // A failed change, a new gap or a fork invalidates the list, which is then read from the store again.
+            // The change failed, added a gap (`between`) or resolved a fork (`lost`), so the list must be read again.
             (_, missing) => *missing = None,
         }
     }
@@ -57,14 +57,7 @@ impl DocumentCache {
         let headers = records.iter().filter_map(|record| record.header.as_ref());
         let headers = headers.chain(conflicts.iter().map(|conflict| &conflict.header));
         let sizes = RevisionSize::read(store, kind, headers)?;
-        let revision_ids = records
-            .iter()
-            .map(
-                |HistoryRecord {
-                     stamp: revision_id, ..
-                 }| *revision_id,
-            )
-            .collect();
+        let revision_ids = records.iter().map(|record| record.stamp).collect();
         Ok(Self {
             kind,
             history: Mutex::new(History::new(revision_ids)),

@@ -44,8 +44,8 @@ impl Documents {
 
     /// Returns whether a revision belongs to another fleet.
     ///
-    /// A revision that an older agent wrote or relayed has no ID. It is foreign if its ancestry is complete and
-    /// shares nothing with the local history.
+    /// A revision that an older agent wrote or relayed has no fleet ID. Such a revision is foreign if its ancestry
+    /// reaches back to the first revision (sequence number 1) and shares nothing with the local history.
     pub(super) fn is_foreign(
         &self,
         history: &History,
@@ -84,8 +84,7 @@ impl Documents {
         Ok(AdoptOutcome::OtherFleet)
     }
 
-    /// Turns all local documents into foreign conflicts and adopts `fleet_id`. If it is interrupted, the next call
-    /// resumes the work.
+    /// Turns all local documents into foreign conflicts and adopts `fleet_id`. If interrupted, the next call resumes.
     pub fn switch_fleet(&self, fleet_id: Option<FleetId>) -> Result<(), StoreError> {
         let old_fleet_id = self.effective_fleet_id().unwrap_or(FleetId::NONE);
         for kind in DocumentKind::ALL {

@@ -21,6 +21,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::client::peer_client;
+use crate::limits::MAX_FRAME_LEN;
 use crate::links::Links;
 use crate::network::TlsNetwork;
 use crate::proto::peer_client::PeerClient;
@@ -56,7 +57,7 @@ fn credentials(ca: &RootCa, request: &IssueRequest) -> Arc<Credentials> {
     Arc::new(Credentials::from_pem(pem, &files, SystemTime::now()).unwrap())
 }
 
-/// Builds the heads request that an older agent sends as the leader of `term`.
+/// Builds a request for a promise of `term`. Like an older agent's request, it lists no document kinds.
 fn heads_request(term: u64) -> proto::HeadsRequest {
     proto::HeadsRequest {
         term,
@@ -169,7 +170,11 @@ fn gossip(bytes: Vec<u8>) -> proto::Frame {
     }
 }
 
-/// Returns `first`, followed by 8 copies of `frame`, which is the limit of consecutive rejections.
+fn malformed_gossip() -> proto::Frame {
+    gossip(vec![7; 20])
+}
+
+/// Returns `first`, then 8 copies of `frame`. A node closes the stream after 8 consecutive rejected frames.
 fn with_repeated(first: proto::Frame, frame: proto::Frame) -> Vec<proto::Frame> {
     let mut frames = vec![frame; 9];
     frames[0] = first;
@@ -178,7 +183,7 @@ fn with_repeated(first: proto::Frame, frame: proto::Frame) -> Vec<proto::Frame> 
 
 #[tokio::test]
 async fn malformed_gossip_is_rejected_without_harming_the_node() {
-    let fixture = TestNode::new().await;
+    let server = TestNode::new().await;
     let peer_address = "10.9.9.9:4433";
     let cases = [
         (
@@ -212,66 +217,58 @@ async fn malformed_gossip_is_rejected_without_harming_the_node() {
             "empty frame",
         ),
         (
-            with_repeated(opening(peer_address), gossip(vec![7; 20])),
+            with_repeated(opening(peer_address), malformed_gossip()),
             Code::InvalidArgument,
             "malformed gossip message",
         ),
         (
-            with_repeated(opening(peer_address), gossip(vec![0; 65_508])),
+            with_repeated(opening(peer_address), gossip(vec![0; MAX_FRAME_LEN + 1])),
             Code::InvalidArgument,
             "65508 bytes",
         ),
     ];
-    for (frames, code, expected) in cases {
-        let status = fixture.gossip_error(frames).await;
-        assert_eq!(status.code(), code, "{status:?}");
+    for (frames, expected_code, expected_message) in cases {
+        let status = server.gossip_error(frames).await;
+        assert_eq!(status.code(), expected_code, "{status:?}");
         assert!(
-            status.message().contains(expected),
-            "{status:?} does not contain {expected:?}"
+            status.message().contains(expected_message),
+            "{status:?} does not contain {expected_message:?}"
         );
     }
     // The last four cases each had 8 frames rejected. The others failed before any frame was counted.
-    assert_eq!(fixture.cluster.rejected_frames(), 4 * 8);
-    fixture.assert_healthy().await;
+    assert_eq!(server.cluster.rejected_frames(), 4 * 8);
+    server.assert_healthy().await;
 }
 
 #[tokio::test]
 async fn single_rejected_frame_keeps_the_stream_open() {
-    let fixture = TestNode::new().await;
-    let frames = vec![opening("10.9.9.9:4433"), gossip(vec![7; 20])];
-    let result = fixture
-        .peer()
-        .await
-        .gossip(tokio_stream::iter(frames))
-        .await;
+    let server = TestNode::new().await;
+    let frames = vec![opening("10.9.9.9:4433"), malformed_gossip()];
+    let result = server.peer().await.gossip(tokio_stream::iter(frames)).await;
     result.unwrap();
-    assert_eq!(fixture.cluster.rejected_frames(), 1);
+    assert_eq!(server.cluster.rejected_frames(), 1);
 }
 
 /// Peers may know a higher generation if the store was lost and the clock was set back. They ignore the current run, so
 /// it must exit and restart with a higher generation.
 #[tokio::test]
 async fn newer_generation_is_fatal_and_raises_the_next_generation() {
-    let fixture = TestNode::new().await;
-    let generation = fixture.cluster.view().borrow().members[0].report.generation;
+    let server = TestNode::new().await;
+    let generation = server.cluster.view().borrow().members[0].report.generation;
     let newer_generation = generation + 1_000_000;
     let frames = vec![
         opening("10.9.9.9:4433"),
         gossip(syn_listing("me", newer_generation)),
     ];
-    let result = fixture
-        .peer()
-        .await
-        .gossip(tokio_stream::iter(frames))
-        .await;
+    let result = server.peer().await.gossip(tokio_stream::iter(frames)).await;
     result.unwrap();
-    let failed = tokio::time::timeout(Duration::from_secs(20), fixture.cluster.failed()).await;
+    let failed = tokio::time::timeout(Duration::from_secs(20), server.cluster.failed()).await;
     let error = failed.unwrap();
     assert!(
         matches!(*error, ClusterError::NewerGeneration { found, .. } if found == newer_generation),
         "{error}"
     );
-    let next = fixture.store.begin_generation(&node("me"), 0).unwrap();
+    let next = server.store.begin_generation(&node("me"), 0).unwrap();
     assert_eq!(next, newer_generation + 1);
 }
 
@@ -280,7 +277,8 @@ fn syn_listing(name: &str, generation: u64) -> Vec<u8> {
     // The magic number, then protocol version 0 and message type 0 (`Syn`).
     let mut bytes = 45_139_u16.to_le_bytes().to_vec();
     bytes.extend([0, 0]);
-    1_u16.serialize(&mut bytes);
+    let node_count = 1_u16;
+    node_count.serialize(&mut bytes);
     let id = ChitchatId::new(name, generation, "10.0.0.1:4433".parse().unwrap());
     id.serialize(&mut bytes);
     // The heartbeat, the last garbage-collected version and the maximum version.
@@ -292,7 +290,7 @@ fn syn_listing(name: &str, generation: u64) -> Vec<u8> {
 }
 
 /// A peer that closes every gossip stream but still responds to `heads`.
-struct GossipRejectingPeer(SocketAddr);
+struct GossipRejectingPeer;
 
 #[tonic::async_trait]
 impl proto::peer_server::Peer for GossipRejectingPeer {
@@ -300,7 +298,7 @@ impl proto::peer_server::Peer for GossipRejectingPeer {
         &self,
         _: Request<Streaming<proto::Frame>>,
     ) -> Result<Response<proto::GossipEnd>, Status> {
-        Err(Status::invalid_argument("no"))
+        Err(Status::invalid_argument("gossip is rejected"))
     }
 
     type GossipBothWaysStream = ReceiverStream<Result<proto::Frame, Status>>;
@@ -371,19 +369,19 @@ impl proto::peer_server::Peer for GossipRejectingPeer {
 }
 
 impl GossipRejectingPeer {
-    async fn start(ca: &RootCa, name: &str) -> Self {
+    async fn start(ca: &RootCa, name: &str) -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let local_credentials =
             credentials(ca, &IssueRequest::node(node(name), vec![address.ip()]));
         let incoming = Incoming::new(listener, &local_credentials).unwrap();
-        let service = proto::peer_server::PeerServer::new(Self(address));
+        let service = proto::peer_server::PeerServer::new(Self);
         tokio::spawn(
             tonic::transport::Server::builder()
                 .add_service(service)
                 .serve_with_incoming(incoming),
         );
-        Self(address)
+        address
     }
 }
 
@@ -391,7 +389,7 @@ impl GossipRejectingPeer {
 #[tokio::test]
 async fn rpcs_work_after_the_gossip_stream_closes() {
     let ca = RootCa::create(FleetName::new("shop").unwrap()).unwrap();
-    let address = GossipRejectingPeer::start(&ca, "terse").await.0;
+    let address = GossipRejectingPeer::start(&ca, "rejecting").await;
     let local_credentials = credentials(&ca, &IssueRequest::node(node("me"), Vec::new()));
     let links = Links::new(
         TlsNetwork::new(local_credentials),
@@ -408,19 +406,19 @@ async fn rpcs_work_after_the_gossip_stream_closes() {
         }
     });
     disconnected.await.unwrap();
-    let channel = links.channel(&node("terse")).unwrap();
+    let channel = links.channel(&node("rejecting")).unwrap();
     let mut client = peer_client(channel);
     client.heads(heads_request(1)).await.unwrap();
 }
 
 #[tokio::test]
 async fn user_certificate_cannot_use_the_peer_protocol() {
-    let fixture = TestNode::new().await;
+    let server = TestNode::new().await;
     let user = Principal::User {
         name: UserName::new("ada").unwrap(),
         role: hafleet_identity::Role::Admin,
     };
-    let mut client = fixture.client(&IssueRequest::new(user)).await;
+    let mut client = server.client(&IssueRequest::new(user)).await;
     let status = client.heads(heads_request(1)).await.unwrap_err();
     assert_eq!(status.code(), Code::PermissionDenied);
     let status = client

@@ -15,7 +15,7 @@ use crate::view::View;
 pub enum GatherAction {
     /// Perform this sync, then call [`GatherState::on_sync_finished`].
     Sync(ConflictSync),
-    /// Wait until the view changes or the duration elapses.
+    /// Wait until the view changes or the next retry is due. The duration is `None` if no retry is pending.
     Wait(Option<Duration>),
 }
 
@@ -27,6 +27,7 @@ pub enum GatherAction {
 pub struct ConflictSync {
     peer: NodeId,
     kind: DocumentKind,
+    /// The digest of its conflicts that the peer gossiped when this sync started.
     digest: Digest,
     pending: VecDeque<RevisionId>,
 }
@@ -92,7 +93,6 @@ pub struct GatherState {
 }
 
 impl GatherState {
-    /// Creates the initial state. A peer is retried `retry_delay` after a failure.
     pub fn new(retry_delay: Duration) -> Self {
         Self {
             retry_delay,
@@ -105,14 +105,13 @@ impl GatherState {
         self.retry_at.retain(|_, until| now < *until);
         let mut wait = None;
         for (peer, kind, digest) in self.unsynced(view, documents) {
-            let key = (peer, kind);
-            if let Some(until) = self.retry_at.get(&key) {
+            if let Some(until) = self.retry_at.get(&(peer.clone(), kind)) {
                 let remaining = *until - now;
                 wait = Some(wait.map_or(remaining, |wait: Duration| wait.min(remaining)));
                 continue;
             }
             return GatherAction::Sync(ConflictSync {
-                peer: key.0,
+                peer,
                 kind,
                 digest,
                 pending: VecDeque::new(),
@@ -145,7 +144,9 @@ impl GatherState {
             peer, kind, digest, ..
         } = sync;
         match result {
-            Ok(()) => drop(self.synced.insert((peer, kind), digest)),
+            Ok(()) => {
+                self.synced.insert((peer, kind), digest);
+            }
             Err(error) => {
                 tracing::debug!(%kind, node = %peer, %error, "failed to fetch the peer's conflicts; will retry");
                 self.retry_at.insert((peer, kind), now + self.retry_delay);

@@ -8,6 +8,9 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use super::*;
 
+/// A clock reading of zero, with which the generations count up from 1.
+const EPOCH_MS: i64 = 0;
+
 fn node(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
 }
@@ -44,12 +47,12 @@ fn data_survives_reopening() {
     let document = document(1, 1, "body");
     {
         let store = Store::open(&path).unwrap();
-        assert_eq!(store.begin_generation(&node("a"), 0).unwrap(), 1);
+        assert_eq!(store.begin_generation(&node("a"), EPOCH_MS).unwrap(), 1);
         assert_eq!(store.raise_term(Term(7)).unwrap(), Term(7));
         store.apply(DocumentKind::Spec, &put(&document)).unwrap();
     }
     let store = Store::open(&path).unwrap();
-    assert_eq!(store.begin_generation(&node("a"), 0).unwrap(), 2);
+    assert_eq!(store.begin_generation(&node("a"), EPOCH_MS).unwrap(), 2);
     assert_eq!(store.highest_term().unwrap(), Term(7));
     assert_eq!(
         store.raise_term(Term(3)).unwrap(),
@@ -107,8 +110,8 @@ fn acknowledged_writes_survive_a_crash() {
         let mut copies = Vec::new();
         for sequence in acknowledged {
             let copy = directory.path().join(format!("{sequence}.redb"));
-            // A copy that overlaps a write can be torn in a way that no crash causes. A copy is therefore used only if
-            // the file did not change while it was read, and only has to contain the acknowledged history.
+            // Reading the file during a write can mix old and new pages in a way that no crash does. So read it twice,
+            // and use the copy only if both reads agree. It must contain at least the revisions acknowledged so far.
             let before = fs::read(&path).unwrap();
             let after = fs::read(&path).unwrap();
             if before == after {
@@ -124,7 +127,7 @@ fn acknowledged_writes_survive_a_crash() {
         let history = store.history(DocumentKind::Spec).unwrap();
         assert!(
             history.len() >= usize::try_from(sequence).unwrap(),
-            "{} after {sequence}",
+            "only {} revisions are stored, but {sequence} were acknowledged",
             history.len()
         );
         for record in history {
@@ -204,21 +207,21 @@ fn damaged_store_never_returns_corrupt_data() {
         .collect();
     {
         let store = Store::open(&path).unwrap();
-        store.begin_generation(&node("a"), 0).unwrap();
+        store.begin_generation(&node("a"), EPOCH_MS).unwrap();
         for (number, body) in bodies.iter().enumerate() {
             let document = document(1, number as u64 + 1, body);
             store.apply(DocumentKind::Spec, &put(&document)).unwrap();
         }
     }
     let intact = fs::read(&path).unwrap();
-    let mut rejected = 0;
+    let mut rejected_count = 0;
     for seed in 0..120 {
         fs::write(&path, damage(intact.clone(), seed)).unwrap();
         let store = match Store::open(&path) {
             Ok(store) => store,
             Err(error) => {
                 assert!(matches!(error, StoreError::Damaged { .. }), "{error}");
-                rejected += 1;
+                rejected_count += 1;
                 continue;
             }
         };
@@ -229,7 +232,7 @@ fn damaged_store_never_returns_corrupt_data() {
             assert_eq!(Digest::of(body.as_bytes()), record.stamp.digest);
         }
     }
-    assert!(rejected > 0);
+    assert!(rejected_count > 0);
 }
 
 /// Truncates `bytes` or flips random bits, depending on `seed`.
@@ -239,7 +242,8 @@ fn damage(mut bytes: Vec<u8>, seed: u64) -> Vec<u8> {
         bytes.truncate(random.random_range(0..bytes.len()));
         return bytes;
     }
-    for _ in 0..1 << random.random_range(0..12) {
+    let flip_count = 1 << random.random_range(0..12);
+    for _ in 0..flip_count {
         let index = random.random_range(0..bytes.len());
         bytes[index] ^= 1 << random.random_range(0..8);
     }
@@ -250,10 +254,10 @@ fn damage(mut bytes: Vec<u8>, seed: u64) -> Vec<u8> {
 fn store_of_another_node_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let store = Store::open(directory.path().join("state.redb")).unwrap();
-    store.begin_generation(&node("a"), 0).unwrap();
-    let error = store.begin_generation(&node("b"), 0).unwrap_err();
+    store.begin_generation(&node("a"), EPOCH_MS).unwrap();
+    let error = store.begin_generation(&node("b"), EPOCH_MS).unwrap_err();
     assert!(matches!(error, StoreError::OtherNode { .. }), "{error}");
-    assert_eq!(store.begin_generation(&node("a"), 0).unwrap(), 2);
+    assert_eq!(store.begin_generation(&node("a"), EPOCH_MS).unwrap(), 2);
 }
 
 /// The clock keeps generations increasing if the store is lost, and the store does if the clock is set back.
@@ -299,11 +303,11 @@ fn erased_bodies_leave_no_trace_in_the_file() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("state.redb");
     let store = Store::open(&path).unwrap();
-    let (old, new) = (document(1, 1, SECRET), document(1, 2, "sealed"));
+    let (unencrypted, encrypted) = (document(1, 1, SECRET), document(1, 2, "sealed"));
     store.raise_term(Term(7)).unwrap();
     store.begin_generation(&node("a"), 5).unwrap();
-    store.apply(DocumentKind::Spec, &put(&old)).unwrap();
-    store.apply(DocumentKind::Spec, &put(&new)).unwrap();
+    store.apply(DocumentKind::Spec, &put(&unencrypted)).unwrap();
+    store.apply(DocumentKind::Spec, &put(&encrypted)).unwrap();
     let conflict = StoreChange {
         conflict: Some((document(1, 3, SECRET), ConflictReason::Fork)),
         ..StoreChange::default()
@@ -312,11 +316,11 @@ fn erased_bodies_leave_no_trace_in_the_file() {
     assert!(contains_secret(&path));
 
     let is_unsealed = |body: &str| body != "sealed";
-    let erased = store.erase_bodies(DocumentKind::Spec, new.revision_id(), is_unsealed);
+    let erased = store.erase_bodies(DocumentKind::Spec, encrypted.revision_id(), is_unsealed);
     assert_eq!(erased.unwrap(), 2);
     store.rewrite().unwrap();
     assert!(!contains_secret(&path));
-    let erased_again = store.erase_bodies(DocumentKind::Spec, new.revision_id(), is_unsealed);
+    let erased_again = store.erase_bodies(DocumentKind::Spec, encrypted.revision_id(), is_unsealed);
     assert_eq!(erased_again.unwrap(), 0);
 
     // The rewritten store remains usable, both now and after reopening.
@@ -333,8 +337,8 @@ fn erased_bodies_leave_no_trace_in_the_file() {
             .body(DocumentKind::Spec, document.revision_id())
             .unwrap()
     };
-    assert_eq!(body(&old), None);
-    assert_eq!(body(&new).as_deref(), Some("sealed"));
+    assert_eq!(body(&unencrypted), None);
+    assert_eq!(body(&encrypted).as_deref(), Some("sealed"));
     assert!(store.begin_generation(&node("b"), 5).is_err());
     // No temporary file remains.
     assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
@@ -362,14 +366,8 @@ fn attached_files_are_deduplicated_and_garbage_collected() {
     let kind = DocumentKind::Spec;
     let file_count = |store: &Store| store.attachment_lengths().unwrap().len();
     assert_eq!(file_count(&store), 0);
-    let digests = |names: &[&str]| {
-        names
-            .iter()
-            .map(|name| Digest::of(name.as_bytes()))
-            .collect()
-    };
-    let (old_digests, new_digests): (Vec<_>, Vec<_>) =
-        (digests(&["map", "page"]), digests(&["map", "new"]));
+    let page_digest = Digest::of(b"page");
+    let third_revision_digests = [Digest::of(b"map"), Digest::of(b"new")];
     let (first, second, third) = (
         with_attachments(1, &["map", "page"]),
         with_attachments(2, &["map", "page"]),
@@ -380,7 +378,7 @@ fn attached_files_are_deduplicated_and_garbage_collected() {
     }
     assert_eq!(file_count(&store), 3);
     assert_eq!(
-        store.attachment(old_digests[1]).unwrap().as_deref(),
+        store.attachment(page_digest).unwrap().as_deref(),
         Some("page")
     );
 
@@ -395,22 +393,22 @@ fn attached_files_are_deduplicated_and_garbage_collected() {
         "the second revision still references the files"
     );
     // A conflict keeps its attached files too.
-    let lose = StoreChange {
+    let move_to_conflicts = StoreChange {
         lost: vec![(second.revision_id(), ConflictReason::Fork)],
         ..StoreChange::default()
     };
-    store.apply(kind, &lose).unwrap();
+    store.apply(kind, &move_to_conflicts).unwrap();
     assert_eq!(file_count(&store), 3);
     let evict = StoreChange {
         evicted_conflicts: vec![second.revision_id()],
         ..StoreChange::default()
     };
     store.apply(kind, &evict).unwrap();
-    assert_eq!(store.attachment(old_digests[1]).unwrap(), None);
+    assert_eq!(store.attachment(page_digest).unwrap(), None);
     store.rewrite().unwrap();
     drop(store);
     let store = Store::open(&path).unwrap();
-    for digest in new_digests {
+    for digest in third_revision_digests {
         assert!(store.attachment(digest).unwrap().is_some(), "{digest}");
     }
     assert_eq!(file_count(&store), 2);
@@ -424,16 +422,16 @@ fn simulate_disk_error(store: &Store) {
 #[test]
 fn missing_store_is_not_recreated_after_a_disk_error() {
     let directory = tempfile::tempdir().unwrap();
-    let (path, aside) = (
+    let (path, moved_path) = (
         directory.path().join("state.redb"),
         directory.path().join("aside"),
     );
     let store = Store::open(&path).unwrap();
-    store.begin_generation(&node("a"), 0).unwrap();
+    store.begin_generation(&node("a"), EPOCH_MS).unwrap();
     store.promise(Term(4), &node("b")).unwrap();
     simulate_disk_error(&store);
     // Simulate an unmounted disk.
-    fs::rename(&path, &aside).unwrap();
+    fs::rename(&path, &moved_path).unwrap();
     for _ in 0..2 {
         let error = store.promise(Term(4), &node("c")).unwrap_err().to_string();
         assert!(error.contains("mount its disk"), "{error}");
@@ -444,20 +442,22 @@ fn missing_store_is_not_recreated_after_a_disk_error() {
         Term(4),
         "the cached term remains available"
     );
-    // The path shows an empty store, as under the mount point, or another node's store.
+    // Other stores appear at the path: one without an owner, as beneath a mount point, then that of node `c`.
     for owner in [None, Some("c")] {
         let other = Store::open(&path).unwrap();
-        owner.map(|owner| other.begin_generation(&node(owner), 9).unwrap());
+        if let Some(owner) = owner {
+            other.begin_generation(&node(owner), 9).unwrap();
+        }
         drop(other);
         let error = store.promise(Term(4), &node("c")).unwrap_err();
         assert!(matches!(&error, StoreError::Replaced { .. }), "{error}");
         fs::remove_file(&path).unwrap();
     }
-    fs::rename(&aside, &path).unwrap();
+    fs::rename(&moved_path, &path).unwrap();
     assert_eq!(
         store.promise(Term(4), &node("c")).unwrap(),
         Term(5),
-        "the earlier promise is retained"
+        "term 4 is still promised to node b, so node c is rejected with a higher term"
     );
 }
 
@@ -471,16 +471,16 @@ fn outdated_copy_is_rejected_on_reopening() {
         copy
     };
     let store = Store::open(&path).unwrap();
-    store.begin_generation(&node("a"), 0).unwrap();
+    store.begin_generation(&node("a"), EPOCH_MS).unwrap();
     drop(store);
     let earlier_run = copy("earlier run");
     let store = Store::open(&path).unwrap();
-    store.begin_generation(&node("a"), 0).unwrap();
+    store.begin_generation(&node("a"), EPOCH_MS).unwrap();
     simulate_disk_error(&store);
-    let earlier_term = copy("earlier");
+    let earlier_term = copy("earlier term");
     store.raise_term(Term(2)).unwrap();
     simulate_disk_error(&store);
-    let current = copy("now");
+    let current = copy("current");
     for (outdated, expected) in [
         (earlier_run, "predates the start"),
         (earlier_term, "its term is 0"),

@@ -7,6 +7,8 @@ use hafleet_model::{Digest, DocumentKind, NodeId};
 
 use crate::support::{Fleet, Node, spec_request};
 
+const MIB: usize = 1024 * 1024;
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_nodes_agree_on_one_leader_and_store_its_writes() {
     let fleet = Fleet::launch(3).await;
@@ -103,8 +105,8 @@ async fn write_without_quorum_requires_force() {
     assert!(!receipt.committed);
     assert_eq!(receipt.stored_by, std::slice::from_ref(&leader));
 
-    // The revision stays uncommitted. A returning node that fetches it does not change that while a third node might
-    // know another leader's write; only a copy on every node would.
+    // The revision stays uncommitted, even after a second node has fetched it: the third node might hold a write by
+    // another leader. Without a quorum's acknowledgement, a revision is committed only once every node has it.
     let newest = survivor.newest(DocumentKind::Spec).unwrap();
     let revision_id = newest.revision_id();
     let short_wait = Duration::from_millis(50);
@@ -130,7 +132,7 @@ async fn write_without_quorum_requires_force() {
         .await;
     let status = status_of(&survivor.cluster, short_wait).await;
     assert_eq!((status.nodes.len(), status.is_committed), (2, false));
-    // Rewriting the body commits the new revision, and with it its parent.
+    // `ensure_committed` writes the same body again. Committing the new revision also commits its parent.
     let confirmed = survivor
         .cluster
         .ensure_committed(&newest, "ada", short_wait)
@@ -158,7 +160,7 @@ fn forced(body: &str) -> WriteRequest {
     }
 }
 
-/// Makes `left` and `right` each write while the other is down, and leaves both running.
+/// Forks the history: `left` writes "left" and is killed, `right` starts and writes "right", and `left` restarts.
 async fn write_divergently(
     fleet: &mut Fleet,
     [left, right]: [&NodeId; 2],
@@ -168,9 +170,9 @@ async fn write_divergently(
     assert!(!receipt.committed, "{receipt:?}");
     fleet.kill(left).await;
     fleet.start(right).await;
-    let other = fleet.node(right);
-    other.wait_until_leader().await;
-    other.cluster.write(write("right")).await.unwrap();
+    let right_node = fleet.node(right);
+    right_node.wait_until_leader().await;
+    right_node.cluster.write(write("right")).await.unwrap();
     fleet.start(left).await;
 }
 
@@ -185,7 +187,7 @@ async fn endpoints_need_no_quorum_and_leave_no_conflicts() {
     let receipt = fleet.node(&leader).cluster.write(endpoints("all")).await;
     assert!(receipt.unwrap().committed);
     fleet.kill_all_except(&leader).await;
-    // The other side never sees the first write, and also writes with only one of three nodes.
+    // The leader and one follower each write alone, without seeing the other's write.
     let sides = [&leader, &followers[0]];
     write_divergently(&mut fleet, sides, endpoints).await;
     for id in sides {
@@ -212,7 +214,8 @@ async fn divergent_writes_converge_with_one_conflict() {
     for id in [&leader, other] {
         fleet.node(id).wait_for_spec("right").await;
     }
-    // The node that never held the losing revision also lists it, and keeps it across a restart while its peer is down.
+    // Both nodes list the losing revision, even `other`, which never had it in its history. It also survives a restart
+    // of `other`.
     for id in [&leader, other] {
         fleet.node(id).wait_for_conflict("left").await;
     }
@@ -225,7 +228,7 @@ async fn divergent_writes_converge_with_one_conflict() {
 async fn large_document_replicates_and_oversized_one_is_rejected() {
     let fleet = Fleet::launch(2).await;
     let leader = fleet.wait_for_leader().await;
-    let receipt = leader.write(&"x".repeat(8 * 1024 * 1024)).await;
+    let receipt = leader.write(&"x".repeat(8 * MIB)).await;
     assert_eq!(receipt.stored_by.len(), 2);
     let too_large = "x".repeat(hafleet_cluster::MAX_BODY_LEN + 1);
     let receipt = leader.cluster.write(spec_request(&too_large, Expect::Any));
@@ -249,7 +252,8 @@ fn write_with_attachments(body: &str, contents: &[&str]) -> WriteRequest {
 async fn attached_files_replicate_with_the_spec() {
     let mut fleet = Fleet::launch(3).await;
     let (leader, followers) = fleet.wait_for_leader_and_followers().await;
-    let (map, page) = ("a b\n".repeat(1 << 18), "x".repeat(1 << 20));
+    let map = "a b\n".repeat(MIB / 4);
+    let page = "x".repeat(MIB);
     let offline = &followers[0];
     let leader_cluster = &fleet.node(&leader).cluster;
     let receipt = leader_cluster
@@ -278,14 +282,14 @@ async fn attached_files_replicate_with_the_spec() {
     let restarted = fleet.node(offline);
     restarted.wait_for_spec("two").await;
     assert!(has_attachments(restarted, &[&map, "new"]));
-    let first = restarted.cluster.history(DocumentKind::Spec).unwrap();
-    let first = first.last().unwrap().stamp.revision;
-    let first = restarted
+    let newest_first = restarted.cluster.history(DocumentKind::Spec).unwrap();
+    let oldest_revision = newest_first.last().unwrap().stamp.revision;
+    let oldest = restarted
         .cluster
-        .revision(DocumentKind::Spec, first)
+        .revision(DocumentKind::Spec, oldest_revision)
         .unwrap();
     assert_eq!(
-        first.unwrap().missing_attachments(),
+        oldest.unwrap().missing_attachments(),
         [],
         "the older revision has its files too"
     );

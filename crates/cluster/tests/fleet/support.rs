@@ -148,14 +148,13 @@ impl Drop for Node {
     }
 }
 
-/// The state that survives a node's restart.
+/// A node's data directory, address and certificate, which survive its restarts.
 struct Machine {
     directory: TempDir,
     address: SocketAddr,
     credentials: Arc<Credentials>,
 }
 
-/// A set of nodes, each of which may be running or stopped.
 pub(crate) struct Fleet {
     ca: RootCa,
     machines: BTreeMap<NodeId, Machine>,
@@ -180,7 +179,8 @@ impl Fleet {
     /// Prepares `count` nodes that use each other as seeds, without starting them.
     pub(crate) async fn stopped(count: usize) -> Self {
         let timing = Timing::from_interval(Duration::from_millis(100));
-        Self::prepare(count, timing).await.0
+        let (fleet, _listeners) = Self::prepare(count, timing).await;
+        fleet
     }
 
     async fn prepare(count: usize, timing: Timing) -> (Self, Vec<(NodeId, TcpListener)>) {
@@ -270,7 +270,7 @@ impl Fleet {
         (leader.clone(), others.cloned().collect())
     }
 
-    /// Kills all nodes except `survivor`, and waits until it has detected that.
+    /// Kills all nodes except `survivor`, and waits until `survivor` reports them as dead.
     pub(crate) async fn kill_all_except(&mut self, survivor: &NodeId) {
         for id in self.ids() {
             if id != *survivor && self.running.contains_key(&id) {
@@ -330,7 +330,7 @@ impl Fleet {
     /// Starts a node with the same fleet name and seeds, but with a certificate from another CA.
     pub(crate) async fn start_untrusted_node(&self) -> Node {
         let other_ca = RootCa::create(FleetName::new("test").unwrap()).unwrap();
-        let id = NodeId::new("stranger").unwrap();
+        let id = NodeId::new("untrusted").unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let machine = self.create_machine(&other_ca, &id, listener.local_addr().unwrap());
         let seeds = self

@@ -1,5 +1,5 @@
-//! Converts the containers that a node discovers to and from the protobuf message for the leader, whose payload is
-//! `Said`.
+//! Converts the containers that a node discovers to and from the protobuf message for the leader. In its released
+//! names, `Said` is the payload, `left_out` lists the skipped containers, and `set_aside` means out of service.
 
 use std::net::IpAddr;
 
@@ -8,6 +8,9 @@ use hafleet_api::v1::publish_found_request::Said;
 use hafleet_discovery::{
     Address, AddressKind, DiscoveredServer, Readiness, SkippedItem, SourceError, SourceResponse,
 };
+
+/// The number of characters of a container ID that an error message shows.
+const MAX_SHOWN_ID_CHARS: usize = 80;
 
 /// An invalid field in a node's container report.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -35,26 +38,30 @@ pub(super) fn encode_skipped(item: SkippedItem) -> v1::LeftOut {
     }
 }
 
-fn encode_server(found: DiscoveredServer) -> v1::FoundServer {
-    let addresses = found.addresses.into_iter().map(|address| v1::FoundAddress {
-        ip: address.ip.to_string(),
-        network: match address.kind {
-            AddressKind::Network(network) => network,
-            AddressKind::Private | AddressKind::Public | AddressKind::Ipv6 => String::new(),
-        },
-    });
+fn encode_server(server: DiscoveredServer) -> v1::FoundServer {
+    let addresses = server
+        .addresses
+        .into_iter()
+        .map(|address| v1::FoundAddress {
+            ip: address.ip.to_string(),
+            network: match address.kind {
+                AddressKind::Network(network) => network,
+                AddressKind::Private | AddressKind::Public | AddressKind::Ipv6 => String::new(),
+            },
+        });
     v1::FoundServer {
-        id: found.id,
+        id: server.id,
         addresses: addresses.collect(),
-        port: found.port.map(u32::from),
-        weight: found.weight.map(u32::from),
-        zone: found.zone.unwrap_or_default(),
-        set_aside: found.readiness == Readiness::OutOfService,
-        labels: found.labels.into_iter().collect(),
+        port: server.port.map(u32::from),
+        weight: server.weight.map(u32::from),
+        zone: server.zone.unwrap_or_default(),
+        set_aside: server.readiness == Readiness::OutOfService,
+        labels: server.labels.into_iter().collect(),
     }
 }
 
-/// Decodes the result of the Docker source of `node`. The inner error is the failure that the node reported.
+/// Decodes the report of `node`. The outer error means that the report is malformed, the inner that its Docker engine
+/// failed.
 pub fn decode_report(
     report: Said,
     node: &str,
@@ -81,7 +88,7 @@ pub fn decode_report(
 fn decode_server(server: v1::FoundServer) -> Result<DiscoveredServer, InvalidContainerError> {
     let invalid = |field| InvalidContainerError {
         field,
-        id: server.id.chars().take(80).collect(),
+        id: server.id.chars().take(MAX_SHOWN_ID_CHARS).collect(),
     };
     let to_u16 = |field, number: Option<u32>| {
         let converted = number.map(u16::try_from).transpose();
@@ -137,10 +144,10 @@ mod tests {
         };
         let decoded = decode_report(encode_report(Ok(response.clone())), "n1").unwrap();
         assert_eq!(decoded, Ok(response));
-        let error = decode_report(Said::Error("it is down".into()), "n1").unwrap();
+        let error = decode_report(Said::Error("connection refused".into()), "n1").unwrap();
         let message = error.unwrap_err().to_string();
         assert!(
-            message.contains("n1") && message.contains("it is down"),
+            message.contains("n1") && message.contains("connection refused"),
             "{message}"
         );
     }
@@ -158,7 +165,7 @@ mod tests {
         };
         assert!(decode(port).unwrap_err().to_string().contains("port"));
         let address = v1::FoundAddress {
-            ip: "here".into(),
+            ip: "not an IP address".into(),
             network: String::new(),
         };
         let addresses = v1::FoundServer {

@@ -27,19 +27,29 @@ pub struct ContainersLoop {
     handle: DiscoveryHandle,
     view: watch::Receiver<Arc<View>>,
     readings: watch::Receiver<Option<SourceUpdate>>,
-    /// The recipient and the sequence number of the last delivered reading.
-    last_sent: Option<(Leader, u64)>,
+    last_sent: Option<Delivery>,
     /// Stops the Docker source when dropped.
     _stop: DropGuard,
 }
 
-type Leader = (NodeId, Term);
+#[derive(PartialEq, Eq)]
+struct Leader {
+    id: NodeId,
+    term: Term,
+}
+
+/// Identifies a delivered report. A new leader, term or Docker update requires another delivery.
+#[derive(PartialEq, Eq)]
+struct Delivery {
+    leader: Leader,
+    update_number: u64,
+}
 
 impl ContainersLoop {
     /// Starts watching `engine`. Must be called within a tokio runtime.
     pub fn new(fleet: &Fleet, handle: DiscoveryHandle, engine: DockerEngine) -> Self {
         let stop = CancellationToken::new();
-        let (sender, readings) = ResponseSender::new(stop.clone());
+        let (sender, docker_updates) = ResponseSender::new(stop.clone());
         let source = DockerSource::new(engine, SourceSettings::default());
         tokio::spawn(Box::new(source).run(sender));
         Self {
@@ -47,7 +57,7 @@ impl ContainersLoop {
             view: fleet.cluster.view(),
             cluster: fleet.cluster.clone(),
             handle,
-            readings,
+            readings: docker_updates,
             last_sent: None,
             _stop: stop.drop_guard(),
         }
@@ -55,15 +65,17 @@ impl ContainersLoop {
 }
 
 fn leader(view: &View) -> Option<Leader> {
-    let leader = view.leadership.leader.clone()?;
-    Some((leader, view.leadership.term))
+    Some(Leader {
+        id: view.leadership.leader.clone()?,
+        term: view.leadership.term,
+    })
 }
 
 impl Reconcile for ContainersLoop {
     const NAME: &'static str = "containers";
 
     async fn changed(&mut self) {
-        let last_leader = self.last_sent.as_ref().map(|(leader, _)| leader);
+        let last_leader = self.last_sent.as_ref().map(|delivery| &delivery.leader);
         let view = &mut self.view;
         let leader_changed = async {
             while view.changed().await.is_ok() {
@@ -82,24 +94,27 @@ impl Reconcile for ContainersLoop {
 
     async fn reconcile(&mut self, _: Activation) -> Outcome {
         let leader = leader(&self.view.borrow_and_update());
-        let reading = self.readings.borrow_and_update().clone();
+        let update = self.readings.borrow_and_update().clone();
         let Some(leader) = leader else {
             return Outcome::Idle("there is no leader");
         };
-        let Some(reading) = reading else {
+        let Some(update) = update else {
             return Outcome::Idle("no response from the Docker engine yet");
         };
-        let delivery = (leader, reading.count);
+        let delivery = Delivery {
+            leader,
+            update_number: update.count,
+        };
         if self.last_sent.as_ref() == Some(&delivery) {
             return Outcome::Done;
         }
-        let (leader, _) = &delivery.0;
+        let leader = &delivery.leader.id;
         if *leader == self.node {
-            let (node, result) = (self.node.clone(), reading.result);
+            let (node, result) = (self.node.clone(), update.result);
             self.handle.send(DiscoveryRequest::Publish { node, result });
         } else {
             let result = match Peer::new(&self.cluster, leader) {
-                Ok(peer) => peer.publish(encode_report(reading.result)).await,
+                Ok(peer) => peer.publish(encode_report(update.result)).await,
                 Err(failure) => Err(PeerCallError::Final(failure)),
             };
             match result {

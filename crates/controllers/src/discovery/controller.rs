@@ -31,7 +31,7 @@ use crate::conditions::ConditionReporter;
 use crate::fitness::Fitness;
 use crate::fitness::resources::ResourceKind;
 
-/// Sources wake the task, so the timer is only a fallback. A failed write is retried quickly.
+/// A response from a source wakes the task, so the timer is only a fallback. A failed write is retried quickly.
 pub const SCHEDULE: Schedule = Schedule::every_ms(5_000).backoff_ms(500, 10_000);
 
 const CONDITIONS: &[NodeCondition] = &[
@@ -41,7 +41,6 @@ const CONDITIONS: &[NodeCondition] = &[
     NodeCondition::Loopback,
 ];
 
-/// The leader task for service discovery.
 pub struct DiscoveryController {
     fleet: Fleet,
     fitness: Fitness,
@@ -51,22 +50,21 @@ pub struct DiscoveryController {
     view: watch::Receiver<Arc<View>>,
     spec: watch::Receiver<Option<Arc<Document>>>,
     endpoints: watch::Receiver<Option<Arc<Document>>>,
-    /// Watched because the overrides hold the canary spec.
+    /// Watched because the overrides hold a rollout's candidate spec, whose sources are also polled.
     overrides: watch::Receiver<Option<Arc<Document>>>,
-    /// The membership at the start of the last iteration.
+    /// The membership at the start of the last round.
     membership: Option<MembershipSnapshot>,
     term_state: Option<TermState>,
     conditions: ConditionReporter,
 }
 
-/// An approval whose caller is waiting for the endpoints to be written.
+/// A user's approval of deferred server removals. The reply is sent once the endpoints have been written.
 struct PendingApproval {
     removed: Vec<String>,
     reply: oneshot::Sender<Result<Approval, ApprovalError>>,
 }
 
 impl DiscoveryController {
-    /// Creates the controller, which starts sources through `source_factory`.
     pub fn new(
         certificates: CertificateWriter,
         handle: DiscoveryHandle,
@@ -109,7 +107,7 @@ impl DiscoveryController {
         term_state.configure(&document, candidate, &self.fleet.specs)
     }
 
-    /// Handles the queued requests. Returns the approvals that wait for a write, and the author of the last one.
+    /// Handles the queued requests. Returns the approvals that await a write, and the user who made the last approval.
     fn handle_requests(&mut self) -> (Vec<PendingApproval>, Option<String>) {
         let (mut pending, mut approver) = (Vec::new(), None);
         let Some(term_state) = &mut self.term_state else {
@@ -140,22 +138,22 @@ impl DiscoveryController {
 
     /// Stores the certificates that the sources found, then writes the endpoints. Returns the newest revision.
     async fn write_endpoints(&mut self, author: &str) -> Result<Option<Header>, String> {
-        let (writer, controller_author) = (self.certificates.clone(), self.author());
-        let certificate_error = Mutex::new(None);
-        let (writer, controller_author, certificate_error) =
-            (&writer, &controller_author, &certificate_error);
+        let writer = &self.certificates.clone();
+        let controller_author = &self.author();
+        // Carries the certificate error of the last write attempt out of the closure.
+        let certificate_error = &Mutex::new(None);
         let written = writer.fleet.endpoints.rewrite(author, |newest| {
-            let decision = self.decide(&newest.readable.endpoints);
+            let evaluation = self.decide(&newest.readable.endpoints);
             async move {
-                let (decision, current) = (decision?, &newest.readable.endpoints);
-                let stored = store_certificates(writer, controller_author, &decision).await;
+                let (evaluation, current) = (evaluation?, &newest.readable.endpoints);
+                let stored = store_certificates(writer, controller_author, &evaluation).await;
                 let desired = match &stored {
-                    Ok(()) => decision.endpoints,
-                    Err((missing, _)) => {
-                        revert_services_missing_certs(decision.endpoints, missing, current)
+                    Ok(()) => evaluation.endpoints,
+                    Err(CertificateStoreError { missing, .. }) => {
+                        revert_services_missing_certs(evaluation.endpoints, missing, current)
                     }
                 };
-                *certificate_error.lock() = stored.err().map(|(_, reason)| reason);
+                *certificate_error.lock() = stored.err().map(|error| error.message);
                 // An unreadable document is replaced even if nothing has changed.
                 (newest.error.is_some() || !endpoints_equivalent(current, &desired))
                     .then_some(desired)
@@ -177,9 +175,9 @@ impl DiscoveryController {
             term_state.forget_former_members(current, members);
             term_state.engine.set_agents(agents.clone());
         }
-        let decision = term_state.engine.evaluate(current).clone();
+        let evaluation = term_state.engine.evaluate(current).clone();
         self.publish_status();
-        Some(decision)
+        Some(evaluation)
     }
 
     fn publish_status(&mut self) {
@@ -304,19 +302,24 @@ impl MembershipSnapshot {
     }
 }
 
-/// Stores the new or changed certificates of discovered services in the fleet's secrets. On failure, returns the names
-/// of the certificates that were not stored, and the reasons.
+struct CertificateStoreError {
+    /// The certificates that were not stored.
+    missing: BTreeSet<CertificateName>,
+    message: String,
+}
+
+/// Stores the new or changed certificates of discovered services in the fleet's secrets.
 async fn store_certificates(
     writer: &CertificateWriter,
     author: &str,
-    decision: &Evaluation,
-) -> Result<(), (BTreeSet<CertificateName>, String)> {
-    if decision.certificates.is_empty() {
+    evaluation: &Evaluation,
+) -> Result<(), CertificateStoreError> {
+    if evaluation.certificates.is_empty() {
         return Ok(());
     }
     let secrets = writer.fleet.secrets.decrypt_newest().unwrap_or_default();
     let (mut missing, mut reasons) = (BTreeSet::new(), Vec::new());
-    for (name, pem) in &decision.certificates {
+    for (name, pem) in &evaluation.certificates {
         if secrets.get(name) == Some(pem) {
             continue;
         }
@@ -324,7 +327,8 @@ async fn store_certificates(
             pem: pem.clone(),
             allow_expired: false,
         };
-        let intent = WriteIntent::new(author.to_owned(), String::new(), false);
+        let (comment, force) = (String::new(), false);
+        let intent = WriteIntent::new(author.to_owned(), comment, force);
         if let Err(failure) = writer.write(name, &change, &intent).await {
             reasons.push(format!("certificate {name}: {failure}"));
             missing.insert(name.clone());
@@ -332,6 +336,9 @@ async fn store_certificates(
     }
     match missing.is_empty() {
         true => Ok(()),
-        false => Err((missing, reasons.join("; "))),
+        false => Err(CertificateStoreError {
+            missing,
+            message: reasons.join("; "),
+        }),
     }
 }

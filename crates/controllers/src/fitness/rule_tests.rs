@@ -1,4 +1,5 @@
-//! Tests the grace periods (3 s if denied, 30 s if unreachable) and the hold (initially 600 s).
+//! Tests the grace period before a leader steps down (3 s if denied, 30 s if unreachable), and the *hold* for which it
+//! then stays unfit (initially 600 s).
 use super::*;
 use crate::fitness::resources::ResourceKind;
 
@@ -62,7 +63,7 @@ fn denied_leader_steps_down_and_stays_unfit_during_hold() {
 #[test]
 fn unreachable_has_longer_grace_period_than_denied() {
     let mut fixture = Fixture::denied_leader();
-    let unreachable = JobFault::Unreachable("no answer".into());
+    let unreachable = JobFault::Unreachable("no response".into());
     fixture.faults = [(zone(), unreachable)].into();
     assert_eq!((fixture.decide_at(0), fixture.due()), (None, Some(30)));
     assert_eq!(fixture.decide_at(29), None);

@@ -14,8 +14,8 @@ use hafleet_state::OverridesUpdate;
 
 use super::targets::{KnownServers, OverrideTargets, suggest};
 
-/// The lifetime of an explicit `ready` override, which re-enables a server that was disabled before the agent adopted
-/// HAProxy.
+/// The lifetime of an explicit `ready` override. Normally `ready` only clears an override, but a server that was
+/// disabled in HAProxy before the agent took over has no override to clear.
 const READY_OVERRIDE_TTL: Duration = Duration::from_secs(600);
 
 /// Applies `write` to the overrides that are `active` at `now_ms`. Returns `None` if nothing changes. Fails if the node
@@ -53,8 +53,7 @@ pub(crate) fn rewrite(
             let existing = active.servers.get(server);
             let has_state = existing.is_some_and(|existing| existing.state.is_some());
             match state {
-                // There is no override to clear, but nodes keep the server disabled until they receive an explicit
-                // `ready`.
+                // A server disabled before the agent took over stays disabled until it gets an explicit `ready`.
                 AdminState::Ready
                     if !has_state && targets.disabled_before_adoption.as_ref() == Some(server) =>
                 {
@@ -180,25 +179,17 @@ impl WriteContext<'_> {
         ttl: Option<Duration>,
     ) -> Result<bool, Failure> {
         let existing = active.servers.remove(path);
-        let (state, weight) = match &existing {
+        let (old_state, old_weight) = match &existing {
             Some(existing) => (existing.state, existing.weight),
             None => (None, None),
         };
-        let (was_set, other_setting, is_set) = match setting {
-            ServerSetting::State(state) => (
-                existing
-                    .as_ref()
-                    .is_some_and(|existing| existing.state.is_some()),
-                weight.map(|weight| format!("weight {weight}")),
-                state.is_some(),
-            ),
-            ServerSetting::Weight(weight) => (
-                existing
-                    .as_ref()
-                    .is_some_and(|existing| existing.weight.is_some()),
-                state.map(|state| state.as_str().to_owned()),
-                weight.is_some(),
-            ),
+        let (was_set, is_set) = match setting {
+            ServerSetting::State(new_state) => (old_state.is_some(), new_state.is_some()),
+            ServerSetting::Weight(new_weight) => (old_weight.is_some(), new_weight.is_some()),
+        };
+        let other_setting = match setting {
+            ServerSetting::State(_) => old_weight.map(|weight| format!("weight {weight}")),
+            ServerSetting::Weight(_) => old_state.map(|state| state.as_str().to_owned()),
         };
         let mut provenance = self.provenance(ttl);
         if let (Some(other_setting), Some(existing)) = (&other_setting, &existing) {
@@ -212,10 +203,9 @@ impl WriteContext<'_> {
                 provenance.comment.clone_from(&existing.provenance.comment);
             }
         }
-        // The pattern shadows the changed setting, and the other setting keeps its value.
         let (state, weight) = match setting {
-            ServerSetting::State(state) => (state, weight),
-            ServerSetting::Weight(weight) => (state, weight),
+            ServerSetting::State(new_state) => (new_state, old_weight),
+            ServerSetting::Weight(new_weight) => (old_state, new_weight),
         };
         if state.is_some() || weight.is_some() {
             let server = ServerOverride {

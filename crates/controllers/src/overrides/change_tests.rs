@@ -22,14 +22,14 @@ fn write(change: OverrideChange, comment: &str) -> OverrideWrite {
     }
 }
 
-/// Returns a request with the comment "disks".
+/// Returns a request to set the state of a server, with the comment "disk swap".
 fn set_state(name: &str, state: AdminState, ttl_secs: Option<u64>) -> OverrideWrite {
     let change = OverrideChange::State {
         server: server(name),
         state,
         duration: ttl_secs.map(Duration::from_secs),
     };
-    write(change, "disks")
+    write(change, "disk swap")
 }
 
 fn set_weight(name: &str, weight: Option<u16>, ttl_secs: Option<u64>) -> OverrideWrite {
@@ -76,12 +76,12 @@ fn conflict_id() -> RevisionId {
 fn forget_requires_dead_node_and_is_idempotent() {
     let forget = |name: &str| {
         let node = NodeId::new(name).unwrap();
-        write(OverrideChange::Forget { node }, "its disk died")
+        write(OverrideChange::Forget { node }, "disk failure")
     };
     let update = apply(&Overrides::default(), &forget("n2"))
         .unwrap()
         .unwrap();
-    assert_eq!(update.comment, "forget n2: its disk died");
+    assert_eq!(update.comment, "forget n2: disk failure");
     let removal = &update.overrides.removed[&id("n2")];
     assert_eq!(
         (removal.generation, removal.reason),
@@ -146,7 +146,7 @@ fn draining(name: &str, until_ms: Option<i64>) -> Overrides {
         weight: None,
         provenance: Provenance {
             author: "bob".into(),
-            comment: "disks".into(),
+            comment: "disk swap".into(),
             since_ms: 1,
             until_ms,
         },
@@ -164,9 +164,9 @@ fn undrain_reverts_drain_and_is_idempotent() {
         node: node.clone(),
         duration: Some(Duration::from_secs(60)),
     };
-    let drained = apply(&Overrides::default(), &write(drain, "disks"));
+    let drained = apply(&Overrides::default(), &write(drain, "disk swap"));
     let drained = drained.unwrap().unwrap();
-    assert_eq!(drained.comment, "drain n2: disks");
+    assert_eq!(drained.comment, "drain n2: disk swap");
     let provenance = &drained.overrides.nodes[&node].provenance;
     assert_eq!(provenance.until_ms, Some(NOW_MS + 60_000));
     let undrain = write(OverrideChange::Undrain { node }, "");
@@ -192,9 +192,9 @@ fn unknown_target_is_rejected_unless_it_has_an_override() {
 #[test]
 fn state_and_weight_share_one_expiry() {
     let (path, until_ms) = (server("app/s1"), Some(NOW_MS + 5));
-    let drains = draining("app/s1", until_ms);
-    assert!(apply(&drains, &set_weight("app/s1", Some(3), Some(9))).is_err());
-    let both = apply(&drains, &set_weight("app/s1", Some(3), None));
+    let drained = draining("app/s1", until_ms);
+    assert!(apply(&drained, &set_weight("app/s1", Some(3), Some(9))).is_err());
+    let both = apply(&drained, &set_weight("app/s1", Some(3), None));
     let both = both.unwrap().unwrap().overrides;
     let entry = &both.servers[&path];
     assert_eq!(entry.state, Some(AdminState::Drain));
@@ -202,7 +202,7 @@ fn state_and_weight_share_one_expiry() {
         (entry.weight, entry.provenance.until_ms),
         (Some(3), until_ms)
     );
-    assert_eq!(entry.provenance.comment, "disks");
+    assert_eq!(entry.provenance.comment, "disk swap");
 
     let weight_only = apply(&both, &set_state("app/s1", AdminState::Ready, None));
     let weight_only = weight_only.unwrap().unwrap().overrides;
@@ -217,13 +217,13 @@ fn state_and_weight_share_one_expiry() {
 fn server_disabled_before_adoption_gets_explicit_ready_override() {
     let ready = set_state("app/s1", AdminState::Ready, None);
     let servers = KnownServers::from_names("app", &["s1"]);
-    let known = |disabled: Option<&str>| OverrideTargets {
+    let targets_with = |disabled: Option<&str>| OverrideTargets {
         servers: servers.clone(),
         disabled_before_adoption: disabled.map(server),
         ..targets()
     };
     let set_ready = |active: &Overrides, disabled| {
-        rewrite(active.clone(), &ready, &known(disabled), NOW_MS).unwrap()
+        rewrite(active.clone(), &ready, &targets_with(disabled), NOW_MS).unwrap()
     };
     assert!(set_ready(&Overrides::default(), None).is_none());
     let overrides = set_ready(&Overrides::default(), Some("app/s1"))
@@ -239,9 +239,9 @@ fn server_disabled_before_adoption_gets_explicit_ready_override() {
 
 #[test]
 fn new_state_replaces_expiry_and_clearing_unset_weight_is_noop() {
-    let drains = draining("app/s1", Some(NOW_MS + 5));
+    let drained = draining("app/s1", Some(NOW_MS + 5));
     let replaced = set_state("app/s1", AdminState::Maint, Some(60));
-    let replaced = apply(&drains, &replaced).unwrap().unwrap().overrides;
+    let replaced = apply(&drained, &replaced).unwrap().unwrap().overrides;
     let entry = &replaced.servers[&server("app/s1")];
     assert_eq!(entry.state, Some(AdminState::Maint));
     assert_eq!(entry.provenance.until_ms, Some(NOW_MS + 60_000));

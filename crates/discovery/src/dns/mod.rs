@@ -29,7 +29,6 @@ use crate::source::{ResponseSender, Source, SourceSettings};
 /// The minimum delay between polls, regardless of the TTL. A shorter poll interval takes precedence.
 const MIN_TTL: Duration = Duration::from_secs(1);
 
-/// The number of SRV targets that are resolved concurrently.
 const MAX_CONCURRENT_LOOKUPS: usize = 8;
 
 /// A source that polls one DNS name and record type.
@@ -94,7 +93,7 @@ impl Source for DnsSource {
                     ttl.map_or(regular_delay, |ttl| regular_delay.min(ttl.max(MIN_TTL)))
                 }
                 Err(error) => {
-                    // Reload the system's resolver configuration, which may have changed.
+                    // Make the next poll reread the system's resolver configuration, which may have changed.
                     name_servers = None;
                     sender.send(Err(error));
                     schedule.after_error()
@@ -149,41 +148,47 @@ async fn resolve_srv(name_servers: &NameServers, name: &Name) -> Result<Lookup, 
             Ok((target, addresses))
         })
         .buffer_unordered(MAX_CONCURRENT_LOOKUPS);
-    let addresses_by_target: BTreeMap<_, _> = lookups.try_collect().await?;
-    let ttls = addresses_by_target.values().map(|(_, ttl)| *ttl);
+    let addresses_by_target: BTreeMap<Name, TargetAddresses> = lookups.try_collect().await?;
+    let ttls = addresses_by_target.values().map(|addresses| addresses.ttl);
     let ttl = ttls.chain([records.ttl]).flatten().min();
     let mut response = SourceResponse::default();
     for srv_target in &selected {
         let ips = addresses_by_target
             .get(&srv_target.target)
-            .map(|(ips, _)| ips);
+            .map(|addresses| &addresses.ips);
         add_target(&mut response, srv_target, ips.unwrap_or(&BTreeSet::new()));
     }
     Ok(Lookup { response, ttl })
 }
 
-/// The addresses of a target and their TTL.
-type Addresses = (BTreeSet<IpAddr>, Option<Duration>);
+struct TargetAddresses {
+    ips: BTreeSet<IpAddr>,
+    ttl: Option<Duration>,
+}
 
 /// Returns the IPv4 addresses of `target`, or its IPv6 addresses if it has none.
 async fn resolve_target(
     name_servers: &NameServers,
     target: &Name,
-) -> Result<Addresses, SourceError> {
+) -> Result<TargetAddresses, SourceError> {
     let mut ttls = Vec::new();
     for record_type in [RecordType::A, RecordType::AAAA] {
         let records = name_servers.resolve(target, record_type).await?;
         ttls.push(records.ttl);
         let ips: BTreeSet<_> = records.data.iter().filter_map(RData::ip_addr).collect();
         if !ips.is_empty() {
-            return Ok((ips, ttls.into_iter().flatten().min()));
+            let ttl = ttls.into_iter().flatten().min();
+            return Ok(TargetAddresses { ips, ttl });
         }
     }
-    Ok((BTreeSet::new(), ttls.into_iter().flatten().min()))
+    Ok(TargetAddresses {
+        ips: BTreeSet::new(),
+        ttl: ttls.into_iter().flatten().min(),
+    })
 }
 
-/// Adds a server for each of a target's addresses. If there is only one, the ID omits the address, so that the server
-/// keeps its name when the address changes.
+/// Adds a server for each address of an SRV target. If the target has a single address, the server's ID omits it, so
+/// that the server keeps its name when the address changes.
 fn add_target(response: &mut SourceResponse, srv_target: &SrvTarget, ips: &BTreeSet<IpAddr>) {
     let target = srv_target.target.to_utf8();
     let id = format!("{}:{}", target.trim_end_matches('.'), srv_target.port);

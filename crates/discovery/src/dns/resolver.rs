@@ -20,6 +20,8 @@ use hickory_resolver::{NameServerPool, PoolContext, TlsConfig};
 use super::reply::{self, MAX_CNAME_CHAIN, Records, Reply};
 use crate::response::SourceError;
 
+const DNS_PORT: u16 = 53;
+
 /// The upper bound of the timeout for one name server.
 const MAX_SERVER_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -59,10 +61,10 @@ impl NameServers {
                 .map(|Resolver(address)| name_server_config(*address))
                 .collect()
         };
-        let divisor = u32::try_from(configs.len())
+        let twice_server_count = u32::try_from(configs.len())
             .unwrap_or(u32::MAX)
             .saturating_mul(2);
-        let server_timeout = (time_limit / divisor.max(1)).min(MAX_SERVER_TIMEOUT);
+        let server_timeout = (time_limit / twice_server_count.max(1)).min(MAX_SERVER_TIMEOUT);
         let servers: Result<_, _> = configs
             .into_iter()
             .map(|server_config| name_server(server_config, server_timeout))
@@ -149,12 +151,15 @@ fn name_server_config(address: SocketAddr) -> NameServerConfig {
         connection.port = address.port();
         connection
     });
-    // `true` trusts the server's negative responses.
-    NameServerConfig::new(address.ip(), true, connections.into())
+    let trust_negative_responses = true;
+    NameServerConfig::new(address.ip(), trust_negative_responses, connections.into())
 }
 
 fn name_server(config: NameServerConfig, timeout: Duration) -> Result<NameServer, NetError> {
-    let port = config.connections.first().map_or(53, |first| first.port);
+    let port = config
+        .connections
+        .first()
+        .map_or(DNS_PORT, |first| first.port);
     let address = SocketAddr::new(config.ip, port);
     let mut options = ResolverOpts::default();
     options.timeout = timeout;

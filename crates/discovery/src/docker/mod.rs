@@ -26,8 +26,8 @@ use crate::response::{SourceError, SourceResponse};
 use crate::schedule::PollSchedule;
 use crate::source::{ResponseSender, Source, SourceSettings};
 
-/// The minimum time between sessions. It prevents a busy loop if the event stream closes immediately, as it does behind
-/// a proxy that forbids events.
+/// The minimum time between connections to the engine. It prevents a busy loop if the event stream closes immediately,
+/// as it does behind a proxy that forbids events.
 const MIN_RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the event stream must be idle before the containers are listed.
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(30);
@@ -68,8 +68,8 @@ impl DockerSource {
         Self { engine, settings }
     }
 
-    /// Connects and sends responses until an error occurs. Returns `None` if only the event stream closed, because the
-    /// next session will show whether the engine is still reachable.
+    /// Connects to the engine and sends responses until an error occurs, and returns that error. Returns `None` if only
+    /// the event stream closed, because the next connection will show whether the engine is still reachable.
     async fn run_session(
         &self,
         sender: &ResponseSender,
@@ -91,7 +91,7 @@ impl DockerSource {
                 // An event arrived, or the next poll is due.
                 Ok(Ok(())) | Err(_) => {}
                 // The engine, or a proxy in front of it, rejects the event stream.
-                Ok(Err(Some(error @ Error::DockerResponseServerError { .. }))) => {
+                Ok(Err(StreamEnd::Failed(error @ Error::DockerResponseServerError { .. }))) => {
                     warn!(%error, "cannot watch events of {}; falling back to polling", self.engine);
                     events = stream::pending().boxed();
                     sleep_until(next_poll).await;
@@ -105,7 +105,7 @@ impl DockerSource {
         }
     }
 
-    /// Returns the request timeout, capped so that a slow engine still causes an update in each interval.
+    /// Returns the request timeout. It is at most one interval, so that every interval yields a response or an error.
     fn request_timeout(&self) -> Duration {
         self.settings.timeout.min(self.settings.interval)
     }
@@ -149,11 +149,13 @@ fn events(docker: &Docker) -> impl Stream<Item = Result<EventMessage, Error>> + 
     docker.events(Some(options))
 }
 
-/// Waits for an event, and then for the stream to become idle.
-///
-/// # Errors
-/// Fails when the stream ends, with the stream's error if there is one.
-async fn next_change<S>(events: &mut S) -> Result<(), Option<Error>>
+enum StreamEnd {
+    Closed,
+    Failed(Error),
+}
+
+/// Waits for an event, and then for the stream to become idle. Fails when the stream ends.
+async fn next_change<S>(events: &mut S) -> Result<(), StreamEnd>
 where
     S: Stream<Item = Result<EventMessage, Error>> + Unpin,
 {
@@ -168,18 +170,18 @@ where
     Ok(())
 }
 
-async fn next_event<S>(events: &mut S) -> Result<(), Option<Error>>
+async fn next_event<S>(events: &mut S) -> Result<(), StreamEnd>
 where
     S: Stream<Item = Result<EventMessage, Error>> + Unpin,
 {
     match events.next().await {
         Some(Ok(_)) => Ok(()),
-        Some(Err(error)) => Err(Some(error)),
-        None => Err(None),
+        Some(Err(error)) => Err(StreamEnd::Failed(error)),
+        None => Err(StreamEnd::Closed),
     }
 }
 
-/// Lists and inspects all containers with the backend label. Containers that are removed in between are omitted.
+/// Lists the containers with the backend label, then inspects each. A container that is removed meanwhile is omitted.
 async fn list_servers(docker: &Docker) -> Result<SourceResponse, Error> {
     let filters = HashMap::from([("label", vec![BACKEND_LABEL])]);
     let options = ListContainersOptionsBuilder::new()
@@ -201,6 +203,7 @@ async fn list_servers(docker: &Docker) -> Result<SourceResponse, Error> {
     let mut response = SourceResponse::default();
     for container in inspected.drain(..).flatten() {
         match container::to_server(container) {
+            // The container is not running.
             None => {}
             Some(Ok(server)) => response.servers.push(server),
             Some(Err(skipped)) => response.skipped.push(skipped),

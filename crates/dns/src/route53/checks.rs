@@ -1,5 +1,6 @@
-//! Manages Route 53 health checks. The caller reference identifies a check's owner, which avoids a request for its
-//! tags.
+//! Manages Route 53 health checks. Each check has a *caller reference*, a unique string that its creator chooses.
+//! hafleet encodes the fleet, zone and check key in it, and so recognises its checks without requesting their tags. A
+//! *calculated* check probes nothing, and is healthy if any of its child checks is.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,11 +18,12 @@ use crate::provider::ProviderError;
 /// The number of checks per page (Amazon Route 53 API Reference, `ListHealthChecks`).
 const PAGE_SIZE: i32 = 1000;
 
-/// Scales the delay after the creation budget runs out, so that the next pass can create several checks. A pass returns
-/// early with the checks that exist, so that records can use them without waiting for the rest.
-const CREATIONS_PER_PASS: u32 = 10;
+const MAX_TAG_VALUE_CHARS: usize = 256;
 
-/// The API client and the creation budget for health checks.
+/// When the creation rate limit is reached, the next sync is delayed until about this many checks can be created. The
+/// current sync returns the checks that exist, so that records can use them without waiting for the rest.
+const CREATIONS_PER_SYNC: u32 = 10;
+
 #[derive(Debug, Clone)]
 pub(super) struct HealthCheckClient {
     pub(super) api: ApiClient,
@@ -56,7 +58,7 @@ impl Route53Zone {
         Ok(result)
     }
 
-    /// Finds, updates or creates one check and returns its ID, or `None` if the check has to wait for a later pass.
+    /// Finds, updates or creates one check and returns its ID, or `None` if the check has to wait for a later sync.
     async fn ensure_check(
         &self,
         fleet: &FleetName,
@@ -77,26 +79,27 @@ impl Route53Zone {
             .filter(|candidate| candidate.caller_reference().starts_with(&reference_prefix))
             .filter_map(|candidate| Some((candidate, candidate.health_check_config()?)))
             .collect();
-        if let Some((found, _)) = candidates
+        if let Some((matching_check, _)) = candidates
             .iter()
-            .find(|(_, found)| is_same_config(found, &config))
+            .find(|(_, existing_config)| is_same_config(existing_config, &config))
         {
-            return Ok(Some(found.id().to_owned()));
+            return Ok(Some(matching_check.id().to_owned()));
         }
+        // After an error that affects all checks, such as throttling, send no more requests in this sync.
         let error = result.error.as_ref();
         if error.is_some_and(|error| !matches!(error, ProviderError::Rejected { .. })) {
             return Ok(None);
         }
-        if let Some((found, _)) = candidates
+        if let Some((outdated_check, _)) = candidates
             .iter()
-            .find(|(_, found)| is_updatable_to(found, &config))
+            .find(|(_, existing_config)| is_updatable_to(existing_config, &config))
         {
-            return self.update_check(found, &config).await.map(Some);
+            return self.update_check(outdated_check, &config).await.map(Some);
         }
         if result.retry_after.is_none()
             && let Err(wait) = self.checks.creations.try_acquire()
         {
-            result.retry_after = Some(wait * CREATIONS_PER_PASS);
+            result.retry_after = Some(wait * CREATIONS_PER_SYNC);
         }
         if result.retry_after.is_some() {
             return Ok(None);
@@ -106,8 +109,7 @@ impl Route53Zone {
             .map(Some)
     }
 
-    /// Deletes the fleet's checks for this zone, except those in `keep`. Calculated checks are deleted before their
-    /// children.
+    /// Deletes the fleet's checks for this zone, except those in `keep`. Calculated checks precede their children.
     pub(super) async fn delete_checks_except(
         &self,
         fleet: &FleetName,
@@ -167,7 +169,7 @@ impl Route53Zone {
         reference_prefix: &str,
         config: HealthCheckConfig,
     ) -> Result<String, ProviderError> {
-        // Route 53 permanently rejects the reference of a deleted check, so each reference is unique.
+        // Route 53 permanently rejects the reference of a deleted check, so add a random suffix.
         let reference = format!("{reference_prefix}{:016x}", rand::random::<u64>());
         let request = self
             .checks
@@ -201,7 +203,7 @@ impl Route53Zone {
             .resource_type(TagResourceType::Healthcheck)
             .resource_id(&id);
         for (name, value) in tags {
-            let value: String = value.chars().take(256).collect();
+            let value: String = value.chars().take(MAX_TAG_VALUE_CHARS).collect();
             request = request.add_tags(Tag::builder().key(name).value(value).build());
         }
         // Tags are informational, so the check works without them.
@@ -284,8 +286,7 @@ impl Route53Zone {
         })
     }
 
-    /// Returns the prefix of the caller references of the fleet's checks for this zone. References are limited to 64
-    /// characters.
+    /// Returns the reference prefix for `fleet` in this zone. Short digests keep references within 64 characters.
     fn zone_reference_prefix(&self, fleet: &FleetName) -> String {
         format!(
             "hafleet-{}{}-",

@@ -1,4 +1,4 @@
-//! `DescribeInstanceHealth`: derives instance states from HAProxy, the spec and EC2 (API Reference, `InstanceState`).
+//! `DescribeInstanceHealth`: derives each `InstanceState` (ELB API Reference) from HAProxy, the spec and EC2.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +21,7 @@ pub fn stats_request(backends: BTreeSet<String>) -> PartRequest {
     request
 }
 
-/// An ELB `InstanceState`: the state, reason code and description.
+/// An ELB `InstanceState`. `reason` is its reason code, which blames `ELB` or the `Instance`, or is `N/A`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct InstanceHealth {
     state: &'static str,
@@ -52,7 +52,7 @@ impl InstanceHealth {
         Self::new("InService", "N/A", description)
     }
 
-    /// Maps the HAProxy state of a registered instance.
+    /// Converts the HAProxy state of a registered instance to the state and description that ELB would report.
     fn from_server_state(server: ServerState) -> Self {
         match server {
             ServerState::Up | ServerState::GoingDown | ServerState::Unchecked => {
@@ -140,6 +140,7 @@ impl<'a> ServerStats<'a> {
         let mut worst_first = ServerState::ALL.into_iter().rev();
         match worst_first.find(|state| is_reported(state) && !is_serving(*state)) {
             Some(state) => InstanceHealth::from_server_state(state),
+            // Some node has not added the server yet.
             None if servers.len() < self.expected_entries => InstanceHealth::registering(),
             None => InstanceHealth::from_server_state(ServerState::Up),
         }
@@ -156,7 +157,7 @@ fn is_excluded(fleet: &FleetSnapshot, balancer: &LoadBalancer, instance: &str) -
     endpoints.any(|endpoint| endpoint.name == instance && balancer.excludes(endpoint))
 }
 
-/// Explains why an instance is out of service, based on its EC2 state. Returns `None` if the instance is running.
+/// Explains why an instance is out of service, from its EC2 state (`None` if not listed), unless it is running.
 fn from_ec2_state(state: Option<&str>) -> Option<InstanceHealth> {
     let name = match state {
         Some("running") => return None,
@@ -190,13 +191,13 @@ pub(super) async fn describe(
     let mut states = Vec::new();
     for id in requested {
         let is_registered = registered.contains(&id);
-        let is_busy = stats.is_busy(&id);
-        if !is_registered && !is_busy && !agent.was_registered(&balancer.name, &id) {
+        let is_still_in_use = stats.is_busy(&id);
+        if !is_registered && !is_still_in_use && !agent.was_registered(&balancer.name, &id) {
             return Err(invalid_instance(&id));
         }
         let state = match &stats.unknown_reason {
             Some(reason) => InstanceHealth::new("Unknown", "ELB", reason.as_str()),
-            None if !is_registered && is_busy => {
+            None if !is_registered && is_still_in_use => {
                 InstanceHealth::draining("Instance deregistration currently in progress.")
             }
             None if !is_registered => InstanceHealth::out_of_service(
@@ -204,7 +205,8 @@ pub(super) async fn describe(
                 "Instance is not currently registered with the LoadBalancer.",
             ),
             None if !is_excluded(fleet, balancer, &id) => stats.state(&id),
-            None if is_busy => {
+            // The remaining cases are instances in a disabled zone or a detached subnet.
+            None if is_still_in_use => {
                 InstanceHealth::draining("Disable Availability Zone is currently in progress.")
             }
             None => InstanceHealth::out_of_service(

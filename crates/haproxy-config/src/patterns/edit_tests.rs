@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// Describes the edit from `old` to `new`, for a file whose name follows `line_prefix` in the configuration.
+/// Describes the edit from `old` to `new`. `line_prefix`, such as `map(`, sets how the configuration uses the file.
 fn edit(old: &str, new: &str, line_prefix: &str) -> String {
     let edit = PatternEdit::between(
         old,
@@ -69,7 +69,7 @@ fn equivalent_networks_force_a_replacement() {
     );
 }
 
-/// Returns HAProxy's entries after `edit`. New entries are appended.
+/// Simulates HAProxy: returns the entries of `old` after applying `edit`, with added entries at the end.
 fn apply_edit(old: &str, edit: PatternEdit, has_values: bool) -> Vec<(String, String)> {
     let parse = |text: &str| -> Vec<_> {
         let entries = entries(text, has_values);
@@ -113,15 +113,15 @@ proptest! {
         if usage.is_ordered {
             prop_assert_eq!(actual, expected);
         } else {
-            // The first entry of each key wins, and no duplicate is lost.
-            let first = |all: &[(String, String)]| {
+            // Order is irrelevant, so compare each key's first value, which lookups return, and its number of entries.
+            let first_value_and_count = |all: &[(String, String)]| {
                 let mut by_key = std::collections::BTreeMap::new();
                 for (key, value) in all {
                     by_key.entry(key.clone()).or_insert((value.clone(), 0)).1 += 1;
                 }
                 by_key
             };
-            prop_assert_eq!(first(&actual), first(&expected));
+            prop_assert_eq!(first_value_and_count(&actual), first_value_and_count(&expected));
         }
     }
 }

@@ -5,8 +5,8 @@ use super::lines::Origin;
 /// The keyword that ends the line of a server in maintenance (Configuration Manual, section 5.2, `disabled`).
 const DISABLED: &str = " disabled";
 
-/// Adds or removes `disabled` on the line of a structured server. `origins` identifies the lines of `body` that belong
-/// to structured servers.
+/// Adds or removes `disabled` on the line of `server` in `backend`. `origins` has the origin of each line of `body`,
+/// and is used to skip `server` lines that come from `raw` fields.
 pub(super) fn set_disabled(
     body: &mut String,
     origins: &[Origin],
@@ -24,10 +24,11 @@ pub(super) fn set_disabled(
         }
         let is_target = is_in_backend && is_server && line.starts_with(&line_prefix);
         match (is_target, is_disabled) {
+            (false, _) => updated.push_str(line),
             (true, false) => updated.push_str(line.strip_suffix(DISABLED).unwrap_or(line)),
-            (is_target, _) => {
+            (true, true) => {
                 updated.push_str(line);
-                updated.push_str(if is_target { DISABLED } else { "" });
+                updated.push_str(DISABLED);
             }
         }
         updated.push('\n');

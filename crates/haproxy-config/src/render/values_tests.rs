@@ -1,4 +1,4 @@
-//! Property test: a value in a frontend's access, header, routing or log settings affects only its own word.
+//! Property test against configuration injection: an arbitrary string in a spec field must not add words or lines.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
@@ -35,7 +35,7 @@ backends:
 - {name: raw, mode: tcp, health_check: {type: mysql, user: u}}
 ";
 
-/// Sets the text field number `field` to `value`.
+/// Sets one of the spec's text fields to `value`. `field` is an arbitrary number that lets proptest choose the field.
 fn set_field(spec: &mut Spec, field: usize, value: &str) {
     let value = || value.to_owned();
     let single_entry = |name: String, value: String| BTreeMap::from([(name, value)]);
@@ -116,7 +116,7 @@ proptest! {
         if let Ok(config) = render(&spec, &node(), &InProcess) {
             let expected = render(&plain, &node(), &InProcess).unwrap();
             prop_assert_eq!(structure(&config), structure(&expected), "{}", config.body());
-            // Values that precede the condition may legitimately be a brace.
+            // The realm, header, CORS and `replace_prefix` values below precede their rule's `if`, so may be a brace.
             let precedes_condition = [3, 8, 9, 10, 11, 13, 14, 15, 19].contains(&field);
             prop_assert!(precedes_condition || words_outside_acls(&config) == words_outside_acls(&expected), "{}", config.body());
         }

@@ -30,6 +30,8 @@ const DEFAULT_CLIENT_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(203, 0, 113, 1))
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long to wait for the log entry after the response. Responses that HAProxy sends before any rule have no entry.
 const LOG_TIMEOUT: Duration = Duration::from_secs(1);
+const MAX_TCP_BYTES: u64 = 1 << 16;
+const MAX_BODY_BYTES: usize = 1 << 20;
 
 /// HAProxy's log entry for one connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,9 +42,9 @@ pub(super) struct LogEntry {
     /// Equal to the frontend if no backend was selected.
     pub(super) backend: String,
     pub(super) has_server: bool,
-    /// The line of the last backend selection rule that was evaluated, or 0.
+    /// The line number of the last backend selection rule that HAProxy evaluated, or 0 if there was none.
     pub(super) backend_rule_line: usize,
-    /// The line of the last other rule that was evaluated, or 0.
+    /// The line number of the last rule of any other kind, such as `http-request`, or 0 if there was none.
     pub(super) other_rule_line: usize,
 }
 
@@ -121,20 +123,21 @@ impl Clients {
             .await;
     }
 
-    /// Sends the request of `test` over the socket with index `socket`, as if from `port` to `destination`. Returns the
-    /// response and the log entry, each if there is one, or an error if HAProxy does not respond in time.
+    /// Sends the request of `test` over `self.sockets[socket_index]`, as if from `source_port` to `destination`.
+    /// Returns the response and the log entry, either of which may be missing. Fails if the request times out.
     pub(super) async fn send(
         &self,
         test: &RouteTest,
         target: &RequestTarget,
-        (socket, destination): (usize, Option<IpAddr>),
-        port: u16,
+        socket_index: usize,
+        destination: Option<IpAddr>,
+        source_port: u16,
     ) -> Result<(Option<ResponseHead>, Option<LogEntry>), String> {
         let (sender, receiver) = oneshot::channel();
-        self.waiting.lock().insert(port, sender);
+        self.waiting.lock().insert(source_port, sender);
         let response = timeout(
             RESPONSE_TIMEOUT,
-            self.exchange(test, target, (socket, destination), port),
+            self.exchange(test, target, socket_index, destination, source_port),
         )
         .await;
         let Ok(response) = response else {
@@ -152,16 +155,17 @@ impl Clients {
         &self,
         test: &RouteTest,
         target: &RequestTarget,
-        (socket, destination): (usize, Option<IpAddr>),
-        port: u16,
+        socket_index: usize,
+        destination: Option<IpAddr>,
+        source_port: u16,
     ) -> Result<Option<ResponseHead>, Box<dyn std::error::Error + Send + Sync>> {
         let path = self
             .sockets
-            .get(socket)
+            .get(socket_index)
             .ok_or("socket index out of range")?;
         let mut stream = UnixStream::connect(path).await?;
         let source = test.from.unwrap_or(DEFAULT_CLIENT_ADDRESS);
-        let header = proxy_header(source, destination, port, target.port);
+        let header = proxy_header(source, destination, source_port, target.port);
         stream.write_all(header.as_bytes()).await?;
         match target.protocol {
             ClientProtocol::Http => send_http_request(stream, test, target).await.map(Some),
@@ -172,7 +176,10 @@ impl Clients {
             ClientProtocol::Tcp => {
                 stream.shutdown().await?;
                 let mut received = Vec::new();
-                stream.take(1 << 16).read_to_end(&mut received).await?;
+                stream
+                    .take(MAX_TCP_BYTES)
+                    .read_to_end(&mut received)
+                    .await?;
                 Ok(None)
             }
         }
@@ -230,7 +237,9 @@ async fn send_http_request(
     let response = async {
         let (head, body) = sender.send_request(request).await?.into_parts();
         // HAProxy logs the request only after it has sent the whole response.
-        let _ = http_body_util::Limited::new(body, 1 << 20).collect().await;
+        let _ = http_body_util::Limited::new(body, MAX_BODY_BYTES)
+            .collect()
+            .await;
         drop(sender);
         Ok((head.status.as_u16(), head.headers))
     };
@@ -251,7 +260,7 @@ mod tests {
         );
         assert!(entry.has_server && entry.state == "SC");
         assert_eq!(
-            LogEntry::parse("[NOTICE] a program in Lua says something"),
+            LogEntry::parse("[NOTICE] a message from a Lua script"),
             None
         );
     }

@@ -9,8 +9,8 @@ use super::trace::{HAPROXY_CFG_PATH, RouteTrace};
 use crate::render::RenderedConfig;
 use crate::text::plain_words;
 
-/// Returns the spec path of the rule at `line` (counted from 1) of `rendered`, whose lines are `lines`. The message
-/// contains the rule's text if the path alone does not identify it.
+/// Identifies the rule at the 1-based `line` of `rendered`, whose body is split into `lines`. The returned `Diagnostic`
+/// is only a location: the rule's spec path and, if the path alone is ambiguous, the rule's text as its message.
 pub(super) fn rule_at(
     rendered: &RenderedConfig,
     lines: &[&str],
@@ -62,8 +62,8 @@ pub fn coverage_warnings(mut rules: Vec<Diagnostic>) -> Vec<Diagnostic> {
     listed.chain(summary).collect()
 }
 
-/// Returns the backend selection rules of `input` that none of `traces` used. Percentage routes are excluded, because a
-/// dry run never takes them.
+/// Returns the backend selection rules of `input` that none of `traces` used. Routes that take a percentage of the
+/// traffic are excluded, because a dry run never takes them.
 pub fn uncovered_rules(
     input: DryRunInput<'_>,
     traces: &[Result<RouteTrace, String>],
@@ -77,37 +77,24 @@ pub fn uncovered_rules(
             ["use_backend" | "default_backend", ..]
         );
         let rule = selects_backend.then(|| rule_at(input.rendered, &lines, line))??;
-        // Such a line implements any number of routes, which are listed separately below.
+        // A `.routes` path denotes one map lookup that implements many routes. `mapped_routes` lists them singly.
         (!rule.path.ends_with(".routes")).then_some(rule)
     });
-    let routes = input
-        .frontends
-        .iter()
-        .enumerate()
-        .flat_map(|(frontend_index, frontend)| {
-            let mapped_routes = frontend.routes.iter().enumerate();
-            let mapped_routes =
-                mapped_routes.filter(|(_, route)| route.matches_only_host_and_path());
-            mapped_routes.map(move |(index, _)| {
-                Diagnostic::new(format!("frontends[{frontend_index}].routes[{index}]"), "")
-            })
-        });
-    let percentage_routes =
-        input
-            .frontends
-            .iter()
-            .enumerate()
-            .flat_map(|(frontend_index, frontend)| {
-                let percentage_routes = frontend.routes.iter().enumerate();
-                let percentage_routes =
-                    percentage_routes.filter(|(_, route)| route.share.is_some());
-                percentage_routes
-                    .map(move |(index, _)| format!("frontends[{frontend_index}].routes[{index}]"))
-            });
-    let percentage_routes: BTreeSet<_> = percentage_routes.collect();
+    let (mut mapped_routes, mut percentage_routes) = (Vec::new(), BTreeSet::new());
+    for (frontend_index, frontend) in input.frontends.iter().enumerate() {
+        for (route_index, route) in frontend.routes.iter().enumerate() {
+            let path = format!("frontends[{frontend_index}].routes[{route_index}]");
+            if route.matches_only_host_and_path() {
+                mapped_routes.push(Diagnostic::new(path.clone(), ""));
+            }
+            if route.share.is_some() {
+                percentage_routes.insert(path);
+            }
+        }
+    }
     let mut seen = BTreeSet::new();
-    let all = selection_rules.chain(routes);
-    let uncovered = all.filter(|rule| !covered.contains(&(&*rule.path, &*rule.message)));
+    let all_rules = selection_rules.chain(mapped_routes);
+    let uncovered = all_rules.filter(|rule| !covered.contains(&(&*rule.path, &*rule.message)));
     let uncovered = uncovered.filter(|rule| !percentage_routes.contains(&rule.path));
     uncovered
         .filter(|rule| seen.insert((rule.path.clone(), rule.message.clone())))

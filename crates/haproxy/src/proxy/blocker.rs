@@ -1,8 +1,8 @@
 //! Applies the blocklist to the running HAProxy, independently of all other changes. Neither a reload in progress nor a
 //! rejected spec delays it.
 //!
-//! The blocklist is a map that every configuration refers to. The running process is updated first, and then the file
-//! from which later processes load it.
+//! The blocklist is an HAProxy map that every configuration refers to. The map in the running process is updated first,
+//! and then the map file, which later processes load.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
@@ -112,6 +112,7 @@ impl Blocker {
     /// # Errors
     /// Fails if the running process or the map file could not be updated.
     pub async fn block(&self, networks: &BTreeSet<Network>) -> Result<(), BlockError> {
+        // Each CIDR maps to itself, so that HAProxy can count rejections by the CIDR that matched.
         let lines = networks
             .iter()
             .map(|network| format!("{network} {network}\n"));
@@ -121,20 +122,21 @@ impl Blocker {
         runtime_result
     }
 
-    /// Updates the active process's blocklist map to `desired`. Does nothing if HAProxy is not running.
+    /// Updates the active process's blocklist map to the text `desired`. Does nothing if HAProxy is not running.
     async fn update_runtime_map(&self, desired: &str) -> Result<(), BlockError> {
         let Some(current) = self.0.live_process() else {
             return Ok(());
         };
         let socket = RuntimeSocket::new(&current.socket);
-        let root = self.0.files().maps_root();
+        let maps_root = self.0.files().maps_root();
         let mut maps = socket.maps().await?.into_iter();
-        let map = maps.find(|map| map.path.starts_with(&root) && map.path.ends_with(BLOCKLIST_MAP));
+        let map =
+            maps.find(|map| map.path.starts_with(&maps_root) && map.path.ends_with(BLOCKLIST_MAP));
         let Some(map) = map else {
             // Without the map, only an empty blocklist can be enforced.
-            return match desired {
-                "" => Ok(()),
-                _ => Err(BlockError::NoBlockRule),
+            return match desired.is_empty() {
+                true => Ok(()),
+                false => Err(BlockError::NoBlockRule),
             };
         };
         let entries = socket.map(map.id).await?.into_iter();
@@ -162,6 +164,7 @@ impl Blocker {
         let mut tally = self.0.shared.blocked.lock();
         match counts {
             Ok(Some((process, counts))) => tally.record(process, counts),
+            // HAProxy is not running, or this agent has not applied a configuration to it yet.
             Ok(None) => {}
             Err(error) => tracing::debug!(%error, "failed to read the blocklist counters"),
         }

@@ -1,9 +1,8 @@
-//! Parses the output of `show info`.
+//! Parses the output of `show info`, which describes one HAProxy process.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The process information reported by `show info`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Info {
     /// The PID in the process's own PID namespace.
@@ -31,8 +30,8 @@ impl Info {
 
     /// Returns the global `maxconn` if it was lowered at runtime below its startup value.
     pub(crate) fn lowered_maxconn(&self) -> Option<u64> {
-        let hard: u64 = self.field("Hard_maxconn")?.parse().ok()?;
-        Some(self.max_connections).filter(|current| *current < hard)
+        let at_startup: u64 = self.field("Hard_maxconn")?.parse().ok()?;
+        Some(self.max_connections).filter(|current| *current < at_startup)
     }
 
     pub(super) fn parse(reply: &str) -> Result<Self, String> {

@@ -20,7 +20,7 @@ pub(crate) struct ResourceLimits {
 /// The reason why a child exited.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ExitReason {
-    /// The child exited normally, with any status of its own.
+    /// The child exited by itself, successfully or not.
     Normal,
     /// The child could not restrict itself or perform the request. Contains its error message.
     SetupFailed(String),
@@ -44,17 +44,17 @@ impl ExitReason {
                 "exceeded the limit of {time} s of CPU time and was terminated"
             ));
         }
-        let memory = limits.memory >> 20;
+        let memory_mib = limits.memory >> 20;
         Self::LimitExceeded(match stderr {
             stderr if stderr.contains("memory allocation of") => {
-                format!("exceeded the limit of {memory} MiB of memory and was terminated")
+                format!("exceeded the limit of {memory_mib} MiB of memory and was terminated")
             }
             stderr if stderr.contains("overflowed its stack") => format!(
                 "nested too deeply: exceeded the limit of {} MiB of stack and was terminated",
                 super::TEMPLATE_STACK_BYTES >> 20
             ),
             _ => format!(
-                "nested too deeply or exceeded the limit of {memory} MiB of memory, and was \
+                "nested too deeply or exceeded the limit of {memory_mib} MiB of memory, and was \
                  terminated (signal {signal})"
             ),
         })
@@ -83,6 +83,7 @@ mod tests {
         let classify =
             |status, stderr| ExitReason::classify(ExitStatus::from_raw(status), stderr, limits);
         let (xcpu, abort) = (Signal::XCPU.as_raw(), Signal::ABORT.as_raw());
+        // The fatal signal, the child's stderr, and a fragment of the expected message.
         let cases = [
             (xcpu, "", "30 s of CPU time"),
             (
@@ -94,20 +95,20 @@ mod tests {
             (Signal::SEGV.as_raw(), "", "nested too deeply or exceeded"),
         ];
         for (status, stderr, expected) in cases {
-            let ExitReason::LimitExceeded(limit) = classify(status, stderr) else {
+            let ExitReason::LimitExceeded(message) = classify(status, stderr) else {
                 panic!("{expected}");
             };
             assert!(
-                limit.contains(expected) && limit.contains("the limit"),
-                "{limit}"
+                message.contains(expected) && message.contains("the limit"),
+                "{message}"
             );
         }
         // A raw wait status has the exit code in its second byte.
         assert_eq!(classify(1 << 8, ""), ExitReason::Normal);
         let failed = i32::from(EXIT_SETUP_FAILED) << 8;
         assert_eq!(
-            classify(failed, "no\n"),
-            ExitReason::SetupFailed("no".to_owned())
+            classify(failed, "setup failed\n"),
+            ExitReason::SetupFailed("setup failed".to_owned())
         );
     }
 }

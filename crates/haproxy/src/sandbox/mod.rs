@@ -10,7 +10,7 @@
 //! - `filesystem`: read access only to the [`ReadAccess`] paths, no write access, and no TCP (Landlock);
 //! - `seccomp`: no connections, no new processes, and no other way to modify files.
 //!
-//! For a dry run, HAProxy may also respond to clients that connect to it.
+//! In a dry run, which tests routing with real requests, HAProxy may also respond to clients that connect to it.
 //!
 //! Input that exceeds a limit or causes a crash kills only the child.
 
@@ -40,7 +40,7 @@ const SUBCOMMAND: &str = "sandboxed";
 const EXIT_SETUP_FAILED: u8 = 125;
 /// The line that a dry-run child prints once its sockets are bound, before it executes HAProxy.
 pub(crate) const READY_LINE: &str = "hafleet listens";
-/// The limits of a check. HAProxy needs 72 MB for 10,000 servers, and about 6 s for one backend of 20,000.
+/// The limits of `haproxy -c`. HAProxy needs 72 MB for 10,000 servers, and about 6 s for a backend with 20,000 servers.
 pub(crate) const CHECK_LIMITS: ResourceLimits = ResourceLimits {
     memory: 1 << 30,
     time: 30,
@@ -51,7 +51,7 @@ const TEMPLATE_LIMITS: ResourceLimits = ResourceLimits {
 };
 /// The stack size for template expansion. The engine recurses for each part of an expression.
 const TEMPLATE_STACK_BYTES: usize = 256 << 20;
-/// Fits the largest template output with every byte JSON-escaped, as in `\u0000`.
+/// The size limit of a child's response. It fits the largest template output with every byte JSON-escaped to six bytes.
 const MAX_RESPONSE_BYTES: u64 = 6 * template::MAX_OUTPUT as u64 + 1024;
 const MAX_STDERR_BYTES: u64 = 64 * 1024;
 
@@ -75,13 +75,13 @@ pub fn serve() -> Option<ExitCode> {
 /// The task of a sandboxed child, sent as JSON on its standard input.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum SandboxRequest {
-    /// Executes `haproxy -c`.
+    /// Validates a configuration with `haproxy -c`.
     Check(CheckRequest),
     /// Executes HAProxy for a dry run. It serves clients on UNIX sockets and cannot reach anything else.
     Answer(DryRunRequest),
     /// Expands a template and prints the result.
     Expand(Template),
-    /// Reports which restrictions the machine supports.
+    /// Applies the restrictions and prints the [`SandboxLayers`] that the machine supports.
     Try,
 }
 
@@ -90,7 +90,7 @@ pub(crate) enum SandboxRequest {
 pub(crate) struct CheckRequest {
     pub(crate) binary: PathBuf,
     pub(crate) config: PathBuf,
-    /// Whether unresolvable server hostnames are errors.
+    /// Whether unresolvable server hostnames are errors. If not, HAProxy ignores them (`-dr`).
     pub(crate) needs_names: bool,
     /// The files that HAProxy may read.
     pub(crate) reach: ReadAccess,
@@ -113,13 +113,14 @@ impl CheckRequest {
 /// The parameters for running HAProxy in a dry run.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct DryRunRequest {
+    /// The binary, configuration and restrictions, which are the same as for `haproxy -c`.
     pub(crate) checking: CheckRequest,
     /// The UNIX sockets to listen on. They must not exist yet.
     pub(crate) sockets: Vec<PathBuf>,
 }
 
 impl DryRunRequest {
-    /// Builds the command that runs HAProxy in the foreground.
+    /// Builds the command that runs HAProxy in the foreground (`-db`) and ignores unresolvable hostnames (`-dr`).
     fn haproxy_command(&self) -> Command {
         let mut haproxy = Command::new(&self.checking.binary);
         haproxy
@@ -129,7 +130,7 @@ impl DryRunRequest {
     }
 }
 
-/// A launcher of sandboxed children.
+/// A launcher of sandboxed child processes.
 #[derive(Debug, Clone)]
 pub struct Sandbox(Launcher);
 

@@ -1,5 +1,5 @@
-//! The `drop-syn` handover delays clients without losing connections, and an agent crash leaves no rule that blocks
-//! traffic (I7).
+//! The `drop-syn` handover drops SYN packets with firewall rules during a reload, so that clients retransmit them. It
+//! loses no connections, and an agent crash leaves no rule that blocks traffic (I7).
 
 use std::net::SocketAddr;
 use std::process::Command;
@@ -14,14 +14,16 @@ use crate::web::{Traffic, served_by, spawn_app};
 
 const VICTIM_DIR_VAR: &str = "HAFLEET_TEST_VICTIM";
 
+const UNUSED_PORT: u16 = 9;
+
 fn web() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
 }
 
-fn spec(app: u16, client_timeout_secs: u64) -> String {
+fn spec(app_port: u16, client_timeout_secs: u64) -> String {
     format!(
         "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 8080}}, {{port: 8081, address: 127.0.0.1}}, {{port: 8082, address: ::1}}], \
-         timeouts: {{client: {client_timeout_secs}s}}, default_backend: app}}\nbackends:\n- name: app\n  servers: [{{name: one, address: 127.0.0.1, port: {app}}}]\n"
+         timeouts: {{client: {client_timeout_secs}s}}, default_backend: app}}\nbackends:\n- name: app\n  servers: [{{name: one, address: 127.0.0.1, port: {app_port}}}]\n"
     )
 }
 
@@ -44,7 +46,7 @@ fn iptables_rules() -> String {
         .join("\n")
 }
 
-/// Returns whether rules are armed, that is, whether an `xt_recent` list has an entry.
+/// Returns whether the rules are armed: they match only while one of the kernel's `xt_recent` lists has a recent entry.
 fn is_armed() -> bool {
     let Ok(lists) = std::fs::read_dir("/proc/net/xt_recent") else {
         return false;
@@ -62,17 +64,18 @@ fn drop_syn_loses_no_connections() {
         let mut proxy = Proxy::open(with_drop_syn(home.settings(), Duration::from_millis(20)))
             .await
             .unwrap();
-        let a = spawn_app("a").await.port();
-        apply(&mut proxy, &spec(a, 100), 1).await;
+        let app_port = spawn_app("a").await.port();
+        apply(&mut proxy, &spec(app_port, 100), 1).await;
         let traffic = Traffic::start(web(), 8);
         traffic.wait_for_responses(100).await;
-        let applied = apply(&mut proxy, &spec(a, 101), 2).await;
+        let applied = apply(&mut proxy, &spec(app_port, 101), 2).await;
         assert_eq!(applied.change, ApplyMethod::Reload);
         assert!(
             applied.handover.as_ref().unwrap().starts_with("drop-syn: "),
             "{applied:?}"
         );
-        assert!(!applied.handover.unwrap().contains("but"));
+        let reports_problem = applied.handover.unwrap().contains("but");
+        assert!(!reports_problem);
         traffic.wait_for_responses(100).await;
         assert_eq!(traffic.stop().await, Vec::<String>::new());
         assert_eq!(
@@ -80,7 +83,8 @@ fn drop_syn_loses_no_connections() {
             "",
             "the rules are removed after the reload"
         );
-        assert!(!home.path().join("drop-syn").exists());
+        let rules_marker = home.path().join("drop-syn");
+        assert!(!rules_marker.exists());
         proxy.stop(Duration::from_secs(2)).await;
     });
 }
@@ -90,6 +94,7 @@ fn drop_syn_loses_no_connections() {
 fn settle_time_longer_than_window_is_rejected() {
     sandboxed_as_root(async || {
         let home = Home::new();
+        // The settle time (`Settings::settle`) must end before the armed rules expire after 2 s.
         let error = Proxy::open(with_drop_syn(home.settings(), Duration::from_secs(2)))
             .await
             .unwrap_err();
@@ -137,8 +142,8 @@ fn armed_rules_expire_after_agent_crash() {
 
         let mut proxy = home.open().await;
         assert_eq!(iptables_rules(), "", "the next agent removes the rules");
-        let a = spawn_app("a").await.port();
-        apply(&mut proxy, &spec(a, 102), 3).await;
+        let app_port = spawn_app("a").await.port();
+        apply(&mut proxy, &spec(app_port, 102), 3).await;
         assert_eq!(served_by(web(), "x", "/").await, "a");
         proxy.stop(Duration::from_secs(2)).await;
     });
@@ -157,8 +162,8 @@ fn victim_agent() {
         let mut proxy = Proxy::open(with_drop_syn(settings, Duration::from_millis(1500)))
             .await
             .unwrap();
-        apply(&mut proxy, &spec(9, 100), 1).await;
-        apply(&mut proxy, &spec(9, 101), 2).await;
+        apply(&mut proxy, &spec(UNUSED_PORT, 100), 1).await;
+        apply(&mut proxy, &spec(UNUSED_PORT, 101), 2).await;
         std::future::pending::<()>().await;
     });
 }

@@ -1,5 +1,5 @@
-//! Runs each handover strategy under traffic with each firewall. No connection may be lost, and no rule may be left
-//! behind.
+//! Runs each handover strategy (`HandoverChoice`) under traffic with each firewall. No connection may be lost, and no
+//! firewall rule may be left behind.
 
 use std::net::SocketAddr;
 use std::process::{Command, Stdio};
@@ -16,19 +16,22 @@ use crate::harness::{
 };
 use crate::web::{Traffic, served_by, spawn_app};
 
-fn v4() -> SocketAddr {
+const UNUSED_PORT: u16 = 9;
+
+fn web_ipv4() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
 }
 
-fn v6() -> SocketAddr {
+fn web_ipv6() -> SocketAddr {
     "[::1]:8082".parse().unwrap()
 }
 
-fn spec(app: u16, client_timeout_secs: u64, global: &str) -> String {
+/// Builds a spec with the raw `global_line`, which may be empty. Changing the timeout forces a reload.
+fn spec(app_port: u16, client_timeout_secs: u64, global_line: &str) -> String {
     format!(
-        "version: 1\nglobal: {{raw: [{global}]}}\nfrontends:\n- {{name: web, binds: [{{port: 8080}}, {{port: 8081, address: 127.0.0.1}}, \
+        "version: 1\nglobal: {{raw: [{global_line}]}}\nfrontends:\n- {{name: web, binds: [{{port: 8080}}, {{port: 8081, address: 127.0.0.1}}, \
          {{port: 8082, address: ::1}}], timeouts: {{client: {client_timeout_secs}s}}, default_backend: app}}\nbackends:\n- name: app\n  \
-         servers: [{{name: one, address: 127.0.0.1, port: {app}}}]\n"
+         servers: [{{name: one, address: 127.0.0.1, port: {app_port}}}]\n"
     )
 }
 
@@ -44,23 +47,28 @@ fn with_handover(
 }
 
 /// Starts an HAProxy with one server. Returns the proxy, the server's port and the result of the first apply.
-async fn start_serving(settings: Settings, global: &str) -> (Proxy, u16, ApplyOutcome) {
+async fn start_serving(settings: Settings, global_line: &str) -> (Proxy, u16, ApplyOutcome) {
     let mut proxy = Proxy::open(settings).await.unwrap();
-    let a = spawn_app("a").await.port();
-    let first = apply(&mut proxy, &spec(a, 100, global), 1).await;
-    (proxy, a, first)
+    let app_port = spawn_app("a").await.port();
+    let first = apply(&mut proxy, &spec(app_port, 100, global_line), 1).await;
+    (proxy, app_port, first)
 }
 
 /// Reloads five times under IPv4 and IPv6 traffic, and returns the description of the last handover.
-async fn reload_under_traffic(settings: Settings, global: &str) -> String {
+async fn reload_under_traffic(settings: Settings, global_line: &str) -> String {
     let dir = settings.config_dir.clone();
-    let (mut proxy, a, _) = start_serving(settings, global).await;
-    let (ipv4, ipv6) = (Traffic::start(v4(), 6), Traffic::start(v6(), 2));
+    let (mut proxy, app_port, _) = start_serving(settings, global_line).await;
+    let (ipv4, ipv6) = (Traffic::start(web_ipv4(), 6), Traffic::start(web_ipv6(), 2));
     let mut handover = String::new();
     for sequence in 2..7 {
         ipv4.wait_for_responses(60).await;
         ipv6.wait_for_responses(20).await;
-        let applied = apply(&mut proxy, &spec(a, 100 + sequence, global), sequence).await;
+        let applied = apply(
+            &mut proxy,
+            &spec(app_port, 100 + sequence, global_line),
+            sequence,
+        )
+        .await;
         assert_eq!(applied.change, ApplyMethod::Reload);
         handover = applied.handover.unwrap();
         // A handover's description reports any problem after "; but ".
@@ -74,7 +82,8 @@ async fn reload_under_traffic(settings: Settings, global: &str) -> String {
         "",
         "the rules are removed after the reload"
     );
-    assert!(!dir.join("drop-syn").exists());
+    let rules_marker = dir.join("drop-syn");
+    assert!(!rules_marker.exists());
     wait_for_old_processes(&mut proxy).await;
     proxy.stop(Duration::from_secs(2)).await;
     handover
@@ -154,8 +163,8 @@ fn noreuseport_allows_hold_syn_but_not_migrate() {
         let home = Home::new();
         let settings = with_handover(home.settings(), Migrate, FirewallChoice::Auto);
         let mut proxy = Proxy::open(settings).await.unwrap();
-        apply(&mut proxy, &spec(9, 100, "noreuseport"), 1).await;
-        let error = apply_err(&mut proxy, &spec(9, 101, "noreuseport")).await;
+        apply(&mut proxy, &spec(UNUSED_PORT, 100, "noreuseport"), 1).await;
+        let error = apply_err(&mut proxy, &spec(UNUSED_PORT, 101, "noreuseport")).await;
         assert!(
             error.is_permanent() && error.to_string().contains("noreuseport"),
             "{error}"
@@ -170,15 +179,15 @@ fn noreuseport_failed_start_restores_last_configuration() {
     sandboxed_as_root(async || {
         let home = Home::new();
         let settings = with_handover(home.settings(), HoldSyn, FirewallChoice::Auto);
-        let (mut proxy, a, first) = start_serving(settings, "noreuseport").await;
+        let (mut proxy, app_port, first) = start_serving(settings, "noreuseport").await;
         let before = home.config();
-        let traffic = Traffic::start(v4(), 4);
+        let traffic = Traffic::start(web_ipv4(), 4);
         traffic.wait_for_responses(50).await;
-        let text = spec(a, 101, "noreuseport").replace(
+        let unbindable = spec(app_port, 101, "noreuseport").replace(
             "port: 8081, address: 127.0.0.1",
             "port: 8081, address: 192.0.2.77",
         );
-        let error = apply_err(&mut proxy, &text).await;
+        let error = apply_err(&mut proxy, &unbindable).await;
         assert!(matches!(error, ApplyError::Start(_)), "{error}");
         traffic.wait_for_responses(50).await;
         assert_eq!(traffic.stop().await, Vec::<String>::new());
@@ -204,11 +213,11 @@ fn keep_alive_clients_lose_no_requests() {
         for choice in [Auto, Migrate] {
             let home = Home::new();
             let settings = with_handover(home.settings(), choice, FirewallChoice::Auto);
-            let (mut proxy, a, _) = start_serving(settings, "").await;
-            let clients = Traffic::start_keep_alive(v4(), 20);
+            let (mut proxy, app_port, _) = start_serving(settings, "").await;
+            let clients = Traffic::start_keep_alive(web_ipv4(), 20);
             for sequence in 2..8 {
                 clients.wait_for_responses(100).await;
-                apply(&mut proxy, &spec(a, 100 + sequence, ""), sequence).await;
+                apply(&mut proxy, &spec(app_port, 100 + sequence, ""), sequence).await;
             }
             clients.wait_for_responses(100).await;
             assert_eq!(clients.stop().await, Vec::<String>::new());
@@ -226,10 +235,10 @@ fn firewall_without_queue_support_fails_harmlessly() {
         }
         let home = Home::new();
         let settings = with_handover(home.settings(), HoldSyn, FirewallChoice::Nft);
-        let (mut proxy, a, first) = start_serving(settings, "").await;
-        let desired = render_spec(&proxy, &spec(a, 101, ""));
+        let (mut proxy, app_port, first) = start_serving(settings, "").await;
+        let desired = render_spec(&proxy, &spec(app_port, 101, ""));
         match proxy.apply(&desired, revision(2)).await {
-            Ok(_) => eprintln!("this kernel's nft has queues"),
+            Ok(_) => eprintln!("this kernel supports nftables queues, so the handover succeeded"),
             Err(error) => {
                 assert!(matches!(error, ApplyError::Handover(_)), "{error}");
                 assert!(is_running(first.pid) && !error.is_permanent());
@@ -238,7 +247,7 @@ fn firewall_without_queue_support_fails_harmlessly() {
                 assert!(is_kernel_error && !message.contains("syntax"), "{message}");
             }
         }
-        assert_eq!(served_by(v4(), "x", "/").await, "a");
+        assert_eq!(served_by(web_ipv4(), "x", "/").await, "a");
         assert_eq!(hafleet_rules(), "");
         proxy.stop(Duration::from_secs(2)).await;
     });
@@ -262,7 +271,7 @@ fn held_xtables_lock_fails_harmlessly() {
         );
         let home = Home::new();
         let settings = with_handover(home.settings(), DropSyn, FirewallChoice::IptablesLegacy);
-        let (mut proxy, a, _) = start_serving(settings, "").await;
+        let (mut proxy, app_port, _) = start_serving(settings, "").await;
         let mut holder = Command::new("flock")
             .args(["--no-fork", "/run/xtables.lock", "sleep", "60"])
             .stdin(Stdio::null())
@@ -274,8 +283,8 @@ fn held_xtables_lock_fails_harmlessly() {
             !probe.status().unwrap().success()
         };
         wait_until("the lock is held", is_held).await;
-        let traffic = Traffic::start(v4(), 4);
-        let desired = render_spec(&proxy, &spec(a, 101, ""));
+        let traffic = Traffic::start(web_ipv4(), 4);
+        let desired = render_spec(&proxy, &spec(app_port, 101, ""));
         let start = Instant::now();
         let error = proxy.apply(&desired, revision(2)).await.unwrap_err();
         assert!(start.elapsed() < Duration::from_secs(10));
@@ -297,7 +306,7 @@ fn held_xtables_lock_fails_harmlessly() {
     });
 }
 
-const UNPRIVILEGED_DIR_VAR: &str = "HAFLEET_TEST_POWERLESS";
+const UNPRIVILEGED_DIR_VAR: &str = "HAFLEET_TEST_UNPRIVILEGED";
 
 #[test]
 #[ignore = "needs root"]
@@ -332,15 +341,15 @@ fn unprivileged_agent() {
     run_with_timeout(async || {
         for choice in [DropSyn, HoldSyn] {
             let settings = with_handover(settings_in(dir.as_ref()), choice, FirewallChoice::Auto);
-            let (mut proxy, a, first) = start_serving(settings, "").await;
-            let error = apply_err(&mut proxy, &spec(a, 101, "")).await;
+            let (mut proxy, app_port, first) = start_serving(settings, "").await;
+            let error = apply_err(&mut proxy, &spec(app_port, 101, "")).await;
             let message = error.to_string();
             assert!(
                 error.is_permanent() && message.contains("CAP_NET_ADMIN"),
                 "{message}"
             );
             assert!(is_running(first.pid));
-            assert_eq!(served_by(v4(), "x", "/").await, "a");
+            assert_eq!(served_by(web_ipv4(), "x", "/").await, "a");
             let status = proxy.observe().await;
             assert!(
                 status.handover.contains("CAP_NET_ADMIN"),
@@ -349,8 +358,8 @@ fn unprivileged_agent() {
             );
             proxy.stop(Duration::from_secs(2)).await;
         }
-        let (mut proxy, a, _) = start_serving(settings_in(dir.as_ref()), "").await;
-        let applied = apply(&mut proxy, &spec(a, 101, ""), 2).await;
+        let (mut proxy, app_port, _) = start_serving(settings_in(dir.as_ref()), "").await;
+        let applied = apply(&mut proxy, &spec(app_port, 101, ""), 2).await;
         assert!(applied.handover.unwrap().starts_with("pass-fds: "));
         proxy.stop(Duration::from_secs(2)).await;
     });

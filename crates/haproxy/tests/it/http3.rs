@@ -16,8 +16,8 @@ fn supports_http3() -> bool {
     let mut numbers = version
         .split('.')
         .map_while(|number| number.parse::<u16>().ok());
-    let is_recent = (numbers.next(), numbers.next()) >= (Some(3), Some(3));
-    let is_supported = is_recent && output.contains("+QUIC");
+    let is_at_least_3_3 = (numbers.next(), numbers.next()) >= (Some(3), Some(3));
+    let is_supported = is_at_least_3_3 && output.contains("+QUIC");
     if !is_supported {
         eprintln!("skipped: HAProxy {version} has no HTTP/3 client");
     }
@@ -62,8 +62,8 @@ fn http3_clients_are_served_across_reloads() {
             assert_eq!(reloaded.change, ApplyMethod::Reload, "{reloaded:?}");
             traffic.wait_for_responses(50).await;
         }
-        // Both processes briefly read from the same UDP socket, so a connection that starts then may be split between
-        // them.
+        // During a reload, the old and new process briefly read from the same UDP socket, so the packets of a new
+        // connection may be split between them. Each client can lose one connection in each of the two reloads.
         let lost = traffic.stop().await;
         assert!(lost.len() <= 2 * CLIENTS, "{lost:?}");
     });

@@ -1,4 +1,4 @@
-//! Access keys, with which API clients sign their requests.
+//! Access keys, with which API clients sign their requests. The secrets store them as JSON, next to PEM certificates.
 
 use serde::{Deserialize, Serialize};
 

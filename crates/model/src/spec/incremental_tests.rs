@@ -16,7 +16,7 @@ backends:
     http-request set-header x y
   servers:
   - {name: a, address: 10.0.0.1, port: 80}
-  # the spare one
+  # the backup server
   - {name: b, address: 10.0.0.2, port: 80, backup: true}
 - name: blocks
   servers:
@@ -48,18 +48,30 @@ fn assert_matches_full_load(text: &str) -> bool {
 
 #[test]
 fn changed_servers_use_fast_path() {
-    let flow = "  - {name: c, address: 10.0.0.3, port: 80}\n";
-    let block = "    - name: c\n      address: 10.0.0.3\n      port: 80\n";
+    let flow_style_server = "  - {name: c, address: 10.0.0.3, port: 80}\n";
+    let block_style_server = "    - name: c\n      address: 10.0.0.3\n      port: 80\n";
     for (from, to) in [
-        ("backup: true}\n", format!("backup: true}}\n{flow}")),
-        ("  # the spare one\n", format!("{flow}  # the spare one\n")),
+        (
+            "backup: true}\n",
+            format!("backup: true}}\n{flow_style_server}"),
+        ),
+        (
+            "  # the backup server\n",
+            format!("{flow_style_server}  # the backup server\n"),
+        ),
         ("backup: true", "backup: false, weight: 3".to_owned()),
         (
             "  - {name: b, address: 10.0.0.2, port: 80, backup: true}\n",
             String::new(),
         ),
-        ("    - name: b\n", format!("{block}    - name: b\n")),
-        ("      weight: 7\n", format!("      weight: 7\n{block}")),
+        (
+            "    - name: b\n",
+            format!("{block_style_server}    - name: b\n"),
+        ),
+        (
+            "      weight: 7\n",
+            format!("      weight: 7\n{block_style_server}"),
+        ),
         ("      weight: 7\n", "      weight: 9\n".to_owned()),
         (
             "\n      port: 80\n    - name: b",
@@ -70,7 +82,9 @@ fn changed_servers_use_fast_path() {
         assert_ne!(text, TEXT);
         assert!(assert_matches_full_load(&text), "{text}");
     }
-    assert!(assert_matches_full_load(&format!("{TEXT}{flow}")));
+    assert!(assert_matches_full_load(&format!(
+        "{TEXT}{flow_style_server}"
+    )));
 }
 
 #[test]
@@ -100,8 +114,9 @@ fn other_changes_match_full_load() {
 #[test]
 fn unchanged_backends_are_reused() {
     let previous = load(TEXT).unwrap();
-    let last = |spec: &Spec| Arc::clone(&spec.backends.last().unwrap().servers[0]);
-    for (from, to, is_valid) in [
+    let server_of_last_backend =
+        |spec: &Spec| Arc::clone(&spec.backends.last().unwrap().servers[0]);
+    for (from, to, expect_reuse) in [
         ("- name: blocks", "- {name: more}\n- name: blocks", true),
         ("leastconn", "roundrobin", true),
         ("port: 80}]", "port: 81}]", true),
@@ -113,9 +128,13 @@ fn unchanged_backends_are_reused() {
         let text = TEXT.replacen(from, to, 1);
         assert_matches_full_load(&text);
         let result = with_reused_backends(&text, &previous);
-        let is_reused =
-            result.is_some_and(|(spec, _)| Arc::ptr_eq(&last(&spec), &last(&previous.spec)));
-        assert_eq!(is_reused, is_valid, "{text}");
+        let is_reused = result.is_some_and(|(spec, _)| {
+            Arc::ptr_eq(
+                &server_of_last_backend(&spec),
+                &server_of_last_backend(&previous.spec),
+            )
+        });
+        assert_eq!(is_reused, expect_reuse, "{text}");
     }
 }
 
@@ -126,14 +145,14 @@ fn server_line_ranges_are_found() {
         let lines: Vec<_> = TEXT.lines().take(lines.end).skip(lines.start).collect();
         Some(lines.join("\n"))
     };
-    let b = "  - {name: b, address: 10.0.0.2, port: 80, backup: true}";
-    assert_eq!(lines(0, 1..2).as_deref(), Some(b));
-    let a = "  - {name: a, address: 10.0.0.1, port: 80}";
-    let both = format!("{a}\n  # the spare one\n{b}");
+    let server_b = "  - {name: b, address: 10.0.0.2, port: 80, backup: true}";
+    assert_eq!(lines(0, 1..2).as_deref(), Some(server_b));
+    let server_a = "  - {name: a, address: 10.0.0.1, port: 80}";
+    let both = format!("{server_a}\n  # the backup server\n{server_b}");
     assert_eq!(lines(0, 0..2), Some(both));
-    let a_block = "    - name: a\n      address: 10.0.0.1\n\n      port: 80";
-    assert_eq!(lines(1, 0..1).as_deref(), Some(a_block));
-    assert_eq!(lines(2, 0..1).as_deref(), Some(a));
+    let block_style_server_a = "    - name: a\n      address: 10.0.0.1\n\n      port: 80";
+    assert_eq!(lines(1, 0..1).as_deref(), Some(block_style_server_a));
+    assert_eq!(lines(2, 0..1).as_deref(), Some(server_a));
     assert_eq!(lines(2, 1..2), None);
     assert_eq!(lines(3, 0..1), None);
 }
@@ -141,7 +160,7 @@ fn server_line_ranges_are_found() {
 #[test]
 fn diagnostics_are_located_after_incremental_load() {
     let text = TEXT.replacen(
-        "  # the spare one\n",
+        "  # the backup server\n",
         "  - {name: c, address: 10.0.0.3, port: 80}\n",
         1,
     );

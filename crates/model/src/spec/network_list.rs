@@ -1,4 +1,4 @@
-//! The parser for address lists, in the formats in which feeds publish them.
+//! The parser for address lists, in the formats that public blocklists (*feeds*) use.
 //!
 //! | format | example |
 //! |---|---|
@@ -19,19 +19,19 @@ use ipnet::{IpNet, Ipv4Subnets, Ipv6Subnets};
 use super::{Network, SpecFile};
 use crate::ParseValueError;
 
-/// A list with at least this many networks is probably broken if it loses most of them.
+/// If a list with at least this many networks loses more than half of them, its feed is probably broken.
 const MIN_SIZE_FOR_SHRINK_CHECK: usize = 10;
 /// The number of problems that a message describes in full.
 const MAX_REPORTED: usize = 3;
 
+const BYTE_ORDER_MARK: char = '\u{feff}';
 const INVALID: &str = "is not an address, CIDR or range";
 
-/// A parsed address list.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NetworkList {
     /// The list in the format that HAProxy reads.
     pub text: String,
-    /// The first few lines that were not accepted in full, each described with its number.
+    /// Descriptions of the first few lines that were not accepted in full. `problem_count` counts all such lines.
     problems: Vec<String>,
     problem_count: usize,
 }
@@ -79,7 +79,7 @@ impl NetworkList {
                 });
                 continue;
             }
-            let length = list.text.len();
+            let length_before_line = list.text.len();
             let mut rejections = networks
                 .iter()
                 .filter_map(|network| Some((network, reject(*network)?)));
@@ -92,7 +92,7 @@ impl NetworkList {
                 None => list.push(&networks),
             }
             if list.text.len() > SpecFile::MAX_BYTES {
-                list.text.truncate(length);
+                list.text.truncate(length_before_line);
                 // This problem matters most, so it goes first and is never truncated.
                 let problem = format!(
                     "line {number} and all following lines are skipped, because {}",
@@ -115,7 +115,7 @@ impl NetworkList {
     /// Names the lines that are not understood completely.
     pub fn convert(text: &str) -> Result<Option<String>, String> {
         let mut list = Self::default();
-        let mut is_haproxy_readable = !text.starts_with('\u{feff}');
+        let mut is_haproxy_readable = !text.starts_with(BYTE_ORDER_MARK);
         for (number, line) in numbered_lines(text) {
             let unindented = line.trim_start_matches([' ', '\t']);
             if let Ok(network) = unindented.parse::<Network>()
@@ -153,9 +153,9 @@ impl NetworkList {
         }
     }
 
-    /// Returns the networks that 0.3.0 read from `text`: the first word of each line, if that is an address or a CIDR.
+    /// Returns the first word of each line that starts with an address or a CIDR. Release 0.3.0 read lists in this way.
     ///
-    /// These are all the networks of a list that this module has produced.
+    /// For a list that this module has produced, the result is complete, because every line has at most one network.
     pub fn leading_networks(text: &str) -> impl Iterator<Item = Network> {
         text.lines().filter_map(|line| {
             let is_end = |c: char| c.is_whitespace() || "#;".contains(c);
@@ -183,10 +183,10 @@ impl NetworkList {
 
     /// Describes the lines that were not accepted in full.
     pub fn problems(&self) -> Option<String> {
-        let first = self.problems.join("; ");
+        let reported = self.problems.join("; ");
         match self.problem_count.saturating_sub(MAX_REPORTED) {
-            0 => (self.problem_count > 0).then_some(first),
-            more => Some(format!("{first}; and {more} more lines have problems")),
+            0 => (self.problem_count > 0).then_some(reported),
+            more => Some(format!("{reported}; and {more} more lines have problems")),
         }
     }
 
@@ -227,13 +227,14 @@ pub fn parse_networks(text: &str) -> Result<Vec<Network>, ParseValueError> {
     }
 }
 
-/// Returns whether `line` starts with something like `198.51.100.9/4`, which is a truncated `/24` rather than a 16th of all addresses.
+/// Returns whether `line` starts with a very short prefix that has host bits set, such as `198.51.100.9/4`. That is
+/// probably a truncated `/24`, and would match a 16th of all addresses.
 fn has_stray_prefix(line: &str) -> bool {
     let word = line.trim().split([' ', '\t', '#', ';']).next();
     let network = word.and_then(|word| word.parse::<IpNet>().ok());
     network.is_some_and(|network| {
-        let shortest = if network.addr().is_ipv4() { 8 } else { 16 };
-        network.prefix_len() < shortest && network != network.trunc()
+        let min_plausible_prefix = if network.addr().is_ipv4() { 8 } else { 16 };
+        network.prefix_len() < min_plausible_prefix && network != network.trunc()
     })
 }
 
@@ -244,7 +245,7 @@ fn size_limit_message() -> String {
 
 /// Splits `text` at LF, CRLF or a lone CR, and drops a byte order mark.
 fn numbered_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
-    let lines = text.trim_start_matches('\u{feff}').lines();
+    let lines = text.trim_start_matches(BYTE_ORDER_MARK).lines();
     (1..).zip(lines.flat_map(|line| line.split('\r')))
 }
 
@@ -296,12 +297,12 @@ fn parse_netmask(address: &str, mask: &str) -> Option<Vec<Network>> {
     (network.prefix_len() >= 8).then(|| vec![IpNet::V4(network).into()])
 }
 
-/// Parses a start and an end in two columns. They must span exactly one CIDR, because two unrelated addresses look the same.
+/// Parses a range in two columns. It must span exactly one CIDR, or the columns might be two unrelated addresses.
 fn parse_unhyphenated_range(start: &str, end: &str) -> Option<Vec<Network>> {
     range_to_cidrs(start.parse().ok()?, end.parse().ok()?).filter(|networks| networks.len() == 1)
 }
 
-/// Parses the columns of a DShield list, whose octets may be padded with zeros. All three must describe the same network.
+/// Parses the three columns of the DShield feed, which must describe the same network. Octets may be zero-padded.
 fn parse_dshield_columns(start: &str, end: &str, length: &str) -> Option<Vec<Network>> {
     let address = |text: &str| {
         let octets: Result<Vec<u8>, _> = text.split('.').map(str::parse).collect();

@@ -15,7 +15,7 @@ pub(super) type Position = (u64, u64);
 /// The source position of each field path.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Positions {
-    /// The position of a scalar or a list item, or else of the key that introduces the value.
+    /// The position of each path's value, or of the field's key if the value is a list or a mapping.
     values: BTreeMap<String, Position>,
     keys: BTreeMap<String, Position>,
 }
@@ -54,7 +54,6 @@ pub(super) enum Node {
 }
 
 impl Node {
-    /// Converts the tree to a JSON value without positions.
     pub(super) fn to_value(&self) -> Value {
         match self {
             Self::Scalar(value) => value.clone(),

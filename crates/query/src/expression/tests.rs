@@ -118,7 +118,7 @@ fn expressions_are_evaluated_over_all_load_balancers() {
 
 #[test]
 fn compile_errors_report_their_column() {
-    for (source, column, expected) in [
+    for (source, column, message_part) in [
         (
             "lbs.all(lb, lb.server.all(s, true))",
             16,
@@ -164,7 +164,10 @@ fn compile_errors_report_their_column() {
     ] {
         let error = Expression::compile(source).expect_err(source);
         assert_eq!(error.column, column, "{source}: {error}");
-        assert!(error.to_string().contains(expected), "{source}: {error}");
+        assert!(
+            error.to_string().contains(message_part),
+            "{source}: {error}"
+        );
     }
     let error = Expression::compile("1 +\n  b").unwrap_err();
     assert_eq!(
@@ -227,7 +230,7 @@ fn unknown_inputs_and_runtime_errors_yield_no_value() {
     let mut gathered = gather(&expression, &["lb1"]);
     gathered.missing.push(Missing {
         node_id: "lb2".into(),
-        reason: "it is dead".into(),
+        reason: "connection refused".into(),
     });
     let strict = expression.answer(&gathered, 0).outcome.unwrap_err();
     assert_eq!(strict, "1 of 2 load balancers did not respond: lb2");
@@ -271,7 +274,8 @@ fn manual_documents_every_function() {
 fn eval_with_small_budget(source: &str) -> Result<Value, String> {
     let expression = Expression::compile(source).map_err(|error| error.to_string())?;
     let gathered = gather(&expression, &["lb1", "lb2"]);
-    let mut budget = Budget::for_test(1_000_000, 1 << 20);
+    let (steps, bytes) = (1_000_000, 1 << 20);
+    let mut budget = Budget::for_test(steps, bytes);
     with_large_stack(|| {
         evaluate::evaluate(
             &expression.root,
@@ -284,20 +288,20 @@ fn eval_with_small_budget(source: &str) -> Result<Value, String> {
 
 #[test]
 fn expensive_expressions_exhaust_the_budget() {
-    let digits = "[0,1,2,3,4,5,6,7,8,9,10,11,12]";
-    let nested = |step: &str, last: &str| {
+    let numbers = "[0,1,2,3,4,5,6,7,8,9,10,11,12]";
+    let nested_loops = |macro_name: &str, body: &str| {
         let loops: String = ('a'..='h')
-            .map(|name| format!("{digits}.{step}({name},"))
+            .map(|name| format!("{numbers}.{macro_name}({name},"))
             .collect();
-        format!("{loops}{last}{}", ")".repeat(8))
+        format!("{loops}{body}{}", ")".repeat(8))
     };
     let doubled = |first: &str, step: &str| format!("[{first}]{}", step.repeat(60));
     let lists = doubled("0", ".map(a,[a,a])");
     for source in [
         // Nested loops over literal lists: each level multiplies the work by 13.
-        nested("all", "true"),
-        nested("map", "1"),
-        nested("exists", "lbs[9].leader"),
+        nested_loops("all", "true"),
+        nested_loops("map", "1"),
+        nested_loops("exists", "lbs[9].leader"),
         // One shared element that doubles at each step. Only the result or a comparison traverses all of it.
         lists.clone(),
         format!("{lists} == {lists}"),
@@ -307,16 +311,16 @@ fn expensive_expressions_exhaust_the_budget() {
         doubled("[0]", ".map(a,flatten([a,a]))"),
         doubled("'text'", ".map(a,a+a)"),
         // Functions that scan all rows.
-        nested("all", "up('app')"),
-        nested("all", "converged()"),
+        nested_loops("all", "up('app')"),
+        nested_loops("all", "converged()"),
         // A long string that is searched repeatedly.
         format!(
-            "{digits}.all(a,{digits}.all(b,{digits}.all(c,{digits}.all(d,!'{}'.contains('xy')))))",
+            "{numbers}.all(a,{numbers}.all(b,{numbers}.all(c,{numbers}.all(d,!'{}'.contains('xy')))))",
             "x".repeat(3_000)
         ),
         // A long string that is used repeatedly as a map key.
         format!(
-            "['{}'].all(l,{digits}.all(a,{digits}.all(b,{digits}.all(c,{digits}.all(d,!(l in {{'x':1}}))))))",
+            "['{}'].all(l,{numbers}.all(a,{numbers}.all(b,{numbers}.all(c,{numbers}.all(d,!(l in {{'x':1}}))))))",
             "x".repeat(3_000)
         ),
     ] {
@@ -331,7 +335,7 @@ fn expensive_expressions_exhaust_the_budget() {
     assert_eq!(eval_with_small_budget(source), Ok(json!(true)));
     // Temporaries are released after each comparison.
     let compared = format!(
-        "{digits}.all(a,{digits}.all(b,{digits}.all(c,{digits}.all(d,'up' in ['up','drain']))))"
+        "{numbers}.all(a,{numbers}.all(b,{numbers}.all(c,{numbers}.all(d,'up' in ['up','drain']))))"
     );
     assert_eq!(eval_with_small_budget(&compared), Ok(json!(true)));
 }
@@ -349,7 +353,7 @@ fn single_pass_fits_the_per_row_budget() {
                 "svname" => write!(csv, "server{row}").unwrap(),
                 "type" => csv += "2",
                 _ if column.is_number => csv += "123456789",
-                _ => csv += "some text of HAProxy's",
+                _ => csv += "a typical text value",
             }
             csv += ",";
         }

@@ -10,7 +10,6 @@ use hafleet_model::{Document, DocumentKind, Endpoints, Header, Revision, Revisio
 use super::endpoints_diff::summarize_change;
 use crate::replicated::{Author, Content, Draft, Replicated, UpdateError};
 
-/// The servers that discovery found.
 pub type EndpointsCache = Replicated<LatestEndpoints>;
 
 #[derive(Debug, Clone, Default)]
@@ -57,6 +56,7 @@ impl Content for LatestEndpoints {
                 let revision = document.revision();
                 tracing::error!(%revision, problem, "ignoring an unreadable endpoints document");
                 self.error = Some(format!("{revision}: {problem}"));
+                // With no earlier revision cached, as after a restart, fall back to the history.
                 if self.readable.id.is_none()
                     && let PreviousEndpoints::Found(readable) =
                         PreviousEndpoints::before(document.revision_id(), cluster)
@@ -69,7 +69,7 @@ impl Content for LatestEndpoints {
 }
 
 impl EndpointsCache {
-    /// Writes the endpoints that `change` derives from the newest ones. Returns `None` if `change` does.
+    /// Writes the endpoints that `change` derives from the newest revision. If `change` returns `None`, writes nothing.
     pub async fn rewrite<F: Future<Output = Option<Endpoints>>>(
         &self,
         author: &str,

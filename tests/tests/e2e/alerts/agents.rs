@@ -1,7 +1,5 @@
-//! Scenarios for agent configuration, connectivity and membership.
-//!
-//! Each scenario provokes one problem and returns the undo step that clears it. A scenario's name is the released
-//! problem ID, under which `docs/src/problems.md` describes the problem.
+//! Scenarios for agent configuration, connectivity and membership. Each one triggers the problem whose ID it names (see
+//! `docs/src/problems.md`), and returns a closure that clears the problem.
 
 use std::fs;
 use std::net::TcpListener;
@@ -33,7 +31,7 @@ pub(crate) const CONFIGURATION: &[Scenario] = &[
         let node = fixture.fleet.node(3);
         let address = (node.address(), 7442);
         let listener = node.namespace().run(|| TcpListener::bind(address));
-        let listener = listener.expect("a free port");
+        let listener = listener.expect("port should be free");
         let undo = fixture.add_agent_config(3, elb_config(fixture, 3, ""));
         Box::new(|| {
             drop(listener);
@@ -51,7 +49,6 @@ pub(crate) const CONFIGURATION: &[Scenario] = &[
     scenario("scrape-token-refused", create_world_readable_token),
 ];
 
-/// Problems with connectivity and node identity. A duplicate node is still reported for almost a minute after it stops.
 pub(crate) const CONNECTIVITY: &[Scenario] = &[
     // Two live nodes cannot reach each other directly.
     scenario("path-cut", |fixture| {
@@ -66,8 +63,8 @@ pub(crate) const CONNECTIVITY: &[Scenario] = &[
         Box::new(move || {
             drop(clone);
             if !is_long_run() {
-                // The original keeps reporting the duplicate for almost a minute. A long run (`HAFLEET_LONG`) waits for
-                // that; a short run clears the report with a restart.
+                // The original node keeps reporting the duplicate for almost a minute. Long runs (`HAFLEET_LONG`) wait
+                // for the report to clear; short runs clear it by restarting the agent.
                 fixture.fleet.restart_agent(3);
             }
         })
@@ -80,7 +77,7 @@ pub(crate) const CONNECTIVITY: &[Scenario] = &[
             .settings()
             .identity_dir
             .join("cert.pem");
-        let original = fs::read(&file).expect("a certificate");
+        let original = fs::read(&file).expect("cert.pem should be readable");
         fs::write(&file, "no certificate").expect("cert.pem should be writable");
         Box::new(move || fs::write(&file, &original).expect("cert.pem should be writable"))
     })
@@ -155,9 +152,10 @@ fn binary_with_other_version(fleet: &Fleet) -> PathBuf {
 /// Returns the first line of the manual page `page` that contains `needle`.
 fn documented_command(page: &str, needle: &str) -> String {
     let text = fs::read_to_string(repository_root().join("docs/src").join(page));
-    let text = text.expect("a page of the manual");
+    let text = text.expect("manual page should be readable");
     let line = text.lines().find(|line| line.contains(needle));
-    line.expect("a command").to_owned()
+    line.expect("manual page should show the command")
+        .to_owned()
 }
 
 /// Creates a world-readable scrape token. The undo step replaces the token with the command from the manual.
@@ -172,7 +170,7 @@ fn create_world_readable_token<'s>(fixture: &'s Fixture<'_>) -> Undo<'s> {
         "umask 022; rm {path}; openssl rand -hex 32 > {path}"
     ));
     let scrape = move || {
-        let token = fs::read_to_string(&file).expect("a token");
+        let token = fs::read_to_string(&file).expect("token file should be readable");
         let url = format!(
             "https://{}:7443/metrics?scope=",
             fixture.fleet.node(2).address()

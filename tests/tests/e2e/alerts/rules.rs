@@ -10,7 +10,7 @@ use hafleet_tests::host::repository_root;
 use hafleet_tests::scratch::ScratchDir;
 
 fn read(path: &str) -> String {
-    fs::read_to_string(repository_root().join(path)).expect("a file of the repository")
+    fs::read_to_string(repository_root().join(path)).expect("repository file should be readable")
 }
 
 /// Returns the problem IDs that the manual documents.
@@ -24,7 +24,8 @@ pub(crate) fn documented_problems() -> BTreeSet<String> {
 fn test_rules(directory: &Path, tests: &str) {
     let rules = repository_root().join("deploy/prometheus/hafleet.rules.yml");
     let file = directory.join("tests.yml");
-    fs::write(&file, format!("rule_files: [{rules:?}]\n{tests}")).expect("a file");
+    fs::write(&file, format!("rule_files: [{rules:?}]\n{tests}"))
+        .expect("test file should be writable");
     let output = Command::new("promtool")
         .args(["test", "rules"])
         .arg(&file)
@@ -34,8 +35,7 @@ fn test_rules(directory: &Path, tests: &str) {
     assert!(output.status.success(), "{stderr}");
 }
 
-/// Exactly one alert fires at either severity, even when more nodes become affected and another agent takes over
-/// reporting.
+/// Each problem fires one alert per severity, even if it spreads to more nodes and another agent starts reporting it.
 #[test]
 fn each_documented_problem_fires_one_alert() {
     let mut ids = documented_problems();
@@ -43,14 +43,15 @@ fn each_documented_problem_fires_one_alert() {
     for id in ["no-agent", "no-majority"] {
         assert!(ids.remove(id), "{id}");
     }
-    // A problem that a later version might add.
-    ids.insert("unheard-of".to_owned());
+    // A problem that a later version might add must also fire an alert.
+    ids.insert("future-problem".to_owned());
     let (mut input_series, mut expected) = (String::new(), String::new());
     for (id, severity) in ids
         .iter()
         .flat_map(|id| [(id, "warning"), (id, "critical")])
     {
         let subject = format!("{id} {severity}");
+        // In promtool's notation, `1x30` repeats the value 1, and `_x30` is a gap: lb1 reports first, then lb2.
         for (name, node, nodes, values) in [
             ("hafleet_problem", "lb1", "lb1", "1x30"),
             ("hafleet_problem_seen", "lb2", "lb1,lb2", "_x30 1x30"),
@@ -90,7 +91,6 @@ fn alerts_refer_only_to_documented_problems() {
     assert!(missing.is_empty(), "{missing:?}");
 }
 
-/// Returns the HAProxy metric names that occur in `text`.
 fn haproxy_metric_names(text: &str) -> BTreeSet<&str> {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     words.filter(|word| word.starts_with("haproxy_")).collect()

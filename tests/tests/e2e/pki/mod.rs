@@ -14,6 +14,8 @@ use hafleet_tests::terminal::Terminal;
 use hafleet_tests::{CliClient, Fleet, wait_for, wait_until};
 use tonic::Code;
 
+use crate::{ANSWER_NO, EXIT_INVALID, EXIT_REFUSED};
+
 fn path_str(path: &Path) -> &str {
     path.to_str().expect("a UTF-8 path")
 }
@@ -57,24 +59,32 @@ fn certificates_are_renewed_without_a_restart() {
         let numbers = fleet.node_numbers().into_iter();
         numbers.map(|number| fleet.node(number).agent_process())
     };
-    let before: Vec<_> = agents().collect();
-    let serials = fleet.node_numbers().into_iter();
-    let old: Vec<_> = serials
+    let agents_before: Vec<_> = agents().collect();
+    let numbers = fleet.node_numbers().into_iter();
+    let old_serials: Vec<_> = numbers
         .map(|number| certificate_of(&fleet, number).serial)
         .collect();
     for number in fleet.node_numbers() {
         let identity = fleet.node(number).settings().identity_dir.clone();
         pki(&fleet, &["renew", path_str(&identity)]).expect_code(0);
     }
-    for (number, old) in fleet.node_numbers().into_iter().zip(&old) {
+    for (number, old_serial) in fleet.node_numbers().into_iter().zip(&old_serials) {
         wait_until("a renewed certificate is in use", FLEET_TIMEOUT, || {
-            certificate_of(&fleet, number).serial != *old
+            certificate_of(&fleet, number).serial != *old_serial
         });
-        assert!(!certificate_of(&fleet, number).ending);
+        let expires_soon = certificate_of(&fleet, number).ending;
+        assert!(!expires_soon);
     }
-    // Revoking the old serials locks out any node that still uses one, even on an open connection.
-    let serials: Vec<_> = old.iter().flat_map(|old| ["--serial", old]).collect();
-    pki(&fleet, &[&["revoke", "--publish"], &serials[..]].concat()).expect_code(0);
+    // Revoke the old serials. This would lock out any node that still used one, even on an open connection.
+    let serial_args: Vec<_> = old_serials
+        .iter()
+        .flat_map(|serial| ["--serial", serial])
+        .collect();
+    pki(
+        &fleet,
+        &[&["revoke", "--publish"], &serial_args[..]].concat(),
+    )
+    .expect_code(0);
     wait_until("all nodes have the revocation list", FLEET_TIMEOUT, || {
         let status = fleet.client().status();
         status.is_ok_and(|status| {
@@ -84,9 +94,9 @@ fn certificates_are_renewed_without_a_restart() {
     });
     fleet.wait_formed();
     fleet.apply_and_wait(2, &fleet.spec("second"));
-    assert!(agents().eq(before), "no agent was restarted");
+    assert!(agents().eq(agents_before), "no agent was restarted");
 
-    // The agent rejects another node's certificate, and reports the error.
+    // Given another node's certificate file, the agent keeps its valid certificate and reports the error.
     let identity = fleet.node(1).settings().identity_dir.clone();
     let valid_serial = certificate_of(&fleet, 1).serial;
     let own_certificate = fs::read(identity.join("cert.pem")).expect("a certificate");
@@ -170,7 +180,7 @@ fn revoked_nodes_and_users_stay_locked_out() {
     fleet.ca().issue_user("eve", "operator");
     let status_as_eve = |numbers: &[usize]| fleet.client_as("eve", numbers).run(&["status"]);
     status_as_eve(&[1]).expect_code(0);
-    pki(&fleet, &["revoke", "--node", "n9"]).expect_failure(2, &["n9"]);
+    pki(&fleet, &["revoke", "--node", "n9"]).expect_failure(EXIT_INVALID, &["n9"]);
     pki(
         &fleet,
         &["revoke", "--node", "n3", "--person", "eve", "--publish"],
@@ -184,13 +194,13 @@ fn revoked_nodes_and_users_stay_locked_out() {
     let wait_rejected = |number: usize| {
         wait_until("the node rejects the revoked user", FLEET_TIMEOUT, || {
             let rejected = status_as_eve(&[number]);
-            rejected.code == Some(3) && rejected.stderr.contains("has been revoked")
+            rejected.code == Some(EXIT_REFUSED) && rejected.stderr.contains("has been revoked")
         });
     };
     wait_rejected(1);
     wait_rejected(2);
-    let second = fleet.apply(1, &fleet.spec("second"));
-    fleet.wait_applied(&[1, 2], &second);
+    let revision = fleet.apply(1, &fleet.spec("second"));
+    fleet.wait_applied(&[1, 2], &revision);
 
     // The revocation survives a restart of either side.
     fleet.restart_agent(3);
@@ -201,7 +211,7 @@ fn revoked_nodes_and_users_stay_locked_out() {
         || {
             let rejected = status_as_eve(&[1]);
             assert_ne!(rejected.code, Some(0), "{rejected}");
-            rejected.code == Some(3) && rejected.stderr.contains("has been revoked")
+            rejected.code == Some(EXIT_REFUSED) && rejected.stderr.contains("has been revoked")
         },
     );
     wait_dead(&fleet, &[2, 1], 3);
@@ -218,8 +228,8 @@ fn revoked_nodes_and_users_stay_locked_out() {
     pki(&fleet, &["revoke", "--serial", "0a1b"]).expect_code(0);
     let args = ["pki", "publish-revocations", path_str(&list)];
     let exit_code =
-        Terminal::run_with_confirmation(&fleet.client(), &args, "cannot be undone: ", "n\n");
-    assert_eq!(exit_code, Some(3));
+        Terminal::run_with_confirmation(&fleet.client(), &args, "cannot be undone: ", ANSWER_NO);
+    assert_eq!(exit_code, Some(EXIT_REFUSED));
     let root = fleet.scratch().directory("foreign");
     let foreign_ca = hafleet_tests::ca::TestCa::create("shop", root);
     let directory = foreign_ca.directory();
@@ -232,7 +242,7 @@ fn revoked_nodes_and_users_stay_locked_out() {
         path_str(&directory),
     ];
     fleet.client().run(&args).expect_code(0);
-    publish(&directory.join("revocations.pem")).expect_failure(2, &["not signed"]);
+    publish(&directory.join("revocations.pem")).expect_failure(EXIT_INVALID, &["not signed"]);
 }
 
 #[test]
@@ -247,15 +257,16 @@ fn roles_are_enforced_and_denials_are_audited() {
                 .push(format!("[audit]\nfile = {file:?}\n"));
         })
         .start();
-    let paths = || {
+    let rpc_paths_and_rules = || {
         SERVICES.iter().flat_map(|(service, methods)| {
             let methods = methods.iter();
             methods.map(move |(method, required, _)| (format!("/{service}/{method}"), *required))
         })
     };
-    let node = fleet.node(1).settings().identity_dir.clone();
+    let node_identity = fleet.node(1).settings().identity_dir.clone();
+    // Each caller is a role and an identity directory. The role `None` stands for a node.
     let callers = [
-        (None, node),
+        (None, node_identity),
         (Some(Role::Viewer), fleet.ca().issue_user("vic", "viewer")),
         (
             Some(Role::Operator),
@@ -263,10 +274,10 @@ fn roles_are_enforced_and_denials_are_audited() {
         ),
         (Some(Role::Admin), fleet.ca().issue_user("bob", "admin")),
     ];
-    let mut denied = 0;
+    let mut denied_count = 0;
     for (role, identity) in callers {
         let raw_client = RawPeer::new(fleet.node(1), &identity);
-        for (path, required) in paths() {
+        for (path, required) in rpc_paths_and_rules() {
             let is_allowed = match (required, role) {
                 (AccessRule::Anyone, _) | (AccessRule::Node | AccessRule::NodeOrRole(_), None) => {
                     true
@@ -287,12 +298,13 @@ fn roles_are_enforced_and_denials_are_audited() {
                     Err(Code::PermissionDenied),
                     "{role:?} {path}: {response:?}"
                 );
-                denied += 1;
+                denied_count += 1;
             }
         }
     }
-    assert!(denied > 40, "{denied}");
+    assert!(denied_count > 40, "{denied_count}");
 
+    // The audit log has every denial, and records a forwarded apply on both nodes.
     let leader = fleet
         .client()
         .status()
@@ -308,7 +320,7 @@ fn roles_are_enforced_and_denials_are_audited() {
         .expect_code(0)
         .json();
     let is_denied = |record: &&v1::AuditRecord| record.outcome() == audit_record::Outcome::Denied;
-    assert_eq!(audit.records.iter().filter(is_denied).count(), denied);
+    assert_eq!(audit.records.iter().filter(is_denied).count(), denied_count);
     let applied: Vec<_> = audit
         .records
         .iter()
@@ -327,10 +339,10 @@ fn roles_are_enforced_and_denials_are_audited() {
         assert_eq!(record.via.is_empty(), !is_leader, "{record:?}");
     }
     let rejected = fleet.client_as("vic", &[1]).run(&["audit"]);
-    rejected.expect_failure(3, &["operator"]);
+    rejected.expect_failure(EXIT_REFUSED, &["operator"]);
     let file = fleet.node(2).settings().home.join("audit.jsonl");
     let lines = fs::read_to_string(file).expect("an audit log");
-    assert!(lines.lines().count() >= denied, "{lines}");
+    assert!(lines.lines().count() >= denied_count, "{lines}");
     let parse = |line| serde_json::from_str::<v1::AuditRecord>(line).expect("a record");
     assert!(
         lines

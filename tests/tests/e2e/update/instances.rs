@@ -1,4 +1,4 @@
-//! Selection of instances and regions, and the AWS credential chain.
+//! Tests of how `hafleet compat update` selects instances and regions, and finds AWS credentials.
 
 use std::io::{Read as _, Write as _};
 use std::net::SocketAddr;
@@ -6,7 +6,7 @@ use std::process::Command;
 
 use hafleet_tests::aws::{ACCESS_KEY_ID, AwsFault, REGION};
 
-use super::{UpdateFixture, WEB_GROUP_ARGS, listen};
+use super::{EXIT_INVALID, EXIT_REJECTED, UpdateFixture, WEB_GROUP_ARGS, listen};
 
 /// Returns an update command with no AWS credentials in its environment.
 fn command_without_credentials(fixture: &UpdateFixture, arguments: &[&str]) -> Command {
@@ -44,7 +44,7 @@ fn honours_group_region_key_and_format_options() {
         "--access-key",
         ACCESS_KEY_ID,
         "--secret-key",
-        "of somebody",
+        "dummy-secret",
         "--format",
         "json",
     ];
@@ -68,7 +68,7 @@ fn honours_group_region_key_and_format_options() {
 
     fixture
         .run(command_without_credentials(&fixture, &WEB_GROUP_ARGS))
-        .expect_failure(3, &["denied access", "nothing was changed"]);
+        .expect_failure(EXIT_REJECTED, &["denied access", "nothing was changed"]);
 }
 
 #[test]
@@ -93,10 +93,10 @@ fn queries_all_regions_by_default() {
     fixture.cloud.clear_fault();
     update(&["--region", REGION]).expect_code(0);
 
-    // Without permission to list regions, the fallback is the instance's own region, and this machine is not an
-    // instance.
+    // If listing regions is denied, the command falls back to the region of the EC2 instance that it runs on. This
+    // machine is not an instance, so the command fails.
     fixture.cloud.proxy().set_fault(AwsFault::RegionsDenied);
-    update(&[]).expect_failure(2, &["AWS_REGION"]);
+    update(&[]).expect_failure(EXIT_INVALID, &["AWS_REGION"]);
     fixture.expect_served(&[&local_instance]);
 }
 
@@ -117,10 +117,13 @@ fn region_that_supplied_servers_is_never_skipped() {
     update(&[]).expect_code(0);
     for fault in [AwsFault::RegionsDenied, AwsFault::AsiaDenied] {
         fixture.cloud.proxy().set_fault(fault);
-        update(&[]).expect_failure(3, &["ap-south-1", "nothing was changed", "--region"]);
+        update(&[]).expect_failure(
+            EXIT_REJECTED,
+            &["ap-south-1", "nothing was changed", "--region"],
+        );
         fixture.expect_served(&[&local_instance, &remote_instance]);
     }
-    // Once the operator has dropped the region, it is skipped like any other that rejects the request.
+    // After an update with `--region`, `ap-south-1` supplies no servers any more, so later updates may skip it.
     update(&["--region", REGION]).expect_code(0);
     update(&[]).expect_code(0);
     fixture.expect_served(&[&local_instance]);
@@ -128,14 +131,14 @@ fn region_that_supplied_servers_is_never_skipped() {
 
 /// Starts a mock of the instance metadata and container credential endpoints, which matches requests by path suffix.
 fn start_metadata_server() -> SocketAddr {
-    let key = format!(
+    let credentials = format!(
         r#"{{"Code":"Success","Type":"AWS-HMAC","AccessKeyId":"{ACCESS_KEY_ID}","SecretAccessKey":"s","Token":"t","Expiration":"2099-01-01T00:00:00Z","LastUpdated":"2026-01-01T00:00:00Z"}}"#
     );
     let responses = [
         ("/latest/api/token", "token".to_owned()),
         ("/placement/region", REGION.to_owned()),
         ("/security-credentials/", "hafleet".to_owned()),
-        ("/hafleet", key),
+        ("/hafleet", credentials),
     ];
     let listener = listen();
     let address = listener.local_addr().unwrap();
@@ -179,7 +182,8 @@ fn uses_the_standard_aws_credential_and_region_chain() {
         .env("AWS_PROFILE", "shop");
     fixture.run(with_profile).expect_code(0);
 
-    // An `aws login` session has to be exported by the `aws` command, for which a file stands in here.
+    // hafleet cannot use an `aws login` session directly, but accepts one that a `credential_process` exports (here,
+    // `cat`).
     let key =
         format!(r#"{{"Version": 1, "AccessKeyId": "{ACCESS_KEY_ID}", "SecretAccessKey": "s"}}"#);
     let key = fixture.scratch.file("key.json", &key);
@@ -198,7 +202,10 @@ fn uses_the_standard_aws_credential_and_region_chain() {
             .env("AWS_PROFILE", name);
         fixture.run(command)
     };
-    as_profile("person").expect_failure(3, &["aws login", "export-credentials --profile"]);
+    as_profile("person").expect_failure(
+        EXIT_REJECTED,
+        &["aws login", "export-credentials --profile"],
+    );
     as_profile("process").expect_code(0);
 
     let mut in_container = command();

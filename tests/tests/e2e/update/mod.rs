@@ -1,5 +1,5 @@
-//! `hafleet compat update`, the replacement for the cron script, against a mock EC2 and a real HAProxy on a Unix
-//! socket. No fleet is involved.
+//! `hafleet compat update` (also `hafleet update`), which replaces the haproxy-autoscale cron script: it renders a
+//! template with EC2 instances and reloads HAProxy. The tests use a mock EC2 and a real HAProxy, but no fleet.
 
 mod instances;
 mod processes;
@@ -20,6 +20,11 @@ use hafleet_tests::process::Process;
 use hafleet_tests::scratch::ScratchDir;
 use hafleet_tests::{wait_for, wait_until};
 use rustix::process::Signal;
+
+const EXIT_FAILED: i32 = 1;
+const EXIT_INVALID: i32 = 2;
+const EXIT_REJECTED: i32 = 3;
+const EXIT_UNAVAILABLE: i32 = 4;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -47,9 +52,9 @@ impl UpdateFixture {
     /// Creates a fixture with one instance in the group `web`. Also returns the IDs of the group and the instance.
     fn with_instance() -> (Self, String, String) {
         let fixture = Self::new();
-        let web = fixture.cloud.add_security_group("web");
-        let instance = fixture.cloud.launch_instance(&web, &[]);
-        (fixture, web, instance)
+        let web_group = fixture.cloud.add_security_group("web");
+        let instance = fixture.cloud.launch_instance(&web_group, &[]);
+        (fixture, web_group, instance)
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -85,7 +90,7 @@ frontend web
         command
             .env("AWS_ENDPOINT_URL", self.cloud.endpoint())
             .env("AWS_ACCESS_KEY_ID", ACCESS_KEY_ID)
-            .env("AWS_SECRET_ACCESS_KEY", "nobody checks it")
+            .env("AWS_SECRET_ACCESS_KEY", "dummy-secret")
             .env("AWS_REGION", REGION)
             .env("AWS_EC2_METADATA_DISABLED", "true")
             .env("AWS_CONFIG_FILE", "/dev/null")
@@ -153,7 +158,6 @@ fn sorted<'i>(ids: &[&'i str]) -> Vec<&'i str> {
     ids
 }
 
-/// Binds a free loopback port.
 fn listen() -> TcpListener {
     TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap()
 }
@@ -186,7 +190,7 @@ impl Drop for UpdateFixture {
 
 #[test]
 fn reloads_haproxy_only_when_instances_change() {
-    let (fixture, web, instance) = UpdateFixture::with_instance();
+    let (fixture, web_group, instance) = UpdateFixture::with_instance();
     let first = fixture.update(&WEB_GROUP_ARGS).expect_code(0);
     assert!(first.stdout.contains("HAProxy started"), "{first}");
     fixture.expect_served(&[&instance]);
@@ -203,7 +207,7 @@ fn reloads_haproxy_only_when_instances_change() {
     let metadata = fs::metadata(fixture.path("haproxy.cfg")).unwrap();
     assert_eq!((fixture.pid(), metadata.ino()), (Some(pid), inode));
 
-    let second_instance = fixture.cloud.launch_instance(&web, &[]);
+    let second_instance = fixture.cloud.launch_instance(&web_group, &[]);
     let changed = fixture.update(&WEB_GROUP_ARGS).expect_code(0);
     assert!(changed.stdout.contains("HAProxy reloaded"), "{changed}");
     fixture.expect_served(&[&instance, &second_instance]);
@@ -219,7 +223,7 @@ fn reloads_haproxy_only_when_instances_change() {
 
 #[test]
 fn failed_update_changes_nothing() {
-    let (fixture, web, instance) = UpdateFixture::with_instance();
+    let (fixture, web_group, instance) = UpdateFixture::with_instance();
     fixture.update(&WEB_GROUP_ARGS).expect_code(0);
     let (before, pid) = (fixture.config(), fixture.pid());
     let expect_unchanged = || {
@@ -227,12 +231,20 @@ fn failed_update_changes_nothing() {
         fixture.expect_served(&[&instance]);
     };
 
-    fixture.cloud.launch_instance(&web, &[]);
+    fixture.cloud.launch_instance(&web_group, &[]);
     for (fault, code, message) in [
-        (AwsFault::Down, 4, "is unreachable"),
-        (AwsFault::Throttled, 4, "RequestLimitExceeded"),
-        (AwsFault::Denied, 3, "UnauthorizedOperation"),
-        (AwsFault::CaptivePortal, 1, "returned an invalid response"),
+        (AwsFault::Down, EXIT_UNAVAILABLE, "is unreachable"),
+        (
+            AwsFault::Throttled,
+            EXIT_UNAVAILABLE,
+            "RequestLimitExceeded",
+        ),
+        (AwsFault::Denied, EXIT_REJECTED, "UnauthorizedOperation"),
+        (
+            AwsFault::CaptivePortal,
+            EXIT_FAILED,
+            "returned an invalid response",
+        ),
     ] {
         fixture.cloud.proxy().set_fault(fault);
         fixture.expect_failure(&WEB_GROUP_ARGS, code, &[message]);
@@ -241,35 +253,35 @@ fn failed_update_changes_nothing() {
     fixture.cloud.proxy().set_fault(AwsFault::Hang);
     fixture.expect_failure(
         &["--security-group", "web", "--timeout", "1s"],
-        4,
+        EXIT_UNAVAILABLE,
         &["--timeout"],
     );
     expect_unchanged();
     fixture.cloud.clear_fault();
 
     let empty_group = ["--security-group", "nobody"];
-    fixture.expect_failure(&empty_group, 3, &["nobody", "--allow-empty"]);
+    fixture.expect_failure(&empty_group, EXIT_REJECTED, &["nobody", "--allow-empty"]);
     expect_unchanged();
     fixture.expect_failure(
         &["--security-group", "web", "nobody"],
-        3,
+        EXIT_REJECTED,
         &["no running instance was found in nobody"],
     );
     expect_unchanged();
 
-    fixture.write_template(&["nonsense of a line"]);
+    fixture.write_template(&["unknown_keyword on"]);
     fixture.expect_failure(
         &WEB_GROUP_ARGS,
-        2,
+        EXIT_INVALID,
         &[
             "HAProxy refuses",
             "haproxy.cfg:9",
-            "line 9 would be: nonsense of a line",
+            "line 9 would be: unknown_keyword on",
         ],
     );
     expect_unchanged();
     fixture.write_template(&["{{ instance.id }}"]);
-    fixture.expect_failure(&WEB_GROUP_ARGS, 2, &["haproxy.j2:9"]);
+    fixture.expect_failure(&WEB_GROUP_ARGS, EXIT_INVALID, &["haproxy.j2:9"]);
     expect_unchanged();
     assert_eq!(
         fixture.files(),
@@ -295,7 +307,7 @@ defaults
     timeout server 5s
 frontend web
     bind unix@{}
-    ## who is there
+    ## a template comment
     % for instance in instances['web']:
     http-request return status 200 content-type text/plain string \"ids: ${{ instance.id }}\"
     % endfor
@@ -308,13 +320,13 @@ backend servers
         fixture.path("web.sock").display()
     );
     fs::write(fixture.path("haproxy.j2"), template.replace('\n', "\r\n")).unwrap();
-    let update = ["--security-group", "web", "--safe-mode", "--region", REGION];
+    let base_args = ["--security-group", "web", "--safe-mode", "--region", REGION];
     // The instance has only just been launched, so `--delay` excludes it.
     fixture
-        .update(&[&update[..], &["--delay", "3600"]].concat())
-        .expect_failure(3, &["no running instance"]);
+        .update(&[&base_args[..], &["--delay", "3600"]].concat())
+        .expect_failure(EXIT_REJECTED, &["no running instance"]);
     wait_for("the instance is two seconds old", WAIT_TIMEOUT, || {
-        let result = fixture.update(&[&update[..], &["--delay", "2", "--sleep", "0"]].concat());
+        let result = fixture.update(&[&base_args[..], &["--delay", "2", "--sleep", "0"]].concat());
         match result.code {
             Some(0) => Ok(()),
             _ => Err(result),
@@ -328,17 +340,21 @@ backend servers
     assert!(fixture.config().contains(&server), "{}", fixture.config());
 
     fs::write(fixture.path("haproxy.j2"), "global\n<% import os %>\n").unwrap();
-    fixture.expect_failure(&update, 2, &["haproxy.j2:2", "Python is not run"]);
+    fixture.expect_failure(
+        &base_args,
+        EXIT_INVALID,
+        &["haproxy.j2:2", "Python is not run"],
+    );
     fixture.expect_failure(
         &["--security-group", "web", "--eip", "192.0.2.1"],
-        2,
+        EXIT_INVALID,
         &["Elastic IPs"],
     );
 }
 
 #[test]
 fn interval_mode_survives_faults_and_exits_on_sigterm() {
-    let (fixture, web, instance) = UpdateFixture::with_instance();
+    let (fixture, web_group, instance) = UpdateFixture::with_instance();
     fixture.cloud.start_outage();
     let mut child = fixture
         .command(&["--security-group", "web", "--interval", "200ms"])
@@ -360,7 +376,7 @@ fn interval_mode_survives_faults_and_exits_on_sigterm() {
     fixture.cloud.clear_fault();
     wait_served(&[&instance]);
     fixture.cloud.proxy().set_fault(AwsFault::Throttled);
-    let second_instance = fixture.cloud.launch_instance(&web, &[]);
+    let second_instance = fixture.cloud.launch_instance(&web_group, &[]);
     fixture.cloud.clear_fault();
     wait_served(&[&instance, &second_instance]);
     let process = Process::find(child.id()).unwrap();

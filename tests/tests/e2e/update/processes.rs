@@ -17,13 +17,19 @@ use hafleet_tests::systemd::Systemd;
 use hafleet_tests::{wait_for, wait_until};
 use rustix::process::Signal;
 
-use super::{UpdateFixture, WAIT_TIMEOUT, WEB_GROUP_ARGS, listen, request_ids};
+use super::{
+    EXIT_FAILED, EXIT_REJECTED, UpdateFixture, WAIT_TIMEOUT, WEB_GROUP_ARGS, listen, request_ids,
+};
+
+const FILE_UID: u32 = 61_990;
+const FILE_GID: u32 = 61_991;
 
 #[test]
 fn failed_reload_is_retried() {
     let (fixture, _, instance) = UpdateFixture::with_instance();
     let bind = |address| format!("bind {address}");
-    // With `-sf`, the old process releases its sockets, and cannot get Unix sockets back. This test therefore uses TCP.
+    // During a reload (`-sf`) the old process releases its sockets, and cannot rebind Unix sockets if the reload fails.
+    // Use TCP.
     let address = listen().local_addr().unwrap();
     let expect_served = || {
         let stream = TcpStream::connect(address).unwrap();
@@ -39,7 +45,11 @@ fn failed_reload_is_retried() {
     let occupied_address = port_holder.local_addr().unwrap();
     fixture.write_template(&[&bind(address), &bind(occupied_address)]);
     for _ in 0..2 {
-        fixture.expect_failure(&WEB_GROUP_ARGS, 1, &["the next update tries again"]);
+        fixture.expect_failure(
+            &WEB_GROUP_ARGS,
+            EXIT_FAILED,
+            &["the next update tries again"],
+        );
         assert!(
             fixture.config().contains(&bind(occupied_address)),
             "the configuration is written"
@@ -69,10 +79,10 @@ fn with_environment_of(source: &Command, program: &OsStr) -> Command {
 struct SupervisedHaproxy(Child);
 
 impl SupervisedHaproxy {
-    fn start(fixture: &UpdateFixture, mode: &str) -> Self {
+    fn start(fixture: &UpdateFixture, mode_flag: &str) -> Self {
         let child = Command::new("haproxy")
             .current_dir(fixture.path(""))
-            .args([mode, "-f", "haproxy.cfg", "-p", "haproxy.pid"])
+            .args([mode_flag, "-f", "haproxy.cfg", "-p", "haproxy.pid"])
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn()
@@ -97,7 +107,7 @@ impl Drop for SupervisedHaproxy {
 fn master_is_reloaded_and_foreground_process_is_left_alone() {
     let (fixture, web, instance) = UpdateFixture::with_instance();
     fixture.update(&WEB_GROUP_ARGS).expect_code(0);
-    // Keep the generated file, but replace the process with one that the command did not start.
+    // Keep the generated file, but replace the daemon with a foreground process (`-db`), which cannot be reloaded.
     let daemon = Process::find(fixture.pid().unwrap()).unwrap();
     daemon.signal(Signal::KILL);
     wait_until("the daemon exits", WAIT_TIMEOUT, || {
@@ -110,13 +120,14 @@ fn master_is_reloaded_and_foreground_process_is_left_alone() {
     let before = fixture.config();
     fixture.expect_failure(
         &WEB_GROUP_ARGS,
-        3,
+        EXIT_REJECTED,
         &["in the foreground", "-W", "--servicename"],
     );
     assert_eq!(fixture.config(), before, "nothing was written");
     drop(foreground);
     let _ = fs::remove_file(fixture.path("haproxy.pid"));
 
+    // In master-worker mode (`-W`), each update reloads through the same master. The second update has a new instance.
     let master = SupervisedHaproxy::start(&fixture, "-W");
     let master_pid = master.0.id();
     for added in [None, Some(fixture.cloud.launch_instance(&web, &[]))] {
@@ -141,7 +152,11 @@ fn master_is_reloaded_and_foreground_process_is_left_alone() {
     fixture.write_template(&[&bind]);
     fixture.update(&WEB_GROUP_ARGS).expect_code(0);
     fixture.write_template(&[&bind, &occupied_bind]);
-    fixture.expect_failure(&WEB_GROUP_ARGS, 1, &["the next update tries again"]);
+    fixture.expect_failure(
+        &WEB_GROUP_ARGS,
+        EXIT_FAILED,
+        &["the next update tries again"],
+    );
     request_ids(TcpStream::connect(address).unwrap()).unwrap();
     drop(port_holder);
     let result = fixture.update(&WEB_GROUP_ARGS).expect_code(0);
@@ -152,14 +167,14 @@ fn master_is_reloaded_and_foreground_process_is_left_alone() {
     let mut command = with_environment_of(&update, hafleet_binary().as_os_str());
     let arguments: Vec<_> = update.get_args().map(ToOwned::to_owned).collect();
     let other_config = fixture.path("other.cfg");
-    let swap = |argument: OsString| match argument == fixture.path("haproxy.cfg") {
+    let replace_config_path = |argument: OsString| match argument == fixture.path("haproxy.cfg") {
         true => other_config.clone().into_os_string(),
         false => argument,
     };
-    command.args(arguments.into_iter().map(swap));
+    command.args(arguments.into_iter().map(replace_config_path));
     fixture
         .run(command)
-        .expect_failure(3, &["haproxy.cfg", "other.cfg", "--output"]);
+        .expect_failure(EXIT_REJECTED, &["haproxy.cfg", "other.cfg", "--output"]);
     assert!(!other_config.exists());
 }
 
@@ -169,7 +184,7 @@ fn preserves_ownership_and_bind_mounts() {
     let (fixture, web, instance) = UpdateFixture::with_instance();
     fixture.update(&WEB_GROUP_ARGS).expect_code(0);
     let config = fixture.path("haproxy.cfg");
-    chown(&config, Some(61_990), Some(61_991)).unwrap();
+    chown(&config, Some(FILE_UID), Some(FILE_GID)).unwrap();
     let owner = || {
         let metadata = fs::metadata(&config).unwrap();
         (metadata.uid(), metadata.gid())
@@ -177,7 +192,7 @@ fn preserves_ownership_and_bind_mounts() {
     let second_instance = fixture.cloud.launch_instance(&web, &[]);
     fixture.update(&WEB_GROUP_ARGS).expect_code(0);
     fixture.expect_served(&[&instance, &second_instance]);
-    assert_eq!(owner(), (61_990, 61_991));
+    assert_eq!(owner(), (FILE_UID, FILE_GID));
 
     // A bind-mounted file, as in a container, cannot be replaced by a rename.
     let third_instance = fixture.cloud.launch_instance(&web, &[]);
@@ -198,16 +213,15 @@ fn preserves_ownership_and_bind_mounts() {
     fixture.expect_served(&[&instance, &second_instance, &third_instance]);
     assert_eq!(
         (owner(), fs::metadata(&config).unwrap().ino()),
-        ((61_990, 61_991), inode)
+        ((FILE_UID, FILE_GID), inode)
     );
 }
 
-/// Uses the systemd unit of Debian's HAProxy package.
 #[test]
 #[ignore = "needs root"]
 fn systemd_service_is_reloaded_through_systemd() {
-    let unit = Path::new("/lib/systemd/system/haproxy.service");
-    if !unit.exists() {
+    let debian_unit = Path::new("/lib/systemd/system/haproxy.service");
+    if !debian_unit.exists() {
         return;
     }
     let (scratch, namespace) = (ScratchDir::new(), Namespace::new("update"));
@@ -225,7 +239,10 @@ fn systemd_service_is_reloaded_through_systemd() {
         )
     };
     write("etc/haproxy/haproxy.cfg", &template(0));
-    write("units/haproxy.service", &fs::read_to_string(unit).unwrap());
+    write(
+        "units/haproxy.service",
+        &fs::read_to_string(debian_unit).unwrap(),
+    );
     // The test machine has no log socket.
     write(
         "units/haproxy.service.d/log.conf",
@@ -268,7 +285,7 @@ fn systemd_service_is_reloaded_through_systemd() {
     }
     assert_eq!(systemd.property("haproxy.service", "NRestarts"), "0");
     let (code, printed) = update(3, &["--servicename", "nothing"]);
-    assert_eq!(code, Some(3), "{printed}");
+    assert_eq!(code, Some(EXIT_REJECTED), "{printed}");
     assert!(printed.contains("knows no service nothing"), "{printed}");
     assert_eq!(served().unwrap(), ["2"]);
 }

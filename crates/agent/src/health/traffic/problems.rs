@@ -1,4 +1,5 @@
-//! Turns the traffic reports of all nodes into problems. On the wire, `answers` are failures and `paces` backend
+//! Turns the traffic reports of all nodes into problems: failing frontends and backends, and *outliers*, which are
+//! nodes that perform worse than their peers. In a report, `answers` holds the failures and `paces` the backend
 //! performance.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,10 +14,11 @@ use crate::health::problems::{HealthSnapshot, format_names, node_ids, problem, t
 
 /// The factor by which a node's failure rate or latency must exceed that of its peers.
 const OUTLIER_FACTOR: u64 = 3;
-/// The fraction of unanswered requests that is critical. A page has about 20 resources, so most visitors notice it.
+/// The fraction of unanswered requests that is critical. A web page takes about 20 requests, so most users notice.
 const CRITICAL_UNANSWERED: f64 = 0.05;
-/// The fraction and number of 5xx responses that are critical. Applications have some errors of their own.
-const CRITICAL_ERRORS: (f64, u64) = (0.5, 20);
+/// The fraction and count from which 5xx responses are critical. Both are high, as applications return some anyway.
+const CRITICAL_5XX_FRACTION: f64 = 0.5;
+const CRITICAL_5XX_COUNT: u64 = 20;
 
 pub(in crate::health) fn detect_problems(snapshot: &HealthSnapshot<'_>) -> Vec<Problem> {
     let outliers = find_outliers(snapshot);
@@ -30,21 +32,28 @@ fn serving_nodes<'a>(snapshot: &'a HealthSnapshot<'_>) -> impl Iterator<Item = &
     balancers.filter(|member| member.report.data_plane.health == DataPlaneHealth::Up)
 }
 
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Proxy<'a> {
+    is_frontend: bool,
+    name: &'a str,
+}
+
 /// One node's report of failures at a proxy.
 struct Incident<'a> {
     member: &'a Member,
     failures: &'a ProxyFailures,
+    /// Whether the requests got no response from a server, as opposed to a 5xx response.
     is_unanswered: bool,
 }
 
-/// Returns one problem for each failing proxy, unless `backend-down` or `lb-worse` already explains it.
+/// Returns one problem for each failing proxy, except for backends that are down or that fail only on outliers. The
+/// problems `backend-down` and `lb-worse` already report those.
 fn incident_problems(snapshot: &HealthSnapshot<'_>, outliers: &[Outlier<'_>]) -> Vec<Problem> {
-    let mut down = BTreeSet::new();
-    // Keyed by `(is_frontend, name)`.
-    let mut proxies: BTreeMap<(bool, &str), Vec<Incident<'_>>> = BTreeMap::new();
+    let mut down_backends = BTreeSet::new();
+    let mut proxies: BTreeMap<Proxy<'_>, Vec<Incident<'_>>> = BTreeMap::new();
     for member in serving_nodes(snapshot) {
         let backends = member.report.backends.worst.iter();
-        down.extend(
+        down_backends.extend(
             backends
                 .filter(|entry| entry.is_down)
                 .map(|entry| entry.backend.as_str()),
@@ -57,7 +66,10 @@ fn incident_problems(snapshot: &HealthSnapshot<'_>, outliers: &[Outlier<'_>]) ->
             (&traffic_failures.failing, false),
         ] {
             for failures in list {
-                let incidents = proxies.entry((failures.is_frontend, &failures.name));
+                let incidents = proxies.entry(Proxy {
+                    is_frontend: failures.is_frontend,
+                    name: &failures.name,
+                });
                 incidents.or_default().push(Incident {
                     member,
                     failures,
@@ -66,13 +78,13 @@ fn incident_problems(snapshot: &HealthSnapshot<'_>, outliers: &[Outlier<'_>]) ->
             }
         }
     }
-    proxies.retain(|&(is_frontend, name), incidents| {
+    proxies.retain(|&Proxy { is_frontend, name }, incidents| {
         let is_outlier = |incident: &Incident<'_>| {
             let id = &incident.member.report.id;
             (outliers.iter())
                 .any(|entry| entry.member.report.id == *id && entry.stats.backend == name)
         };
-        is_frontend || !(down.contains(name) || incidents.iter().all(is_outlier))
+        is_frontend || !(down_backends.contains(name) || incidents.iter().all(is_outlier))
     });
     let problems = proxies.into_iter();
     problems
@@ -82,7 +94,7 @@ fn incident_problems(snapshot: &HealthSnapshot<'_>, outliers: &[Outlier<'_>]) ->
 
 fn describe(
     snapshot: &HealthSnapshot<'_>,
-    (is_frontend, name): (bool, &str),
+    Proxy { is_frontend, name }: Proxy<'_>,
     incidents: &[Incident<'_>],
 ) -> Problem {
     let mut requests = Ratio::default();
@@ -100,7 +112,9 @@ fn describe(
     let is_unanswered = incidents.iter().any(|incident| incident.is_unanswered);
     let is_critical = match is_unanswered {
         true => requests.fraction() >= CRITICAL_UNANSWERED,
-        false => requests.fraction() >= CRITICAL_ERRORS.0 && requests.failed >= CRITICAL_ERRORS.1,
+        false => {
+            requests.fraction() >= CRITICAL_5XX_FRACTION && requests.failed >= CRITICAL_5XX_COUNT
+        }
     };
     let level = if is_critical {
         Level::Critical
@@ -151,7 +165,7 @@ fn describe(
     }
 }
 
-/// Suggests a rollback only while `change` is the newest revision. Otherwise it would undo later ones too.
+/// Suggests a rollback if `change` is the newest revision. Otherwise a rollback would undo later revisions too.
 fn remedy(snapshot: &HealthSnapshot<'_>, change: Revision) -> String {
     let newest = snapshot.spec.filter(|spec| spec.stamp.revision == change);
     match newest.and_then(|spec| spec.parent) {
@@ -190,9 +204,9 @@ fn find_outliers<'a>(snapshot: &'a HealthSnapshot<'_>) -> Vec<Outlier<'a>> {
             let Some(outlier) = compare(member, stats, &peers) else {
                 continue;
             };
-            let worst = outliers.get(id).map(|worst| worst.stats.failed);
+            let worst_failure_count = outliers.get(id).map(|worst| worst.stats.failed);
             if !snapshot.is_drained(&member.report)
-                && worst.is_none_or(|worst| worst < stats.failed)
+                && worst_failure_count.is_none_or(|worst| worst < stats.failed)
             {
                 outliers.insert(id, outlier);
             }
@@ -217,21 +231,21 @@ fn compare<'a>(
     // Latency is only comparable within a zone.
     let same_zone = peers.iter();
     let same_zone = same_zone.filter(|(peer, _)| peer.report.zone == member.report.zone);
-    let max_ms = same_zone
+    let peer_max_times = same_zone
         .filter_map(|(_, peer)| peer.times_ms)
         .map(|(_, max_ms)| max_ms);
-    let time_ms = max_ms.max().filter(|max_ms| {
+    let exceeded_peer_ms = peer_max_times.max().filter(|max_ms| {
         let min_ms = stats.times_ms.map_or(0, |(min_ms, _)| min_ms);
         min_ms
             >= max_ms
                 .saturating_mul(OUTLIER_FACTOR)
                 .max(max_ms.saturating_add(BackendPerformance::SLOW_MS))
     });
-    (has_more_failures || time_ms.is_some()).then_some(Outlier {
+    (has_more_failures || exceeded_peer_ms.is_some()).then_some(Outlier {
         member,
         stats,
         peer_attempts,
-        peer_latency_ms: time_ms.filter(|_| !has_more_failures),
+        peer_latency_ms: exceeded_peer_ms.filter(|_| !has_more_failures),
     })
 }
 
@@ -258,14 +272,14 @@ impl Outlier<'_> {
                 percent(self.peer_attempts),
             ),
         };
-        let clients = Ratio {
+        let client_requests = Ratio {
             all: self.stats.requests,
             failed: self.stats.unanswered,
         };
-        let (level, cause) = match clients.fraction() >= CRITICAL_UNANSWERED {
+        let (level, cause) = match client_requests.fraction() >= CRITICAL_UNANSWERED {
             true => (
                 Level::Critical,
-                format!("{} of its client requests fail", percent(clients)),
+                format!("{} of its client requests fail", percent(client_requests)),
             ),
             false => (
                 Level::Warning,

@@ -7,11 +7,11 @@ const IDLE_CLOSE: &str = "option idle-close-on-response";
 /// Makes a new process restore the server states.
 const LOAD_STATE: &str = "load-server-state-from-file global";
 
-/// Adds the missing directives to `text`. Also returns the added lines, each group with the number (from 1) of the line
-/// that it follows.
+/// Adds the missing directives to `text`. Returns the new text and, for each changed section, the line number (from 1)
+/// of its header and the lines that were inserted after the header.
 pub(super) fn add_reload_directives(
     text: &str,
-    has_idle_close: bool,
+    supports_idle_close: bool,
 ) -> (String, Vec<(usize, Vec<String>)>) {
     let lines: Vec<_> = text.lines().collect();
     let (mut updated, mut added) = (String::new(), Vec::new());
@@ -23,16 +23,17 @@ pub(super) fn add_reload_directives(
         }
         let section = lines.iter().skip(index + 1);
         let section: Vec<_> = section.take_while(|line| !is_header(line)).collect();
-        let has_directive = |first: &str, second: &str| {
+        // An empty `wanted_value` matches any value. The negated form, `no option ...`, also counts as a setting.
+        let has_directive = |wanted_keyword: &str, wanted_value: &str| {
             section.iter().any(|line| {
                 let words = split(line);
                 let words: Vec<_> = words.iter().map(String::as_str).collect();
-                matches!(words.as_slice(), [keyword, value, ..] if *keyword == first && (second.is_empty() || *value == second))
-                    || matches!(words.as_slice(), ["no", keyword, value, ..] if *keyword == first && *value == second)
+                matches!(words.as_slice(), [keyword, value, ..] if *keyword == wanted_keyword && (wanted_value.is_empty() || *value == wanted_value))
+                    || matches!(words.as_slice(), ["no", keyword, value, ..] if *keyword == wanted_keyword && *value == wanted_value)
             })
         };
         let mut missing = Vec::new();
-        if has_idle_close
+        if supports_idle_close
             && has_directive("mode", "http")
             && !has_directive("option", "idle-close-on-response")
         {
@@ -67,22 +68,24 @@ fn is_header(line: &str) -> bool {
 mod tests {
     use super::*;
 
+    const SUPPORTS_IDLE_CLOSE: bool = true;
+
     #[test]
     fn missing_directives_are_added_to_each_defaults_section() {
         let text = "global\n\tdaemon\n\ndefaults\n\tmode http\nfrontend a\n\tbind :80\ndefaults tcp\n  mode tcp\n  \
                     load-server-state-from-file none\ndefaults\n";
-        let (updated, added) = add_reload_directives(text, true);
+        let (updated, added) = add_reload_directives(text, SUPPORTS_IDLE_CLOSE);
         let expected = "defaults\n\toption idle-close-on-response\n\tload-server-state-from-file global\n\tmode http\n";
         assert!(updated.contains(expected), "{updated}");
         assert!(updated.contains("defaults tcp\n  mode tcp\n"), "{updated}");
         assert!(updated.ends_with("defaults\n    load-server-state-from-file global\n"));
-        let lines: Vec<_> = added
+        let header_lines_and_counts: Vec<_> = added
             .iter()
             .map(|(line, added)| (*line, added.len()))
             .collect();
-        assert_eq!(lines, [(4, 2), (11, 1)]);
+        assert_eq!(header_lines_and_counts, [(4, 2), (11, 1)]);
         assert_eq!(
-            super::add_reload_directives(&updated, true),
+            add_reload_directives(&updated, SUPPORTS_IDLE_CLOSE),
             (updated.clone(), vec![])
         );
     }
@@ -90,6 +93,7 @@ mod tests {
     #[test]
     fn explicit_settings_are_preserved() {
         let text = "defaults\n  mode http\n  no option idle-close-on-response\n  load-server-state-from-file local\n";
-        assert!(add_reload_directives(text, true).1.is_empty());
+        let (_, added) = add_reload_directives(text, SUPPORTS_IDLE_CLOSE);
+        assert!(added.is_empty());
     }
 }

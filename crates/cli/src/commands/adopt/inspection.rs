@@ -25,17 +25,19 @@ use crate::spec_file::SpecFile;
 /// there.
 pub(super) const HAPROXY_HOME: &str = "/var/lib/haproxy";
 
+const ROOT_UID: u32 = 0;
+
 /// The result of inspecting an HAProxy for adoption.
 pub(super) struct Inspection {
     pub(super) serving: HaproxyInstance,
     /// The display name, such as `haproxy.service`.
     pub(super) name: String,
-    /// The joined content of `files`.
+    /// The content of all configuration `files`, joined into one text.
     pub(super) file: SpecFile,
     pub(super) files: Vec<PathBuf>,
     /// The configuration with the lines in `added` inserted.
     pub(super) text: String,
-    /// The inserted lines, each group with the number of the original line that it follows.
+    /// The lines inserted for hitless reloads. Each group has the number of the original line that it follows.
     pub(super) added: Vec<(usize, Vec<String>)>,
     pub(super) version: String,
     /// The HAProxy binary, if it differs from the one that the agent would find by default.
@@ -64,7 +66,7 @@ impl Inspection {
         let mut serving = select(HaproxyInstance::find(), args, &mut remarks)?;
         let process = detect_process_mode(&serving, &mut blockers);
         if starts_as_root(&serving, &process) {
-            serving.user = 0;
+            serving.user = ROOT_UID;
         }
         let mut files: Vec<_> = serving
             .files
@@ -169,7 +171,6 @@ impl Inspection {
         })
     }
 
-    /// Formats a one-line summary of the process, its ports, version and files.
     pub(super) fn title(&self) -> String {
         let names: Vec<_> = self
             .files
@@ -210,7 +211,7 @@ impl Inspection {
                     })
                     .collect();
                 let errors = errors.join("\n    ");
-                // Relative paths work with a master process, whose working directory is known.
+                // With a master process, the working directory is known, so relative paths cannot be the cause.
                 let remedy = match !self.serving.has_master && errors.contains("failed to open") {
                     true => "\n    Relative paths cannot be resolved here; use absolute paths",
                     false => "",
@@ -243,7 +244,6 @@ impl Inspection {
     }
 }
 
-/// Formats the note that a server keeps its drain or maintenance state.
 fn preserved_state_note((server, state): (String, AdminState)) -> String {
     match state {
         AdminState::Drain => format!("Server {server} is draining; this state is preserved."),
@@ -266,13 +266,16 @@ struct Binaries {
 }
 
 async fn find_binaries(
-    serving: &HaproxyInstance,
+    instance: &HaproxyInstance,
     socket: Option<&RuntimeSocket>,
 ) -> Result<Binaries, Failure> {
     let to_failure = |error: &dyn std::fmt::Display| {
-        Failure::new(Exit::Refused, format!("{}: {error}", display_name(serving)))
+        Failure::new(
+            Exit::Refused,
+            format!("{}: {error}", display_name(instance)),
+        )
     };
-    if serving.container.is_some() {
+    if instance.container.is_some() {
         let installed = Binary::find(None).await.map_err(|_| {
             to_failure(
                 &"the host needs HAProxy to validate the container's configuration. Install the \
@@ -290,7 +293,7 @@ async fn find_binaries(
             program: None,
         });
     }
-    let program = serving.executable().map_err(|error| to_failure(&error))?;
+    let program = instance.executable().map_err(|error| to_failure(&error))?;
     let running = Binary::find(Some(&program.fd_path())).await;
     let running = running.map_err(|error| to_failure(&error))?.version;
     let program = Some(program.path).filter(|path| path.is_file());

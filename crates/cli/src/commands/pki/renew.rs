@@ -44,7 +44,7 @@ pub(super) async fn renew(
     let new = match args.authority.find() {
         Some(_) => {
             let (root_ca, directory) = args.authority.load()?;
-            renew_with_root_ca((&root_ca, &directory), args.valid_for, &files, &old)?
+            renew_with_root_ca(&root_ca, &directory, args.valid_for, &files, &old)?
         }
         None => {
             let holder_target = Target {
@@ -52,8 +52,8 @@ pub(super) async fn renew(
                 identity: Some(dir.clone()),
                 timeout: target.timeout,
             };
-            // Connecting renews a certificate that is due. If it is not due, the explicit request makes the agent
-            // report when it will be.
+            // Connecting renews the certificate if renewal is due. If the serial number is unchanged, request a renewal
+            // explicitly, so that the agent reports when it will be due.
             let mut client = Client::connect(&holder_target).await?;
             if read_certificate_details(&files)?.serial == old.serial {
                 identity::renew(&mut client, &files).await?;
@@ -91,7 +91,8 @@ fn read_certificate_details(files: &IdentityFiles) -> Result<CertificateDetails,
 
 /// Renews the certificate in `files` with the root CA. The new identity is validated before any file is replaced.
 pub(super) fn renew_with_root_ca(
-    (root_ca, directory): (&RootCa, &Path),
+    root_ca: &RootCa,
+    directory: &Path,
     valid_for: Duration,
     files: &IdentityFiles,
     old: &CertificateDetails,

@@ -30,29 +30,28 @@ fn exit_code(status: Standing) -> ExitCode {
     ExitCode::from(status.exit_status())
 }
 
-/// Prints `failure` and returns the exit status for UNKNOWN.
 fn exit_unknown(printer: Printer, failure: &Failure) -> ExitCode {
     printer.print_failure(failure);
     exit_code(Standing::Unknown)
 }
 
 pub(crate) async fn check(args: CheckArgs, target: &Target, printer: Printer) -> ExitCode {
-    let health_filter = health_subset(&args.check);
+    let subset = health_subset(&args.check);
     let is_dns = matches!(args.check, CheckCommand::Dns);
     let check = build_check(args.check);
     let run = async {
         let mut querier = Querier::new(&args.question, target).await?;
         let mut result = querier.check(&check).await?;
-        if let Some((name, prefix)) = health_filter {
-            result = result.filter_problems(name, prefix);
+        if let Some(subset) = subset {
+            result = result.filter_problems(subset.check_name, subset.problem_id_prefix);
         }
-        if let (true, Querier::Fleet { client, .. }) = (is_dns, &mut querier) {
+        if is_dns && let Querier::Fleet { client, .. } = &mut querier {
             super::dns::add_last_read(client, &mut result).await;
         }
         Ok::<_, Failure>(result)
     };
     let result = run.await.unwrap_or_else(|failure| {
-        let name = health_filter.map_or(check.name(), |(name, _)| name);
+        let name = subset.map_or(check.name(), |subset| subset.check_name);
         Answer::unknown(name, failure.to_string())
     });
     let printed = printer.print(&check_to_json(&result), |_| {
@@ -60,7 +59,7 @@ pub(crate) async fn check(args: CheckArgs, target: &Target, printer: Printer) ->
         let lines = lines
             .lines()
             .map(|line| match line.starts_with("  hafleet ") {
-                // Commands are not wrapped, so that they can be copied.
+                // A suggested command is not wrapped, so that the user can copy it.
                 true => line.to_owned(),
                 false => print::wrap(line, 2),
             });
@@ -72,16 +71,27 @@ pub(crate) async fn check(args: CheckArgs, target: &Target, printer: Printer) ->
     }
 }
 
-/// Returns the name and the problem ID prefix of a check that reports a subset of the health check's problems.
-fn health_subset(command: &CheckCommand) -> Option<(&'static str, &'static str)> {
+/// A check that runs the health check, and reports only the problems whose ID has a given prefix.
+#[derive(Clone, Copy)]
+struct HealthSubset {
+    check_name: &'static str,
+    problem_id_prefix: &'static str,
+}
+
+fn health_subset(command: &CheckCommand) -> Option<HealthSubset> {
     match command {
-        CheckCommand::Dns => Some(("dns", "dns-")),
-        CheckCommand::Sources => Some(("sources", "source-")),
+        CheckCommand::Dns => Some(HealthSubset {
+            check_name: "dns",
+            problem_id_prefix: "dns-",
+        }),
+        CheckCommand::Sources => Some(HealthSubset {
+            check_name: "sources",
+            problem_id_prefix: "source-",
+        }),
         _ => None,
     }
 }
 
-/// Converts a `check` subcommand into its API request.
 pub(crate) fn build_check(command: CheckCommand) -> Check {
     match command {
         CheckCommand::RollingRestart {
@@ -119,6 +129,7 @@ pub(crate) fn build_check(command: CheckCommand) -> Check {
                     .map_or(MAX_EXPIRY_WARNING / 3, |days| DAY * days)
                     .into(),
             ),
+            // Unless the user sets a threshold, scale both down for short-lived certificates.
             by_life: days.is_none() && critical_days.is_none(),
         }),
         CheckCommand::Security => Check::Security(v1::SecurityCheck {}),
@@ -128,7 +139,6 @@ pub(crate) fn build_check(command: CheckCommand) -> Check {
     }
 }
 
-/// Returns the JSON output of a check, including its exit status.
 fn check_to_json(result: &Answer) -> Value {
     let mut value = json!(result);
     value["exit_status"] = result.standing().exit_status().into();
@@ -136,8 +146,8 @@ fn check_to_json(result: &Answer) -> Value {
 }
 
 pub(crate) async fn query(args: &QueryArgs, target: &Target, printer: Printer) -> ExitCode {
-    if let Some(limit) = args.wait {
-        return wait(args, limit, target, printer).await;
+    if let Some(timeout) = args.wait {
+        return wait(args, timeout, target, printer).await;
     }
     let evaluation = match evaluate_once(args, target).await {
         Ok(evaluation) => evaluation,
@@ -204,12 +214,10 @@ fn format_value(value: &Value) -> String {
     }
 }
 
-/// The progress of `query --wait`.
 #[derive(Debug, Default)]
 struct WaitState {
     consecutive_successes: u32,
     attempts: u32,
-    /// The reason why the last result was unknown.
     unknown_reason: Option<String>,
 }
 
@@ -244,7 +252,8 @@ impl WaitState {
 }
 
 async fn wait(args: &QueryArgs, timeout: Duration, target: &Target, printer: Printer) -> ExitCode {
-    let expression = match compile_expression(&args.expression, true) {
+    let must_be_bool = true;
+    let expression = match compile_expression(&args.expression, must_be_bool) {
         Ok(expression) => expression,
         Err(failure) => return exit_unknown(printer, &failure),
     };
@@ -253,6 +262,7 @@ async fn wait(args: &QueryArgs, timeout: Duration, target: &Target, printer: Pri
     let mut querier = None;
     let mut state = WaitState::default();
     while state.consecutive_successes < args.poll.successes {
+        // Stop if the next attempt would start after the deadline.
         if state.attempts > 0 && Instant::now() + args.poll.interval > deadline {
             break;
         }
@@ -262,18 +272,18 @@ async fn wait(args: &QueryArgs, timeout: Duration, target: &Target, printer: Pri
         let outcome = poll_expression(&mut querier, &expression, &args.question, target);
         match tokio::time::timeout_at(deadline, outcome).await {
             Ok(outcome) => state.record(outcome),
+            // If the deadline interrupts a later attempt, the result of the previous attempt stands.
             Err(_) if state.attempts > 0 => break,
             Err(_) => state.record(Err(Failure::invalid("timed out waiting for a response"))),
         }
         progress.set_message(state.describe(args.poll.successes));
     }
-    let (outcome, exit_status) = match (
-        &state.unknown_reason,
-        state.consecutive_successes >= args.poll.successes,
-    ) {
-        (_, true) => ("true", 0),
-        (None, false) => ("timed out", 1),
-        (Some(_), false) => ("unknown", 3),
+    let (outcome, exit_status) = if state.consecutive_successes >= args.poll.successes {
+        ("true", 0)
+    } else if state.unknown_reason.is_none() {
+        ("timed out", 1)
+    } else {
+        ("unknown", 3)
     };
     progress.finish(&format!(
         "{outcome}: {}",
@@ -289,19 +299,20 @@ async fn wait(args: &QueryArgs, timeout: Duration, target: &Target, printer: Pri
     ExitCode::from(exit_status)
 }
 
-/// Evaluates `expression` once, reusing the previous connection unless it failed.
+/// Evaluates `expression` once. `cached_querier` keeps the connection between calls, and is cleared on failure so that
+/// the next call reconnects.
 async fn poll_expression(
-    querier: &mut Option<Querier>,
+    cached_querier: &mut Option<Querier>,
     expression: &Expression,
     args: &DataSourceArgs,
     target: &Target,
 ) -> Result<Evaluation, Failure> {
-    let mut connection = match querier.take() {
+    let mut connection = match cached_querier.take() {
         Some(connection) => connection,
         None => Querier::new(args, target).await?,
     };
     let evaluation = connection.evaluate(expression).await?;
-    *querier = Some(connection);
+    *cached_querier = Some(connection);
     Ok(evaluation)
 }
 
@@ -320,13 +331,14 @@ mod tests {
     #[test]
     fn successes_must_be_consecutive() {
         let mut state = WaitState::default();
+        // Returns the number of consecutive successes, and whether the result is unknown.
         let mut record = |outcome| {
             state.record(evaluation(outcome));
             (state.consecutive_successes, state.unknown_reason.is_some())
         };
         assert_eq!(record(Ok(json!(true))), (1, false));
         assert_eq!(record(Ok(json!(true))), (2, false));
-        assert_eq!(record(Err("lb2 is gone")), (0, true));
+        assert_eq!(record(Err("lb2 is unreachable")), (0, true));
         assert_eq!(record(Ok(json!(true))), (1, false));
         assert_eq!(record(Ok(json!(false))), (0, false));
     }

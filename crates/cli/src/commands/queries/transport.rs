@@ -22,7 +22,6 @@ use crate::client::home_dir;
 /// The maximum size of the statistics: enough for 100,000 servers at about 500 bytes each.
 const MAX_BYTES: u64 = 64 * 1024 * 1024;
 
-/// The trust store for HTTPS statistics pages.
 pub(crate) struct HttpsTrust(Result<ExternalTrust, String>);
 
 impl HttpsTrust {
@@ -33,7 +32,6 @@ impl HttpsTrust {
     }
 }
 
-/// Fetches a statistics page over HTTP or HTTPS.
 pub(crate) async fn fetch_stats_page(
     page: &StatsPageUrl,
     https_trust: &HttpsTrust,
@@ -100,26 +98,29 @@ fn build_request(page: &StatsPageUrl) -> Result<Request<Empty<Bytes>>, String> {
         .map_err(|error| error.to_string())
 }
 
-/// Returns the credentials from the URL, the environment or the netrc file, in that order.
+/// Returns the user and password from the URL, the environment or the netrc file, in that order of precedence.
 fn find_credentials(page: &StatsPageUrl) -> Option<(String, String)> {
-    let environment = || {
+    let from_environment = || {
         let user = std::env::var("HAFLEET_STATS_USER").ok()?;
         Some((
             user,
             std::env::var("HAFLEET_STATS_PASSWORD").unwrap_or_default(),
         ))
     };
-    let file = || {
+    let from_netrc = || {
         let path = std::env::var_os("NETRC").map_or_else(
             || Some(home_dir()?.join(".netrc")),
             |path| Some(path.into()),
         )?;
         netrc::login(&std::fs::read_to_string(path).ok()?, &page.host)
     };
-    page.credentials.clone().or_else(environment).or_else(file)
+    page.credentials
+        .clone()
+        .or_else(from_environment)
+        .or_else(from_netrc)
 }
 
-/// Returns the leading `HOST:PORT` of a path that is probably a URL without a scheme.
+/// Returns the leading `HOST:PORT` of `path`, if any. Such a path is probably a URL whose scheme the user forgot.
 fn host_port_prefix(path: &Path) -> Option<&str> {
     let text = path.to_str()?;
     let (host, port) = text.split('/').next()?.rsplit_once(':')?;
@@ -127,7 +128,6 @@ fn host_port_prefix(path: &Path) -> Option<&str> {
     (is_host && port.parse::<u16>().is_ok()).then(|| &text[..host.len() + 1 + port.len()])
 }
 
-/// Runs a Runtime API command over a stats socket.
 pub(super) async fn run_socket_command(
     location: &StatsLocation,
     command: &str,

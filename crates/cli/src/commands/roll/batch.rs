@@ -19,13 +19,38 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The minimum time for requests that arrived just before maintenance to complete.
 const MIN_MAINTENANCE_WAIT: Duration = Duration::from_secs(5);
 
-/// The reason why a roll stops early.
+/// A server whose command failed, or that does not meet the condition of a wait.
+pub(super) struct ServerFailure {
+    server: String,
+    reason: String,
+}
+
+impl ServerFailure {
+    fn new(server: &str, reason: String) -> Self {
+        Self {
+            server: server.to_owned(),
+            reason,
+        }
+    }
+}
+
+impl fmt::Display for ServerFailure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.server, self.reason)
+    }
+}
+
+/// The effect of Ctrl-C on a wait. Waits that return a server to service are not cut short.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OnInterrupt {
+    Stop,
+    KeepWaiting,
+}
+
 pub(super) enum StopReason {
-    /// The servers that failed, each with the reason.
-    ServersFailed(Vec<(String, String)>),
+    ServersFailed(Vec<ServerFailure>),
     /// Taking more servers out of service would be unsafe.
     Unsafe(Failure),
-    /// The user interrupted the roll.
     Interrupted,
     /// A request to the fleet failed or did not take effect.
     FleetError(Failure),
@@ -50,10 +75,7 @@ impl fmt::Display for StopReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::ServersFailed(failed) => {
-                let lines: Vec<_> = failed
-                    .iter()
-                    .map(|(server, reason)| format!("{server}: {reason}"))
-                    .collect();
+                let lines: Vec<_> = failed.iter().map(ToString::to_string).collect();
                 f.write_str(&lines.join("\n"))
             }
             Self::Unsafe(failure) | Self::FleetError(failure) => failure.fmt(f),
@@ -62,12 +84,9 @@ impl fmt::Display for StopReason {
     }
 }
 
-/// The result of waiting for a condition on several servers.
 enum WaitOutcome {
-    /// All servers meet the condition.
     Satisfied,
-    /// The servers that did not meet the condition in time, each with the reason.
-    TimedOut(Vec<(String, String)>),
+    TimedOut(Vec<ServerFailure>),
     Interrupted,
 }
 
@@ -81,16 +100,14 @@ impl Roll<'_> {
     ) -> Result<(), StopReason> {
         let mut newly_drained = Vec::new();
         for server in batch {
-            // Write the journal first: restoring a server unnecessarily is harmless, but forgetting a drained server is
-            // not.
+            // Write the journal first: an unnecessary restore is harmless, but a forgotten drained server is not.
             let is_new = !self.journal.record.out.contains(server);
             if is_new {
                 self.journal
                     .update(|record| record.out.push(server.clone()))?;
                 newly_drained.push(server.clone());
             }
-            // A server that an earlier run left in maintenance stays there, because draining would admit sticky
-            // sessions again.
+            // A server that an earlier run left in maintenance stays there: draining it would admit sticky sessions.
             if is_new || !before.not_in_maintenance_on(server).is_empty() {
                 self.set_state(server, ServerState::Drain).await?;
                 self.events.emit(&Event::Draining { server })?;
@@ -100,12 +117,13 @@ impl Roll<'_> {
             self.restore(&newly_drained).await?;
             return Err(stop_reason);
         }
+        // Each step appends the servers that fail to `failed`, and the next step continues with the others.
         let mut failed = Vec::new();
         let succeeded = self.run_commands(batch, &mut failed).await?;
         let healthy = self.wait_until_healthy(&succeeded, &mut failed).await?;
         self.return_to_service(&healthy, &mut failed).await?;
         let replaced = self.complete_replaced(&succeeded).await?;
-        for (server, reason) in &failed {
+        for ServerFailure { server, reason } in &failed {
             self.events.emit(&Event::Failed { server, reason })?;
         }
         if !failed.is_empty() {
@@ -114,28 +132,29 @@ impl Roll<'_> {
         self.wait_for_replacements(&replaced, before).await
     }
 
-    /// Waits for the sessions of draining servers to close, and then puts the servers into maintenance. Returns the
-    /// reason if the roll must stop.
+    /// Waits for the sessions of draining servers to close, and then puts the servers into maintenance. Returns `None`
+    /// if the commands may run, or otherwise the reason why the roll must stop.
     ///
     /// A draining server still receives sticky sessions. In maintenance, those clients move to another server.
     async fn quiesce(&mut self, batch: &[String]) -> Result<Option<StopReason>, Failure> {
         let timeout = self.journal.record.plan.drain_timeout;
         let deadline = Instant::now() + timeout;
-        let sessions = |snapshot: &BackendSnapshot, server: &str| match snapshot.sessions(server) {
-            0 => None,
-            sessions => Some(format!("{sessions} sessions")),
-        };
+        let open_sessions_reason =
+            |snapshot: &BackendSnapshot, server: &str| match snapshot.sessions(server) {
+                0 => None,
+                sessions => Some(format!("{sessions} sessions")),
+            };
         let outcome = self
             .wait_for(
                 "waiting for sessions to close",
                 batch,
                 timeout,
-                true,
+                OnInterrupt::Stop,
                 |snapshot, server| match snapshot.in_rotation_on(server).join(", ") {
-                    sending if !sending.is_empty() => {
-                        Some(format!("still receiving traffic from {sending}"))
-                    }
-                    _ => sessions(snapshot, server),
+                    load_balancers_in_use if !load_balancers_in_use.is_empty() => Some(format!(
+                        "still receiving traffic from {load_balancers_in_use}"
+                    )),
+                    _ => open_sessions_reason(snapshot, server),
                 },
             )
             .await;
@@ -151,12 +170,12 @@ impl Roll<'_> {
                 "waiting for maintenance",
                 batch,
                 remaining.max(MIN_MAINTENANCE_WAIT),
-                true,
+                OnInterrupt::Stop,
                 |snapshot, server| match snapshot.not_in_maintenance_on(server).join(", ") {
-                    reachable if !reachable.is_empty() => {
-                        Some(format!("not yet in maintenance on {reachable}"))
+                    lagging if !lagging.is_empty() => {
+                        Some(format!("not yet in maintenance on {lagging}"))
                     }
-                    _ => sessions(snapshot, server),
+                    _ => open_sessions_reason(snapshot, server),
                 },
             )
             .await;
@@ -168,13 +187,13 @@ impl Roll<'_> {
             Ok(snapshot) => snapshot,
             Err(failure) => return Ok(Some(StopReason::FleetError(failure))),
         };
-        let mut reachable = batch
+        let mut lagging = batch
             .iter()
             .filter(|server| !snapshot.not_in_maintenance_on(server).is_empty());
-        if let Some(server) = reachable.next() {
-            let lbs = snapshot.not_in_maintenance_on(server).join(", ");
+        if let Some(server) = lagging.next() {
+            let load_balancers = snapshot.not_in_maintenance_on(server).join(", ");
             let message = format!(
-                "{server} is still not in maintenance on {lbs} after {timeout:?}, and may receive traffic"
+                "{server} is still not in maintenance on {load_balancers} after {timeout:?}, and may receive traffic"
             );
             let failure = Failure::new(Exit::Unreachable, message);
             return Ok(Some(StopReason::FleetError(failure)));
@@ -186,8 +205,8 @@ impl Roll<'_> {
         Ok(None)
     }
 
-    /// Returns servers to service whose command has not run. Callers exclude servers that an earlier run left out of
-    /// service.
+    /// Returns the servers in `batch` to service without running their command. Callers must exclude servers that an
+    /// earlier run left out of service.
     async fn restore(&mut self, batch: &[String]) -> Result<(), Failure> {
         for server in batch {
             self.set_state(server, ServerState::Ready).await?;
@@ -198,11 +217,12 @@ impl Roll<'_> {
         Ok(())
     }
 
-    /// Runs the command concurrently for all servers in `batch`, and returns those for which it succeeded.
+    /// Runs the command concurrently for all servers in `batch`. Returns the servers for which it succeeded, and
+    /// appends the others to `failed`.
     async fn run_commands(
         &mut self,
         batch: &[String],
-        failed: &mut Vec<(String, String)>,
+        failed: &mut Vec<ServerFailure>,
     ) -> Result<Vec<String>, Failure> {
         let snapshot = self.fleet.snapshot().await?;
         let plan = self.journal.record.plan.clone();
@@ -239,6 +259,7 @@ impl Roll<'_> {
             }
         });
         let results = join_all(runs).await;
+        // The printer task exits once all senders are dropped.
         drop(output);
         let _ = printer_task.await;
         let mut succeeded = Vec::new();
@@ -248,7 +269,7 @@ impl Roll<'_> {
                     self.events.emit(&Event::Ran { server, seconds })?;
                     succeeded.push(server.clone());
                 }
-                Err(reason) => failed.push((server.clone(), reason)),
+                Err(reason) => failed.push(ServerFailure::new(server, reason)),
             }
         }
         Ok(succeeded)
@@ -269,7 +290,7 @@ impl Roll<'_> {
     async fn wait_until_healthy(
         &mut self,
         servers: &[String],
-        failed: &mut Vec<(String, String)>,
+        failed: &mut Vec<ServerFailure>,
     ) -> Result<Vec<String>, Failure> {
         if servers.is_empty() {
             return Ok(Vec::new());
@@ -286,14 +307,20 @@ impl Roll<'_> {
                 "waiting for health checks to pass",
                 servers,
                 timeout,
-                false,
+                OnInterrupt::KeepWaiting,
                 |snapshot, server| match (
                     snapshot.in_maintenance_on(server).as_slice(),
                     snapshot.failing_on(server).as_slice(),
                 ) {
                     ([], []) => None,
-                    ([], lbs) => Some(format!("health checks are failing on {}", lbs.join(", "))),
-                    (lbs, _) => Some(format!("still in maintenance on {}", lbs.join(", "))),
+                    ([], load_balancers) => Some(format!(
+                        "health checks are failing on {}",
+                        load_balancers.join(", ")
+                    )),
+                    (load_balancers, _) => Some(format!(
+                        "still in maintenance on {}",
+                        load_balancers.join(", ")
+                    )),
                 },
             )
             .await;
@@ -305,7 +332,7 @@ impl Roll<'_> {
     async fn return_to_service(
         &mut self,
         servers: &[String],
-        failed: &mut Vec<(String, String)>,
+        failed: &mut Vec<ServerFailure>,
     ) -> Result<(), Failure> {
         if servers.is_empty() {
             return Ok(());
@@ -320,7 +347,7 @@ impl Roll<'_> {
                 "waiting until up on all load balancers",
                 servers,
                 timeout,
-                false,
+                OnInterrupt::KeepWaiting,
                 |snapshot, server| {
                     let up = snapshot.up_on(server).join(", ");
                     (snapshot.contains(server) && !snapshot.is_up(server)).then(|| {
@@ -332,19 +359,19 @@ impl Roll<'_> {
                 },
             )
             .await;
-        let mut pending = Vec::new();
+        let mut not_up = Vec::new();
         let snapshot = self.fleet.snapshot().await?;
-        for server in partition_by_outcome(servers, outcome, &mut pending) {
+        for server in partition_by_outcome(servers, outcome, &mut not_up) {
             if snapshot.contains(&server) {
                 self.mark_done(&server)?;
                 self.events.emit(&Event::Up { server: &server })?;
             }
         }
-        for (server, _) in &pending {
+        for ServerFailure { server, .. } in &not_up {
             self.set_state_if_present(server, ServerState::Drain)
                 .await?;
         }
-        failed.append(&mut pending);
+        failed.append(&mut not_up);
         Ok(())
     }
 
@@ -355,12 +382,13 @@ impl Roll<'_> {
         })
     }
 
-    /// Marks as done, and returns, those of `servers` that no load balancer has any more, because the command replaced
-    /// them.
+    /// Finds the `servers` that no longer exist on any load balancer, because the command replaced them. Marks these
+    /// servers as done, and returns them.
     pub(super) async fn complete_replaced(
         &mut self,
         servers: &[String],
     ) -> Result<Vec<String>, Failure> {
+        // Only a server that is still recorded as out of service can have been replaced.
         if servers
             .iter()
             .all(|server| !self.journal.record.out.contains(server))
@@ -380,8 +408,7 @@ impl Roll<'_> {
         Ok(replaced)
     }
 
-    /// Waits until as many new servers are up as were replaced, so that the next safety check sees the backend at full
-    /// strength.
+    /// Waits until as many new servers are up as were replaced, so that the next safety check counts them.
     async fn wait_for_replacements(
         &mut self,
         replaced: &[String],
@@ -393,14 +420,14 @@ impl Roll<'_> {
                 "waiting for a replacement server",
                 replaced,
                 timeout,
-                true,
+                OnInterrupt::Stop,
                 |snapshot, _| {
-                    let new = snapshot
+                    let new_servers = snapshot
                         .names()
                         .iter()
                         .filter(|name| !before.contains(name));
-                    let up = new.filter(|name| snapshot.is_up(name)).count();
-                    let is_complete = up >= replaced.len();
+                    let up_count = new_servers.filter(|name| snapshot.is_up(name)).count();
+                    let is_complete = up_count >= replaced.len();
                     (!is_complete).then(|| "no replacement server is up".to_owned())
                 },
             )
@@ -412,7 +439,6 @@ impl Roll<'_> {
         }
     }
 
-    /// Sets a server's state, and ignores the error if the server no longer exists.
     async fn set_state_if_present(
         &mut self,
         server: &str,
@@ -427,13 +453,14 @@ impl Roll<'_> {
         }
     }
 
-    /// Polls until `pending_reason` returns `None` for all `servers`.
+    /// Polls the backend until all `servers` meet a condition. `pending_reason` returns why a server does not meet it
+    /// yet, or `None` if it does. `label` is shown as progress.
     async fn wait_for(
         &mut self,
         label: &str,
         servers: &[String],
         timeout: Duration,
-        is_interruptible: bool,
+        on_interrupt: OnInterrupt,
         pending_reason: impl Fn(&BackendSnapshot, &str) -> Option<String>,
     ) -> WaitOutcome {
         let deadline = Instant::now() + timeout;
@@ -444,52 +471,52 @@ impl Roll<'_> {
             .events
             .progress(format!("{}: {label}", servers.join(", ")));
         loop {
-            let pending: Vec<_> = match tokio::time::timeout_at(deadline, self.fleet.snapshot())
-                .await
-            {
-                Ok(Ok(snapshot)) => servers
-                    .iter()
-                    .filter_map(|server| Some((server.clone(), pending_reason(&snapshot, server)?)))
-                    .collect(),
-                Ok(Err(failure)) => with_reason(servers, &failure.to_string()),
-                Err(_) => with_reason(servers, "timed out waiting for a response"),
-            };
+            let pending: Vec<_> =
+                match tokio::time::timeout_at(deadline, self.fleet.snapshot()).await {
+                    Ok(Ok(snapshot)) => servers
+                        .iter()
+                        .filter_map(|server| {
+                            let reason = pending_reason(&snapshot, server)?;
+                            Some(ServerFailure::new(server, reason))
+                        })
+                        .collect(),
+                    Ok(Err(failure)) => with_reason(servers, &failure.to_string()),
+                    Err(_) => with_reason(servers, "timed out waiting for a response"),
+                };
             if pending.is_empty() {
                 return WaitOutcome::Satisfied;
             }
-            if is_interruptible && self.interrupt.is_stop_requested() {
+            if on_interrupt == OnInterrupt::Stop && self.interrupt.is_stop_requested() {
                 return WaitOutcome::Interrupted;
             }
             if Instant::now() + POLL_INTERVAL >= deadline {
                 return WaitOutcome::TimedOut(pending);
             }
-            let reasons = pending
-                .iter()
-                .map(|(server, reason)| format!("{server}: {reason}"));
+            let reasons = pending.iter().map(ToString::to_string);
             progress.set_message(reasons.collect::<Vec<_>>().join("; "));
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
 
-fn with_reason(servers: &[String], reason: &str) -> Vec<(String, String)> {
-    let pairs = servers
+fn with_reason(servers: &[String], reason: &str) -> Vec<ServerFailure> {
+    servers
         .iter()
-        .map(|server| (server.clone(), reason.to_owned()));
-    pairs.collect()
+        .map(|server| ServerFailure::new(server, reason.to_owned()))
+        .collect()
 }
 
 /// Returns the servers that met a wait's condition, and appends the others to `failed`.
 fn partition_by_outcome(
     servers: &[String],
     outcome: WaitOutcome,
-    failed: &mut Vec<(String, String)>,
+    failed: &mut Vec<ServerFailure>,
 ) -> Vec<String> {
     let pending = match outcome {
         WaitOutcome::Satisfied | WaitOutcome::Interrupted => Vec::new(),
         WaitOutcome::TimedOut(pending) => pending,
     };
-    let is_pending = |server: &&String| pending.iter().any(|(name, _)| name == *server);
+    let is_pending = |server: &&String| pending.iter().any(|failure| failure.server == **server);
     let succeeded = servers
         .iter()
         .filter(|server| !is_pending(server))

@@ -14,7 +14,6 @@ const OUTPUT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The time between SIGTERM and SIGKILL.
 const KILL_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
-/// The server for which a command runs.
 #[derive(Debug, Clone)]
 pub(super) struct CommandTarget {
     pub(super) server: String,
@@ -24,7 +23,6 @@ pub(super) struct CommandTarget {
 }
 
 impl CommandTarget {
-    /// Substitutes the placeholders in `argv`.
     pub(super) fn expand(&self, argv: &[String]) -> Vec<String> {
         let values = [
             ("{server}", &self.server),
@@ -44,6 +42,7 @@ impl CommandTarget {
 #[derive(Debug)]
 pub(super) struct OutputLine {
     pub(super) server: String,
+    /// "stdout" or "stderr".
     pub(super) stream: &'static str,
     pub(super) text: String,
 }
@@ -100,8 +99,7 @@ fn spawn(target: &CommandTarget, argv: &[String]) -> Result<Child, String> {
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
-        // A separate process group shields the command from Ctrl-C, and lets the roll terminate it together with its
-        // children.
+        // A separate process group shields the command from Ctrl-C, and lets the roll terminate its children too.
         .process_group(0)
         .kill_on_drop(true);
     command
@@ -189,11 +187,12 @@ mod tests {
         }
     }
 
+    /// Runs `script` with `sh`. Returns the result and the sorted output lines, each as `STREAM:TEXT`.
     async fn run_shell(script: &str, timeout: Duration) -> (Result<(), String>, Vec<String>) {
         let (output, mut lines) = mpsc::channel(16);
-        let (_kill, killed) = watch::channel(false);
+        let (_kill_sender, kill_signal) = watch::channel(false);
         let argv = ["sh".to_owned(), "-c".to_owned(), script.to_owned()];
-        let result = run(&test_target(), &argv, timeout, output, killed).await;
+        let result = run(&test_target(), &argv, timeout, output, kill_signal).await;
         let mut texts = Vec::new();
         while let Some(line) = lines.recv().await {
             texts.push(format!("{}:{}", line.stream, line.text));
@@ -218,9 +217,9 @@ mod tests {
         let (result, _) = run_shell("exit 7", minute).await;
         assert!(result.unwrap_err().contains("exit status: 7"));
         let (output, _lines) = mpsc::channel(1);
-        let (_kill, killed) = watch::channel(false);
+        let (_kill_sender, kill_signal) = watch::channel(false);
         let argv = ["/nonexistent/program".to_owned()];
-        let result = run(&test_target(), &argv, minute, output, killed).await;
+        let result = run(&test_target(), &argv, minute, output, kill_signal).await;
         assert!(
             result
                 .unwrap_err()

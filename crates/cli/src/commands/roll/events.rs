@@ -7,7 +7,8 @@ use crate::options::Format;
 use crate::print::{self, Printer};
 use crate::progress::Progress;
 
-/// A step in the progress of a roll. Variant and field names are part of the JSON output.
+/// A step in the progress of a roll. Variant and field names are released JSON names: `left_alone` means skipped, and
+/// `put_back` means restored.
 #[derive(Debug, Serialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub(super) enum Event<'a> {
@@ -17,39 +18,55 @@ pub(super) enum Event<'a> {
         todo: &'a [String],
         done: &'a [String],
     },
-    /// The server is skipped, because it was already out of service.
-    LeftAlone { server: &'a str, reason: &'a str },
+    LeftAlone {
+        server: &'a str,
+        reason: &'a str,
+    },
     /// The safety check allows these servers to be taken out of service.
     Safe {
         servers: &'a [String],
         summary: &'a str,
     },
     /// The server receives no new clients.
-    Draining { server: &'a str },
+    Draining {
+        server: &'a str,
+    },
     /// The server is in maintenance on all load balancers.
-    Drained { server: &'a str, sessions: u64 },
-    /// The server's command has started.
+    Drained {
+        server: &'a str,
+        sessions: u64,
+    },
     Running {
         server: &'a str,
         command: &'a [String],
     },
-    /// The server's command printed a line.
     Output {
         server: &'a str,
         stream: &'static str,
         line: &'a str,
     },
     /// The server's command succeeded.
-    Ran { server: &'a str, seconds: f64 },
+    Ran {
+        server: &'a str,
+        seconds: f64,
+    },
     /// The server is back in service, and up on all load balancers.
-    Up { server: &'a str },
+    Up {
+        server: &'a str,
+    },
     /// The command removed the server from the backend.
-    Replaced { server: &'a str },
+    Replaced {
+        server: &'a str,
+    },
     /// The server failed, and stays out of service.
-    Failed { server: &'a str, reason: &'a str },
+    Failed {
+        server: &'a str,
+        reason: &'a str,
+    },
     /// The server was returned to service before its command ran.
-    PutBack { server: &'a str },
-    /// The roll is complete.
+    PutBack {
+        server: &'a str,
+    },
     Done {
         backend: &'a str,
         done: &'a [String],
@@ -66,8 +83,8 @@ impl Event<'_> {
                 done,
             } => match done.len() {
                 0 => format!("{backend}: {}", todo.join(", ")),
-                done => format!(
-                    "{backend}: {done} already done; remaining: {}",
+                done_count => format!(
+                    "{backend}: {done_count} already done; remaining: {}",
                     todo.join(", ")
                 ),
             },
@@ -111,7 +128,6 @@ impl Event<'_> {
     }
 }
 
-/// Prints events in the selected output format.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct EventPrinter {
     printer: Printer,
@@ -137,7 +153,6 @@ impl EventPrinter {
         }
     }
 
-    /// Starts a progress indicator.
     pub(super) fn progress(self, label: String) -> Progress {
         Progress::start(label)
     }

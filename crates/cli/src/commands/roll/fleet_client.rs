@@ -18,13 +18,14 @@ use crate::options::Target;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// A reconnecting fleet client for one backend.
 pub(super) struct FleetClient<'a> {
     target: &'a Target,
     backend: &'a str,
     options: QueryOptions,
+    /// The expression whose result is a [`BackendSnapshot`].
     query: Expression,
     querier: Option<Querier>,
+    /// The comment on each override, which tells other operators why the server is out of service.
     comment: String,
 }
 
@@ -48,7 +49,6 @@ impl<'a> FleetClient<'a> {
         })
     }
 
-    /// Sets the comment that tells other operators why a server is out of service.
     pub(super) fn set_comment(&mut self, comment: String) {
         self.comment = comment;
     }
@@ -59,6 +59,7 @@ impl<'a> FleetClient<'a> {
         Ok(into_message(client.admin.get_status(request).await)?.fleet)
     }
 
+    /// Takes the cached connection, or connects. Callers put it back only on success, so a failure causes a reconnect.
     async fn take_querier(&mut self) -> Result<Querier, Failure> {
         match self.querier.take() {
             Some(querier) => Ok(querier),
@@ -66,7 +67,6 @@ impl<'a> FleetClient<'a> {
         }
     }
 
-    /// Queries the current state of the backend's servers on all load balancers.
     pub(super) async fn snapshot(&mut self) -> Result<BackendSnapshot, Failure> {
         let mut querier = self.take_querier().await?;
         let evaluation = querier.evaluate(&self.query).await?;
@@ -83,7 +83,6 @@ impl<'a> FleetClient<'a> {
         })
     }
 
-    /// Runs `check` across all load balancers.
     pub(super) async fn check(&mut self, check: &Check) -> Result<Answer, Failure> {
         let mut querier = self.take_querier().await?;
         let result = querier.check(check).await?;
@@ -91,7 +90,6 @@ impl<'a> FleetClient<'a> {
         Ok(result)
     }
 
-    /// Fetches the overrides of the backend's servers.
     pub(super) async fn server_overrides(&self) -> Result<Vec<v1::ServerOverride>, Failure> {
         let mut client = Client::connect(self.target).await?;
         let request = client.request(v1::ListOverridesRequest {});
@@ -100,8 +98,7 @@ impl<'a> FleetClient<'a> {
         Ok(servers)
     }
 
-    /// Sets a server's state, and retries while the fleet is unreachable. Succeeds only if a quorum stores the
-    /// override.
+    /// Sets a server's state, retrying while the fleet is unreachable. Fails unless a quorum stores the override.
     pub(super) async fn set_state(&self, server: &str, state: ServerState) -> Result<(), Failure> {
         let deadline = Instant::now() + WRITE_TIMEOUT;
         loop {
@@ -128,6 +125,7 @@ impl<'a> FleetClient<'a> {
         if response.committed {
             return Ok(());
         }
-        Failure::report_not_committed(response.stored_by.len(), response.known_nodes, false)
+        let is_forced = false;
+        Failure::report_not_committed(response.stored_by.len(), response.known_nodes, is_forced)
     }
 }

@@ -7,7 +7,6 @@ use tokio::sync::watch;
 use crate::failure::Failure;
 use crate::print::note;
 
-/// The stop requests received through signals.
 #[derive(Debug, Clone)]
 pub(super) struct Interrupt {
     stop: watch::Receiver<bool>,
@@ -15,18 +14,18 @@ pub(super) struct Interrupt {
 }
 
 impl Interrupt {
-    /// Installs handlers for SIGINT and SIGTERM.
     pub(super) fn listen() -> Result<Self, Failure> {
         let mut interrupted = signal(SignalKind::interrupt()).map_err(anyhow::Error::from)?;
         let mut terminated = signal(SignalKind::terminate()).map_err(anyhow::Error::from)?;
-        let ((stop_sender, stop), (kill_sender, kill_receiver)) =
-            (watch::channel(false), watch::channel(false));
+        let (stop_sender, stop) = watch::channel(false);
+        let (kill_sender, kill) = watch::channel(false);
         tokio::spawn(async move {
             loop {
                 tokio::select! {
                     _ = interrupted.recv() => {}
                     _ = terminated.recv() => {}
                 }
+                // `send_replace` returns the previous value, which is true from the second signal on.
                 if stop_sender.send_replace(true) {
                     note("terminating the running commands; their servers stay out of service");
                     kill_sender.send_replace(true);
@@ -37,10 +36,7 @@ impl Interrupt {
                 }
             }
         });
-        Ok(Self {
-            stop,
-            kill: kill_receiver,
-        })
+        Ok(Self { stop, kill })
     }
 
     pub(super) fn is_stop_requested(&self) -> bool {

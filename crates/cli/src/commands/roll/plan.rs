@@ -10,14 +10,17 @@ use serde::{Deserialize, Serialize};
 use super::args::RollArgs;
 use crate::failure::Failure;
 
+const MILLIONTHS_PER_PERCENT: u32 = 10_000;
+
 /// The batch size: the number of servers that are out of service concurrently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub(crate) enum BatchSize {
-    /// A fixed number of servers.
     Count(u32),
-    /// A percentage of the active servers, rounded down to no less than one server.
-    Share { millionths: u32 },
+    /// A fraction of the active servers. The resulting count is rounded down, but is at least one.
+    Share {
+        millionths: u32,
+    },
 }
 
 impl BatchSize {
@@ -58,7 +61,10 @@ impl fmt::Display for BatchSize {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Count(count) => count.fmt(f),
-            Self::Share { millionths } => write!(f, "{}%", f64::from(*millionths) / 10_000.0),
+            Self::Share { millionths } => {
+                let percent = f64::from(*millionths) / f64::from(MILLIONTHS_PER_PERCENT);
+                write!(f, "{percent}%")
+            }
         }
     }
 }
@@ -76,7 +82,6 @@ pub(super) struct Plan {
     pub(super) settle: Duration,
     /// The time that a server has to come up on all load balancers.
     pub(super) up_timeout: Duration,
-    /// The program and arguments to run for each server.
     pub(super) command: Vec<String>,
 }
 
@@ -116,11 +121,12 @@ impl Plan {
                 "no command specified; put it after --, as in `hafleet backend roll app -- ssh {server} deploy.sh`",
             ));
         }
+        // Reject an out-of-range percentage now. The number of servers is irrelevant.
         plan.min_up(1)?;
         Ok(plan)
     }
 
-    /// Returns the batch size for `active` servers. The default is a fifth of them, between one and two.
+    /// Returns the batch size for `active` servers. The default is 2, or 1 with fewer than 10 servers.
     pub(super) fn batch_size(&self, active: u32) -> u32 {
         let default = BatchSize::Count((active / 5).min(2));
         self.at_a_time.unwrap_or(default).resolve(active)
@@ -129,12 +135,13 @@ impl Plan {
     /// Returns the fraction of `active` servers that must stay up. The default is 80%, or all but one for two to four
     /// servers, where 80% would require all of them.
     pub(super) fn min_up(&self, active: u32) -> Result<Percentage, Failure> {
-        let default = match active {
-            2..5 => (active - 1) * 100 / active * 10_000,
-            _ => 800_000,
+        let default_percent = match active {
+            2..5 => (active - 1) * 100 / active,
+            _ => 80,
         };
-        let share = self.min_up_millionths.unwrap_or(default);
-        Percentage::from_millionths(share).map_err(Failure::invalid)
+        let default = default_percent * MILLIONTHS_PER_PERCENT;
+        let millionths = self.min_up_millionths.unwrap_or(default);
+        Percentage::from_millionths(millionths).map_err(Failure::invalid)
     }
 }
 
@@ -145,7 +152,7 @@ mod tests {
     #[test]
     fn defaults_allow_rolling_small_backends() {
         let plan = Plan::default();
-        for (active, at_a_time, min_up) in [
+        for (active, expected_batch_size, expected_min_up) in [
             (1, 1, 1),
             (2, 1, 1),
             (3, 1, 2),
@@ -157,7 +164,7 @@ mod tests {
             let needed = plan.min_up(active).unwrap().of(active);
             assert_eq!(
                 (plan.batch_size(active), needed),
-                (at_a_time, min_up),
+                (expected_batch_size, expected_min_up),
                 "with {active} active servers"
             );
         }

@@ -8,7 +8,6 @@ use serde_json::Value;
 
 use crate::failure::Failure;
 
-/// The state of one backend's servers on all load balancers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct BackendSnapshot {
     /// The server names in configuration order, with active servers before backups.
@@ -23,6 +22,7 @@ pub(super) struct BackendSnapshot {
 /// The state of a server on one load balancer.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 struct ObservedServer {
+    /// The `state` column of the query, such as "up" or "draining".
     state: String,
     /// The number of current and queued sessions.
     sessions: u64,
@@ -46,6 +46,7 @@ struct ServerRow {
 }
 
 impl ObservedServer {
+    /// A server that is `going_down` has failed some checks but is still used. An `unchecked` server has no checks.
     fn takes_traffic(&self) -> bool {
         matches!(self.state.as_str(), "up" | "going_down" | "unchecked")
     }
@@ -58,6 +59,7 @@ impl ObservedServer {
 /// Builds the expression whose result [`BackendSnapshot::from_value`] parses.
 pub(super) fn snapshot_query(backend: &str) -> Result<Expression, Failure> {
     let name = Value::from(backend).to_string();
+    // HAProxy's health counter peaks at `rise + fall - 1`, so a lower value means that a recent check has failed.
     let is_failing = "has(s.check_health) && has(s.check_rise) && has(s.check_fall) \
         && s.check_health < s.check_rise + s.check_fall - 1";
     let text = format!(
@@ -104,7 +106,6 @@ impl BackendSnapshot {
         u32::try_from(self.active_count).unwrap_or(u32::MAX)
     }
 
-    /// Returns whether any load balancer has `server`.
     pub(super) fn contains(&self, server: &str) -> bool {
         self.servers.contains_key(server)
     }
@@ -151,7 +152,6 @@ impl BackendSnapshot {
         matching.map(|(lb, _)| lb.as_str()).collect()
     }
 
-    /// Returns the load balancers that still send traffic to `server`.
     pub(super) fn in_rotation_on(&self, server: &str) -> Vec<&str> {
         let sending = self
             .observations(server)
@@ -166,7 +166,6 @@ impl BackendSnapshot {
             .sum()
     }
 
-    /// Returns the load balancers on which the health checks of `server` are failing.
     pub(super) fn failing_on(&self, server: &str) -> Vec<&str> {
         let failing = self
             .observations(server)
@@ -174,7 +173,6 @@ impl BackendSnapshot {
         failing.map(|(lb, _)| lb.as_str()).collect()
     }
 
-    /// Returns the load balancers on which `server` is up.
     pub(super) fn up_on(&self, server: &str) -> Vec<&str> {
         let up = self
             .observations(server)
@@ -201,6 +199,7 @@ mod tests {
 
     use super::*;
 
+    /// Builds a row of the query result. The server "b1" is a backup.
     fn row(name: &str, state: &str, sessions: u64, is_failing: bool) -> Value {
         json!({
             "name": name,
@@ -232,8 +231,8 @@ mod tests {
     fn states_are_aggregated_across_load_balancers() {
         let snapshot = sample_snapshot();
         assert_eq!(snapshot.names(), ["s1", "s2", "b1"]);
-        assert!(!snapshot.is_up("s1") && snapshot.is_up("b1") && !snapshot.is_up("nobody"));
-        assert!(snapshot.contains("b1") && !snapshot.contains("nobody"));
+        assert!(!snapshot.is_up("s1") && snapshot.is_up("b1") && !snapshot.is_up("unknown"));
+        assert!(snapshot.contains("b1") && !snapshot.contains("unknown"));
         assert_eq!(
             (
                 snapshot.active_count(),

@@ -2,7 +2,7 @@
 
 use hafleet_api::query::QueryOptions;
 use hafleet_api::v1::{self, node_status::Liveness};
-use hafleet_query::{Expression, Overview};
+use hafleet_query::{Evaluation, Expression, ExpressionError, Overview};
 use serde_json::Value;
 
 use super::Bundle;
@@ -16,10 +16,8 @@ use crate::failure::Failure;
 const MAX_AUDIT_RECORDS: u32 = 500;
 /// The maximum number of revisions that are listed and scanned for secrets.
 const MAX_REVISIONS: u32 = 20;
-/// The maximum number of revisions whose traces are included.
 const MAX_TRACES: usize = 5;
 
-/// The expression that returns `show info` for each load balancer.
 const INFO_QUERY: &str = r#"lbs.map(lb, {"node": lb.id, "info": lb.info})"#;
 
 /// Adds the fleet's diagnostics to `bundle`, and returns the fleet's name.
@@ -71,7 +69,6 @@ pub(super) async fn collect(
     Ok(status.fleet)
 }
 
-/// Adds the current spec, the recent revisions and their traces.
 async fn collect_revisions(client: &mut Client, redactor: &mut Redactor, bundle: &mut Bundle) {
     let request = client.request(v1::ListSpecHistoryRequest {
         limit: MAX_REVISIONS,
@@ -92,6 +89,7 @@ async fn collect_revisions(client: &mut Client, redactor: &mut Redactor, bundle:
         // Earlier revisions are scanned too, because the log may quote their secrets.
         let spec = spec.map_err(|failure| failure.to_string());
         let spec = spec.and_then(|response| redactor.redact_spec(&response.spec));
+        // The history is sorted newest first.
         if index == 0 {
             bundle.add("spec.yaml", "the current spec", spec);
         }
@@ -110,7 +108,6 @@ async fn collect_revisions(client: &mut Client, redactor: &mut Redactor, bundle:
     );
 }
 
-/// Adds HAProxy's statistics and the results of `hafleet check`.
 async fn collect_statistics(client: &Client, bundle: &mut Bundle) {
     let options = QueryOptions {
         // Tolerate unresponsive load balancers. The results list them.
@@ -118,31 +115,18 @@ async fn collect_statistics(client: &Client, bundle: &mut Bundle) {
         ..QueryOptions::default()
     };
     let mut querier = Querier::from_client(client.clone(), options);
-    for (name, description, expression) in [
-        (
-            "info.json",
-            "`show info` from each HAProxy",
-            Expression::compile(INFO_QUERY),
-        ),
-        (
-            "haproxies.json",
-            "backend and server states on each HAProxy",
-            Overview::query(),
-        ),
-    ] {
-        let evaluation = match expression.map_err(Failure::invalid) {
-            Ok(expression) => querier.evaluate(&expression).await,
-            Err(failure) => Err(failure),
-        };
-        let evaluation = evaluation.map_err(|failure| failure.to_string());
-        let value = match name {
-            "info.json" => evaluation.and_then(|evaluation| evaluation.outcome),
-            _ => evaluation
-                .and_then(Overview::from_evaluation)
-                .map(|overview| serde_json::json!(overview)),
-        };
-        bundle.add(name, description, value);
-    }
+    let info = evaluate(&mut querier, Expression::compile(INFO_QUERY)).await;
+    let info = info.and_then(|evaluation| evaluation.outcome);
+    bundle.add("info.json", "`show info` from each HAProxy", info);
+
+    let overview = evaluate(&mut querier, Overview::query()).await;
+    let overview = overview.and_then(Overview::from_evaluation);
+    bundle.add(
+        "haproxies.json",
+        "backend and server states on each HAProxy",
+        overview,
+    );
+
     let checks = [
         CheckCommand::Health,
         CheckCommand::Converged,
@@ -164,4 +148,13 @@ async fn collect_statistics(client: &Client, bundle: &mut Bundle) {
         "the results of `hafleet check`",
         Ok::<Value, Failure>(lines.join("\n\n").into()),
     );
+}
+
+async fn evaluate(
+    querier: &mut Querier,
+    expression: Result<Expression, ExpressionError>,
+) -> Result<Evaluation, String> {
+    let expression = expression.map_err(|error| error.to_string())?;
+    let evaluation = querier.evaluate(&expression).await;
+    evaluation.map_err(|failure| failure.to_string())
 }

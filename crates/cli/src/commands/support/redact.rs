@@ -1,8 +1,8 @@
 //! Redacts secrets from specs, HAProxy configuration and the agent configuration for the support bundle.
 //!
-//! Redaction uses an allowlist: an unknown HAProxy directive keeps only its first token. Values from positions that are
-//! meant for secrets are also removed from all other files, because HAProxy quotes rejected tokens in its error
-//! messages.
+//! [`Redactor`] uses an allowlist: an unknown HAProxy directive keeps only its first token. It also records the values
+//! that it finds where secrets belong, such as after `password`. [`Scrubber`] then removes those values from all other
+//! files, because HAProxy quotes rejected tokens in its error messages.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,6 @@ use hafleet_model::spec;
 use serde_json::Value;
 use toml_edit::{DocumentMut, Item, TableLike};
 
-/// The placeholder for a redacted value.
 const REDACTED: &str = "(redacted)";
 
 /// The maps of a spec whose values are free-form and may be secret, such as passwords, headers and variables.
@@ -28,7 +27,6 @@ const SECRET_MAPS: [&str; 9] = [
     "vars",
 ];
 
-/// The fields of a spec that contain HAProxy configuration text.
 const HAPROXY_TEXT_FIELDS: [&str; 3] = ["raw", "template", "haproxy_cfg"];
 
 /// The HAProxy directives that contain no secrets, and are kept in full.
@@ -94,7 +92,7 @@ const TWO_TOKEN_DIRECTIVES: [&str; 21] = [
     "user",
 ];
 
-/// The directives whose server name and address are kept.
+/// The directives whose first three tokens (keyword, server name and address) are kept.
 const SERVER_DIRECTIVES: [&str; 2] = ["server", "server-template"];
 
 /// The HAProxy keywords that are followed by secrets.
@@ -115,8 +113,8 @@ const SECRET_KEYWORDS: [&str; 14] = [
     "str",
 ];
 
-/// The phrases after which HAProxy quotes rejected input, which may not be in any stored spec. The rest of the line is
-/// redacted.
+/// The phrases after which HAProxy's error messages quote rejected input. A rejected spec is never stored, so its
+/// secrets are unknown, and the whole rest of the line is redacted.
 const QUOTED_INPUT_MARKERS: [&str; 9] = [
     "unmatched quote",
     "(in the line `",
@@ -134,7 +132,9 @@ const MIN_SECRET_LEN: usize = 6;
 
 /// Redacts configuration, and collects the removed secrets for a [`Scrubber`].
 #[derive(Debug, Default)]
-pub(super) struct Redactor(BTreeSet<String>);
+pub(super) struct Redactor {
+    secrets: BTreeSet<String>,
+}
 
 impl Redactor {
     /// Returns a spec as redacted YAML without comments.
@@ -158,9 +158,9 @@ impl Redactor {
                             self.redact_all(field);
                         }
                         Value::String(text) if HAPROXY_TEXT_FIELDS.contains(&name.as_str()) => {
+                            let is_template = name == "template";
                             let lines = text.lines();
-                            let lines =
-                                lines.map(|line| self.redact_line(line, name == "template"));
+                            let lines = lines.map(|line| self.redact_line(line, is_template));
                             *text = lines.collect::<Vec<_>>().join("\n");
                         }
                         Value::Array(lines) if HAPROXY_TEXT_FIELDS.contains(&name.as_str()) => {
@@ -199,8 +199,10 @@ impl Redactor {
     fn redact_url(&mut self, text: &str) -> String {
         let (base, query) = text.split_once('?').unwrap_or((text, ""));
         let (scheme, rest) = base.split_once("://").unwrap_or(("", base));
-        let host = rest.split('/').next().unwrap_or_default();
-        let userinfo = host.rsplit_once('@').map_or("", |(userinfo, _)| userinfo);
+        let authority = rest.split('/').next().unwrap_or_default();
+        let userinfo = authority
+            .rsplit_once('@')
+            .map_or("", |(userinfo, _)| userinfo);
         self.record_secret(query);
         self.record_secret(userinfo);
         let mut redacted = base.to_owned();
@@ -213,9 +215,9 @@ impl Redactor {
         }
     }
 
-    /// Redacts HAProxy configuration text that is not a template.
     pub(super) fn redact_haproxy_config(&mut self, text: &str) -> String {
-        let lines = text.lines().map(|line| self.redact_line(line, false));
+        let is_template = false;
+        let lines = text.lines().map(|line| self.redact_line(line, is_template));
         lines.collect::<Vec<_>>().join("\n")
     }
 
@@ -233,7 +235,8 @@ impl Redactor {
             _ if is_safe => tokens.len(),
             _ if SERVER_DIRECTIVES.contains(&first) => 3,
             _ if TWO_TOKEN_DIRECTIVES.contains(&first) => 2,
-            _ => usize::from(!is_template),
+            _ if is_template => 0,
+            _ => 1,
         };
         let precedes_secret = |token: &String| {
             let token = token.split('(').next().unwrap_or_default();
@@ -319,10 +322,10 @@ impl Redactor {
     /// Records `secret` and its components, such as the password in `USER:PASSWORD`.
     fn record_secret(&mut self, secret: &str) {
         let parts = secret.split([' ', ':', '&', '=']);
-        let long = parts
+        let long_enough = parts
             .chain([secret])
             .filter(|part| part.len() >= MIN_SECRET_LEN);
-        self.0.extend(long.map(str::to_owned));
+        self.secrets.extend(long_enough.map(str::to_owned));
     }
 
     /// Builds a scrubber that removes the recorded secrets from other text.
@@ -331,10 +334,12 @@ impl Redactor {
     /// Fails if there are too many secrets for the search automaton.
     pub(super) fn scrubber(&self) -> Result<Scrubber, String> {
         let mut search = AhoCorasick::builder();
-        let search = search.match_kind(MatchKind::LeftmostLongest).build(&self.0);
+        let search = search
+            .match_kind(MatchKind::LeftmostLongest)
+            .build(&self.secrets);
         Ok(Scrubber {
             search: search.map_err(|error| error.to_string())?,
-            replacements: vec![REDACTED; self.0.len()],
+            replacements: vec![REDACTED; self.secrets.len()],
         })
     }
 }
@@ -343,6 +348,7 @@ impl Redactor {
 #[derive(Debug)]
 pub(super) struct Scrubber {
     search: AhoCorasick,
+    /// One placeholder per secret, as `replace_all` requires.
     replacements: Vec<&'static str>,
 }
 
@@ -350,9 +356,10 @@ impl Scrubber {
     /// Returns `text` with known secrets and quoted HAProxy input redacted.
     pub(super) fn scrub_text(&self, text: &str) -> String {
         let lines = text.split('\n').map(|line| {
-            let ends = QUOTED_INPUT_MARKERS.iter();
-            let ends = ends.filter_map(|marker| Some(line.find(marker)? + marker.len()));
-            match ends.min().and_then(|end| line.get(..end)) {
+            let marker_ends = QUOTED_INPUT_MARKERS.iter();
+            let marker_ends =
+                marker_ends.filter_map(|marker| Some(line.find(marker)? + marker.len()));
+            match marker_ends.min().and_then(|end| line.get(..end)) {
                 Some(kept) if kept.len() < line.len() => format!("{kept}{REDACTED}"),
                 _ => line.to_owned(),
             }

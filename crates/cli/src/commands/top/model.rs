@@ -10,12 +10,13 @@ use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 use super::snapshot::{Server, Snapshot, format_states};
 use super::table::{self, Row, Subject, View};
 
+const PAGE_ROWS: isize = 10;
+
 /// The side effect that a key press requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Effect {
     None,
     Quit,
-    /// Send this action to the fleet.
     Execute(Action),
 }
 
@@ -47,7 +48,6 @@ pub(super) enum Mode {
     Confirm(Action),
 }
 
-/// The state of the UI.
 #[derive(Debug)]
 pub(super) struct Model {
     pub(super) view: View,
@@ -56,7 +56,7 @@ pub(super) struct Model {
     pub(super) filter: String,
     sort_columns: BTreeMap<View, usize>,
     is_reversed: bool,
-    /// The selected row, tracked by subject so that the selection survives reordering.
+    /// The node, backend or server of the selected row. Unlike a row index, it survives reordering.
     selected: Option<Subject>,
     pub(super) snapshot: Option<Snapshot>,
     /// Errors per second since the previous snapshot.
@@ -99,7 +99,6 @@ impl Model {
         }
     }
 
-    /// Returns the filtered and sorted rows of the current view.
     pub(super) fn rows(&self) -> Vec<Row> {
         let Some(snapshot) = &self.snapshot else {
             return Vec::new();
@@ -119,7 +118,6 @@ impl Model {
         rows
     }
 
-    /// Returns the sort column of the current view.
     pub(super) fn sort_column(&self) -> usize {
         self.sort_columns
             .get(&self.view)
@@ -131,7 +129,8 @@ impl Model {
         self.is_reversed
     }
 
-    /// Returns the index of the selected row in `rows`, or of the first row if the selected row no longer exists.
+    /// Returns the index of the selected row in `rows`. Falls back to the first row if nothing is selected or the
+    /// selected row no longer exists.
     pub(super) fn selected_index(&self, rows: &[Row]) -> Option<usize> {
         let selected = rows
             .iter()
@@ -140,8 +139,8 @@ impl Model {
     }
 
     pub(super) fn handle_key(&mut self, key: KeyEvent) -> Effect {
-        // Ctrl with a letter is a distinct key. Terminals send Ctrl+J for a pasted newline, and some send Ctrl+H for
-        // Backspace.
+        // A letter with Ctrl must not act as the plain letter. Terminals send Ctrl+J for a pasted newline, and some
+        // send Ctrl+H for Backspace.
         let code = match key.code {
             code if !key.modifiers.contains(KeyModifiers::CONTROL) => code,
             KeyCode::Char('c') => return Effect::Quit,
@@ -186,13 +185,15 @@ impl Model {
             KeyCode::Esc => self.filter.clear(),
             KeyCode::Up | KeyCode::Char('k') => self.move_selection(-1),
             KeyCode::Down | KeyCode::Char('j') => self.move_selection(1),
-            KeyCode::PageUp => self.move_selection(-10),
-            KeyCode::PageDown => self.move_selection(10),
+            KeyCode::PageUp => self.move_selection(-PAGE_ROWS),
+            KeyCode::PageDown => self.move_selection(PAGE_ROWS),
             KeyCode::Home | KeyCode::Char('g') => self.move_selection(isize::MIN),
             KeyCode::End | KeyCode::Char('G') => self.move_selection(isize::MAX),
             KeyCode::Enter => self.open_selection(),
-            KeyCode::Char('d') => self.request_confirmation(true),
-            KeyCode::Char('r') => self.request_confirmation(false),
+            KeyCode::Char(key @ ('d' | 'r')) => {
+                let is_drain = key == 'd';
+                self.request_confirmation(is_drain);
+            }
             _ => {}
         }
         Effect::None
@@ -244,12 +245,12 @@ impl Model {
                         "" => "no health check",
                         detail => detail,
                     };
-                    let (states, since) = (
+                    let (states, duration) = (
                         format_states(&server.states),
                         display::format_seconds(server.seconds),
                     );
                     format!(
-                        "{}/{}: {states} for {since}: {check}",
+                        "{}/{}: {states} for {duration}: {check}",
                         server.backend, server.name
                     )
                 });
@@ -300,9 +301,9 @@ fn error_rates(before: &Snapshot, now: &Snapshot, seconds: f64) -> BTreeMap<Subj
     let before: BTreeMap<_, _> = table::error_counts(before).into_iter().collect();
     let rate = |(subject, errors): (Subject, u64)| {
         let earlier = before.get(&subject)?;
-        // HAProxy's counters reset on reload.
-        let new = u32::try_from(errors.saturating_sub(*earlier)).unwrap_or(u32::MAX);
-        Some((subject, f64::from(new) / seconds.max(0.001)))
+        // A counter that has decreased, as after a reload, counts as no new errors.
+        let new_errors = u32::try_from(errors.saturating_sub(*earlier)).unwrap_or(u32::MAX);
+        Some((subject, f64::from(new_errors) / seconds.max(0.001)))
     };
     table::error_counts(now)
         .into_iter()

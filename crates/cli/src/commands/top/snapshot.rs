@@ -16,7 +16,6 @@ pub(super) struct Snapshot {
     pub(super) missing: Vec<Missing>,
 }
 
-/// A node that responded.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub(super) struct Node {
     pub(super) id: String,
@@ -25,6 +24,7 @@ pub(super) struct Node {
     pub(super) drained: bool,
     pub(super) applied_revision: String,
     pub(super) version: String,
+    /// The reason why the node cannot apply the latest spec, or empty if there is none.
     pub(super) problem: String,
     #[serde(flatten)]
     pub(super) traffic: Traffic,
@@ -55,7 +55,7 @@ pub(super) struct Server {
     pub(super) check: String,
     /// The description of the last health check, such as `Layer4 connection problem: Connection refused`.
     pub(super) detail: String,
-    /// The time since the last state change, in seconds. The maximum over all nodes.
+    /// The time since the last state change, in seconds. If the nodes differ, this is the longest time.
     pub(super) seconds: u64,
     #[serde(flatten)]
     pub(super) traffic: Traffic,
@@ -91,7 +91,8 @@ impl From<Overview> for Snapshot {
         for server in servers.values() {
             let backend = backends.entry(server.backend.clone()).or_default();
             backend.total += 1;
-            backend.up += u64::from(server.states.keys().eq(["UP"]));
+            let is_up_on_every_node = server.states.keys().eq(["UP"]);
+            backend.up += u64::from(is_up_on_every_node);
         }
         Self {
             nodes,
@@ -135,7 +136,7 @@ pub(super) mod tests {
 
     use super::*;
 
-    fn server(name: &str, status: &str, [sessions, queue, rate, errors]: [u64; 4]) -> ServerView {
+    fn server(name: &str, status: &str, traffic: Traffic) -> ServerView {
         ServerView {
             backend: "app".to_owned(),
             name: name.to_owned(),
@@ -143,19 +144,14 @@ pub(super) mod tests {
             check: "L4CON".to_owned(),
             detail: "Layer4 connection problem: Connection refused".to_owned(),
             seconds: 90,
-            traffic: Traffic {
-                sessions,
-                queue,
-                rate,
-                errors,
-            },
+            traffic,
             ..ServerView::default()
         }
     }
 
     /// Returns a snapshot in which `s2` is down on the second of two nodes, and a third node does not respond.
     pub(in super::super) fn snapshot() -> Snapshot {
-        let lb = |id: &str, s2: &str| NodeView {
+        let node_view = |id: &str, s2_status: &str| NodeView {
             id: id.to_owned(),
             zone: "a".to_owned(),
             leader: id == "n1",
@@ -178,13 +174,31 @@ pub(super) mod tests {
                 },
             }],
             servers: vec![
-                server("s1", "UP", [2, 0, 20, 1]),
-                server("s2", s2, [1, 5, 10, 0]),
+                server(
+                    "s1",
+                    "UP",
+                    Traffic {
+                        sessions: 2,
+                        queue: 0,
+                        rate: 20,
+                        errors: 1,
+                    },
+                ),
+                server(
+                    "s2",
+                    s2_status,
+                    Traffic {
+                        sessions: 1,
+                        queue: 5,
+                        rate: 10,
+                        errors: 0,
+                    },
+                ),
             ],
             ..NodeView::default()
         };
         Snapshot::from(Overview {
-            nodes: vec![lb("n1", "UP"), lb("n2", "DOWN")],
+            nodes: vec![node_view("n1", "UP"), node_view("n2", "DOWN")],
             missing: vec![Missing {
                 node_id: "n3".into(),
                 reason: "it is not live".into(),

@@ -73,10 +73,10 @@ async fn paused_stopped_and_mislabelled_containers_are_not_servers() {
     fixture.docker(&["start", "server-1"]);
     watcher.wait_for_servers::<DockerFixture>(&[1, 2]).await;
     let labels = ["hafleet.backend=web", "hafleet.port=http"];
-    fixture.run("wrong", &labels, &[], "test");
-    fixture.run("another", &["other=1"], &[], "test");
+    fixture.run("invalid-port", &labels, &[], "test");
+    fixture.run("unrelated", &["other=1"], &[], "test");
     let last_update = watcher
-        .wait_for(|update| skipped_names(update) == ["wrong"])
+        .wait_for(|update| skipped_names(update) == ["invalid-port"])
         .await;
     assert!(
         has_servers::<DockerFixture>(&last_update, &[1, 2]),
@@ -91,13 +91,13 @@ async fn reports_each_network_and_skips_host_networking() {
         return;
     };
     fixture.add(1).await;
-    // This connects the container to the network `more`.
+    // `change` connects the container to a second network, named `more`.
     fixture.change(1).await;
     let labels = ["hafleet.backend=web"];
-    fixture.run("hosts", &labels, &["--network=host"], "test");
+    fixture.run("host-network", &labels, &["--network=host"], "test");
     let mut watcher = watch_events(&fixture);
     let first = watcher.next().await;
-    assert_eq!(skipped_names(&first), ["hosts"]);
+    assert_eq!(skipped_names(&first), ["host-network"]);
     let server = first.result.unwrap().servers.remove(0);
     let networks = ["bridge", "more"].map(|name| AddressKind::Network(name.into()));
     let kinds: Vec<_> = server
@@ -120,13 +120,13 @@ async fn lost_containers_are_removed_only_after_the_engine_restarts() {
     fixture.start_outage().await;
     let error = watcher.wait_for_error().await;
     assert!(matches!(error, SourceError::Unreachable { .. }), "{error}");
-    let before = watcher.next().await.count;
+    let last_count_during_outage = watcher.next().await.count;
     fixture.recover().await;
     watcher.wait_for_servers::<DockerFixture>(&[]).await;
     let before_restart = watcher
         .history
         .iter()
-        .filter(|update| update.count <= before);
+        .filter(|update| update.count <= last_count_during_outage);
     assert!(
         before_restart
             .filter(|update| update.result.is_ok())
@@ -165,7 +165,7 @@ fn server_count(update: &SourceUpdate) -> usize {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn missing_or_insecure_endpoint_is_an_error() {
     let temp_dir = TempDir::new().unwrap();
-    for (engine, fragment) in [
+    for (engine, expected_in_error) in [
         (DockerEngine::Socket(temp_dir.path().join("none")), "none"),
         (
             DockerEngine::Loopback("192.0.2.1:2375".parse().unwrap()),
@@ -175,7 +175,7 @@ async fn missing_or_insecure_endpoint_is_an_error() {
         let source = DockerSource::new(engine, SETTINGS);
         let mut watcher = SourceWatcher::spawn(Box::new(source));
         let error = watcher.wait_for_error().await.to_string();
-        assert!(error.contains(fragment), "{error}");
+        assert!(error.contains(expected_in_error), "{error}");
         watcher.stop().await;
     }
 }

@@ -213,7 +213,10 @@ async fn standby_instances_are_out_of_service() {
             .collect::<Vec<_>>()
     };
     let ids: Vec<_> = blue.iter().map(String::as_str).collect();
-    assert_eq!(standby_ids(&running.wait_for_ids(&ids).await), [""; 0]);
+    assert_eq!(
+        standby_ids(&running.wait_for_ids(&ids).await),
+        Vec::<String>::new()
+    );
     cloud.enter_standby("blue", &blue[0]);
     let is_on_standby = |result: &Result<SourceResponse, _>| {
         result
@@ -228,7 +231,7 @@ async fn standby_instances_are_out_of_service() {
 async fn server_error_is_distinguished_from_unreachable() {
     let cloud = MockAws::start();
     let web = cloud.add_security_group("web");
-    // Six instances need a second page.
+    // With a page size of five, six instances need a second page, which `FailingPage` makes fail.
     for _ in 0..6 {
         cloud.launch_instance(&web, &[]);
     }
@@ -272,7 +275,7 @@ async fn throttled_sources_wait_at_least_an_interval() {
     let elapsed = start.elapsed();
     assert!(elapsed >= 2 * interval.mul_f64(0.9), "{elapsed:?}");
     let calls = cloud.proxy().actions().len() as u128;
-    // Each source has polled three times, and the faster one possibly once more.
+    // Each of the two sources polls at startup and then once per interval, less up to 10% jitter. Allow one extra poll.
     let max_calls = 2 * (2 + elapsed.as_millis() / interval.mul_f64(0.9).as_millis());
     assert!((6..=max_calls).contains(&calls), "{calls} in {elapsed:?}");
     first.stop().await;

@@ -29,6 +29,8 @@ pub(crate) const ARM_TTL: Duration = Duration::from_secs(2);
 
 /// The time limit for one run of `iptables` or `nft`.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
+const MAX_STDERR_CHARS: usize = 500;
+const QUEUE_RANGE_START: u16 = 0x6000;
 
 /// The program that installs the firewall rules.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,7 +45,6 @@ pub enum FirewallChoice {
     IptablesLegacy,
     /// `iptables-nft` and `ip6tables-nft`.
     IptablesNft,
-    /// `nft`.
     Nft,
 }
 
@@ -80,7 +81,7 @@ impl FirewallChoice {
         }
     }
 
-    /// Returns a missing program of the first candidate, unless some candidate is fully installed.
+    /// Returns a program that the preferred firewall lacks, or `None` if any candidate firewall is fully installed.
     pub(crate) fn missing_program(self) -> Option<&'static str> {
         let mut missing = self.candidates().iter().map(|candidate| {
             let is_installed = |name: &&str| search_paths(name).iter().any(|path| path.is_file());
@@ -89,8 +90,9 @@ impl FirewallChoice {
                 .into_iter()
                 .find(|name| !is_installed(name))
         });
-        let first = missing.next()??;
-        missing.all(|name| name.is_some()).then_some(first)
+        let missing_from_preferred = missing.next()??;
+        let are_fallbacks_incomplete = missing.all(|name| name.is_some());
+        are_fallbacks_incomplete.then_some(missing_from_preferred)
     }
 }
 
@@ -138,11 +140,11 @@ pub(crate) fn chain_name(node: &NodeId) -> String {
     format!("HAFLEET-{}", &fingerprint(node)[..12])
 }
 
-/// Returns the first NFQUEUE number that the node tries, in a range that other programs rarely use.
+/// Derives the first NFQUEUE number to try from the hash in `chain`, in a range that other programs rarely use.
 pub(crate) fn first_queue(chain: &str) -> u16 {
     let digits = chain.rsplit('-').next().and_then(|text| text.get(..3));
     let number = digits.and_then(|text| u16::from_str_radix(text, 16).ok());
-    0x6000 + number.unwrap_or(0)
+    QUEUE_RANGE_START + number.unwrap_or(0)
 }
 
 fn fingerprint(node: &NodeId) -> String {
@@ -188,11 +190,10 @@ impl Firewall {
         }
     }
 
-    /// Removes the node's rules from the firewall `kind`, including those of earlier runs, and returns whether none are
-    /// left.
+    /// Removes the node's rules from the firewall `kind`, even those of earlier runs, and returns whether all are gone.
     ///
-    /// Missing rules are not an error. Rules that remain, for example while another program holds the lock, are unarmed
-    /// and block nothing.
+    /// Missing rules are not an error. Rules that remain, for example while another program holds the xtables lock, are
+    /// unarmed and block nothing.
     pub(crate) async fn remove(kind: FirewallChoice, chain: &str) -> bool {
         match kind {
             FirewallChoice::Nft => NftTable::remove(chain).await,
@@ -233,7 +234,7 @@ async fn run_command(
     Err(FirewallError::Failed {
         program,
         arguments: arguments.join(" "),
-        stderr: stderr.trim().chars().take(500).collect(),
+        stderr: stderr.trim().chars().take(MAX_STDERR_CHARS).collect(),
         status: output.status.code(),
     })
 }
