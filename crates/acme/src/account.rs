@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
-use hafleet_model::secrets::{AcmeAccount, Confidential};
+use hafleet_model::secrets::{AcmeAccount, AcmeProgress, Confidential};
 use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256};
 use rustls_pki_types::PrivatePkcs8KeyDer;
 use sha2::{Digest as _, Sha256};
@@ -14,7 +14,7 @@ use crate::error::{AcmeError, AcmeErrorKind};
 /// Generates an account key that is not yet registered with any CA.
 pub fn new_account() -> Result<AcmeAccount, AcmeError> {
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256);
-    account_from_key(&key.map_err(|error| AcmeError::new(AcmeErrorKind::Local, error.to_string()))?)
+    account_from_key(&key.map_err(AcmeError::local)?)
 }
 
 /// Creates an account from an existing private key in PKCS #8 PEM format, such as the key of another fleet.
@@ -37,6 +37,7 @@ fn account_from_key(key: &KeyPair) -> Result<AcmeAccount, AcmeError> {
         registrations: BTreeMap::new(),
         issued: BTreeMap::new(),
         to_revoke: BTreeMap::new(),
+        progress: AcmeProgress::default(),
     })
 }
 
@@ -59,16 +60,14 @@ fn canonical_jwk(key: &KeyPair) -> Result<String, AcmeError> {
 
 /// Returns the public JWK (RFC 7517) of `key`, which is encoded like `AcmeAccount::key`.
 pub(crate) fn public_jwk(key: &Confidential) -> Result<serde_json::Value, AcmeError> {
-    let local_error = |error: String| AcmeError::new(AcmeErrorKind::Local, error);
-    let key =
-        KeyPair::try_from(&decode_key(key)?).map_err(|error| local_error(error.to_string()))?;
-    serde_json::from_str(&canonical_jwk(&key)?).map_err(|error| local_error(error.to_string()))
+    let key = KeyPair::try_from(&decode_key(key)?).map_err(AcmeError::local)?;
+    serde_json::from_str(&canonical_jwk(&key)?).map_err(AcmeError::local)
 }
 
 /// Decodes `key`, which is encoded like `AcmeAccount::key`, to PKCS #8 DER.
 pub(crate) fn decode_key(key: &Confidential) -> Result<PrivatePkcs8KeyDer<'static>, AcmeError> {
     let der = STANDARD.decode(key.expose());
     let der =
-        der.map_err(|_| AcmeError::new(AcmeErrorKind::Local, "cannot decode the account key"))?;
+        der.map_err(|_| AcmeError::new(AcmeErrorKind::Local, "cannot decode a stored private key"))?;
     Ok(der.into())
 }

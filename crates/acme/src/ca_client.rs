@@ -1,172 +1,162 @@
-//! A client for one ACME CA: account setup, revocation and renewal information.
+//! A client for one ACME CA. The modules `order`, `validation` and `renewal_info` add further methods.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use hafleet_identity::ExternalTrust;
 use hafleet_model::secrets::AcmeAccount;
-use hafleet_model::spec::Challenge;
+use hafleet_model::spec::{AcmeDirectory, Challenge, Spec};
 use http::Uri;
-use instant_acme::{
-    Account, CertificateIdentifier, Error, Key, RevocationReason, RevocationRequest,
-};
-use jiff::{SignedDuration, Timestamp};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 use serde::Deserialize;
+use serde_json::json;
 
-use crate::account::decode_key;
-use crate::account_requests::{change_key, register_with_binding};
 use crate::caa::{self, CaaContext};
-use crate::error::{AcmeError, AcmeErrorKind};
-use crate::jws::{NonceRetryClient, Signer};
-use crate::transport::{Transport, parse_retry_after};
+use crate::error::{AcmeError, AcmeErrorKind, sanitize};
+use crate::order::OrderGate;
+use crate::registration::{register, roll_over_key};
+use crate::session::Session;
+use crate::transport::Transport;
+use crate::validation::challenge_type;
 
-/// How often the renewal window is polled if the CA sends no `Retry-After` (RFC 9773, section 4.3).
-const DEFAULT_POLL_INTERVAL: SignedDuration = SignedDuration::from_hours(6);
-/// The bounds on the poll interval that a CA can request (RFC 9773, section 4.3).
-const MIN_POLL_INTERVAL: SignedDuration = SignedDuration::from_mins(1);
-const MAX_POLL_INTERVAL: SignedDuration = SignedDuration::from_hours(24);
+/// The revocation reason `keyCompromise` (RFC 5280, section 5.3.1).
+const KEY_COMPROMISE: u8 = 1;
 
-/// A client for an ACME CA at which the fleet has an account. Cheap to clone.
-#[derive(Clone)]
-pub struct CaClient {
-    pub(crate) transport: Transport,
-    pub(crate) account: Account,
-    renewal_info_url: Option<String>,
-    /// The domain names that identify the CA in CAA records.
-    caa_identities: Vec<String>,
+/// The settings from the spec that are needed to connect to a CA.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct CaSettings {
+    /// The directory URL.
+    pub directory: String,
+    /// The PEM certificates that verify the CA's server, or `None` for the system trust store.
+    pub trust_roots: Option<Arc<str>>,
+    /// The contact URLs of the account.
+    pub contacts: Vec<String>,
 }
 
-/// The fields of the ACME directory that this crate needs in addition to those that `instant_acme` reads.
+impl CaSettings {
+    /// Returns the settings for the production environment of `issuer`.
+    ///
+    /// The fleet has one account per CA, so the account gets the contacts of all entries in `spec` for that CA.
+    pub fn new(spec: &Spec, issuer: &AcmeDirectory) -> Self {
+        let entries = spec.certificates.iter().flat_map(|order| &order.issuers);
+        let same_ca = entries.filter(|entry| entry.directory() == issuer.directory());
+        let contacts: BTreeSet<_> = same_ca.filter_map(AcmeDirectory::contact).collect();
+        let read_file = |name| spec.files.get(name).and_then(|file| file.text().cloned());
+        Self {
+            directory: issuer.directory().to_owned(),
+            trust_roots: issuer.ca().map(|name| read_file(name).unwrap_or_default()),
+            contacts: contacts.into_iter().map(str::to_owned).collect(),
+        }
+    }
+}
+
+/// The URLs of a CA's resources (RFC 8555, section 7.1.1).
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Directory {
     pub(crate) new_nonce: String,
     pub(crate) new_account: String,
+    pub(crate) new_order: String,
+    revoke_cert: Option<String>,
     pub(crate) key_change: Option<String>,
-    renewal_info: Option<String>,
-    #[serde(default)]
-    meta: DirectoryMeta,
+    pub(crate) renewal_info: Option<String>,
+    meta: Option<DirectoryMeta>,
 }
 
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct DirectoryMeta {
-    #[serde(default)]
-    caa_identities: Vec<String>,
-}
-
-/// An ACME Renewal Information (ARI) response.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct RenewalInfo {
-    suggested_window: RenewalWindow,
+struct DirectoryMeta {
+    terms_of_service: Option<String>,
+    /// The domain names that identify the CA in CAA records.
+    caa_identities: Option<Vec<String>>,
 }
 
-/// The period in which the CA suggests renewing a certificate.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
-pub struct RenewalWindow {
-    pub start: Timestamp,
-    pub end: Timestamp,
+/// The fleet's account at a CA, for display.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Registration {
+    /// The account URL, as used in a CAA record's `accounturi` parameter.
+    pub account_url: String,
+    /// The URL of the terms that the fleet has accepted.
+    pub terms_of_service: Option<String>,
+}
+
+/// A client for an ACME CA at which the fleet has an account. Cheap to clone.
+#[derive(Clone)]
+pub struct CaClient {
+    pub(crate) session: Session,
+    pub(crate) directory: Arc<Directory>,
+    /// The thumbprint of the account key, which is part of every challenge response.
+    pub(crate) thumbprint: String,
+    pub(crate) order_gate: OrderGate,
 }
 
 impl CaClient {
-    /// Looks up or registers `account` at the CA, and sets its `contact`. Registering accepts the CA's terms of
-    /// service.
+    /// Finds or registers `account` at the CA, after completing a pending key rollover. Registering accepts the CA's
+    /// terms of service.
     ///
     /// # Errors
     /// Fails if the CA is unreachable or rejects the account.
-    pub async fn connect(
-        directory_url: &str,
-        trust: &ExternalTrust,
-        account: &AcmeAccount,
-        contact: Option<&str>,
-    ) -> Result<Self, AcmeError> {
-        let uri: Uri = directory_url.parse().map_err(|error| {
-            AcmeError::new(
-                AcmeErrorKind::Local,
-                format!("{directory_url:?} is not a valid URL: {error}"),
-            )
-        })?;
-        let transport = Transport::new(&uri, trust);
-        let (_, listing) = transport.get(directory_url).await?;
-        let listing: Directory = serde_json::from_slice(&listing).map_err(|_| {
-            AcmeError::new(
-                AcmeErrorKind::Unreachable,
-                format!("{directory_url} is not an ACME directory"),
-            )
-        })?;
-        // A registration that still has a former key needs a key rollover first.
-        let registration = account.registrations.get(directory_url);
-        let rollover = registration.and_then(|registration| {
-            registration
-                .account
-                .as_deref()
-                .zip(registration.former_key.as_ref())
-        });
-        if let Some(rollover) = rollover {
-            match change_key(&transport, &listing, account, rollover).await {
-                Ok(()) => {}
-                // Retry later: registering the new key now would abandon the existing account.
-                Err(error)
-                    if error.kind == AcmeErrorKind::Unreachable || error.retry_after.is_some() =>
-                {
-                    return Err(error);
-                }
-                // Either a previous leader completed the rollover before it crashed, or the CA no longer has the
-                // account, in which case a new one is registered below.
-                Err(error) => {
-                    tracing::info!(directory = directory_url, %error, "skipping the account key rollover");
-                }
-            }
-        }
-        let der = decode_key(&account.key)?;
-        let builder = Account::builder_with_http(Box::new(NonceRetryClient {
-            transport: transport.clone(),
-            signer: Arc::new(Signer::new(&account.key)?),
-        }));
-        let result = match registration.and_then(|registration| registration.binding.as_ref()) {
-            Some(binding) => {
-                let account_url =
-                    register_with_binding(&transport, &listing, account, binding).await?;
-                builder
-                    .from_parts(account_url, der, directory_url.to_owned())
-                    .await
-            }
-            None => {
-                let key = Key::from_pkcs8_der(der.clone_key())?;
-                let created = builder.create_from_key((key, der.into()), directory_url.to_owned());
-                created.await.map(|(account, _)| account)
-            }
+    pub async fn connect(settings: &CaSettings, account: &AcmeAccount) -> Result<Self, AcmeError> {
+        let url = &settings.directory;
+        let uri: Uri = url
+            .parse()
+            .map_err(|error| AcmeError::local(format!("{url:?} is not a valid URL: {error}")))?;
+        let trust = match &settings.trust_roots {
+            Some(pem) => ExternalTrust::from_pem(pem, "the file in `ca`"),
+            None => ExternalTrust::load(None),
         };
-        let account = result.map_err(|error| transport.convert_error(error))?;
-        if let Some(contact) = contact {
-            let updated = account.update_contacts(&[contact]).await;
-            updated.map_err(|error| transport.convert_error(error))?;
+        let transport = Transport::new(&uri, &trust.map_err(AcmeError::local)?);
+        let directory: Directory = transport.get(url).await?.json().map_err(|_| {
+            let message = format!("{url} is not an ACME directory");
+            AcmeError::new(AcmeErrorKind::Unreachable, message)
+        })?;
+
+        let mut session = Session::new(transport, &directory.new_nonce, &account.key)?;
+        let stored = account.registrations.get(url).cloned().unwrap_or_default();
+        if let (Some(account_url), Some(former_key)) = (&stored.account, &stored.former_key) {
+            roll_over_key(&session, &directory, account_url, former_key).await?;
         }
+        register(&mut session, &directory, &settings.contacts, stored.binding.as_ref()).await?;
         Ok(Self {
-            transport,
-            account,
-            renewal_info_url: listing.renewal_info,
-            caa_identities: listing.meta.caa_identities,
+            session,
+            directory: Arc::new(directory),
+            thumbprint: account.thumbprint.clone(),
+            order_gate: OrderGate::default(),
         })
+    }
+
+    pub fn registration(&self) -> Registration {
+        let meta = self.directory.meta.as_ref();
+        let terms = meta.and_then(|meta| meta.terms_of_service.as_deref());
+        Registration {
+            account_url: sanitize(self.session.account_url.as_deref().unwrap_or_default()),
+            terms_of_service: terms.map(sanitize),
+        }
     }
 
     /// Checks that CAA records, as resolved from this node, permit this CA to issue for `names` using `challenge`.
     ///
     /// # Errors
     /// Fails with a description of the records that forbid it.
-    pub async fn check_caa(&self, names: &[String], challenge: Challenge) -> Result<(), AcmeError> {
+    pub async fn check_caa(
+        &self,
+        names: &BTreeSet<String>,
+        challenge: Challenge,
+    ) -> Result<(), AcmeError> {
+        let meta = self.directory.meta.as_ref();
+        let identities = meta.and_then(|meta| meta.caa_identities.as_deref());
         let context = CaaContext {
-            identities: &self.caa_identities,
-            account: self.account_url(),
-            method: match challenge {
-                Challenge::Http => "http-01",
-                Challenge::Dns => "dns-01",
-            },
+            identities: identities.unwrap_or_default(),
+            account: self.session.account_url.as_deref().unwrap_or_default(),
+            method: challenge_type(challenge),
         };
-        let allowed = caa::check(names, &context).await;
-        allowed.map_err(|message| AcmeError::new(AcmeErrorKind::ForbiddenByCaa, message))
+        match caa::forbidden_names(names, &context).await.as_slice() {
+            [] => Ok(()),
+            failures => Err(AcmeError::for_names(AcmeErrorKind::ForbiddenByCaa, failures)),
+        }
     }
 
     /// Revokes the certificate in `pem` for key compromise. Succeeds if it is already revoked.
@@ -174,72 +164,19 @@ impl CaClient {
     /// # Errors
     /// Fails if the CA is unreachable or rejects the request.
     pub async fn revoke(&self, pem: &str) -> Result<(), AcmeError> {
-        let request = RevocationRequest {
-            certificate: &leaf_der(pem)?,
-            reason: Some(RevocationReason::KeyCompromise),
-        };
-        match self.account.revoke(&request).await {
-            Err(Error::Api(problem)) if is_already_revoked(problem.r#type.as_deref()) => Ok(()),
-            result => result.map_err(|error| self.transport.convert_error(error)),
+        let url = self.directory.revoke_cert.as_deref().ok_or_else(|| {
+            AcmeError::new(AcmeErrorKind::Rejected, "the CA does not support revocation")
+        })?;
+        let certificate = URL_SAFE_NO_PAD.encode(leaf_der(pem)?);
+        let payload = json!({"certificate": certificate, "reason": KEY_COMPROMISE});
+        match self.session.post(url, &payload).await {
+            Err(error) if error.problem_type != "alreadyRevoked" => Err(error),
+            _ => Ok(()),
         }
     }
-
-    /// Returns the URL of the fleet's account, as used in a CAA record's `accounturi` parameter.
-    pub fn account_url(&self) -> &str {
-        self.account.id()
-    }
-
-    /// Returns the CA's renewal window for the certificate in `pem`, and the time of the next poll. Returns `None` if
-    /// the CA does not support ARI (RFC 9773).
-    ///
-    /// # Errors
-    /// Fails if the CA is unreachable or did not issue the certificate.
-    pub async fn renewal_window(
-        &self,
-        pem: &str,
-    ) -> Result<Option<(RenewalWindow, Timestamp)>, AcmeError> {
-        let Some(base_url) = &self.renewal_info_url else {
-            return Ok(None);
-        };
-        let (headers, body) = self
-            .transport
-            .get(&format!("{base_url}/{}", certificate_id(pem)?))
-            .await?;
-        let info: RenewalInfo = serde_json::from_slice(&body).map_err(|error| {
-            let message = format!("invalid renewal information from the CA: {error}");
-            AcmeError::new(AcmeErrorKind::Unreachable, message)
-        })?;
-        let now = Timestamp::now();
-        let interval = parse_retry_after(&headers, now)
-            .map_or(DEFAULT_POLL_INTERVAL, |at| at.duration_since(now));
-        let next_poll = now + interval.clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
-        Ok(Some((info.suggested_window, next_poll)))
-    }
-}
-
-fn is_already_revoked(problem_type: Option<&str>) -> bool {
-    problem_type.is_some_and(|problem_type| problem_type.ends_with(":alreadyRevoked"))
-}
-
-pub(crate) fn certificate_id(pem: &str) -> Result<CertificateIdentifier<'static>, AcmeError> {
-    let id = CertificateIdentifier::try_from(&leaf_der(pem)?);
-    let id = id.map_err(|message| AcmeError::new(AcmeErrorKind::Local, message))?;
-    Ok(id.into_owned())
 }
 
 /// Decodes the first certificate in `pem`.
-fn leaf_der(pem: &str) -> Result<CertificateDer<'static>, AcmeError> {
-    let der = CertificateDer::from_pem_slice(pem.as_bytes());
-    der.map_err(|error| AcmeError::new(AcmeErrorKind::Local, error.to_string()))
-}
-
-impl Transport {
-    /// Converts `error`, and attaches the `Retry-After` time of the last error response.
-    pub(crate) fn convert_error(&self, error: instant_acme::Error) -> AcmeError {
-        let error = AcmeError::from(error);
-        AcmeError {
-            retry_after: self.take_retry_after().max(error.retry_after),
-            ..error
-        }
-    }
+pub(crate) fn leaf_der(pem: &str) -> Result<CertificateDer<'static>, AcmeError> {
+    CertificateDer::from_pem_slice(pem.as_bytes()).map_err(AcmeError::local)
 }

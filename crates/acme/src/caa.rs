@@ -1,11 +1,13 @@
 //! Checks before an order that the CAA records of its domains (RFC 8659) permit the CA to issue.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use hickory_resolver::TokioResolver;
 use hickory_resolver::proto::rr::{RData, RecordType};
+
+use crate::error::NameFailure;
+use crate::resolver::Resolver;
 
 /// The timeout for checking all names. Giving up is safe, because the CA checks the records itself.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -24,37 +26,38 @@ pub(crate) struct CaaContext<'a> {
 /// The lower-case tag and the value of a CAA record.
 type Property = (String, String);
 
-/// Checks that CAA records permit issuance for all `names`, or describes the records that forbid it. Lookup failures
-/// and timeouts count as permission.
-pub(crate) async fn check(names: &[String], context: &CaaContext<'_>) -> Result<(), String> {
+/// Returns the `names` whose CAA records forbid issuance. Lookup failures and timeouts count as permission.
+pub(crate) async fn forbidden_names(
+    names: &BTreeSet<String>,
+    context: &CaaContext<'_>,
+) -> Vec<NameFailure> {
     // A CA that publishes no CAA identities cannot be matched against the records.
-    if context.identities.is_empty() {
-        return Ok(());
-    }
-    let resolver =
-        TokioResolver::builder_tokio().and_then(hickory_resolver::ResolverBuilder::build);
-    let Ok(resolver) = resolver else {
-        return Ok(());
+    let (false, Some(resolver)) = (context.identities.is_empty(), Resolver::system()) else {
+        return Vec::new();
     };
+    let mut failures = Vec::new();
     let check_all = async {
         let mut cache = BTreeMap::new();
         for name in names.iter().filter(|name| name.parse::<IpAddr>().is_err()) {
             let wildcard_base = name.strip_prefix("*.");
             let records =
                 relevant_records(&resolver, wildcard_base.unwrap_or(name), &mut cache).await;
-            if let Some((owner, properties)) = records {
-                evaluate(&owner, &properties, wildcard_base.is_some(), context)?;
+            if let Some((owner, properties)) = records
+                && let Err(reason) = evaluate(&owner, &properties, wildcard_base.is_some(), context)
+            {
+                let name = name.clone();
+                failures.push(NameFailure { name, reason });
             }
         }
-        Ok(())
     };
-    let result = tokio::time::timeout(CHECK_TIMEOUT, check_all).await;
-    result.unwrap_or(Ok(()))
+    // After a timeout, the failures found so far still count.
+    let _ = tokio::time::timeout(CHECK_TIMEOUT, check_all).await;
+    failures
 }
 
 /// Returns the relevant CAA record set and its owner: `name` itself, or its closest ancestor that has records.
 async fn relevant_records(
-    resolver: &TokioResolver,
+    resolver: &Resolver,
     name: &str,
     cache: &mut BTreeMap<String, Vec<Property>>,
 ) -> Option<(String, Vec<Property>)> {
@@ -72,15 +75,9 @@ async fn relevant_records(
 }
 
 /// Looks up the CAA records of exactly `name`. Returns `None` if the lookup fails.
-async fn lookup(resolver: &TokioResolver, name: &str) -> Option<Vec<Property>> {
-    let response = match resolver.lookup(format!("{name}."), RecordType::CAA).await {
-        Ok(response) => response,
-        Err(error) => return error.is_no_records_found().then(Vec::new),
-    };
-    let properties = response
-        .answers()
-        .iter()
-        .filter_map(|record| match &record.data {
+async fn lookup(resolver: &Resolver, name: &str) -> Option<Vec<Property>> {
+    let records = resolver.lookup(name, RecordType::CAA).await?;
+    let properties = records.iter().filter_map(|record| match &record.data {
             RData::CAA(caa) => {
                 let value = String::from_utf8_lossy(&caa.value).into_owned();
                 Some((caa.tag.to_ascii_lowercase(), value))

@@ -1,35 +1,51 @@
-//! The crate's error type, and the classification of a CA's problem documents.
+//! The crate's error type.
 
 use std::fmt;
 
 use hafleet_kit::escape_control;
-use hafleet_model::with_causes;
-use http::Uri;
-use instant_acme::{Error, Problem};
 use jiff::Timestamp;
 
-/// The maximum length of a message, in characters. Let's Encrypt includes a long link when a user has to act.
-const MAX_MESSAGE_LEN: usize = 1_500;
+/// The maximum length of text from outside in a message, in characters.
+pub(crate) const MAX_MESSAGE_LEN: usize = 1_500;
 
-/// Replaces the CA's message about paused names, which is written for clients that do not handle pausing.
-const PAUSED_MESSAGE: &str = "the CA has paused issuance for these names after prolonged order failures: open its link to \
-     unpause them, then order again";
-
-/// The class of a failure, which determines whether trying another CA can help.
+/// The class of a failure, which determines what is retried and when.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AcmeErrorKind {
-    /// The CA did not respond, or its response was invalid. Another CA may work.
+    /// The CA did not respond, reported an internal error, or sent an invalid response.
     Unreachable,
-    /// The CA rejected the request, because of a rate limit or the account. Another CA may accept it.
+    /// The CA accepts no orders from the account for now, because of a rate limit or high load.
+    AccountRateLimited,
+    /// The CA accepts no orders from the account until a user acts, for example by accepting new terms.
+    AccountBlocked,
+    /// The account is permanently unusable, and so is its key.
+    AccountDeactivated,
+    /// The CA does not recognise the account. Registering again may help.
+    AccountUnknown,
+    /// A rate limit applies to the names in the order.
+    RateLimited,
+    /// The CA rejected the request for another reason.
     Rejected,
-    /// A CAA record forbids this CA, so no order was placed. Another CA may be permitted.
+    /// The CA found CAA records that forbid it to issue the certificate.
     ForbiddenByCaa,
-    /// The CA could not validate control of the names. Other CAs would fail too.
+    /// Control of the names could not be validated.
     ChallengeFailed,
+    /// The CA issued a certificate that the fleet cannot serve.
+    UnusableCertificate,
     /// The failure is on the fleet's side.
     Local,
 }
 
+impl AcmeErrorKind {
+    /// Returns whether every other order at the same CA would fail in the same way.
+    pub fn affects_account(self) -> bool {
+        matches!(
+            self,
+            Self::AccountRateLimited | Self::AccountBlocked | Self::AccountDeactivated
+        )
+    }
+}
+
+/// A failed request to a CA, or a failed step of an order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AcmeError {
     pub kind: AcmeErrorKind,
@@ -37,8 +53,8 @@ pub struct AcmeError {
     pub message: String,
     /// The earliest time at which the CA accepts a retry, or [`Timestamp::MAX`] if a user has to act first.
     pub retry_after: Option<Timestamp>,
-    /// The URL at which a user can unpause issuance.
-    pub link: Option<String>,
+    /// The last part of the CA's problem type, such as `badNonce`. Empty if the CA sent no problem document.
+    pub(crate) problem_type: String,
 }
 
 impl fmt::Display for AcmeError {
@@ -54,101 +70,69 @@ impl AcmeError {
     pub fn new(kind: AcmeErrorKind, message: impl AsRef<str>) -> Self {
         Self {
             kind,
-            message: escape_control(message.as_ref(), &[])
-                .chars()
-                .take(MAX_MESSAGE_LEN)
-                .collect(),
+            message: sanitize(message.as_ref()),
             retry_after: None,
-            link: None,
+            problem_type: String::new(),
         }
     }
 
-    /// Classifies the problem document that a CA returned.
-    pub(crate) fn from_problem(problem: &Problem) -> Self {
-        let problem_type = problem.r#type.as_deref().unwrap_or_default();
-        let problem_type = problem_type.rsplit(':').next().unwrap_or_default();
-        // These types report a failed validation (RFC 8555, section 6.7). `caa` is excluded, because the records may
-        // permit another CA.
-        let validation_errors = [
-            "connection",
-            "dns",
-            "incorrectResponse",
-            "tls",
-            "unauthorized",
-        ];
-        let message = problem_message(problem);
-        if let Some(link) = unpause_link(&message).filter(|_| problem_type == "rateLimited") {
-            return Self {
-                retry_after: Some(Timestamp::MAX),
-                link: Some(link),
-                ..Self::new(AcmeErrorKind::Rejected, PAUSED_MESSAGE)
-            };
-        }
-        let error_kind = match problem_type {
-            problem_type if validation_errors.contains(&problem_type) => {
-                AcmeErrorKind::ChallengeFailed
-            }
-            "serverInternal" => AcmeErrorKind::Unreachable,
-            _ => AcmeErrorKind::Rejected,
+    /// Creates an error that lists all failing names, followed by as many of their reasons as fit.
+    pub fn for_names(kind: AcmeErrorKind, failures: &[NameFailure]) -> Self {
+        let mut names: Vec<_> = failures.iter().map(|failure| failure.name.as_str()).collect();
+        names.dedup();
+        let reasons = failures.iter().map(|NameFailure { name, reason }| format!("{name}: {reason}"));
+        let reasons = sanitize(&reasons.collect::<Vec<_>>().join("; "));
+        let message = match names.as_slice() {
+            [_] => format!("{reasons}. Fix this name, or remove it from the certificate's `names`"),
+            _ => format!(
+                "{} names fail: {}. Fix them, or remove them from the certificate's `names`. {reasons}",
+                names.len(),
+                sanitize_names(&names)
+            ),
         };
-        Self::new(error_kind, message)
-    }
-}
-
-/// Extracts the HTTPS link to an unpause portal, such as that of Let's Encrypt, from a CA's `message`.
-fn unpause_link(message: &str) -> Option<String> {
-    let mut links = message.split_whitespace().filter_map(|word| {
-        let word = word.trim_end_matches(['.', ',']);
-        let uri: Uri = word.parse().ok()?;
-        let is_safe = |c: char| c.is_ascii_alphanumeric() || "-._~:/?=&%+".contains(c);
-        let is_unpause_link = uri.scheme_str() == Some("https")
-            && uri.path().ends_with("/unpause")
-            && word.chars().all(is_safe);
-        is_unpause_link.then(|| word.to_owned())
-    });
-    links.find(|link| link.len() <= MAX_MESSAGE_LEN)
-}
-
-/// Joins the details of a problem and its subproblems. Falls back to the problem type if there are none.
-pub(crate) fn problem_message(problem: &Problem) -> String {
-    let mut message = problem.detail.clone().unwrap_or_default();
-    let details = problem.subproblems.iter();
-    for detail in details.filter_map(|sub| sub.detail.as_ref()) {
-        if !message.contains(detail.as_str()) {
-            message = format!("{message}; {detail}");
+        Self {
+            message,
+            ..Self::new(kind, "")
         }
     }
-    match message.is_empty() {
-        true => problem.r#type.clone().unwrap_or_default(),
-        false => message,
+
+    /// Creates the error for an issued certificate that the fleet cannot serve, for the given `reason`.
+    pub fn unusable_certificate(reason: impl fmt::Display) -> Self {
+        let message = format!("the CA issued an unusable certificate: {reason}");
+        Self::new(AcmeErrorKind::UnusableCertificate, message)
+    }
+
+    /// Creates the error for a failure on the fleet's side.
+    pub fn local(error: impl fmt::Display) -> Self {
+        Self::new(AcmeErrorKind::Local, error.to_string())
+    }
+
+    pub(crate) fn invalid_response(detail: impl fmt::Display) -> Self {
+        let message = format!("invalid response from the CA: {detail}");
+        Self::new(AcmeErrorKind::Unreachable, message)
     }
 }
 
-impl From<Error> for AcmeError {
-    fn from(error: Error) -> Self {
-        match error {
-            Error::Api(problem) => Self::from_problem(&problem),
-            Error::Crypto | Error::KeyRejected => {
-                Self::new(AcmeErrorKind::Local, error.to_string())
-            }
-            Error::Timeout(_) => Self::new(
-                AcmeErrorKind::Unreachable,
-                "timed out waiting for the CA to complete the order",
-            ),
-            Error::Unsupported(feature) => Self::new(
-                AcmeErrorKind::Rejected,
-                format!("the CA does not support {feature}"),
-            ),
-            Error::Other(error) => match error.downcast::<Self>() {
-                Ok(acme_error) => *acme_error,
-                Err(error) => Self::new(AcmeErrorKind::Unreachable, with_causes(&*error)),
-            },
-            error => Self::new(
-                AcmeErrorKind::Unreachable,
-                format!("invalid response from the CA: {error}"),
-            ),
-        }
-    }
+/// The reason why one name of a certificate cannot be validated.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NameFailure {
+    pub name: String,
+    pub reason: String,
+}
+
+/// Makes text from a CA or another server safe to store and print.
+pub(crate) fn sanitize(text: &str) -> String {
+    let escaped = escape_control(text, &[]);
+    escaped.chars().take(MAX_MESSAGE_LEN).collect()
+}
+
+/// Joins `names`, which a CA may have supplied. The limits are those of a valid certificate.
+fn sanitize_names(names: &[&str]) -> String {
+    const MAX_NAMES: usize = 100;
+    const MAX_NAME_LEN: usize = 255;
+    let names = names.iter().take(MAX_NAMES);
+    let names = names.map(|name| sanitize(name).chars().take(MAX_NAME_LEN).collect());
+    names.collect::<Vec<String>>().join(", ")
 }
 
 #[cfg(test)]
@@ -156,25 +140,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_safe_unpause_links_are_extracted() {
-        let error_for = |kind: &str, link: &str| {
-            let detail = format!("You may order no more for a.example. Please visit: {link}");
-            let problem = serde_json::json!({"type": format!("urn:ietf:params:acme:error:{kind}"), "detail": detail});
-            AcmeError::from_problem(&serde_json::from_value(problem).unwrap())
-        };
-        let link = "https://portal.example/sfe/v1/unpause?jwt=abc.d-f_";
-        let paused = error_for("rateLimited", link);
-        assert_eq!(paused.link.as_deref(), Some(link));
-        assert_eq!(paused.retry_after, Some(Timestamp::MAX));
-        for (kind, link) in [
-            // The wrong problem type, no unpause link, no HTTPS, and shell metacharacters.
-            ("unauthorized", link),
-            ("rateLimited", "https://issuer.example/docs/rate-limits"),
-            ("rateLimited", "http://portal.example/unpause"),
-            ("rateLimited", "https://portal.example/unpause?$(reboot)"),
-        ] {
-            let error = error_for(kind, link);
-            assert_eq!((error.link, error.retry_after), (None, None), "{link}");
-        }
+    fn all_failing_names_are_listed_even_if_reasons_are_truncated() {
+        let failures = (0..100).map(|number| NameFailure {
+            name: format!("customer-{number}.example.com"),
+            reason: "a long explanation from the CA\u{1b}".repeat(5),
+        });
+        let failures: Vec<_> = failures.collect();
+        let message = AcmeError::for_names(AcmeErrorKind::ChallengeFailed, &failures).message;
+        assert!(failures.iter().all(|failure| message.contains(&failure.name)));
+        assert!(message.contains("remove them") && !message.contains('\u{1b}'));
     }
 }

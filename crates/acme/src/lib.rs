@@ -1,25 +1,41 @@
 //! An ACME client (RFC 8555) that obtains certificates from CAs such as Let's Encrypt, and schedules their renewal.
 //!
-//! [`CaClient::connect`] looks up or registers the fleet's account at a CA. [`CaClient::obtain`] runs one order, and
-//! calls the caller's [`OrderHooks`] to publish the challenge responses. [`preflight`] checks beforehand that an
-//! HTTP-01 challenge would reach the fleet. [`renewal_schedule`] has pure functions that compute renewal times and
-//! retry delays.
+//! The crate has two halves:
 //!
-//! The crate stores nothing and does not depend on the cluster. Keys and accounts are passed in and returned as
-//! `hafleet_model::secrets` values.
+//! - The [`scheduler`] decides what to do next: which names to check, which certificate to order from which CA, and
+//!   when to retry. It performs no I/O, and keeps its durable state in `hafleet_model::Secrets`.
+//! - [`CaClient`] speaks the protocol to one CA. [`preflight`] checks beforehand whether a challenge would succeed.
+//!
+//! The ACME controller in `hafleet-controllers` runs the scheduler's tasks on the leader, and replicates the secrets.
+//!
+//! The crate signs its own requests instead of using an ACME library. The fleet registers one existing key with every
+//! CA, resumes orders on other nodes, and needs the `Retry-After` header of each response.
 
 mod account;
-mod account_requests;
 mod ca_client;
 mod caa;
+mod certificate_key;
 mod error;
 mod jws;
 mod order;
 pub mod preflight;
+mod problem;
+mod registration;
+mod renewal_info;
 pub mod renewal_schedule;
+mod resolver;
+pub mod scheduler;
+mod session;
+mod stored;
 mod transport;
+mod validation;
 
 pub use account::{account_from_pem, new_account};
-pub use ca_client::{CaClient, RenewalWindow};
-pub use error::{AcmeError, AcmeErrorKind};
-pub use order::{ChallengeRecord, OrderHooks, OrderRequest};
+pub use ca_client::{CaClient, CaSettings, Registration};
+pub use certificate_key::generate_key;
+pub use error::{AcmeError, AcmeErrorKind, NameFailure};
+pub use order::{OrderHooks, OrderState, PlacedOrder};
+pub use renewal_info::{RenewalInfo, RenewalWindow};
+pub use resolver::Resolver;
+pub use stored::{ReplacementReason, StoredCertificate};
+pub use validation::ChallengeRecord;

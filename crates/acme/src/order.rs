@@ -1,251 +1,276 @@
-//! The ACME order flow: create the order, complete its challenges, finalize it and download the certificate.
+//! Places an ACME order and advances it to a certificate (RFC 8555, section 7.4).
+//!
+//! The CA keeps the state of an order. [`CaClient::advance_order`] reads that state and does whatever comes next, so any
+//! node that knows the order's URL and key can resume it.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
-use hafleet_kit::block_in_place;
 use hafleet_model::secrets::Confidential;
-use hafleet_model::spec::{CertificateKey, Challenge};
-use instant_acme::{
-    AuthorizationStatus, ChallengeType, Identifier, NewOrder, Order, OrderStatus, RetryPolicy,
-};
-use rcgen::{
-    CertificateParams, DistinguishedName, KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_RSA_SHA256,
-};
+use hafleet_model::spec::{CertificateRequest, Challenge};
+use jiff::Timestamp;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::sync::Mutex;
+use tokio::time::{Instant, sleep, timeout};
 
-use crate::ca_client::{CaClient, certificate_id};
-use crate::error::{AcmeError, AcmeErrorKind, problem_message};
+use crate::ca_client::CaClient;
+use crate::certificate_key::{append_key, signing_request};
+use crate::error::{AcmeError, AcmeErrorKind};
+use crate::problem::Problem;
+use crate::renewal_info::certificate_id;
+use crate::transport::CaResponse;
+use crate::validation::ChallengeRecord;
 
-/// The polling schedule and timeout for validation, and separately for issuance.
-const POLL_POLICY: RetryPolicy = RetryPolicy::new()
-    .initial_delay(Duration::from_millis(300))
-    .backoff(1.5)
-    .timeout(Duration::from_secs(180));
+/// How long a new order waits for the CA's response to the preceding one.
+const GATE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long one call polls the CA before it returns [`OrderState::Waiting`].
+const POLL_TIMEOUT: Duration = Duration::from_secs(30);
+const FIRST_POLL_DELAY: Duration = Duration::from_millis(200);
 
-/// The parameters of a certificate order.
-#[derive(Debug, Clone)]
-pub struct OrderRequest {
-    /// Domain names and IP addresses.
-    pub names: Vec<String>,
+/// Sends new orders one at a time, and holds the error that stopped them. Without it, concurrent orders would all run
+/// into the same account limit.
+pub(crate) type OrderGate = Arc<Mutex<Option<AcmeError>>>;
+
+/// An order that the CA has accepted.
+#[derive(Debug, Clone, Copy)]
+pub struct PlacedOrder<'a> {
+    pub url: &'a str,
+    pub request: &'a CertificateRequest,
     pub challenge: Challenge,
-    /// The algorithm of the key to generate.
-    pub key: CertificateKey,
-    /// The name of a certificate profile that the CA offers.
-    pub profile: Option<String>,
-    /// The certificate being renewed, if this CA issued it. CAs apply more lenient rate limits to renewals.
-    pub replaces: Option<Confidential>,
+    /// The certificate's key, from [`generate_key`](crate::generate_key). Without a key, the order is not finalized.
+    pub key: Option<&'a Confidential>,
 }
 
-/// The TXT record that satisfies a DNS-01 challenge.
+/// How far an order has progressed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ChallengeRecord {
-    /// The domain being validated, without `*.`.
-    pub name: String,
-    /// The value to publish at `_acme-challenge.<name>`.
-    pub value: String,
+pub enum OrderState {
+    /// The CA is still validating or issuing. `retry_after` is the time that it requested for the next poll.
+    Waiting { retry_after: Option<Timestamp> },
+    /// All names are validated, and finalization needs a key.
+    Ready,
+    /// The certificate, its chain and its key, as PEM.
+    Issued(Confidential),
 }
 
-/// Callbacks through which the caller takes part in an order.
+/// Callbacks through which the caller takes part in an order. An error from either one stops the order.
 pub trait OrderHooks: Sync {
-    /// Publishes the DNS-01 `records`, and completes when they are visible in DNS. For HTTP-01 the list is empty,
-    /// because HAProxy already serves the responses.
-    ///
-    /// # Errors
-    /// An error aborts the order.
+    /// Publishes the DNS-01 `records`, and completes when they are visible in DNS. HTTP-01 needs no such step, because
+    /// HAProxy always serves the responses.
     fn publish_challenges(
         &self,
         records: &[ChallengeRecord],
     ) -> impl Future<Output = Result<(), AcmeError>> + Send;
 
     /// Checks, just before finalization, that the certificate could be stored.
-    ///
-    /// # Errors
-    /// An error aborts the order.
     fn before_finalize(&self) -> impl Future<Output = Result<(), AcmeError>> + Send;
 }
 
+/// The CA's record of an order.
+#[derive(Deserialize)]
+struct Order {
+    status: OrderStatus,
+    authorizations: Option<Vec<String>>,
+    finalize: Option<String>,
+    certificate: Option<String>,
+    error: Option<Problem>,
+}
+
+#[derive(Clone, Copy, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum OrderStatus {
+    Pending,
+    Ready,
+    Processing,
+    Valid,
+    #[serde(other)]
+    Invalid,
+}
+
 impl CaClient {
-    /// Orders a certificate for a newly generated key. Returns the certificate, its chain and the key as PEM.
+    /// Places an order and returns its URL. `replaces` is the PEM of the certificate that is being renewed; CAs exempt
+    /// such orders from rate limits.
     ///
     /// # Errors
-    /// Fails if validation fails, a hook fails, or the CA is unreachable or rejects the order.
-    pub async fn obtain(
+    /// Fails if the CA is unreachable or rejects the order. After an error that affects the whole account, this client
+    /// and its clones return the same error without contacting the CA, until [`Self::resume_orders`] is called.
+    pub async fn place_order(
         &self,
-        params: &OrderRequest,
-        hooks: &impl OrderHooks,
-    ) -> Result<Confidential, AcmeError> {
-        let mut order = self.create_order(params).await?;
-        // An order whose names the CA has validated recently is ready without challenges.
-        if order.state().status == OrderStatus::Pending {
-            let records = self.challenge_records(&mut order, params.challenge).await?;
-            hooks.publish_challenges(&records).await?;
-            self.start_validation(&mut order, params.challenge).await?;
-            let state = order.poll_ready(&POLL_POLICY).await;
-            if !matches!(state, Ok(OrderStatus::Ready)) {
-                let validation_error = self.validation_error(&mut order).await;
-                return Err(validation_error.unwrap_or_else(|| match state {
-                    Err(error) => self.transport.convert_error(error),
-                    Ok(_) => AcmeError::new(
-                        AcmeErrorKind::Rejected,
-                        "the CA marked the order as invalid",
-                    ),
-                }));
-            }
+        request: &CertificateRequest,
+        replaces: Option<&str>,
+    ) -> Result<String, AcmeError> {
+        // If the CA hangs on one order, the others proceed without the gate.
+        let mut gate = timeout(GATE_TIMEOUT, self.order_gate.lock()).await.ok();
+        if let Some(error) = gate.as_deref().and_then(Option::as_ref) {
+            return Err(error.clone());
         }
-        hooks.before_finalize().await?;
-        let (key, csr) = block_in_place(|| generate_key_and_csr(params))?;
-        let convert_error = |error| self.transport.convert_error(error);
-        order.finalize_csr(&csr).await.map_err(convert_error)?;
-        let chain = match order.state().status {
-            OrderStatus::Valid => order.certificate().await.map_err(convert_error)?,
-            _ => Some(
-                order
-                    .poll_certificate(&POLL_POLICY)
-                    .await
-                    .map_err(convert_error)?,
-            ),
-        };
-        let chain = chain.ok_or_else(|| {
-            AcmeError::new(AcmeErrorKind::Unreachable, "the CA returned no certificate")
-        })?;
-        Ok(Confidential::new(format!(
-            "{}\n{}",
-            chain.trim_end(),
-            key.expose()
-        )))
+        let result = self.send_new_order(request, replaces).await;
+        if let (Err(error), Some(gate)) = (&result, &mut gate)
+            && error.kind.affects_account()
+        {
+            **gate = Some(error.clone());
+        }
+        let url = result?.header("location").map(str::to_owned);
+        url.ok_or_else(|| AcmeError::invalid_response("the order URL is missing"))
     }
 
-    /// Creates the order. If the CA rejects it as a renewal, retries without `replaces`.
-    async fn create_order(&self, params: &OrderRequest) -> Result<Order, AcmeError> {
-        let identifiers = params
-            .names
-            .iter()
-            .map(|name| match name.parse::<IpAddr>() {
-                Ok(address) => Identifier::Ip(address),
-                Err(_) => Identifier::Dns(name.clone()),
-            });
-        let identifiers: Vec<_> = identifiers.collect();
-        let build_order = || {
-            let new_order = NewOrder::new(&identifiers);
-            match &params.profile {
-                Some(profile) => new_order.profile(profile),
-                None => new_order,
-            }
-        };
-        let replaced = params.replaces.as_ref();
-        if let Some(certificate_id) = replaced.and_then(|pem| certificate_id(pem.expose()).ok()) {
-            match self
-                .account
-                .new_order(&build_order().replaces(certificate_id))
-                .await
-            {
-                Ok(order) => return Ok(order),
-                Err(error) => {
-                    let error = self.transport.convert_error(error);
-                    if error.kind == AcmeErrorKind::Unreachable {
-                        return Err(error);
-                    }
+    /// Allows orders again after an error that affected the whole account. Existing clones stay blocked.
+    pub fn resume_orders(&mut self) {
+        self.order_gate = OrderGate::default();
+    }
+
+    async fn send_new_order(
+        &self,
+        request: &CertificateRequest,
+        replaces: Option<&str>,
+    ) -> Result<CaResponse, AcmeError> {
+        let (url, payload) = (&self.directory.new_order, new_order_payload(request));
+        let replaces = replaces.filter(|_| self.directory.renewal_info.is_some());
+        if let Some(id) = replaces.and_then(certificate_id) {
+            let mut renewal = payload.clone();
+            renewal["replaces"] = id.into();
+            match self.session.post(url, &renewal).await {
+                Err(error) if may_be_caused_by_replaces(&error) => {
                     tracing::debug!(%error, "the CA rejected the order as a renewal");
                 }
+                result => return result,
             }
         }
-        let order = self.account.new_order(&build_order()).await;
-        order.map_err(|error| self.transport.convert_error(error))
+        self.session.post(url, &payload).await
     }
 
-    /// Returns the DNS-01 records for the names that are not yet validated.
-    async fn challenge_records(
+    /// Validates the names of `order`, finalizes it and downloads the certificate, as far as that is possible without
+    /// waiting long for the CA.
+    ///
+    /// # Errors
+    /// Fails if validation fails, a hook fails, or the CA is unreachable or rejects a request.
+    pub async fn advance_order(
         &self,
-        order: &mut Order,
-        challenge: Challenge,
-    ) -> Result<Vec<ChallengeRecord>, AcmeError> {
-        let mut records = Vec::new();
-        let mut authorizations = order.authorizations();
-        while let Some(authorization) = authorizations.next().await {
-            let mut authorization =
-                authorization.map_err(|error| self.transport.convert_error(error))?;
-            if challenge == Challenge::Http || authorization.status == AuthorizationStatus::Valid {
-                continue;
-            }
-            if let Some(handle) = authorization.challenge(ChallengeType::Dns01) {
-                let name = handle.identifier().identifier;
-                let Identifier::Dns(name) = name else {
+        placed: PlacedOrder<'_>,
+        hooks: &impl OrderHooks,
+    ) -> Result<OrderState, AcmeError> {
+        // CAs with replicated databases can report an earlier status again, so each step is taken only once.
+        let (mut has_validated, mut has_finalized) = (false, false);
+        let mut poller = Poller::new();
+        let mut response = self.session.fetch(placed.url).await?;
+        loop {
+            let order: Order = response.json()?;
+            let authorizations = order.authorizations.as_deref().unwrap_or_default();
+            match (order.status, placed.key) {
+                (OrderStatus::Pending, _) if !has_validated => {
+                    let state = self.validate(authorizations, placed.challenge, hooks).await?;
+                    if state != OrderState::Ready {
+                        return Ok(state);
+                    }
+                    (has_validated, poller) = (true, Poller::new());
+                    response = self.session.fetch(placed.url).await?;
                     continue;
-                };
-                records.push(ChallengeRecord {
-                    name: name.clone(),
-                    value: handle.key_authorization().dns_value(),
-                });
+                }
+                (OrderStatus::Ready, None) => return Ok(OrderState::Ready),
+                (OrderStatus::Ready, Some(key)) if !has_finalized => {
+                    hooks.before_finalize().await?;
+                    match self.finalize(&order, placed.request, key).await {
+                        Ok(finalized) => {
+                            (has_finalized, response) = (true, finalized);
+                            continue;
+                        }
+                        Err(error) if error.problem_type == "orderNotReady" => {}
+                        Err(error) => return Err(error),
+                    }
+                }
+                (OrderStatus::Valid, Some(key)) => {
+                    // Some CAs report the status before the certificate's URL.
+                    if let Some(url) = &order.certificate {
+                        let chain = self.session.fetch(url).await?.body;
+                        return append_key(&String::from_utf8_lossy(&chain), key).map(OrderState::Issued);
+                    }
+                }
+                (OrderStatus::Valid, None) => {
+                    let message = "the CA returned an order that was already finalized with another key";
+                    return Err(AcmeError::new(AcmeErrorKind::Rejected, message));
+                }
+                (OrderStatus::Invalid, _) => return Err(self.explain_invalid(&order).await),
+                // The CA has the next move.
+                (OrderStatus::Pending | OrderStatus::Ready | OrderStatus::Processing, _) => {}
             }
+            let retry_after = response.retry_after();
+            if !poller.wait(retry_after).await {
+                return Ok(OrderState::Waiting { retry_after });
+            }
+            response = self.session.fetch(placed.url).await?;
         }
-        Ok(records)
     }
 
-    /// Asks the CA to validate all pending challenges.
-    async fn start_validation(
+    async fn finalize(
         &self,
-        order: &mut Order,
-        challenge: Challenge,
-    ) -> Result<(), AcmeError> {
-        let kind = match challenge {
-            Challenge::Http => ChallengeType::Http01,
-            Challenge::Dns => ChallengeType::Dns01,
-        };
-        let convert_error = |error| self.transport.convert_error(error);
-        let mut authorizations = order.authorizations();
-        while let Some(authorization) = authorizations.next().await {
-            let mut authorization = authorization.map_err(convert_error)?;
-            if authorization.status != AuthorizationStatus::Pending {
-                continue;
-            }
-            let name = authorization.identifier().to_string();
-            let handle = authorization.challenge(kind.clone());
-            let mut handle = handle.ok_or_else(|| {
-                let message = format!("the CA does not offer {kind:?} for {name}");
-                AcmeError::new(AcmeErrorKind::Rejected, message)
-            })?;
-            handle.set_ready().await.map_err(convert_error)?;
-        }
-        Ok(())
+        order: &Order,
+        request: &CertificateRequest,
+        key: &Confidential,
+    ) -> Result<CaResponse, AcmeError> {
+        let url = order.finalize.as_deref();
+        let url = url.ok_or_else(|| AcmeError::invalid_response("the finalize URL is missing"))?;
+        let payload = json!({"csr": signing_request(key, &request.names)?});
+        self.session.post(url, &payload).await
     }
 
-    /// Combines the CA's errors for all failed challenges, if there are any.
-    async fn validation_error(&self, order: &mut Order) -> Option<AcmeError> {
-        let (mut messages, mut kinds) = (Vec::new(), Vec::new());
-        let mut authorizations = order.authorizations();
-        while let Some(Ok(mut authorization)) = authorizations.next().await {
-            if authorization.refresh().await.is_err() {
-                continue;
-            }
-            let name = authorization.identifier().to_string();
-            let problems = authorization.challenges.iter();
-            for problem in problems.filter_map(|challenge| challenge.error.as_ref()) {
-                messages.push(format!("{name}: {}", problem_message(problem)));
-                kinds.push(AcmeError::from_problem(problem).kind);
-            }
+    /// Returns the reason why `order` is invalid: its failed validations, or else its own error.
+    async fn explain_invalid(&self, order: &Order) -> AcmeError {
+        let authorizations = order.authorizations.as_deref().unwrap_or_default();
+        if let Some(error) = self.validation_error(authorizations).await {
+            return error;
         }
-        // If all errors are specific to this CA, the caller can fall back to the next CA.
-        let is_rejected = kinds.iter().all(|kind| *kind == AcmeErrorKind::Rejected);
-        let kind = if is_rejected {
-            AcmeErrorKind::Rejected
-        } else {
-            AcmeErrorKind::ChallengeFailed
-        };
-        (!messages.is_empty()).then(|| AcmeError::new(kind, messages.join("; ")))
+        // The kind is `Rejected` whatever the problem type, because polling an invalid order again cannot help.
+        let reason = order.error.as_ref().map(Problem::message);
+        let reason = reason.unwrap_or_else(|| "no reason was given".to_owned());
+        let message = format!("the CA marked the order as invalid: {reason}");
+        AcmeError::new(AcmeErrorKind::Rejected, message)
     }
 }
 
-/// Generates a key and its certificate signing request (DER).
-fn generate_key_and_csr(params: &OrderRequest) -> Result<(Confidential, Vec<u8>), AcmeError> {
-    let local_error = |error: rcgen::Error| AcmeError::new(AcmeErrorKind::Local, error.to_string());
-    let key = match params.key {
-        CertificateKey::Ecdsa => KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256),
-        CertificateKey::Rsa => KeyPair::generate_for(&PKCS_RSA_SHA256),
-    };
-    let key = key.map_err(local_error)?;
-    let mut csr_params = CertificateParams::new(params.names.clone()).map_err(local_error)?;
-    // Clear rcgen's placeholder subject. The names are in the subject alternative names.
-    csr_params.distinguished_name = DistinguishedName::new();
-    let csr = csr_params.serialize_request(&key).map_err(local_error)?;
-    Ok((Confidential::new(key.serialize_pem()), csr.der().to_vec()))
+fn new_order_payload(request: &CertificateRequest) -> Value {
+    let identifiers = request.names.iter().map(|name| {
+        let is_address = name.parse::<IpAddr>().is_ok();
+        json!({"type": if is_address { "ip" } else { "dns" }, "value": name})
+    });
+    let mut payload = json!({"identifiers": identifiers.collect::<Vec<_>>()});
+    if let Some(profile) = &request.profile {
+        payload["profile"] = profile.as_str().into();
+    }
+    payload
+}
+
+/// Returns whether to repeat a rejected renewal as an ordinary order. CAs report an unacceptable `replaces` with many
+/// problem types, including internal errors.
+fn may_be_caused_by_replaces(error: &AcmeError) -> bool {
+    let is_limit = error.kind == AcmeErrorKind::RateLimited || error.retry_after.is_some();
+    !is_limit && !error.kind.affects_account()
+}
+
+/// Spaces out polls of the CA, for at most [`POLL_TIMEOUT`].
+pub(crate) struct Poller {
+    delay: Duration,
+    deadline: Instant,
+}
+
+impl Poller {
+    pub(crate) fn new() -> Self {
+        Self {
+            delay: FIRST_POLL_DELAY,
+            deadline: Instant::now() + POLL_TIMEOUT,
+        }
+    }
+
+    /// Sleeps until the next poll, and at least until `retry_after`. Returns `false` without sleeping if that is past
+    /// the deadline.
+    pub(crate) async fn wait(&mut self, retry_after: Option<Timestamp>) -> bool {
+        let requested = retry_after.and_then(|at| at.duration_since(Timestamp::now()).try_into().ok());
+        let delay = self.delay.max(requested.unwrap_or_default());
+        if Instant::now() + delay > self.deadline {
+            return false;
+        }
+        sleep(delay).await;
+        self.delay = self.delay.mul_f32(1.5);
+        true
+    }
 }

@@ -1,105 +1,236 @@
 //! A preflight check that a CA's HTTP-01 requests would reach this fleet.
+//!
+//! CAs limit failed validations, whereas this check can be repeated freely. Its result is only a hint, because the
+//! leader may see another DNS view or network path than the CA.
 
-use std::fmt;
+use std::collections::BTreeSet;
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use hafleet_kit::escape_control;
+use futures_util::future::join_all;
+use hafleet_identity::ExternalTrust;
+use hafleet_model::Digest;
 use tokio::net::TcpStream;
+use tokio::time::{sleep, timeout};
+use url::{Host, Url};
 
-/// The port of HTTP-01 validation (RFC 8555, section 8.3).
-const PORT: u16 = 80;
+use crate::error::{AcmeError, AcmeErrorKind, NameFailure};
+use crate::resolver::Resolver;
+
 /// The dummy token that is requested instead of a CA's.
 const PROBE_TOKEN: &str = "hafleet";
+/// The timeout for one address, including redirects.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The number of a name's addresses that are probed.
+const MAX_ADDRESSES: usize = 8;
+/// Let's Encrypt follows this many redirects, and only to these ports.
+const MAX_REDIRECTS: usize = 10;
+const REDIRECT_PORTS: [u16; 2] = [80, 443];
+/// A refused connection is retried, because HAProxy may be about to open the port.
+const REFUSED_RETRIES: u32 = 4;
+const REFUSED_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The result of probing the names of a certificate.
+/// The result of checking all names of a certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PreflightOutcome {
-    /// The names reach this fleet, or the probe timed out. Behind some routers, the fleet is reachable only from
-    /// outside.
-    Passed,
-    /// The connection to an address failed, possibly because HAProxy is about to start.
-    PortClosed,
-    /// A name does not resolve, has an unreachable IPv6 address, or reaches another server. The string gives the
-    /// details.
+    /// Every name leads to this fleet.
+    Confirmed,
+    /// No name is known to be wrong, but some could not be checked. For example, a fleet behind a router without
+    /// hairpin NAT is reachable only from outside. `digest` changes when the addresses of those names change.
+    Inconclusive { digest: String },
+    /// Some names do not lead to this fleet. The message lists them.
     Failed(String),
 }
 
-impl fmt::Display for PreflightOutcome {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+impl PreflightOutcome {
+    /// Returns the outcome for a certificate with these failing names.
+    pub fn from_failures(failures: &[NameFailure]) -> Self {
+        Self::Failed(AcmeError::for_names(AcmeErrorKind::ChallengeFailed, failures).message)
+    }
+
+    /// Returns a short form that is equal for equivalent outcomes.
+    pub(crate) fn summary(&self) -> &str {
         match self {
-            Self::Passed => f.write_str("the names reach this fleet"),
-            Self::PortClosed => f.write_str("the port is closed"),
-            Self::Failed(reason) => f.write_str(reason),
+            Self::Confirmed => "confirmed",
+            Self::Inconclusive { digest } => digest,
+            Self::Failed(_) => "failed",
         }
     }
 }
 
-/// Probes every address of `names`, expecting the challenge response that HAProxy derives from `thumbprint`.
-pub async fn check(names: &[String], thumbprint: &str) -> PreflightOutcome {
-    let mut outcome = PreflightOutcome::Passed;
-    for name in names {
-        match check_name(name, thumbprint).await {
-            Ok(true) => {}
-            Ok(false) => outcome = PreflightOutcome::PortClosed,
-            Err(reason) => return PreflightOutcome::Failed(reason),
-        }
-    }
-    outcome
+/// The result of probing a name or one of its addresses, ordered from least to most significant.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Probe {
+    /// The lookup or the connection failed. A CA may still get through, or fall back from IPv6 to IPv4.
+    NoResponse,
+    Refused,
+    ReachesFleet,
+    Failed(String),
 }
 
-/// Probes every address of `name`. Returns `Ok(false)` if an IPv4 connection fails, and `Err` with the details for
-/// [`PreflightOutcome::Failed`].
-async fn check_name(name: &str, thumbprint: &str) -> Result<bool, String> {
-    let lookup = tokio::time::timeout(PROBE_TIMEOUT, tokio::net::lookup_host((name, PORT)));
-    let addresses: Vec<SocketAddr> = match lookup.await {
-        Ok(Ok(addresses)) => addresses.collect(),
-        Ok(Err(error)) => return Err(format!("cannot resolve {name}: {error}")),
-        // A DNS timeout is inconclusive, so the name passes.
-        Err(_) => return Ok(true),
+/// Checks that each of `names` returns the challenge response that HAProxy derives from `thumbprint`.
+pub async fn check_http(names: &BTreeSet<String>, thumbprint: &str) -> PreflightOutcome {
+    let Some(resolver) = Resolver::system() else {
+        let digest = String::new();
+        return PreflightOutcome::Inconclusive { digest };
     };
-    if addresses.is_empty() {
-        return Err(format!("{name} has no address"));
-    }
-    let (mut probed, mut is_open) = (Vec::<IpAddr>::new(), true);
-    for address in addresses {
-        if probed.contains(&address.ip()) {
-            continue;
-        }
-        probed.push(address.ip());
-        let response = tokio::time::timeout(PROBE_TIMEOUT, probe(address, name)).await;
-        match response {
-            // A timeout is normal behind a router without hairpin NAT.
-            Err(_) => {}
-            Ok(Err(error)) if address.is_ipv6() => {
-                return Err(format!(
-                    "{name} resolves to {}, which is unreachable on port {PORT}, and CAs try IPv6 first: {error}",
-                    address.ip()
-                ));
-            }
-            Ok(Err(_)) => is_open = false,
-            Ok(Ok(response)) if response.contains(&format!("{PROBE_TOKEN}.{thumbprint}")) => {}
-            Ok(Ok(response)) => {
-                let line = response.lines().next().unwrap_or_default();
-                let line: String = line.chars().take(80).collect();
-                return Err(format!(
-                    "{name} resolves to {}, which is not an HAProxy of this fleet or does not have \
-                     this spec yet: it responded with {:?}",
-                    address.ip(),
-                    escape_control(&line, &[])
-                ));
+    let prober = Prober {
+        resolver,
+        expected: format!("{PROBE_TOKEN}.{thumbprint}"),
+    };
+    let results = join_all(names.iter().map(|name| prober.check_name(name))).await;
+    let (mut failures, mut unconfirmed) = (Vec::new(), Vec::new());
+    for (name, (probe, addresses)) in names.iter().zip(results) {
+        match probe {
+            Probe::ReachesFleet => {}
+            Probe::NoResponse | Probe::Refused => unconfirmed.push((name, addresses)),
+            Probe::Failed(reason) => {
+                let name = name.clone();
+                failures.push(NameFailure { name, reason });
             }
         }
     }
-    Ok(is_open)
+    if !failures.is_empty() {
+        return PreflightOutcome::from_failures(&failures);
+    }
+    if unconfirmed.is_empty() {
+        return PreflightOutcome::Confirmed;
+    }
+    let digest = Digest::of(format!("{unconfirmed:?}").as_bytes()).short();
+    PreflightOutcome::Inconclusive { digest }
 }
 
-/// Requests the dummy token, and reads the response until the connection closes.
-async fn probe(address: SocketAddr, name: &str) -> std::io::Result<String> {
-    let path = format!("/.well-known/acme-challenge/{PROBE_TOKEN}");
-    hafleet_kit::http::get(TcpStream::connect(address).await?, name, &path, "", |_| {
-        false
-    })
-    .await
+struct Prober {
+    resolver: Resolver,
+    /// The body with which this fleet responds to [`PROBE_TOKEN`].
+    expected: String,
+}
+
+impl Prober {
+    /// Resolves and probes `name`. Returns the result, and the addresses that were probed.
+    async fn check_name(&self, name: &str) -> (Probe, BTreeSet<IpAddr>) {
+        let Some(cached) = self.resolver.addresses(name).await else {
+            return (Probe::NoResponse, BTreeSet::new());
+        };
+        let mut probe = self.probe_all(name, &cached).await;
+        if probe != Probe::ReachesFleet
+            && name.parse::<IpAddr>().is_err()
+            && let Some(current) = self.resolver.authoritative_addresses(name).await
+            && !current.is_empty()
+            && current != cached
+        {
+            return (self.probe_all(name, &current).await, current);
+        }
+        for _ in 0..REFUSED_RETRIES {
+            if probe == Probe::Refused {
+                sleep(REFUSED_RETRY_DELAY).await;
+                probe = self.probe_all(name, &cached).await;
+            }
+        }
+        (probe, cached)
+    }
+
+    /// Probes `addresses` concurrently, and returns the most significant result.
+    async fn probe_all(&self, name: &str, addresses: &BTreeSet<IpAddr>) -> Probe {
+        let probes = addresses.iter().take(MAX_ADDRESSES).map(|address| async move {
+            match timeout(PROBE_TIMEOUT, self.probe(name, *address)).await {
+                Ok(Ok(probe)) => probe,
+                Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => Probe::Refused,
+                Ok(Err(_)) | Err(_) => Probe::NoResponse,
+            }
+        });
+        let worst = join_all(probes).await.into_iter().max();
+        worst.unwrap_or_else(|| Probe::Failed("the name has no A or AAAA record".to_owned()))
+    }
+
+    /// Requests the dummy token from `address`, and follows redirects as a CA does (RFC 8555, section 8.3).
+    async fn probe(&self, name: &str, address: IpAddr) -> io::Result<Probe> {
+        let host = if name.contains(':') { format!("[{name}]") } else { name.to_owned() };
+        let url = format!("http://{host}/.well-known/acme-challenge/{PROBE_TOKEN}");
+        let mut url = Url::parse(&url).map_err(io::Error::other)?;
+        let mut addresses = BTreeSet::from([address]);
+        let failed = |what: String| Ok(Probe::Failed(format!("it resolves to {address}, which {what}")));
+        for _ in 0..=MAX_REDIRECTS {
+            let response = get(&url, &addresses).await?;
+            if response.contains(&self.expected) {
+                return Ok(Probe::ReachesFleet);
+            }
+            let Some(target) = redirect_target(&url, &response) else {
+                let status = status_code(&response).map_or_else(|| "invalid HTTP".to_owned(), |code| format!("status {code}"));
+                return failed(format!(
+                    "is not an HAProxy of this fleet or does not have this spec yet ({url} responded with {status})"
+                ));
+            };
+            if !is_followed_by_cas(&url, &target) {
+                return failed(format!("redirects to {target}, where CAs do not follow"));
+            }
+            if target.host() != url.host() {
+                let resolved = self.resolver.addresses(target.host_str().unwrap_or_default()).await;
+                addresses = resolved.unwrap_or_default();
+            }
+            url = target;
+        }
+        failed("redirects in a loop".to_owned())
+    }
+}
+
+/// Fetches `url` from the first of `addresses` that accepts a connection, and returns the start of the raw response.
+async fn get(url: &Url, addresses: &BTreeSet<IpAddr>) -> io::Result<String> {
+    let port = url.port_or_known_default().unwrap_or_default();
+    let sockets: Vec<_> = addresses.iter().map(|address| SocketAddr::new(*address, port)).collect();
+    let stream = TcpStream::connect(sockets.as_slice()).await?;
+    // `Url` has percent-encoded both parts, so a redirect cannot inject headers.
+    let (host, path) = (url.host_str().unwrap_or_default(), &url[url::Position::BeforePath..url::Position::AfterQuery]);
+    let read_until_closed = |_: &[u8]| false;
+    if url.scheme() == "http" {
+        return hafleet_kit::http::get(stream, host, path, "", read_until_closed).await;
+    }
+    // CAs accept any certificate here, because the right one may not have been issued yet.
+    let trust = ExternalTrust::insecure().map_err(io::Error::other)?;
+    let stream = trust.connect(stream, host.trim_matches(['[', ']'])).await;
+    hafleet_kit::http::get(stream.map_err(io::Error::other)?, host, path, "", read_until_closed).await
+}
+
+fn status_code(response: &str) -> Option<u16> {
+    response.strip_prefix("HTTP/")?.split(' ').nth(1)?.parse().ok()
+}
+
+/// Returns the URL to which `response` redirects a request for `url`.
+fn redirect_target(url: &Url, response: &str) -> Option<Url> {
+    status_code(response).filter(|code| (300..400).contains(code))?;
+    let headers = response.lines().take_while(|line| !line.is_empty());
+    let mut headers = headers.filter_map(|line| line.split_once(':'));
+    let (_, location) = headers.find(|(name, _)| name.eq_ignore_ascii_case("location"))?;
+    url.join(location.trim()).ok()
+}
+
+/// Returns whether a CA follows a redirect from `url` to `target`. These rules also keep a foreign server from sending
+/// the leader to arbitrary ports or addresses.
+fn is_followed_by_cas(url: &Url, target: &Url) -> bool {
+    let is_allowed_host = matches!(target.host(), Some(Host::Domain(_))) || target.host() == url.host();
+    let port = target.port_or_known_default();
+    ["http", "https"].contains(&target.scheme())
+        && port.is_some_and(|port| REDIRECT_PORTS.contains(&port))
+        && is_allowed_host
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn redirects_are_followed_only_where_cas_follow() {
+        let url = Url::parse("http://a.example/.well-known/acme-challenge/x").unwrap();
+        let followed = |location: &str| {
+            let response = format!("HTTP/1.1 301 Moved\r\nLOCATION: {location}\r\n\r\n");
+            let target = redirect_target(&url, &response);
+            target.filter(|target| is_followed_by_cas(&url, target)).map(String::from)
+        };
+        assert_eq!(followed("https://b.example/x").unwrap(), "https://b.example/x");
+        assert_eq!(followed("/a b").unwrap(), "http://a.example/a%20b");
+        for location in ["https://b.example:8443/", "ftp://b.example:80/", "http://192.0.2.1/"] {
+            assert_eq!(followed(location), None, "{location}");
+        }
+    }
 }

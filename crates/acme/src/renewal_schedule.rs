@@ -1,129 +1,179 @@
 //! Pure functions that compute renewal times and retry delays.
 //!
-//! The renewal time depends only on the certificate and the CA's renewal window, so every leader computes the same one.
+//! The renewal time depends only on the certificate, the CA's renewal window and the account key, so every leader
+//! computes the same one.
 
+use hafleet_model::Digest;
 use jiff::{SignedDuration, Timestamp};
-use sha2::{Digest as _, Sha256};
 
-use crate::ca_client::RenewalWindow;
+use crate::renewal_info::RenewalWindow;
 
+const DAY: SignedDuration = SignedDuration::from_hours(24);
 /// Certificates with a shorter lifetime are renewed after half of it instead of two thirds.
 const SHORT_LIFETIME: SignedDuration = SignedDuration::from_hours(10 * 24);
-const DAY: SignedDuration = SignedDuration::from_hours(24);
-/// Renewals start at multiples of this interval, so that many certificates can be stored in one write.
-const BATCH_INTERVAL_SECS: i64 = 600;
+/// The lifetime from which retry delays are computed if there is no certificate.
+pub const DEFAULT_LIFETIME: SignedDuration = SignedDuration::from_hours(64 * 24);
+/// Renewals start in batches at most this far apart, so that one write of the secrets stores many of them.
+const MAX_BATCH_INTERVAL: SignedDuration = SignedDuration::from_mins(20);
+/// After this many consecutive failures, [`retry_delay`] reaches its maximum.
+pub(crate) const FAILURES_AT_MAX_DELAY: u32 = 4;
 
 /// The validity period of a certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Validity {
-    pub not_before: Timestamp,
-    pub not_after: Timestamp,
+pub(crate) struct Validity {
+    pub(crate) not_before: Timestamp,
+    pub(crate) not_after: Timestamp,
 }
 
 impl Validity {
-    pub fn lifetime(&self) -> SignedDuration {
+    pub(crate) fn lifetime(&self) -> SignedDuration {
         self.not_after.duration_since(self.not_before)
+    }
+
+    /// Returns the time at which a third of the lifetime is left. From then on, nothing optional delays the renewal.
+    pub(crate) fn renewal_deadline(&self) -> Timestamp {
+        self.not_after - self.lifetime() / 3
     }
 }
 
-/// Returns when to renew a certificate, rounded up to ten minutes.
-///
-/// Within the CA's `window`, the certificate's SHA-256 `fingerprint` selects the time, which spreads out certificates
-/// that were issued together. Without a window, renewal starts when a third of the lifetime remains, or half of a short
-/// lifetime.
-pub fn renewal_time(
-    validity: Validity,
-    window: Option<RenewalWindow>,
-    fingerprint: &str,
-) -> Timestamp {
-    let Some(window) = window.filter(|window| window.start <= window.end) else {
-        let lifetime = validity.lifetime();
-        let remaining = if lifetime < SHORT_LIFETIME {
-            lifetime / 2
-        } else {
-            lifetime / 3
-        };
-        return round_up_to_batch(validity.not_after - remaining);
+/// Pseudorandom fractions between 0 and 1 that spread renewals over time.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Jitter {
+    /// Separates certificates that were issued together.
+    certificate: f64,
+    /// Separates the batches of different fleets, which would otherwise reach the CA in the same second.
+    fleet: f64,
+}
+
+impl Jitter {
+    pub(crate) fn new(certificate_fingerprint: &str, account_thumbprint: &str) -> Self {
+        let fraction = |seed: &str| f64::from(Digest::of(seed.as_bytes()).prefix_u32()) / f64::from(u32::MAX);
+        Self {
+            certificate: fraction(certificate_fingerprint),
+            fleet: fraction(account_thumbprint),
+        }
+    }
+}
+
+/// Returns when to renew a certificate if the CA suggests no window: up to 1% of the lifetime before a third is left, or
+/// before half of a short lifetime is left.
+pub(crate) fn default_time(validity: Validity, jitter: Jitter) -> Timestamp {
+    let lifetime = validity.lifetime();
+    let end = match lifetime < SHORT_LIFETIME {
+        true => validity.not_after - lifetime / 2,
+        false => validity.renewal_deadline(),
     };
-    // Map the fingerprint to a pseudorandom fraction between 0 and 1.
-    let digest = Sha256::digest(fingerprint);
-    let fraction = f64::from(u16::from_be_bytes([digest[0], digest[1]])) / f64::from(u16::MAX);
-    // Leave time for rounding and for the order itself.
-    let length = window.end.duration_since(window.start)
-        - SignedDuration::from_secs(2 * BATCH_INTERVAL_SECS);
-    let renew_at = window.start + length.max(SignedDuration::ZERO).mul_f64(fraction);
-    round_up_to_batch(renew_at).min(window.end)
+    let start = end - lifetime / 100;
+    pick_time(RenewalWindow { start, end }, validity, jitter)
 }
 
-/// Rounds `at` up to the start of the next batch.
-fn round_up_to_batch(at: Timestamp) -> Timestamp {
-    let offset = at.as_second().rem_euclid(BATCH_INTERVAL_SECS);
-    at + SignedDuration::from_secs((BATCH_INTERVAL_SECS - offset) % BATCH_INTERVAL_SECS)
+/// Returns a time in the CA's `window`, but no later than the renewal deadline.
+pub(crate) fn suggested_time(validity: Validity, window: RenewalWindow, jitter: Jitter) -> Timestamp {
+    let end = window.end.min(validity.renewal_deadline());
+    if window.start >= end {
+        return default_time(validity, jitter);
+    }
+    // A window in the distant past means the same as one that has just passed.
+    let clamp = |at: Timestamp| at.max(validity.not_before);
+    pick_time(RenewalWindow { start: clamp(window.start), end: clamp(end) }, validity, jitter)
 }
 
-/// Returns the delay after `failures` consecutive failures: 1, 10 and 100 minutes, then 1/24 of the certificate's
-/// `lifetime`, between an hour and a day.
+/// Picks the start of one of the fleet's batches in `window`. A window that is too short for that gets an exact time.
+fn pick_time(window: RenewalWindow, validity: Validity, jitter: Jitter) -> Timestamp {
+    let length = window.end.duration_since(window.start);
+    let interval = (validity.lifetime() / 200).min(MAX_BATCH_INTERVAL);
+    if length <= interval || interval.as_secs() == 0 {
+        return window.start + length.mul_f64(jitter.certificate);
+    }
+    // Leave room for rounding up.
+    let earliest = (window.start + (length - interval).mul_f64(jitter.certificate)).as_second() + 1;
+    let phase = interval.mul_f64(jitter.fleet).as_secs();
+    let rounded = earliest + (phase - earliest).rem_euclid(interval.as_secs());
+    Timestamp::from_second(rounded).unwrap_or(window.start)
+}
+
+/// Returns the delay after `failures` consecutive failures: 1, 10 and 100 minutes, then a day. For a short `lifetime`,
+/// the delay is at most 1/24 of it, or an hour if that is longer.
 pub fn retry_delay(failures: u32, lifetime: SignedDuration) -> SignedDuration {
-    match failures {
+    let delay = match failures {
         0 | 1 => SignedDuration::from_mins(1),
         2 => SignedDuration::from_mins(10),
         3 => SignedDuration::from_mins(100),
-        _ => (lifetime / 24).clamp(SignedDuration::from_hours(1), DAY),
-    }
+        FAILURES_AT_MAX_DELAY.. => DAY,
+    };
+    delay.min((lifetime / 24).max(SignedDuration::from_hours(1)))
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
+    use std::collections::{BTreeMap, BTreeSet};
 
     use super::*;
 
-    fn validity(days: i64) -> Validity {
-        let from = Timestamp::UNIX_EPOCH;
+    const START: Timestamp = Timestamp::UNIX_EPOCH;
+
+    fn validity(lifetime: SignedDuration) -> Validity {
         Validity {
-            not_before: from,
-            not_after: from + DAY * i32::try_from(days).unwrap(),
+            not_before: START,
+            not_after: START + lifetime,
         }
     }
 
-    fn days_since_epoch(at: Timestamp) -> i64 {
-        at.as_second() / 86_400
+    /// Returns the jitter of certificate `number` in one fleet.
+    fn jitter(number: u32) -> Jitter {
+        Jitter::new(&number.to_string(), "fleet")
     }
 
     #[test]
-    fn renews_after_two_thirds_or_half_of_short_lifetime() {
-        assert_eq!(days_since_epoch(renewal_time(validity(90), None, "")), 60);
-        assert_eq!(days_since_epoch(renewal_time(validity(6), None, "")), 3);
+    fn default_time_is_shortly_before_two_thirds_or_half_of_short_lifetime() {
+        let minutes = SignedDuration::from_mins;
+        // Each pair is a lifetime and the latest renewal time.
+        for (lifetime, latest) in [(DAY * 90, DAY * 60), (DAY * 6, DAY * 3), (minutes(10), minutes(5))] {
+            for number in 0..100 {
+                let age = default_time(validity(lifetime), jitter(number)).duration_since(START);
+                assert!(latest - lifetime / 100 <= age && age <= latest, "{lifetime:#}: {age:#}");
+            }
+        }
     }
 
     #[test]
-    fn renewals_are_spread_over_ca_window() {
-        let start = Timestamp::UNIX_EPOCH + DAY;
+    fn renewals_are_spread_over_the_window() {
         let window = RenewalWindow {
-            start,
-            end: start + DAY,
+            start: START + DAY,
+            end: START + DAY * 2,
         };
         let mut by_hour: BTreeMap<i64, u32> = BTreeMap::new();
         for number in 0..1_000 {
-            let at = renewal_time(validity(64), Some(window), &number.to_string());
+            let at = suggested_time(validity(DAY * 64), window, jitter(number));
             assert!(window.start <= at && at <= window.end);
             *by_hour.entry(at.as_second() / 3_600).or_default() += 1;
         }
         // An even spread is about 42 renewals per hour.
         let busiest_hour = by_hour.values().max().copied();
-        assert!(
-            by_hour.len() >= 24 && busiest_hour < Some(80),
-            "{by_hour:?}"
-        );
+        assert!(by_hour.len() >= 24 && busiest_hour < Some(80), "{by_hour:?}");
+    }
+
+    #[test]
+    fn late_window_cannot_postpone_renewal() {
+        let window = RenewalWindow {
+            start: START + DAY * 89,
+            end: Timestamp::MAX,
+        };
+        assert!(suggested_time(validity(DAY * 90), window, jitter(0)) <= START + DAY * 60);
+    }
+
+    #[test]
+    fn fleets_renew_at_different_seconds() {
+        let seconds = (0..100).map(|fleet: u32| {
+            let jitter = Jitter::new("certificate", &fleet.to_string());
+            default_time(validity(DAY * 90), jitter).as_second() % 600
+        });
+        assert!(seconds.collect::<BTreeSet<_>>().len() > 80);
     }
 
     #[test]
     fn retry_delay_is_capped_by_lifetime_and_one_day() {
-        let delays = |lifetime_days| {
-            (1..6)
-                .map(|count| retry_delay(count, DAY * lifetime_days).as_mins())
-                .collect::<Vec<_>>()
-        };
+        let delays = |days: i32| [1, 2, 3, 4, 5].map(|count| retry_delay(count, DAY * days).as_mins());
         assert_eq!(delays(64), [1, 10, 100, 1_440, 1_440]);
         assert_eq!(delays(6), [1, 10, 100, 360, 360]);
     }

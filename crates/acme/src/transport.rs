@@ -1,13 +1,12 @@
 //! The HTTPS transport to ACME CAs, with a timeout, a response size limit and proxy support.
 
 use std::error::Error;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use hafleet_identity::ExternalTrust;
-use http::header::{CONTENT_TYPE, HeaderMap, HeaderValue, RETRY_AFTER, USER_AGENT};
-use http::{Request, Response, Uri};
+use http::header::{HeaderMap, HeaderValue, RETRY_AFTER, USER_AGENT};
+use http::{Request, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
@@ -16,15 +15,18 @@ use hyper_util::client::legacy::connect::proxy::Tunnel;
 use hyper_util::client::proxy::matcher::Matcher;
 use hyper_util::rt::TokioExecutor;
 use jiff::{SignedDuration, Timestamp};
-use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
 
 use crate::error::{AcmeError, AcmeErrorKind};
+use crate::problem::Problem;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// A certificate with its chain, the largest expected response, is about 8,000 bytes.
 const MAX_RESPONSE_BYTES: usize = 1024 * 1024;
 /// The CA may already have closed connections that have been idle for longer.
 const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The longest `Retry-After` that is honoured. The longest rate limits of Let's Encrypt last a week.
+const MAX_RETRY_AFTER: SignedDuration = SignedDuration::from_hours(7 * 24);
 const USER_AGENT_VALUE: &str = concat!("hafleet/", env!("CARGO_PKG_VERSION"));
 
 type Body = Full<Bytes>;
@@ -33,8 +35,6 @@ type Body = Full<Bytes>;
 #[derive(Clone)]
 pub(crate) struct Transport {
     client: HttpsClient,
-    /// The `Retry-After` time of the last error response.
-    retry_after: Arc<Mutex<Option<Timestamp>>>,
 }
 
 #[derive(Clone)]
@@ -68,33 +68,18 @@ impl Transport {
         };
         Self {
             client: https_client,
-            retry_after: Arc::default(),
         }
     }
 
-    /// Returns and clears the `Retry-After` time of the last error response.
-    pub(crate) fn take_retry_after(&self) -> Option<Timestamp> {
-        self.retry_after.lock().take()
+    /// Fetches `url` without authentication, and fails unless the response is successful.
+    pub(crate) async fn get(&self, url: &str) -> Result<CaResponse, AcmeError> {
+        let request = Request::get(url).body(Bytes::new());
+        let request = request.map_err(AcmeError::invalid_response)?;
+        self.send(request).await?.error_for_status()
     }
 
-    /// Fetches `uri`, and returns the headers and body of a successful response.
-    pub(crate) async fn get(&self, uri: &str) -> Result<(HeaderMap, Bytes), AcmeError> {
-        let invalid_uri =
-            |error: http::Error| AcmeError::new(AcmeErrorKind::Local, format!("{uri:?}: {error}"));
-        let request = Request::get(uri).body(Bytes::new()).map_err(invalid_uri)?;
-        let (parts, body) = self.send(request).await?.into_parts();
-        match parts.status.is_success() {
-            true => Ok((parts.headers, body)),
-            false => {
-                let message = format!("the CA responded with {}", parts.status);
-                Err(AcmeError::new(AcmeErrorKind::Unreachable, message))
-            }
-        }
-    }
-
-    /// Sends `request`. An error response is returned as `Ok` if it is JSON, so that the caller can parse the problem
-    /// document.
-    pub(crate) async fn send(&self, request: Request<Bytes>) -> Result<Response<Bytes>, AcmeError> {
+    /// Sends `request`, and returns the response whatever its status.
+    pub(crate) async fn send(&self, request: Request<Bytes>) -> Result<CaResponse, AcmeError> {
         let mut request = request.map(Full::new);
         let headers = request.headers_mut();
         headers.insert(USER_AGENT, HeaderValue::from_static(USER_AGENT_VALUE));
@@ -117,23 +102,59 @@ impl Transport {
         };
         let exchange = tokio::time::timeout(REQUEST_TIMEOUT, exchange).await;
         let (parts, body) = exchange.map_err(|_| unreachable("request timed out"))??;
-        if !parts.status.is_success() {
-            let retry_after = parse_retry_after(&parts.headers, Timestamp::now());
-            *self.retry_after.lock() = retry_after;
-            // ACME problem documents are JSON. Other error pages come from a proxy in front of the CA.
-            let content_type = parts.headers.get(CONTENT_TYPE);
-            let content_type = content_type
-                .and_then(|content_type| content_type.to_str().ok())
-                .unwrap_or_default();
-            let is_json = content_type.contains("json");
-            if !is_json {
-                return Err(AcmeError {
-                    retry_after,
-                    ..unreachable(&format!("responded with {}", parts.status))
-                });
-            }
+        Ok(CaResponse {
+            status: parts.status,
+            headers: parts.headers,
+            body,
+        })
+    }
+}
+
+/// A complete response from a CA.
+pub(crate) struct CaResponse {
+    pub(crate) status: StatusCode,
+    headers: HeaderMap,
+    pub(crate) body: Bytes,
+}
+
+impl CaResponse {
+    pub(crate) fn header(&self, name: &str) -> Option<&str> {
+        self.headers.get(name)?.to_str().ok()
+    }
+
+    pub(crate) fn retry_after(&self) -> Option<Timestamp> {
+        parse_retry_after(&self.headers, Timestamp::now())
+    }
+
+    pub(crate) fn json<T: DeserializeOwned>(&self) -> Result<T, AcmeError> {
+        serde_json::from_slice(&self.body).map_err(AcmeError::invalid_response)
+    }
+
+    /// Converts an unsuccessful response into an error.
+    pub(crate) fn error_for_status(self) -> Result<Self, AcmeError> {
+        if self.status.is_success() {
+            return Ok(self);
         }
-        Ok(Response::from_parts(parts, body))
+        let retry_after = self.retry_after();
+        let problem = self.json::<Problem>().ok();
+        let mut error = match problem.filter(|problem| !problem.short_type().is_empty()) {
+            Some(problem) => problem.to_error(),
+            // Other error pages come from a proxy in front of the CA, which knows nothing about the order.
+            None => {
+                let kind = match self.status {
+                    StatusCode::TOO_MANY_REQUESTS => AcmeErrorKind::AccountRateLimited,
+                    StatusCode::NOT_FOUND => AcmeErrorKind::Rejected,
+                    _ => AcmeErrorKind::Unreachable,
+                };
+                AcmeError::new(kind, format!("the CA responded with {}", self.status))
+            }
+        };
+        // This combination asks the client to stop all requests for a while (RFC 9110, section 15.6.4).
+        if self.status == StatusCode::SERVICE_UNAVAILABLE && retry_after.is_some() {
+            error.kind = AcmeErrorKind::AccountRateLimited;
+        }
+        error.retry_after = error.retry_after.max(retry_after);
+        Err(error)
     }
 }
 
@@ -144,14 +165,13 @@ fn root_cause(error: &(dyn Error + 'static)) -> String {
 }
 
 /// Parses the `Retry-After` header (RFC 9110, section 10.2.3).
-pub(crate) fn parse_retry_after(headers: &HeaderMap, now: Timestamp) -> Option<Timestamp> {
+fn parse_retry_after(headers: &HeaderMap, now: Timestamp) -> Option<Timestamp> {
     let text = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
-    match text.parse() {
-        Ok(seconds) => now.checked_add(SignedDuration::from_secs(seconds)).ok(),
-        Err(_) => jiff::fmt::rfc2822::parse(text)
-            .ok()
-            .map(|at| at.timestamp()),
-    }
+    let at = match text.parse() {
+        Ok(seconds) => now.checked_add(SignedDuration::from_secs(seconds)).ok()?,
+        Err(_) => jiff::fmt::rfc2822::parse(text).ok()?.timestamp(),
+    };
+    Some(at.min(now + MAX_RETRY_AFTER))
 }
 
 #[cfg(test)]
@@ -168,6 +188,7 @@ mod tests {
         };
         assert_eq!(parse("120"), Some(120));
         assert_eq!(parse("Thu, 01 Jan 1970 00:10:00 GMT"), Some(600));
+        assert_eq!(parse("999999999"), Some(MAX_RETRY_AFTER.as_secs()));
         assert_eq!((parse("soon"), parse("-9223372036854775808")), (None, None));
     }
 }

@@ -63,6 +63,7 @@ impl Renderer {
             block_in_place(|| spec::check_proposal(&loaded, origin.permission(), current))
                 .map_err(Failure::InvalidSpec)?;
             proposal_warnings = spec::hash_type_warnings(&loaded.spec, current);
+            proposal_warnings.extend(spec::certificate_warnings(&loaded.spec));
             let view = self.fleet.view();
             proposal_warnings.extend(vip_checks::warnings(&loaded.spec, current, &view));
             proposal_warnings.extend(block_in_place(|| {

@@ -4,15 +4,13 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{Ipv4Addr, TcpListener};
 
 use hafleet_acme::{
-    AcmeError, AcmeErrorKind, CaClient, ChallengeRecord, OrderHooks, OrderRequest, new_account,
+    AcmeError, AcmeErrorKind, CaClient, CaSettings, ChallengeRecord, OrderHooks, OrderState, PlacedOrder, generate_key, new_account,
 };
-use hafleet_identity::{Bundle, ExternalTrust};
+use hafleet_identity::Bundle;
 use hafleet_model::secrets::{AccountBinding, Confidential};
-use hafleet_model::spec::{CertificateKey, Challenge};
+use hafleet_model::spec::{CertificateKey, CertificateRequest, Challenge};
 use hafleet_tests::Namespace;
-use hafleet_tests::failing_acme::{
-    FailingAcmeCa, RATE_LIMIT_DETAIL, RETRY_AFTER_SECS, UNPAUSE_URL,
-};
+use hafleet_tests::acme::{MockCa, Response};
 use hafleet_tests::pebble::{EAB_CREDENTIALS, Pebble};
 use hafleet_tests::scratch::ScratchDir;
 use jiff::Timestamp;
@@ -52,13 +50,32 @@ fn serve_http_challenges(listener: &TcpListener, thumbprint: &str) {
     }
 }
 
-fn order_for(name: &str) -> OrderRequest {
-    OrderRequest {
-        names: vec![name.to_owned()],
+fn settings(directory: &str, server_pem: &str) -> CaSettings {
+    CaSettings {
+        directory: directory.to_owned(),
+        trust_roots: Some(server_pem.into()),
+        contacts: Vec::new(),
+    }
+}
+
+/// Runs a whole order for `names`, and returns the certificate with its chain and key.
+async fn obtain(
+    ca: &CaClient,
+    names: &[&str],
+    key: CertificateKey,
+    replaces: Option<&Confidential>,
+) -> Result<Confidential, AcmeError> {
+    let names = names.iter().map(ToString::to_string).collect();
+    let request = CertificateRequest { names, key, profile: None };
+    let order = PlacedOrder {
+        url: &ca.place_order(&request, replaces.map(Confidential::expose)).await?,
+        request: &request,
         challenge: Challenge::Http,
-        key: CertificateKey::Ecdsa,
-        profile: None,
-        replaces: None,
+        key: Some(&generate_key(key)?),
+    };
+    match ca.advance_order(order, &NoopHooks).await? {
+        OrderState::Issued(pem) => Ok(pem),
+        state => panic!("the order stopped at {state:?}"),
     }
 }
 
@@ -75,9 +92,9 @@ fn bound_account_orders_and_rolls_its_key_despite_rejected_nonces() {
         serve_http_challenges(&listener, &thumbprint);
     });
     let scenario = async {
-        let trust = ExternalTrust::from_pem(pebble.ca_pem(), "pebble.pem").unwrap();
         let directory = pebble.directory_url();
-        let without_binding = CaClient::connect(&directory, &trust, &account, None).await;
+        let settings = settings(&directory, pebble.ca_pem());
+        let without_binding = CaClient::connect(&settings, &account).await;
         let error = without_binding.err().unwrap();
         assert!(error.message.contains("externalAccountBinding"), "{error}");
 
@@ -86,39 +103,32 @@ fn bound_account_orders_and_rolls_its_key_despite_rejected_nonces() {
             key_id: EAB_CREDENTIALS.0.to_owned(),
             hmac_key: Confidential::new(EAB_CREDENTIALS.1),
         });
-        let ca = CaClient::connect(&directory, &trust, &account, None).await;
+        let ca = CaClient::connect(&settings, &account).await;
         let ca = ca.unwrap();
-        let first = ca
-            .obtain(&order_for("127.0.0.1"), &NoopHooks)
-            .await
-            .unwrap();
+        let first = obtain(&ca, &["127.0.0.1"], CertificateKey::Ecdsa, None).await.unwrap();
         let bundle = Bundle::read([first.expose()]).unwrap();
         assert_eq!(bundle.leaf().names, ["127.0.0.1"]);
-        let (window, _) = ca.renewal_window(first.expose()).await.unwrap().unwrap();
+        let window = ca.renewal_info(first.expose()).await.unwrap().window;
         assert!(bundle.leaf().not_before < window.start && window.end < bundle.leaf().not_after);
-        let renewal = OrderRequest {
-            replaces: Some(first.clone()),
-            key: CertificateKey::Rsa,
-            ..order_for("127.0.0.1")
-        };
-        let second = ca.obtain(&renewal, &NoopHooks).await.unwrap();
+        let second = obtain(&ca, &["127.0.0.1"], CertificateKey::Rsa, Some(&first)).await.unwrap();
         let second = Bundle::read([second.expose()]).unwrap();
         assert_eq!(second.leaf().key, "RSA 2048");
-        let unreachable_name = ca.obtain(&order_for("127.0.0.2"), &NoopHooks).await;
-        let error = unreachable_name.unwrap_err();
+        // The responder listens only on the first address.
+        let names = ["127.0.0.1", "127.0.0.2", "127.0.0.3"];
+        let error = obtain(&ca, &names, CertificateKey::Ecdsa, None).await.unwrap_err();
         assert_eq!(error.kind, AcmeErrorKind::ChallengeFailed, "{error}");
-        assert!(error.message.contains("127.0.0.2"), "{error}");
+        assert!(error.message.starts_with("2 names fail: 127.0.0.2, 127.0.0.3."), "{error}");
 
         // The second iteration simulates a leader that died before it recorded that the CA has the new key.
         account.registrations.get_mut(&directory).unwrap().account =
-            Some(ca.account_url().to_owned());
+            Some(ca.registration().account_url);
         account.rotate_key(new_account().unwrap());
         for _ in 0..2 {
-            let reopened = CaClient::connect(&directory, &trust, &account, None).await;
+            let reopened = CaClient::connect(&settings, &account).await;
             let reopened = reopened.unwrap();
             assert_eq!(
-                reopened.account_url(),
-                ca.account_url(),
+                reopened.registration(),
+                ca.registration(),
                 "the account is unchanged"
             );
             reopened.revoke(first.expose()).await.unwrap();
@@ -133,49 +143,33 @@ fn bound_account_orders_and_rolls_its_key_despite_rejected_nonces() {
 #[ignore = "needs root"]
 fn ca_failures_are_classified_with_their_retry_time() {
     let namespace = Namespace::new("issuer");
-    let failing_ca = FailingAcmeCa::start(&namespace, Ipv4Addr::LOCALHOST);
-    let account = new_account().unwrap();
-    let order_error = async |failure_mode: &str| {
-        let trust = ExternalTrust::from_pem(failing_ca.ca_pem(), "refusing.pem").unwrap();
-        let directory = failing_ca.directory_url(failure_mode);
-        match CaClient::connect(&directory, &trust, &account, None).await {
-            Ok(ca) => ca
-                .obtain(&order_for("127.0.0.1"), &NoopHooks)
-                .await
-                .unwrap_err(),
+    let mock = MockCa::start(&namespace, Ipv4Addr::LOCALHOST);
+    let (settings, account) = (settings(&mock.directory_url(), mock.server_pem()), new_account().unwrap());
+    let order_error = async |resource, response| {
+        mock.fail(resource, response);
+        match CaClient::connect(&settings, &account).await {
+            Ok(ca) => obtain(&ca, &["127.0.0.1"], CertificateKey::Ecdsa, None).await.unwrap_err(),
             Err(error) => error,
         }
     };
+    let hours_until_retry = |error: &AcmeError| error.retry_after.map(|at| (at.duration_since(Timestamp::now()).as_mins() + 1) / 60);
     let scenario = async {
-        // (the CA's failure mode, error kind, part of the message, whether the error has a retry time)
-        let cases = [
-            ("busy", AcmeErrorKind::Unreachable, "503", true),
-            (
-                "page",
-                AcmeErrorKind::Unreachable,
-                "is not an ACME directory",
-                false,
-            ),
-            ("limited", AcmeErrorKind::Rejected, RATE_LIMIT_DETAIL, true),
-        ];
-        for (directory, failure_mode, message, has_retry_after) in cases {
-            let error = order_error(directory).await;
-            assert_eq!(error.kind, failure_mode, "{directory}: {error}");
-            assert!(error.message.contains(message), "{directory}: {error}");
-            let remaining = error
-                .retry_after
-                .map(|at| at.duration_since(Timestamp::now()));
-            let is_expected_delay = remaining.is_some_and(|remaining| {
-                (RETRY_AFTER_SECS - 60..=RETRY_AFTER_SECS).contains(&remaining.as_secs())
-            });
-            assert_eq!(
-                is_expected_delay, has_retry_after,
-                "{directory}: {remaining:?}"
-            );
-        }
-        let paused = order_error("paused").await;
-        assert_eq!(paused.link.as_deref(), Some(UNPAUSE_URL), "{paused}");
-        assert_eq!(paused.retry_after, Some(Timestamp::MAX));
+        let busy = order_error("directory", Response::new(503, "<h1>Busy</h1>").with_header("Retry-After", 7_200)).await;
+        assert_eq!((busy.kind, hours_until_retry(&busy)), (AcmeErrorKind::AccountRateLimited, Some(2)));
+
+        let captive_portal = order_error("directory", Response::new(200, "<h1>Sign in</h1>")).await;
+        assert_eq!((captive_portal.kind, captive_portal.retry_after), (AcmeErrorKind::Unreachable, None));
+        assert!(captive_portal.message.contains("is not an ACME directory"), "{captive_portal}");
+
+        let limit = Response::problem(429, "rateLimited", "too many certificates");
+        let limited = order_error("new-order", limit.with_header("Retry-After", 7_200)).await;
+        assert_eq!((limited.kind, hours_until_retry(&limited)), (AcmeErrorKind::RateLimited, Some(2)));
+
+        let link = "https://portal.ca.test/sfe/v1/unpause?jwt=a.b-c_d";
+        let pause = Response::problem(429, "rateLimited", &format!("Your account is paused for these names. Visit {link}"));
+        let paused = order_error("new-order", pause.with_header("Retry-After", 7_200)).await;
+        assert_eq!((paused.kind, paused.retry_after), (AcmeErrorKind::RateLimited, Some(Timestamp::MAX)));
+        assert!(paused.message.ends_with(link), "{paused}");
     };
     namespace.run(|| tokio::runtime::Runtime::new().unwrap().block_on(scenario));
 }

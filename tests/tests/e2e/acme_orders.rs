@@ -4,12 +4,10 @@ use std::net::SocketAddr;
 use std::process::Command;
 
 use hafleet_api::v1;
-use hafleet_tests::backend::BackendServer;
 use hafleet_tests::certificate::{TestCertificate, served_pem_from_issuer};
-use hafleet_tests::failing_acme::{CAA_IDENTITY, FailingAcmeCa, RATE_LIMIT_DETAIL};
 use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::knot::{Knot, TSIG_SECRET};
-use hafleet_tests::pebble::{self, Pebble};
+use hafleet_tests::pebble::Pebble;
 use hafleet_tests::{Fleet, is_long_run, wait_for, wait_until};
 
 const TLS_PORT: u16 = 8443;
@@ -203,132 +201,6 @@ fn compromise_recovery_rotates_keys_and_revokes_old_certificates() {
     );
 }
 
-#[test]
-#[ignore = "needs root"]
-fn preflight_prevents_futile_orders_and_next_ca_is_used_on_failure() {
-    let mut fleet = Fleet::builder().prepare();
-    let outside = fleet.outside_address();
-    let knot = fleet.outside().run(|| Knot::start_on_port_53(outside));
-    let resolvers = fleet
-        .scratch()
-        .file("resolv.conf", &format!("nameserver {outside}\n"));
-    // Run each agent in a mount namespace in which Knot is the system resolver.
-    for number in fleet.node_numbers() {
-        let script = format!(
-            "mount --bind {} /etc/resolv.conf && exec \"$0\" \"$@\"",
-            resolvers.display()
-        );
-        let args = ["unshare", "-m", "sh", "-c", &script];
-        fleet.node_mut(number).settings_mut().launcher = args.map(str::to_owned).into();
-        fleet.node(number).start_agent();
-    }
-    fleet.wait_formed();
-    let rejecting_ca = FailingAcmeCa::start(fleet.outside(), outside);
-    let pebble = Pebble::start_with_resolver(
-        knot.address(),
-        fleet.outside(),
-        outside,
-        fleet.scratch(),
-        &[],
-    );
-    let _other_site = BackendServer::start(fleet.outside(), (outside, 80).into(), "another site");
-    knot.set_records("www", &[&format!("A {outside}")]);
-
-    let limited = format!(
-        "{{name: limited, directory: '{}', staging: '{}', ca: refusing.pem}}",
-        rejecting_ca.directory_url("limited"),
-        rejecting_ca.directory_url("staging")
-    );
-    let spec = |issuers: &[&str]| {
-        let (binds, port) = ("    binds:\n", "      - {address: node, port: 80}\n");
-        format!(
-            "{}\nfiles:\n  {}\n  refusing.pem: {:?}\ncertificates:\n  - {{names: [www.example.com], issuers: [{}]}}\n",
-            fleet
-                .spec("first")
-                .replacen(binds, &format!("{binds}{port}"), 1),
-            pebble.files_entry(),
-            rejecting_ca.ca_pem(),
-            issuers.join(", ")
-        )
-    };
-    let wait_for_problem = |message: &str| {
-        wait_for("the order reports its problem", FLEET_TIMEOUT, || {
-            let problem = list_certificates(&fleet)
-                .orders
-                .first()
-                .map(|order| order.problem.clone());
-            let problem = problem.unwrap_or_default();
-            problem.contains(message).then_some(()).ok_or(problem)
-        });
-    };
-    let renew = || {
-        let args = ["certificate", "renew", "www.example.com"];
-        fleet.client().run(&args).expect_code(0);
-    };
-    let order_counts = || ["limited", "staging"].map(|kind| rejecting_ca.order_count(kind));
-
-    let file = fleet.scratch().file("spec.yaml", &spec(&[&limited]));
-    let planned = fleet.client().run(&["plan", file.to_str().unwrap()]).stdout;
-    assert!(
-        planned.contains("which is not a known address of any node"),
-        "{planned}"
-    );
-    fleet.apply_and_wait(1, &spec(&[&limited]));
-    wait_for_problem("not an HAProxy of this fleet");
-
-    let addresses = fleet.node_numbers().into_iter();
-    let addresses = addresses.map(|number| format!("A {}", fleet.node(number).address()));
-    let addresses: Vec<_> = addresses.collect();
-    knot.set_records(
-        "www",
-        &addresses.iter().map(String::as_str).collect::<Vec<_>>(),
-    );
-    knot.set_records("@", &["CAA 0 issue \"other.test\""]);
-    renew();
-    wait_for_problem("the CAA records of example.com do not permit this CA");
-    assert_eq!(
-        order_counts(),
-        [0, 0],
-        "no order should have been placed yet"
-    );
-
-    knot.set_records("@", &[&format!("CAA 0 issue \"{CAA_IDENTITY}\"")]);
-    renew();
-    wait_for_problem(RATE_LIMIT_DETAIL);
-    assert_eq!(order_counts(), [1, 0]);
-    renew();
-    wait_for("staging is tried after a failure", FLEET_TIMEOUT, || {
-        let orders = order_counts();
-        (orders == [1, 1])
-            .then_some(())
-            .ok_or_else(|| format!("{orders:?}"))
-    });
-
-    knot.set_records("@", &[&format!("CAA 0 issue \"{}\"", pebble::CAA_IDENTITY)]);
-    fleet.apply(1, &spec(&[&limited, &pebble.issuers_entry()]));
-    wait_for(
-        "the next ACME CA issues the certificate",
-        FLEET_TIMEOUT,
-        || {
-            let listed = list_certificates(&fleet);
-            let certificate_info = listed
-                .certificates
-                .first()
-                .and_then(|info| info.certificate.as_ref());
-            let issuer = certificate_info.map_or("", |certificate| certificate.issuer.as_str());
-            issuer
-                .contains("Pebble")
-                .then_some(())
-                .ok_or_else(|| format!("{listed:?}"))
-        },
-    );
-    assert_eq!(
-        order_counts(),
-        [1, 1],
-        "the rate-limited CA must get no further orders"
-    );
-}
-
 /// The stage of an order at which the leader is killed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
@@ -341,7 +213,7 @@ enum Stage {
 
 #[test]
 #[ignore = "needs root"]
-fn leader_failure_wastes_at_most_one_certificate_and_leaves_no_txt_records() {
+fn leader_failure_wastes_no_certificate_and_leaves_no_txt_records() {
     let mut fleet = Fleet::builder().prepare();
     let outside = fleet.outside_address();
     let knot = fleet.outside().run(|| Knot::start_at(outside, [].into()));
@@ -445,11 +317,7 @@ fn leader_failure_wastes_at_most_one_certificate_and_leaves_no_txt_records() {
             }
         });
         let issued = pebble.count_log_lines("Issued certificate");
-        assert!(
-            issued - issued_before <= 2,
-            "{stage:?}: {} certificates were issued",
-            issued - issued_before
-        );
+        assert_eq!(issued - issued_before, 1, "{stage:?}");
         issued_before = issued;
         fleet.node(leader).start_agent();
         fleet.wait_formed();

@@ -6,7 +6,10 @@
 // Lets clippy treat helper functions as test code, which may panic and print.
 #![cfg(test)]
 
+mod acme_cas;
 mod acme_client;
+mod acme_longevity;
+mod acme_names;
 mod acme_orders;
 mod admissions;
 mod adopt;

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use hafleet_acme::StoredCertificate;
 use hafleet_api::call::{RpcResult, caller};
 use hafleet_api::{access, v1};
 use hafleet_dataplane::{RenderedSpec, SpecOrigin};
@@ -147,12 +148,16 @@ impl Changes {
         let mut descriptions = Vec::new();
         for order in &candidate.spec.certificates {
             let name = CertificateName::new(order.name()).ok();
-            if name.is_none_or(|name| secrets.get(&name).is_some()) {
-                continue;
-            }
+            let stored = name.and_then(|name| StoredCertificate::read(&secrets, &name, None));
+            let reason = match stored.map(|stored| stored.replacement_reason(order)) {
+                None => String::new(),
+                Some(Some(reason)) => format!(", because {reason}"),
+                // The stored certificate matches the spec.
+                Some(None) => continue,
+            };
             let ca = order.issuers.first().map_or("", AcmeDirectory::name);
             let names = order.names.join(", ");
-            let mut description = format!("{} from {ca}, for {names}", order.name());
+            let mut description = format!("{} from {ca}, for {names}{reason}", order.name());
             if permission == SpecPermission::Apply && order.challenge() == Challenge::Http {
                 let lookups = order.names.iter().map(|name| self.dns_warning(name));
                 for warning in join_all(lookups).await.into_iter().flatten() {

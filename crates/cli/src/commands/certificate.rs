@@ -232,7 +232,7 @@ fn format_certificates(list: &v1::ListCertificatesResponse) -> String {
 }
 
 fn row(info: &v1::CertificateInfo) -> Vec<(String, Tone)> {
-    let used_by = format_used_by(info);
+    let used_by = format_used_by(&info.used_by);
     let Some(certificate) = &info.certificate else {
         let error = (info.error.clone(), Tone::Bad);
         return vec![
@@ -253,8 +253,8 @@ fn row(info: &v1::CertificateInfo) -> Vec<(String, Tone)> {
     ]
 }
 
-pub(super) fn format_used_by(info: &v1::CertificateInfo) -> String {
-    match info.used_by.as_slice() {
+pub(super) fn format_used_by(used_by: &[String]) -> String {
+    match used_by {
         [] => "-".to_owned(),
         used_by_names => used_by_names.join(", "),
     }

@@ -84,7 +84,8 @@ fn format_accounts(list: &v1::ListCertificateIssuersResponse) -> String {
                 false => or_dash(&issuer.account),
             },
             or_dash(&issuer.key_id),
+            or_dash(&issuer.terms_of_service),
         ]
     });
-    print::table(&["directory", "account", "key id"], rows.collect())
+    print::table(&["directory", "account", "key id", "terms"], rows.collect())
 }

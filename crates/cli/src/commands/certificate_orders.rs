@@ -95,7 +95,7 @@ pub(super) fn table(list: &v1::ListCertificatesResponse) -> String {
                 plain(domains),
                 expires,
                 renewal,
-                plain(format_used_by(info)),
+                plain(format_used_by(&info.used_by)),
             ]
         })
         .collect();
@@ -108,7 +108,7 @@ pub(super) fn table(list: &v1::ListCertificatesResponse) -> String {
             domains,
             not_issued,
             format_renewal(order, now),
-            plain("-"),
+            plain(format_used_by(&order.used_by)),
         ]
     }));
     rows.sort_by(|left, right| left[0].0.cmp(&right[0].0));
@@ -132,6 +132,10 @@ fn format_problems(order: &v1::CertificateOrder) -> String {
             format!("\n{name}: {}{retry}", order.problem),
         ),
         (
+            &order.explanation_url,
+            format!("\n{name}: the CA explains the renewal date at {}", order.explanation_url),
+        ),
+        (
             &order.unrevoked,
             format!(
                 "\n{name}: a certificate with a possibly compromised key is not revoked yet: {}",
@@ -149,6 +153,9 @@ fn to_timestamp(time: &pbjson_types::Timestamp) -> Option<Timestamp> {
 
 /// Formats the next renewal date and the CA, or the state of the current order.
 fn format_renewal(order: &v1::CertificateOrder, now: Timestamp) -> (String, Tone) {
+    if order.is_waiting {
+        return ("waiting, see below".to_owned(), Tone::Warning);
+    }
     if !order.problem.is_empty() && !order.is_running {
         return ("failing, see below".to_owned(), Tone::Bad);
     }
@@ -169,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn table_shows_manual_scheduled_and_failing_renewals() {
+    fn table_shows_manual_scheduled_and_waiting_renewals() {
         let order = |name: &str, problem: &str| v1::CertificateOrder {
             name: name.to_owned(),
             names: vec![format!("{name}.example")],
@@ -190,7 +197,11 @@ mod tests {
             certificates: vec![info("old.pem"), info("shop")],
             orders: vec![
                 order("shop", ""),
-                order("new", "new.example has no address"),
+                v1::CertificateOrder {
+                    is_waiting: true,
+                    used_by: vec!["web".to_owned()],
+                    ..order("new", "new.example has no address")
+                },
             ],
             ..Default::default()
         });
@@ -206,7 +217,7 @@ mod tests {
         );
         let new = line("new ").copied().unwrap_or_default();
         assert!(
-            new.contains("not issued yet") && new.contains("see below"),
+            new.contains("not issued yet") && new.contains("waiting, see below") && new.ends_with("web"),
             "{table}"
         );
         assert!(

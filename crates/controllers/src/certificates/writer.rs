@@ -202,25 +202,30 @@ impl CertificateWriter {
 
     /// Checks a new certificate's bundle and validity period, and validates it with HAProxy. Returns `None` for other
     /// changes.
-    pub(crate) async fn validate(
+    async fn validate(
         &self,
         change: &CertificateChange,
     ) -> Result<Option<Bundle>, Failure> {
         let CertificateChange::Put { pem, allow_expired } = change else {
             return Ok(None);
         };
-        let invalid = |problem: String| Failure::invalid("pem", problem);
-        let bundle = Bundle::read([pem.expose()]).map_err(|error| invalid(error.to_string()))?;
+        let bundle = self.validate_pem(pem).await?;
         if !allow_expired {
-            let validity = bundle.check_validity(Timestamp::now());
-            validity.map_err(|error| {
-                invalid(format!("{error}. Use --allow-expired to store it anyway"))
+            bundle.check_validity(Timestamp::now()).map_err(|error| {
+                Failure::invalid("pem", format!("{error}. Use --allow-expired to store it anyway"))
             })?;
         }
+        Ok(Some(bundle))
+    }
+
+    /// Parses a certificate with its chain and key, and validates it with HAProxy.
+    pub(crate) async fn validate_pem(&self, pem: &Confidential) -> Result<Bundle, Failure> {
+        let invalid = |problem: String| Failure::invalid("pem", problem);
+        let bundle = Bundle::read([pem.expose()]).map_err(|error| invalid(error.to_string()))?;
         let inspector = &self.renderer.inspector;
         match inspector.check_certificate(bundle.pem()).await {
             // A witness has no HAProxy, so the checks of the bundle have to suffice.
-            Ok(()) | Err(CheckError::Tool(ToolError::NoHaproxy)) => Ok(Some(bundle)),
+            Ok(()) | Err(CheckError::Tool(ToolError::NoHaproxy)) => Ok(bundle),
             Err(CheckError::Invalid(diagnostics)) => Err(invalid(diagnostics.to_string())),
             Err(error) => Err(Failure::Internal(with_causes(&error))),
         }

@@ -1,13 +1,12 @@
-//! Determines where a domain's challenge record belongs, from the records read so far. Performs no I/O.
+//! Determines where a challenge record belongs, from the records read so far. Performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
+
+use hafleet_model::spec::is_in_zone;
 
 use super::ChallengeError;
 use crate::provider::ZoneExcerpt;
 use crate::record::{RecordData, RecordKey, RecordSet, RecordType, RoutingPolicy};
-
-/// The label that is prepended to the domain (RFC 8555, section 8.4).
-const CHALLENGE_LABEL: &str = "_acme-challenge";
 
 const MAX_CNAME_DEPTH: usize = 8;
 
@@ -42,14 +41,18 @@ impl ZoneView {
         self.apex = apex.cloned().unwrap_or_default();
     }
 
-    /// Locates the challenge record of `domain`, following CNAMEs.
-    pub(super) fn locate(&self, domain: &str) -> Result<Location, ChallengeError> {
-        let mut name = format!("{CHALLENGE_LABEL}.{domain}");
+    pub(super) fn apex(&self) -> &str {
+        &self.apex
+    }
+
+    /// Locates the TXT record that a query for `name` would return, following CNAMEs.
+    pub(super) fn locate(&self, name: &str) -> Result<Location, ChallengeError> {
+        let mut name = name.to_owned();
         for _ in 0..MAX_CNAME_DEPTH {
             if !self.has_read(&name) {
                 return Ok(Location::Unread([name].into()));
             }
-            if !is_within(&name, &self.apex) {
+            if !is_in_zone(&name, &self.apex) {
                 return Err(ChallengeError::OutsideZone {
                     name,
                     zone: self.apex.clone(),
@@ -122,7 +125,7 @@ impl ZoneView {
     }
 
     fn exists(&self, name: &str) -> bool {
-        self.sets.keys().any(|key| is_within(&key.name, name))
+        self.sets.keys().any(|key| is_in_zone(&key.name, name))
     }
 
     fn has_type(&self, name: &str, record_type: &RecordType) -> bool {
@@ -149,12 +152,6 @@ impl ZoneView {
     }
 }
 
-/// Returns whether `name` equals `ancestor` or is a subdomain of it.
-fn is_within(name: &str, ancestor: &str) -> bool {
-    let prefix = name.strip_suffix(ancestor);
-    prefix.is_some_and(|prefix| prefix.is_empty() || prefix.ends_with('.'))
-}
-
 /// Returns whether `set` is a TXT set with simple routing and literal values.
 pub(super) fn is_simple_txt(set: &RecordSet) -> bool {
     set.key.record_type == RecordType::Txt
@@ -174,6 +171,7 @@ pub(super) fn values(set: &RecordSet) -> &BTreeSet<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::challenge::record_name;
 
     fn zone_view(sets: &[(&str, RecordType, &str)]) -> ZoneView {
         let ns = RecordType::Other("NS".to_owned());
@@ -192,7 +190,7 @@ mod tests {
     }
 
     fn shadowed_name(view: &ZoneView, domain: &str) -> Option<String> {
-        match view.check_shadowing(&format!("{CHALLENGE_LABEL}.{domain}")) {
+        match view.check_shadowing(&record_name(domain)) {
             Ok(unread) => {
                 assert!(unread.is_empty(), "{unread:?}");
                 None
@@ -239,15 +237,15 @@ mod tests {
             ),
             ("sub.example.com", RecordType::Other("NS".to_owned()), ""),
         ]);
-        let Ok(Location::Found(name, Some(txt_set))) = zone.locate("www.example.com") else {
-            panic!("{:?}", zone.locate("www.example.com"));
+        let Ok(Location::Found(name, Some(txt_set))) = zone.locate(&record_name("www.example.com")) else {
+            panic!("{:?}", zone.locate(&record_name("www.example.com")));
         };
         assert_eq!(name, "b.acme.example.com");
         assert!(values(&txt_set).contains("\"x\""));
         let is_outside_zone = |error| matches!(error, Err(ChallengeError::OutsideZone { .. }));
-        assert!(is_outside_zone(zone.locate("far.example.com").map(|_| ())));
-        assert!(is_outside_zone(zone.locate("www.example.org").map(|_| ())));
-        let looped = zone.locate("loop.example.com");
+        assert!(is_outside_zone(zone.locate(&record_name("far.example.com")).map(|_| ())));
+        assert!(is_outside_zone(zone.locate(&record_name("www.example.org")).map(|_| ())));
+        let looped = zone.locate(&record_name("loop.example.com"));
         assert!(matches!(looped, Err(ChallengeError::Conflict { .. })));
         let delegated = zone.check_shadowing("_acme-challenge.www.sub.example.com");
         assert!(is_outside_zone(delegated.map(|_| ())));
@@ -261,7 +259,7 @@ mod tests {
         let mut view = ZoneView::default();
         let mut queried = Vec::new();
         loop {
-            let unread = match view.locate("www.example.com").unwrap() {
+            let unread = match view.locate(&record_name("www.example.com")).unwrap() {
                 Location::Unread(names) => names,
                 Location::Found(name, _) => view.check_shadowing(&name).unwrap(),
             };

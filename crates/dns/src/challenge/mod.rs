@@ -38,8 +38,13 @@ const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(250), Duratio
 /// The time after which a write is assumed to have propagated to name servers that cannot be queried.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The digests that the ACME CA must find, keyed by domain without `*.`. A domain and its wildcard share an entry.
+/// The digests that the ACME CA must find, keyed by the DNS name at which it looks for them.
 pub type ChallengeDigests = BTreeMap<String, BTreeSet<String>>;
+
+/// Returns the name at which a CA looks for the challenge record of `domain`. A domain and its wildcard share one name.
+pub fn record_name(domain: &str) -> String {
+    format!("_acme-challenge.{}", domain.trim_start_matches("*."))
+}
 
 /// A zone in which challenge records are written.
 pub struct ChallengeZone {
@@ -77,8 +82,7 @@ pub enum ChallengeError {
     },
     /// The record belongs to another zone, because of a delegation or a CNAME.
     #[error(
-        "{name} is not in the zone {zone}; set `zone` to the zone that contains the names, with no \
-         CNAMEs that point outside it, or use `challenge: http`"
+        "{name} is not in the zone {zone}; set `zone` to the zone that contains it, or use `challenge: http`"
     )]
     OutsideZone { name: String, zone: String },
     /// Existing records prevent a plain TXT record at this name.
@@ -110,9 +114,51 @@ impl ChallengeZone {
         Ok(Self { provider, owner })
     }
 
-    /// Returns whether both refer to the same zone, however the spec names it.
-    pub fn is_same_zone(&self, other: &Self) -> bool {
-        self.provider.zone() == other.provider.zone()
+    /// Returns the provider's ID of the zone, which is the same however the spec names the zone.
+    pub fn id(&self) -> &str {
+        self.provider.zone()
+    }
+
+    /// Reads the name of the zone, which the spec may identify by ID.
+    ///
+    /// # Errors
+    /// Fails if the zone cannot be read.
+    pub async fn read_apex(&self) -> Result<String, ProviderError> {
+        let mut view = ZoneView::default();
+        let no_names = BTreeSet::new();
+        view.merge(BTreeSet::new(), self.provider.records_at(&no_names).await?);
+        Ok(view.apex().to_owned())
+    }
+
+    /// Returns those of the record `names` that lead out of the zone through CNAMEs, each with its target.
+    ///
+    /// The zone's own records are read because a DNS response cannot distinguish a delegation from a wildcard CNAME,
+    /// which a challenge record simply overrides.
+    ///
+    /// # Errors
+    /// Fails if the zone cannot be read. Transient errors are retried for up to about 20 s first.
+    pub async fn external_targets(&self, names: &BTreeSet<String>) -> Result<BTreeMap<String, String>, ChallengeError> {
+        let (mut view, mut retries) = (ZoneView::default(), Retries::new());
+        loop {
+            let (mut targets, mut unread) = (BTreeMap::new(), BTreeSet::new());
+            for name in names {
+                match view.locate(name) {
+                    Ok(Location::Unread(more)) => unread.extend(more),
+                    Ok(Location::Found(..)) => {}
+                    Err(ChallengeError::OutsideZone { name: target, .. }) => {
+                        targets.insert(name.clone(), target);
+                    }
+                    Err(error) => return Err(error),
+                }
+            }
+            if unread.is_empty() {
+                return Ok(targets);
+            }
+            match self.provider.records_at(&unread).await {
+                Ok(excerpt) => view.merge(unread, excerpt),
+                Err(error) => retries.wait_after(error.into()).await?,
+            }
+        }
     }
 
     /// Adds the challenge records of an order, preserving existing values. The call is idempotent. Some records may
@@ -255,8 +301,8 @@ impl ChallengeZone {
         Ok(Some((change, txt_values)))
     }
 
-    /// Resolves each domain to the name of its TXT record, reading the zone as needed. Several domains can resolve to
-    /// the same name through CNAMEs.
+    /// Follows the CNAMEs at each name to its TXT record, reading the zone as needed. Several names can lead to the same
+    /// record.
     async fn resolve_targets<'p>(
         &self,
         challenges: &[(&String, &'p BTreeSet<String>)],
@@ -265,8 +311,8 @@ impl ChallengeZone {
         let mut view = ZoneView::default();
         loop {
             let (mut targets, mut unread) = (BTreeMap::new(), BTreeSet::new());
-            for (domain, digests) in challenges {
-                match view.locate(domain)? {
+            for (queried, digests) in challenges {
+                match view.locate(queried)? {
                     Location::Unread(names) => unread.extend(names),
                     Location::Found(name, set) => {
                         if edit == Edit::Put {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use hafleet_dns::challenge::{ChallengeDigests, ChallengeError, ChallengeOwner, ChallengeZone};
+use hafleet_dns::challenge::{ChallengeDigests, ChallengeError, ChallengeOwner, ChallengeZone, record_name};
 use hafleet_dns::provider::Change;
 use hafleet_dns::{Provider, ProviderError, RecordData, RecordType, ZoneLookup};
 use hafleet_model::FleetName;
@@ -59,7 +59,7 @@ fn digest(number: usize) -> String {
 fn challenges(entries: &[(&str, &[usize])]) -> ChallengeDigests {
     let entries = entries.iter().map(|(name, digests)| {
         let digests = digests.iter().copied().map(digest);
-        ((*name).to_owned(), digests.collect())
+        (record_name(name), digests.collect())
     });
     entries.collect()
 }
@@ -181,7 +181,7 @@ async fn wildcard_shadowing_and_invalid_digests_are_rejected() {
     zone.put(&wildcard_order).await.unwrap();
     let injected = BTreeSet::from(["\" \"x".to_owned()]);
     let error = zone
-        .put(&[("example.com".to_owned(), injected)].into())
+        .put(&[(record_name("example.com"), injected)].into())
         .await;
     assert!(matches!(error, Err(ChallengeError::InvalidDigest { .. })));
 }

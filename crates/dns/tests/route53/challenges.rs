@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use hafleet_dns::challenge::{ChallengeDigests, ChallengeError, ChallengeOwner, ChallengeZone};
+use hafleet_dns::challenge::{ChallengeDigests, ChallengeError, ChallengeOwner, ChallengeZone, record_name};
 use hafleet_dns::provider::Change;
 use hafleet_dns::zones::Providers;
 use hafleet_dns::{Provider as _, RecordSet, RecordType};
@@ -13,7 +13,7 @@ use crate::harness::{Harness, a_record, wait_for};
 
 fn challenges(name: &str, digests: &[char]) -> ChallengeDigests {
     let digests = digests.iter().map(|digest| digest.to_string().repeat(43));
-    [(name.to_owned(), digests.collect())].into()
+    [(record_name(name), digests.collect())].into()
 }
 
 #[tokio::test]

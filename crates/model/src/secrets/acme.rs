@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::{CertificateName, Confidential};
+use super::{AcmeProgress, CertificateName, Confidential};
+use crate::spec::CertificateRequest;
 
 /// The account key that the fleet uses with every ACME CA, and the state associated with it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -19,13 +21,16 @@ pub struct AcmeAccount {
     pub issued: BTreeMap<CertificateName, IssuanceRecord>,
     /// Replaced certificates that await revocation, by hexadecimal SHA-256 fingerprint.
     pub to_revoke: BTreeMap<String, PendingRevocation>,
+    pub progress: AcmeProgress,
 }
 
 /// The fleet's registration with one ACME CA.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AcmeRegistration {
-    /// The account URL; `None` until the first order.
+    /// The account URL; `None` until the fleet has registered.
     pub account: Option<String>,
+    /// The URL of the CA's terms of service, which the fleet accepts by registering.
+    pub terms_of_service: Option<String>,
     /// The external account binding, if the CA requires one.
     pub binding: Option<AccountBinding>,
     /// The previous account key, until the key rollover with this CA completes. Encoded like [`AcmeAccount::key`].
@@ -41,7 +46,7 @@ pub struct AccountBinding {
 }
 
 /// The record of a certificate that was obtained through ACME.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IssuanceRecord {
     /// The CA's directory URL.
     pub directory: String,
@@ -53,6 +58,15 @@ pub struct IssuanceRecord {
     /// Whether a user has requested an immediate renewal.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_wanted: bool,
+    /// What the fleet ordered, which may differ from what the CA issued. Releases before 0.4.0 did not record it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub request: Option<CertificateRequest>,
+    /// When the fleet received the certificate. CAs backdate the start of the validity period.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub issued_at: Option<Timestamp>,
+    /// Whether the certificate replaced its predecessor early, at the CA's suggestion.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_early_renewal: bool,
 }
 
 /// A replaced certificate that awaits revocation.
@@ -83,11 +97,15 @@ struct StoredAccount<T> {
     issued: BTreeMap<String, IssuanceRecord>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     to_revoke: BTreeMap<String, PendingRevocation>,
+    #[serde(default)]
+    progress: AcmeProgress,
 }
 
 #[derive(Serialize, Deserialize)]
 struct StoredRegistration<T> {
     account: Option<T>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    terms_of_service: Option<T>,
     key_id: Option<T>,
     hmac_key: Option<T>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -116,6 +134,7 @@ impl AcmeAccount {
             let binding = stored.key_id.zip(stored.hmac_key);
             let registration = AcmeRegistration {
                 account: stored.account,
+                terms_of_service: stored.terms_of_service,
                 binding: binding.map(|(key_id, hmac_key)| AccountBinding {
                     key_id,
                     hmac_key: Confidential::new(hmac_key),
@@ -132,6 +151,7 @@ impl AcmeAccount {
             registrations: registrations.collect(),
             issued: issued.collect::<Option<_>>()?,
             to_revoke: acme.to_revoke,
+            progress: acme.progress,
         })
     }
 
@@ -141,6 +161,7 @@ impl AcmeAccount {
             let binding = registration.binding.as_ref();
             let stored = StoredRegistration {
                 account: registration.account.as_deref(),
+                terms_of_service: registration.terms_of_service.as_deref(),
                 key_id: binding.map(|binding| binding.key_id.as_str()),
                 hmac_key: binding.map(|binding| binding.hmac_key.expose()),
                 former_key: registration.former_key.as_ref().map(Confidential::expose),
@@ -157,6 +178,7 @@ impl AcmeAccount {
                     .map(|(name, issued)| (name.to_string(), issued.clone()))
                     .collect(),
                 to_revoke: self.to_revoke.clone(),
+                progress: self.progress.clone(),
             },
         };
         Confidential::new(serde_json::to_string(&entry).unwrap_or_default())

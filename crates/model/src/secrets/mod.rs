@@ -8,6 +8,7 @@
 
 mod access_key;
 mod acme;
+mod acme_progress;
 mod confidential;
 mod name;
 
@@ -20,6 +21,7 @@ use crate::document::format_version;
 
 pub use access_key::AccessKey;
 pub use acme::{AccountBinding, AcmeAccount, AcmeRegistration, IssuanceRecord, PendingRevocation};
+pub use acme_progress::{AcmeProgress, BackoffCause, OrderBackoff, OrderProblem, OrderProgress, PendingOrder};
 pub use confidential::Confidential;
 pub use name::{CertificateName, CertificateNameError};
 

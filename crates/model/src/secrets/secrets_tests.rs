@@ -81,6 +81,7 @@ fn acme_account_round_trips_and_hides_keys() {
     let mut secrets = with_one_certificate();
     let registration = AcmeRegistration {
         account: Some("https://issuer.example/account/1".to_owned()),
+        terms_of_service: Some("https://issuer.example/terms".to_owned()),
         binding: Some(AccountBinding {
             key_id: "customer".to_owned(),
             hmac_key: Confidential::new("aG1hYyBrZXk"),
@@ -92,6 +93,9 @@ fn acme_account_round_trips_and_hides_keys() {
         sha256: "00".repeat(32),
         is_exposed: true,
         is_wanted: true,
+        request: Some(crate::spec::CertificateRequest::default()),
+        issued_at: Some(jiff::Timestamp::UNIX_EPOCH),
+        is_early_renewal: true,
     };
     let replaced = PendingRevocation {
         name: "www.pem".to_owned(),
@@ -99,7 +103,23 @@ fn acme_account_round_trips_and_hides_keys() {
         certificate: "Y2VydGlmaWNhdGU".to_owned(),
         until: 1_800_000_000,
     };
+    let order = OrderProgress {
+        pending: Some(PendingOrder {
+            directory: issued.directory.clone(),
+            url: "https://issuer.example/order/1".to_owned(),
+            key: Confidential::new("b3JkZXIga2V5"),
+            placed_at: jiff::Timestamp::UNIX_EPOCH,
+            poll_at: Some(jiff::Timestamp::MAX),
+            failed_polls: 1,
+            is_exposed: false,
+        }),
+        ..OrderProgress::default()
+    };
     let account = AcmeAccount {
+        progress: AcmeProgress {
+            orders: [("www.pem".to_owned(), order)].into(),
+            ..AcmeProgress::default()
+        },
         key: Confidential::new("a2V5IG9mIHRoZSBhY2NvdW50"),
         thumbprint: "thumb".to_owned(),
         registrations: [(issued.directory.clone(), registration)].into(),
@@ -113,7 +133,7 @@ fn acme_account_round_trips_and_hides_keys() {
     assert_eq!(parsed.iter().count(), 1);
     let debug = format!("{parsed:?}");
     assert!(
-        !["a2V5", "aG1h", "Zm9y"]
+        !["a2V5", "aG1h", "Zm9y", "b3Jk"]
             .iter()
             .any(|key| debug.contains(key)),
         "{debug}"

@@ -1,5 +1,8 @@
 //! The `certificates` section of a spec: certificates that the fleet obtains and renews through ACME.
 
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -29,7 +32,8 @@ pub struct CertificateOrder {
     /// The ACME profile, such as `shortlived`. Defaults to the CA's default profile.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub profile: Option<String>,
-    /// The zone for `challenge: dns`, as a zone name or a Route 53 zone ID. Defaults to the matching zone in `dns.records`.
+    /// A zone for `challenge: dns` in addition to those in `dns.records`, as a zone name or a Route 53 zone ID. Names in other
+    /// zones need an `_acme-challenge` CNAME into one of these zones.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zone: Option<String>,
     /// The DNS provider that hosts `zone`.
@@ -54,6 +58,21 @@ impl CertificateOrder {
         self.challenge.unwrap_or(default)
     }
 
+    /// Returns the properties that the certificate must have.
+    pub fn request(&self) -> CertificateRequest {
+        CertificateRequest {
+            names: self.names.iter().map(|name| canonical_name(name)).collect(),
+            key: self.key,
+            profile: self.profile.clone(),
+        }
+    }
+
+    /// Returns whether one of the CAs is Let's Encrypt, by name or by directory URL.
+    pub(super) fn uses_lets_encrypt(&self) -> bool {
+        let mut issuers = self.issuers.iter();
+        issuers.any(|issuer| issuer.directory().contains(".api.letsencrypt.org/"))
+    }
+
     fn default_issuers() -> Vec<AcmeDirectory> {
         vec![AcmeDirectory::Known(KnownIssuer::LetsEncrypt)]
     }
@@ -63,32 +82,89 @@ impl CertificateOrder {
     }
 }
 
-/// The default DNS provider.
-static ROUTE53: DnsProvider = DnsProvider::Route53;
+/// The properties of a certificate that can change only through a new order.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CertificateRequest {
+    /// The DNS names and IP addresses, in [canonical form](canonical_name).
+    pub names: BTreeSet<String>,
+    pub key: CertificateKey,
+    pub profile: Option<String>,
+}
+
+/// Returns the form in which DNS names and IP addresses are compared: lowercase, without a trailing dot, and with IPv6
+/// addresses written as in RFC 5952.
+pub fn canonical_name(name: &str) -> String {
+    match name.parse::<IpAddr>() {
+        Ok(address) => address.to_string(),
+        Err(_) => name.trim_end_matches('.').to_ascii_lowercase(),
+    }
+}
+
+/// Returns whether `name` equals `apex` or is a subdomain of it. Both must be in canonical form.
+pub fn is_in_zone(name: &str, apex: &str) -> bool {
+    let prefix = name.strip_suffix(apex);
+    prefix.is_some_and(|prefix| prefix.is_empty() || prefix.ends_with('.'))
+}
+
+/// A DNS zone in which the fleet can write DNS-01 challenge records.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct WritableZone {
+    pub provider: DnsProvider,
+    /// The zone's name or Route 53 ID, as written in the spec.
+    pub zone: String,
+}
+
+impl WritableZone {
+    /// Returns the zone's canonical name, or `None` if the spec identifies the zone by ID.
+    pub fn name(&self) -> Option<String> {
+        let is_id = self.provider.zone_id(&self.zone).is_some();
+        (!is_id).then(|| canonical_name(&self.zone))
+    }
+}
 
 impl Spec {
-    /// Returns the provider and zone for the DNS-01 challenges of `order`: its own `zone`, or else the most specific
-    /// zone in `dns.records` that contains its first name. Returns `None` if there is no such zone, or the order uses
-    /// HTTP-01.
-    pub fn challenge_zone<'a>(
-        &'a self,
-        order: &'a CertificateOrder,
-    ) -> Option<(&'a DnsProvider, &'a str)> {
+    /// Returns the zones for the DNS-01 challenges of `order`, in order of preference: its own `zone`, then the zones
+    /// in `dns.records`, longest name first. The list is empty if the order uses HTTP-01.
+    pub fn challenge_zones(&self, order: &CertificateOrder) -> Vec<WritableZone> {
         if order.challenge() != Challenge::Dns {
-            return None;
+            return Vec::new();
         }
-        if let Some(zone) = &order.zone {
-            return Some((order.provider.as_ref().unwrap_or(&ROUTE53), zone));
-        }
-        let first = order.names.first()?;
-        let records = self.dns.records.iter();
-        let matching = records.filter(|record| {
-            let zone = record.zone.trim_end_matches('.').to_ascii_lowercase();
-            let rest = first.strip_suffix(&zone);
-            rest.is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
+        let explicit = order.zone.iter().map(|zone| WritableZone {
+            provider: order.provider.clone().unwrap_or_default(),
+            zone: zone.clone(),
         });
-        let closest = matching.max_by_key(|record| record.zone.len())?;
-        Some((&closest.provider, &closest.zone))
+        let published = self.dns.records.iter().map(|record| WritableZone {
+            provider: record.provider.clone(),
+            zone: record.zone.clone(),
+        });
+        let mut published: Vec<_> = published.collect();
+        published.sort_by_cached_key(|zone| std::cmp::Reverse(zone.name().map(|name| name.len())));
+        let mut zones = Vec::new();
+        for zone in explicit.chain(published) {
+            if !zones.contains(&zone) {
+                zones.push(zone);
+            }
+        }
+        zones
+    }
+
+    /// Returns the frontends whose binds or raw lines reference the certificate `name`. References elsewhere are listed
+    /// as `template` or `raw text`.
+    pub fn certificate_users(&self, name: &str) -> Vec<String> {
+        let mentions = |text: &Option<String>| text.as_ref().is_some_and(|text| text.contains(name));
+        let frontends = self.frontends.iter().filter(|frontend| {
+            let tls = frontend.binds.iter().filter_map(|bind| bind.tls.as_ref());
+            let mut references = tls.flat_map(|tls| &tls.certificates);
+            references.any(|reference| reference == name) || mentions(&frontend.raw)
+        });
+        let mut users: Vec<_> = frontends.map(|frontend| frontend.name.clone()).collect();
+        if mentions(&self.template) {
+            users.push("template".to_owned());
+        }
+        if mentions(&self.raw) || mentions(&self.haproxy_cfg) {
+            users.push("raw text".to_owned());
+        }
+        users
     }
 }
 
@@ -148,7 +224,7 @@ pub struct OtherIssuer {
     pub name: String,
     /// The ACME directory URL. Must start with `https://`.
     pub directory: String,
-    /// The staging directory URL. Retries after a failure use staging first, because CAs rate-limit failed attempts.
+    /// The staging directory URL. Orders that are likely to fail are tried there first, because CAs rate-limit failed validations.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub staging: Option<String>,
     /// The entry in `files` with the CA certificate that verifies the ACME server. Defaults to the system trust store.

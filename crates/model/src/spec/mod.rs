@@ -9,6 +9,7 @@ mod access;
 mod address;
 mod backend;
 mod certificate;
+mod certificate_warnings;
 mod diagnostic;
 mod examples;
 mod file;
@@ -51,8 +52,9 @@ pub use backend::{
     Backend, Cookie, HashType, HealthCheck, HealthCheckType, Proto, Server, ServerTls,
 };
 pub use certificate::{
-    AcmeDirectory, CertificateKey, CertificateOrder, Challenge, KnownIssuer, OtherIssuer,
+    AcmeDirectory, CertificateKey, CertificateOrder, CertificateRequest, Challenge, KnownIssuer, OtherIssuer, WritableZone, canonical_name, is_in_zone,
 };
+pub use certificate_warnings::certificate_warnings;
 pub use diagnostic::{Diagnostic, Diagnostics};
 pub use examples::{EXAMPLES, Example};
 pub use file::{KeptFile, SpecFile};

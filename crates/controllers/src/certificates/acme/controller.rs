@@ -11,23 +11,23 @@ use hafleet_identity::Credentials;
 use hafleet_kit::block_in_place;
 use hafleet_model::report::NodeCondition;
 use hafleet_model::secrets::CertificateName;
-use hafleet_model::spec::{CertificateOrder, LoadedSpec};
-use hafleet_model::{Document, DocumentKind, RevisionId, Spec, Term, with_causes};
+use hafleet_model::{Document, DocumentKind, RevisionId, Secrets, Spec, Term, with_causes};
 use hafleet_state::{LeaderTask, Outcome, Schedule, watch_for};
 use jiff::Timestamp;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
-use super::progress::OrderProblem;
 use super::requests::{AcmeHandle, RenewError, RenewRequest};
-use super::status::order_statuses;
-use super::store::stored_certificates;
+use super::status::Statuses;
 use super::term_state::TermState;
 use super::zones::ChallengeZones;
 use crate::certificates::writer::CertificateWriter;
-use crate::conditions::{ConditionReporter, with_reasons};
+use crate::conditions::ConditionReporter;
 
-/// Changes wake the loop immediately. The interval only serves to start renewals and retries that have become due.
+/// Changes wake the loop immediately. The interval only serves to notice renewals that have become due.
 pub const SCHEDULE: Schedule = Schedule::every_ms(20_000).backoff_ms(1_000, 60_000);
+/// The interval between rounds while a certificate is due, so that checks and retries start on time.
+const BUSY_INTERVAL: Duration = Duration::from_secs(1);
 
 const CONDITIONS: &[NodeCondition] = &[NodeCondition::Uncertified, NodeCondition::Unrenewed];
 
@@ -51,6 +51,8 @@ pub struct AcmeController {
     /// The last term of this node that a quorum confirmed.
     confirmed: Option<Term>,
     term_state: Option<TermState>,
+    /// The time of the next round, if it should come before the one that [`SCHEDULE`] sets.
+    next_round: Option<Instant>,
     conditions: ConditionReporter,
 }
 
@@ -77,70 +79,69 @@ impl AcmeController {
             had_quorum: false,
             confirmed: None,
             term_state: None,
+            next_round: None,
             conditions: ConditionReporter::new(&cluster, CONDITIONS),
             cluster,
             writer,
         }
     }
 
-    async fn run_round(
-        &mut self,
-        state: &mut TermState,
-        loaded: &LoadedSpec,
-        spec_id: RevisionId,
-    ) -> Outcome {
-        let orders = &loaded.spec.certificates;
-        let now = Timestamp::now();
-        let secrets = match self.writer.fleet.secrets.decrypt_newest() {
-            Ok(secrets) => secrets,
-            Err(error) => return Outcome::Failed(with_causes(&error)),
-        };
-        let secrets_id = self
-            .secrets
-            .borrow()
-            .as_ref()
-            .map(|document| document.revision_id());
-        if state.stored_revisions != Some((secrets_id, spec_id)) {
-            state.stored = block_in_place(|| stored_certificates(orders, &secrets));
-            state.stored_revisions = Some((secrets_id, spec_id));
-        }
-        state.collect_results(now);
+    async fn run_round(&mut self, state: &mut TermState, spec: &Spec, spec_id: RevisionId) -> Result<Outcome, String> {
+        let mut secrets = self.sync_scheduler(state, spec, spec_id)?;
+        state.collect_results(Timestamp::now());
         for request in self.handle.take_requests() {
-            self.handle_request(state, orders, request).await;
+            self.handle_request(state, spec, request).await;
+            secrets = self.sync_scheduler(state, spec, spec_id)?;
         }
-        if secrets.acme().is_none() && !orders.is_empty() {
+        if secrets.acme().is_none() && !spec.certificates.is_empty() {
             // The write triggers the next round.
-            return self.create_account().await;
+            return Ok(self.create_account().await);
         }
-        state.start_due_tasks(loaded, &secrets, &self.cluster, now);
-        let stored = match state.should_store(now) {
-            true => self.store_results(state).await,
-            false => Ok(()),
-        };
-        self.handle
-            .set_status(Some(order_statuses(orders, state, secrets.acme(), now)));
-        self.report_conditions(state, loaded, now);
-        match stored {
-            Err(error) => Outcome::Failed(format!("cannot store a certificate yet: {error}")),
-            Ok(()) if orders.is_empty() => Outcome::Idle("the spec orders no certificates"),
-            Ok(()) => Outcome::Done,
+
+        let now = Timestamp::now();
+        if let Some(account) = secrets.acme() {
+            state.start_tasks(spec, account, now);
         }
+        let mut stored = Ok(());
+        if state.scheduler.is_write_due(now) || state.maintenance.is_write_due() {
+            stored = self.store_results(state, now).await;
+            secrets = self.sync_scheduler(state, spec, spec_id)?;
+        }
+
+        let statuses = Statuses::new(spec, state, now);
+        self.handle.set_status(Some(statuses.to_response(secrets.acme())));
+        self.conditions.update(&statuses.conditions());
+        stored.map_err(|error| format!("cannot store a certificate yet: {error}"))?;
+        self.next_round = state.scheduler.has_work(now).then(|| Instant::now() + BUSY_INTERVAL);
+        Ok(match spec.certificates.is_empty() {
+            true => Outcome::Idle("the spec orders no certificates"),
+            false => Outcome::Done,
+        })
+    }
+
+    /// Passes the spec and the newest secrets to the scheduler if either has changed, and returns those secrets.
+    fn sync_scheduler(&self, state: &mut TermState, spec: &Spec, spec_id: RevisionId) -> Result<Arc<Secrets>, String> {
+        let store = &self.writer.fleet.secrets;
+        let document = store.document();
+        let secrets = document.as_ref().map(|document| store.read(document)).transpose();
+        let secrets = secrets.map_err(|error| with_causes(&error))?.unwrap_or_default();
+        let revisions = Some((spec_id, document.map(|document| document.revision_id())));
+        if state.synced != revisions {
+            block_in_place(|| state.scheduler.sync(spec, &secrets, Timestamp::now()));
+            state.synced = revisions;
+        }
+        Ok(secrets)
     }
 
     /// Handles a user's request for an immediate renewal.
-    async fn handle_request(
-        &self,
-        state: &mut TermState,
-        orders: &[CertificateOrder],
-        request: RenewRequest,
-    ) {
+    async fn handle_request(&self, state: &mut TermState, spec: &Spec, request: RenewRequest) {
         let RenewRequest {
             names,
             revoke,
             author,
             reply,
         } = request;
-        let is_ordered = |name: &&String| orders.iter().any(|order| order.name() == **name);
+        let is_ordered = |name: &&String| spec.certificates.iter().any(|order| order.name() == **name);
         let result = match names.iter().find(|name| !is_ordered(name)) {
             Some(unknown) => Err(RenewError::UnknownCertificate(unknown.clone())),
             // Store the request before the order starts, or the stored flag could trigger a second order for it.
@@ -151,52 +152,25 @@ impl AcmeController {
                 .iter()
                 .filter_map(|name| CertificateName::new(name).ok())
             {
-                state.ca_cache.clear_pause(name.as_str());
-                state.progress.entry(name).or_default().request_renewal();
+                state.scheduler.expedite(&name, revoke, Timestamp::now());
             }
         }
         // The caller may have stopped waiting.
         drop(reply.send(result));
     }
-
-    /// Reports overdue renewals, and missing certificates that the spec references, as conditions of this node.
-    fn report_conditions(&mut self, state: &TermState, loaded: &LoadedSpec, now: Timestamp) {
-        let (mut missing, mut overdue) = (Vec::new(), Vec::new());
-        for (name, progress) in &state.progress {
-            let reason = progress.last_error.as_deref().unwrap_or_default();
-            let entry = (name.as_str(), reason);
-            match progress.problem(state.stored.get(name), now) {
-                Some(OrderProblem::Missing) if is_referenced(&loaded.spec, name) => {
-                    missing.push(entry);
-                }
-                Some(OrderProblem::Overdue) => overdue.push(entry),
-                Some(OrderProblem::Missing) | None => {}
-            }
-        }
-        self.conditions.update(&with_reasons([
-            (NodeCondition::Uncertified, &missing[..]),
-            (NodeCondition::Unrenewed, &overdue[..]),
-        ]));
-    }
-}
-
-/// Returns whether a bind, a raw section or the template of `spec` references the certificate.
-fn is_referenced(spec: &Spec, name: &CertificateName) -> bool {
-    let binds = spec.frontends.iter().flat_map(|frontend| &frontend.binds);
-    let tls = binds.filter_map(|bind| bind.tls.as_ref());
-    let mut references = tls.flat_map(|tls| &tls.certificates);
-    let raw = spec.frontends.iter().flat_map(|frontend| &frontend.raw);
-    let global_texts = [&spec.raw, &spec.template, &spec.haproxy_cfg];
-    let mut texts = raw.chain(global_texts.into_iter().flatten());
-    references.any(|reference| reference == name.as_str())
-        || texts.any(|text| text.contains(name.as_str()))
 }
 
 impl LeaderTask for AcmeController {
     const NAME: &'static str = "certificates";
 
     async fn changed(&mut self) {
-        let had_quorum = self.had_quorum;
+        let (had_quorum, next_round) = (self.had_quorum, self.next_round);
+        let round_due = async {
+            match next_round {
+                Some(at) => tokio::time::sleep_until(at).await,
+                None => std::future::pending().await,
+            }
+        };
         let task_finished = async {
             let Some(state) = &mut self.term_state else {
                 return std::future::pending().await;
@@ -210,6 +184,7 @@ impl LeaderTask for AcmeController {
         tokio::select! {
             () = watch_for(&mut self.view, |view| view.has_quorum() != had_quorum) => {}
             () = task_finished => {}
+            () = round_due => {}
             () = self.handle.notified() => {}
             Ok(()) = self.spec.changed() => {}
             Ok(()) = self.secrets.changed() => {}
@@ -221,6 +196,7 @@ impl LeaderTask for AcmeController {
         self.secrets.mark_unchanged();
         self.spec.mark_unchanged();
         self.had_quorum = view.has_quorum();
+        self.next_round = None;
     }
 
     fn step_down_reason(&self, view: &View) -> Option<&'static str> {
@@ -247,13 +223,13 @@ impl LeaderTask for AcmeController {
         }
         let mut state = state.unwrap_or_else(|| {
             let zones = ChallengeZones::new(Arc::clone(&self.zones), self.owner.clone());
-            TermState::new(term, zones)
+            TermState::new(term, &loaded.spec, zones, self.writer.clone())
         });
         let outcome = self
-            .run_round(&mut state, &loaded, document.revision_id())
+            .run_round(&mut state, &loaded.spec, document.revision_id())
             .await;
         self.term_state = Some(state);
-        outcome
+        outcome.unwrap_or_else(Outcome::Failed)
     }
 
     fn step_down(&mut self) {

@@ -3,15 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use hafleet_acme::{AcmeError, renewal_schedule};
+use hafleet_acme::renewal_schedule::{DEFAULT_LIFETIME, retry_delay};
+use hafleet_acme::{AcmeError, CaClient};
 use hafleet_model::secrets::AcmeAccount;
-use hafleet_model::spec::{AcmeDirectory, CertificateOrder};
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 
-use super::ca_clients::CaClients;
-
-/// The certificate lifetime from which the retry backoff is computed.
-const BACKOFF_LIFETIME: SignedDuration = SignedDuration::from_hours(64 * 24);
+const MAX_CONCURRENT_JOBS: usize = 4;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum MaintenanceJob {
@@ -55,8 +52,11 @@ impl MaintenanceQueue {
         }
     }
 
-    /// Returns a job that is due, and marks it as running.
+    /// Returns a job that is due and marks it as running, unless too many are running.
     pub(super) fn start_next(&mut self, now: Timestamp) -> Option<MaintenanceJob> {
+        if self.0.values().filter(|state| state.is_running).count() >= MAX_CONCURRENT_JOBS {
+            return None;
+        }
         let mut due = self.0.iter_mut().filter(|(_, state)| {
             let is_due = state.retry_at.is_none_or(|next| next <= now);
             is_due && !state.is_running && !state.is_done
@@ -81,11 +81,16 @@ impl MaintenanceQueue {
             Err(error) => {
                 tracing::warn!(chore = ?job, %error, "ACME revocation or key rollover failed; will retry");
                 state.failures = state.failures.saturating_add(1);
-                let next = now + renewal_schedule::retry_delay(state.failures, BACKOFF_LIFETIME);
+                let next = now + retry_delay(state.failures, DEFAULT_LIFETIME);
                 state.retry_at = Some(error.retry_after.map_or(next, |at| at.max(next)));
                 state.last_error = error.message;
             }
         }
+    }
+
+    /// Returns whether to record the completed jobs now. Waiting for the running jobs saves writes.
+    pub(super) fn is_write_due(&self) -> bool {
+        self.0.values().any(|state| state.is_done) && !self.0.values().any(|state| state.is_running)
     }
 
     /// Returns the completed jobs, which can be removed from the secrets.
@@ -102,27 +107,20 @@ impl MaintenanceQueue {
 }
 
 impl MaintenanceJob {
-    /// Runs the job against its CA, using that CA's settings from `orders` if the spec still lists it.
-    pub(super) async fn run(
-        &self,
-        clients: &CaClients,
-        orders: &[CertificateOrder],
-    ) -> Result<(), AcmeError> {
+    /// Returns the directory URL of the job's CA.
+    pub(super) fn directory<'a>(&'a self, account: &'a AcmeAccount) -> &'a str {
+        match self {
+            Self::ChangeKey(directory) => directory,
+            Self::Revoke(sha256) => account.to_revoke.get(sha256).map_or("", |replaced| &replaced.directory),
+        }
+    }
+
+    /// Runs the job. A key rollover needs nothing more, because connecting `client` has performed it.
+    pub(super) async fn run(&self, client: &CaClient, account: &AcmeAccount) -> Result<(), AcmeError> {
         let to_revoke = match self {
             Self::ChangeKey(_) => None,
-            Self::Revoke(sha256) => clients.account.to_revoke.get(sha256),
+            Self::Revoke(sha256) => account.to_revoke.get(sha256),
         };
-        let directory = match (self, to_revoke) {
-            (Self::ChangeKey(directory), _) => directory,
-            (Self::Revoke(_), Some(replaced)) => &replaced.directory,
-            // The revocation is no longer pending.
-            (Self::Revoke(_), None) => return Ok(()),
-        };
-        let mut configured = orders.iter().flat_map(|order| &order.issuers);
-        let config: Option<&AcmeDirectory> =
-            configured.find(|issuer| issuer.directory() == directory);
-        // Opening an account that has a former key performs the key rollover.
-        let client = clients.open(config, directory).await?;
         let Some(replaced) = to_revoke else {
             return Ok(());
         };

@@ -1,13 +1,13 @@
-//! Certificates that the leader orders from ACME CAs. `hafleet-acme` implements the protocol.
+//! Certificates that the leader orders from ACME CAs.
 //!
-//! The [`controller`] starts each [`order`] that [`progress`] finds due, and [`store`] writes the results to the secrets.
-//! [`maintenance`] revokes certificates and rolls over account keys. [`zones`] publishes DNS-01 challenges.
+//! `hafleet-acme` implements the protocol, and its scheduler makes all decisions. This module supplies the I/O: the
+//! [`controller`] runs the rounds, [`term_state`] spawns the scheduler's tasks, [`order`] runs one step of an order, and
+//! [`store`] writes to the secrets. [`zones`] publishes DNS-01 challenges, and [`maintenance`] revokes certificates and
+//! rolls over account keys.
 
-mod ca_clients;
 pub mod controller;
 mod maintenance;
 mod order;
-mod progress;
 pub mod requests;
 pub mod rpc;
 mod status;

@@ -98,6 +98,7 @@ pub async fn issuers(
             directory: directory.clone(),
             account: issuer.account.clone().unwrap_or_default(),
             key_id: binding.map_or_else(String::new, |binding| binding.key_id.clone()),
+            terms_of_service: issuer.terms_of_service.clone().unwrap_or_default(),
             has_former_key: issuer.former_key.is_some(),
         }
     });

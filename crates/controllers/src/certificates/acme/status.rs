@@ -1,57 +1,82 @@
-//! Builds the `ListCertificateOrders` response from the controller's state.
+//! Reports the scheduler's state in the `ListCertificateOrders` response, and as conditions of this node.
 
+use std::collections::BTreeMap;
+
+use hafleet_acme::scheduler::CertificateStatus;
 use hafleet_api::{convert, v1};
-use hafleet_model::secrets::{AcmeAccount, CertificateName};
+use hafleet_model::Spec;
+use hafleet_model::report::NodeCondition;
+use hafleet_model::secrets::{AcmeAccount, CertificateName, OrderProblem};
 use hafleet_model::spec::{CertificateOrder, Challenge};
 use jiff::Timestamp;
 
+use super::maintenance::MaintenanceQueue;
 use super::term_state::TermState;
+use crate::conditions::with_reasons;
 
-pub(super) fn order_statuses(
-    orders: &[CertificateOrder],
-    state: &TermState,
-    account: Option<&AcmeAccount>,
+/// The status of all certificates in the spec.
+pub(super) struct Statuses<'a> {
+    certificates: Vec<(&'a CertificateOrder, CertificateStatus)>,
+    maintenance: &'a MaintenanceQueue,
     now: Timestamp,
-) -> v1::ListCertificateOrdersResponse {
-    let revocation_status = |name: &str| {
-        let mut to_revoke = account.into_iter().flat_map(|account| &account.to_revoke);
-        let (sha256, _) = to_revoke.find(|(_, replaced)| replaced.name == name)?;
-        Some(match state.maintenance.revocation_error(sha256) {
-            "" => "waiting for the ACME CA".to_owned(),
-            error => error.to_owned(),
-        })
-    };
-    let statuses = orders.iter().filter_map(|order| {
-        let name = CertificateName::new(order.name()).ok()?;
-        let progress = state.progress.get(&name).cloned().unwrap_or_default();
-        let stored = state.stored.get(&name);
-        let is_compromised = stored.is_some_and(|stored| stored.is_compromised);
-        let unrevoked = match is_compromised {
-            true => Some("waiting for the replacement certificate".to_owned()),
-            false => revocation_status(order.name()),
+}
+
+impl<'a> Statuses<'a> {
+    pub(super) fn new(spec: &'a Spec, state: &'a TermState, now: Timestamp) -> Self {
+        let certificates = spec.certificates.iter().filter_map(|order| {
+            let name = CertificateName::new(order.name()).ok()?;
+            Some((order, state.scheduler.status(&name, now).unwrap_or_default()))
+        });
+        Self {
+            certificates: certificates.collect(),
+            maintenance: &state.maintenance,
+            now,
+        }
+    }
+
+    /// Returns the messages about missing certificates and overdue renewals.
+    pub(super) fn conditions(&self) -> BTreeMap<NodeCondition, String> {
+        let with_problem = |problem| -> Vec<_> {
+            let affected = self.certificates.iter().filter(|(_, status)| status.problem == Some(problem));
+            affected.map(|(order, status)| (order.name(), status.message.as_str())).collect()
         };
-        let due = progress.due_at(order, stored, now);
-        let issuers = order.issuers.iter();
+        with_reasons([
+            (NodeCondition::Uncertified, &with_problem(OrderProblem::Missing)[..]),
+            (NodeCondition::Unrenewed, &with_problem(OrderProblem::Overdue)[..]),
+        ])
+    }
+
+    pub(super) fn to_response(&self, account: Option<&AcmeAccount>) -> v1::ListCertificateOrdersResponse {
         let timestamp = |at: Timestamp| convert::timestamp(at.as_millisecond());
-        Some(v1::CertificateOrder {
-            name: name.to_string(),
+        let orders = self.certificates.iter().map(|(order, status)| v1::CertificateOrder {
+            name: order.name().to_owned(),
             names: order.names.clone(),
             challenge: match order.challenge() {
                 Challenge::Http => "http".to_owned(),
                 Challenge::Dns => "dns".to_owned(),
             },
-            issuers: issuers.map(|issuer| issuer.name().to_owned()).collect(),
-            due: Some(timestamp(due)),
-            is_running: progress.is_running,
-            problem: match (&progress.last_error, &progress.link) {
-                (Some(error), Some(link)) => format!("{error}: {link}"),
-                (error, _) => error.clone().unwrap_or_default(),
+            issuers: order.issuers.iter().map(|issuer| issuer.name().to_owned()).collect(),
+            due: Some(timestamp(status.renewal_time.unwrap_or(self.now))),
+            is_running: status.is_running,
+            problem: status.message.clone(),
+            next_attempt: status.next_attempt.map(timestamp),
+            unrevoked: match status.is_compromised {
+                true => "waiting for the replacement certificate".to_owned(),
+                false => self.revocation_status(order.name(), account).unwrap_or_default(),
             },
-            next_attempt: progress.next_attempt().map(timestamp),
-            unrevoked: unrevoked.unwrap_or_default(),
+            is_waiting: status.is_waiting,
+            used_by: status.users.clone(),
+            explanation_url: status.explanation_url.clone().unwrap_or_default(),
+        });
+        v1::ListCertificateOrdersResponse { orders: orders.collect() }
+    }
+
+    /// Returns why a replaced certificate called `name` is not revoked yet, or `None` if no revocation is pending.
+    fn revocation_status(&self, name: &str, account: Option<&AcmeAccount>) -> Option<String> {
+        let (sha256, _) = account?.to_revoke.iter().find(|(_, replaced)| replaced.name == name)?;
+        Some(match self.maintenance.revocation_error(sha256) {
+            "" => "waiting for the ACME CA".to_owned(),
+            error => error.to_owned(),
         })
-    });
-    v1::ListCertificateOrdersResponse {
-        orders: statuses.collect(),
     }
 }

@@ -1,121 +1,236 @@
 //! Publishes DNS-01 challenge records.
+//!
+//! A CA looks for a domain's record at `_acme-challenge.<domain>`, and follows CNAMEs from there. The record is written
+//! wherever that chain ends, which must be in one of the zones that the spec makes writable.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use hafleet_acme::{AcmeError, AcmeErrorKind, ChallengeRecord};
-use hafleet_dns::challenge::{ChallengeDigests, ChallengeError, ChallengeOwner, ChallengeZone};
+use futures_util::future::join_all;
+use hafleet_acme::preflight::PreflightOutcome;
+use hafleet_acme::{AcmeError, AcmeErrorKind, ChallengeRecord, NameFailure, Resolver};
+use hafleet_dns::challenge::{ChallengeDigests, ChallengeError, ChallengeOwner, ChallengeZone, record_name};
 use hafleet_dns::{ProviderError, ZoneLookup};
-use hafleet_model::spec::{CertificateOrder, DnsProvider};
-use hafleet_model::{Spec, with_causes};
+use hafleet_model::secrets::CertificateName;
+use hafleet_model::spec::{DnsProvider, WritableZone, is_in_zone};
+use hafleet_model::with_causes;
+use parking_lot::Mutex;
+use tokio::sync::{OnceCell, Semaphore};
+use tokio::time::{sleep, timeout};
 
 /// How long to wait for challenge records to reach all name servers.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(300);
 const PROPAGATION_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The limit on orders that write and poll concurrently, per zone. It applies to all Route 53 zones together, because
+/// they share a quota of five requests per second with DNS failover.
+const MAX_CONCURRENT_WRITERS: usize = 4;
+const MAX_CNAME_DEPTH: usize = 8;
 
-/// The DNS zones that this node has opened during its leadership term.
+struct OpenZone {
+    /// The zone's name.
+    apex: String,
+    client: ChallengeZone,
+    writers: Arc<Semaphore>,
+}
+
+/// Challenge records, grouped by the zone that holds them.
+type RecordsByZone = Vec<(Arc<OpenZone>, ChallengeDigests)>;
+
+/// The DNS zones that this node has opened during its leadership term, and the records that it has written to them.
 pub(super) struct ChallengeZones {
-    zones: Arc<dyn ZoneLookup>,
+    lookup: Arc<dyn ZoneLookup>,
     owner: ChallengeOwner,
-    open: tokio::sync::Mutex<HashMap<String, Arc<ChallengeZone>>>,
+    /// Each zone is opened under its own lock, so that an unreachable zone does not delay the others.
+    open: Mutex<HashMap<String, Arc<OnceCell<Arc<OpenZone>>>>>,
+    /// Whether each zone has been swept, by its provider's ID. A spec can name a zone in two ways, and a second sweep
+    /// would delete the records of running orders.
+    swept: Mutex<HashMap<String, Arc<OnceCell<()>>>>,
+    route53_writers: Arc<Semaphore>,
+    published: Mutex<BTreeMap<CertificateName, RecordsByZone>>,
 }
 
 impl ChallengeZones {
-    pub(super) fn new(zones: Arc<dyn ZoneLookup>, owner: ChallengeOwner) -> Arc<Self> {
-        Arc::new(Self {
-            zones,
+    pub(super) fn new(lookup: Arc<dyn ZoneLookup>, owner: ChallengeOwner) -> Self {
+        Self {
+            lookup,
             owner,
-            open: tokio::sync::Mutex::default(),
-        })
+            open: Mutex::default(),
+            swept: Mutex::default(),
+            route53_writers: Arc::new(Semaphore::new(MAX_CONCURRENT_WRITERS)),
+            published: Mutex::default(),
+        }
     }
 
-    /// Returns the zone. On first use, opens it and removes the challenge records of earlier leaders.
-    pub(super) async fn get_or_open(
-        &self,
-        (provider, name): &(DnsProvider, String),
-    ) -> Result<Arc<ChallengeZone>, AcmeError> {
-        let mut open = self.open.lock().await;
-        let key = format!("{provider:?} {name}");
-        if let Some(zone) = open.get(&key) {
-            return Ok(Arc::clone(zone));
+    /// Removes the challenge records of earlier leaders from `zone`. After a failure, the zone's first order does so.
+    pub(super) async fn sweep(&self, zone: &WritableZone) {
+        if let Err(error) = self.get_or_open(zone).await {
+            tracing::warn!(zone = zone.zone, error, "cannot open the zone for DNS-01 challenges");
         }
-        let zone = ChallengeZone::open(&*self.zones, provider, name, self.owner.clone()).await;
-        let zone = zone.map_err(|error| local_error(&error))?;
-        // A spec can name the same zone in two ways. A second sweep would delete the records of running orders.
-        let is_swept = open.values().any(|other| other.is_same_zone(&zone));
-        let swept = match is_swept {
-            true => 0,
-            false => {
-                let swept = zone.sweep(&BTreeSet::new()).await;
-                swept.map_err(|error| local_error(&error))?
+    }
+
+    /// Checks that the challenge of each of `names` leads into one of the `writable` zones.
+    pub(super) async fn preflight(&self, names: &BTreeSet<String>, writable: &[WritableZone]) -> PreflightOutcome {
+        let routes = names.iter().map(|name| self.follow_to_zone(record_name(name), writable));
+        let (mut apexes, mut failures) = (BTreeSet::new(), Vec::new());
+        for (name, route) in names.iter().zip(join_all(routes).await) {
+            match route {
+                Ok((zone, _)) => drop(apexes.insert(zone.apex.clone())),
+                Err(reason) => failures.push(NameFailure { name: name.clone(), reason }),
             }
-        };
-        if swept > 0 {
-            tracing::info!(
-                zone = name,
-                swept,
-                "removed DNS-01 challenge records of an earlier leader"
-            );
         }
-        let zone = Arc::new(zone);
-        open.insert(key, Arc::clone(&zone));
-        Ok(zone)
+        if !failures.is_empty() {
+            return PreflightOutcome::from_failures(&failures);
+        }
+        // A new zone may not be delegated yet, or this node's resolver may not see it.
+        let resolver = Resolver::system();
+        let lookups = resolver.iter().flat_map(|resolver| apexes.iter().map(|apex| resolver.is_delegated(apex)));
+        match join_all(lookups).await.contains(&false) {
+            true => PreflightOutcome::Inconclusive { digest: "undelegated".to_owned() },
+            false => PreflightOutcome::Confirmed,
+        }
     }
 
-    /// Writes the challenge `records` and waits until all name servers of the zone serve them.
+    /// Writes the `records` of `certificate`, and waits until all name servers serve them. They stay until
+    /// [`Self::remove`] is called, even after an error.
     pub(super) async fn publish(
         &self,
-        spec_zone: &(DnsProvider, String),
-        records: &ChallengeDigests,
+        certificate: &CertificateName,
+        writable: &[WritableZone],
+        records: &[ChallengeRecord],
     ) -> Result<(), AcmeError> {
-        let zone = self.get_or_open(spec_zone).await?;
-        let written = zone.put(records).await;
-        if matches!(
-            written,
-            Err(ChallengeError::Provider(ProviderError::InvalidZone { .. }))
-        ) {
-            // The zone may have been created again with a new ID, so the next order looks it up.
-            self.open
-                .lock()
-                .await
-                .retain(|_, open| !open.is_same_zone(&zone));
+        let mut digests = ChallengeDigests::new();
+        for record in records {
+            let values = digests.entry(record_name(&record.domain)).or_default();
+            values.insert(record.value.clone());
         }
-        let written = written.map_err(|error| local_error(&error))?;
-        let ready = async {
-            while !zone.is_ready(&written).await {
-                tokio::time::sleep(PROPAGATION_POLL_INTERVAL).await;
+        // The kind lets the scheduler retry as soon as the preflight check sees a fix.
+        let by_zone = self.group_by_zone(digests, writable).await;
+        let by_zone = by_zone.map_err(|reason| AcmeError::new(AcmeErrorKind::ChallengeFailed, reason))?;
+        {
+            let mut published = self.published.lock();
+            let published = published.entry(certificate.clone()).or_default();
+            // A slow order publishes the same records each time it is resumed.
+            published.retain(|(_, old)| !by_zone.iter().any(|(_, new)| new == old));
+            published.extend(by_zone.iter().cloned());
+        }
+        let writes = by_zone.iter().map(|(zone, digests)| self.write_and_wait(zone, digests));
+        join_all(writes).await.into_iter().collect()
+    }
+
+    /// Removes all challenge records of `certificate`. If that fails, the next leader removes them.
+    pub(super) async fn remove(&self, certificate: &CertificateName) {
+        let published = self.published.lock().remove(certificate);
+        for (zone, digests) in published.unwrap_or_default() {
+            if let Err(error) = zone.client.remove(&digests).await {
+                tracing::warn!(%certificate, zone = zone.apex, %error, "cannot remove DNS-01 challenge records");
+            }
+        }
+    }
+
+    async fn write_and_wait(&self, zone: &OpenZone, digests: &ChallengeDigests) -> Result<(), AcmeError> {
+        let _permit = zone.writers.acquire().await;
+        let written = zone.client.put(digests).await.map_err(|error| AcmeError::local(self.handle_error(zone, &error)))?;
+        let propagation = async {
+            while !zone.client.is_ready(&written).await {
+                sleep(PROPAGATION_POLL_INTERVAL).await;
             }
         };
-        let ready = tokio::time::timeout(PROPAGATION_TIMEOUT, ready).await;
-        ready.map_err(|_| {
-            AcmeError::new(
-                AcmeErrorKind::Local,
-                "timed out waiting for the challenge records to reach all name servers",
-            )
+        timeout(PROPAGATION_TIMEOUT, propagation).await.map_err(|_| {
+            AcmeError::local(format!("timed out waiting for the challenge records to reach all name servers of {}", zone.apex))
         })
     }
-}
 
-/// Groups the values of challenge records by DNS name.
-pub(super) fn records(challenges: &[ChallengeRecord]) -> ChallengeDigests {
-    let mut by_name = ChallengeDigests::new();
-    for challenge in challenges {
-        let values = by_name.entry(challenge.name.clone()).or_default();
-        values.insert(challenge.value.clone());
+    /// Moves each entry of `digests` to the end of its CNAME chain, which may pass through several zones.
+    async fn group_by_zone(&self, mut digests: ChallengeDigests, writable: &[WritableZone]) -> Result<RecordsByZone, String> {
+        let mut finished = RecordsByZone::new();
+        for _ in 0..MAX_CNAME_DEPTH {
+            let mut by_apex: BTreeMap<String, (Arc<OpenZone>, ChallengeDigests)> = BTreeMap::new();
+            for (name, values) in std::mem::take(&mut digests) {
+                let (zone, name) = self.follow_to_zone(name, writable).await?;
+                let (_, in_zone) = by_apex.entry(zone.apex.clone()).or_insert((zone, ChallengeDigests::new()));
+                in_zone.entry(name).or_default().extend(values);
+            }
+            // Names that leave their zone again go back into `digests` for the next iteration.
+            for (zone, mut in_zone) in by_apex.into_values() {
+                let targets = zone.client.external_targets(&in_zone.keys().cloned().collect()).await;
+                for (name, target) in targets.map_err(|error| self.handle_error(&zone, &error))? {
+                    digests.entry(target).or_default().extend(in_zone.remove(&name).unwrap_or_default());
+                }
+                finished.push((zone, in_zone));
+            }
+            if digests.is_empty() {
+                return Ok(finished);
+            }
+        }
+        Err("the CNAME records at _acme-challenge form a loop".to_owned())
     }
-    by_name
-}
 
-fn local_error(error: &(dyn std::error::Error + 'static)) -> AcmeError {
-    AcmeError::new(AcmeErrorKind::Local, with_causes(error))
-}
+    /// Follows public CNAME records from `name` until a `writable` zone contains the name. Returns that zone and name.
+    async fn follow_to_zone(&self, mut name: String, writable: &[WritableZone]) -> Result<(Arc<OpenZone>, String), String> {
+        for _ in 0..MAX_CNAME_DEPTH {
+            if let Some(zone) = self.zone_containing(&name, writable).await? {
+                return Ok((zone, name));
+            }
+            let target = match Resolver::system() {
+                Some(resolver) => resolver.find_cname(&name).await,
+                None => None,
+            };
+            name = target.ok_or_else(|| {
+                format!("{name} is not in a zone that the fleet can write: set `zone`, or make it a CNAME into such a zone")
+            })?;
+        }
+        Err(format!("the CNAME records at {name} form a loop"))
+    }
 
-/// Returns the provider and zone for the DNS-01 challenges of `order`, or `None` if it uses HTTP-01.
-pub(super) fn challenge_zone(
-    spec: &Spec,
-    order: &CertificateOrder,
-) -> Option<(DnsProvider, String)> {
-    let (provider, zone) = spec.challenge_zone(order)?;
-    Some((provider.clone(), zone.to_owned()))
+    /// Returns the first of the `writable` zones that contains `name`.
+    async fn zone_containing(&self, name: &str, writable: &[WritableZone]) -> Result<Option<Arc<OpenZone>>, String> {
+        // The name of a zone that is given by ID is known only once the zone is open.
+        let candidates = writable.iter().filter(|zone| zone.name().is_none_or(|apex| is_in_zone(name, &apex)));
+        for candidate in candidates {
+            let zone = self.get_or_open(candidate).await?;
+            if is_in_zone(name, &zone.apex) {
+                return Ok(Some(zone));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn get_or_open(&self, zone: &WritableZone) -> Result<Arc<OpenZone>, String> {
+        let cell = Arc::clone(self.open.lock().entry(format!("{zone:?}")).or_default());
+        let opened = cell.get_or_try_init(|| self.open_and_sweep(zone)).await;
+        opened.cloned().map_err(|error| with_causes(&error))
+    }
+
+    async fn open_and_sweep(&self, zone: &WritableZone) -> Result<Arc<OpenZone>, ChallengeError> {
+        let client = ChallengeZone::open(&*self.lookup, &zone.provider, &zone.zone, self.owner.clone()).await?;
+        let swept = Arc::clone(self.swept.lock().entry(client.id().to_owned()).or_default());
+        let sweep = async || {
+            let swept = client.sweep(&BTreeSet::new()).await?;
+            if swept > 0 {
+                tracing::info!(zone = zone.zone, swept, "removed DNS-01 challenge records of an earlier leader");
+            }
+            Ok::<_, ChallengeError>(())
+        };
+        swept.get_or_try_init(sweep).await?;
+        let apex = match zone.name() {
+            Some(name) => name,
+            None => client.read_apex().await?,
+        };
+        let writers = match zone.provider {
+            DnsProvider::Route53 => Arc::clone(&self.route53_writers),
+            _ => Arc::new(Semaphore::new(MAX_CONCURRENT_WRITERS)),
+        };
+        Ok(Arc::new(OpenZone { apex, client, writers }))
+    }
+
+    /// Returns the message of `error`. If the zone is gone, also closes it, because it may have been created again with
+    /// a new ID.
+    fn handle_error(&self, zone: &OpenZone, error: &ChallengeError) -> String {
+        if matches!(error, ChallengeError::Provider(ProviderError::InvalidZone { .. })) {
+            let is_same_zone = |open: &Arc<OpenZone>| open.client.id() == zone.client.id();
+            self.open.lock().retain(|_, cell| !cell.get().is_some_and(is_same_zone));
+        }
+        with_causes(error)
+    }
 }

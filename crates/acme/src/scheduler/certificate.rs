@@ -1,0 +1,210 @@
+//! The scheduler's state for one entry in the spec's `certificates`, and the rule for when that certificate is due.
+//!
+//! `next_step` decides what to do about a due certificate, `results` records what happened, and `status` reports it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use hafleet_identity::Bundle;
+use hafleet_model::secrets::{CertificateName, IssuanceRecord, OrderProgress};
+use hafleet_model::spec::CertificateOrder;
+use hafleet_model::{Digest, Secrets, Spec};
+use jiff::{SignedDuration, Timestamp};
+use serde_json::json;
+
+use super::checks::{PreflightCheck, RenewalInfoQuery};
+use super::connections::{Connections, Issuer};
+use crate::StoredCertificate;
+use crate::renewal_schedule::{DEFAULT_LIFETIME, Jitter, default_time, suggested_time};
+
+/// No certificate is renewed automatically before it is this old, however short its lifetime.
+const MIN_AGE: SignedDuration = SignedDuration::from_mins(1);
+/// The minimum age of a certificate that was itself an early renewal. This stops a CA that always suggests immediate
+/// renewal from causing a loop. Let's Encrypt allows one duplicate certificate per 34 hours.
+const MIN_AGE_AFTER_EARLY_RENEWAL: SignedDuration = SignedDuration::from_hours(36);
+
+pub(super) struct ManagedCertificate {
+    pub(super) name: CertificateName,
+    pub(super) order: Arc<CertificateOrder>,
+    pub(super) issuers: Vec<Issuer>,
+    /// The parts of the spec that reference the certificate. Filled only while it is missing or failing.
+    pub(super) users: Vec<String>,
+    pub(super) stored: Option<StoredCertificate>,
+    /// Whether a certificate is needed regardless of the renewal schedule.
+    pub(super) needs_replacement: bool,
+    jitter: Jitter,
+    /// The part of this state that survives a leader change.
+    pub(super) progress: OrderProgress,
+    /// Whether the secrets contain the key of the pending order, so that the order may be finalized.
+    pub(super) is_key_stored: bool,
+    /// A certificate that has been issued but not stored yet.
+    pub(super) issued: Option<(Bundle, IssuanceRecord)>,
+    pub(super) running: Option<RunningOrder>,
+    /// Since when an order task has been possible but has not started.
+    pub(super) queued_at: Option<Timestamp>,
+    /// The next poll of the pending order, and the reason why the previous poll did not complete the order.
+    pub(super) next_poll: Option<(Timestamp, String)>,
+    pub(super) preflight: PreflightCheck,
+    pub(super) renewal_info: RenewalInfoQuery,
+    /// For each directory URL that CAA records forbid, the time of the next check and a description of the records.
+    pub(super) caa_failures: BTreeMap<String, (Timestamp, String)>,
+    /// Whether the next attempt skips staging and does not wait for a passing preflight check.
+    pub(super) is_expedited: bool,
+    /// Whether a user has requested an order despite a reported CAA failure.
+    pub(super) skips_caa_check: bool,
+}
+
+/// An order task that has not finished.
+pub(super) struct RunningOrder {
+    pub(super) started_at: Timestamp,
+    /// Whether the task's result is obsolete, because the spec now requests a different certificate.
+    pub(super) is_outdated: bool,
+}
+
+impl ManagedCertificate {
+    pub(super) fn new(name: CertificateName, order: &CertificateOrder) -> Self {
+        Self {
+            name,
+            order: Arc::new(order.clone()),
+            issuers: Vec::new(),
+            users: Vec::new(),
+            stored: None,
+            needs_replacement: true,
+            jitter: Jitter::new("", ""),
+            progress: OrderProgress::default(),
+            is_key_stored: true,
+            issued: None,
+            running: None,
+            queued_at: None,
+            next_poll: None,
+            preflight: PreflightCheck::default(),
+            renewal_info: RenewalInfoQuery::default(),
+            caa_failures: BTreeMap::new(),
+            is_expedited: false,
+            skips_caa_check: false,
+        }
+    }
+
+    /// Adopts the spec entry `order`. Any change ends the fleet's own backoffs, because it may have fixed their cause. A
+    /// CA's `Retry-After` applies until the names change.
+    pub(super) fn set_order(&mut self, order: &CertificateOrder, issuers: Vec<Issuer>, now: Timestamp) {
+        let ca_ids: Vec<_> = issuers.iter().map(|issuer| &issuer.ca.id).collect();
+        let settings = Digest::of(json!([order, ca_ids]).to_string().as_bytes()).short();
+        (self.order, self.issuers) = (Arc::new(order.clone()), issuers);
+        if self.progress.settings == settings {
+            return;
+        }
+        let (progress, request) = (&mut self.progress, order.request());
+        if progress.request.names != request.names {
+            progress.backoffs.clear();
+            progress.failing_since = None;
+        }
+        let is_listed = |directory: &str| self.issuers.iter().any(|issuer| issuer.directory() == directory);
+        let is_same_request = progress.request == request;
+        progress.pending.take_if(|pending| !is_same_request || !is_listed(&pending.directory));
+        progress.backoffs.retain(|_, backoff| backoff.retry_after > Some(now));
+        for backoff in progress.backoffs.values_mut() {
+            backoff.until = now;
+        }
+        if let Some(running) = &mut self.running {
+            running.is_outdated |= !is_same_request;
+        }
+        (progress.request, progress.settings, progress.early_retries) = (request, settings, 0);
+        self.preflight.reset();
+        self.caa_failures.clear();
+    }
+
+    /// Reads the current certificate from `secrets`.
+    pub(super) fn read_stored(&mut self, spec: &Spec, secrets: &Secrets) {
+        let previous_sha256 = self.stored.as_ref().map(|stored| stored.leaf.sha256.clone());
+        self.stored = StoredCertificate::read(secrets, &self.name, self.stored.take());
+        let sha256 = self.stored.as_ref().map(|stored| &stored.leaf.sha256);
+        if sha256 != previous_sha256.as_ref() {
+            self.renewal_info.reset();
+        }
+        let thumbprint = secrets.acme().map_or("", |account| &account.thumbprint);
+        self.jitter = Jitter::new(sha256.map_or("", String::as_str), thumbprint);
+        // `is_wanted` and `is_exposed` are the stored names for "renewal requested" and "key compromised".
+        let is_requested = self.record().is_some_and(|record| record.is_wanted || record.is_exposed);
+        let stored = self.stored.as_ref();
+        self.needs_replacement = is_requested || stored.is_none_or(|stored| stored.replacement_reason(&self.order).is_some());
+        // Searching a large configuration for every certificate would be slow.
+        if stored.is_none() || self.progress.failing_since.is_some() {
+            self.users = spec.certificate_users(self.name.as_str());
+        }
+    }
+
+    /// Returns the record of the order that produced the stored certificate.
+    pub(super) fn record(&self) -> Option<&IssuanceRecord> {
+        self.stored.as_ref()?.record.as_ref()
+    }
+
+    /// Returns the lifetime with which retry delays scale.
+    pub(super) fn lifetime(&self) -> SignedDuration {
+        let stored = self.stored.as_ref();
+        stored.map_or(DEFAULT_LIFETIME, |stored| stored.validity().lifetime())
+    }
+
+    /// Returns when the stored certificate should be renewed, or `None` if a new one is needed immediately.
+    pub(super) fn renewal_time(&self) -> Option<Timestamp> {
+        let validity = self.stored.as_ref().filter(|_| !self.needs_replacement)?.validity();
+        let default_time = default_time(validity, self.jitter);
+        let mut time = self.suggested_time().unwrap_or(default_time);
+        if self.record().is_some_and(|record| record.is_early_renewal) {
+            let earliest = validity.not_before.saturating_add(MIN_AGE_AFTER_EARLY_RENEWAL);
+            time = time.max(earliest.map_or(default_time, |earliest| earliest.min(default_time)));
+        }
+        Some(time.max(validity.not_before.saturating_add(MIN_AGE).unwrap_or(time)))
+    }
+
+    /// Returns the renewal time that the CA suggests. Until this leader has asked, it uses that of the previous leader.
+    fn suggested_time(&self) -> Option<Timestamp> {
+        let validity = self.stored.as_ref()?.validity();
+        let latest = self.renewal_info.latest.as_ref();
+        let suggested = latest.map(|info| suggested_time(validity, info.window, self.jitter));
+        suggested.or(self.progress.suggested_at)
+    }
+
+    /// Returns whether the fleet should be working on a new certificate.
+    pub(super) fn is_due(&self, now: Timestamp) -> bool {
+        self.issued.is_none()
+            && (self.progress.pending.is_some() || self.renewal_time().is_none_or(|time| time <= now))
+    }
+
+    /// Returns whether at most a third of the stored certificate's lifetime is left.
+    pub(super) fn is_urgent(&self, now: Timestamp) -> bool {
+        let stored = self.stored.as_ref();
+        stored.is_some_and(|stored| stored.validity().renewal_deadline() <= now)
+    }
+
+    /// Updates the parts of the progress that depend on the time.
+    pub(super) fn update_progress(&mut self, connections: &Connections, now: Timestamp) {
+        if !self.is_due(now) {
+            return self.reset_progress();
+        }
+        self.progress.suggested_at = self.suggested_time().filter(|time| *time <= now);
+        if !self.failure_message(connections, now).is_empty() {
+            self.progress.failing_since.get_or_insert(now);
+        }
+        self.progress.problem = self.problem(now);
+    }
+
+    /// Forgets all attempts, because the certificate has been issued or is no longer due.
+    pub(super) fn reset_progress(&mut self) {
+        self.progress = OrderProgress {
+            request: std::mem::take(&mut self.progress.request),
+            settings: std::mem::take(&mut self.progress.settings),
+            ..OrderProgress::default()
+        };
+        self.preflight.reset();
+        self.caa_failures.clear();
+        (self.next_poll, self.is_expedited, self.skips_caa_check) = (None, false, false);
+    }
+
+    /// Returns the progress, unless there is nothing that the next leader needs to know.
+    pub(super) fn progress_to_store(&self) -> Option<&OrderProgress> {
+        let progress = &self.progress;
+        let is_started = progress.failing_since.is_some() || progress.pending.is_some();
+        is_started.then_some(progress)
+    }
+}

@@ -1,0 +1,140 @@
+//! The timing of the two recurring checks of a certificate: the preflight check, and the query for renewal information.
+//! Neither is stored, because a new leader can repeat both at no cost.
+
+use jiff::{SignedDuration, Timestamp};
+
+use crate::preflight::PreflightOutcome;
+use crate::renewal_info::DEFAULT_POLL_INTERVAL;
+use crate::renewal_schedule::{DEFAULT_LIFETIME, retry_delay};
+use crate::{AcmeError, AcmeErrorKind, RenewalInfo};
+
+/// The interval between preflight checks doubles from the minimum to the maximum. Early failures usually mean only that
+/// HAProxy does not have the new spec yet.
+const MIN_PREFLIGHT_INTERVAL: SignedDuration = SignedDuration::from_secs(1);
+pub(super) const MAX_PREFLIGHT_INTERVAL: SignedDuration = SignedDuration::from_secs(45);
+
+/// Whether a check is running, and whether its result will still apply.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Run {
+    #[default]
+    Idle,
+    Running,
+    /// The certificate has changed since the check started.
+    Outdated,
+}
+
+impl Run {
+    fn invalidated(self) -> Self {
+        if self == Self::Idle { Self::Idle } else { Self::Outdated }
+    }
+
+    /// Marks the check as finished, and returns whether its result applies.
+    fn finish(&mut self) -> bool {
+        std::mem::take(self) == Self::Running
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct PreflightCheck {
+    run: Run,
+    /// The latest outcome, or `None` before the first check.
+    pub(super) outcome: Option<PreflightOutcome>,
+    first_checked_at: Option<Timestamp>,
+    next_check: Option<Timestamp>,
+}
+
+impl PreflightCheck {
+    /// Discards all outcomes, including that of a running check.
+    pub(super) fn reset(&mut self) {
+        *self = Self {
+            run: self.run.invalidated(),
+            ..Self::default()
+        };
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        self.run != Run::Idle
+    }
+
+    /// Returns the earliest time of the next check, or `None` before the first check.
+    pub(super) fn next_check(&self) -> Option<Timestamp> {
+        self.next_check
+    }
+
+    /// Returns the message of the latest outcome, if it is a failure.
+    pub(super) fn failure(&self) -> Option<&str> {
+        match &self.outcome {
+            Some(PreflightOutcome::Failed(message)) => Some(message),
+            _ => None,
+        }
+    }
+
+    /// Returns the time since the first check finished.
+    pub(super) fn age(&self, now: Timestamp) -> SignedDuration {
+        self.first_checked_at.map_or(SignedDuration::ZERO, |first| now.duration_since(first))
+    }
+
+    pub(super) fn start(&mut self) {
+        self.run = Run::Running;
+    }
+
+    pub(super) fn record(&mut self, outcome: PreflightOutcome, now: Timestamp) {
+        if self.run.finish() {
+            self.first_checked_at.get_or_insert(now);
+            self.next_check = Some(now + self.age(now).clamp(MIN_PREFLIGHT_INTERVAL, MAX_PREFLIGHT_INTERVAL));
+            self.outcome = Some(outcome);
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct RenewalInfoQuery {
+    run: Run,
+    /// The CA's latest advice. It outlasts failed queries.
+    pub(super) latest: Option<RenewalInfo>,
+    failures: u32,
+    next_query: Option<Timestamp>,
+}
+
+impl RenewalInfoQuery {
+    /// Discards the advice, including that of a running query, because it concerns a replaced certificate.
+    pub(super) fn reset(&mut self) {
+        *self = Self {
+            run: self.run.invalidated(),
+            ..Self::default()
+        };
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        self.run != Run::Idle
+    }
+
+    pub(super) fn is_due(&self, now: Timestamp) -> bool {
+        !self.is_running() && self.next_query.is_none_or(|at| at <= now)
+    }
+
+    pub(super) fn start(&mut self) {
+        self.run = Run::Running;
+    }
+
+    /// Schedules the next query. Temporary errors are retried sooner than permanent ones (RFC 9773, section 4.3.3).
+    pub(super) fn record(&mut self, result: Result<RenewalInfo, AcmeError>, now: Timestamp) {
+        if !self.run.finish() {
+            return;
+        }
+        match result {
+            Ok(info) => {
+                (self.failures, self.next_query) = (0, Some(info.next_poll));
+                self.latest = Some(info);
+            }
+            Err(error) => {
+                self.failures = self.failures.saturating_add(1);
+                let delay = match error.kind {
+                    AcmeErrorKind::Rejected => DEFAULT_POLL_INTERVAL,
+                    _ => retry_delay(self.failures, DEFAULT_LIFETIME).min(DEFAULT_POLL_INTERVAL),
+                };
+                self.next_query = Some(now + delay).max(error.retry_after);
+            }
+        }
+    }
+}

@@ -1,0 +1,249 @@
+//! Tracks the connection to each CA, and the backoffs that apply to all certificates at a CA.
+//!
+//! Failures that do not depend on a certificate's names are handled here. While a CA is down or limits the account, it
+//! gets one request per backoff period instead of one per certificate, and no certificate accumulates failures.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use hafleet_model::secrets::{AcmeAccount, OrderBackoff};
+use hafleet_model::spec::AcmeDirectory;
+use hafleet_model::{Digest, Spec};
+use jiff::{SignedDuration, Timestamp};
+use serde_json::json;
+
+use super::results::backoff_cause;
+use crate::renewal_schedule::{DEFAULT_LIFETIME, retry_delay};
+use crate::{AcmeError, AcmeErrorKind, CaSettings, Registration};
+
+/// The bounds of a CA's backoff. A longer `Retry-After` still applies.
+const MIN_DELAY: SignedDuration = SignedDuration::from_secs(10);
+const MAX_DELAY: SignedDuration = SignedDuration::from_hours(1);
+
+/// A CA, together with the settings and the account through which the fleet uses it.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Ca {
+    /// A digest of the settings and the account. Changing either one results in a new connection.
+    pub id: String,
+    pub settings: CaSettings,
+    /// A digest of the account alone, whose limits outlast a change of the settings.
+    account_id: String,
+}
+
+impl Ca {
+    pub fn new(settings: CaSettings, account: &AcmeAccount) -> Self {
+        let registration = account.registrations.get(&settings.directory);
+        let binding = registration.and_then(|registration| registration.binding.as_ref());
+        let binding = binding.map(|binding| [&binding.key_id, binding.hmac_key.expose()]);
+        let digest = |value: serde_json::Value| Digest::of(value.to_string().as_bytes()).to_string();
+        let account_id = digest(json!([settings.directory, account.thumbprint, binding]));
+        Self {
+            id: digest(json!([account_id, settings.trust_roots.as_deref(), settings.contacts])),
+            settings,
+            account_id,
+        }
+    }
+}
+
+/// An entry in a certificate's `issuers`.
+#[derive(Debug, Clone)]
+pub(super) struct Issuer {
+    pub(super) name: String,
+    pub(super) ca: Arc<Ca>,
+    pub(super) staging: Option<Arc<Ca>>,
+}
+
+impl Issuer {
+    fn new(entry: &AcmeDirectory, spec: &Spec, account: &AcmeAccount) -> Self {
+        let settings = CaSettings::new(spec, entry);
+        let staging = entry.staging().map(|directory| CaSettings {
+            directory: directory.to_owned(),
+            ..settings.clone()
+        });
+        Self {
+            name: entry.name().to_owned(),
+            ca: Arc::new(Ca::new(settings, account)),
+            staging: staging.map(|settings| Arc::new(Ca::new(settings, account))),
+        }
+    }
+
+    pub(super) fn directory(&self) -> &str {
+        &self.ca.settings.directory
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum State {
+    Disconnected,
+    Connecting,
+    Connected,
+}
+
+struct Connection {
+    ca: Arc<Ca>,
+    state: State,
+    /// Whether to connect. Production CAs are always needed, and staging environments only on request.
+    is_needed: bool,
+}
+
+#[derive(Default)]
+pub(super) struct Connections {
+    /// The connections by [`Ca::id`].
+    by_id: BTreeMap<String, Connection>,
+    /// The backoffs after failed connections by [`Ca::id`], and after rejected orders by [`Ca::account_id`].
+    pub(super) backoffs: BTreeMap<String, OrderBackoff>,
+    /// The account details that the secrets do not have yet, by directory URL.
+    pub(super) unsaved_registrations: BTreeMap<String, Registration>,
+    /// The account details that the secrets have, by directory URL.
+    saved_registrations: BTreeMap<String, Registration>,
+}
+
+impl Connections {
+    /// Adopts the CAs in `spec`, and returns the issuers of each of its certificates.
+    pub(super) fn sync(&mut self, spec: &Spec, account: &AcmeAccount, now: Timestamp) -> Vec<Vec<Issuer>> {
+        // Hundreds of certificates typically share a few distinct entries.
+        let mut distinct: Vec<(&AcmeDirectory, Issuer)> = Vec::new();
+        let mut issuer_for = |entry| match distinct.iter().find(|(known, _)| *known == entry) {
+            Some((_, issuer)) => issuer.clone(),
+            None => {
+                let issuer = Issuer::new(entry, spec, account);
+                distinct.push((entry, issuer.clone()));
+                issuer
+            }
+        };
+        let orders = spec.certificates.iter();
+        let issuers = orders.map(|order| order.issuers.iter().map(&mut issuer_for).collect()).collect();
+
+        let mut previous = std::mem::take(&mut self.by_id);
+        for (_, issuer) in &distinct {
+            for ca in std::iter::once(&issuer.ca).chain(&issuer.staging) {
+                let connection = self.by_id.entry(ca.id.clone()).or_insert_with(|| {
+                    previous.remove(&ca.id).unwrap_or(Connection {
+                        ca: Arc::clone(ca),
+                        state: State::Disconnected,
+                        is_needed: false,
+                    })
+                });
+                connection.is_needed |= *ca == issuer.ca;
+            }
+        }
+        let is_in_use = |key: &String| self.by_id.values().any(|Connection { ca, .. }| [&ca.id, &ca.account_id].contains(&key));
+        self.backoffs.retain(|key, backoff| is_in_use(key) || backoff.ends_at() > now);
+        self.saved_registrations = saved_registrations(account);
+        issuers
+    }
+
+    pub(super) fn is_connected(&self, ca: &Ca) -> bool {
+        let connection = self.by_id.get(&ca.id);
+        connection.is_some_and(|connection| connection.state == State::Connected)
+    }
+
+    /// Connects to the staging environment `ca` from now on.
+    pub(super) fn require(&mut self, ca: &Ca) {
+        if let Some(connection) = self.by_id.get_mut(&ca.id) {
+            connection.is_needed = true;
+        }
+    }
+
+    /// Returns the backoff that currently prevents new orders at `ca`.
+    pub(super) fn active_backoff(&self, ca: &Ca, now: Timestamp) -> Option<&OrderBackoff> {
+        let backoffs = [&ca.id, &ca.account_id].into_iter().filter_map(|key| self.backoffs.get(key));
+        backoffs.filter(|backoff| backoff.ends_at() > now).max_by_key(|backoff| backoff.ends_at())
+    }
+
+    /// Returns the backoff after the last attempt to connect, if that attempt failed.
+    pub(super) fn connect_failure(&self, ca: &Ca) -> Option<&OrderBackoff> {
+        self.backoffs.get(&ca.id)
+    }
+
+    /// Returns all backoffs of `ca`, so that a user's request can shorten them.
+    pub(super) fn backoffs_mut(&mut self, ca: &Ca) -> impl Iterator<Item = &mut OrderBackoff> {
+        let backoffs = self.backoffs.iter_mut();
+        backoffs.filter_map(|(key, backoff)| [&ca.id, &ca.account_id].contains(&key).then_some(backoff))
+    }
+
+    /// Returns the CAs to connect to now.
+    pub(super) fn start_connecting(&mut self, now: Timestamp) -> Vec<Arc<Ca>> {
+        let due = self.by_id.values_mut().filter(|connection| {
+            let backoff = self.backoffs.get(&connection.ca.id);
+            connection.is_needed
+                && connection.state == State::Disconnected
+                && backoff.is_none_or(|backoff| backoff.ends_at() <= now)
+        });
+        let started = due.map(|connection| {
+            connection.state = State::Connecting;
+            Arc::clone(&connection.ca)
+        });
+        started.collect()
+    }
+
+    pub(super) fn record_connect(&mut self, ca: &Ca, result: Result<Registration, AcmeError>, now: Timestamp) {
+        // The settings may have changed while the task was running.
+        let Some(connection) = self.by_id.get_mut(&ca.id) else {
+            return;
+        };
+        match result {
+            Ok(registration) => {
+                connection.state = State::Connected;
+                self.backoffs.remove(&ca.id);
+                let directory = &ca.settings.directory;
+                if self.saved_registrations.get(directory) != Some(&registration) {
+                    self.unsaved_registrations.insert(directory.clone(), registration);
+                }
+            }
+            Err(error) => {
+                connection.state = State::Disconnected;
+                self.back_off(&ca.id, &error, now);
+            }
+        }
+    }
+
+    /// Records what the result of an order task, a failure with `error` or a success, reveals about the CA.
+    pub(super) fn record_order(&mut self, ca: &Ca, error: Option<&AcmeError>, now: Timestamp) {
+        use AcmeErrorKind::{AccountDeactivated, AccountUnknown, Unreachable};
+        // Tasks that were already running when a backoff started neither end nor extend it.
+        let backoff = self.backoffs.get(&ca.account_id);
+        let is_backing_off = backoff.is_some_and(|backoff| backoff.ends_at() > now);
+        match error {
+            _ if is_backing_off => {}
+            Some(error) if error.kind.affects_account() => self.back_off(&ca.account_id, error, now),
+            Some(_) => {}
+            None => drop(self.backoffs.remove(&ca.account_id)),
+        }
+        // Reconnecting shows whether the problem affects the whole CA, and registers a lost account again.
+        if error.is_some_and(|error| matches!(error.kind, Unreachable | AccountUnknown | AccountDeactivated))
+            && let Some(connection) = self.by_id.get_mut(&ca.id)
+            && connection.state == State::Connected
+        {
+            connection.state = State::Disconnected;
+        }
+    }
+
+    fn back_off(&mut self, key: &str, error: &AcmeError, now: Timestamp) {
+        let previous_failures = self.backoffs.get(key).map_or(0, |backoff| backoff.failures);
+        let failures = previous_failures.saturating_add(1);
+        let delay = match error.retry_after {
+            Some(_) => MIN_DELAY,
+            None => retry_delay(failures, DEFAULT_LIFETIME).min(MAX_DELAY),
+        };
+        let backoff = OrderBackoff {
+            failures,
+            until: now + delay,
+            retry_after: error.retry_after,
+            cause: backoff_cause(error.kind),
+            message: error.message.clone(),
+        };
+        self.backoffs.insert(key.to_owned(), backoff);
+    }
+}
+
+fn saved_registrations(account: &AcmeAccount) -> BTreeMap<String, Registration> {
+    let registrations = account.registrations.iter().map(|(directory, stored)| {
+        let registration = Registration {
+            account_url: stored.account.clone().unwrap_or_default(),
+            terms_of_service: stored.terms_of_service.clone(),
+        };
+        (directory.clone(), registration)
+    });
+    registrations.collect()
+}

@@ -1,0 +1,233 @@
+//! Decides which certificate to order, when, and from which CA.
+//!
+//! The [`Scheduler`] performs no I/O, and callers pass it the current time. The leader drives it in rounds:
+//!
+//! 1. [`Scheduler::sync`] reads the spec and the secrets, if either has changed.
+//! 2. [`Scheduler::record`] takes the result of each finished task.
+//! 3. [`Scheduler::start_tasks`] returns the [`Task`]s to run next.
+//! 4. [`Scheduler::write_to`] adds new certificates, backoffs and pending orders to the secrets. The next leader starts
+//!    from that state.
+//!
+//! A certificate that is due passes through these steps:
+//!
+//! ```text
+//! preflight check ─▶ place and validate ─▶ store order and key ─▶ finalize and download ─▶ store certificate
+//! ```
+//!
+//! The key is stored before finalization, so a leader that fails never loses an issued certificate. Each attempt uses
+//! one CA. A failure starts a backoff for that certificate at that CA, so the next attempt uses the next CA in the list.
+
+mod certificate;
+mod checks;
+mod connections;
+mod next_step;
+mod persistence;
+mod results;
+mod status;
+mod task;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use hafleet_model::secrets::{AcmeProgress, CertificateName};
+use hafleet_model::{Secrets, Spec};
+use jiff::{SignedDuration, Timestamp};
+
+use certificate::ManagedCertificate;
+use connections::Connections;
+
+pub use connections::Ca;
+pub use status::CertificateStatus;
+pub use task::{OrderOutcome, OrderStep, OrderTask, Task, TaskResult};
+
+/// The limit on concurrent order tasks. A task stops counting after [`SLOW_ORDER_AGE`], so that orders that wait for DNS
+/// or for the CA do not hold up the others.
+const MAX_ACTIVE_ORDERS: usize = 8;
+const SLOW_ORDER_AGE: SignedDuration = SignedDuration::from_secs(5);
+/// The limit on the names in all running preflight checks. Each name needs a few sockets.
+const MAX_PREFLIGHT_NAMES: usize = 128;
+const MAX_RENEWAL_INFO_QUERIES: usize = 4;
+
+/// The ACME state of one leadership term.
+#[derive(Default)]
+pub struct Scheduler {
+    certificates: BTreeMap<CertificateName, ManagedCertificate>,
+    connections: Connections,
+    /// The progress that the secrets contain. Any difference from the current state still has to be written.
+    saved: AcmeProgress,
+    /// When the oldest unwritten change was noticed.
+    unsaved_since: Option<Timestamp>,
+}
+
+impl Scheduler {
+    /// Adopts the certificates in `spec`, and the state in `secrets`. Does nothing until the fleet has an account key.
+    pub fn sync(&mut self, spec: &Spec, secrets: &Secrets, now: Timestamp) {
+        let Some(account) = secrets.acme() else {
+            return;
+        };
+        // Stored progress differs from `saved` only if another leader wrote it. It then replaces the local progress.
+        let stored = &account.progress;
+        if stored.ca_backoffs != self.saved.ca_backoffs {
+            self.connections.backoffs.clone_from(&stored.ca_backoffs);
+        }
+        let issuers = self.connections.sync(spec, account, now);
+        let mut previous = std::mem::take(&mut self.certificates);
+        for (order, issuers) in spec.certificates.iter().zip(issuers) {
+            let Ok(name) = CertificateName::new(order.name()) else {
+                continue;
+            };
+            let mut certificate = previous.remove(&name).unwrap_or_else(|| ManagedCertificate::new(name.clone(), order));
+            let progress = stored.orders.get(name.as_str());
+            if progress != self.saved.orders.get(name.as_str()) {
+                certificate.progress = progress.cloned().unwrap_or_default();
+            }
+            certificate.set_order(order, issuers, now);
+            certificate.read_stored(spec, secrets);
+            self.certificates.insert(name, certificate);
+        }
+        self.saved = stored.clone();
+    }
+
+    /// Returns the tasks that should start now. The caller must pass each task's result to [`Self::record`].
+    pub fn start_tasks(&mut self, now: Timestamp) -> Vec<Task> {
+        for certificate in self.certificates.values_mut() {
+            certificate.update_progress(&self.connections, now);
+        }
+        let mut tasks = self.start_preflight_checks(now);
+        tasks.extend(self.start_orders(now));
+        tasks.extend(self.start_renewal_info_queries(now));
+        tasks.extend(self.connections.start_connecting(now).into_iter().map(Task::Connect));
+        tasks
+    }
+
+    /// Records the result of a task.
+    pub fn record(&mut self, result: TaskResult, now: Timestamp) {
+        match result {
+            TaskResult::Connect { ca, result } => self.connections.record_connect(&ca, result, now),
+            TaskResult::Preflight { name, outcome } => {
+                if let Some(certificate) = self.certificates.get_mut(&name) {
+                    certificate.record_preflight(outcome, now);
+                }
+            }
+            TaskResult::Order { name, ca, result } => {
+                self.connections.record_order(&ca, result.as_ref().err(), now);
+                if let Some(certificate) = self.certificates.get_mut(&name) {
+                    certificate.record_order(&ca, result, now);
+                }
+            }
+            TaskResult::RenewalInfo { name, result } => {
+                if let Some(certificate) = self.certificates.get_mut(&name) {
+                    certificate.renewal_info.record(result, now);
+                }
+            }
+        }
+    }
+
+    /// Cancels the backoffs of the certificate `name`, because a user has requested its renewal. With `revoke`, a
+    /// certificate that is currently being issued is treated as compromised too.
+    ///
+    /// The request itself is stored in the certificate's `IssuanceRecord`, and takes effect through [`Self::sync`].
+    pub fn expedite(&mut self, name: &CertificateName, revoke: bool, now: Timestamp) {
+        if let Some(certificate) = self.certificates.get_mut(name) {
+            certificate.expedite(&mut self.connections, revoke, now);
+        }
+    }
+
+    /// Returns whether anything is due or unwritten, in which case rounds should follow each other closely.
+    pub fn has_work(&self, now: Timestamp) -> bool {
+        self.unsaved_since.is_some() || self.certificates.values().any(|certificate| certificate.is_due(now))
+    }
+
+    /// Returns the status of the certificate `name`, or `None` if the spec does not order it.
+    pub fn status(&self, name: &CertificateName, now: Timestamp) -> Option<CertificateStatus> {
+        Some(self.certificates.get(name)?.status(&self.connections, now))
+    }
+
+    /// Starts the checks that are due, longest overdue first.
+    fn start_preflight_checks(&mut self, now: Timestamp) -> Vec<Task> {
+        let running = self.certificates.values().filter(|certificate| certificate.preflight.is_running());
+        let mut running_names: usize = running.map(|certificate| certificate.order.names.len()).sum();
+        let due = self.certificates.values_mut().filter(|certificate| certificate.needs_preflight(now));
+        let mut due: Vec<_> = due.collect();
+        due.sort_by_key(|certificate| certificate.preflight.next_check());
+        let mut tasks = Vec::new();
+        for certificate in due {
+            if running_names >= MAX_PREFLIGHT_NAMES {
+                break;
+            }
+            running_names += certificate.order.names.len();
+            certificate.preflight.start();
+            tasks.push(Task::Preflight {
+                name: certificate.name.clone(),
+                order: Arc::clone(&certificate.order),
+            });
+        }
+        tasks
+    }
+
+    /// Starts order tasks in the sequence in which they became possible. Orders that are already placed come first.
+    fn start_orders(&mut self, now: Timestamp) -> Vec<Task> {
+        let running = self.certificates.values().filter_map(|certificate| certificate.running.as_ref());
+        let active = running.filter(|task| now.duration_since(task.started_at) < SLOW_ORDER_AGE);
+        let free_slots = MAX_ACTIVE_ORDERS.saturating_sub(active.count());
+        let mut claims = NameClaims::default();
+        let mut queue = Vec::new();
+        for certificate in self.certificates.values_mut() {
+            let task = certificate.next_order_task(&mut self.connections, now);
+            claims.add(certificate);
+            certificate.queued_at = task.as_ref().and(certificate.queued_at.or(Some(now)));
+            queue.extend(task.map(|task| (certificate, task)));
+        }
+        queue.sort_by_key(|(certificate, _)| (certificate.progress.pending.is_none(), certificate.queued_at));
+        let mut tasks = Vec::new();
+        for (certificate, task) in queue {
+            if tasks.len() < free_slots && !claims.conflict_with(certificate) {
+                certificate.start_order(now);
+                claims.add(certificate);
+                tasks.push(Task::Order(task));
+            }
+        }
+        tasks
+    }
+
+    fn start_renewal_info_queries(&mut self, now: Timestamp) -> Vec<Task> {
+        let running = self.certificates.values().filter(|certificate| certificate.renewal_info.is_running());
+        let free_slots = MAX_RENEWAL_INFO_QUERIES.saturating_sub(running.count());
+        let certificates = self.certificates.values_mut();
+        let tasks = certificates.filter_map(|certificate| certificate.start_renewal_info_query(&self.connections, now));
+        tasks.take(free_slots).collect()
+    }
+}
+
+/// The names for which orders are in progress.
+///
+/// CAs share authorizations between an account's orders, and return an existing order for the same set of names. Orders
+/// with a name in common therefore never run at the same time, and orders for the same set never overlap at all.
+#[derive(Default)]
+struct NameClaims {
+    in_running_tasks: BTreeSet<String>,
+    pending_sets: BTreeSet<BTreeSet<String>>,
+}
+
+impl NameClaims {
+    fn add(&mut self, certificate: &ManagedCertificate) {
+        let names = &certificate.progress.request.names;
+        if certificate.running.is_some() {
+            self.in_running_tasks.extend(names.iter().cloned());
+        }
+        if certificate.progress.pending.is_some() {
+            self.pending_sets.insert(names.clone());
+        }
+    }
+
+    fn conflict_with(&self, certificate: &ManagedCertificate) -> bool {
+        let names = &certificate.progress.request.names;
+        let is_new_order = certificate.progress.pending.is_none();
+        !self.in_running_tasks.is_disjoint(names) || (is_new_order && self.pending_sets.contains(names))
+    }
+}
+
+#[cfg(test)]
+mod test_leader;
+#[cfg(test)]
+mod tests;

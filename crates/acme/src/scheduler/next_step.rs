@@ -1,0 +1,221 @@
+//! Chooses the next task for one certificate.
+//!
+//! The preflight check, the CAA check and the staging environment exist only to avoid failed validations, which CAs
+//! limit. Each of them can be wrong, so none can hold up an urgent renewal. Backoffs always apply.
+
+use std::sync::Arc;
+
+use hafleet_model::secrets::{BackoffCause, Confidential, OrderBackoff, PendingOrder};
+use jiff::{SignedDuration, Timestamp};
+
+use super::certificate::{ManagedCertificate, RunningOrder};
+use super::connections::{Connections, Issuer};
+use super::task::{OrderStep, OrderTask, Task};
+use crate::renewal_schedule::FAILURES_AT_MAX_DELAY;
+
+/// How long a failing preflight check holds up an order. After that, the CA may well see what this node does not.
+const PREFLIGHT_GRACE_PERIOD: SignedDuration = SignedDuration::from_mins(10);
+/// The same for an urgent or expedited order. It only gives HAProxy time to apply a new spec or account key.
+const SHORT_PREFLIGHT_GRACE_PERIOD: SignedDuration = SignedDuration::from_secs(5);
+/// After this many consecutive failures to reach a CA, its pending order is abandoned if another CA is available.
+pub(super) const FAILURES_BEFORE_FALLBACK: u32 = 2;
+
+impl ManagedCertificate {
+    /// Returns whether to run a preflight check now. Checks continue during a backoff, so that a fix is noticed.
+    pub(super) fn needs_preflight(&self, now: Timestamp) -> bool {
+        let is_idle = self.running.is_none() && self.progress.pending.is_none() && !self.preflight.is_running();
+        let awaits_fix = self.preflight.failure().is_some() || self.has_failed_validation();
+        let next_check = self.preflight.next_check();
+        is_idle && self.is_due(now) && next_check.is_none_or(|at| awaits_fix && at <= now)
+    }
+
+    fn has_failed_validation(&self) -> bool {
+        let mut backoffs = self.progress.backoffs.values();
+        backoffs.any(|backoff| backoff.cause == BackoffCause::Validation)
+    }
+
+    /// Returns the order task that could start now. Abandons a pending order that is stuck at an unreachable CA.
+    pub(super) fn next_order_task(&mut self, connections: &mut Connections, now: Timestamp) -> Option<OrderTask> {
+        if self.running.is_some() || !self.is_due(now) {
+            return None;
+        }
+        if self.should_abandon_pending(connections, now) {
+            (self.progress.pending, self.next_poll) = (None, None);
+        }
+        let (issuer, step) = match &self.progress.pending {
+            Some(pending) => self.resume_step(pending, now)?,
+            None => self.place_step(connections, now)?,
+        };
+        connections.is_connected(&issuer.ca).then(|| OrderTask {
+            name: self.name.clone(),
+            order: Arc::clone(&self.order),
+            ca: Arc::clone(&issuer.ca),
+            step,
+        })
+    }
+
+    pub(super) fn start_order(&mut self, now: Timestamp) {
+        self.queued_at = None;
+        self.running = Some(RunningOrder {
+            started_at: now,
+            is_outdated: false,
+        });
+        if let Some(outcome) = &self.preflight.outcome {
+            outcome.summary().clone_into(&mut self.progress.preflight);
+        }
+    }
+
+    fn should_abandon_pending(&self, connections: &Connections, now: Timestamp) -> bool {
+        let Some(pending) = &self.progress.pending else {
+            return false;
+        };
+        let issuer = self.issuer_at(&pending.directory);
+        let connect_failure = issuer.and_then(|issuer| connections.connect_failure(&issuer.ca));
+        let failures = pending.failed_polls.max(connect_failure.map_or(0, |backoff| backoff.failures));
+        let next_choice = self.available_issuer(connections, now);
+        failures >= FAILURES_BEFORE_FALLBACK && next_choice.is_some_and(|issuer| issuer.directory() != pending.directory)
+    }
+
+    fn resume_step(&self, pending: &PendingOrder, now: Timestamp) -> Option<(&Issuer, OrderStep)> {
+        if !self.is_key_stored || self.poll_time().is_some_and(|at| at > now) {
+            return None;
+        }
+        let (url, key) = (pending.url.clone(), pending.key.clone());
+        Some((self.issuer_at(&pending.directory)?, OrderStep::Resume { url, key }))
+    }
+
+    /// Returns the earliest time at which the pending order is polled again.
+    pub(super) fn poll_time(&self) -> Option<Timestamp> {
+        let stored = self.progress.pending.as_ref()?.poll_at;
+        stored.max(self.next_poll.as_ref().map(|(at, _)| *at))
+    }
+
+    fn place_step(&self, connections: &mut Connections, now: Timestamp) -> Option<(&Issuer, OrderStep)> {
+        if self.is_held_by_preflight(now) {
+            return None;
+        }
+        let issuer = self.available_issuer(connections, now)?;
+        let staging = issuer.staging.as_ref().filter(|staging| {
+            self.should_try_staging(issuer, now) && connections.active_backoff(staging, now).is_none()
+        });
+        if let Some(staging) = staging.filter(|staging| !connections.is_connected(staging)) {
+            // If the connection fails, its backoff makes a later round skip staging.
+            connections.require(staging);
+            return None;
+        }
+        let step = OrderStep::Place {
+            replaces: self.predecessor_at(issuer),
+            check_caa: !self.is_urgent(now) && !self.skips_caa_check,
+            staging: staging.cloned(),
+        };
+        Some((issuer, step))
+    }
+
+    fn is_held_by_preflight(&self, now: Timestamp) -> bool {
+        if self.preflight.failure().is_none() {
+            return self.preflight.outcome.is_none();
+        }
+        let failing_since = self.progress.failing_since.unwrap_or(now);
+        let can_wait = !self.is_urgent(now) && !self.is_expedited;
+        self.preflight.age(now) < SHORT_PREFLIGHT_GRACE_PERIOD
+            || (can_wait && now.duration_since(failing_since) < PREFLIGHT_GRACE_PERIOD)
+    }
+
+    /// Returns whether validation is likely to fail while retries are still frequent. Daily retries skip staging,
+    /// because they stay within any limit on failed validations.
+    fn should_try_staging(&self, issuer: &Issuer, now: Timestamp) -> bool {
+        let backoff = self.progress.backoffs.get(issuer.directory());
+        (self.preflight.failure().is_some() || self.has_failed_validation())
+            && backoff.is_none_or(|backoff| backoff.failures < FAILURES_AT_MAX_DELAY)
+            && !self.is_urgent(now)
+            && !self.is_expedited
+    }
+
+    /// Returns the stored certificate if `issuer` issued it and it shares a name with the order (RFC 9773, section 5).
+    fn predecessor_at(&self, issuer: &Issuer) -> Option<Confidential> {
+        let stored = self.stored.as_ref()?;
+        let is_predecessor = self.record()?.directory == issuer.directory()
+            && !stored.names().is_disjoint(&self.progress.request.names);
+        is_predecessor.then(|| stored.pem.clone())
+    }
+
+    fn issuer_at(&self, directory: &str) -> Option<&Issuer> {
+        self.issuers.iter().find(|issuer| issuer.directory() == directory)
+    }
+
+    /// Returns the first CA at which an order is allowed now.
+    pub(super) fn available_issuer(&self, connections: &Connections, now: Timestamp) -> Option<&Issuer> {
+        let mut issuers = self.issuers.iter();
+        issuers.find(|issuer| self.blocked_until(issuer, connections, now).is_none())
+    }
+
+    /// Returns the time until which no order is allowed at `issuer`, or `None` if one is allowed now.
+    pub(super) fn blocked_until(&self, issuer: &Issuer, connections: &Connections, now: Timestamp) -> Option<Timestamp> {
+        let backoffs = [
+            self.progress.backoffs.get(issuer.directory()),
+            connections.active_backoff(&issuer.ca, now),
+        ];
+        let next_caa_check = self.caa_failures.get(issuer.directory()).map(|(at, _)| *at);
+        let ends = backoffs.into_iter().flatten().map(OrderBackoff::ends_at);
+        ends.chain(next_caa_check).max().filter(|end| *end > now)
+    }
+
+    /// Lifts the backoffs for a user's request. A `Retry-After` is overridden only if no CA would be available otherwise.
+    pub(super) fn expedite(&mut self, connections: &mut Connections, revoke: bool, now: Timestamp) {
+        self.is_expedited = true;
+        self.skips_caa_check = !std::mem::take(&mut self.caa_failures).is_empty();
+        self.preflight.reset();
+        self.edit_backoffs(connections, |backoff| {
+            backoff.until = now;
+            // The user may have unpaused the names.
+            backoff.retry_after.take_if(|at| *at == Timestamp::MAX);
+        });
+        if self.available_issuer(connections, now).is_none() {
+            self.edit_backoffs(connections, |backoff| backoff.retry_after = None);
+        }
+        self.next_poll = None;
+        if let Some(pending) = &mut self.progress.pending {
+            pending.poll_at = None;
+            pending.is_exposed |= revoke;
+        }
+        if let Some((_, record)) = &mut self.issued {
+            record.is_exposed |= revoke;
+        }
+    }
+
+    /// Applies `edit` to the backoffs of this certificate and of its CAs.
+    fn edit_backoffs(&mut self, connections: &mut Connections, edit: impl Fn(&mut OrderBackoff)) {
+        self.progress.backoffs.values_mut().for_each(&edit);
+        for issuer in &self.issuers {
+            connections.backoffs_mut(&issuer.ca).for_each(&edit);
+        }
+    }
+
+    /// Returns whether only a new account, and therefore a new account key, can prevent an outage.
+    pub(super) fn needs_new_account(&self, connections: &Connections, now: Timestamp) -> bool {
+        let mut backoffs = self.issuers.iter().filter_map(|issuer| connections.active_backoff(&issuer.ca, now));
+        (self.stored.is_none() || self.is_urgent(now))
+            && self.is_due(now)
+            && self.running.is_none()
+            && self.available_issuer(connections, now).is_none()
+            && backoffs.any(|backoff| backoff.cause == BackoffCause::AccountDeactivated)
+    }
+
+    /// Starts a query for renewal information, if one is due. Expired certificates must not be queried (RFC 9773,
+    /// section 4.3).
+    pub(super) fn start_renewal_info_query(&mut self, connections: &Connections, now: Timestamp) -> Option<Task> {
+        if !self.renewal_info.is_due(now) || self.needs_replacement || self.issued.is_some() {
+            return None;
+        }
+        let stored = self.stored.as_ref().filter(|stored| stored.leaf.not_after > now)?;
+        let issuer = self.issuer_at(&self.record()?.directory);
+        let issuer = issuer.filter(|issuer| connections.is_connected(&issuer.ca))?;
+        let task = Task::RenewalInfo {
+            name: self.name.clone(),
+            ca: Arc::clone(&issuer.ca),
+            pem: stored.pem.clone(),
+        };
+        self.renewal_info.start();
+        Some(task)
+    }
+}

@@ -1,0 +1,164 @@
+//! Writes the scheduler's durable state to the secrets.
+//!
+//! Each write replicates all certificates to all nodes, so changes are collected while other orders are running.
+
+use hafleet_model::Secrets;
+use hafleet_model::secrets::{
+    AcmeAccount, AcmeProgress, CertificateName, OrderProgress, PendingRevocation,
+};
+use jiff::{SignedDuration, Timestamp};
+
+use super::Scheduler;
+use super::certificate::ManagedCertificate;
+use crate::{AcmeError, new_account};
+
+/// How long a routine renewal may wait for a write.
+const MAX_BATCH_DELAY: SignedDuration = SignedDuration::from_secs(60);
+/// The same for a backoff, or a certificate for which users are waiting.
+const MAX_PRIORITY_BATCH_DELAY: SignedDuration = SignedDuration::from_secs(2);
+/// The minimum interval between automatic replacements of the account key. A CA that also deactivates the new account
+/// presumably means it.
+const KEY_REPLACEMENT_INTERVAL: SignedDuration = SignedDuration::from_hours(7 * 24);
+
+/// The PEM delimiter that ends a certificate. The first certificate in a stored bundle is the leaf.
+const PEM_END: &str = "-----END CERTIFICATE-----";
+
+impl Scheduler {
+    /// Returns whether to call [`Self::write_to`] now.
+    pub fn is_write_due(&mut self, now: Timestamp) -> bool {
+        let Some(max_delay) = self.max_write_delay(now) else {
+            self.unsaved_since = None;
+            return false;
+        };
+        let since = *self.unsaved_since.get_or_insert(now);
+        let mut certificates = self.certificates.values();
+        let expects_more = certificates.any(|certificate| {
+            let is_first_check = certificate.preflight.is_running() && certificate.preflight.outcome.is_none();
+            certificate.running.is_some() || is_first_check
+        });
+        // `abs` keeps a clock that was set back from postponing the write.
+        !expects_more || now.duration_since(since).abs() >= max_delay
+    }
+
+    /// Returns how long the unwritten changes may wait, or `None` if there are none.
+    fn max_write_delay(&self, now: Timestamp) -> Option<SignedDuration> {
+        if self.connections.backoffs != self.saved.ca_backoffs
+            || !self.connections.unsaved_registrations.is_empty()
+            || self.should_replace_account_key(now)
+        {
+            return Some(MAX_PRIORITY_BATCH_DELAY);
+        }
+        let changed = self.certificates.values().filter(|certificate| {
+            certificate.issued.is_some()
+                || certificate.has_incomplete_record()
+                || certificate.progress_to_store() != self.saved.orders.get(certificate.name.as_str())
+        });
+        let delays = changed.map(|certificate| {
+            match certificate.needs_replacement || certificate.progress.failing_since.is_some() {
+                true => MAX_PRIORITY_BATCH_DELAY,
+                false => MAX_BATCH_DELAY,
+            }
+        });
+        // The key of an order that the spec no longer has is deleted too.
+        let is_listed = |name: &String| name.parse().is_ok_and(|name: CertificateName| self.certificates.contains_key(&name));
+        let has_obsolete = !self.saved.orders.keys().all(is_listed);
+        delays.chain(has_obsolete.then_some(MAX_BATCH_DELAY)).min()
+    }
+
+    fn should_replace_account_key(&self, now: Timestamp) -> bool {
+        let last = self.saved.key_replaced_at;
+        let mut certificates = self.certificates.values();
+        last.is_none_or(|last| now.duration_since(last) >= KEY_REPLACEMENT_INTERVAL)
+            && certificates.any(|certificate| certificate.needs_new_account(&self.connections, now))
+    }
+
+    /// Returns the names of the certificates that the next write stores.
+    pub fn issued_names(&self) -> Vec<CertificateName> {
+        let issued = self.certificates.values().filter(|certificate| certificate.issued.is_some());
+        issued.map(|certificate| certificate.name.clone()).collect()
+    }
+
+    /// Adds all unwritten changes to `secrets`. Once the result is stored, call [`Self::mark_written`].
+    ///
+    /// # Errors
+    /// Fails if `secrets` cannot hold another certificate.
+    pub fn write_to(&self, secrets: &mut Secrets, now: Timestamp) -> Result<(), AcmeError> {
+        let Some(mut account) = secrets.acme().cloned() else {
+            return Ok(());
+        };
+        for certificate in self.certificates.values() {
+            certificate.write_to(secrets, &mut account)?;
+        }
+        for (directory, registration) in &self.connections.unsaved_registrations {
+            let stored = account.registrations.entry(directory.clone()).or_default();
+            stored.account = Some(registration.account_url.clone());
+            stored.terms_of_service.clone_from(&registration.terms_of_service);
+        }
+        account.progress = self.progress();
+        if self.should_replace_account_key(now) {
+            tracing::warn!("replacing the ACME account key, because a CA has deactivated the account");
+            account.rotate_key(new_account()?);
+            account.progress.key_replaced_at = Some(now);
+        }
+        secrets.put_acme(account).map(drop).map_err(AcmeError::local)
+    }
+
+    /// Records that the result of [`Self::write_to`] has been stored. Call [`Self::sync`] with it before the next round.
+    pub fn mark_written(&mut self) {
+        self.saved = self.progress();
+        self.unsaved_since = None;
+        self.connections.unsaved_registrations.clear();
+        for certificate in self.certificates.values_mut() {
+            certificate.issued = None;
+            certificate.is_key_stored = true;
+        }
+    }
+
+    fn progress(&self) -> AcmeProgress {
+        let orders = self.certificates.iter().filter_map(|(name, certificate)| {
+            let progress: &OrderProgress = certificate.progress_to_store()?;
+            Some((name.to_string(), progress.clone()))
+        });
+        AcmeProgress {
+            orders: orders.collect(),
+            ca_backoffs: self.connections.backoffs.clone(),
+            key_replaced_at: self.saved.key_replaced_at,
+        }
+    }
+}
+
+impl ManagedCertificate {
+    /// Returns whether an earlier release ordered the certificate, and did not record the request. Recording it now lets
+    /// the fleet notice a later change of the profile.
+    fn has_incomplete_record(&self) -> bool {
+        !self.needs_replacement && self.record().is_some_and(|record| record.request.is_none())
+    }
+
+    fn write_to(&self, secrets: &mut Secrets, account: &mut AcmeAccount) -> Result<(), AcmeError> {
+        let stored_record = account.issued.get_mut(&self.name);
+        if let Some(record) = stored_record.filter(|_| self.has_incomplete_record()) {
+            record.request = Some(self.progress.request.clone());
+        }
+        let Some((bundle, record)) = &self.issued else {
+            return Ok(());
+        };
+        account.to_revoke.extend(self.pending_revocation());
+        account.issued.insert(self.name.clone(), record.clone());
+        let stored = secrets.put(self.name.clone(), bundle.pem().clone());
+        stored.map(drop).map_err(AcmeError::local)
+    }
+
+    /// Returns the fingerprint and revocation record of the stored certificate, if its key may be compromised.
+    fn pending_revocation(&self) -> Option<(String, PendingRevocation)> {
+        let record = self.record().filter(|record| record.is_exposed)?;
+        let stored = self.stored.as_ref()?;
+        let (leaf, _) = stored.pem.expose().split_once(PEM_END)?;
+        let revocation = PendingRevocation {
+            name: self.name.to_string(),
+            directory: record.directory.clone(),
+            certificate: format!("{leaf}{PEM_END}"),
+            until: stored.leaf.not_after.as_second(),
+        };
+        Some((record.sha256.clone(), revocation))
+    }
+}

@@ -1,0 +1,202 @@
+//! Records the results of one certificate's preflight checks and order tasks.
+
+use hafleet_identity::Bundle;
+use hafleet_model::secrets::{BackoffCause, IssuanceRecord, OrderBackoff, PendingOrder};
+use hafleet_model::spec::canonical_name;
+use jiff::{SignedDuration, Timestamp};
+
+use super::Ca;
+use super::certificate::ManagedCertificate;
+use super::checks::MAX_PREFLIGHT_INTERVAL;
+use super::next_step::FAILURES_BEFORE_FALLBACK;
+use super::task::OrderOutcome;
+use crate::preflight::PreflightOutcome;
+use crate::renewal_schedule::{FAILURES_AT_MAX_DELAY, retry_delay};
+use crate::{AcmeError, AcmeErrorKind};
+
+/// How long a CA may take to complete an order.
+const ORDER_TIMEOUT: SignedDuration = SignedDuration::from_hours(4);
+/// The interval between polls of a slow order, if the CA requests none.
+const DEFAULT_POLL_INTERVAL: SignedDuration = SignedDuration::from_secs(30);
+/// Some CAs request a day between polls, although they finish within minutes.
+const MAX_POLL_INTERVAL: SignedDuration = SignedDuration::from_hours(1);
+/// Shorter intervals between polls are not worth a write of the secrets.
+const MIN_STORED_POLL_INTERVAL: SignedDuration = SignedDuration::from_mins(2);
+/// A certificate that becomes valid this soon is served immediately, because the leader's clock is presumably behind.
+const MAX_CLOCK_SKEW: SignedDuration = SignedDuration::from_mins(10);
+/// How often changed addresses can end a backoff without a passing preflight check. The addresses of some CDNs change
+/// with every lookup.
+const MAX_EARLY_RETRIES: u32 = 2;
+
+impl ManagedCertificate {
+    /// Records a preflight outcome. If DNS has improved since validation last failed, the backoff ends early.
+    pub(super) fn record_preflight(&mut self, outcome: PreflightOutcome, now: Timestamp) {
+        self.preflight.record(outcome, now);
+        let progress = &mut self.progress;
+        let outcome = self.preflight.outcome.as_ref();
+        let Some(changed) = outcome.filter(|outcome| outcome.summary() != progress.preflight) else {
+            return;
+        };
+        let backoffs = progress.backoffs.values_mut();
+        let backoffs = backoffs.filter(|backoff| backoff.cause == BackoffCause::Validation && backoff.until > now);
+        let backoffs: Vec<_> = backoffs.collect();
+        match changed {
+            _ if backoffs.is_empty() => return,
+            PreflightOutcome::Confirmed => {}
+            PreflightOutcome::Inconclusive { .. } if progress.early_retries < MAX_EARLY_RETRIES => {
+                progress.early_retries += 1;
+            }
+            PreflightOutcome::Inconclusive { .. } | PreflightOutcome::Failed(_) => return,
+        }
+        for backoff in backoffs {
+            // The fix may not have reached the CA yet, so one further failure is retried after minutes, not a day.
+            (backoff.until, backoff.failures) = (now, backoff.failures.min(1));
+        }
+        self.is_expedited = true;
+    }
+
+    pub(super) fn record_order(&mut self, ca: &Ca, result: Result<OrderOutcome, AcmeError>, now: Timestamp) {
+        let directory = &ca.settings.directory;
+        let running = self.running.take();
+        let is_listed = self.issuers.iter().any(|issuer| issuer.directory() == directory);
+        if running.is_none_or(|running| running.is_outdated) || !is_listed {
+            return;
+        }
+        self.caa_failures.remove(directory);
+        match result {
+            Ok(OrderOutcome::ForbiddenByCaa(message)) => {
+                self.caa_failures.insert(directory.clone(), (now + MAX_PREFLIGHT_INTERVAL, message));
+            }
+            Ok(OrderOutcome::Placed { url, key, retry_after }) => {
+                self.is_key_stored = false;
+                self.next_poll = None;
+                self.progress.pending = Some(PendingOrder {
+                    directory: directory.clone(),
+                    url,
+                    key,
+                    placed_at: now,
+                    poll_at: retry_after.map(|at| at.min(now + MAX_POLL_INTERVAL)),
+                    failed_polls: 0,
+                    is_exposed: false,
+                });
+            }
+            Ok(OrderOutcome::Waiting { retry_after }) => {
+                self.record_waiting(retry_after, "the CA is still processing the order", now);
+            }
+            Ok(OrderOutcome::Issued(bundle)) => self.record_issued(directory, *bundle, now),
+            Err(error) => self.record_error(directory, &error, now),
+        }
+    }
+
+    /// Schedules the next poll of the pending order, or abandons the order if it has taken too long.
+    fn record_waiting(&mut self, retry_after: Option<Timestamp>, reason: &str, now: Timestamp) {
+        let Some(pending) = &mut self.progress.pending else {
+            return;
+        };
+        if now.duration_since(pending.placed_at) > ORDER_TIMEOUT {
+            let directory = pending.directory.clone();
+            let message = format!("abandoned the order after {} hours: {reason}", ORDER_TIMEOUT.as_hours());
+            return self.record_error(&directory, &AcmeError::new(AcmeErrorKind::Rejected, message), now);
+        }
+        let requested = retry_after.map_or(SignedDuration::ZERO, |at| at.duration_since(now));
+        let interval = requested.clamp(DEFAULT_POLL_INTERVAL, MAX_POLL_INTERVAL);
+        pending.failed_polls = 0;
+        pending.poll_at = (interval >= MIN_STORED_POLL_INTERVAL).then(|| now + interval);
+        self.next_poll = Some((now + interval, reason.to_owned()));
+    }
+
+    fn record_issued(&mut self, directory: &str, bundle: Bundle, now: Timestamp) {
+        let leaf = bundle.leaf();
+        if let Err(reason) = self.check_usable(&bundle, now) {
+            return self.record_error(directory, &AcmeError::unusable_certificate(reason), now);
+        }
+        if leaf.not_before > now + MAX_CLOCK_SKEW {
+            let reason = format!("the new certificate is not valid before {}; check the leader's clock", leaf.not_before);
+            return self.record_waiting(Some(leaf.not_before), &reason, now);
+        }
+        let stored = self.stored.as_ref().filter(|_| !self.needs_replacement);
+        let is_early_renewal = stored.is_some_and(|stored| {
+            let validity = stored.validity();
+            now < validity.not_before + validity.lifetime() / 3
+        });
+        let record = IssuanceRecord {
+            directory: directory.to_owned(),
+            sha256: leaf.sha256.clone(),
+            is_exposed: self.progress.pending.as_ref().is_some_and(|pending| pending.is_exposed),
+            is_wanted: false,
+            request: Some(self.progress.request.clone()),
+            issued_at: Some(now),
+            is_early_renewal,
+        };
+        self.issued = Some((bundle, record));
+        self.reset_progress();
+    }
+
+    /// Checks that clients would accept the certificate for all requested names.
+    fn check_usable(&self, bundle: &Bundle, now: Timestamp) -> Result<(), String> {
+        let leaf = bundle.leaf();
+        if leaf.not_after <= now {
+            return Err(format!("it expired at {}; check the leader's clock", leaf.not_after));
+        }
+        let covered: Vec<_> = leaf.names.iter().map(|name| canonical_name(name)).collect();
+        let is_covered = |name: &&String| {
+            let wildcard = name.split_once('.').map(|(_, parent)| format!("*.{parent}"));
+            covered.contains(name) || wildcard.is_some_and(|wildcard| covered.contains(&wildcard))
+        };
+        match self.progress.request.names.iter().find(|name| !is_covered(name)) {
+            Some(name) => Err(format!("it does not cover {name}")),
+            None => Ok(()),
+        }
+    }
+
+    fn record_error(&mut self, directory: &str, error: &AcmeError, now: Timestamp) {
+        use AcmeErrorKind::{AccountRateLimited, Local, Unreachable, UnusableCertificate};
+        let lifetime = self.lifetime();
+        self.progress.failing_since.get_or_insert(now);
+        // A pending order outlasts temporary errors, because the CA may already have issued its certificate.
+        if let Some(pending) = &mut self.progress.pending
+            && matches!(error.kind, Unreachable | AccountRateLimited | Local)
+            && now.duration_since(pending.placed_at) <= ORDER_TIMEOUT
+        {
+            pending.failed_polls = pending.failed_polls.saturating_add(1);
+            let own_choice = now + retry_delay(pending.failed_polls, lifetime);
+            let poll_at = error.retry_after.map_or(own_choice, |at| at.max(own_choice));
+            pending.poll_at = Some(poll_at);
+            self.next_poll = Some((poll_at, error.message.clone()));
+            if pending.failed_polls < FAILURES_BEFORE_FALLBACK {
+                return;
+            }
+            // The backoff below lets the next CA take over, if there is one.
+        } else {
+            (self.progress.pending, self.next_poll) = (None, None);
+        }
+        // The CA's backoff covers such an error, and this certificate is not to blame.
+        if error.kind.affects_account() {
+            return;
+        }
+        let previous_failures = self.progress.backoffs.get(directory).map_or(0, |backoff| backoff.failures);
+        let mut failures = previous_failures.saturating_add(1);
+        if error.kind == UnusableCertificate {
+            // Every retry would use up the CA's limit on duplicate certificates.
+            failures = failures.max(FAILURES_AT_MAX_DELAY);
+        }
+        let backoff = OrderBackoff {
+            failures,
+            until: now + retry_delay(failures, lifetime),
+            retry_after: error.retry_after,
+            cause: backoff_cause(error.kind),
+            message: error.message.clone(),
+        };
+        self.progress.backoffs.insert(directory.to_owned(), backoff);
+        (self.is_expedited, self.skips_caa_check) = (false, false);
+    }
+}
+
+pub(super) fn backoff_cause(kind: AcmeErrorKind) -> BackoffCause {
+    match kind {
+        AcmeErrorKind::ChallengeFailed => BackoffCause::Validation,
+        AcmeErrorKind::RateLimited | AcmeErrorKind::AccountRateLimited => BackoffCause::RateLimit,
+        AcmeErrorKind::AccountDeactivated => BackoffCause::AccountDeactivated,
+        _ => BackoffCause::Other,
+    }
+}

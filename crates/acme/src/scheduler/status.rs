@@ -1,0 +1,121 @@
+//! Describes the state of one certificate for `hafleet certificate list` and `hafleet status`.
+
+use hafleet_model::secrets::{BackoffCause, OrderBackoff, OrderProblem};
+use jiff::{SignedDuration, Timestamp};
+
+use super::certificate::ManagedCertificate;
+use super::connections::{Connections, Issuer};
+use crate::renewal_schedule::{FAILURES_AT_MAX_DELAY, retry_delay};
+
+/// How long a certificate may be missing before that is reported.
+const REPORT_MISSING_AFTER: SignedDuration = SignedDuration::from_mins(10);
+
+/// What the leader is doing about one certificate.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct CertificateStatus {
+    /// When the stored certificate is due for renewal, or `None` if a new one is needed immediately.
+    pub renewal_time: Option<Timestamp>,
+    /// The CA's explanation of the renewal time.
+    pub explanation_url: Option<String>,
+    pub is_running: bool,
+    /// The reason why a due certificate has not been issued yet. Empty if nothing is holding it up.
+    pub message: String,
+    /// Whether no order has failed, and the fleet is only waiting for DNS, a rate limit or a slow CA.
+    pub is_waiting: bool,
+    /// The time of the next check or order. `None` if none is scheduled, or the CA is waiting for a user's action.
+    pub next_attempt: Option<Timestamp>,
+    /// The problem to report, once the delay has lasted long enough.
+    pub problem: Option<OrderProblem>,
+    /// Whether the stored certificate's key may be compromised.
+    pub is_compromised: bool,
+    /// The parts of the spec that reference the certificate. Empty once the fleet has one.
+    pub users: Vec<String>,
+}
+
+impl ManagedCertificate {
+    pub(super) fn status(&self, connections: &Connections, now: Timestamp) -> CertificateStatus {
+        let message = match self.is_due(now) {
+            true => self.failure_message(connections, now),
+            false => String::new(),
+        };
+        let renewal_info = self.renewal_info.latest.as_ref();
+        CertificateStatus {
+            renewal_time: self.renewal_time(),
+            explanation_url: renewal_info.and_then(|info| info.explanation_url.clone()),
+            is_running: self.running.is_some() || self.issued.is_some(),
+            is_waiting: !message.is_empty() && !self.has_failed(connections, now),
+            next_attempt: self.next_attempt(connections, now).filter(|_| !message.is_empty()),
+            message,
+            problem: self.progress.problem,
+            is_compromised: self.record().is_some_and(|record| record.is_exposed),
+            users: self.stored.as_ref().map_or_else(|| self.users.clone(), |_| Vec::new()),
+        }
+    }
+
+    /// Returns everything that is holding up the certificate, or an empty string.
+    pub(super) fn failure_message(&self, connections: &Connections, now: Timestamp) -> String {
+        if let (Some(_), Some((_, reason))) = (&self.progress.pending, &self.next_poll) {
+            return reason.clone();
+        }
+        let mut parts: Vec<_> = self.preflight.failure().map(str::to_owned).into_iter().collect();
+        for issuer in self.tried_issuers(connections, now) {
+            let caa_failure = self.caa_failures.get(issuer.directory()).map(|(_, message)| message);
+            let backoff = self.last_backoff(issuer, connections, now);
+            let Some(message) = caa_failure.or(backoff.map(|backoff| &backoff.message)) else {
+                continue;
+            };
+            parts.push(match self.issuers.len() == 1 && parts.is_empty() {
+                true => message.clone(),
+                false => format!("{}: {message}", issuer.name),
+            });
+        }
+        parts.join("; ")
+    }
+
+    /// Returns the CAs up to the first available one. Problems with later CAs do not affect the certificate.
+    fn tried_issuers(&self, connections: &Connections, now: Timestamp) -> &[Issuer] {
+        let mut issuers = self.issuers.iter();
+        let available = issuers.position(|issuer| self.blocked_until(issuer, connections, now).is_none());
+        available.map_or(&self.issuers, |index| &self.issuers[..=index])
+    }
+
+    /// Returns the backoff that best explains why `issuer` has not issued the certificate.
+    fn last_backoff<'a>(&'a self, issuer: &Issuer, connections: &'a Connections, now: Timestamp) -> Option<&'a OrderBackoff> {
+        let of_ca = connections.active_backoff(&issuer.ca, now).or(connections.connect_failure(&issuer.ca));
+        of_ca.or(self.progress.backoffs.get(issuer.directory()))
+    }
+
+    fn has_failed(&self, connections: &Connections, now: Timestamp) -> bool {
+        if let Some(pending) = &self.progress.pending {
+            return pending.failed_polls > 0;
+        }
+        // A rate limit ends without intervention, unless the CA has paused the names.
+        let is_failure = |backoff: &OrderBackoff| backoff.cause != BackoffCause::RateLimit || backoff.ends_at() == Timestamp::MAX;
+        let issuers = self.tried_issuers(connections, now).iter();
+        let mut backoffs = issuers.filter_map(|issuer| self.last_backoff(issuer, connections, now));
+        !self.caa_failures.is_empty() || backoffs.any(is_failure)
+    }
+
+    fn next_attempt(&self, connections: &Connections, now: Timestamp) -> Option<Timestamp> {
+        if self.progress.pending.is_some() {
+            return self.poll_time();
+        }
+        if self.preflight.failure().is_some() {
+            return self.preflight.next_check();
+        }
+        let issuers = self.issuers.iter();
+        let ends = issuers.map(|issuer| self.blocked_until(issuer, connections, now).unwrap_or(now));
+        ends.min().filter(|end| *end < Timestamp::MAX)
+    }
+
+    /// Returns the problem to report once failures have lasted long enough. A renewal is overdue after the longest
+    /// retry delay: a day, or 1/24 of the lifetime of a short-lived certificate.
+    pub(super) fn problem(&self, now: Timestamp) -> Option<OrderProblem> {
+        let failing_for = now.duration_since(self.progress.failing_since?);
+        if self.stored.as_ref().is_some_and(|stored| stored.leaf.not_after > now) {
+            let grace_period = retry_delay(FAILURES_AT_MAX_DELAY, self.lifetime());
+            return (failing_for >= grace_period).then_some(OrderProblem::Overdue);
+        }
+        (failing_for >= REPORT_MISSING_AFTER && !self.users.is_empty()).then_some(OrderProblem::Missing)
+    }
+}

@@ -1,0 +1,253 @@
+//! A leader for the scheduler's tests. It runs the controller's rounds against simulated CAs that respond instantly.
+
+use std::collections::BTreeMap;
+
+use hafleet_identity::Bundle;
+use hafleet_model::secrets::{CertificateName, Confidential};
+use hafleet_model::{Secrets, Spec, spec};
+use jiff::{SignedDuration, Timestamp};
+use rcgen::{CertificateParams, KeyPair, date_time_ymd};
+
+use super::{CertificateStatus, OrderOutcome, OrderStep, OrderTask, Scheduler, Task, TaskResult};
+use crate::account::decode_key;
+use crate::certificate_key::append_key;
+use crate::preflight::PreflightOutcome;
+use crate::{AcmeError, AcmeErrorKind, Registration, RenewalInfo, RenewalWindow, generate_key, new_account};
+
+pub(super) const MINUTE: SignedDuration = SignedDuration::from_mins(1);
+pub(super) const HOUR: SignedDuration = SignedDuration::from_hours(1);
+pub(super) const DAY: SignedDuration = SignedDuration::from_hours(24);
+
+/// The directory URLs of the two CAs that [`TestLeader::apply`] knows, and of the first CA's staging environment.
+pub(super) const FIRST: &str = "https://first.example/dir";
+pub(super) const SECOND: &str = "https://second.example/dir";
+pub(super) const STAGING: &str = "https://staging.example/dir";
+
+/// The behaviour of DNS and the CAs. By default everything succeeds.
+#[derive(Default)]
+pub(super) struct World {
+    /// Preflight outcomes other than `Confirmed`, by certificate name.
+    pub(super) preflight: BTreeMap<String, PreflightOutcome>,
+    /// The errors of connections, new orders and resumed orders, by directory URL.
+    pub(super) connect_errors: BTreeMap<&'static str, AcmeError>,
+    pub(super) order_errors: BTreeMap<&'static str, AcmeError>,
+    pub(super) resume_errors: BTreeMap<&'static str, AcmeError>,
+    /// Whether CAA records, as the leader sees them, forbid all CAs.
+    pub(super) is_forbidden_by_caa: bool,
+    /// The time until which orders remain in the status `processing`.
+    pub(super) processing_until: Option<Timestamp>,
+    /// The renewal window of all certificates. Without one, queries fail with a temporary error.
+    pub(super) window: Option<RenewalWindow>,
+    /// The names to put into certificates instead of the requested ones.
+    pub(super) issued_names: Option<Vec<String>>,
+    /// The start and end of the validity period, relative to the time of issuance. The default is 90 days from then.
+    pub(super) validity: Option<[SignedDuration; 2]>,
+}
+
+/// A request that a CA received.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct LogEntry {
+    /// One of `connect`, `order`, `issue` and `renewal info`.
+    pub(super) request: &'static str,
+    pub(super) directory: String,
+    pub(super) at: Timestamp,
+}
+
+pub(super) struct TestLeader {
+    pub(super) now: Timestamp,
+    pub(super) world: World,
+    pub(super) secrets: Secrets,
+    pub(super) scheduler: Scheduler,
+    pub(super) log: Vec<LogEntry>,
+    /// The number of writes to the secrets.
+    pub(super) writes: usize,
+    spec: Spec,
+}
+
+impl TestLeader {
+    pub(super) fn new() -> Self {
+        let mut secrets = Secrets::default();
+        secrets.put_acme(new_account().unwrap()).unwrap();
+        Self {
+            now: Timestamp::from_second(1_800_000_000).unwrap(),
+            world: World::default(),
+            secrets,
+            scheduler: Scheduler::default(),
+            log: Vec::new(),
+            writes: 0,
+            spec: Spec::default(),
+        }
+    }
+
+    /// Returns a leader that has just obtained the certificate `a.example` from the first CA, and has an empty log.
+    pub(super) fn with_certificate() -> Self {
+        let mut leader = Self::new();
+        leader.apply("{names: [a.example], issuers: [FIRST]}");
+        assert_eq!(leader.count("issue"), 1);
+        leader.log.clear();
+        leader
+    }
+
+    /// Applies a spec with these `certificates`, in which `FIRST` and `SECOND` stand for the CAs, and runs the rounds.
+    pub(super) fn apply(&mut self, certificates: &str) {
+        self.set_spec(certificates);
+        self.settle();
+    }
+
+    pub(super) fn set_spec(&mut self, certificates: &str) {
+        let certificates = certificates
+            .replace("FIRST", &format!("{{name: first, directory: '{FIRST}', staging: '{STAGING}'}}"))
+            .replace("SECOND", &format!("{{name: second, directory: '{SECOND}'}}"));
+        // The raw text references a.example, so that its absence is a problem.
+        let text = format!("version: 1\nraw: '# a.example'\ncertificates: [{certificates}]");
+        self.spec = spec::load(&text).unwrap().spec;
+        self.scheduler.sync(&self.spec, &self.secrets, self.now);
+    }
+
+    /// Replaces the leader with one that knows only the stored form of the secrets.
+    pub(super) fn restart(&mut self) {
+        self.secrets = Secrets::parse(&self.secrets.body()).unwrap();
+        self.scheduler = Scheduler::default();
+        self.scheduler.sync(&self.spec, &self.secrets, self.now);
+        self.settle();
+    }
+
+    /// Advances the clock by `duration`, and runs the rounds after each `step`.
+    pub(super) fn run_for(&mut self, duration: SignedDuration, step: SignedDuration) {
+        let end = self.now + duration;
+        while self.now < end {
+            self.now += step;
+            self.settle();
+        }
+    }
+
+    /// Runs rounds until there is nothing left to do at the current time.
+    pub(super) fn settle(&mut self) {
+        for _ in 0..10_000 {
+            let tasks = self.scheduler.start_tasks(self.now);
+            let is_write_due = self.scheduler.is_write_due(self.now);
+            if is_write_due {
+                self.scheduler.write_to(&mut self.secrets, self.now).unwrap();
+                self.scheduler.mark_written();
+                self.scheduler.sync(&self.spec, &self.secrets, self.now);
+                self.writes += 1;
+            }
+            if tasks.is_empty() && !is_write_due {
+                return;
+            }
+            for task in tasks {
+                let result = self.run_task(task);
+                self.scheduler.record(result, self.now);
+            }
+        }
+        panic!("the scheduler is in a loop: {:?}", self.log.last());
+    }
+
+    /// Counts the requests of one kind to all CAs.
+    pub(super) fn count(&self, request: &str) -> usize {
+        self.log.iter().filter(|entry| entry.request == request).count()
+    }
+
+    /// Returns the directory URLs that have received orders, oldest first.
+    pub(super) fn ordered_from(&self) -> Vec<&str> {
+        let orders = self.log.iter().filter(|entry| entry.request == "order");
+        orders.map(|entry| entry.directory.as_str()).collect()
+    }
+
+    /// Returns the status of the certificate `a.example`.
+    pub(super) fn status(&self) -> CertificateStatus {
+        self.scheduler.status(&name(), self.now).unwrap()
+    }
+
+    pub(super) fn run_task(&mut self, task: Task) -> TaskResult {
+        match task {
+            Task::Connect(ca) => {
+                let directory = ca.settings.directory.as_str();
+                self.log_request("connect", directory);
+                let error = self.world.connect_errors.get(directory).cloned();
+                let registration = Registration {
+                    account_url: format!("{directory}/account"),
+                    terms_of_service: None,
+                };
+                let result = error.map_or(Ok(registration), Err);
+                TaskResult::Connect { ca, result }
+            }
+            Task::Preflight { name, .. } => {
+                let outcome = self.world.preflight.get(name.as_str()).cloned();
+                let outcome = outcome.unwrap_or(PreflightOutcome::Confirmed);
+                TaskResult::Preflight { name, outcome }
+            }
+            Task::Order(task) => TaskResult::Order {
+                result: self.run_order(&task),
+                name: task.name,
+                ca: task.ca,
+            },
+            Task::RenewalInfo { name, ca, .. } => {
+                self.log_request("renewal info", &ca.settings.directory);
+                let info = self.world.window.map(|window| RenewalInfo {
+                    window,
+                    explanation_url: None,
+                    next_poll: self.now + HOUR * 6,
+                });
+                let result = info.ok_or_else(|| error(AcmeErrorKind::Unreachable));
+                TaskResult::RenewalInfo { name, result }
+            }
+        }
+    }
+
+    fn run_order(&mut self, task: &OrderTask) -> Result<OrderOutcome, AcmeError> {
+        let directory = task.ca.settings.directory.as_str();
+        match &task.step {
+            OrderStep::Place { check_caa: true, .. } if self.world.is_forbidden_by_caa => {
+                Ok(OrderOutcome::ForbiddenByCaa("forbidden by CAA".to_owned()))
+            }
+            OrderStep::Place { staging, .. } => {
+                let staging = staging.iter().map(|ca| ca.settings.directory.as_str());
+                for directory in staging.chain([directory]) {
+                    self.log_request("order", directory);
+                    self.world.order_errors.get(directory).cloned().map_or(Ok(()), Err)?;
+                }
+                Ok(OrderOutcome::Placed {
+                    url: format!("{directory}/order/{}", self.log.len()),
+                    key: generate_key(task.order.key)?,
+                    retry_after: None,
+                })
+            }
+            OrderStep::Resume { key, .. } => {
+                let stored = &self.secrets.acme().unwrap().progress.orders[task.name.as_str()];
+                assert_eq!(stored.pending.as_ref().map(|pending| &pending.key), Some(key), "the key must be stored first");
+                self.world.resume_errors.get(directory).cloned().map_or(Ok(()), Err)?;
+                if self.world.processing_until > Some(self.now) {
+                    return Ok(OrderOutcome::Waiting { retry_after: None });
+                }
+                self.log_request("issue", directory);
+                Ok(OrderOutcome::Issued(Box::new(self.issue(&task.order.names, key))))
+            }
+        }
+    }
+
+    /// Returns a self-signed certificate for `key`.
+    fn issue(&self, names: &[String], key: &Confidential) -> Bundle {
+        let mut params = CertificateParams::new(self.world.issued_names.as_deref().unwrap_or(names)).unwrap();
+        let validity = self.world.validity.unwrap_or([SignedDuration::ZERO, DAY * 90]);
+        [params.not_before, params.not_after] =
+            validity.map(|offset| date_time_ymd(1970, 1, 1) + (self.now + offset).as_duration().unsigned_abs());
+        let certificate = params.self_signed(&KeyPair::try_from(&decode_key(key).unwrap()).unwrap());
+        Bundle::read([append_key(&certificate.unwrap().pem(), key).unwrap().expose()]).unwrap()
+    }
+
+    fn log_request(&mut self, request: &'static str, directory: &str) {
+        let (directory, at) = (directory.to_owned(), self.now);
+        self.log.push(LogEntry { request, directory, at });
+    }
+}
+
+/// Returns the name of the certificate that most tests use.
+pub(super) fn name() -> CertificateName {
+    CertificateName::new("a.example").unwrap()
+}
+
+/// Returns an error whose message is the name of `kind`.
+pub(super) fn error(kind: AcmeErrorKind) -> AcmeError {
+    AcmeError::new(kind, format!("{kind:?}"))
+}

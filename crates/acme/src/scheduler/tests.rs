@@ -1,0 +1,398 @@
+//! Tests the scheduler over simulated days. Unless a test says otherwise, certificates are valid for 90 days.
+
+use hafleet_model::secrets::{IssuanceRecord, OrderProblem};
+
+use super::test_leader::{DAY, FIRST, HOUR, MINUTE, SECOND, STAGING, TestLeader, error, name};
+use super::*;
+use crate::AcmeErrorKind::{AccountDeactivated, AccountRateLimited, ChallengeFailed, RateLimited, Rejected, Unreachable};
+use crate::preflight::PreflightOutcome;
+use crate::{AcmeError, AcmeErrorKind, RenewalWindow};
+
+const ONE_CA: &str = "{names: [a.example], issuers: [FIRST]}";
+const TWO_CAS: &str = "{names: [a.example], issuers: [FIRST, SECOND]}";
+
+/// Returns `count` certificates for `a0.example`, `a1.example` and so on.
+fn many(count: usize) -> String {
+    let entries = (0..count).map(|number| format!("{{names: [a{number}.example], issuers: [FIRST]}}"));
+    entries.collect::<Vec<_>>().join(", ")
+}
+
+fn error_until(kind: AcmeErrorKind, retry_after: Timestamp) -> AcmeError {
+    let retry_after = Some(retry_after);
+    AcmeError { retry_after, ..error(kind) }
+}
+
+/// Makes the preflight check of `a.example` return `outcome`, and its validation fail at all CAs.
+fn break_dns(leader: &mut TestLeader, outcome: PreflightOutcome) {
+    leader.world.preflight.insert(name().to_string(), outcome);
+    let errors = [FIRST, SECOND, STAGING].map(|directory| (directory, error(ChallengeFailed)));
+    leader.world.order_errors = errors.into();
+}
+
+fn no_address() -> PreflightOutcome {
+    PreflightOutcome::Failed("no address".to_owned())
+}
+
+fn inconclusive(digest: impl Into<String>) -> PreflightOutcome {
+    PreflightOutcome::Inconclusive { digest: digest.into() }
+}
+
+#[test]
+fn only_names_key_profile_and_ca_cause_a_new_order() {
+    let mut leader = TestLeader::with_certificate();
+    let mut orders_after = |fields: &str| {
+        leader.log.clear();
+        leader.apply(&format!("{{name: a.example, {fields}}}"));
+        leader.count("issue")
+    };
+    let with_contact = format!("{{name: renamed, directory: '{FIRST}', contact: 'mailto:a@example.com'}}");
+    assert_eq!(orders_after(&format!("names: [a.example], issuers: [SECOND, {with_contact}]")), 0);
+    assert_eq!(orders_after("names: [a.example, '2001:0DB8::1'], issuers: [FIRST]"), 1);
+    assert_eq!(orders_after("names: ['2001:db8::1', a.example], issuers: [FIRST]"), 0);
+    assert_eq!(orders_after("names: [a.example], issuers: [FIRST]"), 1);
+    assert_eq!(orders_after("names: [a.example], issuers: [FIRST], profile: x"), 1);
+    assert_eq!(orders_after("names: [a.example], issuers: [FIRST], profile: x, key: rsa"), 1);
+    assert_eq!(orders_after("names: [a.example], issuers: [SECOND], profile: x, key: rsa"), 1);
+}
+
+#[test]
+fn upgrade_orders_nothing_but_later_profile_change_does() {
+    let with_profile = |profile: &str| format!("{{names: [a.example], issuers: [FIRST], profile: {profile}}}");
+    let mut leader = TestLeader::new();
+    leader.apply(&with_profile("classic"));
+    // Reduce the record to the fields that 0.3.0 stores.
+    let mut account = leader.secrets.acme().unwrap().clone();
+    let record = account.issued.get_mut(&name()).unwrap();
+    *record = IssuanceRecord { request: None, issued_at: None, ..record.clone() };
+    leader.secrets.put_acme(account).unwrap();
+
+    leader.restart();
+    assert_eq!(leader.count("issue"), 1);
+    leader.apply(&with_profile("tlsserver"));
+    assert_eq!(leader.count("issue"), 2);
+}
+
+#[test]
+fn unexpected_certificates_are_not_reordered_in_a_loop() {
+    let names = |names: &[&str]| Some(names.iter().map(ToString::to_string).collect());
+    // Each case has a description, the issued names, the validity period, and whether the fleet keeps the certificate.
+    for (case, issued_names, validity, is_kept) in [
+        ("an added name", names(&["a.example", "www.a.example"]), None, true),
+        ("a name in uppercase", names(&["A.example"]), None, true),
+        ("a missing name", names(&["b.example"]), None, false),
+        ("backdated by a year", None, Some([-DAY * 365, DAY * 30]), true),
+        ("already expired", None, Some([-DAY, -HOUR]), false),
+        ("valid in five minutes", None, Some([MINUTE * 5, DAY * 90]), true),
+    ] {
+        let mut leader = TestLeader::new();
+        (leader.world.issued_names, leader.world.validity) = (issued_names, validity);
+        leader.apply(ONE_CA);
+        leader.run_for(HOUR * 12, MINUTE);
+        leader.restart();
+        assert_eq!(leader.count("issue"), 1, "{case}");
+        assert_eq!(leader.secrets.get(&name()).is_some(), is_kept, "{case}");
+        assert_eq!(leader.status().message.contains("unusable"), !is_kept, "{case}");
+    }
+}
+
+#[test]
+fn past_window_causes_one_immediate_renewal() {
+    let mut leader = TestLeader::with_certificate();
+    let (start, end) = (leader.now - DAY, leader.now - HOUR);
+    leader.world.window = Some(RenewalWindow { start, end });
+    leader.run_for(MINUTE * 2, MINUTE);
+    assert_eq!(leader.count("issue"), 1);
+    // The CA keeps suggesting the same window for every new certificate.
+    leader.run_for(DAY * 7, MINUTE * 10);
+    assert!(leader.count("issue") <= 5, "{}", leader.count("issue"));
+}
+
+#[test]
+fn renewal_info_is_retried_soon_and_not_queried_after_expiry() {
+    let mut leader = TestLeader::with_certificate();
+    leader.run_for(MINUTE * 12, MINUTE);
+    assert_eq!(leader.count("renewal info"), 2, "after one and eleven minutes");
+    leader.world.order_errors.insert(FIRST, error(Rejected));
+    leader.now += DAY * 91;
+    leader.run_for(DAY, HOUR);
+    assert_eq!(leader.count("renewal info"), 2);
+}
+
+#[test]
+fn late_name_is_issued_within_two_minutes_even_after_days() {
+    // The name first has no address, or points to a parked address that does not respond. The fixed name passes the
+    // check, or cannot be checked from inside.
+    for before in [no_address(), inconclusive("parked")] {
+        for after in [PreflightOutcome::Confirmed, inconclusive("fleet")] {
+            let mut leader = TestLeader::new();
+            break_dns(&mut leader, before.clone());
+            leader.apply(ONE_CA);
+            leader.run_for(DAY * 3, MINUTE);
+            leader.restart();
+            assert!(leader.count("order") <= 7, "{:?}", leader.ordered_from());
+            assert_eq!(leader.status().problem, Some(OrderProblem::Missing));
+
+            leader.world.order_errors.clear();
+            leader.world.preflight.insert(name().to_string(), after.clone());
+            leader.run_for(MINUTE, SignedDuration::from_secs(1));
+            assert_eq!(leader.count("issue"), 1, "{before:?}, then {after:?}");
+            assert_eq!(leader.status().problem, None);
+        }
+    }
+}
+
+#[test]
+fn changing_addresses_do_not_defeat_the_backoff() {
+    let mut leader = TestLeader::new();
+    leader.set_spec("{names: [a.example], issuers: [SECOND]}");
+    for minute in 0..60 {
+        // Every other check even passes, as if one of several name servers had the right records.
+        let outcome = match minute % 2 {
+            0 => inconclusive(minute.to_string()),
+            _ => PreflightOutcome::Confirmed,
+        };
+        break_dns(&mut leader, outcome);
+        leader.run_for(MINUTE, MINUTE);
+    }
+    assert!(leader.count("order") <= 7, "{}", leader.count("order"));
+}
+
+#[test]
+fn failing_preflight_delays_first_order_by_ten_minutes() {
+    let mut leader = TestLeader::new();
+    leader.world.preflight.insert(name().to_string(), no_address());
+    leader.apply(ONE_CA);
+    leader.run_for(MINUTE * 9, MINUTE);
+    assert!(leader.status().is_waiting && leader.count("order") == 0);
+    // The ten minutes do not start again with each leader.
+    leader.restart();
+    leader.run_for(MINUTE, MINUTE);
+    assert_eq!(leader.ordered_from(), [STAGING, FIRST]);
+}
+
+#[test]
+fn slow_orders_do_not_hold_up_the_queue() {
+    let mut leader = TestLeader::new();
+    leader.set_spec(&many(MAX_ACTIVE_ORDERS * 2));
+    // No order task ever finishes.
+    let start_orders = |leader: &mut TestLeader| {
+        let mut started = 0;
+        for task in leader.scheduler.start_tasks(leader.now) {
+            match task {
+                Task::Order(_) => started += 1,
+                task => {
+                    let result = leader.run_task(task);
+                    leader.scheduler.record(result, leader.now);
+                }
+            }
+        }
+        started
+    };
+    assert_eq!([(); 3].map(|()| start_orders(&mut leader)), [0, MAX_ACTIVE_ORDERS, 0]);
+    leader.now += SLOW_ORDER_AGE;
+    assert_eq!(start_orders(&mut leader), MAX_ACTIVE_ORDERS);
+}
+
+#[test]
+fn backoff_and_warning_survive_daily_leader_changes() {
+    let mut leader = TestLeader::with_certificate();
+    leader.world.order_errors.insert(FIRST, error(Rejected));
+    leader.now += DAY * 60;
+    leader.settle();
+    for hour in 1..=72 {
+        leader.run_for(HOUR, MINUTE);
+        leader.restart();
+        let expected = (hour >= 24).then_some(OrderProblem::Overdue);
+        assert_eq!(leader.status().problem, expected, "hour {hour}");
+    }
+    assert_eq!(leader.count("order"), 6, "after 0, 1, 11 and 111 minutes, then daily");
+}
+
+#[test]
+fn retry_after_survives_restarts_and_changed_settings() {
+    for kind in [RateLimited, AccountRateLimited] {
+        let mut leader = TestLeader::new();
+        leader.world.order_errors.insert(FIRST, error_until(kind, leader.now + HOUR * 3));
+        leader.apply(ONE_CA);
+        leader.world.order_errors.clear();
+        leader.restart();
+        leader.apply(&format!("{{names: [a.example], issuers: [{{name: a, directory: '{FIRST}', contact: 'mailto:a@example.com'}}]}}"));
+        leader.run_for(HOUR * 3 - MINUTE, MINUTE);
+        assert!(leader.status().is_waiting && leader.count("order") == 1, "{kind:?}");
+        leader.run_for(MINUTE, MINUTE);
+        assert_eq!(leader.count("issue"), 1, "{kind:?}");
+    }
+}
+
+#[test]
+fn account_limit_pauses_all_certificates_without_counting_against_them() {
+    let mut leader = TestLeader::new();
+    leader.set_spec(&many(100));
+    for _ in 0..6 {
+        leader.world.order_errors.insert(FIRST, error_until(AccountRateLimited, leader.now + MINUTE));
+        leader.log.clear();
+        leader.settle();
+        // These tasks started together. `CaClient` sends only the first of them to the CA.
+        assert_eq!(leader.count("order"), MAX_ACTIVE_ORDERS);
+        leader.now += MINUTE;
+    }
+    leader.world.order_errors.clear();
+    leader.settle();
+    assert_eq!(leader.count("issue"), 100);
+}
+
+#[test]
+fn paused_name_is_retried_only_on_request() {
+    let mut leader = TestLeader::with_certificate();
+    leader.world.order_errors.insert(FIRST, error_until(RateLimited, Timestamp::MAX));
+    leader.run_for(DAY * 100, DAY);
+    leader.restart();
+    assert_eq!((leader.count("order"), leader.status().next_attempt), (1, None));
+    leader.world.order_errors.clear();
+    leader.scheduler.expedite(&name(), false, leader.now);
+    leader.settle();
+    assert_eq!(leader.count("issue"), 1);
+}
+
+#[test]
+fn slow_order_is_resumed_by_the_next_leader() {
+    let mut leader = TestLeader::new();
+    leader.world.processing_until = Some(leader.now + HOUR);
+    leader.apply(TWO_CAS);
+    let writes = leader.writes;
+    leader.run_for(MINUTE * 30, MINUTE);
+    assert!(leader.status().is_waiting && leader.writes <= writes + 1, "polls must not cause writes");
+    leader.restart();
+    leader.run_for(MINUTE * 31, MINUTE);
+    assert_eq!((leader.ordered_from(), leader.count("issue")), (vec![FIRST], 1));
+    assert!(leader.secrets.acme().unwrap().progress.orders.is_empty());
+}
+
+#[test]
+fn pending_order_outlasts_errors_unless_another_ca_is_available() {
+    for (certificate, expected_orders) in [(ONE_CA, vec![FIRST]), (TWO_CAS, vec![FIRST, SECOND])] {
+        let mut leader = TestLeader::new();
+        leader.world.resume_errors.insert(FIRST, error(Unreachable));
+        leader.apply(certificate);
+        leader.run_for(MINUTE * 5, MINUTE);
+        leader.world.resume_errors.clear();
+        leader.run_for(MINUTE * 10, MINUTE);
+        assert_eq!((leader.ordered_from(), leader.count("issue")), (expected_orders, 1));
+    }
+}
+
+#[test]
+fn order_that_never_completes_is_abandoned() {
+    let mut leader = TestLeader::new();
+    leader.world.processing_until = Some(Timestamp::MAX);
+    leader.apply(TWO_CAS);
+    leader.run_for(HOUR * 5, MINUTE);
+    assert_eq!(leader.ordered_from(), [FIRST, SECOND]);
+}
+
+#[test]
+fn key_of_pending_order_counts_as_compromised() {
+    let mut leader = TestLeader::new();
+    leader.world.processing_until = Some(leader.now + MINUTE);
+    leader.apply(ONE_CA);
+    leader.scheduler.expedite(&name(), true, leader.now);
+    leader.run_for(MINUTE * 2, MINUTE);
+    assert_eq!(leader.count("issue"), 2);
+    assert_eq!(leader.secrets.acme().unwrap().to_revoke.len(), 1);
+}
+
+#[test]
+fn orders_for_the_same_names_do_not_overlap() {
+    let mut leader = TestLeader::new();
+    leader.world.processing_until = Some(leader.now + MINUTE * 5);
+    leader.apply(&format!("{ONE_CA}, {{name: rsa, key: rsa, names: [a.example], issuers: [FIRST]}}"));
+    leader.run_for(MINUTE * 4, MINUTE);
+    assert_eq!(leader.count("order"), 1);
+    leader.run_for(MINUTE, MINUTE);
+    assert_eq!((leader.count("order"), leader.count("issue")), (2, 2));
+}
+
+#[test]
+fn nothing_optional_delays_an_urgent_renewal() {
+    let mut leader = TestLeader::with_certificate();
+    break_dns(&mut leader, no_address());
+    // Only the leader and the staging environment see a problem.
+    leader.world.order_errors.remove(FIRST);
+    leader.world.is_forbidden_by_caa = true;
+    let (start, end) = (leader.now + DAY * 88, leader.now + DAY * 89);
+    leader.world.window = Some(RenewalWindow { start, end });
+    leader.run_for(DAY * 60, HOUR);
+    leader.run_for(MINUTE, MINUTE);
+    assert_eq!((leader.ordered_from(), leader.count("issue")), (vec![FIRST], 1));
+}
+
+#[test]
+fn unreachable_staging_environment_is_skipped() {
+    let mut leader = TestLeader::new();
+    leader.world.connect_errors.insert(STAGING, error(Unreachable));
+    leader.world.order_errors.insert(FIRST, error(ChallengeFailed));
+    leader.apply(ONE_CA);
+    leader.world.order_errors.clear();
+    leader.run_for(MINUTE, MINUTE);
+    assert_eq!((leader.ordered_from(), leader.count("issue")), (vec![FIRST, FIRST], 1));
+}
+
+#[test]
+fn every_failure_leads_to_the_next_ca() {
+    for kind in [Unreachable, AccountDeactivated, AccountRateLimited, RateLimited, Rejected, ChallengeFailed] {
+        let mut leader = TestLeader::new();
+        leader.world.order_errors.insert(FIRST, error(kind));
+        leader.apply(TWO_CAS);
+        assert_eq!((leader.ordered_from(), leader.count("issue")), (vec![FIRST, SECOND], 1), "{kind:?}");
+        assert_eq!(leader.secrets.acme().unwrap().progress.key_replaced_at, None);
+    }
+}
+
+#[test]
+fn outage_costs_one_request_per_hour_for_all_certificates() {
+    let mut leader = TestLeader::new();
+    leader.world.connect_errors.insert(FIRST, error(Unreachable));
+    leader.apply(&many(20));
+    leader.run_for(DAY, MINUTE * 10);
+    assert!(leader.log.len() <= 27, "{}", leader.log.len());
+    leader.world.connect_errors.clear();
+    leader.run_for(HOUR, MINUTE * 10);
+    assert_eq!(leader.count("issue"), 20);
+}
+
+#[test]
+fn deactivated_account_is_replaced_once_when_renewal_is_urgent() {
+    let mut leader = TestLeader::with_certificate();
+    let thumbprint = |leader: &TestLeader| leader.secrets.acme().unwrap().thumbprint.clone();
+    let original = thumbprint(&leader);
+    leader.world.connect_errors.insert(FIRST, error(AccountDeactivated));
+    leader.restart();
+    leader.run_for(DAY * 59, DAY);
+    assert_eq!(thumbprint(&leader), original);
+    leader.run_for(DAY, DAY);
+    let replacement = thumbprint(&leader);
+    assert_ne!(replacement, original);
+    // The CA rejects the new account too.
+    leader.run_for(DAY * 6, HOUR);
+    assert_eq!(thumbprint(&leader), replacement);
+}
+
+#[test]
+fn mass_renewal_meets_the_window_and_batches_writes() {
+    const COUNT: usize = 1_000;
+    let mut leader = TestLeader::new();
+    let start = leader.now + DAY * 58;
+    let end = start + HOUR * 31;
+    leader.world.window = Some(RenewalWindow { start, end });
+    leader.apply(&many(COUNT));
+    // Jump ahead, and let the leader poll the window one last time.
+    leader.now = start - MINUTE;
+    leader.settle();
+    (leader.log, leader.writes, leader.world.window) = (Vec::new(), 0, None);
+
+    leader.run_for(HOUR * 32, MINUTE * 20);
+    let renewals = leader.log.iter().filter(|entry| entry.request == "issue");
+    let in_window = renewals.filter(|entry| start <= entry.at && entry.at <= end + MINUTE * 20);
+    assert_eq!(in_window.count(), COUNT);
+    assert!(leader.writes <= 200, "{} writes", leader.writes);
+}

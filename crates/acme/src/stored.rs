@@ -1,0 +1,112 @@
+//! Compares a certificate that the fleet stores with the spec entry of the same name.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use hafleet_identity::{Bundle, BundleCertificate};
+use hafleet_model::Secrets;
+use hafleet_model::secrets::{CertificateName, Confidential, IssuanceRecord};
+use hafleet_model::spec::{CertificateKey, CertificateOrder, CertificateRequest, canonical_name};
+
+use crate::renewal_schedule::Validity;
+
+/// The certificate that the fleet stores under the name of a spec entry.
+#[derive(Debug, Clone)]
+pub struct StoredCertificate {
+    pub(crate) pem: Confidential,
+    pub(crate) leaf: BundleCertificate,
+    /// How the fleet obtained the certificate, or `None` if a user uploaded it.
+    pub(crate) record: Option<IssuanceRecord>,
+}
+
+/// The reason why a stored certificate does not match the spec.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReplacementReason {
+    Uploaded,
+    CaRemoved,
+    NamesChanged,
+    KeyChanged,
+    ProfileChanged,
+}
+
+impl fmt::Display for ReplacementReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Uploaded => "the current certificate was uploaded manually",
+            Self::CaRemoved => "the current certificate's CA is no longer listed",
+            Self::NamesChanged => "the names have changed",
+            Self::KeyChanged => "the key type has changed",
+            Self::ProfileChanged => "the profile has changed",
+        })
+    }
+}
+
+impl StoredCertificate {
+    /// Returns the certificate `name`, or `None` if it is missing or unreadable. Parsing is skipped if `previous` is the
+    /// same certificate.
+    pub fn read(secrets: &Secrets, name: &CertificateName, previous: Option<Self>) -> Option<Self> {
+        let pem = secrets.get(name)?;
+        let leaf = match previous.filter(|previous| previous.pem == *pem) {
+            Some(previous) => previous.leaf,
+            None => Bundle::read([pem.expose()]).ok()?.leaf().clone(),
+        };
+        let record = secrets.acme().and_then(|account| account.issued.get(name));
+        Some(Self {
+            pem: pem.clone(),
+            record: record.filter(|record| record.sha256 == leaf.sha256).cloned(),
+            leaf,
+        })
+    }
+
+    /// Returns why `order` needs a new certificate, or `None` if this one matches.
+    ///
+    /// The comparison uses what the fleet requested rather than what the CA issued. A CA that adds a name would
+    /// otherwise cause an endless series of orders.
+    pub fn replacement_reason(&self, order: &CertificateOrder) -> Option<ReplacementReason> {
+        let Some(record) = &self.record else {
+            return Some(ReplacementReason::Uploaded);
+        };
+        let desired = order.request();
+        let requested = record.request.clone();
+        let requested = requested.unwrap_or_else(|| self.presumed_request(&desired));
+        if !order.issuers.iter().any(|issuer| issuer.directory() == record.directory) {
+            Some(ReplacementReason::CaRemoved)
+        } else if requested.names != desired.names {
+            Some(ReplacementReason::NamesChanged)
+        } else if requested.key != desired.key {
+            Some(ReplacementReason::KeyChanged)
+        } else if requested.profile != desired.profile {
+            Some(ReplacementReason::ProfileChanged)
+        } else {
+            None
+        }
+    }
+
+    /// Reconstructs the request of a certificate from an earlier release. A certificate does not show its profile, so
+    /// the profile is assumed to be the `desired` one.
+    fn presumed_request(&self, desired: &CertificateRequest) -> CertificateRequest {
+        CertificateRequest {
+            names: self.names(),
+            key: match self.leaf.key.starts_with("RSA") {
+                true => CertificateKey::Rsa,
+                false => CertificateKey::Ecdsa,
+            },
+            profile: desired.profile.clone(),
+        }
+    }
+
+    /// Returns the names that the certificate covers, in canonical form.
+    pub(crate) fn names(&self) -> BTreeSet<String> {
+        self.leaf.names.iter().map(|name| canonical_name(name)).collect()
+    }
+
+    /// Returns the validity period, without the part by which the CA backdated the certificate.
+    pub(crate) fn validity(&self) -> Validity {
+        let issued_at = self.record.as_ref().and_then(|record| record.issued_at);
+        let start = issued_at.map_or(self.leaf.not_before, |at| at.max(self.leaf.not_before));
+        Validity {
+            not_before: start.min(self.leaf.not_after),
+            not_after: self.leaf.not_after,
+        }
+    }
+}

@@ -1,0 +1,212 @@
+//! Completes the challenges of an order (RFC 8555, sections 7.5 and 8).
+//!
+//! An order has one *authorization* per name, which becomes valid when the CA has verified one of its challenges.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use hafleet_model::spec::{Challenge, canonical_name};
+use jiff::Timestamp;
+use serde::Deserialize;
+use serde_json::json;
+use sha2::{Digest as _, Sha256};
+
+use crate::ca_client::CaClient;
+use crate::error::{AcmeError, AcmeErrorKind, NameFailure};
+use crate::order::{OrderHooks, OrderState, Poller};
+use crate::problem::Problem;
+
+/// The TXT record that satisfies a DNS-01 challenge.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ChallengeRecord {
+    /// The domain being validated, without `*.`.
+    pub domain: String,
+    /// The value to publish at `_acme-challenge.<domain>`.
+    pub value: String,
+}
+
+/// A DNS name or IP address.
+#[derive(Debug, Clone, Deserialize)]
+pub(crate) struct Identifier {
+    pub(crate) value: String,
+}
+
+#[derive(Deserialize)]
+struct Authorization {
+    identifier: Identifier,
+    wildcard: Option<bool>,
+    status: String,
+    challenges: Option<Vec<OfferedChallenge>>,
+    /// The URL from which the authorization was read, and the `Retry-After` time of that response.
+    #[serde(skip)]
+    url: String,
+    #[serde(skip)]
+    retry_after: Option<Timestamp>,
+}
+
+/// One way to validate a name. CAs also offer types with other fields, so all fields are optional.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct OfferedChallenge {
+    r#type: String,
+    url: String,
+    status: String,
+    token: Option<String>,
+    error: Option<Problem>,
+}
+
+impl Authorization {
+    fn is_pending(&self) -> bool {
+        self.status == "pending"
+    }
+
+    /// Returns the name as written in the spec.
+    fn name(&self) -> String {
+        let prefix = if self.wildcard == Some(true) { "*." } else { "" };
+        format!("{prefix}{}", self.identifier.value)
+    }
+
+    fn challenge(&self, challenge: Challenge) -> Result<&OfferedChallenge, AcmeError> {
+        let wanted = challenge_type(challenge);
+        let mut offered = self.challenges.iter().flatten();
+        offered.find(|offered| offered.r#type == wanted).ok_or_else(|| {
+            let message = format!("the CA does not offer {wanted} for {}", self.name());
+            AcmeError::new(AcmeErrorKind::Rejected, message)
+        })
+    }
+
+    /// Returns the error of a challenge, unless the name has been validated since.
+    fn problem(&self) -> Option<&Problem> {
+        let mut challenges = self.challenges.iter().flatten();
+        let problem = challenges.find_map(|challenge| challenge.error.as_ref());
+        problem.filter(|_| self.status != "valid")
+    }
+}
+
+impl CaClient {
+    /// Asks the CA to validate the authorizations at `urls`. Returns [`OrderState::Ready`] once none is pending, or
+    /// [`OrderState::Waiting`] if that takes long.
+    ///
+    /// The first failure does not end the wait, so that the error can list all failing names.
+    pub(crate) async fn validate(
+        &self,
+        urls: &[String],
+        challenge: Challenge,
+        hooks: &impl OrderHooks,
+    ) -> Result<OrderState, AcmeError> {
+        let mut authorizations = self.fetch_authorizations(urls).await?;
+        let pending: Vec<_> = authorizations.iter().filter(|item| item.is_pending()).collect();
+        if challenge == Challenge::Dns && !pending.is_empty() {
+            let records = pending.iter().map(|item| self.challenge_record(item));
+            hooks.publish_challenges(&records.collect::<Result<Vec<_>, _>>()?).await?;
+        }
+        for authorization in pending {
+            self.start_challenge(authorization, challenge).await?;
+        }
+
+        let mut poller = Poller::new();
+        let state = loop {
+            let mut pending: Vec<_> = authorizations.iter_mut().filter(|item| item.is_pending()).collect();
+            if pending.is_empty() {
+                break OrderState::Ready;
+            }
+            let retry_after = pending.iter().filter_map(|item| item.retry_after).max();
+            if !poller.wait(retry_after).await {
+                break OrderState::Waiting { retry_after };
+            }
+            for authorization in &mut pending {
+                **authorization = self.fetch_authorization(&authorization.url).await?;
+            }
+        };
+        // This includes authorizations that are still pending. Some CAs leave a failed one pending until it expires.
+        combine_problems(&authorizations).map_or(Ok(state), Err)
+    }
+
+    /// Returns the combined errors of the authorizations at `urls`, if there are any and they can be read.
+    pub(crate) async fn validation_error(&self, urls: &[String]) -> Option<AcmeError> {
+        combine_problems(&self.fetch_authorizations(urls).await.ok()?)
+    }
+
+    async fn fetch_authorizations(&self, urls: &[String]) -> Result<Vec<Authorization>, AcmeError> {
+        let mut authorizations = Vec::new();
+        for url in urls {
+            authorizations.push(self.fetch_authorization(url).await?);
+        }
+        Ok(authorizations)
+    }
+
+    async fn fetch_authorization(&self, url: &str) -> Result<Authorization, AcmeError> {
+        let response = self.session.fetch(url).await?;
+        Ok(Authorization {
+            url: url.to_owned(),
+            retry_after: response.retry_after(),
+            ..response.json()?
+        })
+    }
+
+    fn challenge_record(&self, authorization: &Authorization) -> Result<ChallengeRecord, AcmeError> {
+        let token = authorization.challenge(Challenge::Dns)?.token.as_deref();
+        let token = token.ok_or_else(|| AcmeError::invalid_response("the challenge has no token"))?;
+        let key_authorization = format!("{token}.{}", self.thumbprint);
+        Ok(ChallengeRecord {
+            domain: canonical_name(authorization.identifier.value.trim_start_matches("*.")),
+            value: URL_SAFE_NO_PAD.encode(Sha256::digest(key_authorization)),
+        })
+    }
+
+    /// Tells the CA that the challenge can be validated, unless a previous call has done so.
+    async fn start_challenge(
+        &self,
+        authorization: &Authorization,
+        challenge: Challenge,
+    ) -> Result<(), AcmeError> {
+        let offered = authorization.challenge(challenge)?;
+        if offered.status != "pending" {
+            return Ok(());
+        }
+        let Err(error) = self.session.post(&offered.url, &json!({})).await else {
+            return Ok(());
+        };
+        // The CA also rejects the request if the authorization has been decided in the meantime.
+        let is_decided = error.kind == AcmeErrorKind::Rejected
+            && !self.fetch_authorization(&authorization.url).await?.is_pending();
+        if is_decided { Ok(()) } else { Err(error) }
+    }
+}
+
+/// Returns the name of `challenge` in ACME messages and CAA records.
+pub(crate) fn challenge_type(challenge: Challenge) -> &'static str {
+    match challenge {
+        Challenge::Http => "http-01",
+        Challenge::Dns => "dns-01",
+    }
+}
+
+/// Combines the errors of all failed challenges, if there are any.
+fn combine_problems(authorizations: &[Authorization]) -> Option<AcmeError> {
+    let (mut failures, mut problem_types) = (Vec::new(), Vec::new());
+    for authorization in authorizations {
+        let Some(problem) = authorization.problem() else {
+            continue;
+        };
+        let mut reason = problem.message();
+        if reason.to_ascii_lowercase().contains("secondary validation") {
+            reason.push_str(
+                " (only some of the CA's validation locations can connect; check whether a firewall filters by country)",
+            );
+        }
+        let name = authorization.name();
+        failures.push(NameFailure { name, reason });
+        problem_types.push(problem.short_type());
+    }
+    let all_are = |wanted: &str| problem_types.iter().all(|actual| *actual == wanted);
+    let kind = if failures.is_empty() {
+        return None;
+    } else if all_are("caa") {
+        AcmeErrorKind::ForbiddenByCaa
+    } else if all_are("serverInternal") {
+        AcmeErrorKind::Rejected
+    } else {
+        AcmeErrorKind::ChallengeFailed
+    };
+    Some(AcmeError::for_names(kind, &failures))
+}

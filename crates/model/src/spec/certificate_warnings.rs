@@ -1,0 +1,113 @@
+//! Warnings about ACME certificates that are valid in a spec, but whose orders are likely to fail.
+
+use super::{CertificateOrder, Challenge, Diagnostic, Spec, is_in_zone};
+
+/// The Let's Encrypt profiles that allow fewer names than its default profile, and their limit.
+const SMALL_PROFILES: [&str; 2] = ["tlsserver", "shortlived"];
+const MAX_NAMES_IN_SMALL_PROFILE: usize = 25;
+
+/// Returns the warnings for all entries in the `certificates` section of `spec`.
+pub fn certificate_warnings(spec: &Spec) -> Vec<Diagnostic> {
+    let mut warnings = Vec::new();
+    for (index, order) in spec.certificates.iter().enumerate() {
+        let path = format!("certificates[{index}].names");
+        if order.uses_lets_encrypt() {
+            warnings.extend(too_many_names(&path, order));
+            warnings.extend(names_beside_wildcard(&path, order));
+        }
+        warnings.extend(names_without_zone(&path, spec, order));
+    }
+    warnings
+}
+
+fn too_many_names(path: &str, order: &CertificateOrder) -> Option<Diagnostic> {
+    let profile = order.profile.as_deref()?;
+    let count = order.names.len();
+    (SMALL_PROFILES.contains(&profile) && count > MAX_NAMES_IN_SMALL_PROFILE).then(|| {
+        let message = format!(
+            "Let's Encrypt will reject {count} names, because the profile {profile} allows \
+             {MAX_NAMES_IN_SMALL_PROFILE}: split them across several certificates"
+        );
+        Diagnostic::new(path, message)
+    })
+}
+
+fn names_beside_wildcard(path: &str, order: &CertificateOrder) -> Vec<Diagnostic> {
+    let names = order.names.iter().enumerate();
+    let warnings = names.filter_map(|(index, name)| {
+        let (label, parent) = name.split_once('.')?;
+        let wildcard = format!("*.{parent}");
+        (label != "*" && order.names.contains(&wildcard)).then(|| {
+            let message = format!(
+                "Let's Encrypt will reject the order, because {wildcard:?} already covers {name:?}: remove {name:?}"
+            );
+            Diagnostic::new(format!("{path}[{index}]"), message)
+        })
+    });
+    warnings.collect()
+}
+
+/// Warns about DNS-01 names outside the zones in `dns.records`. With an explicit `zone`, delegation is presumably
+/// intended.
+fn names_without_zone(path: &str, spec: &Spec, order: &CertificateOrder) -> Vec<Diagnostic> {
+    let zones = spec.challenge_zones(order);
+    // The name of a zone that is given by its ID is unknown without a request to the provider.
+    let has_zone_id = zones.iter().any(|zone| zone.name().is_none());
+    if order.challenge() != Challenge::Dns || order.zone.is_some() || has_zone_id {
+        return Vec::new();
+    }
+    let apexes: Vec<_> = zones.iter().filter_map(|zone| zone.name()).collect();
+    let names = order.names.iter().enumerate();
+    let outside = names.filter(|(_, name)| !apexes.iter().any(|apex| is_in_zone(name, apex)));
+    let warnings = outside.map(|(index, name)| {
+        let domain = name.trim_start_matches("*.");
+        let message = format!(
+            "no zone in `dns.records` contains {name:?}: set `zone`, or make \
+             _acme-challenge.{domain} a CNAME into one of those zones"
+        );
+        Diagnostic::new(format!("{path}[{index}]"), message)
+    });
+    warnings.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::spec::load;
+
+    /// Returns the warnings for the certificate `order` in a fleet that publishes a name in example.com.
+    fn warnings(order: &str) -> String {
+        let dns = "{records: [{zone: example.com, name: lb.example.com}]}";
+        let text = format!("version: 1\ndns: {dns}\ncertificates: [{order}]");
+        let warnings = certificate_warnings(&load(&text).unwrap().spec);
+        warnings.iter().map(ToString::to_string).collect()
+    }
+
+    #[test]
+    fn small_profiles_allow_25_names() {
+        let order = |count: usize, profile: &str| {
+            let names: Vec<_> = (0..count).map(|n| format!("a{n}.example.com")).collect();
+            warnings(&format!("{{names: {names:?}, profile: {profile}}}"))
+        };
+        assert_eq!(order(25, "tlsserver"), "");
+        assert_eq!(order(100, "classic"), "");
+        assert!(order(26, "shortlived").contains("will reject 26 names"));
+    }
+
+    #[test]
+    fn name_beside_its_wildcard_is_reported_only_for_lets_encrypt() {
+        let names = "name: a, names: ['*.example.com', example.com, a.b.example.com, www.example.com]";
+        let text = warnings(&format!("{{{names}}}"));
+        assert_eq!(text.matches("already covers").count(), 1, "{text}");
+        assert!(text.contains("certificates[0].names[3]"), "{text}");
+        let private_ca = "issuers: [{name: own, directory: 'https://ca.example/dir'}]";
+        assert_eq!(warnings(&format!("{{{names}, {private_ca}}}")), "");
+    }
+
+    #[test]
+    fn name_outside_all_zones_needs_delegation() {
+        let text = warnings("{name: a, names: ['*.example.com', '*.notexample.com']}");
+        assert!(text.contains("_acme-challenge.notexample.com a CNAME"), "{text}");
+        assert_eq!(text.matches("no zone").count(), 1, "{text}");
+    }
+}

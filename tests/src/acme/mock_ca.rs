@@ -1,0 +1,337 @@
+//! An ACME CA whose clock and responses a test controls.
+//!
+//! The CA issues real certificates, but does not contact the fleet: validation succeeds unless the name is in
+//! [`CaState::invalid_names`]. Like Let's Encrypt, it returns an unfinished order again for the same names.
+
+use std::collections::BTreeSet;
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use jiff::{SignedDuration, Timestamp};
+use rcgen::{
+    BasicConstraints, CertificateParams, CertificateSigningRequestParams, CertifiedIssuer, IsCa, KeyPair, date_time_ymd,
+};
+use rustls::pki_types::PrivatePkcs8KeyDer;
+use rustls::{ServerConfig, ServerConnection, StreamOwned};
+use serde_json::{Value, json};
+
+use super::http::{Request, Response, decode_base64};
+use crate::namespace::Namespace;
+
+/// The name that identifies this CA in CAA records.
+pub const CAA_IDENTITY: &str = "ca.test";
+pub const TERMS_URL: &str = "https://ca.test/terms";
+const DAY: SignedDuration = SignedDuration::from_hours(24);
+const LIFETIME: SignedDuration = SignedDuration::from_hours(90 * 24);
+
+/// Returns the response to a request, or `None` to let the CA respond normally.
+type Interceptor = Box<dyn FnMut(&Request, &mut CaState) -> Option<Response> + Send>;
+
+/// The mock CA, which serves requests for the lifetime of its namespace.
+pub struct MockCa {
+    address: SocketAddr,
+    server_pem: String,
+    shared: Arc<Shared>,
+}
+
+struct Shared {
+    state: Mutex<CaState>,
+    interceptor: Mutex<Interceptor>,
+}
+
+/// The CA's records and settings.
+pub struct CaState {
+    /// The offset of the CA's clock from the host's clock.
+    pub clock_offset: SignedDuration,
+    /// The names whose validation fails.
+    pub invalid_names: BTreeSet<String>,
+    /// The time until which finalized orders remain in the status `processing`.
+    pub processing_until: Timestamp,
+    /// All requests so far, including intercepted ones.
+    pub requests: Vec<Request>,
+    pub issued: Vec<IssuedCertificate>,
+    /// The name and time of each failed validation.
+    pub failed_validations: Vec<(String, Timestamp)>,
+    base_url: String,
+    issuer: CertifiedIssuer<'static, KeyPair>,
+    /// The public keys of the accounts. In this list and the following ones, the index is the ID in URLs.
+    accounts: Vec<Value>,
+    orders: Vec<Order>,
+    authorizations: Vec<Authorization>,
+}
+
+#[derive(Debug, Clone)]
+pub struct IssuedCertificate {
+    pub names: Vec<String>,
+    pub pem: String,
+    pub not_before: Timestamp,
+    pub not_after: Timestamp,
+    serial: Vec<u8>,
+}
+
+struct Order {
+    names: Vec<String>,
+    authorizations: Vec<usize>,
+    /// The index in [`CaState::issued`], once the order is finalized.
+    certificate: Option<usize>,
+}
+
+struct Authorization {
+    name: String,
+    status: &'static str,
+}
+
+impl MockCa {
+    /// Starts a CA on a free port of `ip`.
+    pub fn start(namespace: &Namespace, ip: Ipv4Addr) -> Self {
+        let key = KeyPair::generate().unwrap();
+        let certificate = CertificateParams::new([ip.to_string()]).unwrap().self_signed(&key).unwrap();
+        let key = PrivatePkcs8KeyDer::from(key.serialize_der());
+        let config = ServerConfig::builder().with_no_client_auth();
+        let config = Arc::new(config.with_single_cert(vec![certificate.der().clone()], key.into()).unwrap());
+        let listener = namespace.run(|| TcpListener::bind((ip, 0))).unwrap();
+        let address = listener.local_addr().unwrap();
+        let shared = Arc::new(Shared {
+            state: Mutex::new(CaState::new(format!("https://{address}"))),
+            interceptor: Mutex::new(Box::new(|_, _| None)),
+        });
+        let server = Arc::clone(&shared);
+        namespace.spawn_thread(move || {
+            for stream in listener.incoming().flatten() {
+                let connection = ServerConnection::new(Arc::clone(&config)).unwrap();
+                let server = Arc::clone(&server);
+                // A client that disconnects is not an error.
+                std::thread::spawn(move || drop(server.serve(StreamOwned::new(connection, stream))));
+            }
+        });
+        Self {
+            address,
+            server_pem: certificate.pem(),
+            shared,
+        }
+    }
+
+    pub fn directory_url(&self) -> String {
+        format!("https://{}/directory", self.address)
+    }
+
+    /// Returns the certificate that clients must trust to connect to the CA.
+    pub fn server_pem(&self) -> &str {
+        &self.server_pem
+    }
+
+    pub fn state(&self) -> MutexGuard<'_, CaState> {
+        self.shared.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Passes each further request to `interceptor` first, which replaces any previous one.
+    pub fn intercept(&self, interceptor: impl FnMut(&Request, &mut CaState) -> Option<Response> + Send + 'static) {
+        *self.shared.interceptor.lock().unwrap() = Box::new(interceptor);
+    }
+
+    /// Responds to all further requests for `resource` with `response`.
+    pub fn fail(&self, resource: &'static str, response: Response) {
+        self.intercept(move |request, _| (request.resource == resource).then(|| response.clone()));
+    }
+
+    /// Counts the requests for `resource` so far.
+    pub fn count(&self, resource: &str) -> usize {
+        self.state().count(resource)
+    }
+}
+
+impl Shared {
+    fn serve(&self, mut stream: StreamOwned<ServerConnection, TcpStream>) -> std::io::Result<()> {
+        stream.sock.set_read_timeout(Some(Duration::from_secs(10)))?;
+        stream.sock.set_nodelay(true)?;
+        let request = Request::read(&mut stream)?;
+        let response = {
+            let mut state = self.state.lock().unwrap();
+            state.requests.push(request.clone());
+            let intercepted = self.interceptor.lock().unwrap()(&request, &mut state);
+            intercepted.unwrap_or_else(|| state.respond(&request))
+        };
+        response.write(&mut stream)?;
+        stream.conn.send_close_notify();
+        std::io::Write::flush(&mut stream)
+    }
+}
+
+impl CaState {
+    fn new(base_url: String) -> Self {
+        let mut params = CertificateParams::default();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        Self {
+            clock_offset: SignedDuration::ZERO,
+            invalid_names: BTreeSet::new(),
+            processing_until: Timestamp::MIN,
+            requests: Vec::new(),
+            issued: Vec::new(),
+            failed_validations: Vec::new(),
+            base_url,
+            issuer: CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap(),
+            accounts: Vec::new(),
+            orders: Vec::new(),
+            authorizations: Vec::new(),
+        }
+    }
+
+    pub fn now(&self) -> Timestamp {
+        Timestamp::now() + self.clock_offset
+    }
+
+    /// Counts the requests for `resource` so far, including the current one.
+    pub fn count(&self, resource: &str) -> usize {
+        self.requests.iter().filter(|request| request.resource == resource).count()
+    }
+
+    /// Handles `request` as a well-behaved CA would.
+    pub fn respond(&mut self, request: &Request) -> Response {
+        let id = request.id.parse().unwrap_or_default();
+        match request.resource.as_str() {
+            "directory" => Response::new(200, self.directory()),
+            "nonce" => Response::new(200, ""),
+            "new-account" => self.new_account(request),
+            "account" => Response::new(200, json!({"status": "valid"})),
+            "new-order" => self.new_order(request.names()),
+            "order" => Response::new(200, self.order(id)),
+            "authorization" => Response::new(200, self.authorization(id)),
+            "challenge" => self.validate(id),
+            "finalize" => self.finalize(id, &request.payload["csr"]),
+            "certificate" => Response::new(200, format!("{}{}", self.issued[id].pem, self.issuer.pem())),
+            "renewal-info" => self.renewal_info(&request.id),
+            _ => Response::problem(404, "malformed", "no such resource"),
+        }
+    }
+
+    fn url(&self, resource: &str, id: usize) -> String {
+        format!("{}/{resource}/{id}", self.base_url)
+    }
+
+    fn directory(&self) -> Value {
+        let url = |resource: &str| format!("{}/{resource}", self.base_url);
+        json!({
+            "newNonce": url("nonce"),
+            "newAccount": url("new-account"),
+            "newOrder": url("new-order"),
+            "renewalInfo": url("renewal-info"),
+            "meta": {"caaIdentities": [CAA_IDENTITY], "termsOfService": TERMS_URL},
+        })
+    }
+
+    fn new_account(&mut self, request: &Request) -> Response {
+        let key = &request.protected["jwk"];
+        let existing = self.accounts.iter().position(|known| known == key);
+        if existing.is_none() && request.payload["onlyReturnExisting"] == true {
+            return Response::problem(400, "accountDoesNotExist", "no account has this key");
+        }
+        let id = existing.unwrap_or_else(|| {
+            self.accounts.push(key.clone());
+            self.accounts.len() - 1
+        });
+        Response::new(201, json!({"status": "valid"})).with_header("Location", self.url("account", id))
+    }
+
+    fn new_order(&mut self, names: Vec<String>) -> Response {
+        let is_reusable = |id: &usize| self.orders[*id].names == names && ["pending", "ready"].contains(&self.order_status(*id));
+        let id = (0..self.orders.len()).find(is_reusable).unwrap_or(self.orders.len());
+        if id == self.orders.len() {
+            let first = self.authorizations.len();
+            let new = names.iter().map(|name| Authorization { name: name.clone(), status: "pending" });
+            self.authorizations.extend(new);
+            self.orders.push(Order {
+                names,
+                authorizations: (first..self.authorizations.len()).collect(),
+                certificate: None,
+            });
+        }
+        Response::new(201, self.order(id)).with_header("Location", self.url("order", id))
+    }
+
+    fn order_status(&self, id: usize) -> &'static str {
+        let order = &self.orders[id];
+        let has_status = |status| order.authorizations.iter().any(|id| self.authorizations[*id].status == status);
+        match order.certificate {
+            Some(_) if self.now() < self.processing_until => "processing",
+            Some(_) => "valid",
+            None if has_status("invalid") => "invalid",
+            None if has_status("pending") => "pending",
+            None => "ready",
+        }
+    }
+
+    fn order(&self, id: usize) -> Value {
+        let (order, status) = (&self.orders[id], self.order_status(id));
+        let authorizations = order.authorizations.iter().map(|id| self.url("authorization", *id));
+        let certificate = order.certificate.filter(|_| status == "valid");
+        json!({
+            "status": status,
+            "authorizations": authorizations.collect::<Vec<_>>(),
+            "finalize": self.url("finalize", id),
+            "certificate": certificate.map(|id| self.url("certificate", id)),
+        })
+    }
+
+    fn authorization(&self, id: usize) -> Value {
+        let Authorization { name, status } = &self.authorizations[id];
+        let error = json!({"type": "urn:ietf:params:acme:error:connection", "detail": "timeout during connect"});
+        let challenge = json!({
+            "type": "http-01",
+            "url": self.url("challenge", id),
+            "status": status,
+            "token": "token",
+            "error": (*status == "invalid").then_some(error),
+        });
+        // Real CAs also offer challenge types that have no token.
+        let other = json!({"type": "dns-persist-01", "url": self.url("unused", id), "status": "pending"});
+        json!({"identifier": {"type": "dns", "value": name}, "status": status, "challenges": [other, challenge]})
+    }
+
+    fn validate(&mut self, id: usize) -> Response {
+        let now = self.now();
+        let authorization = &mut self.authorizations[id];
+        authorization.status = "valid";
+        if self.invalid_names.contains(&authorization.name) {
+            authorization.status = "invalid";
+            self.failed_validations.push((authorization.name.clone(), now));
+        }
+        Response::new(200, json!({}))
+    }
+
+    fn finalize(&mut self, id: usize, csr: &Value) -> Response {
+        if self.order_status(id) != "ready" {
+            return Response::problem(403, "orderNotReady", "the order is not ready");
+        }
+        let mut csr = CertificateSigningRequestParams::from_der(&decode_base64(csr).into()).unwrap();
+        let (not_before, not_after) = (self.now(), self.now() + LIFETIME);
+        [csr.params.not_before, csr.params.not_after] =
+            [not_before, not_after].map(|at| date_time_ymd(1970, 1, 1) + at.as_duration().unsigned_abs());
+        // The leading 1 keeps the serial number's encoding at a fixed length.
+        let serial = [&[1], &self.issued.len().to_be_bytes()[..]].concat();
+        csr.params.serial_number = Some(serial.clone().into());
+        csr.params.use_authority_key_identifier_extension = true;
+        self.orders[id].certificate = Some(self.issued.len());
+        self.issued.push(IssuedCertificate {
+            names: self.orders[id].names.clone(),
+            pem: csr.signed_by(&self.issuer).unwrap().pem(),
+            not_before,
+            not_after,
+            serial,
+        });
+        Response::new(200, self.order(id))
+    }
+
+    /// Suggests the two days around the time when a third of the lifetime is left, as Let's Encrypt does.
+    fn renewal_info(&self, certificate_id: &str) -> Response {
+        let serial = certificate_id.rsplit('.').next().unwrap_or_default();
+        let serial = URL_SAFE_NO_PAD.decode(serial).unwrap_or_default();
+        let Some(certificate) = self.issued.iter().find(|issued| issued.serial == serial) else {
+            return Response::problem(404, "malformed", "unknown certificate");
+        };
+        let middle = certificate.not_after - LIFETIME / 3;
+        Response::new(200, json!({"suggestedWindow": {"start": middle - DAY, "end": middle + DAY}}))
+    }
+}

@@ -1,0 +1,131 @@
+//! A fleet's certificates when DNS is late, wrong, delegated, or behind a CDN.
+
+use hafleet_tests::acme::{AcmeFleet, CAA_IDENTITY};
+use hafleet_tests::backend::BackendServer;
+use hafleet_tests::fleet::FLEET_TIMEOUT;
+use hafleet_tests::pebble::Pebble;
+use hafleet_tests::{wait_for, wait_until};
+use jiff::SignedDuration;
+
+const WWW: &str = "www.example.com";
+
+#[test]
+#[ignore = "needs root"]
+fn unresolvable_names_do_not_delay_others() {
+    let acme = AcmeFleet::start(1);
+    let missing = (0..60).map(|number| format!("names: [missing{number}.example.com]"));
+    acme.apply(&missing.chain([format!("names: [{WWW}]")]).collect::<Vec<_>>());
+    acme.wait_served(WWW, None);
+    assert_eq!(acme.ca.count("new-order"), 1);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn all_failing_names_are_reported_and_issued_once_dns_arrives() {
+    let acme = AcmeFleet::start(1);
+    let late_names = ["a.example.com", "b.example.com"];
+    acme.ca.state().invalid_names = late_names.map(str::to_owned).into();
+    acme.apply(&["names: [a.example.com, b.example.com, www.example.com]"]);
+    let advice = "2 names fail: a.example.com, b.example.com. Fix them, or remove them";
+    acme.wait_problem(advice);
+
+    // The fleet orders anyway, until its backoff has grown to a day.
+    for attempts in 1..=4 {
+        acme.advance_clocks(SignedDuration::from_hours(2));
+        wait_until("the next order fails", FLEET_TIMEOUT, || acme.ca.state().failed_validations.len() == attempts * late_names.len());
+        let order = acme.wait_problem("b.example.com: timeout during connect");
+        assert_eq!(order.problem.matches(advice).count(), 2, "once from the check and once from the CA");
+    }
+
+    acme.ca.state().invalid_names.clear();
+    acme.point_at_fleet("*");
+    acme.advance_clocks(SignedDuration::from_mins(1));
+    acme.wait_served("a.example.com", None);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn preflight_prevents_futile_orders() {
+    let acme = AcmeFleet::start(1);
+    let outside = acme.fleet.outside_address();
+    let _other_site = BackendServer::start(acme.fleet.outside(), (outside, 80).into(), "another site");
+    acme.knot.set_records("www", &[&format!("A {outside}")]);
+    let certificates = ["names: [www.example.com]"];
+    let planned = acme.plan(&certificates).stdout;
+    assert!(planned.contains("which is not a known address of any node"), "{planned}");
+    acme.apply(&certificates);
+    acme.wait_problem("not an HAProxy of this fleet");
+
+    acme.knot.set_records("@", &["CAA 0 issue \"other.test\""]);
+    acme.point_at_fleet("www");
+    acme.wait_problem("the CAA records of example.com do not permit this CA");
+    assert_eq!(acme.ca.count("new-order"), 0);
+
+    acme.knot.set_records("@", &[&format!("CAA 0 issue \"{CAA_IDENTITY}\"")]);
+    acme.advance_clocks(SignedDuration::from_mins(1));
+    acme.wait_served(WWW, None);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn preflight_follows_redirects_and_tolerates_missing_ipv6() {
+    let acme = AcmeFleet::start(1);
+    let outside = acme.fleet.outside_address();
+    let redirect = "HTTP/1.1 301 Moved Permanently\r\nLocation: https://www.example.com/.well-known/acme-challenge/hafleet\r\n\
+                    Content-Length: 0\r\nConnection: close\r\n\r\n";
+    let _cdn = BackendServer::start_with_response(acme.fleet.outside(), (outside, 80).into(), redirect);
+    // The nodes have no route to the IPv6 address.
+    acme.knot.set_records("cdn", &[&format!("A {outside}"), "AAAA 2001:db8::1"]);
+    acme.apply(&["names: [cdn.example.com, www.example.com]"]);
+    acme.wait_served("cdn.example.com", None);
+}
+
+/// Applies one certificate with these `fields` from Pebble, plus the top-level `sections`. Waits until clients receive
+/// it for `server_name` and all challenge records are removed.
+fn assert_pebble_issues(acme: &AcmeFleet, fields: &str, sections: &str, server_name: &str) {
+    let fleet = &acme.fleet;
+    let pebble = Pebble::start_with_resolver(acme.knot.address(), fleet.outside(), fleet.outside_address(), fleet.scratch(), &[]);
+    let spec = acme.spec(&[format!("{fields}, issuers: [{}]", pebble.issuers_entry())]);
+    fleet.apply_and_wait(1, &format!("{spec}  {}\n{sections}", pebble.files_entry()));
+    wait_for("clients receive the certificate", FLEET_TIMEOUT, || {
+        let is_served = acme.handshake(server_name).contains("Pebble");
+        is_served.then_some(()).ok_or_else(|| format!("{:?}", acme.orders()))
+    });
+    let mut records = acme.knot.txt_records().into_iter();
+    assert_eq!(records.find(|record| record.contains(",for=")), None);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn dns_challenge_follows_cnames_into_a_writable_zone() {
+    let acme = AcmeFleet::start(1);
+    // Two domains delegate to the same record, one of them through a second CNAME.
+    let delegate = |owner: &str, target: &str| acme.knot.set_records_in("example.test", owner, &[&format!("CNAME {target}.")]);
+    delegate("_acme-challenge", "shared.acme.example.com");
+    delegate("_acme-challenge.shop", "_acme-challenge.example.test");
+    let fields = "names: ['*.example.test', '*.shop.example.test'], zone: example.com, provider: KNOT";
+    assert_pebble_issues(&acme, fields, "", "www.example.test");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn dns_challenge_spans_zones_and_ignores_wildcard_cnames() {
+    let acme = AcmeFleet::start(1);
+    // This record also matches _acme-challenge.example.test, but it is not a delegation.
+    acme.knot.set_records_in("example.test", "*", &["CNAME cdn.example.net."]);
+    // This delegation leads from one writable zone into the other.
+    acme.knot.set_records("_acme-challenge.www", &["CNAME www-challenge.example.test."]);
+    let record = |zone: &str| format!("{{zone: {zone}, name: lb.{zone}, provider: {}}}", acme.dns_provider());
+    let dns = format!("dns: {{records: [{}, {}]}}\n", record("example.com"), record("example.test"));
+    let fields = "names: ['*.example.com', '*.www.example.com', '*.example.test']";
+    assert_pebble_issues(&acme, fields, &dns, "www.example.test");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn missing_delegation_is_reported_without_an_order() {
+    let acme = AcmeFleet::start(1);
+    acme.apply(&["names: ['*.example.test'], zone: example.com, provider: KNOT"]);
+    acme.wait_problem("_acme-challenge.example.test is not in a zone that the fleet can write");
+    assert_eq!(acme.ca.count("new-order"), 0);
+}
