@@ -19,7 +19,10 @@ const MAX_START_ATTEMPTS: u32 = 5;
 /// The secret of both TSIG keys. The key `fleet` may transfer and update the zone, and `updater` may only update it.
 pub const TSIG_SECRET: &str = "mVnYzIhpLrZVJd1Hk3v1hG8SyDkHhXlCwq3bFMVhd5k=";
 
-/// A running `knotd` that serves the zone `example.com`. It is killed on drop.
+/// The zones that the server has. Methods without a `zone` parameter use the first.
+pub const ZONES: [&str; 2] = ["example.com", "example.test"];
+
+/// A running `knotd` that serves the [`ZONES`]. It is killed on drop.
 #[derive(Debug)]
 pub struct Knot {
     child: Child,
@@ -88,12 +91,14 @@ impl Knot {
 
     fn start_with(ip: Ipv4Addr, options: &StartOptions) -> Self {
         let directory = Arc::new(tempfile::tempdir().unwrap());
-        let zone = format!(
-            "example.com. 60 SOA ns.example.com. root.example.com. 1 60 60 60 60\n\
-             example.com. 60 NS ns.example.com.\nns.example.com. 60 A {ip}\n\
-             mail.example.com. 60 MX 10 ns.example.com.\n"
-        );
-        std::fs::write(directory.path().join("example.com.zone"), zone).unwrap();
+        for zone in ZONES {
+            let records = format!(
+                "{zone}. 60 SOA ns.{zone}. root.{zone}. 1 60 60 60 60\n\
+                 {zone}. 60 NS ns.{zone}.\nns.{zone}. 60 A {ip}\n\
+                 mail.{zone}. 60 MX 10 ns.{zone}.\n"
+            );
+            std::fs::write(directory.path().join(format!("{zone}.zone")), records).unwrap();
+        }
         for _ in 0..MAX_START_ATTEMPTS {
             let address = options
                 .port
@@ -119,7 +124,7 @@ impl Knot {
 
     /// Returns the sorted A records of `name`, a fully qualified name with a trailing dot.
     pub fn addresses(&self, name: &str) -> Vec<String> {
-        let output = self.read_zone(&[name, "A"]);
+        let output = self.knotc(&["zone-read", ZONES[0], name, "A"]);
         // Each line looks like `[example.com.] www.example.com. 5 A 192.0.2.1`.
         let lines = output.lines().filter(|line| line.contains(" A "));
         let mut addresses: Vec<_> = lines
@@ -129,9 +134,9 @@ impl Knot {
         addresses
     }
 
-    /// Returns all TXT records of the zone, one line each.
+    /// Returns all TXT records of all zones, one line each.
     pub fn txt_records(&self) -> Vec<String> {
-        let output = self.read_zone(&[]);
+        let output = ZONES.map(|zone| self.knotc(&["zone-read", zone])).concat();
         let lines = output.lines().filter(|line| line.contains(" TXT "));
         lines.map(str::to_owned).collect()
     }
@@ -139,26 +144,27 @@ impl Knot {
     /// Replaces the record sets of `owner`, a name relative to the zone, with `records` such as `A 192.0.2.1`. A type
     /// without data deletes that record set.
     pub fn set_records(&self, owner: &str, records: &[&str]) {
+        self.set_records_in(ZONES[0], owner, records);
+    }
+
+    /// Like [`Self::set_records`], but in `zone`.
+    pub fn set_records_in(&self, zone: &str, owner: &str, records: &[&str]) {
         let types: BTreeSet<_> = records
             .iter()
             .filter_map(|record| record.split(' ').next())
             .collect();
-        self.knotc(&["zone-begin", "example.com"]);
+        self.knotc(&["zone-begin", zone]);
         for record_type in types {
             // The record set may not exist, in which case this fails harmlessly.
-            self.knotc(&["zone-unset", "example.com", owner, record_type]);
+            self.knotc(&["zone-unset", zone, owner, record_type]);
         }
         for record in records {
             let (record_type, data) = record.split_once(' ').unwrap_or((record, ""));
             if !data.is_empty() {
-                self.knotc(&["zone-set", "example.com", owner, "1", record_type, data]);
+                self.knotc(&["zone-set", zone, owner, "1", record_type, data]);
             }
         }
-        self.knotc(&["zone-commit", "example.com"]);
-    }
-
-    fn read_zone(&self, filter: &[&str]) -> String {
-        self.knotc(&[&["zone-read", "example.com"], filter].concat())
+        self.knotc(&["zone-commit", zone]);
     }
 
     fn knotc(&self, arguments: &[&str]) -> String {
@@ -248,7 +254,9 @@ fn write_config(directory: &Path, address: SocketAddr) {
          acl:\n  - id: fleet\n    key: fleet\n    action: [transfer, update]\n\
          \x20 - id: updater\n    key: updater\n    action: [update]\n\
          template:\n  - id: default\n    storage: {path}\n    zonefile-sync: -1\n    journal-content: all\n\
-         zone:\n  - domain: example.com\n    file: example.com.zone\n    acl: [fleet, updater]\n    zonefile-load: difference\n"
+         \x20   acl: [fleet, updater]\n    zonefile-load: difference\n\
+         zone:\n{}",
+        ZONES.map(|zone| format!("  - domain: {zone}\n")).concat()
     );
     std::fs::write(directory.join("knot.conf"), config).unwrap();
 }

@@ -35,7 +35,7 @@
 //!
 //! - [`server_list`], [`etcd`], [`docker`]: service discovery sources.
 //! - [`knot`]: a DNS server that accepts dynamic updates.
-//! - [`pebble`], [`failing_acme`]: a working ACME CA, and one that rejects every order.
+//! - [`pebble`], [`acme`]: a real ACME CA; a mock CA, and a fleet that uses it.
 //! - [`aws`]: mocks of EC2, Auto Scaling, STS and Route 53, with fault injection.
 //! - [`prometheus`], [`statsd`]: metrics collectors.
 //!
@@ -55,6 +55,7 @@
     reason = "the harness reports errors by panicking, which fails the test"
 )]
 
+pub mod acme;
 pub mod agent;
 pub mod aws;
 pub mod backend;
@@ -74,7 +75,6 @@ pub mod docker;
 pub mod elastic_ip;
 pub mod elb;
 pub mod etcd;
-pub mod failing_acme;
 pub mod fault;
 pub mod fault_runner;
 pub mod fleet;

@@ -67,7 +67,7 @@ pub(crate) fn public_jwk(key: &Confidential) -> Result<serde_json::Value, AcmeEr
 /// Decodes `key`, which is encoded like `AcmeAccount::key`, to PKCS #8 DER.
 pub(crate) fn decode_key(key: &Confidential) -> Result<PrivatePkcs8KeyDer<'static>, AcmeError> {
     let der = STANDARD.decode(key.expose());
-    let der =
-        der.map_err(|_| AcmeError::new(AcmeErrorKind::Local, "cannot decode a stored private key"))?;
+    let der = der
+        .map_err(|_| AcmeError::new(AcmeErrorKind::Local, "cannot decode a stored private key"))?;
     Ok(der.into())
 }

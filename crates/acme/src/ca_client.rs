@@ -119,7 +119,13 @@ impl CaClient {
         if let (Some(account_url), Some(former_key)) = (&stored.account, &stored.former_key) {
             roll_over_key(&session, &directory, account_url, former_key).await?;
         }
-        register(&mut session, &directory, &settings.contacts, stored.binding.as_ref()).await?;
+        register(
+            &mut session,
+            &directory,
+            &settings.contacts,
+            stored.binding.as_ref(),
+        )
+        .await?;
         Ok(Self {
             session,
             directory: Arc::new(directory),
@@ -155,7 +161,10 @@ impl CaClient {
         };
         match caa::forbidden_names(names, &context).await.as_slice() {
             [] => Ok(()),
-            failures => Err(AcmeError::for_names(AcmeErrorKind::ForbiddenByCaa, failures)),
+            failures => Err(AcmeError::for_names(
+                AcmeErrorKind::ForbiddenByCaa,
+                failures,
+            )),
         }
     }
 
@@ -165,7 +174,10 @@ impl CaClient {
     /// Fails if the CA is unreachable or rejects the request.
     pub async fn revoke(&self, pem: &str) -> Result<(), AcmeError> {
         let url = self.directory.revoke_cert.as_deref().ok_or_else(|| {
-            AcmeError::new(AcmeErrorKind::Rejected, "the CA does not support revocation")
+            AcmeError::new(
+                AcmeErrorKind::Rejected,
+                "the CA does not support revocation",
+            )
         })?;
         let certificate = URL_SAFE_NO_PAD.encode(leaf_der(pem)?);
         let payload = json!({"certificate": certificate, "reason": KEY_COMPROMISE});

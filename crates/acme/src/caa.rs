@@ -78,12 +78,12 @@ async fn relevant_records(
 async fn lookup(resolver: &Resolver, name: &str) -> Option<Vec<Property>> {
     let records = resolver.lookup(name, RecordType::CAA).await?;
     let properties = records.iter().filter_map(|record| match &record.data {
-            RData::CAA(caa) => {
-                let value = String::from_utf8_lossy(&caa.value).into_owned();
-                Some((caa.tag.to_ascii_lowercase(), value))
-            }
-            _ => None,
-        });
+        RData::CAA(caa) => {
+            let value = String::from_utf8_lossy(&caa.value).into_owned();
+            Some((caa.tag.to_ascii_lowercase(), value))
+        }
+        _ => None,
+    });
     Some(properties.collect())
 }
 

@@ -33,14 +33,20 @@ pub(crate) fn signing_request(
     let mut params = CertificateParams::new(names).map_err(AcmeError::local)?;
     // Clear rcgen's placeholder subject. The names are in the subject alternative names, which have no 64-byte limit.
     params.distinguished_name = DistinguishedName::new();
-    let request = params.serialize_request(&parse(key)?).map_err(AcmeError::local)?;
+    let request = params
+        .serialize_request(&parse(key)?)
+        .map_err(AcmeError::local)?;
     Ok(URL_SAFE_NO_PAD.encode(request.der()))
 }
 
 /// Appends `key` in PEM format to the certificate `chain`.
 pub(crate) fn append_key(chain: &str, key: &Confidential) -> Result<Confidential, AcmeError> {
     let key = Confidential::new(parse(key)?.serialize_pem());
-    Ok(Confidential::new(format!("{}\n{}", chain.trim_end(), key.expose())))
+    Ok(Confidential::new(format!(
+        "{}\n{}",
+        chain.trim_end(),
+        key.expose()
+    )))
 }
 
 fn parse(key: &Confidential) -> Result<KeyPair, AcmeError> {

@@ -78,9 +78,14 @@ impl AcmeError {
 
     /// Creates an error that lists all failing names, followed by as many of their reasons as fit.
     pub fn for_names(kind: AcmeErrorKind, failures: &[NameFailure]) -> Self {
-        let mut names: Vec<_> = failures.iter().map(|failure| failure.name.as_str()).collect();
+        let mut names: Vec<_> = failures
+            .iter()
+            .map(|failure| failure.name.as_str())
+            .collect();
         names.dedup();
-        let reasons = failures.iter().map(|NameFailure { name, reason }| format!("{name}: {reason}"));
+        let reasons = failures
+            .iter()
+            .map(|NameFailure { name, reason }| format!("{name}: {reason}"));
         let reasons = sanitize(&reasons.collect::<Vec<_>>().join("; "));
         let message = match names.as_slice() {
             [_] => format!("{reasons}. Fix this name, or remove it from the certificate's `names`"),
@@ -147,7 +152,11 @@ mod tests {
         });
         let failures: Vec<_> = failures.collect();
         let message = AcmeError::for_names(AcmeErrorKind::ChallengeFailed, &failures).message;
-        assert!(failures.iter().all(|failure| message.contains(&failure.name)));
+        assert!(
+            failures
+                .iter()
+                .all(|failure| message.contains(&failure.name))
+        );
         assert!(message.contains("remove them") && !message.contains('\u{1b}'));
     }
 }

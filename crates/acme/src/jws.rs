@@ -31,7 +31,8 @@ impl Signer {
 
     pub(crate) fn sign(&self, signing_input: &[u8]) -> Result<Vec<u8>, AcmeError> {
         let signature = self.key.sign(&SystemRandom::new(), signing_input);
-        let signature = signature.map_err(|_| AcmeError::local("cannot sign with the account key"))?;
+        let signature =
+            signature.map_err(|_| AcmeError::local("cannot sign with the account key"))?;
         Ok(signature.as_ref().to_vec())
     }
 }

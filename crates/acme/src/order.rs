@@ -159,7 +159,9 @@ impl CaClient {
             let authorizations = order.authorizations.as_deref().unwrap_or_default();
             match (order.status, placed.key) {
                 (OrderStatus::Pending, _) if !has_validated => {
-                    let state = self.validate(authorizations, placed.challenge, hooks).await?;
+                    let state = self
+                        .validate(authorizations, placed.challenge, hooks)
+                        .await?;
                     if state != OrderState::Ready {
                         return Ok(state);
                     }
@@ -183,11 +185,13 @@ impl CaClient {
                     // Some CAs report the status before the certificate's URL.
                     if let Some(url) = &order.certificate {
                         let chain = self.session.fetch(url).await?.body;
-                        return append_key(&String::from_utf8_lossy(&chain), key).map(OrderState::Issued);
+                        return append_key(&String::from_utf8_lossy(&chain), key)
+                            .map(OrderState::Issued);
                     }
                 }
                 (OrderStatus::Valid, None) => {
-                    let message = "the CA returned an order that was already finalized with another key";
+                    let message =
+                        "the CA returned an order that was already finalized with another key";
                     return Err(AcmeError::new(AcmeErrorKind::Rejected, message));
                 }
                 (OrderStatus::Invalid, _) => return Err(self.explain_invalid(&order).await),
@@ -264,7 +268,8 @@ impl Poller {
     /// Sleeps until the next poll, and at least until `retry_after`. Returns `false` without sleeping if that is past
     /// the deadline.
     pub(crate) async fn wait(&mut self, retry_after: Option<Timestamp>) -> bool {
-        let requested = retry_after.and_then(|at| at.duration_since(Timestamp::now()).try_into().ok());
+        let requested =
+            retry_after.and_then(|at| at.duration_since(Timestamp::now()).try_into().ok());
         let delay = self.delay.max(requested.unwrap_or_default());
         if Instant::now() + delay > self.deadline {
             return false;

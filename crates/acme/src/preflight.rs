@@ -133,31 +133,47 @@ impl Prober {
 
     /// Probes `addresses` concurrently, and returns the most significant result.
     async fn probe_all(&self, name: &str, addresses: &BTreeSet<IpAddr>) -> Probe {
-        let probes = addresses.iter().take(MAX_ADDRESSES).map(|address| async move {
-            match timeout(PROBE_TIMEOUT, self.probe(name, *address)).await {
-                Ok(Ok(probe)) => probe,
-                Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => Probe::Refused,
-                Ok(Err(_)) | Err(_) => Probe::NoResponse,
-            }
-        });
+        let probes = addresses
+            .iter()
+            .take(MAX_ADDRESSES)
+            .map(|address| async move {
+                match timeout(PROBE_TIMEOUT, self.probe(name, *address)).await {
+                    Ok(Ok(probe)) => probe,
+                    Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
+                        Probe::Refused
+                    }
+                    Ok(Err(_)) | Err(_) => Probe::NoResponse,
+                }
+            });
         let worst = join_all(probes).await.into_iter().max();
         worst.unwrap_or_else(|| Probe::Failed("the name has no A or AAAA record".to_owned()))
     }
 
     /// Requests the dummy token from `address`, and follows redirects as a CA does (RFC 8555, section 8.3).
     async fn probe(&self, name: &str, address: IpAddr) -> io::Result<Probe> {
-        let host = if name.contains(':') { format!("[{name}]") } else { name.to_owned() };
+        let host = if name.contains(':') {
+            format!("[{name}]")
+        } else {
+            name.to_owned()
+        };
         let url = format!("http://{host}/.well-known/acme-challenge/{PROBE_TOKEN}");
         let mut url = Url::parse(&url).map_err(io::Error::other)?;
         let mut addresses = BTreeSet::from([address]);
-        let failed = |what: String| Ok(Probe::Failed(format!("it resolves to {address}, which {what}")));
+        let failed = |what: String| {
+            Ok(Probe::Failed(format!(
+                "it resolves to {address}, which {what}"
+            )))
+        };
         for _ in 0..=MAX_REDIRECTS {
             let response = get(&url, &addresses).await?;
             if response.contains(&self.expected) {
                 return Ok(Probe::ReachesFleet);
             }
             let Some(target) = redirect_target(&url, &response) else {
-                let status = status_code(&response).map_or_else(|| "invalid HTTP".to_owned(), |code| format!("status {code}"));
+                let status = status_code(&response).map_or_else(
+                    || "invalid HTTP".to_owned(),
+                    |code| format!("status {code}"),
+                );
                 return failed(format!(
                     "is not an HAProxy of this fleet or does not have this spec yet ({url} responded with {status})"
                 ));
@@ -166,7 +182,10 @@ impl Prober {
                 return failed(format!("redirects to {target}, where CAs do not follow"));
             }
             if target.host() != url.host() {
-                let resolved = self.resolver.addresses(target.host_str().unwrap_or_default()).await;
+                let resolved = self
+                    .resolver
+                    .addresses(target.host_str().unwrap_or_default())
+                    .await;
                 addresses = resolved.unwrap_or_default();
             }
             url = target;
@@ -178,10 +197,16 @@ impl Prober {
 /// Fetches `url` from the first of `addresses` that accepts a connection, and returns the start of the raw response.
 async fn get(url: &Url, addresses: &BTreeSet<IpAddr>) -> io::Result<String> {
     let port = url.port_or_known_default().unwrap_or_default();
-    let sockets: Vec<_> = addresses.iter().map(|address| SocketAddr::new(*address, port)).collect();
+    let sockets: Vec<_> = addresses
+        .iter()
+        .map(|address| SocketAddr::new(*address, port))
+        .collect();
     let stream = TcpStream::connect(sockets.as_slice()).await?;
     // `Url` has percent-encoded both parts, so a redirect cannot inject headers.
-    let (host, path) = (url.host_str().unwrap_or_default(), &url[url::Position::BeforePath..url::Position::AfterQuery]);
+    let (host, path) = (
+        url.host_str().unwrap_or_default(),
+        &url[url::Position::BeforePath..url::Position::AfterQuery],
+    );
     let read_until_closed = |_: &[u8]| false;
     if url.scheme() == "http" {
         return hafleet_kit::http::get(stream, host, path, "", read_until_closed).await;
@@ -189,11 +214,23 @@ async fn get(url: &Url, addresses: &BTreeSet<IpAddr>) -> io::Result<String> {
     // CAs accept any certificate here, because the right one may not have been issued yet.
     let trust = ExternalTrust::insecure().map_err(io::Error::other)?;
     let stream = trust.connect(stream, host.trim_matches(['[', ']'])).await;
-    hafleet_kit::http::get(stream.map_err(io::Error::other)?, host, path, "", read_until_closed).await
+    hafleet_kit::http::get(
+        stream.map_err(io::Error::other)?,
+        host,
+        path,
+        "",
+        read_until_closed,
+    )
+    .await
 }
 
 fn status_code(response: &str) -> Option<u16> {
-    response.strip_prefix("HTTP/")?.split(' ').nth(1)?.parse().ok()
+    response
+        .strip_prefix("HTTP/")?
+        .split(' ')
+        .nth(1)?
+        .parse()
+        .ok()
 }
 
 /// Returns the URL to which `response` redirects a request for `url`.
@@ -208,7 +245,8 @@ fn redirect_target(url: &Url, response: &str) -> Option<Url> {
 /// Returns whether a CA follows a redirect from `url` to `target`. These rules also keep a foreign server from sending
 /// the leader to arbitrary ports or addresses.
 fn is_followed_by_cas(url: &Url, target: &Url) -> bool {
-    let is_allowed_host = matches!(target.host(), Some(Host::Domain(_))) || target.host() == url.host();
+    let is_allowed_host =
+        matches!(target.host(), Some(Host::Domain(_))) || target.host() == url.host();
     let port = target.port_or_known_default();
     ["http", "https"].contains(&target.scheme())
         && port.is_some_and(|port| REDIRECT_PORTS.contains(&port))
@@ -225,11 +263,20 @@ mod tests {
         let followed = |location: &str| {
             let response = format!("HTTP/1.1 301 Moved\r\nLOCATION: {location}\r\n\r\n");
             let target = redirect_target(&url, &response);
-            target.filter(|target| is_followed_by_cas(&url, target)).map(String::from)
+            target
+                .filter(|target| is_followed_by_cas(&url, target))
+                .map(String::from)
         };
-        assert_eq!(followed("https://b.example/x").unwrap(), "https://b.example/x");
+        assert_eq!(
+            followed("https://b.example/x").unwrap(),
+            "https://b.example/x"
+        );
         assert_eq!(followed("/a b").unwrap(), "http://a.example/a%20b");
-        for location in ["https://b.example:8443/", "ftp://b.example:80/", "http://192.0.2.1/"] {
+        for location in [
+            "https://b.example:8443/",
+            "ftp://b.example:80/",
+            "http://192.0.2.1/",
+        ] {
             assert_eq!(followed(location), None, "{location}");
         }
     }

@@ -43,7 +43,11 @@ impl Problem {
 
     /// Returns the details of the problem and its subproblems, or the type if there are none.
     pub(crate) fn message(&self) -> String {
-        let mut message = self.detail.as_deref().unwrap_or(self.short_type()).to_owned();
+        let mut message = self
+            .detail
+            .as_deref()
+            .unwrap_or(self.short_type())
+            .to_owned();
         let subproblems = self.subproblems.iter().flatten();
         for detail in subproblems.filter_map(|subproblem| subproblem.detail.as_deref()) {
             if !message.contains(detail) {
@@ -61,7 +65,10 @@ impl Problem {
             ("rateLimited", Some(link)) => paused_error(&link),
             ("userActionRequired", _) => {
                 let instructions = self.instance.as_deref().unwrap_or("the CA's website");
-                AcmeError::new(kind, format!("the CA requires action at {instructions}: {message}"))
+                AcmeError::new(
+                    kind,
+                    format!("the CA requires action at {instructions}: {message}"),
+                )
             }
             _ if kind == AcmeErrorKind::AccountDeactivated => deactivated_error(&message),
             _ if !name_failures.is_empty() => AcmeError::for_names(kind, &name_failures),
@@ -144,7 +151,9 @@ mod tests {
     use super::*;
 
     fn parse(document: Value) -> AcmeError {
-        serde_json::from_value::<Problem>(document).unwrap().to_error()
+        serde_json::from_value::<Problem>(document)
+            .unwrap()
+            .to_error()
     }
 
     fn error(problem_type: &str, detail: &str) -> AcmeError {
@@ -154,7 +163,8 @@ mod tests {
 
     #[test]
     fn only_safe_unpause_links_pause_a_name() {
-        let with_link = |problem_type, link: &str| error(problem_type, &format!("Please visit: {link}"));
+        let with_link =
+            |problem_type, link: &str| error(problem_type, &format!("Please visit: {link}"));
         let link = "https://portal.example/sfe/v1/unpause?jwt=abc.d-f_";
         let paused = with_link("rateLimited", link);
         assert!(paused.message.ends_with(link), "{paused}");
@@ -173,25 +183,39 @@ mod tests {
     #[test]
     fn only_account_limits_pause_the_account() {
         let pauses_account = |detail| error("rateLimited", detail).kind.affects_account();
-        assert!(pauses_account("too many new orders (300) from this account"));
+        assert!(pauses_account(
+            "too many new orders (300) from this account"
+        ));
         assert!(pauses_account("Service busy; retry later."));
-        assert!(!pauses_account("too many certificates (50) for \"account.example\""));
-        assert!(!pauses_account("too many failed authorizations (5) per account"));
+        assert!(!pauses_account(
+            "too many certificates (50) for \"account.example\""
+        ));
+        assert!(!pauses_account(
+            "too many failed authorizations (5) per account"
+        ));
         assert!(!pauses_account("try again tomorrow"));
     }
 
     #[test]
     fn unauthorized_name_is_not_a_deactivated_account() {
         let kind = |detail| error("unauthorized", detail).kind;
-        assert_eq!(kind("Account has been deactivated"), AcmeErrorKind::AccountDeactivated);
+        assert_eq!(
+            kind("Account has been deactivated"),
+            AcmeErrorKind::AccountDeactivated
+        );
         assert!(!kind("this account may not order for a.example").affects_account());
     }
 
     #[test]
     fn required_action_includes_its_url() {
         let url = "https://ca.example/new-terms";
-        let error = parse(json!({"type": "urn:ietf:params:acme:error:userActionRequired", "instance": url}));
-        assert!(error.message.contains(url) && error.kind.affects_account(), "{error}");
+        let error = parse(
+            json!({"type": "urn:ietf:params:acme:error:userActionRequired", "instance": url}),
+        );
+        assert!(
+            error.message.contains(url) && error.kind.affects_account(),
+            "{error}"
+        );
     }
 
     #[test]
@@ -201,6 +225,11 @@ mod tests {
             "type": "urn:ietf:params:acme:error:rejectedIdentifier",
             "subproblems": [subproblem("a.example"), subproblem("b.example")],
         }));
-        assert!(error.message.starts_with("2 names fail: a.example, b.example."), "{error}");
+        assert!(
+            error
+                .message
+                .starts_with("2 names fail: a.example, b.example."),
+            "{error}"
+        );
     }
 }

@@ -61,8 +61,12 @@ async fn find_or_create(
     }
     if let Some(binding) = binding {
         // Some CAs accept a binding only once, so look for the account before sending it.
-        match session.post(url, &json!({"onlyReturnExisting": true})).await {
-            Err(error) if !is_transient(&error) && error.kind != AcmeErrorKind::AccountDeactivated => {}
+        match session
+            .post(url, &json!({"onlyReturnExisting": true}))
+            .await
+        {
+            Err(error)
+                if !is_transient(&error) && error.kind != AcmeErrorKind::AccountDeactivated => {}
             result => return result,
         }
         payload["externalAccountBinding"] = sign_binding(binding, &session.signer.jwk, url)?;
@@ -73,7 +77,8 @@ async fn find_or_create(
 /// Signs the account's public key `jwk` with the credentials of an external account (RFC 8555, section 7.3.4).
 fn sign_binding(binding: &AccountBinding, jwk: &Value, url: &str) -> Result<Value, AcmeError> {
     let hmac_key = URL_SAFE_NO_PAD.decode(binding.hmac_key.expose().trim_end_matches('='));
-    let hmac_key = hmac_key.map_err(|_| AcmeError::local("the CA's HMAC key is not valid base64url"))?;
+    let hmac_key =
+        hmac_key.map_err(|_| AcmeError::local("the CA's HMAC key is not valid base64url"))?;
     let hmac_key = hmac::Key::new(hmac::HMAC_SHA256, &hmac_key);
     build_jws(
         &json!({"alg": "HS256", "kid": binding.key_id, "url": url}),
@@ -92,7 +97,10 @@ pub(crate) async fn roll_over_key(
     former_key: &Confidential,
 ) -> Result<(), AcmeError> {
     let Some(url) = &directory.key_change else {
-        tracing::info!(account = account_url, "the CA does not support key rollover; registering a new account");
+        tracing::info!(
+            account = account_url,
+            "the CA does not support key rollover; registering a new account"
+        );
         return Ok(());
     };
     let mut former = Session::new(session.transport.clone(), &directory.new_nonce, former_key)?;

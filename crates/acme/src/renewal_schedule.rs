@@ -47,7 +47,8 @@ pub(crate) struct Jitter {
 
 impl Jitter {
     pub(crate) fn new(certificate_fingerprint: &str, account_thumbprint: &str) -> Self {
-        let fraction = |seed: &str| f64::from(Digest::of(seed.as_bytes()).prefix_u32()) / f64::from(u32::MAX);
+        let fraction =
+            |seed: &str| f64::from(Digest::of(seed.as_bytes()).prefix_u32()) / f64::from(u32::MAX);
         Self {
             certificate: fraction(certificate_fingerprint),
             fleet: fraction(account_thumbprint),
@@ -68,14 +69,25 @@ pub(crate) fn default_time(validity: Validity, jitter: Jitter) -> Timestamp {
 }
 
 /// Returns a time in the CA's `window`, but no later than the renewal deadline.
-pub(crate) fn suggested_time(validity: Validity, window: RenewalWindow, jitter: Jitter) -> Timestamp {
+pub(crate) fn suggested_time(
+    validity: Validity,
+    window: RenewalWindow,
+    jitter: Jitter,
+) -> Timestamp {
     let end = window.end.min(validity.renewal_deadline());
     if window.start >= end {
         return default_time(validity, jitter);
     }
     // A window in the distant past means the same as one that has just passed.
     let clamp = |at: Timestamp| at.max(validity.not_before);
-    pick_time(RenewalWindow { start: clamp(window.start), end: clamp(end) }, validity, jitter)
+    pick_time(
+        RenewalWindow {
+            start: clamp(window.start),
+            end: clamp(end),
+        },
+        validity,
+        jitter,
+    )
 }
 
 /// Picks the start of one of the fleet's batches in `window`. A window that is too short for that gets an exact time.
@@ -128,10 +140,17 @@ mod tests {
     fn default_time_is_shortly_before_two_thirds_or_half_of_short_lifetime() {
         let minutes = SignedDuration::from_mins;
         // Each pair is a lifetime and the latest renewal time.
-        for (lifetime, latest) in [(DAY * 90, DAY * 60), (DAY * 6, DAY * 3), (minutes(10), minutes(5))] {
+        for (lifetime, latest) in [
+            (DAY * 90, DAY * 60),
+            (DAY * 6, DAY * 3),
+            (minutes(10), minutes(5)),
+        ] {
             for number in 0..100 {
                 let age = default_time(validity(lifetime), jitter(number)).duration_since(START);
-                assert!(latest - lifetime / 100 <= age && age <= latest, "{lifetime:#}: {age:#}");
+                assert!(
+                    latest - lifetime / 100 <= age && age <= latest,
+                    "{lifetime:#}: {age:#}"
+                );
             }
         }
     }
@@ -150,7 +169,10 @@ mod tests {
         }
         // An even spread is about 42 renewals per hour.
         let busiest_hour = by_hour.values().max().copied();
-        assert!(by_hour.len() >= 24 && busiest_hour < Some(80), "{by_hour:?}");
+        assert!(
+            by_hour.len() >= 24 && busiest_hour < Some(80),
+            "{by_hour:?}"
+        );
     }
 
     #[test]
@@ -173,7 +195,8 @@ mod tests {
 
     #[test]
     fn retry_delay_is_capped_by_lifetime_and_one_day() {
-        let delays = |days: i32| [1, 2, 3, 4, 5].map(|count| retry_delay(count, DAY * days).as_mins());
+        let delays =
+            |days: i32| [1, 2, 3, 4, 5].map(|count| retry_delay(count, DAY * days).as_mins());
         assert_eq!(delays(64), [1, 10, 100, 1_440, 1_440]);
         assert_eq!(delays(6), [1, 10, 100, 360, 360]);
     }

@@ -46,7 +46,11 @@ impl Resolver {
         if let Ok(address) = host.trim_matches(['[', ']']).parse() {
             return Some([address].into());
         }
-        let (v4, v6) = join(self.lookup(host, RecordType::A), self.lookup(host, RecordType::AAAA)).await;
+        let (v4, v6) = join(
+            self.lookup(host, RecordType::A),
+            self.lookup(host, RecordType::AAAA),
+        )
+        .await;
         let is_complete = v4.is_some() && v6.is_some();
         let records = v4.into_iter().chain(v6).flatten();
         let addresses: BTreeSet<_> = records.filter_map(|record| record.data.ip_addr()).collect();
@@ -93,7 +97,11 @@ impl Resolver {
             RData::NS(target) => Some(target.0),
             _ => None,
         });
-        Some(targets.map(|target| canonical_name(&target.to_ascii())).collect())
+        Some(
+            targets
+                .map(|target| canonical_name(&target.to_ascii()))
+                .collect(),
+        )
     }
 
     /// Returns a client for the authoritative servers of the zone that contains `name`.
@@ -105,11 +113,19 @@ impl Resolver {
                 break hosts;
             }
             // Stop below the top-level domain, whose servers only refer to others.
-            zone = zone.split_once('.').map(|(_, parent)| parent).filter(|parent| parent.contains('.'))?;
+            zone = zone
+                .split_once('.')
+                .map(|(_, parent)| parent)
+                .filter(|parent| parent.contains('.'))?;
         };
-        let lookups = hosts.iter().take(MAX_NAME_SERVERS).map(|host| self.addresses(host));
+        let lookups = hosts
+            .iter()
+            .take(MAX_NAME_SERVERS)
+            .map(|host| self.addresses(host));
         let addresses = join_all(lookups).await.into_iter().flatten().flatten();
-        let config = ResolverConfig::from_name_servers(addresses.map(NameServerConfig::udp_and_tcp).collect());
+        let config = ResolverConfig::from_name_servers(
+            addresses.map(NameServerConfig::udp_and_tcp).collect(),
+        );
         let builder = TokioResolver::builder_with_config(config, TokioRuntimeProvider::default());
         builder.build().ok().map(Self)
     }

@@ -91,7 +91,10 @@ impl Session {
         let request = Request::post(url)
             .header(CONTENT_TYPE, "application/jose+json")
             .body(body.to_string().into());
-        let response = self.transport.send(request.map_err(AcmeError::invalid_response)?).await?;
+        let response = self
+            .transport
+            .send(request.map_err(AcmeError::invalid_response)?)
+            .await?;
         *self.nonce.lock() = replay_nonce(&response);
         response.error_for_status()
     }
@@ -102,7 +105,10 @@ impl Session {
             return Ok(nonce);
         }
         let request = Request::head(&self.new_nonce_url).body(Bytes::new());
-        let response = self.transport.send(request.map_err(AcmeError::invalid_response)?).await?;
+        let response = self
+            .transport
+            .send(request.map_err(AcmeError::invalid_response)?)
+            .await?;
         replay_nonce(&response.error_for_status()?)
             .ok_or_else(|| AcmeError::invalid_response("the Replay-Nonce header is missing"))
     }
@@ -123,6 +129,9 @@ fn throttle_delay(error: &AcmeError) -> Option<Duration> {
             (delay <= MAX_THROTTLE_DELAY).then_some(delay)
         }
         // A plain status 429 comes from a proxy that limits requests per second.
-        None => error.problem_type.is_empty().then_some(DEFAULT_THROTTLE_DELAY),
+        None => error
+            .problem_type
+            .is_empty()
+            .then_some(DEFAULT_THROTTLE_DELAY),
     }
 }

@@ -53,7 +53,9 @@ impl StoredCertificate {
         let record = secrets.acme().and_then(|account| account.issued.get(name));
         Some(Self {
             pem: pem.clone(),
-            record: record.filter(|record| record.sha256 == leaf.sha256).cloned(),
+            record: record
+                .filter(|record| record.sha256 == leaf.sha256)
+                .cloned(),
             leaf,
         })
     }
@@ -69,7 +71,11 @@ impl StoredCertificate {
         let desired = order.request();
         let requested = record.request.clone();
         let requested = requested.unwrap_or_else(|| self.presumed_request(&desired));
-        if !order.issuers.iter().any(|issuer| issuer.directory() == record.directory) {
+        if !order
+            .issuers
+            .iter()
+            .any(|issuer| issuer.directory() == record.directory)
+        {
             Some(ReplacementReason::CaRemoved)
         } else if requested.names != desired.names {
             Some(ReplacementReason::NamesChanged)
@@ -97,7 +103,11 @@ impl StoredCertificate {
 
     /// Returns the names that the certificate covers, in canonical form.
     pub(crate) fn names(&self) -> BTreeSet<String> {
-        self.leaf.names.iter().map(|name| canonical_name(name)).collect()
+        self.leaf
+            .names
+            .iter()
+            .map(|name| canonical_name(name))
+            .collect()
     }
 
     /// Returns the validity period, without the part by which the CA backdated the certificate.

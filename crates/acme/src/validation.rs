@@ -61,17 +61,23 @@ impl Authorization {
 
     /// Returns the name as written in the spec.
     fn name(&self) -> String {
-        let prefix = if self.wildcard == Some(true) { "*." } else { "" };
+        let prefix = if self.wildcard == Some(true) {
+            "*."
+        } else {
+            ""
+        };
         format!("{prefix}{}", self.identifier.value)
     }
 
     fn challenge(&self, challenge: Challenge) -> Result<&OfferedChallenge, AcmeError> {
         let wanted = challenge_type(challenge);
         let mut offered = self.challenges.iter().flatten();
-        offered.find(|offered| offered.r#type == wanted).ok_or_else(|| {
-            let message = format!("the CA does not offer {wanted} for {}", self.name());
-            AcmeError::new(AcmeErrorKind::Rejected, message)
-        })
+        offered
+            .find(|offered| offered.r#type == wanted)
+            .ok_or_else(|| {
+                let message = format!("the CA does not offer {wanted} for {}", self.name());
+                AcmeError::new(AcmeErrorKind::Rejected, message)
+            })
     }
 
     /// Returns the error of a challenge, unless the name has been validated since.
@@ -94,10 +100,15 @@ impl CaClient {
         hooks: &impl OrderHooks,
     ) -> Result<OrderState, AcmeError> {
         let mut authorizations = self.fetch_authorizations(urls).await?;
-        let pending: Vec<_> = authorizations.iter().filter(|item| item.is_pending()).collect();
+        let pending: Vec<_> = authorizations
+            .iter()
+            .filter(|item| item.is_pending())
+            .collect();
         if challenge == Challenge::Dns && !pending.is_empty() {
             let records = pending.iter().map(|item| self.challenge_record(item));
-            hooks.publish_challenges(&records.collect::<Result<Vec<_>, _>>()?).await?;
+            hooks
+                .publish_challenges(&records.collect::<Result<Vec<_>, _>>()?)
+                .await?;
         }
         for authorization in pending {
             self.start_challenge(authorization, challenge).await?;
@@ -105,7 +116,10 @@ impl CaClient {
 
         let mut poller = Poller::new();
         let state = loop {
-            let mut pending: Vec<_> = authorizations.iter_mut().filter(|item| item.is_pending()).collect();
+            let mut pending: Vec<_> = authorizations
+                .iter_mut()
+                .filter(|item| item.is_pending())
+                .collect();
             if pending.is_empty() {
                 break OrderState::Ready;
             }
@@ -143,9 +157,13 @@ impl CaClient {
         })
     }
 
-    fn challenge_record(&self, authorization: &Authorization) -> Result<ChallengeRecord, AcmeError> {
+    fn challenge_record(
+        &self,
+        authorization: &Authorization,
+    ) -> Result<ChallengeRecord, AcmeError> {
         let token = authorization.challenge(Challenge::Dns)?.token.as_deref();
-        let token = token.ok_or_else(|| AcmeError::invalid_response("the challenge has no token"))?;
+        let token =
+            token.ok_or_else(|| AcmeError::invalid_response("the challenge has no token"))?;
         let key_authorization = format!("{token}.{}", self.thumbprint);
         Ok(ChallengeRecord {
             domain: canonical_name(authorization.identifier.value.trim_start_matches("*.")),
@@ -168,7 +186,10 @@ impl CaClient {
         };
         // The CA also rejects the request if the authorization has been decided in the meantime.
         let is_decided = error.kind == AcmeErrorKind::Rejected
-            && !self.fetch_authorization(&authorization.url).await?.is_pending();
+            && !self
+                .fetch_authorization(&authorization.url)
+                .await?
+                .is_pending();
         if is_decided { Ok(()) } else { Err(error) }
     }
 }

@@ -27,14 +27,23 @@ impl AcmeFleet {
         let mut fleet = Fleet::builder().nodes(nodes).prepare();
         let outside = fleet.outside_address();
         let knot = fleet.outside().run(|| Knot::start_on_port_53(outside));
-        let resolv_conf = fleet.scratch().file("resolv.conf", &format!("nameserver {outside}\n"));
+        let resolv_conf = fleet
+            .scratch()
+            .file("resolv.conf", &format!("nameserver {outside}\n"));
         let secret = fleet.scratch().file("key", TSIG_SECRET);
         // Each agent runs in a mount namespace in which Knot is the system resolver.
-        let script = format!("mount --bind {} /etc/resolv.conf && exec \"$0\" \"$@\"", resolv_conf.display());
+        let script = format!(
+            "mount --bind {} /etc/resolv.conf && exec \"$0\" \"$@\"",
+            resolv_conf.display()
+        );
         for number in fleet.node_numbers() {
             let settings = fleet.node_mut(number).settings_mut();
-            settings.launcher = ["unshare", "-m", "sh", "-c", &script].map(str::to_owned).into();
-            settings.extra_sections.push(format!("[dns_keys.fleet]\nsecret_file = {secret:?}"));
+            settings.launcher = ["unshare", "-m", "sh", "-c", &script]
+                .map(str::to_owned)
+                .into();
+            settings
+                .extra_sections
+                .push(format!("[dns_keys.fleet]\nsecret_file = {secret:?}"));
             clock::enable(settings);
             fleet.node(number).start_agent();
         }
@@ -53,8 +62,13 @@ impl AcmeFleet {
     /// Points `owner`, a name relative to example.com, at all nodes.
     pub fn point_at_fleet(&self, owner: &str) {
         let nodes = self.fleet.node_numbers().into_iter();
-        let records: Vec<_> = nodes.map(|number| format!("A {}", self.fleet.node(number).address())).collect();
-        self.knot.set_records(owner, &records.iter().map(String::as_str).collect::<Vec<_>>());
+        let records: Vec<_> = nodes
+            .map(|number| format!("A {}", self.fleet.node(number).address()))
+            .collect();
+        self.knot.set_records(
+            owner,
+            &records.iter().map(String::as_str).collect::<Vec<_>>(),
+        );
     }
 
     /// Returns a spec that orders `certificates`, and serves them all on port 443. Each entry is the inside of a YAML
@@ -63,13 +77,24 @@ impl AcmeFleet {
     /// In an entry, `FIRST` and `SECOND` stand for the `name`, `directory` and `ca` fields of the mock CAs, and `KNOT`
     /// for the DNS provider. The spec ends inside `files`.
     pub fn spec(&self, certificates: &[impl AsRef<str>]) -> String {
-        let names: Vec<_> = (0..certificates.len()).map(|number| format!("c{number}")).collect();
+        let names: Vec<_> = (0..certificates.len())
+            .map(|number| format!("c{number}"))
+            .collect();
         let entries = certificates.iter().zip(&names).map(|(fields, name)| {
             let fields = fields.as_ref();
-            let issuers = if fields.contains("issuers") { "" } else { ", issuers: [{FIRST}]" };
+            let issuers = if fields.contains("issuers") {
+                ""
+            } else {
+                ", issuers: [{FIRST}]"
+            };
             format!("  - {{name: {name}, {fields}{issuers}}}\n")
         });
-        let issuer = |name: &str, ca: &MockCa| format!("name: {name}, directory: '{}', ca: {name}.pem", ca.directory_url());
+        let issuer = |name: &str, ca: &MockCa| {
+            format!(
+                "name: {name}, directory: '{}', ca: {name}.pem",
+                ca.directory_url()
+            )
+        };
         let entries = entries
             .collect::<String>()
             .replace("FIRST", &issuer("first", &self.ca))
@@ -88,7 +113,10 @@ impl AcmeFleet {
 
     /// Returns the `provider` of the zones that Knot serves.
     pub fn dns_provider(&self) -> String {
-        format!("{{rfc2136: {{server: '{}', key: fleet}}}}", self.knot.address())
+        format!(
+            "{{rfc2136: {{server: '{}', key: fleet}}}}",
+            self.knot.address()
+        )
     }
 
     /// Applies [`Self::spec`] for `certificates`.
@@ -98,13 +126,19 @@ impl AcmeFleet {
 
     /// Runs `hafleet plan` with [`Self::spec`] for `certificates`.
     pub fn plan(&self, certificates: &[&str]) -> CommandOutput {
-        let file = self.fleet.scratch().file("planned.yaml", &self.spec(certificates));
+        let file = self
+            .fleet
+            .scratch()
+            .file("planned.yaml", &self.spec(certificates));
         self.fleet.client().run(&["plan", file.to_str().unwrap()])
     }
 
     /// Requests an immediate renewal of the first certificate.
     pub fn renew(&self) {
-        self.fleet.client().run(&["certificate", "renew", "c0"]).expect_code(0);
+        self.fleet
+            .client()
+            .run(&["certificate", "renew", "c0"])
+            .expect_code(0);
     }
 
     /// Moves the clocks of all agents and both CAs forward.
@@ -128,7 +162,10 @@ impl AcmeFleet {
 
     /// Returns the leader's status of all certificates, in the order of the spec.
     pub fn orders(&self) -> Result<Vec<v1::CertificateOrder>, String> {
-        let output = self.fleet.client().run(&["certificate", "list", "--output", "json"]);
+        let output = self
+            .fleet
+            .client()
+            .run(&["certificate", "list", "--output", "json"]);
         match output.code {
             Some(0) => Ok(output.json::<v1::ListCertificatesResponse>().orders),
             _ => Err(output.to_string()),
@@ -137,13 +174,17 @@ impl AcmeFleet {
 
     /// Waits until the problem of the first certificate contains `fragment`, and returns that certificate's status.
     pub fn wait_problem(&self, fragment: &str) -> v1::CertificateOrder {
-        wait_for(&format!("the order reports {fragment:?}"), FLEET_TIMEOUT, || {
-            let order = self.orders()?.into_iter().next().unwrap_or_default();
-            match order.problem.contains(fragment) && !order.is_running {
-                true => Ok(order),
-                false => Err(format!("{order:?}")),
-            }
-        })
+        wait_for(
+            &format!("the order reports {fragment:?}"),
+            FLEET_TIMEOUT,
+            || {
+                let order = self.orders()?.into_iter().next().unwrap_or_default();
+                match order.problem.contains(fragment) && !order.is_running {
+                    true => Ok(order),
+                    false => Err(format!("{order:?}")),
+                }
+            },
+        )
     }
 
     /// Returns what `openssl s_client` prints for a handshake with node 1 that requests `server_name`.
@@ -158,16 +199,28 @@ impl AcmeFleet {
     pub fn served(&self, name: &str) -> Option<IssuedCertificate> {
         let handshake = self.handshake(name);
         [&self.ca, &self.second_ca].into_iter().find_map(|ca| {
-            let is_served = |issued: &&IssuedCertificate| issued.names.iter().any(|own| own == name) && handshake.contains(&issued.pem);
+            let is_served = |issued: &&IssuedCertificate| {
+                issued.names.iter().any(|own| own == name) && handshake.contains(&issued.pem)
+            };
             ca.state().issued.iter().find(is_served).cloned()
         })
     }
 
     /// Waits until clients receive a certificate for `name` other than `previous`, and returns it.
-    pub fn wait_served(&self, name: &str, previous: Option<&IssuedCertificate>) -> IssuedCertificate {
-        wait_for(&format!("clients receive a new certificate for {name}"), FLEET_TIMEOUT, || {
-            let served = self.served(name).filter(|served| previous.is_none_or(|previous| previous.pem != served.pem));
-            served.ok_or_else(|| format!("{:?}", self.orders()))
-        })
+    pub fn wait_served(
+        &self,
+        name: &str,
+        previous: Option<&IssuedCertificate>,
+    ) -> IssuedCertificate {
+        wait_for(
+            &format!("clients receive a new certificate for {name}"),
+            FLEET_TIMEOUT,
+            || {
+                let served = self
+                    .served(name)
+                    .filter(|served| previous.is_none_or(|previous| previous.pem != served.pem));
+                served.ok_or_else(|| format!("{:?}", self.orders()))
+            },
+        )
     }
 }

@@ -29,15 +29,25 @@ impl Request {
                 line => head.push(line),
             }
         }
-        let length = head.iter().find_map(|line| line.to_ascii_lowercase().strip_prefix("content-length:")?.trim().parse().ok());
+        let length = head.iter().find_map(|line| {
+            line.to_ascii_lowercase()
+                .strip_prefix("content-length:")?
+                .trim()
+                .parse()
+                .ok()
+        });
         let mut body = vec![0; length.unwrap_or(0)];
         reader.read_exact(&mut body)?;
 
-        let path = head.first().and_then(|line| line.split(' ').nth(1)).unwrap_or_default();
+        let path = head
+            .first()
+            .and_then(|line| line.split(' ').nth(1))
+            .unwrap_or_default();
         let path = path.trim_start_matches('/');
         let (resource, id) = path.split_once('/').unwrap_or((path, ""));
         let jws: Value = serde_json::from_slice(&body).unwrap_or_default();
-        let decode = |field: &str| serde_json::from_slice(&decode_base64(&jws[field])).unwrap_or_default();
+        let decode =
+            |field: &str| serde_json::from_slice(&decode_base64(&jws[field])).unwrap_or_default();
         Ok(Self {
             resource: resource.to_owned(),
             id: id.to_owned(),
@@ -49,13 +59,17 @@ impl Request {
     /// Returns the names in a `new-order` request.
     pub fn names(&self) -> Vec<String> {
         let identifiers = self.payload["identifiers"].as_array().into_iter().flatten();
-        identifiers.filter_map(|identifier| identifier["value"].as_str().map(str::to_owned)).collect()
+        identifiers
+            .filter_map(|identifier| identifier["value"].as_str().map(str::to_owned))
+            .collect()
     }
 }
 
 /// Decodes a base64url string. Any other value yields no bytes.
 pub(super) fn decode_base64(value: &Value) -> Vec<u8> {
-    URL_SAFE_NO_PAD.decode(value.as_str().unwrap_or_default()).unwrap_or_default()
+    URL_SAFE_NO_PAD
+        .decode(value.as_str().unwrap_or_default())
+        .unwrap_or_default()
 }
 
 #[derive(Debug, Clone)]
@@ -88,10 +102,15 @@ impl Response {
     }
 
     pub(super) fn write(&self, mut stream: impl Write) -> io::Result<()> {
-        let headers = self.headers.iter().map(|(name, value)| format!("{name}: {value}\r\n"));
+        let headers = self
+            .headers
+            .iter()
+            .map(|(name, value)| format!("{name}: {value}\r\n"));
         let (headers, length) = (headers.collect::<String>(), self.body.len());
         let Self { status, body, .. } = self;
-        let text = format!("HTTP/1.1 {status} \r\n{headers}Connection: close\r\nContent-Length: {length}\r\n\r\n{body}");
+        let text = format!(
+            "HTTP/1.1 {status} \r\n{headers}Connection: close\r\nContent-Length: {length}\r\n\r\n{body}"
+        );
         stream.write_all(text.as_bytes())
     }
 }

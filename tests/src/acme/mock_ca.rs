@@ -12,7 +12,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jiff::{SignedDuration, Timestamp};
 use rcgen::{
-    BasicConstraints, CertificateParams, CertificateSigningRequestParams, CertifiedIssuer, IsCa, KeyPair, date_time_ymd,
+    BasicConstraints, CertificateParams, CertificateSigningRequestParams, CertifiedIssuer, IsCa,
+    KeyPair, date_time_ymd,
 };
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
@@ -88,10 +89,17 @@ impl MockCa {
     /// Starts a CA on a free port of `ip`.
     pub fn start(namespace: &Namespace, ip: Ipv4Addr) -> Self {
         let key = KeyPair::generate().unwrap();
-        let certificate = CertificateParams::new([ip.to_string()]).unwrap().self_signed(&key).unwrap();
+        let certificate = CertificateParams::new([ip.to_string()])
+            .unwrap()
+            .self_signed(&key)
+            .unwrap();
         let key = PrivatePkcs8KeyDer::from(key.serialize_der());
         let config = ServerConfig::builder().with_no_client_auth();
-        let config = Arc::new(config.with_single_cert(vec![certificate.der().clone()], key.into()).unwrap());
+        let config = Arc::new(
+            config
+                .with_single_cert(vec![certificate.der().clone()], key.into())
+                .unwrap(),
+        );
         let listener = namespace.run(|| TcpListener::bind((ip, 0))).unwrap();
         let address = listener.local_addr().unwrap();
         let shared = Arc::new(Shared {
@@ -104,7 +112,9 @@ impl MockCa {
                 let connection = ServerConnection::new(Arc::clone(&config)).unwrap();
                 let server = Arc::clone(&server);
                 // A client that disconnects is not an error.
-                std::thread::spawn(move || drop(server.serve(StreamOwned::new(connection, stream))));
+                std::thread::spawn(move || {
+                    drop(server.serve(StreamOwned::new(connection, stream)))
+                });
             }
         });
         Self {
@@ -124,11 +134,17 @@ impl MockCa {
     }
 
     pub fn state(&self) -> MutexGuard<'_, CaState> {
-        self.shared.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared
+            .state
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Passes each further request to `interceptor` first, which replaces any previous one.
-    pub fn intercept(&self, interceptor: impl FnMut(&Request, &mut CaState) -> Option<Response> + Send + 'static) {
+    pub fn intercept(
+        &self,
+        interceptor: impl FnMut(&Request, &mut CaState) -> Option<Response> + Send + 'static,
+    ) {
         *self.shared.interceptor.lock().unwrap() = Box::new(interceptor);
     }
 
@@ -145,7 +161,9 @@ impl MockCa {
 
 impl Shared {
     fn serve(&self, mut stream: StreamOwned<ServerConnection, TcpStream>) -> std::io::Result<()> {
-        stream.sock.set_read_timeout(Some(Duration::from_secs(10)))?;
+        stream
+            .sock
+            .set_read_timeout(Some(Duration::from_secs(10)))?;
         stream.sock.set_nodelay(true)?;
         let request = Request::read(&mut stream)?;
         let response = {
@@ -185,7 +203,10 @@ impl CaState {
 
     /// Counts the requests for `resource` so far, including the current one.
     pub fn count(&self, resource: &str) -> usize {
-        self.requests.iter().filter(|request| request.resource == resource).count()
+        self.requests
+            .iter()
+            .filter(|request| request.resource == resource)
+            .count()
     }
 
     /// Handles `request` as a well-behaved CA would.
@@ -201,7 +222,9 @@ impl CaState {
             "authorization" => Response::new(200, self.authorization(id)),
             "challenge" => self.validate(id),
             "finalize" => self.finalize(id, &request.payload["csr"]),
-            "certificate" => Response::new(200, format!("{}{}", self.issued[id].pem, self.issuer.pem())),
+            "certificate" => {
+                Response::new(200, format!("{}{}", self.issued[id].pem, self.issuer.pem()))
+            }
             "renewal-info" => self.renewal_info(&request.id),
             _ => Response::problem(404, "malformed", "no such resource"),
         }
@@ -232,15 +255,24 @@ impl CaState {
             self.accounts.push(key.clone());
             self.accounts.len() - 1
         });
-        Response::new(201, json!({"status": "valid"})).with_header("Location", self.url("account", id))
+        Response::new(201, json!({"status": "valid"}))
+            .with_header("Location", self.url("account", id))
     }
 
     fn new_order(&mut self, names: Vec<String>) -> Response {
-        let is_reusable = |id: &usize| self.orders[*id].names == names && ["pending", "ready"].contains(&self.order_status(*id));
-        let id = (0..self.orders.len()).find(is_reusable).unwrap_or(self.orders.len());
+        let is_reusable = |id: &usize| {
+            self.orders[*id].names == names
+                && ["pending", "ready"].contains(&self.order_status(*id))
+        };
+        let id = (0..self.orders.len())
+            .find(is_reusable)
+            .unwrap_or(self.orders.len());
         if id == self.orders.len() {
             let first = self.authorizations.len();
-            let new = names.iter().map(|name| Authorization { name: name.clone(), status: "pending" });
+            let new = names.iter().map(|name| Authorization {
+                name: name.clone(),
+                status: "pending",
+            });
             self.authorizations.extend(new);
             self.orders.push(Order {
                 names,
@@ -253,7 +285,12 @@ impl CaState {
 
     fn order_status(&self, id: usize) -> &'static str {
         let order = &self.orders[id];
-        let has_status = |status| order.authorizations.iter().any(|id| self.authorizations[*id].status == status);
+        let has_status = |status| {
+            order
+                .authorizations
+                .iter()
+                .any(|id| self.authorizations[*id].status == status)
+        };
         match order.certificate {
             Some(_) if self.now() < self.processing_until => "processing",
             Some(_) => "valid",
@@ -265,7 +302,10 @@ impl CaState {
 
     fn order(&self, id: usize) -> Value {
         let (order, status) = (&self.orders[id], self.order_status(id));
-        let authorizations = order.authorizations.iter().map(|id| self.url("authorization", *id));
+        let authorizations = order
+            .authorizations
+            .iter()
+            .map(|id| self.url("authorization", *id));
         let certificate = order.certificate.filter(|_| status == "valid");
         json!({
             "status": status,
@@ -286,7 +326,8 @@ impl CaState {
             "error": (*status == "invalid").then_some(error),
         });
         // Real CAs also offer challenge types that have no token.
-        let other = json!({"type": "dns-persist-01", "url": self.url("unused", id), "status": "pending"});
+        let other =
+            json!({"type": "dns-persist-01", "url": self.url("unused", id), "status": "pending"});
         json!({"identifier": {"type": "dns", "value": name}, "status": status, "challenges": [other, challenge]})
     }
 
@@ -296,7 +337,8 @@ impl CaState {
         authorization.status = "valid";
         if self.invalid_names.contains(&authorization.name) {
             authorization.status = "invalid";
-            self.failed_validations.push((authorization.name.clone(), now));
+            self.failed_validations
+                .push((authorization.name.clone(), now));
         }
         Response::new(200, json!({}))
     }
@@ -305,10 +347,11 @@ impl CaState {
         if self.order_status(id) != "ready" {
             return Response::problem(403, "orderNotReady", "the order is not ready");
         }
-        let mut csr = CertificateSigningRequestParams::from_der(&decode_base64(csr).into()).unwrap();
+        let mut csr =
+            CertificateSigningRequestParams::from_der(&decode_base64(csr).into()).unwrap();
         let (not_before, not_after) = (self.now(), self.now() + LIFETIME);
-        [csr.params.not_before, csr.params.not_after] =
-            [not_before, not_after].map(|at| date_time_ymd(1970, 1, 1) + at.as_duration().unsigned_abs());
+        [csr.params.not_before, csr.params.not_after] = [not_before, not_after]
+            .map(|at| date_time_ymd(1970, 1, 1) + at.as_duration().unsigned_abs());
         // The leading 1 keeps the serial number's encoding at a fixed length.
         let serial = [&[1], &self.issued.len().to_be_bytes()[..]].concat();
         csr.params.serial_number = Some(serial.clone().into());
@@ -332,6 +375,9 @@ impl CaState {
             return Response::problem(404, "malformed", "unknown certificate");
         };
         let middle = certificate.not_after - LIFETIME / 3;
-        Response::new(200, json!({"suggestedWindow": {"start": middle - DAY, "end": middle + DAY}}))
+        Response::new(
+            200,
+            json!({"suggestedWindow": {"start": middle - DAY, "end": middle + DAY}}),
+        )
     }
 }

@@ -35,7 +35,9 @@ const DUPLICATE_CERTIFICATES: Limit = Limit {
 impl Limit {
     /// Returns when the bucket has a token again, given the times at which tokens were taken, oldest first.
     fn available_at(&self, uses: impl Iterator<Item = Timestamp>) -> Option<Timestamp> {
-        let full_at = uses.fold(None, |full_at: Option<Timestamp>, at| Some(full_at.unwrap_or(at).max(at) + self.interval));
+        let full_at = uses.fold(None, |full_at: Option<Timestamp>, at| {
+            Some(full_at.unwrap_or(at).max(at) + self.interval)
+        });
         full_at.map(|full_at| full_at - self.interval * (self.burst - 1))
     }
 }
@@ -58,13 +60,28 @@ impl RateLimits {
             return None;
         }
         let (now, names) = (ca.now(), request.names());
-        let failures = ca.failed_validations.iter().filter(|(name, _)| names.contains(name));
+        let failures = ca
+            .failed_validations
+            .iter()
+            .filter(|(name, _)| names.contains(name));
         let duplicates = ca.issued.iter().filter(|issued| issued.names == names);
         let subject = names.join(", ");
         let limits = [
-            (NEW_ORDERS, "", NEW_ORDERS.available_at(self.orders.iter().copied())),
-            (FAILED_VALIDATIONS, &subject, FAILED_VALIDATIONS.available_at(failures.map(|(_, at)| *at))),
-            (DUPLICATE_CERTIFICATES, &subject, DUPLICATE_CERTIFICATES.available_at(duplicates.map(|issued| issued.not_before))),
+            (
+                NEW_ORDERS,
+                "",
+                NEW_ORDERS.available_at(self.orders.iter().copied()),
+            ),
+            (
+                FAILED_VALIDATIONS,
+                &subject,
+                FAILED_VALIDATIONS.available_at(failures.map(|(_, at)| *at)),
+            ),
+            (
+                DUPLICATE_CERTIFICATES,
+                &subject,
+                DUPLICATE_CERTIFICATES.available_at(duplicates.map(|issued| issued.not_before)),
+            ),
         ];
         for (limit, subject, available_at) in limits {
             let Some(available_at) = available_at.filter(|at| *at > now) else {
@@ -75,7 +92,9 @@ impl RateLimits {
                 self.exceeded_twice.push(message.clone());
             }
             let seconds = available_at.duration_since(now).as_secs() + 1;
-            return Some(Response::problem(429, "rateLimited", &message).with_header("Retry-After", seconds));
+            return Some(
+                Response::problem(429, "rateLimited", &message).with_header("Retry-After", seconds),
+            );
         }
         self.orders.push(now);
         None

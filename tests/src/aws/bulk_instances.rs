@@ -140,5 +140,8 @@ fn render_pages(count: usize, template: &str) -> Vec<String> {
         };
         format!("{before}<reservationSet>{items}</reservationSet>{next_token}{after}")
     };
-    (1..).zip(numbers.chunks(PAGE_SIZE)).map(render_page).collect()
+    (1..)
+        .zip(numbers.chunks(PAGE_SIZE))
+        .map(render_page)
+        .collect()
 }

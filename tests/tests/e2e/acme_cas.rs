@@ -23,18 +23,30 @@ fn changed_key_or_names_cause_an_order_that_plan_announces() {
     assert!(!acme.plan(&[TWO_CAS]).stdout.contains("would order"));
 
     let rsa = "names: [www.example.com], key: rsa";
-    assert!(acme.plan(&[rsa]).stdout.contains("because the key type has changed"));
+    assert!(
+        acme.plan(&[rsa])
+            .stdout
+            .contains("because the key type has changed")
+    );
     acme.apply(&[rsa]);
     acme.wait_served(WWW, Some(&first));
-    assert!(acme.handshake(WWW).contains("Server public key is 2048 bit"));
+    assert!(
+        acme.handshake(WWW)
+            .contains("Server public key is 2048 bit")
+    );
 
     acme.point_at_fleet("shop");
     acme.apply(&["names: [shop.example.com]"]);
     acme.wait_served("shop.example.com", None);
     // Only the second order shares a name with its predecessor.
     let state = acme.ca.state();
-    let orders = state.requests.iter().filter(|request| request.resource == "new-order");
-    let has_replaces: Vec<_> = orders.map(|request| request.payload["replaces"].is_string()).collect();
+    let orders = state
+        .requests
+        .iter()
+        .filter(|request| request.resource == "new-order");
+    let has_replaces: Vec<_> = orders
+        .map(|request| request.payload["replaces"].is_string())
+        .collect();
     assert_eq!(has_replaces, [false, true, false]);
 }
 
@@ -44,26 +56,52 @@ fn contact_and_single_use_binding_are_sent_at_registration() {
     let acme = AcmeFleet::start(1);
     let mut is_binding_used = false;
     acme.ca.intercept(move |request, _| {
-        let is_registration = request.resource == "new-account" && request.payload["onlyReturnExisting"] != true;
-        let is_complete = request.payload["contact"].is_array() && request.payload["externalAccountBinding"].is_object();
-        let is_rejected = is_registration && (!is_complete || std::mem::replace(&mut is_binding_used, true));
-        is_rejected.then(|| Response::problem(400, "malformed", "a contact and an unused binding are required"))
+        let is_registration =
+            request.resource == "new-account" && request.payload["onlyReturnExisting"] != true;
+        let is_complete = request.payload["contact"].is_array()
+            && request.payload["externalAccountBinding"].is_object();
+        let is_rejected =
+            is_registration && (!is_complete || std::mem::replace(&mut is_binding_used, true));
+        is_rejected.then(|| {
+            Response::problem(
+                400,
+                "malformed",
+                "a contact and an unused binding are required",
+            )
+        })
     });
-    let with_contact = |user: &str| [format!("{ONE_CA}, issuers: [{{FIRST, contact: 'mailto:{user}@example.com'}}]")];
+    let with_contact = |user: &str| {
+        [format!(
+            "{ONE_CA}, issuers: [{{FIRST, contact: 'mailto:{user}@example.com'}}]"
+        )]
+    };
     acme.apply(&with_contact("ops"));
     acme.wait_problem("an unused binding");
 
     // New credentials take effect without a restart or a backoff.
     let hmac_key = acme.fleet.scratch().file("hmac", "aG1hYyBrZXk");
     let directory = acme.ca.directory_url();
-    let put = ["certificate", "issuer", "put", &directory, "--key-id", "1", "--hmac-key-file", hmac_key.to_str().unwrap()];
+    let put = [
+        "certificate",
+        "issuer",
+        "put",
+        &directory,
+        "--key-id",
+        "1",
+        "--hmac-key-file",
+        hmac_key.to_str().unwrap(),
+    ];
     acme.fleet.client().run(&put).expect_code(0);
     let first = acme.wait_served(WWW, None);
 
     acme.apply(&with_contact("security"));
     wait_until("the CA receives the new contact", FLEET_TIMEOUT, || {
         let contact = json!(["mailto:security@example.com"]);
-        acme.ca.state().requests.iter().any(|request| request.payload["contact"] == contact)
+        acme.ca
+            .state()
+            .requests
+            .iter()
+            .any(|request| request.payload["contact"] == contact)
     });
     assert_eq!(acme.ca.count("new-order"), 1);
     acme.restart_leader();
@@ -79,9 +117,14 @@ fn account_and_terms_are_listed_before_the_first_certificate() {
     let order = acme.wait_problem("no A or AAAA record");
     assert!(order.is_waiting && order.used_by == ["web"], "{order:?}");
     wait_until("the account is listed", FLEET_TIMEOUT, || {
-        let output = acme.fleet.client().run(&["certificate", "issuer", "list", "--output", "json"]);
+        let output =
+            acme.fleet
+                .client()
+                .run(&["certificate", "issuer", "list", "--output", "json"]);
         let issuers = output.json::<v1::ListCertificateIssuersResponse>().issuers;
-        issuers.iter().any(|issuer| issuer.account.ends_with("/account/0") && issuer.terms_of_service == TERMS_URL)
+        issuers.iter().any(|issuer| {
+            issuer.account.ends_with("/account/0") && issuer.terms_of_service == TERMS_URL
+        })
     });
     assert_eq!(acme.ca.count("new-order"), 0);
 }
@@ -90,16 +133,30 @@ fn account_and_terms_are_listed_before_the_first_certificate() {
 #[ignore = "needs root"]
 fn account_limit_stops_all_orders_across_a_restart() {
     let acme = AcmeFleet::start(1);
-    let limit = Response::problem(429, "rateLimited", "too many new orders (300) from this account");
-    acme.ca.fail("new-order", limit.with_header("Retry-After", 3 * 3_600));
+    let limit = Response::problem(
+        429,
+        "rateLimited",
+        "too many new orders (300) from this account",
+    );
+    acme.ca
+        .fail("new-order", limit.with_header("Retry-After", 3 * 3_600));
     acme.point_at_fleet("*");
-    let names: Vec<_> = (0..8).map(|number| format!("shop{number}.example.com")).collect();
-    acme.apply(&names.iter().map(|name| format!("names: [{name}]")).collect::<Vec<_>>());
+    let names: Vec<_> = (0..8)
+        .map(|number| format!("shop{number}.example.com"))
+        .collect();
+    acme.apply(
+        &names
+            .iter()
+            .map(|name| format!("names: [{name}]"))
+            .collect::<Vec<_>>(),
+    );
     assert!(acme.wait_problem("too many new orders").is_waiting);
 
     acme.restart_leader();
     acme.wait_problem("too many new orders");
-    wait_until("the new leader connects", FLEET_TIMEOUT, || acme.ca.count("new-account") == 2);
+    wait_until("the new leader connects", FLEET_TIMEOUT, || {
+        acme.ca.count("new-account") == 2
+    });
     acme.ca.intercept(|_, _| None);
     assert_eq!(acme.ca.count("new-order"), 1);
 
@@ -124,7 +181,10 @@ fn rejected_renewal_is_repeated_without_replaces_unless_rate_limited() {
     acme.wait_served(WWW, Some(&first));
 
     let before = acme.ca.count("new-order");
-    acme.ca.fail("new-order", Response::problem(429, "rateLimited", "too many certificates"));
+    acme.ca.fail(
+        "new-order",
+        Response::problem(429, "rateLimited", "too many certificates"),
+    );
     acme.renew();
     acme.wait_problem("too many certificates");
     assert_eq!(acme.ca.count("new-order"), before + 1);
@@ -142,12 +202,17 @@ fn order_that_takes_an_hour_survives_a_leader_crash() {
         is_processing.then(|| ca.respond(request).with_header("Retry-After", 240))
     });
     acme.apply(&[ONE_CA]);
-    wait_until("the order is finalized", FLEET_TIMEOUT, || acme.ca.count("finalize") > 0);
+    wait_until("the order is finalized", FLEET_TIMEOUT, || {
+        acme.ca.count("finalize") > 0
+    });
     acme.fleet.restart_agent(acme.fleet.wait_leader());
     acme.fleet.wait_formed();
     acme.advance_clocks(HOUR);
     acme.wait_served(WWW, None);
-    assert_eq!((acme.ca.count("new-order"), acme.ca.state().issued.len()), (1, 1));
+    assert_eq!(
+        (acme.ca.count("new-order"), acme.ca.state().issued.len()),
+        (1, 1)
+    );
 }
 
 #[test]
@@ -155,8 +220,13 @@ fn order_that_takes_an_hour_survives_a_leader_crash() {
 fn rsa_and_ecdsa_orders_for_the_same_names_both_succeed() {
     let acme = AcmeFleet::start(1);
     acme.apply(&[ONE_CA, "names: [www.example.com], key: rsa"]);
-    wait_until("both certificates are downloaded", FLEET_TIMEOUT, || acme.ca.count("certificate") == 2);
-    assert_eq!((acme.ca.count("new-order"), acme.ca.count("finalize")), (2, 2));
+    wait_until("both certificates are downloaded", FLEET_TIMEOUT, || {
+        acme.ca.count("certificate") == 2
+    });
+    assert_eq!(
+        (acme.ca.count("new-order"), acme.ca.count("finalize")),
+        (2, 2)
+    );
 }
 
 #[test]
@@ -165,13 +235,22 @@ fn staging_failures_do_not_block_production() {
     let acme = AcmeFleet::start(1);
     let staging = &acme.second_ca;
     // The staging environment sees a CAA record that permits only the production account.
-    staging.fail("new-order", Response::problem(403, "caa", "accounturi does not match"));
+    staging.fail(
+        "new-order",
+        Response::problem(403, "caa", "accounturi does not match"),
+    );
     acme.ca.state().invalid_names.insert(WWW.to_owned());
-    let spec = acme.spec(&[format!("{ONE_CA}, issuers: [{{FIRST, staging: '{}'}}]", staging.directory_url())]);
+    let spec = acme.spec(&[format!(
+        "{ONE_CA}, issuers: [{{FIRST, staging: '{}'}}]",
+        staging.directory_url()
+    )]);
     // One file verifies both environments.
     let quoted = |pem: &str| format!("{pem:?}");
     let both = [acme.ca.server_pem(), staging.server_pem()].concat();
-    acme.fleet.apply_and_wait(1, &spec.replacen(&quoted(acme.ca.server_pem()), &quoted(&both), 1));
+    acme.fleet.apply_and_wait(
+        1,
+        &spec.replacen(&quoted(acme.ca.server_pem()), &quoted(&both), 1),
+    );
     assert!(!acme.wait_problem("timeout during connect").is_waiting);
 
     acme.ca.state().invalid_names.clear();
@@ -186,10 +265,17 @@ fn deactivated_account_leads_to_the_next_ca_or_a_new_account() {
     let acme = AcmeFleet::start(1);
     // The CA deactivates its first account, and only that one.
     acme.ca.intercept(|request, ca| {
-        let first_key = &ca.requests.iter().find(|request| request.resource == "new-account")?.protected["jwk"];
-        let is_first_account = request.protected["kid"].as_str().is_some_and(|url| url.ends_with("/0"))
+        let first_key = &ca
+            .requests
+            .iter()
+            .find(|request| request.resource == "new-account")?
+            .protected["jwk"];
+        let is_first_account = request.protected["kid"]
+            .as_str()
+            .is_some_and(|url| url.ends_with("/0"))
             || (request.protected["jwk"] == *first_key && ca.count("new-account") > 1);
-        is_first_account.then(|| Response::problem(401, "unauthorized", "this account is deactivated"))
+        is_first_account
+            .then(|| Response::problem(401, "unauthorized", "this account is deactivated"))
     });
     acme.apply(&[TWO_CAS]);
     let from_second = acme.wait_served(WWW, None);
@@ -207,18 +293,24 @@ fn deactivated_account_leads_to_the_next_ca_or_a_new_account() {
 #[ignore = "needs root"]
 fn transient_errors_waste_no_certificate() {
     let acme = AcmeFleet::start(1);
-    acme.ca.intercept(|request, ca| match (request.resource.as_str(), ca.count(&request.resource)) {
-        // Vault rejects a nonce without supplying a new one.
-        ("new-order", 1) => Some(Response {
-            headers: Vec::new(),
-            ..Response::problem(400, "badNonce", "invalid nonce")
-        }),
-        // A proxy limits the requests per second.
-        ("challenge", 1) => Some(Response::new(429, "<h1>Too Many Requests</h1>")),
-        // A replica of the CA's database does not have the validation yet.
-        ("finalize", 1) => Some(Response::problem(403, "orderNotReady", "the order is pending")),
-        ("certificate", 1) => Some(Response::new(502, "<h1>Bad Gateway</h1>")),
-        _ => None,
+    acme.ca.intercept(|request, ca| {
+        match (request.resource.as_str(), ca.count(&request.resource)) {
+            // Vault rejects a nonce without supplying a new one.
+            ("new-order", 1) => Some(Response {
+                headers: Vec::new(),
+                ..Response::problem(400, "badNonce", "invalid nonce")
+            }),
+            // A proxy limits the requests per second.
+            ("challenge", 1) => Some(Response::new(429, "<h1>Too Many Requests</h1>")),
+            // A replica of the CA's database does not have the validation yet.
+            ("finalize", 1) => Some(Response::problem(
+                403,
+                "orderNotReady",
+                "the order is pending",
+            )),
+            ("certificate", 1) => Some(Response::new(502, "<h1>Bad Gateway</h1>")),
+            _ => None,
+        }
     });
     acme.apply(&[ONE_CA]);
     acme.wait_problem("502");
@@ -234,11 +326,20 @@ fn revocation_notice_causes_one_renewal_and_shows_its_explanation() {
     let explanation = "https://ca.test/incident";
     // The CA gives this advice for every certificate, including the replacement.
     let window = json!({"start": "2020-01-01T00:00:00Z", "end": "2020-01-02T00:00:00Z"});
-    acme.ca.fail("renewal-info", Response::new(200, json!({"suggestedWindow": window, "explanationURL": explanation})));
+    acme.ca.fail(
+        "renewal-info",
+        Response::new(
+            200,
+            json!({"suggestedWindow": window, "explanationURL": explanation}),
+        ),
+    );
     let wait_for_advice = |count: usize| {
         wait_until("the leader has the CA's advice", FLEET_TIMEOUT, || {
             let orders = acme.orders().unwrap_or_default();
-            acme.ca.count("renewal-info") == count && orders.iter().any(|order| order.explanation_url == explanation)
+            acme.ca.count("renewal-info") == count
+                && orders
+                    .iter()
+                    .any(|order| order.explanation_url == explanation)
         });
     };
     acme.apply(&[ONE_CA]);

@@ -4,7 +4,8 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{Ipv4Addr, TcpListener};
 
 use hafleet_acme::{
-    AcmeError, AcmeErrorKind, CaClient, CaSettings, ChallengeRecord, OrderHooks, OrderState, PlacedOrder, generate_key, new_account,
+    AcmeError, AcmeErrorKind, CaClient, CaSettings, ChallengeRecord, OrderHooks, OrderState,
+    PlacedOrder, generate_key, new_account,
 };
 use hafleet_identity::Bundle;
 use hafleet_model::secrets::{AccountBinding, Confidential};
@@ -66,9 +67,15 @@ async fn obtain(
     replaces: Option<&Confidential>,
 ) -> Result<Confidential, AcmeError> {
     let names = names.iter().map(ToString::to_string).collect();
-    let request = CertificateRequest { names, key, profile: None };
+    let request = CertificateRequest {
+        names,
+        key,
+        profile: None,
+    };
     let order = PlacedOrder {
-        url: &ca.place_order(&request, replaces.map(Confidential::expose)).await?,
+        url: &ca
+            .place_order(&request, replaces.map(Confidential::expose))
+            .await?,
         request: &request,
         challenge: Challenge::Http,
         key: Some(&generate_key(key)?),
@@ -105,19 +112,30 @@ fn bound_account_orders_and_rolls_its_key_despite_rejected_nonces() {
         });
         let ca = CaClient::connect(&settings, &account).await;
         let ca = ca.unwrap();
-        let first = obtain(&ca, &["127.0.0.1"], CertificateKey::Ecdsa, None).await.unwrap();
+        let first = obtain(&ca, &["127.0.0.1"], CertificateKey::Ecdsa, None)
+            .await
+            .unwrap();
         let bundle = Bundle::read([first.expose()]).unwrap();
         assert_eq!(bundle.leaf().names, ["127.0.0.1"]);
         let window = ca.renewal_info(first.expose()).await.unwrap().window;
         assert!(bundle.leaf().not_before < window.start && window.end < bundle.leaf().not_after);
-        let second = obtain(&ca, &["127.0.0.1"], CertificateKey::Rsa, Some(&first)).await.unwrap();
+        let second = obtain(&ca, &["127.0.0.1"], CertificateKey::Rsa, Some(&first))
+            .await
+            .unwrap();
         let second = Bundle::read([second.expose()]).unwrap();
         assert_eq!(second.leaf().key, "RSA 2048");
         // The responder listens only on the first address.
         let names = ["127.0.0.1", "127.0.0.2", "127.0.0.3"];
-        let error = obtain(&ca, &names, CertificateKey::Ecdsa, None).await.unwrap_err();
+        let error = obtain(&ca, &names, CertificateKey::Ecdsa, None)
+            .await
+            .unwrap_err();
         assert_eq!(error.kind, AcmeErrorKind::ChallengeFailed, "{error}");
-        assert!(error.message.starts_with("2 names fail: 127.0.0.2, 127.0.0.3."), "{error}");
+        assert!(
+            error
+                .message
+                .starts_with("2 names fail: 127.0.0.2, 127.0.0.3."),
+            "{error}"
+        );
 
         // The second iteration simulates a leader that died before it recorded that the CA has the new key.
         account.registrations.get_mut(&directory).unwrap().account =
@@ -144,31 +162,63 @@ fn bound_account_orders_and_rolls_its_key_despite_rejected_nonces() {
 fn ca_failures_are_classified_with_their_retry_time() {
     let namespace = Namespace::new("issuer");
     let mock = MockCa::start(&namespace, Ipv4Addr::LOCALHOST);
-    let (settings, account) = (settings(&mock.directory_url(), mock.server_pem()), new_account().unwrap());
+    let (settings, account) = (
+        settings(&mock.directory_url(), mock.server_pem()),
+        new_account().unwrap(),
+    );
     let order_error = async |resource, response| {
         mock.fail(resource, response);
         match CaClient::connect(&settings, &account).await {
-            Ok(ca) => obtain(&ca, &["127.0.0.1"], CertificateKey::Ecdsa, None).await.unwrap_err(),
+            Ok(ca) => obtain(&ca, &["127.0.0.1"], CertificateKey::Ecdsa, None)
+                .await
+                .unwrap_err(),
             Err(error) => error,
         }
     };
-    let hours_until_retry = |error: &AcmeError| error.retry_after.map(|at| (at.duration_since(Timestamp::now()).as_mins() + 1) / 60);
+    let hours_until_retry = |error: &AcmeError| {
+        error
+            .retry_after
+            .map(|at| (at.duration_since(Timestamp::now()).as_mins() + 1) / 60)
+    };
     let scenario = async {
-        let busy = order_error("directory", Response::new(503, "<h1>Busy</h1>").with_header("Retry-After", 7_200)).await;
-        assert_eq!((busy.kind, hours_until_retry(&busy)), (AcmeErrorKind::AccountRateLimited, Some(2)));
+        let busy = order_error(
+            "directory",
+            Response::new(503, "<h1>Busy</h1>").with_header("Retry-After", 7_200),
+        )
+        .await;
+        assert_eq!(
+            (busy.kind, hours_until_retry(&busy)),
+            (AcmeErrorKind::AccountRateLimited, Some(2))
+        );
 
         let captive_portal = order_error("directory", Response::new(200, "<h1>Sign in</h1>")).await;
-        assert_eq!((captive_portal.kind, captive_portal.retry_after), (AcmeErrorKind::Unreachable, None));
-        assert!(captive_portal.message.contains("is not an ACME directory"), "{captive_portal}");
+        assert_eq!(
+            (captive_portal.kind, captive_portal.retry_after),
+            (AcmeErrorKind::Unreachable, None)
+        );
+        assert!(
+            captive_portal.message.contains("is not an ACME directory"),
+            "{captive_portal}"
+        );
 
         let limit = Response::problem(429, "rateLimited", "too many certificates");
         let limited = order_error("new-order", limit.with_header("Retry-After", 7_200)).await;
-        assert_eq!((limited.kind, hours_until_retry(&limited)), (AcmeErrorKind::RateLimited, Some(2)));
+        assert_eq!(
+            (limited.kind, hours_until_retry(&limited)),
+            (AcmeErrorKind::RateLimited, Some(2))
+        );
 
         let link = "https://portal.ca.test/sfe/v1/unpause?jwt=a.b-c_d";
-        let pause = Response::problem(429, "rateLimited", &format!("Your account is paused for these names. Visit {link}"));
+        let pause = Response::problem(
+            429,
+            "rateLimited",
+            &format!("Your account is paused for these names. Visit {link}"),
+        );
         let paused = order_error("new-order", pause.with_header("Retry-After", 7_200)).await;
-        assert_eq!((paused.kind, paused.retry_after), (AcmeErrorKind::RateLimited, Some(Timestamp::MAX)));
+        assert_eq!(
+            (paused.kind, paused.retry_after),
+            (AcmeErrorKind::RateLimited, Some(Timestamp::MAX))
+        );
         assert!(paused.message.ends_with(link), "{paused}");
     };
     namespace.run(|| tokio::runtime::Runtime::new().unwrap().block_on(scenario));

@@ -40,9 +40,11 @@ fn domain(number: usize) -> String {
 fn good_certificates_never_expire_despite_outage_limits_and_leader_changes() {
     let acme = AcmeFleet::start(3);
     let outside = acme.fleet.outside_address();
-    let _other_site = BackendServer::start(acme.fleet.outside(), (outside, 80).into(), "another site");
+    let _other_site =
+        BackendServer::start(acme.fleet.outside(), (outside, 80).into(), "another site");
     acme.point_at_fleet("*");
-    acme.knot.set_records("*.elsewhere", &[&format!("A {outside}")]);
+    acme.knot
+        .set_records("*.elsewhere", &[&format!("A {outside}")]);
     let (broken, good): (Vec<_>, Vec<_>) = (0..DOMAINS).partition(|number| is_broken(*number));
     acme.ca.state().invalid_names = broken.iter().map(|number| domain(*number)).collect();
     let limits = Arc::new(Mutex::new(RateLimits {
@@ -51,7 +53,8 @@ fn good_certificates_never_expire_despite_outage_limits_and_leader_changes() {
     }));
     let enforce_limits = || {
         let limits = Arc::clone(&limits);
-        acme.ca.intercept(move |request, ca| limits.lock().unwrap().enforce(request, ca));
+        acme.ca
+            .intercept(move |request, ca| limits.lock().unwrap().enforce(request, ca));
     };
     enforce_limits();
 
@@ -65,17 +68,26 @@ fn good_certificates_never_expire_despite_outage_limits_and_leader_changes() {
 
     for day in 1..=DAYS {
         match OUTAGE_DAYS.contains(&day) {
-            true => acme.ca.intercept(|_, _| Some(Response::new(503, "<h1>Maintenance</h1>"))),
+            true => acme
+                .ca
+                .intercept(|_, _| Some(Response::new(503, "<h1>Maintenance</h1>"))),
             false => enforce_limits(),
         }
         acme.advance_clocks(HOUR * 24);
         acme.restart_leader();
         wait_settled(&acme);
         // A different tenth of the good names is checked each day, with a margin that covers the days in between.
-        for number in good.iter().skip(day.unsigned_abs() as usize % 10).step_by(10) {
+        for number in good
+            .iter()
+            .skip(day.unsigned_abs() as usize % 10)
+            .step_by(10)
+        {
             let served = acme.wait_served(&domain(*number), None);
             let remaining = served.not_after.duration_since(acme.ca.state().now());
-            assert!(remaining > HOUR * 24 * 20, "day {day}, c{number}: {remaining:#}");
+            assert!(
+                remaining > HOUR * 24 * 20,
+                "day {day}, c{number}: {remaining:#}"
+            );
         }
         if day == OUTAGE_DAYS.end - 1 {
             assert_status_names(&acme, "certificate-missing", &broken);
@@ -87,21 +99,38 @@ fn good_certificates_never_expire_despite_outage_limits_and_leader_changes() {
     assert_status_names(&acme, "certificate-late", &[]);
     let (limits, ca) = (limits.lock().unwrap(), acme.ca.state());
     assert_eq!(limits.exceeded_twice, Vec::<String>::new());
-    assert_eq!(limits.exceeded.len(), 1, "only the account limit: {:?}", limits.exceeded);
-    assert_eq!(ca.issued.len(), good.len() * 2, "one certificate and one renewal each");
-    eprintln!("{} orders, {} failed validations", ca.count("new-order"), ca.failed_validations.len());
+    assert_eq!(
+        limits.exceeded.len(),
+        1,
+        "only the account limit: {:?}",
+        limits.exceeded
+    );
+    assert_eq!(
+        ca.issued.len(),
+        good.len() * 2,
+        "one certificate and one renewal each"
+    );
+    eprintln!(
+        "{} orders, {} failed validations",
+        ca.count("new-order"),
+        ca.failed_validations.len()
+    );
 }
 
 /// Waits until the leader reports on all certificates, and `is_done` holds for each. It gets the number and status.
 fn wait_orders(acme: &AcmeFleet, is_done: impl Fn(usize, &v1::CertificateOrder) -> bool) {
-    wait_for("the leader has processed all certificates", SETTLE_TIMEOUT, || {
-        let orders = acme.orders()?;
-        let mut numbered = orders.iter().enumerate();
-        match numbered.find(|(number, order)| order.is_running || !is_done(*number, order)) {
-            None if orders.len() == DOMAINS => Ok(()),
-            unfinished => Err(format!("{unfinished:?}")),
-        }
-    });
+    wait_for(
+        "the leader has processed all certificates",
+        SETTLE_TIMEOUT,
+        || {
+            let orders = acme.orders()?;
+            let mut numbered = orders.iter().enumerate();
+            match numbered.find(|(number, order)| order.is_running || !is_done(*number, order)) {
+                None if orders.len() == DOMAINS => Ok(()),
+                unfinished => Err(format!("{unfinished:?}")),
+            }
+        },
+    );
 }
 
 /// Returns whether `time` is set, and more than a few seconds ahead of the simulated clock.
@@ -113,24 +142,36 @@ fn is_future(acme: &AcmeFleet, time: Option<i64>) -> bool {
 fn wait_settled(acme: &AcmeFleet) {
     wait_orders(acme, |_, order| {
         // The preflight check of a failing name is repeated within seconds, so its next attempt is never far away.
-        let fails_preflight = order.problem.contains("no A or AAAA") || order.problem.contains("not an HAProxy");
-        fails_preflight || [order.due, order.next_attempt].iter().any(|time| is_future(acme, time.map(|time| time.seconds)))
+        let fails_preflight =
+            order.problem.contains("no A or AAAA") || order.problem.contains("not an HAProxy");
+        fails_preflight
+            || [order.due, order.next_attempt]
+                .iter()
+                .any(|time| is_future(acme, time.map(|time| time.seconds)))
     });
 }
 
 /// Waits until none of the `good` certificates is due.
 fn wait_all_current(acme: &AcmeFleet, good: &[usize]) {
-    wait_orders(acme, |number, order| !good.contains(&number) || is_future(acme, order.due.map(|due| due.seconds)));
+    wait_orders(acme, |number, order| {
+        !good.contains(&number) || is_future(acme, order.due.map(|due| due.seconds))
+    });
 }
 
 /// Waits until the problem `id` in `hafleet status` names exactly the certificates with the `expected` numbers.
 fn assert_status_names(acme: &AcmeFleet, id: &str, expected: &[usize]) {
     let expected: BTreeSet<_> = expected.iter().map(|number| format!("c{number}")).collect();
-    wait_for(&format!("{id} names the right certificates"), SETTLE_TIMEOUT, || {
-        let problems = acme.fleet.status_of(1)?.problems;
-        let problem = problems.iter().find(|problem| problem.id == id);
-        let names = problem.and_then(|problem| problem.sentence.split_once(": "));
-        let names = names.into_iter().flat_map(|(_, names)| names.split(", "));
-        (names.map(str::to_owned).collect::<BTreeSet<_>>() == expected).then_some(()).ok_or_else(|| format!("{problems:?}"))
-    });
+    wait_for(
+        &format!("{id} names the right certificates"),
+        SETTLE_TIMEOUT,
+        || {
+            let problems = acme.fleet.status_of(1)?.problems;
+            let problem = problems.iter().find(|problem| problem.id == id);
+            let names = problem.and_then(|problem| problem.sentence.split_once(": "));
+            let names = names.into_iter().flat_map(|(_, names)| names.split(", "));
+            (names.map(str::to_owned).collect::<BTreeSet<_>>() == expected)
+                .then_some(())
+                .ok_or_else(|| format!("{problems:?}"))
+        },
+    );
 }

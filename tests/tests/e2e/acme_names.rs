@@ -1,5 +1,7 @@
 //! A fleet's certificates when DNS is late, wrong, delegated, or behind a CDN.
 
+use std::time::Duration;
+
 use hafleet_tests::acme::{AcmeFleet, CAA_IDENTITY};
 use hafleet_tests::backend::BackendServer;
 use hafleet_tests::fleet::FLEET_TIMEOUT;
@@ -14,7 +16,11 @@ const WWW: &str = "www.example.com";
 fn unresolvable_names_do_not_delay_others() {
     let acme = AcmeFleet::start(1);
     let missing = (0..60).map(|number| format!("names: [missing{number}.example.com]"));
-    acme.apply(&missing.chain([format!("names: [{WWW}]")]).collect::<Vec<_>>());
+    acme.apply(
+        &missing
+            .chain([format!("names: [{WWW}]")])
+            .collect::<Vec<_>>(),
+    );
     acme.wait_served(WWW, None);
     assert_eq!(acme.ca.count("new-order"), 1);
 }
@@ -32,9 +38,15 @@ fn all_failing_names_are_reported_and_issued_once_dns_arrives() {
     // The fleet orders anyway, until its backoff has grown to a day.
     for attempts in 1..=4 {
         acme.advance_clocks(SignedDuration::from_hours(2));
-        wait_until("the next order fails", FLEET_TIMEOUT, || acme.ca.state().failed_validations.len() == attempts * late_names.len());
+        wait_until("the next order fails", FLEET_TIMEOUT, || {
+            acme.ca.state().failed_validations.len() == attempts * late_names.len()
+        });
         let order = acme.wait_problem("b.example.com: timeout during connect");
-        assert_eq!(order.problem.matches(advice).count(), 2, "once from the check and once from the CA");
+        assert_eq!(
+            order.problem.matches(advice).count(),
+            2,
+            "once from the check and once from the CA"
+        );
     }
 
     acme.ca.state().invalid_names.clear();
@@ -48,11 +60,15 @@ fn all_failing_names_are_reported_and_issued_once_dns_arrives() {
 fn preflight_prevents_futile_orders() {
     let acme = AcmeFleet::start(1);
     let outside = acme.fleet.outside_address();
-    let _other_site = BackendServer::start(acme.fleet.outside(), (outside, 80).into(), "another site");
+    let _other_site =
+        BackendServer::start(acme.fleet.outside(), (outside, 80).into(), "another site");
     acme.knot.set_records("www", &[&format!("A {outside}")]);
     let certificates = ["names: [www.example.com]"];
     let planned = acme.plan(&certificates).stdout;
-    assert!(planned.contains("which is not a known address of any node"), "{planned}");
+    assert!(
+        planned.contains("which is not a known address of any node"),
+        "{planned}"
+    );
     acme.apply(&certificates);
     acme.wait_problem("not an HAProxy of this fleet");
 
@@ -61,7 +77,8 @@ fn preflight_prevents_futile_orders() {
     acme.wait_problem("the CAA records of example.com do not permit this CA");
     assert_eq!(acme.ca.count("new-order"), 0);
 
-    acme.knot.set_records("@", &[&format!("CAA 0 issue \"{CAA_IDENTITY}\"")]);
+    acme.knot
+        .set_records("@", &[&format!("CAA 0 issue \"{CAA_IDENTITY}\"")]);
     acme.advance_clocks(SignedDuration::from_mins(1));
     acme.wait_served(WWW, None);
 }
@@ -73,9 +90,15 @@ fn preflight_follows_redirects_and_tolerates_missing_ipv6() {
     let outside = acme.fleet.outside_address();
     let redirect = "HTTP/1.1 301 Moved Permanently\r\nLocation: https://www.example.com/.well-known/acme-challenge/hafleet\r\n\
                     Content-Length: 0\r\nConnection: close\r\n\r\n";
-    let _cdn = BackendServer::start_with_response(acme.fleet.outside(), (outside, 80).into(), redirect);
+    let _cdn = BackendServer::start_with_response(
+        acme.fleet.outside(),
+        (outside, 80).into(),
+        redirect.to_owned(),
+        Duration::ZERO,
+    );
     // The nodes have no route to the IPv6 address.
-    acme.knot.set_records("cdn", &[&format!("A {outside}"), "AAAA 2001:db8::1"]);
+    acme.knot
+        .set_records("cdn", &[&format!("A {outside}"), "AAAA 2001:db8::1"]);
     acme.apply(&["names: [cdn.example.com, www.example.com]"]);
     acme.wait_served("cdn.example.com", None);
 }
@@ -84,12 +107,20 @@ fn preflight_follows_redirects_and_tolerates_missing_ipv6() {
 /// it for `server_name` and all challenge records are removed.
 fn assert_pebble_issues(acme: &AcmeFleet, fields: &str, sections: &str, server_name: &str) {
     let fleet = &acme.fleet;
-    let pebble = Pebble::start_with_resolver(acme.knot.address(), fleet.outside(), fleet.outside_address(), fleet.scratch(), &[]);
+    let pebble = Pebble::start_with_resolver(
+        acme.knot.address(),
+        fleet.outside(),
+        fleet.outside_address(),
+        fleet.scratch(),
+        &[],
+    );
     let spec = acme.spec(&[format!("{fields}, issuers: [{}]", pebble.issuers_entry())]);
     fleet.apply_and_wait(1, &format!("{spec}  {}\n{sections}", pebble.files_entry()));
     wait_for("clients receive the certificate", FLEET_TIMEOUT, || {
         let is_served = acme.handshake(server_name).contains("Pebble");
-        is_served.then_some(()).ok_or_else(|| format!("{:?}", acme.orders()))
+        is_served
+            .then_some(())
+            .ok_or_else(|| format!("{:?}", acme.orders()))
     });
     let mut records = acme.knot.txt_records().into_iter();
     assert_eq!(records.find(|record| record.contains(",for=")), None);
@@ -100,10 +131,14 @@ fn assert_pebble_issues(acme: &AcmeFleet, fields: &str, sections: &str, server_n
 fn dns_challenge_follows_cnames_into_a_writable_zone() {
     let acme = AcmeFleet::start(1);
     // Two domains delegate to the same record, one of them through a second CNAME.
-    let delegate = |owner: &str, target: &str| acme.knot.set_records_in("example.test", owner, &[&format!("CNAME {target}.")]);
+    let delegate = |owner: &str, target: &str| {
+        acme.knot
+            .set_records_in("example.test", owner, &[&format!("CNAME {target}.")])
+    };
     delegate("_acme-challenge", "shared.acme.example.com");
     delegate("_acme-challenge.shop", "_acme-challenge.example.test");
-    let fields = "names: ['*.example.test', '*.shop.example.test'], zone: example.com, provider: KNOT";
+    let fields =
+        "names: ['*.example.test', '*.shop.example.test'], zone: example.com, provider: KNOT";
     assert_pebble_issues(&acme, fields, "", "www.example.test");
 }
 
@@ -112,11 +147,24 @@ fn dns_challenge_follows_cnames_into_a_writable_zone() {
 fn dns_challenge_spans_zones_and_ignores_wildcard_cnames() {
     let acme = AcmeFleet::start(1);
     // This record also matches _acme-challenge.example.test, but it is not a delegation.
-    acme.knot.set_records_in("example.test", "*", &["CNAME cdn.example.net."]);
+    acme.knot
+        .set_records_in("example.test", "*", &["CNAME cdn.example.net."]);
     // This delegation leads from one writable zone into the other.
-    acme.knot.set_records("_acme-challenge.www", &["CNAME www-challenge.example.test."]);
-    let record = |zone: &str| format!("{{zone: {zone}, name: lb.{zone}, provider: {}}}", acme.dns_provider());
-    let dns = format!("dns: {{records: [{}, {}]}}\n", record("example.com"), record("example.test"));
+    acme.knot.set_records(
+        "_acme-challenge.www",
+        &["CNAME www-challenge.example.test."],
+    );
+    let record = |zone: &str| {
+        format!(
+            "{{zone: {zone}, name: lb.{zone}, provider: {}}}",
+            acme.dns_provider()
+        )
+    };
+    let dns = format!(
+        "dns: {{records: [{}, {}]}}\n",
+        record("example.com"),
+        record("example.test")
+    );
     let fields = "names: ['*.example.com', '*.www.example.com', '*.example.test']";
     assert_pebble_issues(&acme, fields, &dns, "www.example.test");
 }

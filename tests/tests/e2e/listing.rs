@@ -38,18 +38,22 @@ fn backend_list_counts_a_drained_server_as_not_up() {
     let (fleet, _) = Fleet::start_serving();
     let client = fleet.client();
     let wait_for_not_up_count = |expected: u64| {
-        wait_for("all nodes report the expected server count", Duration::from_secs(20), || {
-            let listed = client.run(&["backend", "list", "--output", "json"]);
-            let states: Vec<Value> = listed.expect_code(0).json();
-            let is_expected = |state: &Value| {
-                let up = state["servers_up"].as_u64().unwrap();
-                state["backend"] == "app" && state["servers"] == up + expected
-            };
-            match states.len() == 3 && states.iter().all(is_expected) {
-                true => Ok(()),
-                false => Err(format!("{states:?}")),
-            }
-        });
+        wait_for(
+            "all nodes report the expected server count",
+            Duration::from_secs(20),
+            || {
+                let listed = client.run(&["backend", "list", "--output", "json"]);
+                let states: Vec<Value> = listed.expect_code(0).json();
+                let is_expected = |state: &Value| {
+                    let up = state["servers_up"].as_u64().unwrap();
+                    state["backend"] == "app" && state["servers"] == up + expected
+                };
+                match states.len() == 3 && states.iter().all(is_expected) {
+                    true => Ok(()),
+                    false => Err(format!("{states:?}")),
+                }
+            },
+        );
     };
     wait_for_not_up_count(0);
     let drained = client

@@ -87,7 +87,12 @@ impl ManagedCertificate {
 
     /// Adopts the spec entry `order`. Any change ends the fleet's own backoffs, because it may have fixed their cause. A
     /// CA's `Retry-After` applies until the names change.
-    pub(super) fn set_order(&mut self, order: &CertificateOrder, issuers: Vec<Issuer>, now: Timestamp) {
+    pub(super) fn set_order(
+        &mut self,
+        order: &CertificateOrder,
+        issuers: Vec<Issuer>,
+        now: Timestamp,
+    ) {
         let ca_ids: Vec<_> = issuers.iter().map(|issuer| &issuer.ca.id).collect();
         let settings = Digest::of(json!([order, ca_ids]).to_string().as_bytes()).short();
         (self.order, self.issuers) = (Arc::new(order.clone()), issuers);
@@ -99,10 +104,18 @@ impl ManagedCertificate {
             progress.backoffs.clear();
             progress.failing_since = None;
         }
-        let is_listed = |directory: &str| self.issuers.iter().any(|issuer| issuer.directory() == directory);
+        let is_listed = |directory: &str| {
+            self.issuers
+                .iter()
+                .any(|issuer| issuer.directory() == directory)
+        };
         let is_same_request = progress.request == request;
-        progress.pending.take_if(|pending| !is_same_request || !is_listed(&pending.directory));
-        progress.backoffs.retain(|_, backoff| backoff.retry_after > Some(now));
+        progress
+            .pending
+            .take_if(|pending| !is_same_request || !is_listed(&pending.directory));
+        progress
+            .backoffs
+            .retain(|_, backoff| backoff.retry_after > Some(now));
         for backoff in progress.backoffs.values_mut() {
             backoff.until = now;
         }
@@ -116,7 +129,10 @@ impl ManagedCertificate {
 
     /// Reads the current certificate from `secrets`.
     pub(super) fn read_stored(&mut self, spec: &Spec, secrets: &Secrets) {
-        let previous_sha256 = self.stored.as_ref().map(|stored| stored.leaf.sha256.clone());
+        let previous_sha256 = self
+            .stored
+            .as_ref()
+            .map(|stored| stored.leaf.sha256.clone());
         self.stored = StoredCertificate::read(secrets, &self.name, self.stored.take());
         let sha256 = self.stored.as_ref().map(|stored| &stored.leaf.sha256);
         if sha256 != previous_sha256.as_ref() {
@@ -125,9 +141,12 @@ impl ManagedCertificate {
         let thumbprint = secrets.acme().map_or("", |account| &account.thumbprint);
         self.jitter = Jitter::new(sha256.map_or("", String::as_str), thumbprint);
         // `is_wanted` and `is_exposed` are the stored names for "renewal requested" and "key compromised".
-        let is_requested = self.record().is_some_and(|record| record.is_wanted || record.is_exposed);
+        let is_requested = self
+            .record()
+            .is_some_and(|record| record.is_wanted || record.is_exposed);
         let stored = self.stored.as_ref();
-        self.needs_replacement = is_requested || stored.is_none_or(|stored| stored.replacement_reason(&self.order).is_some());
+        self.needs_replacement = is_requested
+            || stored.is_none_or(|stored| stored.replacement_reason(&self.order).is_some());
         // Searching a large configuration for every certificate would be slow.
         if stored.is_none() || self.progress.failing_since.is_some() {
             self.users = spec.certificate_users(self.name.as_str());
@@ -147,11 +166,17 @@ impl ManagedCertificate {
 
     /// Returns when the stored certificate should be renewed, or `None` if a new one is needed immediately.
     pub(super) fn renewal_time(&self) -> Option<Timestamp> {
-        let validity = self.stored.as_ref().filter(|_| !self.needs_replacement)?.validity();
+        let validity = self
+            .stored
+            .as_ref()
+            .filter(|_| !self.needs_replacement)?
+            .validity();
         let default_time = default_time(validity, self.jitter);
         let mut time = self.suggested_time().unwrap_or(default_time);
         if self.record().is_some_and(|record| record.is_early_renewal) {
-            let earliest = validity.not_before.saturating_add(MIN_AGE_AFTER_EARLY_RENEWAL);
+            let earliest = validity
+                .not_before
+                .saturating_add(MIN_AGE_AFTER_EARLY_RENEWAL);
             time = time.max(earliest.map_or(default_time, |earliest| earliest.min(default_time)));
         }
         Some(time.max(validity.not_before.saturating_add(MIN_AGE).unwrap_or(time)))
@@ -168,7 +193,8 @@ impl ManagedCertificate {
     /// Returns whether the fleet should be working on a new certificate.
     pub(super) fn is_due(&self, now: Timestamp) -> bool {
         self.issued.is_none()
-            && (self.progress.pending.is_some() || self.renewal_time().is_none_or(|time| time <= now))
+            && (self.progress.pending.is_some()
+                || self.renewal_time().is_none_or(|time| time <= now))
     }
 
     /// Returns whether at most a third of the stored certificate's lifetime is left.

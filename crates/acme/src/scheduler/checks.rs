@@ -25,7 +25,11 @@ enum Run {
 
 impl Run {
     fn invalidated(self) -> Self {
-        if self == Self::Idle { Self::Idle } else { Self::Outdated }
+        if self == Self::Idle {
+            Self::Idle
+        } else {
+            Self::Outdated
+        }
     }
 
     /// Marks the check as finished, and returns whether its result applies.
@@ -71,7 +75,8 @@ impl PreflightCheck {
 
     /// Returns the time since the first check finished.
     pub(super) fn age(&self, now: Timestamp) -> SignedDuration {
-        self.first_checked_at.map_or(SignedDuration::ZERO, |first| now.duration_since(first))
+        self.first_checked_at
+            .map_or(SignedDuration::ZERO, |first| now.duration_since(first))
     }
 
     pub(super) fn start(&mut self) {
@@ -81,7 +86,11 @@ impl PreflightCheck {
     pub(super) fn record(&mut self, outcome: PreflightOutcome, now: Timestamp) {
         if self.run.finish() {
             self.first_checked_at.get_or_insert(now);
-            self.next_check = Some(now + self.age(now).clamp(MIN_PREFLIGHT_INTERVAL, MAX_PREFLIGHT_INTERVAL));
+            self.next_check = Some(
+                now + self
+                    .age(now)
+                    .clamp(MIN_PREFLIGHT_INTERVAL, MAX_PREFLIGHT_INTERVAL),
+            );
             self.outcome = Some(outcome);
         }
     }

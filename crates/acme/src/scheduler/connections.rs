@@ -35,10 +35,15 @@ impl Ca {
         let registration = account.registrations.get(&settings.directory);
         let binding = registration.and_then(|registration| registration.binding.as_ref());
         let binding = binding.map(|binding| [&binding.key_id, binding.hmac_key.expose()]);
-        let digest = |value: serde_json::Value| Digest::of(value.to_string().as_bytes()).to_string();
+        let digest =
+            |value: serde_json::Value| Digest::of(value.to_string().as_bytes()).to_string();
         let account_id = digest(json!([settings.directory, account.thumbprint, binding]));
         Self {
-            id: digest(json!([account_id, settings.trust_roots.as_deref(), settings.contacts])),
+            id: digest(json!([
+                account_id,
+                settings.trust_roots.as_deref(),
+                settings.contacts
+            ])),
             settings,
             account_id,
         }
@@ -100,7 +105,12 @@ pub(super) struct Connections {
 
 impl Connections {
     /// Adopts the CAs in `spec`, and returns the issuers of each of its certificates.
-    pub(super) fn sync(&mut self, spec: &Spec, account: &AcmeAccount, now: Timestamp) -> Vec<Vec<Issuer>> {
+    pub(super) fn sync(
+        &mut self,
+        spec: &Spec,
+        account: &AcmeAccount,
+        now: Timestamp,
+    ) -> Vec<Vec<Issuer>> {
         // Hundreds of certificates typically share a few distinct entries.
         let mut distinct: Vec<(&AcmeDirectory, Issuer)> = Vec::new();
         let mut issuer_for = |entry| match distinct.iter().find(|(known, _)| *known == entry) {
@@ -112,7 +122,9 @@ impl Connections {
             }
         };
         let orders = spec.certificates.iter();
-        let issuers = orders.map(|order| order.issuers.iter().map(&mut issuer_for).collect()).collect();
+        let issuers = orders
+            .map(|order| order.issuers.iter().map(&mut issuer_for).collect())
+            .collect();
 
         let mut previous = std::mem::take(&mut self.by_id);
         for (_, issuer) in &distinct {
@@ -127,8 +139,13 @@ impl Connections {
                 connection.is_needed |= *ca == issuer.ca;
             }
         }
-        let is_in_use = |key: &String| self.by_id.values().any(|Connection { ca, .. }| [&ca.id, &ca.account_id].contains(&key));
-        self.backoffs.retain(|key, backoff| is_in_use(key) || backoff.ends_at() > now);
+        let is_in_use = |key: &String| {
+            self.by_id
+                .values()
+                .any(|Connection { ca, .. }| [&ca.id, &ca.account_id].contains(&key))
+        };
+        self.backoffs
+            .retain(|key, backoff| is_in_use(key) || backoff.ends_at() > now);
         self.saved_registrations = saved_registrations(account);
         issuers
     }
@@ -147,8 +164,12 @@ impl Connections {
 
     /// Returns the backoff that currently prevents new orders at `ca`.
     pub(super) fn active_backoff(&self, ca: &Ca, now: Timestamp) -> Option<&OrderBackoff> {
-        let backoffs = [&ca.id, &ca.account_id].into_iter().filter_map(|key| self.backoffs.get(key));
-        backoffs.filter(|backoff| backoff.ends_at() > now).max_by_key(|backoff| backoff.ends_at())
+        let backoffs = [&ca.id, &ca.account_id]
+            .into_iter()
+            .filter_map(|key| self.backoffs.get(key));
+        backoffs
+            .filter(|backoff| backoff.ends_at() > now)
+            .max_by_key(|backoff| backoff.ends_at())
     }
 
     /// Returns the backoff after the last attempt to connect, if that attempt failed.
@@ -159,7 +180,8 @@ impl Connections {
     /// Returns all backoffs of `ca`, so that a user's request can shorten them.
     pub(super) fn backoffs_mut(&mut self, ca: &Ca) -> impl Iterator<Item = &mut OrderBackoff> {
         let backoffs = self.backoffs.iter_mut();
-        backoffs.filter_map(|(key, backoff)| [&ca.id, &ca.account_id].contains(&key).then_some(backoff))
+        backoffs
+            .filter_map(|(key, backoff)| [&ca.id, &ca.account_id].contains(&key).then_some(backoff))
     }
 
     /// Returns the CAs to connect to now.
@@ -177,7 +199,12 @@ impl Connections {
         started.collect()
     }
 
-    pub(super) fn record_connect(&mut self, ca: &Ca, result: Result<Registration, AcmeError>, now: Timestamp) {
+    pub(super) fn record_connect(
+        &mut self,
+        ca: &Ca,
+        result: Result<Registration, AcmeError>,
+        now: Timestamp,
+    ) {
         // The settings may have changed while the task was running.
         let Some(connection) = self.by_id.get_mut(&ca.id) else {
             return;
@@ -188,7 +215,8 @@ impl Connections {
                 self.backoffs.remove(&ca.id);
                 let directory = &ca.settings.directory;
                 if self.saved_registrations.get(directory) != Some(&registration) {
-                    self.unsaved_registrations.insert(directory.clone(), registration);
+                    self.unsaved_registrations
+                        .insert(directory.clone(), registration);
                 }
             }
             Err(error) => {
@@ -206,13 +234,19 @@ impl Connections {
         let is_backing_off = backoff.is_some_and(|backoff| backoff.ends_at() > now);
         match error {
             _ if is_backing_off => {}
-            Some(error) if error.kind.affects_account() => self.back_off(&ca.account_id, error, now),
+            Some(error) if error.kind.affects_account() => {
+                self.back_off(&ca.account_id, error, now)
+            }
             Some(_) => {}
             None => drop(self.backoffs.remove(&ca.account_id)),
         }
         // Reconnecting shows whether the problem affects the whole CA, and registers a lost account again.
-        if error.is_some_and(|error| matches!(error.kind, Unreachable | AccountUnknown | AccountDeactivated))
-            && let Some(connection) = self.by_id.get_mut(&ca.id)
+        if error.is_some_and(|error| {
+            matches!(
+                error.kind,
+                Unreachable | AccountUnknown | AccountDeactivated
+            )
+        }) && let Some(connection) = self.by_id.get_mut(&ca.id)
             && connection.state == State::Connected
         {
             connection.state = State::Disconnected;

@@ -76,7 +76,9 @@ impl Scheduler {
             let Ok(name) = CertificateName::new(order.name()) else {
                 continue;
             };
-            let mut certificate = previous.remove(&name).unwrap_or_else(|| ManagedCertificate::new(name.clone(), order));
+            let mut certificate = previous
+                .remove(&name)
+                .unwrap_or_else(|| ManagedCertificate::new(name.clone(), order));
             let progress = stored.orders.get(name.as_str());
             if progress != self.saved.orders.get(name.as_str()) {
                 certificate.progress = progress.cloned().unwrap_or_default();
@@ -96,7 +98,12 @@ impl Scheduler {
         let mut tasks = self.start_preflight_checks(now);
         tasks.extend(self.start_orders(now));
         tasks.extend(self.start_renewal_info_queries(now));
-        tasks.extend(self.connections.start_connecting(now).into_iter().map(Task::Connect));
+        tasks.extend(
+            self.connections
+                .start_connecting(now)
+                .into_iter()
+                .map(Task::Connect),
+        );
         tasks
     }
 
@@ -110,7 +117,8 @@ impl Scheduler {
                 }
             }
             TaskResult::Order { name, ca, result } => {
-                self.connections.record_order(&ca, result.as_ref().err(), now);
+                self.connections
+                    .record_order(&ca, result.as_ref().err(), now);
                 if let Some(certificate) = self.certificates.get_mut(&name) {
                     certificate.record_order(&ca, result, now);
                 }
@@ -135,7 +143,11 @@ impl Scheduler {
 
     /// Returns whether anything is due or unwritten, in which case rounds should follow each other closely.
     pub fn has_work(&self, now: Timestamp) -> bool {
-        self.unsaved_since.is_some() || self.certificates.values().any(|certificate| certificate.is_due(now))
+        self.unsaved_since.is_some()
+            || self
+                .certificates
+                .values()
+                .any(|certificate| certificate.is_due(now))
     }
 
     /// Returns the status of the certificate `name`, or `None` if the spec does not order it.
@@ -145,9 +157,17 @@ impl Scheduler {
 
     /// Starts the checks that are due, longest overdue first.
     fn start_preflight_checks(&mut self, now: Timestamp) -> Vec<Task> {
-        let running = self.certificates.values().filter(|certificate| certificate.preflight.is_running());
-        let mut running_names: usize = running.map(|certificate| certificate.order.names.len()).sum();
-        let due = self.certificates.values_mut().filter(|certificate| certificate.needs_preflight(now));
+        let running = self
+            .certificates
+            .values()
+            .filter(|certificate| certificate.preflight.is_running());
+        let mut running_names: usize = running
+            .map(|certificate| certificate.order.names.len())
+            .sum();
+        let due = self
+            .certificates
+            .values_mut()
+            .filter(|certificate| certificate.needs_preflight(now));
         let mut due: Vec<_> = due.collect();
         due.sort_by_key(|certificate| certificate.preflight.next_check());
         let mut tasks = Vec::new();
@@ -167,7 +187,10 @@ impl Scheduler {
 
     /// Starts order tasks in the sequence in which they became possible. Orders that are already placed come first.
     fn start_orders(&mut self, now: Timestamp) -> Vec<Task> {
-        let running = self.certificates.values().filter_map(|certificate| certificate.running.as_ref());
+        let running = self
+            .certificates
+            .values()
+            .filter_map(|certificate| certificate.running.as_ref());
         let active = running.filter(|task| now.duration_since(task.started_at) < SLOW_ORDER_AGE);
         let free_slots = MAX_ACTIVE_ORDERS.saturating_sub(active.count());
         let mut claims = NameClaims::default();
@@ -178,7 +201,12 @@ impl Scheduler {
             certificate.queued_at = task.as_ref().and(certificate.queued_at.or(Some(now)));
             queue.extend(task.map(|task| (certificate, task)));
         }
-        queue.sort_by_key(|(certificate, _)| (certificate.progress.pending.is_none(), certificate.queued_at));
+        queue.sort_by_key(|(certificate, _)| {
+            (
+                certificate.progress.pending.is_none(),
+                certificate.queued_at,
+            )
+        });
         let mut tasks = Vec::new();
         for (certificate, task) in queue {
             if tasks.len() < free_slots && !claims.conflict_with(certificate) {
@@ -191,10 +219,14 @@ impl Scheduler {
     }
 
     fn start_renewal_info_queries(&mut self, now: Timestamp) -> Vec<Task> {
-        let running = self.certificates.values().filter(|certificate| certificate.renewal_info.is_running());
+        let running = self
+            .certificates
+            .values()
+            .filter(|certificate| certificate.renewal_info.is_running());
         let free_slots = MAX_RENEWAL_INFO_QUERIES.saturating_sub(running.count());
         let certificates = self.certificates.values_mut();
-        let tasks = certificates.filter_map(|certificate| certificate.start_renewal_info_query(&self.connections, now));
+        let tasks = certificates
+            .filter_map(|certificate| certificate.start_renewal_info_query(&self.connections, now));
         tasks.take(free_slots).collect()
     }
 }
@@ -223,7 +255,8 @@ impl NameClaims {
     fn conflict_with(&self, certificate: &ManagedCertificate) -> bool {
         let names = &certificate.progress.request.names;
         let is_new_order = certificate.progress.pending.is_none();
-        !self.in_running_tasks.is_disjoint(names) || (is_new_order && self.pending_sets.contains(names))
+        !self.in_running_tasks.is_disjoint(names)
+            || (is_new_order && self.pending_sets.contains(names))
     }
 }
 

@@ -23,7 +23,9 @@ pub(super) const FAILURES_BEFORE_FALLBACK: u32 = 2;
 impl ManagedCertificate {
     /// Returns whether to run a preflight check now. Checks continue during a backoff, so that a fix is noticed.
     pub(super) fn needs_preflight(&self, now: Timestamp) -> bool {
-        let is_idle = self.running.is_none() && self.progress.pending.is_none() && !self.preflight.is_running();
+        let is_idle = self.running.is_none()
+            && self.progress.pending.is_none()
+            && !self.preflight.is_running();
         let awaits_fix = self.preflight.failure().is_some() || self.has_failed_validation();
         let next_check = self.preflight.next_check();
         is_idle && self.is_due(now) && next_check.is_none_or(|at| awaits_fix && at <= now)
@@ -35,7 +37,11 @@ impl ManagedCertificate {
     }
 
     /// Returns the order task that could start now. Abandons a pending order that is stuck at an unreachable CA.
-    pub(super) fn next_order_task(&mut self, connections: &mut Connections, now: Timestamp) -> Option<OrderTask> {
+    pub(super) fn next_order_task(
+        &mut self,
+        connections: &mut Connections,
+        now: Timestamp,
+    ) -> Option<OrderTask> {
         if self.running.is_some() || !self.is_due(now) {
             return None;
         }
@@ -71,9 +77,12 @@ impl ManagedCertificate {
         };
         let issuer = self.issuer_at(&pending.directory);
         let connect_failure = issuer.and_then(|issuer| connections.connect_failure(&issuer.ca));
-        let failures = pending.failed_polls.max(connect_failure.map_or(0, |backoff| backoff.failures));
+        let failures = pending
+            .failed_polls
+            .max(connect_failure.map_or(0, |backoff| backoff.failures));
         let next_choice = self.available_issuer(connections, now);
-        failures >= FAILURES_BEFORE_FALLBACK && next_choice.is_some_and(|issuer| issuer.directory() != pending.directory)
+        failures >= FAILURES_BEFORE_FALLBACK
+            && next_choice.is_some_and(|issuer| issuer.directory() != pending.directory)
     }
 
     fn resume_step(&self, pending: &PendingOrder, now: Timestamp) -> Option<(&Issuer, OrderStep)> {
@@ -81,7 +90,10 @@ impl ManagedCertificate {
             return None;
         }
         let (url, key) = (pending.url.clone(), pending.key.clone());
-        Some((self.issuer_at(&pending.directory)?, OrderStep::Resume { url, key }))
+        Some((
+            self.issuer_at(&pending.directory)?,
+            OrderStep::Resume { url, key },
+        ))
     }
 
     /// Returns the earliest time at which the pending order is polled again.
@@ -90,13 +102,18 @@ impl ManagedCertificate {
         stored.max(self.next_poll.as_ref().map(|(at, _)| *at))
     }
 
-    fn place_step(&self, connections: &mut Connections, now: Timestamp) -> Option<(&Issuer, OrderStep)> {
+    fn place_step(
+        &self,
+        connections: &mut Connections,
+        now: Timestamp,
+    ) -> Option<(&Issuer, OrderStep)> {
         if self.is_held_by_preflight(now) {
             return None;
         }
         let issuer = self.available_issuer(connections, now)?;
         let staging = issuer.staging.as_ref().filter(|staging| {
-            self.should_try_staging(issuer, now) && connections.active_backoff(staging, now).is_none()
+            self.should_try_staging(issuer, now)
+                && connections.active_backoff(staging, now).is_none()
         });
         if let Some(staging) = staging.filter(|staging| !connections.is_connected(staging)) {
             // If the connection fails, its backoff makes a later round skip staging.
@@ -140,17 +157,28 @@ impl ManagedCertificate {
     }
 
     fn issuer_at(&self, directory: &str) -> Option<&Issuer> {
-        self.issuers.iter().find(|issuer| issuer.directory() == directory)
+        self.issuers
+            .iter()
+            .find(|issuer| issuer.directory() == directory)
     }
 
     /// Returns the first CA at which an order is allowed now.
-    pub(super) fn available_issuer(&self, connections: &Connections, now: Timestamp) -> Option<&Issuer> {
+    pub(super) fn available_issuer(
+        &self,
+        connections: &Connections,
+        now: Timestamp,
+    ) -> Option<&Issuer> {
         let mut issuers = self.issuers.iter();
         issuers.find(|issuer| self.blocked_until(issuer, connections, now).is_none())
     }
 
     /// Returns the time until which no order is allowed at `issuer`, or `None` if one is allowed now.
-    pub(super) fn blocked_until(&self, issuer: &Issuer, connections: &Connections, now: Timestamp) -> Option<Timestamp> {
+    pub(super) fn blocked_until(
+        &self,
+        issuer: &Issuer,
+        connections: &Connections,
+        now: Timestamp,
+    ) -> Option<Timestamp> {
         let backoffs = [
             self.progress.backoffs.get(issuer.directory()),
             connections.active_backoff(&issuer.ca, now),
@@ -193,7 +221,10 @@ impl ManagedCertificate {
 
     /// Returns whether only a new account, and therefore a new account key, can prevent an outage.
     pub(super) fn needs_new_account(&self, connections: &Connections, now: Timestamp) -> bool {
-        let mut backoffs = self.issuers.iter().filter_map(|issuer| connections.active_backoff(&issuer.ca, now));
+        let mut backoffs = self
+            .issuers
+            .iter()
+            .filter_map(|issuer| connections.active_backoff(&issuer.ca, now));
         (self.stored.is_none() || self.is_urgent(now))
             && self.is_due(now)
             && self.running.is_none()
@@ -203,11 +234,18 @@ impl ManagedCertificate {
 
     /// Starts a query for renewal information, if one is due. Expired certificates must not be queried (RFC 9773,
     /// section 4.3).
-    pub(super) fn start_renewal_info_query(&mut self, connections: &Connections, now: Timestamp) -> Option<Task> {
+    pub(super) fn start_renewal_info_query(
+        &mut self,
+        connections: &Connections,
+        now: Timestamp,
+    ) -> Option<Task> {
         if !self.renewal_info.is_due(now) || self.needs_replacement || self.issued.is_some() {
             return None;
         }
-        let stored = self.stored.as_ref().filter(|stored| stored.leaf.not_after > now)?;
+        let stored = self
+            .stored
+            .as_ref()
+            .filter(|stored| stored.leaf.not_after > now)?;
         let issuer = self.issuer_at(&self.record()?.directory);
         let issuer = issuer.filter(|issuer| connections.is_connected(&issuer.ca))?;
         let task = Task::RenewalInfo {

@@ -33,7 +33,8 @@ impl Scheduler {
         let since = *self.unsaved_since.get_or_insert(now);
         let mut certificates = self.certificates.values();
         let expects_more = certificates.any(|certificate| {
-            let is_first_check = certificate.preflight.is_running() && certificate.preflight.outcome.is_none();
+            let is_first_check =
+                certificate.preflight.is_running() && certificate.preflight.outcome.is_none();
             certificate.running.is_some() || is_first_check
         });
         // `abs` keeps a clock that was set back from postponing the write.
@@ -51,7 +52,8 @@ impl Scheduler {
         let changed = self.certificates.values().filter(|certificate| {
             certificate.issued.is_some()
                 || certificate.has_incomplete_record()
-                || certificate.progress_to_store() != self.saved.orders.get(certificate.name.as_str())
+                || certificate.progress_to_store()
+                    != self.saved.orders.get(certificate.name.as_str())
         });
         let delays = changed.map(|certificate| {
             match certificate.needs_replacement || certificate.progress.failing_since.is_some() {
@@ -60,7 +62,10 @@ impl Scheduler {
             }
         });
         // The key of an order that the spec no longer has is deleted too.
-        let is_listed = |name: &String| name.parse().is_ok_and(|name: CertificateName| self.certificates.contains_key(&name));
+        let is_listed = |name: &String| {
+            name.parse()
+                .is_ok_and(|name: CertificateName| self.certificates.contains_key(&name))
+        };
         let has_obsolete = !self.saved.orders.keys().all(is_listed);
         delays.chain(has_obsolete.then_some(MAX_BATCH_DELAY)).min()
     }
@@ -74,7 +79,10 @@ impl Scheduler {
 
     /// Returns the names of the certificates that the next write stores.
     pub fn issued_names(&self) -> Vec<CertificateName> {
-        let issued = self.certificates.values().filter(|certificate| certificate.issued.is_some());
+        let issued = self
+            .certificates
+            .values()
+            .filter(|certificate| certificate.issued.is_some());
         issued.map(|certificate| certificate.name.clone()).collect()
     }
 
@@ -92,15 +100,22 @@ impl Scheduler {
         for (directory, registration) in &self.connections.unsaved_registrations {
             let stored = account.registrations.entry(directory.clone()).or_default();
             stored.account = Some(registration.account_url.clone());
-            stored.terms_of_service.clone_from(&registration.terms_of_service);
+            stored
+                .terms_of_service
+                .clone_from(&registration.terms_of_service);
         }
         account.progress = self.progress();
         if self.should_replace_account_key(now) {
-            tracing::warn!("replacing the ACME account key, because a CA has deactivated the account");
+            tracing::warn!(
+                "replacing the ACME account key, because a CA has deactivated the account"
+            );
             account.rotate_key(new_account()?);
             account.progress.key_replaced_at = Some(now);
         }
-        secrets.put_acme(account).map(drop).map_err(AcmeError::local)
+        secrets
+            .put_acme(account)
+            .map(drop)
+            .map_err(AcmeError::local)
     }
 
     /// Records that the result of [`Self::write_to`] has been stored. Call [`Self::sync`] with it before the next round.

@@ -34,11 +34,13 @@ impl ManagedCertificate {
         self.preflight.record(outcome, now);
         let progress = &mut self.progress;
         let outcome = self.preflight.outcome.as_ref();
-        let Some(changed) = outcome.filter(|outcome| outcome.summary() != progress.preflight) else {
+        let Some(changed) = outcome.filter(|outcome| outcome.summary() != progress.preflight)
+        else {
             return;
         };
         let backoffs = progress.backoffs.values_mut();
-        let backoffs = backoffs.filter(|backoff| backoff.cause == BackoffCause::Validation && backoff.until > now);
+        let backoffs = backoffs
+            .filter(|backoff| backoff.cause == BackoffCause::Validation && backoff.until > now);
         let backoffs: Vec<_> = backoffs.collect();
         match changed {
             _ if backoffs.is_empty() => return,
@@ -55,19 +57,32 @@ impl ManagedCertificate {
         self.is_expedited = true;
     }
 
-    pub(super) fn record_order(&mut self, ca: &Ca, result: Result<OrderOutcome, AcmeError>, now: Timestamp) {
+    pub(super) fn record_order(
+        &mut self,
+        ca: &Ca,
+        result: Result<OrderOutcome, AcmeError>,
+        now: Timestamp,
+    ) {
         let directory = &ca.settings.directory;
         let running = self.running.take();
-        let is_listed = self.issuers.iter().any(|issuer| issuer.directory() == directory);
+        let is_listed = self
+            .issuers
+            .iter()
+            .any(|issuer| issuer.directory() == directory);
         if running.is_none_or(|running| running.is_outdated) || !is_listed {
             return;
         }
         self.caa_failures.remove(directory);
         match result {
             Ok(OrderOutcome::ForbiddenByCaa(message)) => {
-                self.caa_failures.insert(directory.clone(), (now + MAX_PREFLIGHT_INTERVAL, message));
+                self.caa_failures
+                    .insert(directory.clone(), (now + MAX_PREFLIGHT_INTERVAL, message));
             }
-            Ok(OrderOutcome::Placed { url, key, retry_after }) => {
+            Ok(OrderOutcome::Placed {
+                url,
+                key,
+                retry_after,
+            }) => {
                 self.is_key_stored = false;
                 self.next_poll = None;
                 self.progress.pending = Some(PendingOrder {
@@ -95,8 +110,15 @@ impl ManagedCertificate {
         };
         if now.duration_since(pending.placed_at) > ORDER_TIMEOUT {
             let directory = pending.directory.clone();
-            let message = format!("abandoned the order after {} hours: {reason}", ORDER_TIMEOUT.as_hours());
-            return self.record_error(&directory, &AcmeError::new(AcmeErrorKind::Rejected, message), now);
+            let message = format!(
+                "abandoned the order after {} hours: {reason}",
+                ORDER_TIMEOUT.as_hours()
+            );
+            return self.record_error(
+                &directory,
+                &AcmeError::new(AcmeErrorKind::Rejected, message),
+                now,
+            );
         }
         let requested = retry_after.map_or(SignedDuration::ZERO, |at| at.duration_since(now));
         let interval = requested.clamp(DEFAULT_POLL_INTERVAL, MAX_POLL_INTERVAL);
@@ -111,7 +133,10 @@ impl ManagedCertificate {
             return self.record_error(directory, &AcmeError::unusable_certificate(reason), now);
         }
         if leaf.not_before > now + MAX_CLOCK_SKEW {
-            let reason = format!("the new certificate is not valid before {}; check the leader's clock", leaf.not_before);
+            let reason = format!(
+                "the new certificate is not valid before {}; check the leader's clock",
+                leaf.not_before
+            );
             return self.record_waiting(Some(leaf.not_before), &reason, now);
         }
         let stored = self.stored.as_ref().filter(|_| !self.needs_replacement);
@@ -122,7 +147,11 @@ impl ManagedCertificate {
         let record = IssuanceRecord {
             directory: directory.to_owned(),
             sha256: leaf.sha256.clone(),
-            is_exposed: self.progress.pending.as_ref().is_some_and(|pending| pending.is_exposed),
+            is_exposed: self
+                .progress
+                .pending
+                .as_ref()
+                .is_some_and(|pending| pending.is_exposed),
             is_wanted: false,
             request: Some(self.progress.request.clone()),
             issued_at: Some(now),
@@ -136,14 +165,25 @@ impl ManagedCertificate {
     fn check_usable(&self, bundle: &Bundle, now: Timestamp) -> Result<(), String> {
         let leaf = bundle.leaf();
         if leaf.not_after <= now {
-            return Err(format!("it expired at {}; check the leader's clock", leaf.not_after));
+            return Err(format!(
+                "it expired at {}; check the leader's clock",
+                leaf.not_after
+            ));
         }
         let covered: Vec<_> = leaf.names.iter().map(|name| canonical_name(name)).collect();
         let is_covered = |name: &&String| {
-            let wildcard = name.split_once('.').map(|(_, parent)| format!("*.{parent}"));
+            let wildcard = name
+                .split_once('.')
+                .map(|(_, parent)| format!("*.{parent}"));
             covered.contains(name) || wildcard.is_some_and(|wildcard| covered.contains(&wildcard))
         };
-        match self.progress.request.names.iter().find(|name| !is_covered(name)) {
+        match self
+            .progress
+            .request
+            .names
+            .iter()
+            .find(|name| !is_covered(name))
+        {
             Some(name) => Err(format!("it does not cover {name}")),
             None => Ok(()),
         }
@@ -160,7 +200,9 @@ impl ManagedCertificate {
         {
             pending.failed_polls = pending.failed_polls.saturating_add(1);
             let own_choice = now + retry_delay(pending.failed_polls, lifetime);
-            let poll_at = error.retry_after.map_or(own_choice, |at| at.max(own_choice));
+            let poll_at = error
+                .retry_after
+                .map_or(own_choice, |at| at.max(own_choice));
             pending.poll_at = Some(poll_at);
             self.next_poll = Some((poll_at, error.message.clone()));
             if pending.failed_polls < FAILURES_BEFORE_FALLBACK {
@@ -174,7 +216,11 @@ impl ManagedCertificate {
         if error.kind.affects_account() {
             return;
         }
-        let previous_failures = self.progress.backoffs.get(directory).map_or(0, |backoff| backoff.failures);
+        let previous_failures = self
+            .progress
+            .backoffs
+            .get(directory)
+            .map_or(0, |backoff| backoff.failures);
         let mut failures = previous_failures.saturating_add(1);
         if error.kind == UnusableCertificate {
             // Every retry would use up the CA's limit on duplicate certificates.

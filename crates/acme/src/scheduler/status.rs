@@ -44,11 +44,16 @@ impl ManagedCertificate {
             explanation_url: renewal_info.and_then(|info| info.explanation_url.clone()),
             is_running: self.running.is_some() || self.issued.is_some(),
             is_waiting: !message.is_empty() && !self.has_failed(connections, now),
-            next_attempt: self.next_attempt(connections, now).filter(|_| !message.is_empty()),
+            next_attempt: self
+                .next_attempt(connections, now)
+                .filter(|_| !message.is_empty()),
             message,
             problem: self.progress.problem,
             is_compromised: self.record().is_some_and(|record| record.is_exposed),
-            users: self.stored.as_ref().map_or_else(|| self.users.clone(), |_| Vec::new()),
+            users: self
+                .stored
+                .as_ref()
+                .map_or_else(|| self.users.clone(), |_| Vec::new()),
         }
     }
 
@@ -57,9 +62,17 @@ impl ManagedCertificate {
         if let (Some(_), Some((_, reason))) = (&self.progress.pending, &self.next_poll) {
             return reason.clone();
         }
-        let mut parts: Vec<_> = self.preflight.failure().map(str::to_owned).into_iter().collect();
+        let mut parts: Vec<_> = self
+            .preflight
+            .failure()
+            .map(str::to_owned)
+            .into_iter()
+            .collect();
         for issuer in self.tried_issuers(connections, now) {
-            let caa_failure = self.caa_failures.get(issuer.directory()).map(|(_, message)| message);
+            let caa_failure = self
+                .caa_failures
+                .get(issuer.directory())
+                .map(|(_, message)| message);
             let backoff = self.last_backoff(issuer, connections, now);
             let Some(message) = caa_failure.or(backoff.map(|backoff| &backoff.message)) else {
                 continue;
@@ -75,13 +88,21 @@ impl ManagedCertificate {
     /// Returns the CAs up to the first available one. Problems with later CAs do not affect the certificate.
     fn tried_issuers(&self, connections: &Connections, now: Timestamp) -> &[Issuer] {
         let mut issuers = self.issuers.iter();
-        let available = issuers.position(|issuer| self.blocked_until(issuer, connections, now).is_none());
+        let available =
+            issuers.position(|issuer| self.blocked_until(issuer, connections, now).is_none());
         available.map_or(&self.issuers, |index| &self.issuers[..=index])
     }
 
     /// Returns the backoff that best explains why `issuer` has not issued the certificate.
-    fn last_backoff<'a>(&'a self, issuer: &Issuer, connections: &'a Connections, now: Timestamp) -> Option<&'a OrderBackoff> {
-        let of_ca = connections.active_backoff(&issuer.ca, now).or(connections.connect_failure(&issuer.ca));
+    fn last_backoff<'a>(
+        &'a self,
+        issuer: &Issuer,
+        connections: &'a Connections,
+        now: Timestamp,
+    ) -> Option<&'a OrderBackoff> {
+        let of_ca = connections
+            .active_backoff(&issuer.ca, now)
+            .or(connections.connect_failure(&issuer.ca));
         of_ca.or(self.progress.backoffs.get(issuer.directory()))
     }
 
@@ -90,7 +111,9 @@ impl ManagedCertificate {
             return pending.failed_polls > 0;
         }
         // A rate limit ends without intervention, unless the CA has paused the names.
-        let is_failure = |backoff: &OrderBackoff| backoff.cause != BackoffCause::RateLimit || backoff.ends_at() == Timestamp::MAX;
+        let is_failure = |backoff: &OrderBackoff| {
+            backoff.cause != BackoffCause::RateLimit || backoff.ends_at() == Timestamp::MAX
+        };
         let issuers = self.tried_issuers(connections, now).iter();
         let mut backoffs = issuers.filter_map(|issuer| self.last_backoff(issuer, connections, now));
         !self.caa_failures.is_empty() || backoffs.any(is_failure)
@@ -104,7 +127,8 @@ impl ManagedCertificate {
             return self.preflight.next_check();
         }
         let issuers = self.issuers.iter();
-        let ends = issuers.map(|issuer| self.blocked_until(issuer, connections, now).unwrap_or(now));
+        let ends =
+            issuers.map(|issuer| self.blocked_until(issuer, connections, now).unwrap_or(now));
         ends.min().filter(|end| *end < Timestamp::MAX)
     }
 
@@ -112,10 +136,15 @@ impl ManagedCertificate {
     /// retry delay: a day, or 1/24 of the lifetime of a short-lived certificate.
     pub(super) fn problem(&self, now: Timestamp) -> Option<OrderProblem> {
         let failing_for = now.duration_since(self.progress.failing_since?);
-        if self.stored.as_ref().is_some_and(|stored| stored.leaf.not_after > now) {
+        if self
+            .stored
+            .as_ref()
+            .is_some_and(|stored| stored.leaf.not_after > now)
+        {
             let grace_period = retry_delay(FAILURES_AT_MAX_DELAY, self.lifetime());
             return (failing_for >= grace_period).then_some(OrderProblem::Overdue);
         }
-        (failing_for >= REPORT_MISSING_AFTER && !self.users.is_empty()).then_some(OrderProblem::Missing)
+        (failing_for >= REPORT_MISSING_AFTER && !self.users.is_empty())
+            .then_some(OrderProblem::Missing)
     }
 }

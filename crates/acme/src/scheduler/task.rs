@@ -89,6 +89,8 @@ pub enum OrderOutcome {
         retry_after: Option<Timestamp>,
     },
     /// The CA is still working on a resumed order.
-    Waiting { retry_after: Option<Timestamp> },
+    Waiting {
+        retry_after: Option<Timestamp>,
+    },
     Issued(Box<Bundle>),
 }

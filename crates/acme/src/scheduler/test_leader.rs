@@ -12,7 +12,9 @@ use super::{CertificateStatus, OrderOutcome, OrderStep, OrderTask, Scheduler, Ta
 use crate::account::decode_key;
 use crate::certificate_key::append_key;
 use crate::preflight::PreflightOutcome;
-use crate::{AcmeError, AcmeErrorKind, Registration, RenewalInfo, RenewalWindow, generate_key, new_account};
+use crate::{
+    AcmeError, AcmeErrorKind, Registration, RenewalInfo, RenewalWindow, generate_key, new_account,
+};
 
 pub(super) const MINUTE: SignedDuration = SignedDuration::from_mins(1);
 pub(super) const HOUR: SignedDuration = SignedDuration::from_hours(1);
@@ -96,8 +98,14 @@ impl TestLeader {
 
     pub(super) fn set_spec(&mut self, certificates: &str) {
         let certificates = certificates
-            .replace("FIRST", &format!("{{name: first, directory: '{FIRST}', staging: '{STAGING}'}}"))
-            .replace("SECOND", &format!("{{name: second, directory: '{SECOND}'}}"));
+            .replace(
+                "FIRST",
+                &format!("{{name: first, directory: '{FIRST}', staging: '{STAGING}'}}"),
+            )
+            .replace(
+                "SECOND",
+                &format!("{{name: second, directory: '{SECOND}'}}"),
+            );
         // The raw text references a.example, so that its absence is a problem.
         let text = format!("version: 1\nraw: '# a.example'\ncertificates: [{certificates}]");
         self.spec = spec::load(&text).unwrap().spec;
@@ -127,7 +135,9 @@ impl TestLeader {
             let tasks = self.scheduler.start_tasks(self.now);
             let is_write_due = self.scheduler.is_write_due(self.now);
             if is_write_due {
-                self.scheduler.write_to(&mut self.secrets, self.now).unwrap();
+                self.scheduler
+                    .write_to(&mut self.secrets, self.now)
+                    .unwrap();
                 self.scheduler.mark_written();
                 self.scheduler.sync(&self.spec, &self.secrets, self.now);
                 self.writes += 1;
@@ -145,7 +155,10 @@ impl TestLeader {
 
     /// Counts the requests of one kind to all CAs.
     pub(super) fn count(&self, request: &str) -> usize {
-        self.log.iter().filter(|entry| entry.request == request).count()
+        self.log
+            .iter()
+            .filter(|entry| entry.request == request)
+            .count()
     }
 
     /// Returns the directory URLs that have received orders, oldest first.
@@ -198,14 +211,20 @@ impl TestLeader {
     fn run_order(&mut self, task: &OrderTask) -> Result<OrderOutcome, AcmeError> {
         let directory = task.ca.settings.directory.as_str();
         match &task.step {
-            OrderStep::Place { check_caa: true, .. } if self.world.is_forbidden_by_caa => {
+            OrderStep::Place {
+                check_caa: true, ..
+            } if self.world.is_forbidden_by_caa => {
                 Ok(OrderOutcome::ForbiddenByCaa("forbidden by CAA".to_owned()))
             }
             OrderStep::Place { staging, .. } => {
                 let staging = staging.iter().map(|ca| ca.settings.directory.as_str());
                 for directory in staging.chain([directory]) {
                     self.log_request("order", directory);
-                    self.world.order_errors.get(directory).cloned().map_or(Ok(()), Err)?;
+                    self.world
+                        .order_errors
+                        .get(directory)
+                        .cloned()
+                        .map_or(Ok(()), Err)?;
                 }
                 Ok(OrderOutcome::Placed {
                     url: format!("{directory}/order/{}", self.log.len()),
@@ -215,30 +234,53 @@ impl TestLeader {
             }
             OrderStep::Resume { key, .. } => {
                 let stored = &self.secrets.acme().unwrap().progress.orders[task.name.as_str()];
-                assert_eq!(stored.pending.as_ref().map(|pending| &pending.key), Some(key), "the key must be stored first");
-                self.world.resume_errors.get(directory).cloned().map_or(Ok(()), Err)?;
+                assert_eq!(
+                    stored.pending.as_ref().map(|pending| &pending.key),
+                    Some(key),
+                    "the key must be stored first"
+                );
+                self.world
+                    .resume_errors
+                    .get(directory)
+                    .cloned()
+                    .map_or(Ok(()), Err)?;
                 if self.world.processing_until > Some(self.now) {
                     return Ok(OrderOutcome::Waiting { retry_after: None });
                 }
                 self.log_request("issue", directory);
-                Ok(OrderOutcome::Issued(Box::new(self.issue(&task.order.names, key))))
+                Ok(OrderOutcome::Issued(Box::new(
+                    self.issue(&task.order.names, key),
+                )))
             }
         }
     }
 
     /// Returns a self-signed certificate for `key`.
     fn issue(&self, names: &[String], key: &Confidential) -> Bundle {
-        let mut params = CertificateParams::new(self.world.issued_names.as_deref().unwrap_or(names)).unwrap();
-        let validity = self.world.validity.unwrap_or([SignedDuration::ZERO, DAY * 90]);
-        [params.not_before, params.not_after] =
-            validity.map(|offset| date_time_ymd(1970, 1, 1) + (self.now + offset).as_duration().unsigned_abs());
-        let certificate = params.self_signed(&KeyPair::try_from(&decode_key(key).unwrap()).unwrap());
-        Bundle::read([append_key(&certificate.unwrap().pem(), key).unwrap().expose()]).unwrap()
+        let mut params =
+            CertificateParams::new(self.world.issued_names.as_deref().unwrap_or(names)).unwrap();
+        let validity = self
+            .world
+            .validity
+            .unwrap_or([SignedDuration::ZERO, DAY * 90]);
+        [params.not_before, params.not_after] = validity.map(|offset| {
+            date_time_ymd(1970, 1, 1) + (self.now + offset).as_duration().unsigned_abs()
+        });
+        let certificate =
+            params.self_signed(&KeyPair::try_from(&decode_key(key).unwrap()).unwrap());
+        Bundle::read([append_key(&certificate.unwrap().pem(), key)
+            .unwrap()
+            .expose()])
+        .unwrap()
     }
 
     fn log_request(&mut self, request: &'static str, directory: &str) {
         let (directory, at) = (directory.to_owned(), self.now);
-        self.log.push(LogEntry { request, directory, at });
+        self.log.push(LogEntry {
+            request,
+            directory,
+            at,
+        });
     }
 }
 

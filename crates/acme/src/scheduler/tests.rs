@@ -4,7 +4,9 @@ use hafleet_model::secrets::{IssuanceRecord, OrderProblem};
 
 use super::test_leader::{DAY, FIRST, HOUR, MINUTE, SECOND, STAGING, TestLeader, error, name};
 use super::*;
-use crate::AcmeErrorKind::{AccountDeactivated, AccountRateLimited, ChallengeFailed, RateLimited, Rejected, Unreachable};
+use crate::AcmeErrorKind::{
+    AccountDeactivated, AccountRateLimited, ChallengeFailed, RateLimited, Rejected, Unreachable,
+};
 use crate::preflight::PreflightOutcome;
 use crate::{AcmeError, AcmeErrorKind, RenewalWindow};
 
@@ -13,13 +15,17 @@ const TWO_CAS: &str = "{names: [a.example], issuers: [FIRST, SECOND]}";
 
 /// Returns `count` certificates for `a0.example`, `a1.example` and so on.
 fn many(count: usize) -> String {
-    let entries = (0..count).map(|number| format!("{{names: [a{number}.example], issuers: [FIRST]}}"));
+    let entries =
+        (0..count).map(|number| format!("{{names: [a{number}.example], issuers: [FIRST]}}"));
     entries.collect::<Vec<_>>().join(", ")
 }
 
 fn error_until(kind: AcmeErrorKind, retry_after: Timestamp) -> AcmeError {
     let retry_after = Some(retry_after);
-    AcmeError { retry_after, ..error(kind) }
+    AcmeError {
+        retry_after,
+        ..error(kind)
+    }
 }
 
 /// Makes the preflight check of `a.example` return `outcome`, and its validation fail at all CAs.
@@ -34,7 +40,9 @@ fn no_address() -> PreflightOutcome {
 }
 
 fn inconclusive(digest: impl Into<String>) -> PreflightOutcome {
-    PreflightOutcome::Inconclusive { digest: digest.into() }
+    PreflightOutcome::Inconclusive {
+        digest: digest.into(),
+    }
 }
 
 #[test]
@@ -45,25 +53,51 @@ fn only_names_key_profile_and_ca_cause_a_new_order() {
         leader.apply(&format!("{{name: a.example, {fields}}}"));
         leader.count("issue")
     };
-    let with_contact = format!("{{name: renamed, directory: '{FIRST}', contact: 'mailto:a@example.com'}}");
-    assert_eq!(orders_after(&format!("names: [a.example], issuers: [SECOND, {with_contact}]")), 0);
-    assert_eq!(orders_after("names: [a.example, '2001:0DB8::1'], issuers: [FIRST]"), 1);
-    assert_eq!(orders_after("names: ['2001:db8::1', a.example], issuers: [FIRST]"), 0);
+    let with_contact =
+        format!("{{name: renamed, directory: '{FIRST}', contact: 'mailto:a@example.com'}}");
+    assert_eq!(
+        orders_after(&format!(
+            "names: [a.example], issuers: [SECOND, {with_contact}]"
+        )),
+        0
+    );
+    assert_eq!(
+        orders_after("names: [a.example, '2001:0DB8::1'], issuers: [FIRST]"),
+        1
+    );
+    assert_eq!(
+        orders_after("names: ['2001:db8::1', a.example], issuers: [FIRST]"),
+        0
+    );
     assert_eq!(orders_after("names: [a.example], issuers: [FIRST]"), 1);
-    assert_eq!(orders_after("names: [a.example], issuers: [FIRST], profile: x"), 1);
-    assert_eq!(orders_after("names: [a.example], issuers: [FIRST], profile: x, key: rsa"), 1);
-    assert_eq!(orders_after("names: [a.example], issuers: [SECOND], profile: x, key: rsa"), 1);
+    assert_eq!(
+        orders_after("names: [a.example], issuers: [FIRST], profile: x"),
+        1
+    );
+    assert_eq!(
+        orders_after("names: [a.example], issuers: [FIRST], profile: x, key: rsa"),
+        1
+    );
+    assert_eq!(
+        orders_after("names: [a.example], issuers: [SECOND], profile: x, key: rsa"),
+        1
+    );
 }
 
 #[test]
 fn upgrade_orders_nothing_but_later_profile_change_does() {
-    let with_profile = |profile: &str| format!("{{names: [a.example], issuers: [FIRST], profile: {profile}}}");
+    let with_profile =
+        |profile: &str| format!("{{names: [a.example], issuers: [FIRST], profile: {profile}}}");
     let mut leader = TestLeader::new();
     leader.apply(&with_profile("classic"));
     // Reduce the record to the fields that 0.3.0 stores.
     let mut account = leader.secrets.acme().unwrap().clone();
     let record = account.issued.get_mut(&name()).unwrap();
-    *record = IssuanceRecord { request: None, issued_at: None, ..record.clone() };
+    *record = IssuanceRecord {
+        request: None,
+        issued_at: None,
+        ..record.clone()
+    };
     leader.secrets.put_acme(account).unwrap();
 
     leader.restart();
@@ -77,12 +111,27 @@ fn unexpected_certificates_are_not_reordered_in_a_loop() {
     let names = |names: &[&str]| Some(names.iter().map(ToString::to_string).collect());
     // Each case has a description, the issued names, the validity period, and whether the fleet keeps the certificate.
     for (case, issued_names, validity, is_kept) in [
-        ("an added name", names(&["a.example", "www.a.example"]), None, true),
+        (
+            "an added name",
+            names(&["a.example", "www.a.example"]),
+            None,
+            true,
+        ),
         ("a name in uppercase", names(&["A.example"]), None, true),
         ("a missing name", names(&["b.example"]), None, false),
-        ("backdated by a year", None, Some([-DAY * 365, DAY * 30]), true),
+        (
+            "backdated by a year",
+            None,
+            Some([-DAY * 365, DAY * 30]),
+            true,
+        ),
         ("already expired", None, Some([-DAY, -HOUR]), false),
-        ("valid in five minutes", None, Some([MINUTE * 5, DAY * 90]), true),
+        (
+            "valid in five minutes",
+            None,
+            Some([MINUTE * 5, DAY * 90]),
+            true,
+        ),
     ] {
         let mut leader = TestLeader::new();
         (leader.world.issued_names, leader.world.validity) = (issued_names, validity);
@@ -91,7 +140,11 @@ fn unexpected_certificates_are_not_reordered_in_a_loop() {
         leader.restart();
         assert_eq!(leader.count("issue"), 1, "{case}");
         assert_eq!(leader.secrets.get(&name()).is_some(), is_kept, "{case}");
-        assert_eq!(leader.status().message.contains("unusable"), !is_kept, "{case}");
+        assert_eq!(
+            leader.status().message.contains("unusable"),
+            !is_kept,
+            "{case}"
+        );
     }
 }
 
@@ -111,7 +164,11 @@ fn past_window_causes_one_immediate_renewal() {
 fn renewal_info_is_retried_soon_and_not_queried_after_expiry() {
     let mut leader = TestLeader::with_certificate();
     leader.run_for(MINUTE * 12, MINUTE);
-    assert_eq!(leader.count("renewal info"), 2, "after one and eleven minutes");
+    assert_eq!(
+        leader.count("renewal info"),
+        2,
+        "after one and eleven minutes"
+    );
     leader.world.order_errors.insert(FIRST, error(Rejected));
     leader.now += DAY * 91;
     leader.run_for(DAY, HOUR);
@@ -133,7 +190,10 @@ fn late_name_is_issued_within_two_minutes_even_after_days() {
             assert_eq!(leader.status().problem, Some(OrderProblem::Missing));
 
             leader.world.order_errors.clear();
-            leader.world.preflight.insert(name().to_string(), after.clone());
+            leader
+                .world
+                .preflight
+                .insert(name().to_string(), after.clone());
             leader.run_for(MINUTE, SignedDuration::from_secs(1));
             assert_eq!(leader.count("issue"), 1, "{before:?}, then {after:?}");
             assert_eq!(leader.status().problem, None);
@@ -160,7 +220,10 @@ fn changing_addresses_do_not_defeat_the_backoff() {
 #[test]
 fn failing_preflight_delays_first_order_by_ten_minutes() {
     let mut leader = TestLeader::new();
-    leader.world.preflight.insert(name().to_string(), no_address());
+    leader
+        .world
+        .preflight
+        .insert(name().to_string(), no_address());
     leader.apply(ONE_CA);
     leader.run_for(MINUTE * 9, MINUTE);
     assert!(leader.status().is_waiting && leader.count("order") == 0);
@@ -188,7 +251,10 @@ fn slow_orders_do_not_hold_up_the_queue() {
         }
         started
     };
-    assert_eq!([(); 3].map(|()| start_orders(&mut leader)), [0, MAX_ACTIVE_ORDERS, 0]);
+    assert_eq!(
+        [(); 3].map(|()| start_orders(&mut leader)),
+        [0, MAX_ACTIVE_ORDERS, 0]
+    );
     leader.now += SLOW_ORDER_AGE;
     assert_eq!(start_orders(&mut leader), MAX_ACTIVE_ORDERS);
 }
@@ -205,20 +271,30 @@ fn backoff_and_warning_survive_daily_leader_changes() {
         let expected = (hour >= 24).then_some(OrderProblem::Overdue);
         assert_eq!(leader.status().problem, expected, "hour {hour}");
     }
-    assert_eq!(leader.count("order"), 6, "after 0, 1, 11 and 111 minutes, then daily");
+    assert_eq!(
+        leader.count("order"),
+        6,
+        "after 0, 1, 11 and 111 minutes, then daily"
+    );
 }
 
 #[test]
 fn retry_after_survives_restarts_and_changed_settings() {
     for kind in [RateLimited, AccountRateLimited] {
         let mut leader = TestLeader::new();
-        leader.world.order_errors.insert(FIRST, error_until(kind, leader.now + HOUR * 3));
+        leader
+            .world
+            .order_errors
+            .insert(FIRST, error_until(kind, leader.now + HOUR * 3));
         leader.apply(ONE_CA);
         leader.world.order_errors.clear();
         leader.restart();
         leader.apply(&format!("{{names: [a.example], issuers: [{{name: a, directory: '{FIRST}', contact: 'mailto:a@example.com'}}]}}"));
         leader.run_for(HOUR * 3 - MINUTE, MINUTE);
-        assert!(leader.status().is_waiting && leader.count("order") == 1, "{kind:?}");
+        assert!(
+            leader.status().is_waiting && leader.count("order") == 1,
+            "{kind:?}"
+        );
         leader.run_for(MINUTE, MINUTE);
         assert_eq!(leader.count("issue"), 1, "{kind:?}");
     }
@@ -229,7 +305,10 @@ fn account_limit_pauses_all_certificates_without_counting_against_them() {
     let mut leader = TestLeader::new();
     leader.set_spec(&many(100));
     for _ in 0..6 {
-        leader.world.order_errors.insert(FIRST, error_until(AccountRateLimited, leader.now + MINUTE));
+        leader
+            .world
+            .order_errors
+            .insert(FIRST, error_until(AccountRateLimited, leader.now + MINUTE));
         leader.log.clear();
         leader.settle();
         // These tasks started together. `CaClient` sends only the first of them to the CA.
@@ -244,10 +323,16 @@ fn account_limit_pauses_all_certificates_without_counting_against_them() {
 #[test]
 fn paused_name_is_retried_only_on_request() {
     let mut leader = TestLeader::with_certificate();
-    leader.world.order_errors.insert(FIRST, error_until(RateLimited, Timestamp::MAX));
+    leader
+        .world
+        .order_errors
+        .insert(FIRST, error_until(RateLimited, Timestamp::MAX));
     leader.run_for(DAY * 100, DAY);
     leader.restart();
-    assert_eq!((leader.count("order"), leader.status().next_attempt), (1, None));
+    assert_eq!(
+        (leader.count("order"), leader.status().next_attempt),
+        (1, None)
+    );
     leader.world.order_errors.clear();
     leader.scheduler.expedite(&name(), false, leader.now);
     leader.settle();
@@ -261,10 +346,16 @@ fn slow_order_is_resumed_by_the_next_leader() {
     leader.apply(TWO_CAS);
     let writes = leader.writes;
     leader.run_for(MINUTE * 30, MINUTE);
-    assert!(leader.status().is_waiting && leader.writes <= writes + 1, "polls must not cause writes");
+    assert!(
+        leader.status().is_waiting && leader.writes <= writes + 1,
+        "polls must not cause writes"
+    );
     leader.restart();
     leader.run_for(MINUTE * 31, MINUTE);
-    assert_eq!((leader.ordered_from(), leader.count("issue")), (vec![FIRST], 1));
+    assert_eq!(
+        (leader.ordered_from(), leader.count("issue")),
+        (vec![FIRST], 1)
+    );
     assert!(leader.secrets.acme().unwrap().progress.orders.is_empty());
 }
 
@@ -277,7 +368,10 @@ fn pending_order_outlasts_errors_unless_another_ca_is_available() {
         leader.run_for(MINUTE * 5, MINUTE);
         leader.world.resume_errors.clear();
         leader.run_for(MINUTE * 10, MINUTE);
-        assert_eq!((leader.ordered_from(), leader.count("issue")), (expected_orders, 1));
+        assert_eq!(
+            (leader.ordered_from(), leader.count("issue")),
+            (expected_orders, 1)
+        );
     }
 }
 
@@ -305,7 +399,9 @@ fn key_of_pending_order_counts_as_compromised() {
 fn orders_for_the_same_names_do_not_overlap() {
     let mut leader = TestLeader::new();
     leader.world.processing_until = Some(leader.now + MINUTE * 5);
-    leader.apply(&format!("{ONE_CA}, {{name: rsa, key: rsa, names: [a.example], issuers: [FIRST]}}"));
+    leader.apply(&format!(
+        "{ONE_CA}, {{name: rsa, key: rsa, names: [a.example], issuers: [FIRST]}}"
+    ));
     leader.run_for(MINUTE * 4, MINUTE);
     assert_eq!(leader.count("order"), 1);
     leader.run_for(MINUTE, MINUTE);
@@ -323,35 +419,64 @@ fn nothing_optional_delays_an_urgent_renewal() {
     leader.world.window = Some(RenewalWindow { start, end });
     leader.run_for(DAY * 60, HOUR);
     leader.run_for(MINUTE, MINUTE);
-    assert_eq!((leader.ordered_from(), leader.count("issue")), (vec![FIRST], 1));
+    assert_eq!(
+        (leader.ordered_from(), leader.count("issue")),
+        (vec![FIRST], 1)
+    );
 }
 
 #[test]
 fn unreachable_staging_environment_is_skipped() {
     let mut leader = TestLeader::new();
-    leader.world.connect_errors.insert(STAGING, error(Unreachable));
-    leader.world.order_errors.insert(FIRST, error(ChallengeFailed));
+    leader
+        .world
+        .connect_errors
+        .insert(STAGING, error(Unreachable));
+    leader
+        .world
+        .order_errors
+        .insert(FIRST, error(ChallengeFailed));
     leader.apply(ONE_CA);
     leader.world.order_errors.clear();
     leader.run_for(MINUTE, MINUTE);
-    assert_eq!((leader.ordered_from(), leader.count("issue")), (vec![FIRST, FIRST], 1));
+    assert_eq!(
+        (leader.ordered_from(), leader.count("issue")),
+        (vec![FIRST, FIRST], 1)
+    );
 }
 
 #[test]
 fn every_failure_leads_to_the_next_ca() {
-    for kind in [Unreachable, AccountDeactivated, AccountRateLimited, RateLimited, Rejected, ChallengeFailed] {
+    for kind in [
+        Unreachable,
+        AccountDeactivated,
+        AccountRateLimited,
+        RateLimited,
+        Rejected,
+        ChallengeFailed,
+    ] {
         let mut leader = TestLeader::new();
         leader.world.order_errors.insert(FIRST, error(kind));
         leader.apply(TWO_CAS);
-        assert_eq!((leader.ordered_from(), leader.count("issue")), (vec![FIRST, SECOND], 1), "{kind:?}");
-        assert_eq!(leader.secrets.acme().unwrap().progress.key_replaced_at, None);
+        assert_eq!(
+            (leader.ordered_from(), leader.count("issue")),
+            (vec![FIRST, SECOND], 1),
+            "{kind:?}"
+        );
+        assert_eq!(
+            leader.secrets.acme().unwrap().progress.key_replaced_at,
+            None
+        );
     }
 }
 
 #[test]
 fn outage_costs_one_request_per_hour_for_all_certificates() {
     let mut leader = TestLeader::new();
-    leader.world.connect_errors.insert(FIRST, error(Unreachable));
+    leader
+        .world
+        .connect_errors
+        .insert(FIRST, error(Unreachable));
     leader.apply(&many(20));
     leader.run_for(DAY, MINUTE * 10);
     assert!(leader.log.len() <= 27, "{}", leader.log.len());
@@ -365,7 +490,10 @@ fn deactivated_account_is_replaced_once_when_renewal_is_urgent() {
     let mut leader = TestLeader::with_certificate();
     let thumbprint = |leader: &TestLeader| leader.secrets.acme().unwrap().thumbprint.clone();
     let original = thumbprint(&leader);
-    leader.world.connect_errors.insert(FIRST, error(AccountDeactivated));
+    leader
+        .world
+        .connect_errors
+        .insert(FIRST, error(AccountDeactivated));
     leader.restart();
     leader.run_for(DAY * 59, DAY);
     assert_eq!(thumbprint(&leader), original);

@@ -157,7 +157,7 @@ fn published_addresses_default_to_haproxy_address() {
     let config = load(VALID_CONFIG).unwrap();
     assert_eq!(
         config.addresses(),
-        [(Public, default), (Private, default)].into()
+        [(Public, haproxy_address), (Private, haproxy_address)].into()
     );
     assert_eq!(config.weight, 100);
 

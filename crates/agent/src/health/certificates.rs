@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use hafleet_identity::Principal;
+use hafleet_kit::abridged;
 use hafleet_model::expiry::{MAX_USER_EXPIRY_WARNING, expiry_warning_period};
+use hafleet_model::secrets::{AcmeProgress, OrderProblem};
 use hafleet_query::{Level, Problem};
 use jiff::Timestamp;
 
@@ -14,6 +16,31 @@ use super::problems::{
 
 /// How long before a node certificate expires a missing intermediate CA is reported.
 const MISSING_CA_NOTICE_MS: i64 = 90 * 24 * HOUR_MS;
+/// The maximum number of certificates that one problem names.
+const MAX_LISTED_CERTIFICATES: usize = 50;
+
+/// Makes the problems about failing ACME orders name all affected certificates. The leader's gossip has room for only
+/// one name, but every node has the `progress` of all orders in its secrets.
+pub(super) fn name_failing_certificates(problems: &mut [Problem], progress: &AcmeProgress) {
+    for problem in problems {
+        let kind = match problem.id.as_str() {
+            "certificate-missing" => OrderProblem::Missing,
+            "certificate-late" => OrderProblem::Overdue,
+            _ => continue,
+        };
+        let affected = progress
+            .orders
+            .iter()
+            .filter(|(_, order)| order.problem == Some(kind));
+        let names = abridged(affected.map(|(name, _)| name), MAX_LISTED_CERTIFICATES);
+        // A leader before 0.4.0 stores no progress.
+        if let Some(summary) = problem.sentence.strip_suffix(&problem.subject)
+            && !names.is_empty()
+        {
+            problem.sentence = format!("{summary}{names}");
+        }
+    }
+}
 
 impl HealthSnapshot<'_> {
     pub(super) fn certificate_problems(&self) -> Vec<Problem> {

@@ -343,7 +343,7 @@ fn rollback_is_reported_for_a_day_or_until_next_spec() {
     let (view, mut spec) = fleet();
     let (just_now, regression, no_regression) = (NOW - 9, true, false);
     let rollback = |at_ms, is_regression| RollbackRecord {
-        spec: Digest::of("candidate"),
+        spec: Digest::of(b"candidate"),
         nodes: [NodeId::new("lb3").unwrap()].into(),
         at_ms,
         reason: "lb3 returns 5xx on web: 20 of 90 requests, baseline 0 of 210".into(),

@@ -27,6 +27,7 @@ use tokio_stream::wrappers::WatchStream;
 use tonic::{Request, Response, Status};
 
 use super::activity::ActivityHistory;
+use super::certificates::name_failing_certificates;
 use super::change_history::ChangeHistory;
 use super::{HealthSnapshot, detect_problems};
 
@@ -152,7 +153,7 @@ impl StatusSource {
             .iter()
             .flat_map(|loaded| loaded.spec.virtual_routers());
         let vips: Vec<_> = vips.map(|(address, _)| address).collect();
-        detect_problems(&HealthSnapshot {
+        let mut problems = detect_problems(&HealthSnapshot {
             view,
             overrides: &self.fleet.overrides.unexpired(),
             spec: spec.as_ref().map(|spec| spec.header()),
@@ -162,7 +163,12 @@ impl StatusSource {
             has_intermediate_ca: self.intermediate_ca().is_some(),
             caller,
             now_ms: jiff::Timestamp::now().as_millisecond(),
-        })
+        });
+        let secrets = self.fleet.secrets.decrypt_newest().unwrap_or_default();
+        if let Some(account) = secrets.acme() {
+            name_failing_certificates(&mut problems, &account.progress);
+        }
+        problems
     }
 
     /// Returns the certificate details of the fleet's intermediate CA, if it has one.

@@ -133,7 +133,10 @@ fn format_problems(order: &v1::CertificateOrder) -> String {
         ),
         (
             &order.explanation_url,
-            format!("\n{name}: the CA explains the renewal date at {}", order.explanation_url),
+            format!(
+                "\n{name}: the CA explains the renewal date at {}",
+                order.explanation_url
+            ),
         ),
         (
             &order.unrevoked,
@@ -217,7 +220,9 @@ mod tests {
         );
         let new = line("new ").copied().unwrap_or_default();
         assert!(
-            new.contains("not issued yet") && new.contains("waiting, see below") && new.ends_with("web"),
+            new.contains("not issued yet")
+                && new.contains("waiting, see below")
+                && new.ends_with("web"),
             "{table}"
         );
         assert!(

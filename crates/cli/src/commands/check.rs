@@ -68,7 +68,12 @@ pub(crate) async fn validate(
             .and_then(|()| crate::FEATURES.check(&loaded))
             .map_err(|diagnostics| file.failure(&diagnostics))?;
         file.inline_files(&mut loaded)?;
-        match validate_locally(file, &loaded).await? {
+        let mut local = validate_locally(file, &loaded).await?;
+        local.warnings.extend(with_locations(
+            &loaded,
+            spec::certificate_warnings(&loaded.spec),
+        ));
+        match local {
             // Without a local HAProxy, the local agent, if any, can forward the spec to a node that has one.
             local if local.skip_reason == Some(NOT_INSTALLED) => {
                 match Client::connect(target).await {

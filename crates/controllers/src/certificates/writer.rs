@@ -202,17 +202,17 @@ impl CertificateWriter {
 
     /// Checks a new certificate's bundle and validity period, and validates it with HAProxy. Returns `None` for other
     /// changes.
-    async fn validate(
-        &self,
-        change: &CertificateChange,
-    ) -> Result<Option<Bundle>, Failure> {
+    async fn validate(&self, change: &CertificateChange) -> Result<Option<Bundle>, Failure> {
         let CertificateChange::Put { pem, allow_expired } = change else {
             return Ok(None);
         };
         let bundle = self.validate_pem(pem).await?;
         if !allow_expired {
             bundle.check_validity(Timestamp::now()).map_err(|error| {
-                Failure::invalid("pem", format!("{error}. Use --allow-expired to store it anyway"))
+                Failure::invalid(
+                    "pem",
+                    format!("{error}. Use --allow-expired to store it anyway"),
+                )
             })?;
         }
         Ok(Some(bundle))

@@ -237,14 +237,19 @@ mod tests {
             ),
             ("sub.example.com", RecordType::Other("NS".to_owned()), ""),
         ]);
-        let Ok(Location::Found(name, Some(txt_set))) = zone.locate(&record_name("www.example.com")) else {
+        let Ok(Location::Found(name, Some(txt_set))) = zone.locate(&record_name("www.example.com"))
+        else {
             panic!("{:?}", zone.locate(&record_name("www.example.com")));
         };
         assert_eq!(name, "b.acme.example.com");
         assert!(values(&txt_set).contains("\"x\""));
         let is_outside_zone = |error| matches!(error, Err(ChallengeError::OutsideZone { .. }));
-        assert!(is_outside_zone(zone.locate(&record_name("far.example.com")).map(|_| ())));
-        assert!(is_outside_zone(zone.locate(&record_name("www.example.org")).map(|_| ())));
+        assert!(is_outside_zone(
+            zone.locate(&record_name("far.example.com")).map(|_| ())
+        ));
+        assert!(is_outside_zone(
+            zone.locate(&record_name("www.example.org")).map(|_| ())
+        ));
         let looped = zone.locate(&record_name("loop.example.com"));
         assert!(matches!(looped, Err(ChallengeError::Conflict { .. })));
         let delegated = zone.check_shadowing("_acme-challenge.www.sub.example.com");

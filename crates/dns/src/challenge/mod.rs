@@ -137,7 +137,10 @@ impl ChallengeZone {
     ///
     /// # Errors
     /// Fails if the zone cannot be read. Transient errors are retried for up to about 20 s first.
-    pub async fn external_targets(&self, names: &BTreeSet<String>) -> Result<BTreeMap<String, String>, ChallengeError> {
+    pub async fn external_targets(
+        &self,
+        names: &BTreeSet<String>,
+    ) -> Result<BTreeMap<String, String>, ChallengeError> {
         let (mut view, mut retries) = (ZoneView::default(), Retries::new());
         loop {
             let (mut targets, mut unread) = (BTreeMap::new(), BTreeSet::new());

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use hafleet_dns::challenge::{ChallengeDigests, ChallengeError, ChallengeOwner, ChallengeZone, record_name};
+use hafleet_dns::challenge::{
+    ChallengeDigests, ChallengeError, ChallengeOwner, ChallengeZone, record_name,
+};
 use hafleet_dns::provider::Change;
 use hafleet_dns::{Provider, ProviderError, RecordData, RecordType, ZoneLookup};
 use hafleet_model::FleetName;

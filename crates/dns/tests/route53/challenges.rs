@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use hafleet_dns::challenge::{ChallengeDigests, ChallengeError, ChallengeOwner, ChallengeZone, record_name};
+use hafleet_dns::challenge::{
+    ChallengeDigests, ChallengeError, ChallengeOwner, ChallengeZone, record_name,
+};
 use hafleet_dns::provider::Change;
 use hafleet_dns::zones::Providers;
 use hafleet_dns::{Provider as _, RecordSet, RecordType};

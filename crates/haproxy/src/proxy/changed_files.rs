@@ -91,7 +91,8 @@ fn list_update_steps(changed: &ExternalFiles, rendered: &RenderedConfig) -> Opti
     let text = rendered.body_without_servers();
     let cidr_list_usage = |file: &NamedFile<'_>| {
         let preceding_text = text.get(..file.range.start).unwrap_or_default();
-        let usage = PatternUsage::from_line_prefix(preceding_text.rsplit('\n').next().unwrap_or_default());
+        let usage =
+            PatternUsage::from_line_prefix(preceding_text.rsplit('\n').next().unwrap_or_default());
         let is_list = file.kind == FileKind::List && !usage.has_values;
         Some(usage).filter(|usage| is_list && usage.keys == PatternType::Networks)
     };

@@ -72,15 +72,17 @@ impl ExitHistory {
         let (last_exit, _) = self.recent.back()?;
         let span = last_exit.saturating_duration_since(*first_exit);
         let since_epoch = self.loop_started_at?.duration_since(SystemTime::UNIX_EPOCH);
-        (now.saturating_duration_since(*last_exit) < span.max(MIN_STABLE_UPTIME)).then(|| CrashLoop {
-            count: u32::try_from(self.recent.len()).unwrap_or(u32::MAX),
-            since_ms: i64::try_from(since_epoch.unwrap_or_default().as_millis())
-                .unwrap_or(i64::MAX),
-            // `how` is the released name for the exit code or signal of the latest exit, here and in the log.
-            how: self
-                .last_status
-                .map(|status| status.to_string())
-                .unwrap_or_default(),
+        (now.saturating_duration_since(*last_exit) < span.max(MIN_STABLE_UPTIME)).then(|| {
+            CrashLoop {
+                count: u32::try_from(self.recent.len()).unwrap_or(u32::MAX),
+                since_ms: i64::try_from(since_epoch.unwrap_or_default().as_millis())
+                    .unwrap_or(i64::MAX),
+                // `how` is the released name for the exit code or signal of the latest exit, here and in the log.
+                how: self
+                    .last_status
+                    .map(|status| status.to_string())
+                    .unwrap_or_default(),
+            }
         })
     }
 }
@@ -97,7 +99,10 @@ mod tests {
         // Records an exit and returns the count reported 0, 19 and 21 minutes later. Three exits 10 minutes apart span
         // 20 minutes, so their crash loop ends 20 minutes after the last one.
         let mut exit_at = |minutes| {
-            history.record_at(at_minute(minutes), epoch + Duration::from_secs(60 * minutes));
+            history.record_at(
+                at_minute(minutes),
+                epoch + Duration::from_secs(60 * minutes),
+            );
             let reported = |later| {
                 history
                     .crash_loop_at(at_minute(later))

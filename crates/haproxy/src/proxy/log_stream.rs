@@ -57,7 +57,9 @@ impl Inspector {
         let mut followers = JoinSet::new();
         loop {
             let current = active.borrow_and_update().clone();
-            if let Some(current) = current.filter(|current| newest_followed != Some(current.process)) {
+            if let Some(current) =
+                current.filter(|current| newest_followed != Some(current.process))
+            {
                 newest_followed = Some(current.process);
                 let follower = LogFollower {
                     process: current.process,

@@ -122,7 +122,8 @@ pub(super) async fn servers_to_hold(
         } = step
         {
             added.insert(target);
-            added_with_check.extend((*is_checked && !is_new_backend(target.backend())).then_some(target));
+            added_with_check
+                .extend((*is_checked && !is_new_backend(target.backend())).then_some(target));
         }
     }
     if added_with_check.is_empty() {

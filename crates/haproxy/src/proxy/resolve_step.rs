@@ -42,7 +42,8 @@ pub(super) async fn resolve_arguments(
             continue;
         };
         let ca_files = socket.ca_files().await?;
-        let is_match = |path: &&String| Path::new(path).starts_with(maps_root) && path.ends_with(name);
+        let is_match =
+            |path: &&String| Path::new(path).starts_with(maps_root) && path.ends_with(name);
         let Some(path) = ca_files.iter().find(is_match) else {
             return Err(rejected(format!("HAProxy has not loaded {name}")));
         };

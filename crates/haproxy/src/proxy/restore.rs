@@ -221,8 +221,12 @@ impl Proxy {
                 body = body.replace(path, &moved);
             }
         }
-        let prelude =
-            Prelude::new(&files.socket(generation), &maps_dir, &files.server_state_path()).ok()?;
+        let prelude = Prelude::new(
+            &files.socket(generation),
+            &maps_dir,
+            &files.server_state_path(),
+        )
+        .ok()?;
         let prelude = self.inspector.adapt_prelude(prelude, &body);
         Some(format!("{prelude}{body}"))
     }
@@ -281,7 +285,10 @@ impl Proxy {
                     if startup_text != text {
                         files.overwrite_config(text)?;
                     }
-                    let omitted = unavailable.messages().into_iter().chain(unresolved_servers_note);
+                    let omitted = unavailable
+                        .messages()
+                        .into_iter()
+                        .chain(unresolved_servers_note);
                     return Ok(StartedProcess {
                         process,
                         omitted: omitted.collect(),

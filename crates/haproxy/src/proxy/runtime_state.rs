@@ -101,7 +101,8 @@ pub(super) fn certificates_to_query<'r>(
 ) -> Vec<&'r str> {
     static NEXT_OFFSET: AtomicUsize = AtomicUsize::new(0);
     let is_applied = |certificate: &&InstalledCertificate| {
-        let applied_digest = applied.and_then(|applied| applied.certificates.get(certificate.path()));
+        let applied_digest =
+            applied.and_then(|applied| applied.certificates.get(certificate.path()));
         applied_digest == Some(&certificate.digest())
     };
     let certificates = rendered.certificates().iter();

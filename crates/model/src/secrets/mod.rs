@@ -21,7 +21,9 @@ use crate::document::format_version;
 
 pub use access_key::AccessKey;
 pub use acme::{AccountBinding, AcmeAccount, AcmeRegistration, IssuanceRecord, PendingRevocation};
-pub use acme_progress::{AcmeProgress, BackoffCause, OrderBackoff, OrderProblem, OrderProgress, PendingOrder};
+pub use acme_progress::{
+    AcmeProgress, BackoffCause, OrderBackoff, OrderProblem, OrderProgress, PendingOrder,
+};
 pub use confidential::Confidential;
 pub use name::{CertificateName, CertificateNameError};
 

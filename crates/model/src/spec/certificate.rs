@@ -151,11 +151,13 @@ impl Spec {
     /// Returns the frontends whose binds or raw lines reference the certificate `name`. References elsewhere are listed
     /// as `template` or `raw text`.
     pub fn certificate_users(&self, name: &str) -> Vec<String> {
-        let mentions = |text: &Option<String>| text.as_ref().is_some_and(|text| text.contains(name));
+        let mentions =
+            |text: &Option<String>| text.as_ref().is_some_and(|text| text.contains(name));
         let frontends = self.frontends.iter().filter(|frontend| {
             let tls = frontend.binds.iter().filter_map(|bind| bind.tls.as_ref());
             let mut references = tls.flat_map(|tls| &tls.certificates);
-            references.any(|reference| reference == name) || mentions(&frontend.raw)
+            references.any(|reference| reference == name)
+                || frontend.raw.iter().any(|line| line.contains(name))
         });
         let mut users: Vec<_> = frontends.map(|frontend| frontend.name.clone()).collect();
         if mentions(&self.template) {

@@ -96,7 +96,8 @@ mod tests {
 
     #[test]
     fn name_beside_its_wildcard_is_reported_only_for_lets_encrypt() {
-        let names = "name: a, names: ['*.example.com', example.com, a.b.example.com, www.example.com]";
+        let names =
+            "name: a, names: ['*.example.com', example.com, a.b.example.com, www.example.com]";
         let text = warnings(&format!("{{{names}}}"));
         assert_eq!(text.matches("already covers").count(), 1, "{text}");
         assert!(text.contains("certificates[0].names[3]"), "{text}");
@@ -107,7 +108,10 @@ mod tests {
     #[test]
     fn name_outside_all_zones_needs_delegation() {
         let text = warnings("{name: a, names: ['*.example.com', '*.notexample.com']}");
-        assert!(text.contains("_acme-challenge.notexample.com a CNAME"), "{text}");
+        assert!(
+            text.contains("_acme-challenge.notexample.com a CNAME"),
+            "{text}"
+        );
         assert_eq!(text.matches("no zone").count(), 1, "{text}");
     }
 }

@@ -52,7 +52,8 @@ pub use backend::{
     Backend, Cookie, HashType, HealthCheck, HealthCheckType, Proto, Server, ServerTls,
 };
 pub use certificate::{
-    AcmeDirectory, CertificateKey, CertificateOrder, CertificateRequest, Challenge, KnownIssuer, OtherIssuer, WritableZone, canonical_name, is_in_zone,
+    AcmeDirectory, CertificateKey, CertificateOrder, CertificateRequest, Challenge, KnownIssuer,
+    OtherIssuer, WritableZone, canonical_name, is_in_zone,
 };
 pub use certificate_warnings::certificate_warnings;
 pub use diagnostic::{Diagnostic, Diagnostics};

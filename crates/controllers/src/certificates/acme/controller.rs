@@ -86,7 +86,12 @@ impl AcmeController {
         }
     }
 
-    async fn run_round(&mut self, state: &mut TermState, spec: &Spec, spec_id: RevisionId) -> Result<Outcome, String> {
+    async fn run_round(
+        &mut self,
+        state: &mut TermState,
+        spec: &Spec,
+        spec_id: RevisionId,
+    ) -> Result<Outcome, String> {
         let mut secrets = self.sync_scheduler(state, spec, spec_id)?;
         state.collect_results(Timestamp::now());
         for request in self.handle.take_requests() {
@@ -109,10 +114,14 @@ impl AcmeController {
         }
 
         let statuses = Statuses::new(spec, state, now);
-        self.handle.set_status(Some(statuses.to_response(secrets.acme())));
+        self.handle
+            .set_status(Some(statuses.to_response(secrets.acme())));
         self.conditions.update(&statuses.conditions());
         stored.map_err(|error| format!("cannot store a certificate yet: {error}"))?;
-        self.next_round = state.scheduler.has_work(now).then(|| Instant::now() + BUSY_INTERVAL);
+        self.next_round = state
+            .scheduler
+            .has_work(now)
+            .then(|| Instant::now() + BUSY_INTERVAL);
         Ok(match spec.certificates.is_empty() {
             true => Outcome::Idle("the spec orders no certificates"),
             false => Outcome::Done,
@@ -120,11 +129,21 @@ impl AcmeController {
     }
 
     /// Passes the spec and the newest secrets to the scheduler if either has changed, and returns those secrets.
-    fn sync_scheduler(&self, state: &mut TermState, spec: &Spec, spec_id: RevisionId) -> Result<Arc<Secrets>, String> {
+    fn sync_scheduler(
+        &self,
+        state: &mut TermState,
+        spec: &Spec,
+        spec_id: RevisionId,
+    ) -> Result<Arc<Secrets>, String> {
         let store = &self.writer.fleet.secrets;
         let document = store.document();
-        let secrets = document.as_ref().map(|document| store.read(document)).transpose();
-        let secrets = secrets.map_err(|error| with_causes(&error))?.unwrap_or_default();
+        let secrets = document
+            .as_ref()
+            .map(|document| store.read(document))
+            .transpose();
+        let secrets = secrets
+            .map_err(|error| with_causes(&error))?
+            .unwrap_or_default();
         let revisions = Some((spec_id, document.map(|document| document.revision_id())));
         if state.synced != revisions {
             block_in_place(|| state.scheduler.sync(spec, &secrets, Timestamp::now()));
@@ -141,7 +160,8 @@ impl AcmeController {
             author,
             reply,
         } = request;
-        let is_ordered = |name: &&String| spec.certificates.iter().any(|order| order.name() == **name);
+        let is_ordered =
+            |name: &&String| spec.certificates.iter().any(|order| order.name() == **name);
         let result = match names.iter().find(|name| !is_ordered(name)) {
             Some(unknown) => Err(RenewError::UnknownCertificate(unknown.clone())),
             // Store the request before the order starts, or the stored flag could trigger a second order for it.

@@ -111,12 +111,19 @@ impl MaintenanceJob {
     pub(super) fn directory<'a>(&'a self, account: &'a AcmeAccount) -> &'a str {
         match self {
             Self::ChangeKey(directory) => directory,
-            Self::Revoke(sha256) => account.to_revoke.get(sha256).map_or("", |replaced| &replaced.directory),
+            Self::Revoke(sha256) => account
+                .to_revoke
+                .get(sha256)
+                .map_or("", |replaced| &replaced.directory),
         }
     }
 
     /// Runs the job. A key rollover needs nothing more, because connecting `client` has performed it.
-    pub(super) async fn run(&self, client: &CaClient, account: &AcmeAccount) -> Result<(), AcmeError> {
+    pub(super) async fn run(
+        &self,
+        client: &CaClient,
+        account: &AcmeAccount,
+    ) -> Result<(), AcmeError> {
         let to_revoke = match self {
             Self::ChangeKey(_) => None,
             Self::Revoke(sha256) => account.to_revoke.get(sha256),

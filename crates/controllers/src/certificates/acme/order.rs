@@ -34,7 +34,11 @@ pub(super) struct OrderJob {
 impl OrderJob {
     pub(super) async fn run(&self) -> Result<OrderOutcome, AcmeError> {
         let result = match &self.task.step {
-            OrderStep::Place { replaces, check_caa, .. } => self.place(replaces.as_ref(), *check_caa).await,
+            OrderStep::Place {
+                replaces,
+                check_caa,
+                ..
+            } => self.place(replaces.as_ref(), *check_caa).await,
             OrderStep::Resume { url, key } => self.resume(url, key).await,
         };
         if let Err(error) = &result {
@@ -44,7 +48,11 @@ impl OrderJob {
         result
     }
 
-    async fn place(&self, replaces: Option<&Confidential>, check_caa: bool) -> Result<OrderOutcome, AcmeError> {
+    async fn place(
+        &self,
+        replaces: Option<&Confidential>,
+        check_caa: bool,
+    ) -> Result<OrderOutcome, AcmeError> {
         let (request, challenge) = (self.task.order.request(), self.task.order.challenge());
         if check_caa && let Err(error) = self.client.check_caa(&request.names, challenge).await {
             return Ok(OrderOutcome::ForbiddenByCaa(error.message));
@@ -53,20 +61,29 @@ impl OrderJob {
             self.validate_on_staging(staging).await?;
         }
         tracing::info!(certificate = %self.task.name, "ordering a certificate");
-        let url = self.client.place_order(&request, replaces.map(Confidential::expose)).await?;
+        let url = self
+            .client
+            .place_order(&request, replaces.map(Confidential::expose))
+            .await?;
         let retry_after = match self.advance(&self.client, &url, None).await? {
             OrderState::Waiting { retry_after } => retry_after,
             OrderState::Ready | OrderState::Issued(_) => None,
         };
         let key = generate_key(request.key)?;
-        Ok(OrderOutcome::Placed { url, key, retry_after })
+        Ok(OrderOutcome::Placed {
+            url,
+            key,
+            retry_after,
+        })
     }
 
     /// Tries the validation in a staging environment. Only a failed challenge predicts a failure in production. Outages,
     /// and CAA records that name the production account, do not.
     async fn validate_on_staging(&self, staging: &CaClient) -> Result<(), AcmeError> {
         let validation = async {
-            let url = staging.place_order(&self.task.order.request(), None).await?;
+            let url = staging
+                .place_order(&self.task.order.request(), None)
+                .await?;
             self.advance(staging, &url, None).await
         };
         let result = tokio::time::timeout(STAGING_TIMEOUT, validation).await;
@@ -80,7 +97,9 @@ impl OrderJob {
     async fn resume(&self, url: &str, key: &Confidential) -> Result<OrderOutcome, AcmeError> {
         let pem = match self.advance(&self.client, url, Some(key)).await? {
             OrderState::Issued(pem) => pem,
-            OrderState::Waiting { retry_after } => return Ok(OrderOutcome::Waiting { retry_after }),
+            OrderState::Waiting { retry_after } => {
+                return Ok(OrderOutcome::Waiting { retry_after });
+            }
             OrderState::Ready => return Ok(OrderOutcome::Waiting { retry_after: None }),
         };
         // The scheduler checks the validity period, because it tolerates clock skew.
@@ -89,13 +108,20 @@ impl OrderJob {
                 Err(AcmeError::unusable_certificate("its chain is too long"))
             }
             Ok(bundle) => Ok(OrderOutcome::Issued(Box::new(bundle))),
-            Err(error @ Failure::InvalidArgument { .. }) => Err(AcmeError::unusable_certificate(error)),
+            Err(error @ Failure::InvalidArgument { .. }) => {
+                Err(AcmeError::unusable_certificate(error))
+            }
             Err(error) => Err(AcmeError::local(error)),
         }
     }
 
     /// Advances the order at `url`, and removes its challenge records unless the CA may still query them.
-    async fn advance(&self, client: &CaClient, url: &str, key: Option<&Confidential>) -> Result<OrderState, AcmeError> {
+    async fn advance(
+        &self,
+        client: &CaClient,
+        url: &str,
+        key: Option<&Confidential>,
+    ) -> Result<OrderState, AcmeError> {
         let order = PlacedOrder {
             url,
             request: &self.task.order.request(),
@@ -115,7 +141,9 @@ impl OrderJob {
         let term = leader_term(&cluster.view().borrow());
         match term {
             Some(term) if cluster.confirm_term(term).await => Ok(()),
-            _ => Err(AcmeError::local("lost the quorum that is needed to store the certificate")),
+            _ => Err(AcmeError::local(
+                "lost the quorum that is needed to store the certificate",
+            )),
         }
     }
 }
@@ -123,7 +151,9 @@ impl OrderJob {
 impl OrderHooks for OrderJob {
     async fn publish_challenges(&self, records: &[ChallengeRecord]) -> Result<(), AcmeError> {
         self.confirm_term().await?;
-        self.zones.publish(&self.task.name, &self.writable_zones, records).await
+        self.zones
+            .publish(&self.task.name, &self.writable_zones, records)
+            .await
     }
 
     async fn before_finalize(&self) -> Result<(), AcmeError> {

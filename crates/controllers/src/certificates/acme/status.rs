@@ -25,7 +25,10 @@ impl<'a> Statuses<'a> {
     pub(super) fn new(spec: &'a Spec, state: &'a TermState, now: Timestamp) -> Self {
         let certificates = spec.certificates.iter().filter_map(|order| {
             let name = CertificateName::new(order.name()).ok()?;
-            Some((order, state.scheduler.status(&name, now).unwrap_or_default()))
+            Some((
+                order,
+                state.scheduler.status(&name, now).unwrap_or_default(),
+            ))
         });
         Self {
             certificates: certificates.collect(),
@@ -37,43 +40,71 @@ impl<'a> Statuses<'a> {
     /// Returns the messages about missing certificates and overdue renewals.
     pub(super) fn conditions(&self) -> BTreeMap<NodeCondition, String> {
         let with_problem = |problem| -> Vec<_> {
-            let affected = self.certificates.iter().filter(|(_, status)| status.problem == Some(problem));
-            affected.map(|(order, status)| (order.name(), status.message.as_str())).collect()
+            let affected = self
+                .certificates
+                .iter()
+                .filter(|(_, status)| status.problem == Some(problem));
+            affected
+                .map(|(order, status)| (order.name(), status.message.as_str()))
+                .collect()
         };
         with_reasons([
-            (NodeCondition::Uncertified, &with_problem(OrderProblem::Missing)[..]),
-            (NodeCondition::Unrenewed, &with_problem(OrderProblem::Overdue)[..]),
+            (
+                NodeCondition::Uncertified,
+                &with_problem(OrderProblem::Missing)[..],
+            ),
+            (
+                NodeCondition::Unrenewed,
+                &with_problem(OrderProblem::Overdue)[..],
+            ),
         ])
     }
 
-    pub(super) fn to_response(&self, account: Option<&AcmeAccount>) -> v1::ListCertificateOrdersResponse {
+    pub(super) fn to_response(
+        &self,
+        account: Option<&AcmeAccount>,
+    ) -> v1::ListCertificateOrdersResponse {
         let timestamp = |at: Timestamp| convert::timestamp(at.as_millisecond());
-        let orders = self.certificates.iter().map(|(order, status)| v1::CertificateOrder {
-            name: order.name().to_owned(),
-            names: order.names.clone(),
-            challenge: match order.challenge() {
-                Challenge::Http => "http".to_owned(),
-                Challenge::Dns => "dns".to_owned(),
-            },
-            issuers: order.issuers.iter().map(|issuer| issuer.name().to_owned()).collect(),
-            due: Some(timestamp(status.renewal_time.unwrap_or(self.now))),
-            is_running: status.is_running,
-            problem: status.message.clone(),
-            next_attempt: status.next_attempt.map(timestamp),
-            unrevoked: match status.is_compromised {
-                true => "waiting for the replacement certificate".to_owned(),
-                false => self.revocation_status(order.name(), account).unwrap_or_default(),
-            },
-            is_waiting: status.is_waiting,
-            used_by: status.users.clone(),
-            explanation_url: status.explanation_url.clone().unwrap_or_default(),
-        });
-        v1::ListCertificateOrdersResponse { orders: orders.collect() }
+        let orders = self
+            .certificates
+            .iter()
+            .map(|(order, status)| v1::CertificateOrder {
+                name: order.name().to_owned(),
+                names: order.names.clone(),
+                challenge: match order.challenge() {
+                    Challenge::Http => "http".to_owned(),
+                    Challenge::Dns => "dns".to_owned(),
+                },
+                issuers: order
+                    .issuers
+                    .iter()
+                    .map(|issuer| issuer.name().to_owned())
+                    .collect(),
+                due: Some(timestamp(status.renewal_time.unwrap_or(self.now))),
+                is_running: status.is_running,
+                problem: status.message.clone(),
+                next_attempt: status.next_attempt.map(timestamp),
+                unrevoked: match status.is_compromised {
+                    true => "waiting for the replacement certificate".to_owned(),
+                    false => self
+                        .revocation_status(order.name(), account)
+                        .unwrap_or_default(),
+                },
+                is_waiting: status.is_waiting,
+                used_by: status.users.clone(),
+                explanation_url: status.explanation_url.clone().unwrap_or_default(),
+            });
+        v1::ListCertificateOrdersResponse {
+            orders: orders.collect(),
+        }
     }
 
     /// Returns why a replaced certificate called `name` is not revoked yet, or `None` if no revocation is pending.
     fn revocation_status(&self, name: &str, account: Option<&AcmeAccount>) -> Option<String> {
-        let (sha256, _) = account?.to_revoke.iter().find(|(_, replaced)| replaced.name == name)?;
+        let (sha256, _) = account?
+            .to_revoke
+            .iter()
+            .find(|(_, replaced)| replaced.name == name)?;
         Some(match self.maintenance.revocation_error(sha256) {
             "" => "waiting for the ACME CA".to_owned(),
             error => error.to_owned(),

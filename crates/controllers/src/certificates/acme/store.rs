@@ -87,8 +87,17 @@ impl AcmeController {
     }
 
     /// Stores the scheduler's changes and removes completed maintenance jobs, in one write.
-    pub(super) async fn store_results(&self, state: &mut TermState, now: Timestamp) -> Result<(), Failure> {
-        let issued: Vec<_> = state.scheduler.issued_names().iter().map(ToString::to_string).collect();
+    pub(super) async fn store_results(
+        &self,
+        state: &mut TermState,
+        now: Timestamp,
+    ) -> Result<(), Failure> {
+        let issued: Vec<_> = state
+            .scheduler
+            .issued_names()
+            .iter()
+            .map(ToString::to_string)
+            .collect();
         let comment = match issued.as_slice() {
             [] => "record the progress of ACME orders".to_owned(),
             names => format!("issued {}", names.join(", ")),
@@ -102,9 +111,13 @@ impl AcmeController {
                 for job in &completed {
                     job.remove_from(&mut account);
                 }
-                secrets.put_acme(account).map_err(|error| storage_failure(&error))?;
+                secrets
+                    .put_acme(account)
+                    .map_err(|error| storage_failure(&error))?;
             }
-            scheduler.write_to(secrets, now).map_err(|error| Failure::Internal(error.message))?;
+            scheduler
+                .write_to(secrets, now)
+                .map_err(|error| Failure::Internal(error.message))?;
             Ok(*secrets != before)
         });
         written.await?;

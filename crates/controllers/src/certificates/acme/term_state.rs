@@ -42,9 +42,18 @@ pub(super) struct TermState {
 
 impl TermState {
     /// Creates the state, and starts removing the challenge records of earlier leaders from the zones of `spec`.
-    pub(super) fn new(term: Term, spec: &Spec, zones: ChallengeZones, writer: CertificateWriter) -> Self {
+    pub(super) fn new(
+        term: Term,
+        spec: &Spec,
+        zones: ChallengeZones,
+        writer: CertificateWriter,
+    ) -> Self {
         let (zones, mut running, mut started) = (Arc::new(zones), JoinSet::new(), Vec::new());
-        for zone in spec.certificates.iter().flat_map(|order| spec.challenge_zones(order)) {
+        for zone in spec
+            .certificates
+            .iter()
+            .flat_map(|order| spec.challenge_zones(order))
+        {
             if started.contains(&zone) {
                 continue;
             }
@@ -76,13 +85,22 @@ impl TermState {
         for finished in std::mem::take(&mut self.finished) {
             match finished {
                 Finished::Connect(ca, client) => {
-                    let result = client.as_ref().map(CaClient::registration).map_err(Clone::clone);
-                    self.clients.extend(client.map(|client| (ca.id.clone(), client)));
-                    self.scheduler.record(TaskResult::Connect { ca, result }, now);
+                    let result = client
+                        .as_ref()
+                        .map(CaClient::registration)
+                        .map_err(Clone::clone);
+                    self.clients
+                        .extend(client.map(|client| (ca.id.clone(), client)));
+                    self.scheduler
+                        .record(TaskResult::Connect { ca, result }, now);
                 }
                 Finished::Scheduled(result) => {
                     // From now on the scheduler's backoff holds orders back, so the client no longer has to.
-                    if let TaskResult::Order { ca, result: Err(error), .. } = &result
+                    if let TaskResult::Order {
+                        ca,
+                        result: Err(error),
+                        ..
+                    } = &result
                         && error.kind.affects_account()
                         && let Some(client) = self.clients.get_mut(&ca.id)
                     {
@@ -90,7 +108,9 @@ impl TermState {
                     }
                     self.scheduler.record(result, now);
                 }
-                Finished::Maintenance(job, result) => self.maintenance.record_result(&job, result, now),
+                Finished::Maintenance(job, result) => {
+                    self.maintenance.record_result(&job, result, now)
+                }
                 Finished::ZoneSweep => {}
             }
         }
@@ -101,7 +121,9 @@ impl TermState {
         for task in self.scheduler.start_tasks(now) {
             match task {
                 Task::Connect(ca) => self.spawn_connect(ca, account.clone()),
-                Task::Preflight { name, order } => self.spawn_preflight(name, &order, spec, account),
+                Task::Preflight { name, order } => {
+                    self.spawn_preflight(name, &order, spec, account)
+                }
                 Task::Order(task) => self.spawn_order(task, spec),
                 Task::RenewalInfo { name, ca, pem } => {
                     let client = self.client(&ca);
@@ -136,7 +158,13 @@ impl TermState {
         });
     }
 
-    fn spawn_preflight(&mut self, name: CertificateName, order: &CertificateOrder, spec: &Spec, account: &AcmeAccount) {
+    fn spawn_preflight(
+        &mut self,
+        name: CertificateName,
+        order: &CertificateOrder,
+        spec: &Spec,
+        account: &AcmeAccount,
+    ) {
         let (names, challenge) = (order.request().names, order.challenge());
         let (zones, writable_zones) = (Arc::clone(&self.zones), spec.challenge_zones(order));
         let thumbprint = account.thumbprint.clone();
@@ -175,10 +203,13 @@ impl TermState {
     fn spawn_maintenance(&mut self, job: MaintenanceJob, spec: &Spec, account: AcmeAccount) {
         let directory = job.directory(&account).to_owned();
         let mut issuers = spec.certificates.iter().flat_map(|order| &order.issuers);
-        let issuer = issuers.find(|issuer| issuer.directory() == directory || issuer.staging() == Some(&directory));
+        let issuer = issuers
+            .find(|issuer| issuer.directory() == directory || issuer.staging() == Some(&directory));
         let settings = CaSettings {
             directory,
-            ..issuer.map(|issuer| CaSettings::new(spec, issuer)).unwrap_or_default()
+            ..issuer
+                .map(|issuer| CaSettings::new(spec, issuer))
+                .unwrap_or_default()
         };
         let ca = Ca::new(settings, &account);
         let connected = self.client(&ca);

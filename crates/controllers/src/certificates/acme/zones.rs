@@ -10,7 +10,9 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use hafleet_acme::preflight::PreflightOutcome;
 use hafleet_acme::{AcmeError, AcmeErrorKind, ChallengeRecord, NameFailure, Resolver};
-use hafleet_dns::challenge::{ChallengeDigests, ChallengeError, ChallengeOwner, ChallengeZone, record_name};
+use hafleet_dns::challenge::{
+    ChallengeDigests, ChallengeError, ChallengeOwner, ChallengeZone, record_name,
+};
 use hafleet_dns::{ProviderError, ZoneLookup};
 use hafleet_model::secrets::CertificateName;
 use hafleet_model::spec::{DnsProvider, WritableZone, is_in_zone};
@@ -65,18 +67,31 @@ impl ChallengeZones {
     /// Removes the challenge records of earlier leaders from `zone`. After a failure, the zone's first order does so.
     pub(super) async fn sweep(&self, zone: &WritableZone) {
         if let Err(error) = self.get_or_open(zone).await {
-            tracing::warn!(zone = zone.zone, error, "cannot open the zone for DNS-01 challenges");
+            tracing::warn!(
+                zone = zone.zone,
+                error,
+                "cannot open the zone for DNS-01 challenges"
+            );
         }
     }
 
     /// Checks that the challenge of each of `names` leads into one of the `writable` zones.
-    pub(super) async fn preflight(&self, names: &BTreeSet<String>, writable: &[WritableZone]) -> PreflightOutcome {
-        let routes = names.iter().map(|name| self.follow_to_zone(record_name(name), writable));
+    pub(super) async fn preflight(
+        &self,
+        names: &BTreeSet<String>,
+        writable: &[WritableZone],
+    ) -> PreflightOutcome {
+        let routes = names
+            .iter()
+            .map(|name| self.follow_to_zone(record_name(name), writable));
         let (mut apexes, mut failures) = (BTreeSet::new(), Vec::new());
         for (name, route) in names.iter().zip(join_all(routes).await) {
             match route {
                 Ok((zone, _)) => drop(apexes.insert(zone.apex.clone())),
-                Err(reason) => failures.push(NameFailure { name: name.clone(), reason }),
+                Err(reason) => failures.push(NameFailure {
+                    name: name.clone(),
+                    reason,
+                }),
             }
         }
         if !failures.is_empty() {
@@ -84,9 +99,13 @@ impl ChallengeZones {
         }
         // A new zone may not be delegated yet, or this node's resolver may not see it.
         let resolver = Resolver::system();
-        let lookups = resolver.iter().flat_map(|resolver| apexes.iter().map(|apex| resolver.is_delegated(apex)));
+        let lookups = resolver
+            .iter()
+            .flat_map(|resolver| apexes.iter().map(|apex| resolver.is_delegated(apex)));
         match join_all(lookups).await.contains(&false) {
-            true => PreflightOutcome::Inconclusive { digest: "undelegated".to_owned() },
+            true => PreflightOutcome::Inconclusive {
+                digest: "undelegated".to_owned(),
+            },
             false => PreflightOutcome::Confirmed,
         }
     }
@@ -106,7 +125,8 @@ impl ChallengeZones {
         }
         // The kind lets the scheduler retry as soon as the preflight check sees a fix.
         let by_zone = self.group_by_zone(digests, writable).await;
-        let by_zone = by_zone.map_err(|reason| AcmeError::new(AcmeErrorKind::ChallengeFailed, reason))?;
+        let by_zone =
+            by_zone.map_err(|reason| AcmeError::new(AcmeErrorKind::ChallengeFailed, reason))?;
         {
             let mut published = self.published.lock();
             let published = published.entry(certificate.clone()).or_default();
@@ -114,7 +134,9 @@ impl ChallengeZones {
             published.retain(|(_, old)| !by_zone.iter().any(|(_, new)| new == old));
             published.extend(by_zone.iter().cloned());
         }
-        let writes = by_zone.iter().map(|(zone, digests)| self.write_and_wait(zone, digests));
+        let writes = by_zone
+            .iter()
+            .map(|(zone, digests)| self.write_and_wait(zone, digests));
         join_all(writes).await.into_iter().collect()
     }
 
@@ -128,34 +150,59 @@ impl ChallengeZones {
         }
     }
 
-    async fn write_and_wait(&self, zone: &OpenZone, digests: &ChallengeDigests) -> Result<(), AcmeError> {
+    async fn write_and_wait(
+        &self,
+        zone: &OpenZone,
+        digests: &ChallengeDigests,
+    ) -> Result<(), AcmeError> {
         let _permit = zone.writers.acquire().await;
-        let written = zone.client.put(digests).await.map_err(|error| AcmeError::local(self.handle_error(zone, &error)))?;
+        let written = zone
+            .client
+            .put(digests)
+            .await
+            .map_err(|error| AcmeError::local(self.handle_error(zone, &error)))?;
         let propagation = async {
             while !zone.client.is_ready(&written).await {
                 sleep(PROPAGATION_POLL_INTERVAL).await;
             }
         };
-        timeout(PROPAGATION_TIMEOUT, propagation).await.map_err(|_| {
-            AcmeError::local(format!("timed out waiting for the challenge records to reach all name servers of {}", zone.apex))
-        })
+        timeout(PROPAGATION_TIMEOUT, propagation)
+            .await
+            .map_err(|_| {
+                AcmeError::local(format!(
+                    "timed out waiting for the challenge records to reach all name servers of {}",
+                    zone.apex
+                ))
+            })
     }
 
     /// Moves each entry of `digests` to the end of its CNAME chain, which may pass through several zones.
-    async fn group_by_zone(&self, mut digests: ChallengeDigests, writable: &[WritableZone]) -> Result<RecordsByZone, String> {
+    async fn group_by_zone(
+        &self,
+        mut digests: ChallengeDigests,
+        writable: &[WritableZone],
+    ) -> Result<RecordsByZone, String> {
         let mut finished = RecordsByZone::new();
         for _ in 0..MAX_CNAME_DEPTH {
             let mut by_apex: BTreeMap<String, (Arc<OpenZone>, ChallengeDigests)> = BTreeMap::new();
             for (name, values) in std::mem::take(&mut digests) {
                 let (zone, name) = self.follow_to_zone(name, writable).await?;
-                let (_, in_zone) = by_apex.entry(zone.apex.clone()).or_insert((zone, ChallengeDigests::new()));
+                let (_, in_zone) = by_apex
+                    .entry(zone.apex.clone())
+                    .or_insert((zone, ChallengeDigests::new()));
                 in_zone.entry(name).or_default().extend(values);
             }
             // Names that leave their zone again go back into `digests` for the next iteration.
             for (zone, mut in_zone) in by_apex.into_values() {
-                let targets = zone.client.external_targets(&in_zone.keys().cloned().collect()).await;
+                let targets = zone
+                    .client
+                    .external_targets(&in_zone.keys().cloned().collect())
+                    .await;
                 for (name, target) in targets.map_err(|error| self.handle_error(&zone, &error))? {
-                    digests.entry(target).or_default().extend(in_zone.remove(&name).unwrap_or_default());
+                    digests
+                        .entry(target)
+                        .or_default()
+                        .extend(in_zone.remove(&name).unwrap_or_default());
                 }
                 finished.push((zone, in_zone));
             }
@@ -167,7 +214,11 @@ impl ChallengeZones {
     }
 
     /// Follows public CNAME records from `name` until a `writable` zone contains the name. Returns that zone and name.
-    async fn follow_to_zone(&self, mut name: String, writable: &[WritableZone]) -> Result<(Arc<OpenZone>, String), String> {
+    async fn follow_to_zone(
+        &self,
+        mut name: String,
+        writable: &[WritableZone],
+    ) -> Result<(Arc<OpenZone>, String), String> {
         for _ in 0..MAX_CNAME_DEPTH {
             if let Some(zone) = self.zone_containing(&name, writable).await? {
                 return Ok((zone, name));
@@ -184,9 +235,15 @@ impl ChallengeZones {
     }
 
     /// Returns the first of the `writable` zones that contains `name`.
-    async fn zone_containing(&self, name: &str, writable: &[WritableZone]) -> Result<Option<Arc<OpenZone>>, String> {
+    async fn zone_containing(
+        &self,
+        name: &str,
+        writable: &[WritableZone],
+    ) -> Result<Option<Arc<OpenZone>>, String> {
         // The name of a zone that is given by ID is known only once the zone is open.
-        let candidates = writable.iter().filter(|zone| zone.name().is_none_or(|apex| is_in_zone(name, &apex)));
+        let candidates = writable
+            .iter()
+            .filter(|zone| zone.name().is_none_or(|apex| is_in_zone(name, &apex)));
         for candidate in candidates {
             let zone = self.get_or_open(candidate).await?;
             if is_in_zone(name, &zone.apex) {
@@ -203,12 +260,22 @@ impl ChallengeZones {
     }
 
     async fn open_and_sweep(&self, zone: &WritableZone) -> Result<Arc<OpenZone>, ChallengeError> {
-        let client = ChallengeZone::open(&*self.lookup, &zone.provider, &zone.zone, self.owner.clone()).await?;
+        let client = ChallengeZone::open(
+            &*self.lookup,
+            &zone.provider,
+            &zone.zone,
+            self.owner.clone(),
+        )
+        .await?;
         let swept = Arc::clone(self.swept.lock().entry(client.id().to_owned()).or_default());
         let sweep = async || {
             let swept = client.sweep(&BTreeSet::new()).await?;
             if swept > 0 {
-                tracing::info!(zone = zone.zone, swept, "removed DNS-01 challenge records of an earlier leader");
+                tracing::info!(
+                    zone = zone.zone,
+                    swept,
+                    "removed DNS-01 challenge records of an earlier leader"
+                );
             }
             Ok::<_, ChallengeError>(())
         };
@@ -221,15 +288,24 @@ impl ChallengeZones {
             DnsProvider::Route53 => Arc::clone(&self.route53_writers),
             _ => Arc::new(Semaphore::new(MAX_CONCURRENT_WRITERS)),
         };
-        Ok(Arc::new(OpenZone { apex, client, writers }))
+        Ok(Arc::new(OpenZone {
+            apex,
+            client,
+            writers,
+        }))
     }
 
     /// Returns the message of `error`. If the zone is gone, also closes it, because it may have been created again with
     /// a new ID.
     fn handle_error(&self, zone: &OpenZone, error: &ChallengeError) -> String {
-        if matches!(error, ChallengeError::Provider(ProviderError::InvalidZone { .. })) {
+        if matches!(
+            error,
+            ChallengeError::Provider(ProviderError::InvalidZone { .. })
+        ) {
             let is_same_zone = |open: &Arc<OpenZone>| open.client.id() == zone.client.id();
-            self.open.lock().retain(|_, cell| !cell.get().is_some_and(is_same_zone));
+            self.open
+                .lock()
+                .retain(|_, cell| !cell.get().is_some_and(is_same_zone));
         }
         with_causes(error)
     }

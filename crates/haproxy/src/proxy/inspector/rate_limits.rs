@@ -46,7 +46,9 @@ impl Inspector {
         match self.live_process() {
             Some(current) => {
                 let socket = RuntimeSocket::new(&current.socket);
-                socket.set_client_rates(&limit.peer_table, remote_rates).await
+                socket
+                    .set_client_rates(&limit.peer_table, remote_rates)
+                    .await
             }
             None => Ok(()),
         }

@@ -186,6 +186,8 @@ impl Inspector {
         let applied = self.shared.last_applied.lock();
         let (_, rendered) = applied.as_ref().filter(|(process, _)| *process == active)?;
         let mut backends = rendered.backends().iter();
-        backends.find(|candidate| candidate.name == backend).map(extract)
+        backends
+            .find(|candidate| candidate.name == backend)
+            .map(extract)
     }
 }
