@@ -29,9 +29,9 @@ pub struct Namespace {
 impl Namespace {
     /// Creates a namespace with its loopback interface up. `role` becomes part of the name, to help with debugging.
     pub fn new(role: &str) -> Self {
-        static SWEPT: Once = Once::new();
+        static FIRST_USE: Once = Once::new();
         static COUNT: AtomicU32 = AtomicU32::new(0);
-        SWEPT.call_once(|| {
+        FIRST_USE.call_once(|| {
             host::assert_prerequisites();
             remove_leftovers();
         });

@@ -21,8 +21,8 @@ pub struct ScratchDir {
 
 impl ScratchDir {
     pub fn new() -> Self {
-        static SWEPT: Once = Once::new();
-        SWEPT.call_once(remove_leftovers);
+        static CLEANUP: Once = Once::new();
+        CLEANUP.call_once(remove_leftovers);
         let prefix = format!("{}-", process_prefix());
         let directory = tempfile::Builder::new()
             .prefix(&prefix)

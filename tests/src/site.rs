@@ -53,9 +53,9 @@ pub enum Distribution {
 /// The agent's packaged systemd unit, with the `passwd` and `group` files that define its user.
 #[derive(Debug)]
 pub struct AgentUnit {
-    text: String,
-    users: String,
-    groups: String,
+    unit_file: String,
+    passwd_file: String,
+    group_file: String,
 }
 
 /// A systemd unit to install on a machine: `(unit name, unit file content, extra files)`. Each extra file is `(path
@@ -298,28 +298,28 @@ impl AgentUnit {
         };
         let home_and_shell = "/var/lib/hafleet:/usr/sbin/nologin";
         Self {
-            text: unit
+            unit_file: unit
                 .expect("unit file should be readable")
                 .replace("[Service]\n", &service),
-            users: host_file_with_line(
+            passwd_file: host_file_with_line(
                 "passwd",
                 format!("hafleet:x:{AGENT_UID}:{AGENT_UID}::{home_and_shell}\n"),
             ),
-            groups: host_file_with_line("group", format!("hafleet:x:{AGENT_UID}:\n")),
+            group_file: host_file_with_line("group", format!("hafleet:x:{AGENT_UID}:\n")),
         }
     }
 
     pub fn text(&self) -> &str {
-        &self.text
+        &self.unit_file
     }
 
     /// Returns the `/etc/passwd` and `/etc/group` files that define the agent's user, for use with [`Self::service`].
     pub fn files(&self) -> [(&str, &str); 2] {
-        [("passwd", &self.users), ("group", &self.groups)]
+        [("passwd", &self.passwd_file), ("group", &self.group_file)]
     }
 
     pub fn service<'a>(&'a self, files: &'a [(&'a str, &'a str)]) -> ServiceUnit<'a> {
-        (AGENT_UNIT, &self.text, files)
+        (AGENT_UNIT, &self.unit_file, files)
     }
 }
 

@@ -40,14 +40,14 @@ const FILE_MODE: u32 = 0o640;
 /// The most recent records. Each is paired with a sequence number, which orders the records across both buffers.
 #[derive(Default)]
 struct RecentRecords {
-    count: u64,
+    last_sequence: u64,
     authenticated: VecDeque<(u64, v1::AuditRecord)>,
     unauthenticated: VecDeque<(u64, v1::AuditRecord)>,
 }
 
 impl RecentRecords {
     fn push(&mut self, record: v1::AuditRecord, is_unauthenticated: bool) {
-        self.count += 1;
+        self.last_sequence += 1;
         let (records, max) = match is_unauthenticated {
             true => (&mut self.unauthenticated, MAX_UNAUTHENTICATED_RECORDS),
             false => (&mut self.authenticated, MAX_RECORDS),
@@ -55,7 +55,7 @@ impl RecentRecords {
         if records.len() >= max {
             records.pop_front();
         }
-        records.push_back((self.count, record));
+        records.push_back((self.last_sequence, record));
     }
 }
 
@@ -92,7 +92,7 @@ pub(crate) struct AuditLog {
     node: NodeId,
     recent: Arc<Mutex<RecentRecords>>,
     limiter: Arc<UnauthenticatedLimiter>,
-    denied: Arc<AtomicU64>,
+    denied_count: Arc<AtomicU64>,
     file: Option<Arc<Mutex<AuditFile>>>,
 }
 
@@ -108,14 +108,14 @@ impl AuditLog {
             node,
             recent: Arc::default(),
             limiter: Arc::new(UnauthenticatedLimiter::new()),
-            denied: Arc::default(),
+            denied_count: Arc::default(),
             file: file.map(|file| Arc::new(Mutex::new(file))),
         })
     }
 
     /// Returns the number of requests denied since startup.
-    pub(crate) fn denied(&self) -> u64 {
-        self.denied.load(Ordering::Relaxed)
+    pub(crate) fn denied_count(&self) -> u64 {
+        self.denied_count.load(Ordering::Relaxed)
     }
 
     /// Returns up to `limit` records, newest first.
@@ -144,13 +144,13 @@ impl AuditLog {
 impl Recorder for AuditLog {
     fn record(&self, record: v1::AuditRecord) {
         if record.outcome() == Outcome::Denied {
-            self.denied.fetch_add(1, Ordering::Relaxed);
+            self.denied_count.fetch_add(1, Ordering::Relaxed);
         }
         self.append(record, false);
     }
 
     fn record_unauthenticated(&self, remote: IpAddr, record: v1::AuditRecord) {
-        self.denied.fetch_add(1, Ordering::Relaxed);
+        self.denied_count.fetch_add(1, Ordering::Relaxed);
         if self.limiter.should_record(remote) {
             self.append(record, true);
         }
@@ -189,7 +189,7 @@ fn log_record(record: &v1::AuditRecord) {
 struct AuditFile {
     path: PathBuf,
     max_bytes: u64,
-    keep: u32,
+    max_rotated_files: u32,
     file: File,
     is_failing: bool,
 }
@@ -199,7 +199,7 @@ impl AuditFile {
         Ok(Self {
             path: path.to_owned(),
             max_bytes: config.max_bytes(),
-            keep: config.keep(),
+            max_rotated_files: config.keep(),
             file: file::append(path, FILE_MODE)?,
             is_failing: false,
         })
@@ -236,11 +236,11 @@ impl AuditFile {
 
     /// Renames `FILE.1` to `FILE.2` and so on, which overwrites the oldest file, then `FILE` to `FILE.1`.
     fn rotate(&mut self) -> io::Result<()> {
-        for number in (1..self.keep).rev() {
+        for number in (1..self.max_rotated_files).rev() {
             // Some of the rotated files may not exist yet.
             let _ = file::rename(&self.rotated_path(number), &self.rotated_path(number + 1));
         }
-        if self.keep == 0 {
+        if self.max_rotated_files == 0 {
             file::remove(&self.path)?;
         } else {
             file::rename(&self.path, &self.rotated_path(1))?;

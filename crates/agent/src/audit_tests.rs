@@ -23,7 +23,7 @@ fn open_log(file: &Path, max_bytes: u64, keep: u32) -> AuditLog {
     AuditLog::open(NodeId::new("lb1").unwrap(), &config).unwrap()
 }
 
-fn subjects(path: &Path) -> Vec<String> {
+fn read_subjects(path: &Path) -> Vec<String> {
     let text = std::fs::read_to_string(path).unwrap();
     let parse_record = |line| serde_json::from_str::<v1::AuditRecord>(line).unwrap();
     let records: Vec<_> = text.lines().map(parse_record).collect();
@@ -64,8 +64,8 @@ fn unauthenticated_callers_do_not_evict_other_records() {
     let newest = log.newest(usize::MAX);
     assert_eq!(newest.len(), MAX_RECORDS + 30);
     assert_eq!(newest.last().unwrap().subject, "0");
-    assert_eq!(subjects(&file).len(), MAX_RECORDS + 30);
-    assert_eq!(log.denied(), 1_100 + 2_490);
+    assert_eq!(read_subjects(&file).len(), MAX_RECORDS + 30);
+    assert_eq!(log.denied_count(), 1_100 + 2_490);
 }
 
 #[test]
@@ -77,9 +77,15 @@ fn full_file_is_rotated_and_oldest_is_deleted() {
     for subject in ["a", "b", "c", "d"] {
         log.record(record(subject));
     }
-    assert_eq!(subjects(&file), ["d"]);
-    assert_eq!(subjects(&directory.path().join("audit.jsonl.1")), ["c"]);
-    assert_eq!(subjects(&directory.path().join("audit.jsonl.2")), ["b"]);
+    assert_eq!(read_subjects(&file), ["d"]);
+    assert_eq!(
+        read_subjects(&directory.path().join("audit.jsonl.1")),
+        ["c"]
+    );
+    assert_eq!(
+        read_subjects(&directory.path().join("audit.jsonl.2")),
+        ["b"]
+    );
     assert!(!directory.path().join("audit.jsonl.3").exists());
 }
 
@@ -95,11 +101,11 @@ fn moved_file_is_recreated_and_existing_file_is_appended() {
     std::fs::rename(&file, &moved).unwrap();
     log.record(record("b"));
     assert_eq!(
-        (subjects(&moved), subjects(&file)),
+        (read_subjects(&moved), read_subjects(&file)),
         (vec!["a".into()], vec!["b".into()])
     );
     open_log(&file, ONE_MIB, 2).record(record("c"));
-    assert_eq!(subjects(&file), ["b", "c"]);
+    assert_eq!(read_subjects(&file), ["b", "c"]);
 }
 
 #[test]

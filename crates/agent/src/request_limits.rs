@@ -77,7 +77,7 @@ impl RequestGuard {
 }
 
 impl Shared {
-    fn admit(&self, caller: &Identity) -> Result<(), Status> {
+    fn check_rate_limit(&self, caller: &Identity) -> Result<(), Status> {
         let rates = match caller.node_id() {
             Some(_) => &self.nodes,
             None => &self.users,
@@ -150,7 +150,7 @@ where
             return Box::pin(async move { Ok(status.into_http()) });
         };
         let caller = caller.identity;
-        if let Err(status) = self.shared.admit(&caller) {
+        if let Err(status) = self.shared.check_rate_limit(&caller) {
             return Box::pin(async move { Ok(status.into_http()) });
         }
         if GOSSIP_PATHS.contains(&request.uri().path()) {

@@ -31,16 +31,16 @@ fn rate_limit_is_per_caller() {
     });
     let admitted_of_150 = |caller: &Identity| {
         (0..150)
-            .filter(|_| guard.shared.admit(caller).is_ok())
+            .filter(|_| guard.shared.check_rate_limit(caller).is_ok())
             .count()
     };
     let admitted_for_ada = admitted_of_150(&user("ada"));
     // The burst allowance is twice the rate, or 10. The limiter refills during a slow test run and may admit more.
     assert!((10..50).contains(&admitted_for_ada), "{admitted_for_ada}");
-    let status = guard.shared.admit(&user("ada")).unwrap_err();
+    let status = guard.shared.check_rate_limit(&user("ada")).unwrap_err();
     assert_eq!(status.code(), Code::ResourceExhausted);
     assert!(status.message().contains("limits.requests_per_second"));
-    assert!(guard.shared.admit(&user("bob")).is_ok());
+    assert!(guard.shared.check_rate_limit(&user("bob")).is_ok());
     assert_eq!(admitted_of_150(&node()), 150);
 }
 
@@ -59,7 +59,7 @@ impl http_body::Body for ChannelBody {
     }
 }
 
-fn body(guard: &RequestGuard, caller: &Identity) -> (mpsc::Sender<Bytes>, TimedBody) {
+fn timed_body(guard: &RequestGuard, caller: &Identity) -> (mpsc::Sender<Bytes>, TimedBody) {
     let (sender, chunks) = mpsc::channel(8);
     let body = TimedBody {
         deadline: Box::pin(tokio::time::sleep(guard.shared.limits.message_deadline)),
@@ -85,7 +85,7 @@ async fn next_frame_len(body: &mut TimedBody) -> Option<Result<usize, Code>> {
 #[tokio::test(start_paused = true)]
 async fn slow_request_body_times_out() {
     let guard = RequestGuard::new(RequestLimits::default());
-    let (sender, mut body) = body(&guard, &user("ada"));
+    let (sender, mut body) = timed_body(&guard, &user("ada"));
     tokio::spawn(async move {
         while sender.send(Bytes::from_static(b"x")).await.is_ok() {
             tokio::time::sleep(Duration::from_secs(4)).await;
@@ -111,9 +111,9 @@ async fn in_flight_bytes_are_limited_per_caller() {
         message_bytes: 100,
         ..RequestLimits::default()
     });
-    let (first_sender, mut first_body) = body(&guard, &user("ada"));
-    let (second_sender, mut second_body) = body(&guard, &user("ada"));
-    let (bob_sender, mut bob_body) = body(&guard, &user("bob"));
+    let (first_sender, mut first_body) = timed_body(&guard, &user("ada"));
+    let (second_sender, mut second_body) = timed_body(&guard, &user("ada"));
+    let (bob_sender, mut bob_body) = timed_body(&guard, &user("bob"));
     for sender in [&first_sender, &second_sender, &bob_sender] {
         sender.send(Bytes::from_static(&[0; 60])).await.unwrap();
     }
@@ -124,7 +124,7 @@ async fn in_flight_bytes_are_limited_per_caller() {
     );
     assert_eq!(next_frame_len(&mut bob_body).await, Some(Ok(60)));
     drop((first_body, second_body));
-    let (retry_sender, mut retry_body) = body(&guard, &user("ada"));
+    let (retry_sender, mut retry_body) = timed_body(&guard, &user("ada"));
     retry_sender
         .send(Bytes::from_static(&[0; 60]))
         .await

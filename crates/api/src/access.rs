@@ -276,7 +276,7 @@ const OPTIONAL_SPEC_METHODS: [&str; 2] = ["GetRoute", "RenderSpec"];
 
 impl Method {
     /// Returns whether an allowed call is audited only if the caller sent a spec, which sets the audit subject.
-    pub fn is_audited_with_subject(self) -> bool {
+    pub fn is_audited_if_subject_set(self) -> bool {
         OPTIONAL_SPEC_METHODS.contains(&self.name)
     }
 

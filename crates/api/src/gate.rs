@@ -298,7 +298,7 @@ where
             }
         };
         // The call is allowed. Pass the caller to the handler, with an audit context for the handler to fill in.
-        let may_be_audited = method.is_audited() || method.is_audited_with_subject();
+        let may_be_audited = method.is_audited() || method.is_audited_if_subject_set();
         let record = may_be_audited.then(|| new_record(&caller));
         let audit = AuditContext::default();
         let extensions = request.extensions_mut();

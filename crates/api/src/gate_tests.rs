@@ -57,11 +57,11 @@ struct Fixture {
     gated: Gated<MockService>,
 }
 
-fn root_ca(fleet: &str) -> RootCa {
+fn create_root_ca(fleet: &str) -> RootCa {
     RootCa::create(FleetName::new(fleet).unwrap()).unwrap()
 }
 
-fn certificate(
+fn issue_certificate(
     root_ca: &RootCa,
     principal: &Principal,
     now: SystemTime,
@@ -82,7 +82,7 @@ fn user(name: &str, role: Role) -> Principal {
 
 impl Fixture {
     fn new() -> Self {
-        let root_ca = root_ca("shop");
+        let root_ca = create_root_ca("shop");
         let issued = root_ca.issue(&IssueRequest::new(lb1())).unwrap();
         let pem = [
             root_ca.certificate_pem(),
@@ -115,7 +115,11 @@ impl Fixture {
             },
             remote: ([10, 0, 0, 9], 4711).into(),
             addresses: Vec::new(),
-            certificate: Arc::new(certificate(&self.root_ca, principal, SystemTime::now())),
+            certificate: Arc::new(issue_certificate(
+                &self.root_ca,
+                principal,
+                SystemTime::now(),
+            )),
             via: None,
         }
     }
@@ -276,7 +280,7 @@ async fn forwarded_call_needs_valid_user_certificate() {
     let fixture = Fixture::new();
     let (ada, now) = (user("ada", Role::Admin), SystemTime::now());
     let years_ago = now - Duration::from_secs(800 * 24 * 3600);
-    let valid = certificate(&fixture.root_ca, &ada, now);
+    let valid = issue_certificate(&fixture.root_ca, &ada, now);
     // Issue a second certificate to the same user, and revoke only that certificate.
     let issued = fixture
         .root_ca
@@ -290,10 +294,19 @@ async fn forwarded_call_needs_valid_user_certificate() {
     assert!(fixture.credentials.add_crl(crl.as_bytes()).unwrap());
     let revoked = CertificateDer::from_pem_slice(issued.certificate_pem.as_bytes()).unwrap();
     let invalid_certificates = [
-        ("another root CA", certificate(&root_ca("shop"), &ada, now)),
-        ("another fleet", certificate(&root_ca("other"), &ada, now)),
-        ("expired", certificate(&fixture.root_ca, &ada, years_ago)),
-        ("a node", certificate(&fixture.root_ca, &lb1(), now)),
+        (
+            "another root CA",
+            issue_certificate(&create_root_ca("shop"), &ada, now),
+        ),
+        (
+            "another fleet",
+            issue_certificate(&create_root_ca("other"), &ada, now),
+        ),
+        (
+            "expired",
+            issue_certificate(&fixture.root_ca, &ada, years_ago),
+        ),
+        ("a node", issue_certificate(&fixture.root_ca, &lb1(), now)),
         ("revoked", revoked),
         ("malformed", CertificateDer::from(vec![1, 2, 3])),
         ("empty", CertificateDer::from(Vec::new())),

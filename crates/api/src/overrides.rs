@@ -205,7 +205,7 @@ pub fn parse_duration(
     Ok(Some(duration))
 }
 
-pub fn state_message(state: AdminState) -> v1::ServerState {
+pub fn state_to_proto(state: AdminState) -> v1::ServerState {
     match state {
         AdminState::Ready => v1::ServerState::Ready,
         AdminState::Drain => v1::ServerState::Drain,
@@ -237,7 +237,7 @@ mod tests {
         Some(pbjson_types::Duration { seconds, nanos: 0 })
     }
 
-    fn weight(
+    fn validate_weight_request(
         weight: Option<u32>,
         duration: Option<pbjson_types::Duration>,
     ) -> Result<OverrideWrite, Failure> {
@@ -253,7 +253,7 @@ mod tests {
 
     #[test]
     fn weight_request_is_validated() {
-        let write = weight(Some(256), seconds(90)).unwrap();
+        let write = validate_weight_request(Some(256), seconds(90)).unwrap();
         let expected = OverrideChange::Weight {
             server: "app/s1".parse().unwrap(),
             weight: Some(256),
@@ -262,12 +262,12 @@ mod tests {
         assert_eq!(write.change, expected);
         assert_eq!(duration(Duration::from_secs(90)), seconds(90).unwrap());
         for result in [
-            weight(Some(257), None),
-            weight(Some(70_000), None),
-            weight(Some(1), seconds(0)),
-            weight(Some(1), seconds(-1)),
-            weight(Some(1), seconds(i64::MAX)),
-            weight(None, seconds(1)),
+            validate_weight_request(Some(257), None),
+            validate_weight_request(Some(70_000), None),
+            validate_weight_request(Some(1), seconds(0)),
+            validate_weight_request(Some(1), seconds(-1)),
+            validate_weight_request(Some(1), seconds(i64::MAX)),
+            validate_weight_request(None, seconds(1)),
         ] {
             assert!(result.is_err(), "{result:?}");
         }

@@ -60,17 +60,19 @@ async fn retry_config() -> RetryConfig {
     };
     let mut config = RetryConfig::standard();
     let attempts = setting("AWS_MAX_ATTEMPTS", "max_attempts");
-    if let Some(attempts) = parse::<NonZeroU32>(attempts, "max_attempts", "a positive integer") {
+    if let Some(attempts) =
+        parse_or_warn::<NonZeroU32>(attempts, "max_attempts", "a positive integer")
+    {
         config = config.with_max_attempts(attempts.get());
     }
     let mode = setting("AWS_RETRY_MODE", "retry_mode");
-    if let Some(mode) = parse::<RetryMode>(mode, "retry_mode", "standard or adaptive") {
+    if let Some(mode) = parse_or_warn::<RetryMode>(mode, "retry_mode", "standard or adaptive") {
         config = config.with_retry_mode(mode);
     }
     config
 }
 
-fn parse<T: FromStr>(value: Option<String>, setting: &str, expected: &str) -> Option<T> {
+fn parse_or_warn<T: FromStr>(value: Option<String>, setting: &str, expected: &str) -> Option<T> {
     let value = value?;
     let parsed = value.trim().parse().ok();
     if parsed.is_none() {

@@ -63,7 +63,7 @@ impl<T: Clone> Reloadable<T> {
     }
 
     /// Records that AWS rejected the cached value.
-    pub fn reject(&self) {
+    pub fn mark_rejected(&self) {
         self.is_rejected.store(true, Ordering::Relaxed);
     }
 }
@@ -84,7 +84,7 @@ mod tests {
         // doubling up to 30 s.
         let mut loads = Vec::new();
         for _ in 0..100 {
-            cache.reject();
+            cache.mark_rejected();
             loads.push(loaded_at().await - 1_000);
             tokio::time::advance(Duration::from_secs(1)).await;
         }

@@ -15,7 +15,7 @@ use hafleet_model::{Attachments, Digest, Spec, diff};
 use hafleet_state::{Permit, SpecCache, parse_with_timeout};
 
 use crate::edit::apply_edits;
-use crate::edit::files::{FileEntries, entries, with_digests, with_entry, without_entry};
+use crate::edit::files::{FileEntries, parse_entries, with_digests, with_entry, without_entry};
 
 /// The maximum number of lines shown of a file's diff.
 const MAX_DIFF_LINES: usize = 40;
@@ -56,7 +56,7 @@ impl SpecFiles {
         let loaded = specs.read_text(text).map_err(Failure::InvalidSpec)?;
         let mut file_entries = match loaded.spec.files.is_empty() {
             true => FileEntries::new(),
-            false => block_in_place(|| entries(text))?,
+            false => block_in_place(|| parse_entries(text))?,
         };
         let mut text = text.to_owned();
         for (name, list) in block_in_place(|| self.converted_lists(&loaded, &contents))? {
@@ -181,7 +181,7 @@ impl SpecFiles {
         };
         let has_files = specs.read_text(text);
         let has_files = has_files.is_ok_and(|loaded| !loaded.spec.files.is_empty());
-        let entries = has_files.then(|| entries(text).ok()).flatten();
+        let entries = has_files.then(|| parse_entries(text).ok()).flatten();
         let digests = entries.into_iter().flatten();
         let digests = digests.filter_map(|(name, entry)| Some((name, entry.attachment_digest()?)));
         let new_digests = digests.filter(|(_, digest)| !is_known(*digest));
@@ -202,7 +202,7 @@ impl SpecFiles {
         if difference.is_empty() {
             return difference;
         }
-        let [old, new] = [old, new].map(|text| entries(text).unwrap_or_default());
+        let [old, new] = [old, new].map(|text| parse_entries(text).unwrap_or_default());
         let names: BTreeSet<_> = old.keys().chain(new.keys()).collect();
         for name in names {
             let [before, after] = [&old, &new].map(|entries| entries.get(name));

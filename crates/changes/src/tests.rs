@@ -217,7 +217,7 @@ async fn controller_rolls_back_a_candidate_that_haproxy_rejects() {
 }
 
 /// Runs `call` on a runtime in which parsing cannot start until the deadline has passed.
-fn past_deadline<T>(call: impl Future<Output = T>) -> T {
+fn run_past_parse_deadline<T>(call: impl Future<Output = T>) -> T {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     builder
         .enable_time()
@@ -239,9 +239,10 @@ fn edits_and_the_undo_check_have_a_parse_deadline() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let _context = runtime.enter();
     let (_node, changes) = runtime.block_on(start_leader());
-    let edited = past_deadline(add_server(&changes));
+    let edited = run_past_parse_deadline(add_server(&changes));
     assert!(matches!(edited, Err(Failure::TimedOut(_))), "{edited:?}");
-    let checked = past_deadline(check_undo(&changes.fleet, &candidate(), "ada", None, None));
+    let checked =
+        run_past_parse_deadline(check_undo(&changes.fleet, &candidate(), "ada", None, None));
     assert!(matches!(checked, Err(Failure::TimedOut(_))), "{checked:?}");
     assert_eq!(current_spec(&changes), BASE);
 }

@@ -11,7 +11,7 @@ fn parse(line: &str) -> Result<Cli, clap::Error> {
 }
 
 /// Asserts that `line` parses, and returns the parsed options as `Debug` text, so that two lines can be compared.
-fn assert_parses(line: &str) -> String {
+fn parse_or_panic(line: &str) -> String {
     let cli = parse(line).unwrap_or_else(|error| panic!("{line}: {error}"));
     let command = match cli.command {
         // `block NETWORK` and `block add NETWORK` differ until the default subcommand is filled in.
@@ -24,7 +24,7 @@ fn assert_parses(line: &str) -> String {
 /// Asserts that the two command lines of each pair parse to the same options.
 fn assert_equivalent(pairs: &[(&str, &str)]) {
     for (line_a, line_b) in pairs {
-        assert_eq!(assert_parses(line_a), assert_parses(line_b), "{line_a}");
+        assert_eq!(parse_or_panic(line_a), parse_or_panic(line_b), "{line_a}");
     }
 }
 
@@ -86,7 +86,7 @@ fn every_resource_has_a_list_subcommand() {
         "pki token",
         "compat elb key",
     ] {
-        assert_parses(&format!("{resource} list --output json"));
+        parse_or_panic(&format!("{resource} list --output json"));
     }
 }
 
@@ -103,7 +103,7 @@ fn options_that_would_have_no_effect_are_rejected() {
 
 #[test]
 fn every_wait_option_has_an_optional_duration() {
-    fn check(command: &clap::Command) {
+    fn assert_wait_value_is_optional(command: &clap::Command) {
         let arguments = command.get_arguments();
         for wait in arguments.filter(|argument| argument.get_long() == Some("wait")) {
             let range = wait
@@ -111,9 +111,11 @@ fn every_wait_option_has_an_optional_duration() {
                 .map(|range| (range.min_values(), range.max_values()));
             assert_eq!(range, Some((0, 1)), "{}", command.get_name());
         }
-        command.get_subcommands().for_each(check);
+        command
+            .get_subcommands()
+            .for_each(assert_wait_value_is_optional);
     }
-    check(&help::command());
+    assert_wait_value_is_optional(&help::command());
 }
 
 #[test]
@@ -133,7 +135,7 @@ fn bare_wait_does_not_consume_a_positional_argument() {
         ("rollout promote --wait", "rollout promote --wait=15m"),
         ("query --wait true", "query true --wait=5m"),
     ]);
-    let roll = assert_parses("backend roll web -- deploy --wait now");
+    let roll = parse_or_panic("backend roll web -- deploy --wait now");
     assert!(roll.contains(r#"["deploy", "--wait", "now"]"#), "{roll}");
 }
 
@@ -168,7 +170,7 @@ fn forever_means_no_expiry() {
 #[test]
 fn join_tokens_and_canaries_always_expire() {
     for command in ["node token", "pki token create", "apply a.yaml --canary"] {
-        assert_parses(&format!("{command} --for 1d"));
+        parse_or_panic(&format!("{command} --for 1d"));
         for value in ["forever", "ever"] {
             let error = usage_error(&format!("{command} --for {value}"));
             assert!(error.contains("always expire"), "{command}: {error}");

@@ -346,11 +346,12 @@ pub(crate) fn from_gossip<'a>(
             ADMITTED => admitted = parse_admitted(value)?,
             SUCCESSOR => successor = parse_optional(key, value)?,
             _ => {
-                if let Some(kind) = kind_after(HEAD_PREFIX, key) {
+                if let Some(kind) = document_kind_in_key(HEAD_PREFIX, key) {
                     report.held.insert(kind, parse_revision_id(key, value)?);
-                } else if let (Some(kind), Some(digest)) =
-                    (kind_after(CONFLICTS_PREFIX, key), non_empty(value))
-                {
+                } else if let (Some(kind), Some(digest)) = (
+                    document_kind_in_key(CONFLICTS_PREFIX, key),
+                    non_empty(value),
+                ) {
                     conflict_digests.insert(kind, parse(key, digest)?);
                 }
             }
@@ -493,7 +494,7 @@ fn parse_admitted(value: &str) -> Result<BTreeSet<NodeId>, FactsError> {
     Ok(ids.collect::<Result<_, _>>()?)
 }
 
-fn kind_after(prefix: &str, key: &str) -> Option<DocumentKind> {
+fn document_kind_in_key(prefix: &str, key: &str) -> Option<DocumentKind> {
     key.strip_prefix(prefix)?.parse().ok()
 }
 

@@ -75,7 +75,7 @@ impl GossipReader {
             if *id.node_id == *local_id.as_str() {
                 continue;
             }
-            let Some(facts) = self.facts(id, state) else {
+            let Some(facts) = self.parse_facts_cached(id, state) else {
                 continue;
             };
             if live.contains(id) {
@@ -102,7 +102,7 @@ impl GossipReader {
         snapshot
     }
 
-    fn facts(&mut self, id: &ChitchatId, state: &NodeState) -> Option<Arc<Facts>> {
+    fn parse_facts_cached(&mut self, id: &ChitchatId, state: &NodeState) -> Option<Arc<Facts>> {
         let version = state.max_version();
         if let Some(cached) = self.parsed.get(id)
             && cached.version == version

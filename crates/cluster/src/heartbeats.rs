@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 use chitchat::{Chitchat, ChitchatId, Heartbeat};
 
 /// The number of gossip intervals without a heartbeat after which an unreachable peer is considered dead.
-const SILENT_INTERVALS: u32 = 4;
+const DEAD_AFTER_INTERVALS: u32 = 4;
 /// The number of gossip intervals for which a heartbeat counts as recent. A longer silence only justifies querying
 /// other peers, because a one-second pause, which breaks no connection, can also cause it.
-const QUIET_INTERVALS: u32 = 2;
+const RECENT_HEARTBEAT_INTERVALS: u32 = 2;
 
 /// Tracks when each peer's heartbeat last advanced.
 #[derive(Debug)]
@@ -73,7 +73,7 @@ impl HeartbeatMonitor {
     }
 
     pub(crate) fn has_recent_heartbeat(&self, id: &ChitchatId, now: Instant) -> bool {
-        self.silence(id, now) <= self.interval * QUIET_INTERVALS
+        self.silence(id, now) <= self.interval * RECENT_HEARTBEAT_INTERVALS
     }
 
     fn silence(&self, id: &ChitchatId, now: Instant) -> Duration {
@@ -91,7 +91,7 @@ impl HeartbeatMonitor {
         unreachable: &HashSet<SocketAddr>,
         now: Instant,
     ) -> bool {
-        let is_silent = self.silence(id, now) > self.interval * SILENT_INTERVALS;
+        let is_silent = self.silence(id, now) > self.interval * DEAD_AFTER_INTERVALS;
         is_silent && unreachable.contains(&id.gossip_advertise_addr)
     }
 }
@@ -119,7 +119,7 @@ mod tests {
 
         /// Records the same heartbeat every 250 ms from `from_ms` to `to_ms`, and returns whether the peer is then
         /// considered dead.
-        fn is_dead_after(&mut self, from_ms: u64, to_ms: u64, is_reachable: bool) -> bool {
+        fn record_and_check_dead(&mut self, from_ms: u64, to_ms: u64, is_reachable: bool) -> bool {
             let address = "10.0.0.1:1".parse().unwrap();
             let id = ChitchatId::new("a", 1, address);
             let heartbeat = Heartbeat::default();
@@ -136,19 +136,19 @@ mod tests {
 
     #[test]
     fn peer_is_dead_only_if_silent_and_unreachable() {
-        assert!(!Fixture::new().is_dead_after(0, 4_000, UNREACHABLE));
-        assert!(Fixture::new().is_dead_after(0, 4_250, UNREACHABLE));
-        assert!(!Fixture::new().is_dead_after(0, 60_000, REACHABLE));
+        assert!(!Fixture::new().record_and_check_dead(0, 4_000, UNREACHABLE));
+        assert!(Fixture::new().record_and_check_dead(0, 4_250, UNREACHABLE));
+        assert!(!Fixture::new().record_and_check_dead(0, 60_000, REACHABLE));
     }
 
     #[test]
     fn local_stall_resets_the_silence_timer() {
         let mut fixture = Fixture::new();
-        assert!(!fixture.is_dead_after(0, 3_000, UNREACHABLE));
+        assert!(!fixture.record_and_check_dead(0, 3_000, UNREACHABLE));
         assert!(
-            !fixture.is_dead_after(9_000, 13_000, UNREACHABLE),
+            !fixture.record_and_check_dead(9_000, 13_000, UNREACHABLE),
             "the local stall from 3 s to 9 s restarts the timer"
         );
-        assert!(fixture.is_dead_after(13_250, 13_500, UNREACHABLE));
+        assert!(fixture.record_and_check_dead(13_250, 13_500, UNREACHABLE));
     }
 }

@@ -92,7 +92,7 @@ mod write;
 /// return. This crate's tasks drive the same code.
 pub mod machines {
     pub use crate::clock::Clock;
-    pub use crate::documents::{AdoptError, AdoptOutcome, Documents, GatherOutcome};
+    pub use crate::documents::{AdoptConflictOutcome, AdoptError, AdoptOutcome, Documents};
     pub use crate::exchange::client::{PeerCallError, PushOutcome};
     pub use crate::exchange::handlers::{self, HandlerError};
     pub use crate::facts::{Facts, blank_report};

@@ -202,7 +202,7 @@ impl Membership {
         addresses.extend(self.roster.addresses());
         addresses.extend(inputs.seeds.addresses());
         // Decide whether this node may lead, and make the highest term durable before the election step.
-        let seed_status = self.evaluate_seeds(&observations, inputs);
+        let seed_status = self.evaluate_seeds_and_establish(&observations, inputs);
         let has_implausible_term = self.filter_implausible_terms(&mut observations);
         self.reconcile_fleet_id(&observations, seed_status.unreached_seeds.len());
         self.deferral_reason = self.find_deferral_reason(&observations, has_implausible_term);
@@ -481,7 +481,7 @@ impl Membership {
 
     /// Returns the effect of the seeds on the quorum, and establishes this node if it was admitted or can found a
     /// fleet. The seeds have no effect once this node has been part of a quorum that included them.
-    fn evaluate_seeds(
+    fn evaluate_seeds_and_establish(
         &mut self,
         observations: &BTreeMap<NodeId, PeerObservation>,
         inputs: &MembershipInputs,

@@ -78,12 +78,12 @@ impl GossipNode {
 pub(crate) struct Roster {
     storage: Arc<dyn Storage>,
     clock: Clock,
-    retention: Duration,
+    member_retention: Duration,
     /// How long a peer whose port refuses connections counts as dead, even though gossip still reports it as alive.
     refusal_precedence: Duration,
-    known: BTreeMap<NodeId, KnownMember>,
+    stored_members: BTreeMap<NodeId, KnownMember>,
     /// The Unix time at which each member was last live. The store has this time too, but updates it only rarely.
-    live_at_ms: BTreeMap<NodeId, i64>,
+    last_live_at_ms: BTreeMap<NodeId, i64>,
     is_established: bool,
 }
 
@@ -104,15 +104,15 @@ impl Roster {
         let is_outdated = !stored_members.is_empty()
             && stored_members
                 .values()
-                .all(|member| is_older(member.last_seen_ms, retention, now_ms));
+                .all(|member| is_older_than(member.last_seen_ms, retention, now_ms));
         let is_established = storage.is_established()? && !is_outdated;
         Ok(Self {
             storage,
             clock,
-            retention,
+            member_retention: retention,
             refusal_precedence: gossip_interval * REFUSAL_PRECEDENCE_INTERVALS,
-            known: stored_members,
-            live_at_ms: BTreeMap::new(),
+            stored_members,
+            last_live_at_ms: BTreeMap::new(),
             is_established,
         })
     }
@@ -131,12 +131,15 @@ impl Roster {
     }
 
     fn last_seen_ms(&self, id: &NodeId) -> Option<i64> {
-        let persisted = self.known.get(id).map(|member| member.last_seen_ms);
-        self.live_at_ms.get(id).copied().max(persisted)
+        let persisted = self
+            .stored_members
+            .get(id)
+            .map(|member| member.last_seen_ms);
+        self.last_live_at_ms.get(id).copied().max(persisted)
     }
 
     pub(crate) fn addresses(&self) -> HashSet<SocketAddr> {
-        self.known
+        self.stored_members
             .values()
             .map(|member| member.report.address)
             .collect()
@@ -152,7 +155,7 @@ impl Roster {
         now: Instant,
     ) -> BTreeMap<NodeId, PeerObservation> {
         let stored = self
-            .known
+            .stored_members
             .iter()
             .filter(|(id, _)| !gossip_state.nodes.contains_key(*id));
         let stored = stored.map(move |(id, member)| {
@@ -204,7 +207,7 @@ impl Roster {
             link,
             conflict_digests: node.facts.conflict_digests.clone(),
             last_seen_ms: self
-                .known
+                .stored_members
                 .get(id)
                 .map_or_else(|| self.clock.now_ms(), |member| member.last_seen_ms),
         };
@@ -229,14 +232,14 @@ impl Roster {
         removed: &BTreeSet<NodeId>,
     ) -> Result<(), StoreError> {
         let now_ms = self.clock.now_ms();
-        let is_old = |last_seen_ms, limit| is_older(last_seen_ms, limit, now_ms);
+        let is_old = |last_seen_ms, limit| is_older_than(last_seen_ms, limit, now_ms);
         let mut updated = Vec::new();
         for (id, observation) in observations
             .iter()
             .filter(|(_, observation)| observation.liveness().is_live())
         {
-            self.live_at_ms.insert(id.clone(), now_ms);
-            let is_persisted = self.known.get(id).is_some_and(|known| {
+            self.last_live_at_ms.insert(id.clone(), now_ms);
+            let is_persisted = self.stored_members.get(id).is_some_and(|known| {
                 known.report.address == observation.report.address
                     && known.report.generation == observation.report.generation
                     && !is_old(known.last_seen_ms, LAST_SEEN_PERSIST_INTERVAL)
@@ -248,8 +251,8 @@ impl Roster {
                 });
             }
         }
-        let expired = self.known.iter().filter(|(id, known)| {
-            removed.contains(*id) && is_old(known.last_seen_ms, self.retention)
+        let expired = self.stored_members.iter().filter(|(id, known)| {
+            removed.contains(*id) && is_old(known.last_seen_ms, self.member_retention)
         });
         let expired: Vec<_> = expired
             .map(|(id, _)| id.clone())
@@ -260,18 +263,18 @@ impl Roster {
         }
         let expired_ids: Vec<_> = expired.iter().map(ToString::to_string).collect();
         self.storage.update_members(&updated, &expired_ids)?;
-        self.known.extend(
+        self.stored_members.extend(
             updated
                 .into_iter()
                 .map(|member| (member.report.id.clone(), member)),
         );
-        self.known.retain(|id, _| !expired.contains(id));
-        self.live_at_ms.retain(|id, _| !expired.contains(id));
+        self.stored_members.retain(|id, _| !expired.contains(id));
+        self.last_live_at_ms.retain(|id, _| !expired.contains(id));
         Ok(())
     }
 }
 
-fn is_older(last_seen_ms: i64, limit: Duration, now_ms: i64) -> bool {
+fn is_older_than(last_seen_ms: i64, limit: Duration, now_ms: i64) -> bool {
     now_ms.saturating_sub(last_seen_ms) > i64::try_from(limit.as_millis()).unwrap_or(i64::MAX)
 }
 

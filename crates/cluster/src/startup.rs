@@ -56,7 +56,7 @@ pub(crate) async fn start(
 ) -> Result<(Shared, PeerServer), ClusterError> {
     check_identity(&config, &*network)?;
     let components = Components::new(&config, store, network).await?;
-    components.run(config).await
+    components.spawn_tasks(config).await
 }
 
 fn check_identity(config: &ClusterConfig, network: &dyn Network) -> Result<(), ClusterError> {
@@ -86,7 +86,7 @@ struct Components {
     links: Arc<Links>,
     network: Arc<dyn Network>,
     generation: u64,
-    wake: Arc<Notify>,
+    wake_driver: Arc<Notify>,
     /// Notified whenever chitchat has processed a message.
     gossip_processed: Arc<Notify>,
     stop: CancellationToken,
@@ -130,13 +130,16 @@ impl Components {
             links,
             network,
             generation,
-            wake,
+            wake_driver: wake,
             gossip_processed: Arc::default(),
             stop,
         })
     }
 
-    async fn run(self, config: ClusterConfig) -> Result<(Shared, PeerServer), ClusterError> {
+    async fn spawn_tasks(
+        self,
+        config: ClusterConfig,
+    ) -> Result<(Shared, PeerServer), ClusterError> {
         let rules = FrameRules::new(
             config.fleet.clone(),
             config.node_id.clone(),
@@ -147,7 +150,7 @@ impl Components {
         self.links.set_inbox(inbox.clone());
 
         let report = initial_report(&config, self.generation);
-        let local_report = LocalReport::new(report, Arc::clone(&self.wake));
+        let local_report = LocalReport::new(report, Arc::clone(&self.wake_driver));
         let membership = self.load_membership(&config, &local_report).await?;
         let first_view = membership.initial_view()?;
         let membership = Arc::new(parking_lot::Mutex::new(membership));
@@ -156,20 +159,20 @@ impl Components {
         let chitchat = self.start_gossip(&config, inbox_receiver.frames).await?;
         let seeds = Seeds::start(
             config.seeds.clone(),
-            Arc::clone(&self.wake),
+            Arc::clone(&self.wake_driver),
             self.stop.clone(),
         );
-        tokio::spawn(self.repairer(&config, view.clone()).run());
-        tokio::spawn(self.gatherer(&config, view.clone()).run());
+        tokio::spawn(self.build_repairer(&config, view.clone()).run());
+        tokio::spawn(self.build_conflict_gatherer(&config, view.clone()).run());
 
-        let writer = self.writer(&config, view.clone());
+        let writer = self.build_writer(&config, view.clone());
         let succession_runner = SuccessionRunner {
             local_id: config.node_id.clone(),
             documents: Arc::clone(&self.documents),
             links: Arc::clone(&self.links),
             membership: Arc::clone(&membership),
             timeout: config.timing.stall_threshold,
-            wake: Arc::clone(&self.wake),
+            wake: Arc::clone(&self.wake_driver),
         };
         let server = peer_server(
             &self.documents,
@@ -190,7 +193,7 @@ impl Components {
             succession_runner,
             view: view_sender,
             openings: inbox_receiver.openings,
-            wake: self.wake,
+            wake: self.wake_driver,
             gossip_processed: self.gossip_processed,
             gossip_reader: GossipReader::new(config.timing.gossip_interval),
             refreshed_at: Instant::now(),
@@ -259,18 +262,18 @@ impl Components {
         })
     }
 
-    fn repairer(&self, config: &ClusterConfig, view: watch::Receiver<Arc<View>>) -> Repairer {
+    fn build_repairer(&self, config: &ClusterConfig, view: watch::Receiver<Arc<View>>) -> Repairer {
         Repairer {
             documents: Arc::clone(&self.documents),
             links: Arc::clone(&self.links),
             view,
-            grace: config.timing.gossip_interval / 4,
+            push_grace_period: config.timing.gossip_interval / 4,
             interval: config.timing.gossip_interval * 2,
             stop: self.stop.clone(),
         }
     }
 
-    fn gatherer(
+    fn build_conflict_gatherer(
         &self,
         config: &ClusterConfig,
         view: watch::Receiver<Arc<View>>,
@@ -284,7 +287,7 @@ impl Components {
         }
     }
 
-    fn writer(&self, config: &ClusterConfig, view: watch::Receiver<Arc<View>>) -> Writer {
+    fn build_writer(&self, config: &ClusterConfig, view: watch::Receiver<Arc<View>>) -> Writer {
         Writer {
             local_id: config.node_id.clone(),
             documents: Arc::clone(&self.documents),

@@ -113,9 +113,9 @@ pub trait Storage: Debug + Send + Sync + 'static {
 /// A node's persisted voting state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Promises {
-    pub highest: Term,
+    pub highest_term: Term,
     /// The term and leader of the most recent promise.
-    pub last: Option<(Term, NodeId)>,
+    pub last_promise: Option<(Term, NodeId)>,
 }
 
 impl Promises {
@@ -123,10 +123,10 @@ impl Promises {
     /// Otherwise returns the result for [`Storage::promise`]: `term` for a repeated promise, or a higher term for a
     /// rejected one.
     pub fn check(&self, term: Term, leader: &NodeId) -> Option<Term> {
-        if self.highest > term {
-            return Some(self.highest);
+        if self.highest_term > term {
+            return Some(self.highest_term);
         }
-        match &self.last {
+        match &self.last_promise {
             Some((promised, promised_to)) if *promised == term && promised_to == leader => {
                 Some(term)
             }

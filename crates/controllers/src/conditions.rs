@@ -85,7 +85,7 @@ impl ConditionReporter {
 
 /// Builds one message per kind of condition, such as `a and 2 more: timed out`. Each kind comes with the name and
 /// reason of every affected item. Only the first reason is shown, and a kind without affected items gets no message.
-pub(crate) fn with_reasons<T: AsRef<str>>(
+pub(crate) fn condition_messages<T: AsRef<str>>(
     kinds: [(NodeCondition, &[(T, T)]); 2],
 ) -> BTreeMap<NodeCondition, String> {
     let messages = kinds.into_iter().filter_map(|(kind, affected)| {

@@ -83,7 +83,7 @@ impl Authenticator {
         }
     }
 
-    fn browsers(&self) -> MutexGuard<'_, VecDeque<(Digest, Arc<BrowserSession>)>> {
+    fn lock_and_prune_browsers(&self) -> MutexGuard<'_, VecDeque<(Digest, Arc<BrowserSession>)>> {
         let mut browsers = self.browsers.lock();
         browsers.retain(|(_, browser)| !browser.has_ended());
         browsers
@@ -107,7 +107,7 @@ impl Authenticator {
         cookies.find_map(|(name, value)| {
             // Compare digests, so that timing reveals nothing about the secret.
             let key = (name == self.cookie_name()).then(|| session_key(path_secret, value))?;
-            let browsers = self.browsers();
+            let browsers = self.lock_and_prune_browsers();
             let mut browsers = browsers.iter();
             let stored = browsers.find(|(stored, _)| *stored == key);
             stored.map(|(_, browser)| Arc::clone(browser))
@@ -120,7 +120,7 @@ impl Authenticator {
         let expires_at = Instant::now() + SESSION_TTL;
         let browser =
             BrowserSession::new(session, Some(expires_at), self.provider.offline_message());
-        let mut browsers = self.browsers();
+        let mut browsers = self.lock_and_prune_browsers();
         browsers.push_back((session_key(&path_secret, &cookie_secret), Arc::new(browser)));
         if browsers.len() > MAX_BROWSERS
             && let Some((_, oldest)) = browsers.pop_front()

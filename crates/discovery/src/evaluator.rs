@@ -23,7 +23,7 @@ use crate::query::Query;
 use crate::response::SkippedItem;
 use crate::states::{SourceState, SourceStates};
 
-/// The name under which the list of [etcd services](crate::services) is treated like a backend, so that the removal of
+/// The name under which the list of [etcd services](crate::build_grpc_services) is treated like a backend, so that the removal of
 /// services is guarded like that of servers. It is also the source name of the servers that a service lists.
 pub const SERVICES: &str = "services";
 
@@ -133,7 +133,7 @@ impl Evaluator {
                         (query.to_string(), services_allow_loopback(spec));
                     evaluation.filter_allowed(
                         &source_name,
-                        upstreams(service),
+                        upstreams_as_servers(service),
                         &policy,
                         allow_loopback,
                     )
@@ -167,7 +167,7 @@ impl Evaluator {
                     };
                     let queries: Vec<_> = bindings.iter().map(|binding| &binding.query).collect();
                     let (current_names, desired_names) = (names(&current), names(&discovered));
-                    let guard = self.guard(name, spec);
+                    let guard = self.guard_for(name, spec);
                     let decision =
                         guard.check(states, &queries, &current_names, &desired_names, now);
                     let kept_names = evaluation.record_decision(name, decision);
@@ -218,7 +218,7 @@ impl Evaluator {
         evaluation.record_skipped(&query.to_string(), response.skipped.iter().cloned());
         let names = |list: &[Service]| list.iter().map(|service| service.name.clone()).collect();
         let (current_names, desired_names) = (names(&previous.services), names(&response.services));
-        let decision = self.guard(SERVICES, spec).check(
+        let decision = self.guard_for(SERVICES, spec).check(
             states,
             &[&query],
             &current_names,
@@ -240,7 +240,7 @@ impl Evaluator {
         evaluation.endpoints.services = services;
     }
 
-    fn guard(&mut self, name: &str, spec: &Spec) -> &mut BackendGuard {
+    fn guard_for(&mut self, name: &str, spec: &Spec) -> &mut BackendGuard {
         let limits = GuardLimits {
             max_shrink: spec.discovery.max_shrink,
             required_polls: spec.discovery.shrink_confirm,
@@ -431,7 +431,7 @@ fn services_allow_loopback(spec: &Spec) -> bool {
     services.is_some_and(|services| services.loopback)
 }
 
-fn upstreams(service: &Service) -> MappedServers {
+fn upstreams_as_servers(service: &Service) -> MappedServers {
     let upstreams = service.upstreams.iter().map(|upstream| Endpoint {
         name: mapping::sanitize_name(&upstream.to_string()),
         address: upstream.ip(),
@@ -461,7 +461,7 @@ fn desired_servers(
         let mut map_response = |source_name: &str, state: &SourceState| {
             let response = state.response()?;
             evaluation.record_skipped(source_name, response.skipped.iter().cloned());
-            let mapped = mapping::endpoints(
+            let mapped = mapping::to_endpoints(
                 &binding.source,
                 &binding.backend,
                 source_name,

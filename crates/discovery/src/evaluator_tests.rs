@@ -434,7 +434,7 @@ fn evaluate_result(leader: &mut Leader, result: Result<SourceResponse, SourceErr
     evaluation
 }
 
-fn names(evaluation: &Evaluation) -> Vec<&str> {
+fn server_names(evaluation: &Evaluation) -> Vec<&str> {
     let servers = evaluation.endpoints.for_backend("app").iter();
     servers.map(|server| server.name.as_str()).collect()
 }
@@ -455,7 +455,11 @@ fn every_source_skips_only_the_servers_at_agent_ports() {
             ("external", "192.0.2.7:6666"),
         ];
         let evaluation = evaluate_result(&mut leader, response_at(&addresses));
-        assert_eq!(names(&evaluation).len(), 1, "{source}: {evaluation:?}");
+        assert_eq!(
+            server_names(&evaluation).len(),
+            1,
+            "{source}: {evaluation:?}"
+        );
         assert_eq!(
             evaluation.endpoints.for_backend("app")[0].address,
             Ipv4Addr::new(192, 0, 2, 7)
@@ -474,12 +478,12 @@ fn loopback_requires_opt_in_but_existing_servers_are_kept() {
     let addresses = [("loopback", "127.0.0.5:80"), ("external", "192.0.2.7:80")];
     let mut leader = leader_with_agent("{file: {path: /x, loopback: true}}");
     let evaluation = evaluate_result(&mut leader, response_at(&addresses));
-    assert_eq!(names(&evaluation), ["external", "loopback"]);
+    assert_eq!(server_names(&evaluation), ["external", "loopback"]);
     assert!(evaluation.rejected.is_empty() && evaluation.on_loopback.is_empty());
 
     let mut leader = leader_with_agent("{file: {path: /x}}");
     let evaluation = evaluate_result(&mut leader, response_at(&addresses));
-    assert_eq!(names(&evaluation), ["external"]);
+    assert_eq!(server_names(&evaluation), ["external"]);
     let rejected = evaluation.rejected.first().unwrap();
     assert!(
         rejected.name == "loopback" && rejected.reason.contains("127.0.0.5:80"),
@@ -492,7 +496,7 @@ fn loopback_requires_opt_in_but_existing_servers_are_kept() {
     leader.document = legacy_endpoints(&addresses);
     let extended = [addresses.as_slice(), &[("new", "127.0.0.6:80")]].concat();
     let evaluation = evaluate_result(&mut leader, response_at(&extended));
-    assert_eq!(names(&evaluation), ["external", "loopback"]);
+    assert_eq!(server_names(&evaluation), ["external", "loopback"]);
     assert_eq!(evaluation.on_loopback.first().unwrap().name, "loopback");
     assert_eq!(evaluation.rejected.first().unwrap().name, "new");
 }
@@ -525,7 +529,10 @@ fn stored_server_at_an_agent_port_is_always_removed() {
     for result in [response_at(&addresses), failure()] {
         let mut leader = leader_with_agent("{file: {path: /x, loopback: true}}");
         leader.document = legacy_endpoints(&addresses);
-        assert_eq!(names(&evaluate_result(&mut leader, result)), ["loopback"]);
+        assert_eq!(
+            server_names(&evaluate_result(&mut leader, result)),
+            ["loopback"]
+        );
     }
 }
 

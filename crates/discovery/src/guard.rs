@@ -137,7 +137,7 @@ impl<K: Ord + Clone> RemovalGuard<K> {
                 deferred: None,
             };
         }
-        let shrink_reason = self.excessive_shrink(desired);
+        let shrink_reason = self.excessive_shrink_reason(desired);
         let is_deferred = |key: &K| {
             let is_suspect = shrink_reason.is_some() || self.is_flapping(key);
             is_suspect
@@ -212,7 +212,7 @@ impl<K: Ord + Clone> RemovalGuard<K> {
         }
     }
 
-    fn excessive_shrink(&self, desired: &BTreeSet<K>) -> Option<DeferralReason> {
+    fn excessive_shrink_reason(&self, desired: &BTreeSet<K>) -> Option<DeferralReason> {
         let (_, baseline) = self.baseline.as_ref()?;
         let removed = baseline.difference(desired).count();
         let total = baseline.len();
@@ -234,7 +234,7 @@ impl<K: Ord + Clone> RemovalGuard<K> {
             self.absent_polls.remove(key);
             self.removed_at.insert(key.clone(), now);
         }
-        if self.absent_polls.is_empty() && self.excessive_shrink(desired).is_some() {
+        if self.absent_polls.is_empty() && self.excessive_shrink_reason(desired).is_some() {
             // An accepted large removal becomes the baseline for the next one.
             self.baseline = Some((now, desired.clone()));
         }

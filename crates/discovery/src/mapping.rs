@@ -23,7 +23,7 @@ pub struct MappedServers {
 }
 
 /// Converts `servers`, in any order, to endpoints of `backend` according to the settings of `source`.
-pub fn endpoints(
+pub fn to_endpoints(
     source: &Source,
     backend: &str,
     source_name: &str,
@@ -33,7 +33,7 @@ pub fn endpoints(
     sorted.sort();
     let mut mapped = MappedServers::default();
     for server in sorted {
-        match endpoint(source, backend, source_name, server) {
+        match to_endpoint(source, backend, source_name, server) {
             Ok(endpoint) => mapped.endpoints.extend(endpoint),
             Err(reason) => mapped.skipped.push(SkippedItem {
                 name: server.id.clone(),
@@ -105,7 +105,7 @@ pub fn sanitize_name(text: &str) -> String {
 }
 
 /// Converts one server. Returns `None` for a container that belongs to another backend.
-fn endpoint(
+fn to_endpoint(
     source: &Source,
     backend: &str,
     source_name: &str,
@@ -128,7 +128,7 @@ fn endpoint(
         }
     }
     let name = match source {
-        Source::Ec2(ec2) => tag(server, ec2.name_tag.as_deref()).unwrap_or(&server.id),
+        Source::Ec2(ec2) => tag_value(server, ec2.name_tag.as_deref()).unwrap_or(&server.id),
         _ => &server.id,
     };
     Ok(Some(Endpoint {
@@ -185,7 +185,7 @@ fn container_address(docker: &DockerSource, server: &DiscoveredServer) -> Result
 
 fn port(source: &Source, server: &DiscoveredServer) -> Result<u16, String> {
     let port = match source {
-        Source::Ec2(ec2) => match tag(server, ec2.port_tag.as_deref()) {
+        Source::Ec2(ec2) => match tag_value(server, ec2.port_tag.as_deref()) {
             Some(text) => Some(parse_tag_number(ec2.port_tag.as_deref(), text, u16::MAX)?),
             None => ec2.port,
         },
@@ -203,7 +203,7 @@ fn port(source: &Source, server: &DiscoveredServer) -> Result<u16, String> {
 
 fn weight(source: &Source, server: &DiscoveredServer) -> Result<u16, String> {
     let weight = match source {
-        Source::Ec2(ec2) => match tag(server, ec2.weight_tag.as_deref()) {
+        Source::Ec2(ec2) => match tag_value(server, ec2.weight_tag.as_deref()) {
             Some(text) => Some(parse_tag_number(
                 ec2.weight_tag.as_deref(),
                 text,
@@ -226,7 +226,7 @@ fn weight(source: &Source, server: &DiscoveredServer) -> Result<u16, String> {
     Ok(weight)
 }
 
-fn tag<'f>(server: &'f DiscoveredServer, name: Option<&str>) -> Option<&'f str> {
+fn tag_value<'f>(server: &'f DiscoveredServer, name: Option<&str>) -> Option<&'f str> {
     let value = server.labels.get(name?)?;
     Some(value.trim()).filter(|value| !value.is_empty())
 }

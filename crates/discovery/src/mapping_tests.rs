@@ -30,7 +30,7 @@ fn labelled(id: &str, last_octet: u8, labels: &[(&str, &str)]) -> DiscoveredServ
     }
 }
 
-fn ec2() -> Ec2Source {
+fn ec2_source() -> Ec2Source {
     Ec2Source {
         port: Some(80),
         port_tag: Some("port".into()),
@@ -55,8 +55,8 @@ fn tags_override_name_port_and_weight() {
         2,
         &[("port", "8080"), ("weight", "7"), ("Name", "web two")],
     );
-    let mapped = endpoints(
-        &Source::Ec2(ec2()),
+    let mapped = to_endpoints(
+        &Source::Ec2(ec2_source()),
         "app",
         "ec2",
         &[tagged, discovered_server("i-1", 1)],
@@ -84,7 +84,7 @@ fn unusable_servers_are_skipped_with_a_reason() {
         },
         discovered_server("i-5", 5),
     ];
-    let mapped = endpoints(&Source::Ec2(ec2()), "app", "ec2", &servers);
+    let mapped = to_endpoints(&Source::Ec2(ec2_source()), "app", "ec2", &servers);
     assert_eq!(mapped.endpoints.len(), 1);
     let expected_in_reasons = ["number", "256", "no private", "out of service"];
     for (reason, expected) in skip_reasons(&mapped).into_iter().zip(expected_in_reasons) {
@@ -96,13 +96,13 @@ fn unusable_servers_are_skipped_with_a_reason() {
 fn standby_instances_can_be_drained() {
     let source = Ec2Source {
         standby: Standby::Drain,
-        ..ec2()
+        ..ec2_source()
     };
     let standby = DiscoveredServer {
         readiness: Readiness::OutOfService,
         ..labelled("i-1", 1, &[("weight", "50")])
     };
-    let mapped = endpoints(&Source::Ec2(source), "app", "ec2", &[standby]);
+    let mapped = to_endpoints(&Source::Ec2(source), "app", "ec2", &[standby]);
     assert_eq!(mapped.endpoints[0].weight, 0);
 }
 
@@ -124,7 +124,7 @@ fn containers_are_selected_by_label_and_network() {
             ..DockerSource::default()
         })
     };
-    let map = |source| endpoints(&source, "app", "docker", &[matching.clone(), other.clone()]);
+    let map = |source| to_endpoints(&source, "app", "docker", &[matching.clone(), other.clone()]);
     let ambiguous = map(source(None));
     assert!(
         ambiguous.endpoints.is_empty() && skip_reasons(&ambiguous)[0].contains("several networks")
@@ -150,8 +150,11 @@ fn result_is_independent_of_server_order() {
         discovered_server("192.0.2.1", 1),
         discovered_server("192.0.2.2", 2),
     );
-    let forward = endpoints(&source, "app", "dns", &[first.clone(), second.clone()]);
-    assert_eq!(forward, endpoints(&source, "app", "dns", &[second, first]));
+    let forward = to_endpoints(&source, "app", "dns", &[first.clone(), second.clone()]);
+    assert_eq!(
+        forward,
+        to_endpoints(&source, "app", "dns", &[second, first])
+    );
 }
 
 #[test]
@@ -163,7 +166,7 @@ fn merge_drops_duplicate_addresses_and_qualifies_duplicate_names() {
         loopback: false,
     });
     let map_server = |id: &str, last_octet| {
-        endpoints(&source, "app", "file", &[discovered_server(id, last_octet)]).endpoints
+        to_endpoints(&source, "app", "file", &[discovered_server(id, last_octet)]).endpoints
     };
     let servers = merge([map_server("a", 1), map_server("b", 1), map_server("a", 2)].concat());
     let names: Vec<_> = servers

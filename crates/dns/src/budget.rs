@@ -64,7 +64,7 @@ impl Budget {
 
     /// Waits until another request is allowed. The token is spent even if the future is dropped.
     pub async fn acquire(&self) {
-        tokio::time::sleep_until(self.reserve()).await;
+        tokio::time::sleep_until(self.reserve_request_time()).await;
     }
 
     /// Spends a token if one is available.
@@ -89,7 +89,7 @@ impl Budget {
         state.spacing = Some((spacing.min(MAX_SPACING), now));
     }
 
-    fn reserve(&self) -> Instant {
+    fn reserve_request_time(&self) -> Instant {
         let mut state = self.0.lock();
         let now = Instant::now();
         let (full_at, wait) = state.rate.reserve(state.full_at, now);

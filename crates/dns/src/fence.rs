@@ -12,7 +12,7 @@ use hafleet_model::{FleetName, NodeId, Term};
 
 use crate::record::{RecordData, RecordSet, RecordType};
 
-const HERITAGE: &str = "heritage=hafleet";
+const VALUE_PREFIX: &str = "heritage=hafleet";
 
 /// The TTL of ownership records, in seconds. The value is arbitrary, because no client resolves them.
 const TTL: u32 = 60;
@@ -101,7 +101,7 @@ impl fmt::Display for Ownership {
         } = self;
         write!(
             f,
-            "{HERITAGE},fleet={fleet},term={},leader={leader},sequence={sequence},nonce={nonce:016x}",
+            "{VALUE_PREFIX},fleet={fleet},term={},leader={leader},sequence={sequence},nonce={nonce:016x}",
             term.0
         )?;
         // The CA fingerprint, whose key is `authority`, comes last because older agents ignore trailing fields.
@@ -123,7 +123,10 @@ impl FromStr for Ownership {
 }
 
 fn parse_ownership(text: &str) -> Option<Ownership> {
-    let mut fields = text.strip_prefix(HERITAGE)?.strip_prefix(',')?.split(',');
+    let mut fields = text
+        .strip_prefix(VALUE_PREFIX)?
+        .strip_prefix(',')?
+        .split(',');
     let mut next_field = |name: &str| {
         fields
             .next()?

@@ -113,7 +113,7 @@ pub trait Provider: Send + Sync + 'static {
     /// descendants. The result may contain other sets too.
     ///
     /// # Errors
-    /// See [`records`](Self::records).
+    /// See [`records_yaml`](Self::records).
     async fn records_at(&self, _names: &BTreeSet<String>) -> Result<ZoneExcerpt, ProviderError> {
         let sets = self.records().await?;
         Ok(ZoneExcerpt {

@@ -92,7 +92,7 @@ impl RegionClient {
     {
         let error = SourceError::from_sdk_error(operation, error);
         if matches!(error, SourceError::Denied { .. }) {
-            self.clients.reject();
+            self.clients.mark_rejected();
         }
         error
     }

@@ -42,7 +42,7 @@ fn in_groups(groups: &[&str]) -> InstanceQuery {
     }
 }
 
-async fn ids(ec2: &Arc<dyn Ec2Api>, query: &InstanceQuery) -> Vec<String> {
+async fn query_instance_ids(ec2: &Arc<dyn Ec2Api>, query: &InstanceQuery) -> Vec<String> {
     let instances = ec2.instances(query).await.unwrap();
     instances.into_iter().map(|instance| instance.id).collect()
 }
@@ -68,16 +68,28 @@ async fn instances_match_every_kind_of_filter() {
     cloud.terminate_instances(&[&terminated]);
 
     let only_front = vec![front.clone()];
-    assert_eq!(ids(&ec2, &in_groups(&[&web])).await, only_front);
-    assert_eq!(ids(&ec2, &in_groups(&["web"])).await, only_front);
+    assert_eq!(
+        query_instance_ids(&ec2, &in_groups(&[&web])).await,
+        only_front
+    );
+    assert_eq!(
+        query_instance_ids(&ec2, &in_groups(&["web"])).await,
+        only_front
+    );
     let both = sorted(vec![front.clone(), back.clone()]);
-    assert_eq!(ids(&ec2, &in_groups(&["web", &api])).await, both);
-    assert_eq!(ids(&ec2, &in_groups(&["no-such-group"])).await, [""; 0]);
+    assert_eq!(
+        query_instance_ids(&ec2, &in_groups(&["web", &api])).await,
+        both
+    );
+    assert_eq!(
+        query_instance_ids(&ec2, &in_groups(&["no-such-group"])).await,
+        [""; 0]
+    );
     let tagged = InstanceQuery {
         tags: [("role".to_owned(), "f*".to_owned())].into(),
         ..in_groups(&["web", "api"])
     };
-    assert_eq!(ids(&ec2, &tagged).await, only_front);
+    assert_eq!(query_instance_ids(&ec2, &tagged).await, only_front);
 
     let instances = ec2.instances(&in_groups(&["web"])).await.unwrap();
     let Instance { vpc, tags, .. } = &instances[0];
@@ -99,7 +111,7 @@ async fn instances_match_every_kind_of_filter() {
         .into(),
         ..InstanceQuery::default()
     };
-    assert_eq!(ids(&ec2, &in_vpc).await, both);
+    assert_eq!(query_instance_ids(&ec2, &in_vpc).await, both);
 }
 
 #[tokio::test]
@@ -109,7 +121,7 @@ async fn reads_all_pages_and_fails_if_any_page_fails() {
     let web = cloud.add_security_group("web");
     let all: Vec<_> = (0..12).map(|_| cloud.launch_instance(&web, &[])).collect();
     let query = in_groups(&["web"]);
-    assert_eq!(ids(&ec2, &query).await, sorted(all));
+    assert_eq!(query_instance_ids(&ec2, &query).await, sorted(all));
     // Twelve instances at five per page.
     assert_eq!(cloud.proxy().call_count("DescribeInstances"), 3);
 
@@ -131,7 +143,7 @@ async fn reads_all_pages_and_fails_if_any_page_fails() {
         assert!(is_expected, "{fault:?}: {error:?}");
     }
     cloud.clear_fault();
-    assert_eq!(ids(&ec2, &query).await.len(), 12);
+    assert_eq!(query_instance_ids(&ec2, &query).await.len(), 12);
 }
 
 #[tokio::test]
@@ -190,7 +202,7 @@ async fn failures_are_classified() {
         "{error:?}"
     );
     cloud.clear_fault();
-    assert_eq!(ids(&ec2, &query).await, [""; 0]);
+    assert_eq!(query_instance_ids(&ec2, &query).await, [""; 0]);
 }
 
 #[tokio::test]
@@ -221,7 +233,7 @@ async fn queries_span_regions_and_accounts() {
         ..in_groups(&["web"])
     };
     assert_eq!(
-        ids(&ec2, &query).await,
+        query_instance_ids(&ec2, &query).await,
         sorted(vec![local.clone(), remote.clone()])
     );
     let instances = ec2.instances(&query).await.unwrap();
@@ -258,9 +270,12 @@ async fn queries_span_regions_and_accounts() {
     };
     let allowed = tokio::time::timeout(Duration::from_secs(60), allowed).await;
     allowed.expect("AssumeRole is retried");
-    assert_eq!(ids(&ec2, &as_role).await, [other_account_instance]);
+    assert_eq!(
+        query_instance_ids(&ec2, &as_role).await,
+        [other_account_instance]
+    );
     assert_eq!(cloud.proxy().call_count("AssumeRole"), calls_before + 1);
-    ids(&ec2, &as_role).await;
+    query_instance_ids(&ec2, &as_role).await;
     let assumed = cloud.proxy().call_count("AssumeRole") - calls_before;
     assert_eq!(assumed, 1, "credentials are cached");
 }
@@ -277,11 +292,11 @@ async fn expired_credentials_are_refreshed() {
         roles: [role].into(),
         ..InstanceQuery::default()
     };
-    assert_eq!(ids(&ec2, &query).await, blue);
+    assert_eq!(query_instance_ids(&ec2, &query).await, blue);
     cloud.proxy().set_fault(AwsFault::AutoScalingExpired);
     let error = ec2.instances(&query).await.unwrap_err();
     assert!(error.to_string().contains("ExpiredToken"), "{error}");
-    assert_eq!(ids(&ec2, &query).await, blue);
+    assert_eq!(query_instance_ids(&ec2, &query).await, blue);
     assert_eq!(cloud.proxy().call_count("AssumeRole"), 2);
 }
 
@@ -295,11 +310,14 @@ async fn clock_skew_is_corrected() {
     let instance_id = cloud.launch_instance(&cloud.add_security_group("web"), &[]);
     cloud.proxy().set_fault(AwsFault::ClockSkew);
     assert_eq!(
-        ids(&ec2, &in_groups(&["web"])).await,
+        query_instance_ids(&ec2, &in_groups(&["web"])).await,
         [instance_id.as_str()]
     );
     assert_eq!(cloud.proxy().call_count("DescribeInstances"), 2);
-    assert_eq!(ids(&ec2, &in_groups(&["web"])).await, [instance_id]);
+    assert_eq!(
+        query_instance_ids(&ec2, &in_groups(&["web"])).await,
+        [instance_id]
+    );
     let calls = cloud.proxy().call_count("DescribeInstances");
     assert_eq!(calls, 3, "the clock skew is remembered");
 }
@@ -341,7 +359,10 @@ async fn lifecycle_comes_from_auto_scaling() {
         lifecycle: false,
         ..settings(&cloud)
     });
-    assert_eq!(ids(&without_lifecycle, &query).await.len(), 3);
+    assert_eq!(
+        query_instance_ids(&without_lifecycle, &query).await.len(),
+        3
+    );
 }
 
 #[tokio::test]
@@ -394,7 +415,7 @@ async fn cancelled_query_leaves_client_usable() {
     );
     assert!(start.elapsed() < Duration::from_secs(5));
     cloud.clear_fault();
-    assert_eq!(ids(&ec2, &query).await, [""; 0]);
+    assert_eq!(query_instance_ids(&ec2, &query).await, [""; 0]);
 }
 
 #[tokio::test]

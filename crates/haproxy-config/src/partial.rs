@@ -188,7 +188,7 @@ mod tests {
 
     const TEXT: &str = "frontend f\n  bind :80\n  bind 192.0.2.7:81,127.0.0.1:82 ssl crt /x.pem # both\n  bind :443 ssl crt /run/y.pem\n";
 
-    fn from_alerts(output: &str) -> UnavailableBinds {
+    fn record_alerts_once(output: &str) -> UnavailableBinds {
         let mut binds = UnavailableBinds::default();
         assert!(binds.add_from_alerts(TEXT, Path::new("/etc/h.cfg"), output));
         assert!(!binds.add_from_alerts(TEXT, Path::new("/etc/h.cfg"), output));
@@ -200,7 +200,7 @@ mod tests {
         let output = "[NOTICE]   (7) : haproxy version is 2.6.12\n\
             [ALERT]    (7) : Binding [/etc/h.cfg:3] for frontend f: cannot bind socket (Cannot assign requested address) for [192.0.2.7:81]\n\
             [ALERT]    (7) : [haproxy.main()] Some protocols failed to start their listeners! Exiting.";
-        let binds = from_alerts(output);
+        let binds = record_alerts_once(output);
         let remaining = binds.remove_from(TEXT);
         assert!(remaining.contains("  bind 127.0.0.1:82 ssl crt /x.pem # both\n"));
         assert_eq!(remaining.lines().count(), TEXT.lines().count());
@@ -211,7 +211,7 @@ mod tests {
 
     #[test]
     fn missing_certificate_removes_the_whole_line() {
-        let binds = from_alerts(
+        let binds = record_alerts_once(
             "[ALERT]    (7) : config : parsing [/etc/h.cfg:4] : 'bind :443' in section 'frontend' : unable to stat SSL certificate from file '/run/y.pem' : No such file or directory.\n\
              [ALERT]    (7) : config : Error(s) found in configuration file : /etc/h.cfg",
         );
@@ -225,7 +225,7 @@ mod tests {
 
     #[test]
     fn alert_without_line_number_matches_by_address() {
-        let binds = from_alerts(
+        let binds = record_alerts_once(
             "[ALERT] 350/101500 (7) : Starting frontend f: cannot bind socket (Address already in use) [0.0.0.0:80]",
         );
         assert!(!binds.remove_from(TEXT).contains("bind :80"));

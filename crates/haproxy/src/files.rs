@@ -60,7 +60,7 @@ pub(crate) struct Files {
     runtime_dir: PathBuf,
     config: PathBuf,
     /// Whether the configuration file belongs to a service, so that other programs may read it.
-    is_shared: bool,
+    is_service_config: bool,
     /// The blocklist map as last written, or `None` if this agent has not written it yet.
     pub(crate) blocklist: Mutex<Option<String>>,
     _lock: File,
@@ -120,7 +120,7 @@ impl Files {
             config: dir.join("haproxy.cfg"),
             dir,
             runtime_dir,
-            is_shared: false,
+            is_service_config: false,
             blocklist: Mutex::default(),
             _lock: lock,
         };
@@ -133,7 +133,7 @@ impl Files {
     #[must_use]
     pub(crate) fn with_config(self, path: Option<&Path>) -> Self {
         Self {
-            is_shared: path.is_some(),
+            is_service_config: path.is_some(),
             config: path.map_or(self.config, Path::to_owned),
             ..self
         }
@@ -206,7 +206,7 @@ impl Files {
         text: &str,
         unsynced_files: &mut UnsyncedFiles,
     ) -> Result<(), FileError> {
-        if self.is_shared {
+        if self.is_service_config {
             unsynced_files.sync()?;
             return self.replace_config(text);
         }
@@ -223,7 +223,7 @@ impl Files {
     fn write_config_bytes(&self, content: &[u8]) -> Result<(), FileError> {
         let path = self.config();
         let result = match fs::metadata(&path) {
-            Ok(metadata) if self.is_shared => file::write_like(&path, content, &metadata),
+            Ok(metadata) if self.is_service_config => file::write_like(&path, content, &metadata),
             _ => file::write(&path, content, file::PRIVATE),
         };
         result.map_err(FileError::io("writing", &path))

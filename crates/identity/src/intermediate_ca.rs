@@ -28,8 +28,8 @@ use crate::revocation::signing::{self, RevokeRequest};
 use crate::revocation::{Holder, RevocationList};
 use crate::root_ca::{
     CaError, IssueRequest, IssuedCertificate, NAME_PREFIX, ROOT_CA_VALIDITY, RootCa, leaf_params,
-    matches_key, random_serial, read_file, set_validity, start_after_cutoff, with_held_since,
-    write_new_file,
+    matches_key, random_serial, read_file, set_validity, start_after_cutoff,
+    to_pem_with_held_since, write_new_file,
 };
 
 /// The default lifetime of a per-node intermediate CA.
@@ -296,7 +296,7 @@ impl IntermediateCa {
         };
         csr_params.params = leaf_params(&self.fleet, &request, now)?;
         let certificate = csr_params.signed_by(&self.signer()?)?;
-        let certificate = with_held_since(&certificate, &request, &self.key)?;
+        let certificate = to_pem_with_held_since(&certificate, &request, &self.key)?;
         Ok(format!("{certificate}{}", self.certificate_pem))
     }
 

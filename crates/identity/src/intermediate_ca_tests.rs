@@ -9,7 +9,7 @@ use crate::{ConnectError, connect};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-fn intermediate_ca(ca: &RootCa) -> IntermediateCa {
+fn lb1_intermediate_ca(ca: &RootCa) -> IntermediateCa {
     let directory = tempfile::tempdir().unwrap();
     let issued = ca
         .issue_node_intermediate(&lb1(), 90 * DAY, None, SystemTime::now())
@@ -51,7 +51,10 @@ fn lb9_request() -> IssueRequest {
 #[tokio::test]
 async fn node_certified_by_intermediate_ca_is_accepted() {
     let shop = root_ca("shop");
-    let (intermediate, key) = (intermediate_ca(&shop), SigningRequest::generate().unwrap());
+    let (intermediate, key) = (
+        lb1_intermediate_ca(&shop),
+        SigningRequest::generate().unwrap(),
+    );
     let chain = intermediate
         .sign_csr(key.csr(), &lb9_request(), SystemTime::now())
         .unwrap();
@@ -81,7 +84,10 @@ async fn node_certified_by_intermediate_ca_is_accepted() {
 #[tokio::test]
 async fn revoking_intermediate_ca_revokes_its_nodes() {
     let shop = root_ca("shop");
-    let (intermediate, key) = (intermediate_ca(&shop), SigningRequest::generate().unwrap());
+    let (intermediate, key) = (
+        lb1_intermediate_ca(&shop),
+        SigningRequest::generate().unwrap(),
+    );
     let chain = intermediate
         .sign_csr(key.csr(), &lb9_request(), SystemTime::now())
         .unwrap();
@@ -106,7 +112,7 @@ async fn revoking_intermediate_ca_revokes_its_nodes() {
 #[tokio::test]
 async fn user_certificate_from_per_node_ca_is_rejected() {
     let shop = root_ca("shop");
-    let intermediate = intermediate_ca(&shop);
+    let intermediate = lb1_intermediate_ca(&shop);
     // Sign directly with the CA's key, as an attacker could, because `sign_csr` refuses to certify users.
     let key = KeyPair::generate().unwrap();
     let params = leaf_params(shop.fleet(), &IssueRequest::new(ada()), SystemTime::now()).unwrap();
@@ -140,7 +146,7 @@ async fn user_certificate_from_per_node_ca_is_rejected() {
 fn per_node_ca_signs_only_valid_node_csrs_within_its_lifetime() {
     let shop = root_ca("shop");
     let (intermediate, key, now) = (
-        intermediate_ca(&shop),
+        lb1_intermediate_ca(&shop),
         SigningRequest::generate().unwrap(),
         SystemTime::now(),
     );

@@ -33,7 +33,7 @@ use crate::verify::{TlsRejection, algorithms, signature_checks, to_tls_error};
 /// Join clients are unauthenticated, so these limits bound the memory that they can use.
 const MAX_CONNECTIONS: usize = 512;
 const MAX_CONNECTIONS_PER_ADDRESS: usize = 64;
-const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_CONNECTION_LIFETIME: Duration = Duration::from_secs(30);
 
 /// An unauthenticated client of the join port, stored in each request's extensions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,7 +65,7 @@ impl JoinIncoming {
                 let stream = accept_tls(&acceptor, stream).await?;
                 Ok(PeerStream::new(stream, JoinPeer { remote })
                     // No client sends `usize::MAX` bytes, so the connection always closes at the deadline.
-                    .with_read_deadline(CONNECTION_TIMEOUT, usize::MAX)
+                    .with_read_deadline(MAX_CONNECTION_LIFETIME, usize::MAX)
                     .with_permit(permit.into_anonymous()))
             }
         })

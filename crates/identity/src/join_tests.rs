@@ -25,7 +25,7 @@ async fn serve(credentials: &Credentials) -> (SocketAddr, JoinHandle<()>) {
     (address, task)
 }
 
-fn token(fleet: &str, ca: &RootCa, address: SocketAddr) -> JoinToken {
+fn token_for(fleet: &str, ca: &RootCa, address: SocketAddr) -> JoinToken {
     let der = CertificateDer::from_pem_slice(ca.certificate_pem().as_bytes()).unwrap();
     JoinToken {
         id: "x".into(),
@@ -44,17 +44,17 @@ async fn server_must_match_the_tokens_ca_and_fleet() {
     let server = issue(&shop, node("lb1"));
     let (address, task) = serve(&server).await;
     let target = address.to_string();
-    let valid_token = token("shop", &shop, address);
+    let valid_token = token_for("shop", &shop, address);
     assert_eq!(server.root_ca_digest(), Some(valid_token.root_ca_digest));
     join_channel(&valid_token, &target).await.unwrap();
     // The first token pins another root CA with the same fleet name. The second names another fleet.
     for (foreign_token, expected) in [
         (
-            token("shop", &root_ca("shop"), address),
+            token_for("shop", &root_ca("shop"), address),
             TlsRejection::UnknownCa,
         ),
         (
-            token("other", &shop, address),
+            token_for("other", &shop, address),
             TlsRejection::OtherFleet {
                 found: FleetName::new("shop").unwrap(),
             },
@@ -79,7 +79,7 @@ async fn one_address_cannot_exhaust_the_join_port() {
         socket.bind("127.0.0.2:0".parse().unwrap()).unwrap();
         idle_connections.push(socket.connect(address).await);
     }
-    let valid_token = token("shop", &shop, address);
+    let valid_token = token_for("shop", &shop, address);
     let target = address.to_string();
     let joined = timeout(HANDSHAKE_TIMEOUT, join_channel(&valid_token, &target));
     joined.await.unwrap().unwrap();
@@ -104,7 +104,7 @@ async fn presented_ca_must_have_signed_the_server_certificate() {
     let with_both_cas = Credentials::from_pem(pem, &files, std::time::SystemTime::now()).unwrap();
     forged.replace(&with_both_cas).unwrap();
     let (address, task) = serve(&forged).await;
-    let result = join_channel(&token("shop", &shop, address), &address.to_string()).await;
+    let result = join_channel(&token_for("shop", &shop, address), &address.to_string()).await;
     assert!(
         matches!(
             result,

@@ -155,7 +155,7 @@ impl LiveCredentials {
         let mut guard = self
             .connections
             .register(self.trust().revocation_keys(chain));
-        let remaining = chain.first().and_then(remaining_user_access);
+        let remaining = chain.first().and_then(user_certificate_time_left);
         guard.expiry = remaining.map(|remaining| Box::pin(tokio::time::sleep(remaining)));
         // Catch a CRL that arrived since the handshake. `add_crl` handles later ones.
         let revocations = self.revocations();
@@ -214,7 +214,7 @@ impl LiveCredentials {
 }
 
 /// Returns the time until `leaf` expires, if it is a user's certificate.
-fn remaining_user_access(leaf: &CertificateDer<'_>) -> Option<Duration> {
+fn user_certificate_time_left(leaf: &CertificateDer<'_>) -> Option<Duration> {
     let details = certificate::parse_der(leaf).ok()?;
     let is_user = details.identity?.node_id().is_none();
     let remaining = Duration::try_from(details.not_after.duration_since(Timestamp::now()));

@@ -52,7 +52,7 @@ impl FromStr for Role {
     fn from_str(text: &str) -> Result<Self, IdentityError> {
         let role = Self::ALL.into_iter().find(|role| role.as_str() == text);
         role.ok_or_else(|| IdentityError::UnknownRole {
-            found: truncate(text),
+            found: truncate_for_error(text),
         })
     }
 }
@@ -78,7 +78,7 @@ impl UserName {
             return Ok(Self(text));
         }
         Err(IdentityError::BadUserName {
-            found: truncate(&text),
+            found: truncate_for_error(&text),
         })
     }
 
@@ -187,7 +187,7 @@ impl Identity {
     /// Fails if `uri` has an unknown form or an invalid segment.
     pub fn from_uri(uri: &str) -> Result<Self, IdentityError> {
         let malformed = || IdentityError::Malformed {
-            found: truncate(uri),
+            found: truncate_for_error(uri),
         };
         let rest = uri.strip_prefix("spiffe://").ok_or_else(malformed)?;
         let mut parts = rest.split('/');
@@ -210,7 +210,7 @@ impl fmt::Display for Identity {
     }
 }
 
-fn truncate(text: &str) -> String {
+fn truncate_for_error(text: &str) -> String {
     text.chars().take(160).collect()
 }
 

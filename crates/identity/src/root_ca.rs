@@ -378,7 +378,7 @@ impl RootCa {
         let params = leaf_params(&self.fleet, request, now)?;
         let certificate = params.signed_by(&key, &self.signer()?)?;
         Ok(IssuedCertificate {
-            certificate_pem: with_held_since(&certificate, request, &self.key)?,
+            certificate_pem: to_pem_with_held_since(&certificate, request, &self.key)?,
             key_pem: key.serialize_pem(),
         })
     }
@@ -440,7 +440,7 @@ pub(crate) fn start_after_cutoff(
 
 /// Encodes a newly signed certificate as PEM. If `request` has `held_since`, first adds that time to the certificate as
 /// a private extension and signs the certificate again.
-pub(crate) fn with_held_since(
+pub(crate) fn to_pem_with_held_since(
     certificate: &Certificate,
     request: &IssueRequest,
     signer: &KeyPair,

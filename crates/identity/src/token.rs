@@ -15,9 +15,9 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 const PREFIX: &str = "hafleet-join-1.";
-const MAX_LEN: usize = 4096;
+const MAX_ENCODED_BYTES: usize = 4096;
 const ID_BYTES: usize = 6;
-const SECRET_LEN: usize = 32;
+const SECRET_BYTES: usize = 32;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
@@ -73,7 +73,7 @@ impl JoinToken {
         };
         // Keep the ID alphanumeric.
         let id = random(ID_BYTES)?.replace(['-', '_'], "x");
-        Ok((id, Confidential::new(random(SECRET_LEN)?)))
+        Ok((id, Confidential::new(random(SECRET_BYTES)?)))
     }
 
     /// Encodes the token, including its secret.
@@ -100,7 +100,7 @@ impl FromStr for JoinToken {
         let text = text.trim();
         let body = text
             .strip_prefix(PREFIX)
-            .filter(|_| text.len() <= MAX_LEN)
+            .filter(|_| text.len() <= MAX_ENCODED_BYTES)
             .ok_or(TokenError::Malformed)?;
         let json = URL_SAFE_NO_PAD
             .decode(body)
@@ -193,7 +193,7 @@ mod tests {
             let error = text.parse::<JoinToken>().unwrap_err();
             assert_eq!(error, TokenError::Malformed, "{text}");
         }
-        let long = format!("{PREFIX}{}", "A".repeat(MAX_LEN));
+        let long = format!("{PREFIX}{}", "A".repeat(MAX_ENCODED_BYTES));
         assert_eq!(long.parse::<JoinToken>(), Err(TokenError::Malformed));
     }
 }

@@ -126,7 +126,7 @@ impl ProcessInfo {
     }
 
     /// Formats the selected fields as lines that [`Self::parse`] accepts.
-    pub fn lines(&self, selection: &Columns) -> String {
+    pub fn to_text(&self, selection: &Columns) -> String {
         let fields = self.0.iter().filter(|(name, _)| selection.contains(name));
         fields
             .map(|(name, value)| format!("{name}: {value}\n"))

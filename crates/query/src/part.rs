@@ -100,7 +100,7 @@ impl PartRequest {
             age: reading.age,
             problems: reading.problems.clone().filter(|_| self.problems),
             table: self.table.as_ref().map(|selection| stats.select(selection)),
-            info: ProcessInfo::parse(&reading.info.lines(&self.info)),
+            info: ProcessInfo::parse(&reading.info.to_text(&self.info)),
         }
     }
 

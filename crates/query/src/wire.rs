@@ -73,7 +73,7 @@ impl From<Part> for v1::NodePart {
         Self {
             age: Some(part.age.into()),
             table: part.table_csv(),
-            info: part.info.lines(&Columns::All),
+            info: part.info.to_text(&Columns::All),
             problems: part.problems.map(|problems| v1::ProblemList {
                 problems: problems.into_iter().map(Into::into).collect(),
             }),

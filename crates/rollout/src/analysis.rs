@@ -124,8 +124,8 @@ impl Analysis {
         let scope = Arc::clone(&self.scope);
         let covered = interval.proxies.keys().filter(|proxy| scope.covers(proxy));
         let frontend_requests = interval.frontend_total().requests;
-        let taken_by_frontends = self.gain(interval, true);
-        let taken_by_backends = self.gain(interval, false);
+        let taken_by_frontends = self.taken_over_requests(interval, true);
+        let taken_by_backends = self.taken_over_requests(interval, false);
         let (start, seconds) = (self.totals.seconds, interval.seconds);
         for proxy in covered.chain(&scope.replaced) {
             if self.rules.accepted.contains(&*proxy.name) {
@@ -249,7 +249,7 @@ impl Analysis {
     }
 
     /// Returns how many requests the frontends (or else the backends) may have taken over from other proxies.
-    fn gain(&self, interval: &Interval, of_frontends: bool) -> f64 {
+    fn taken_over_requests(&self, interval: &Interval, of_frontends: bool) -> f64 {
         let proxies = interval.proxies.iter();
         let proxies = proxies.filter(|(proxy, _)| proxy.is_frontend == of_frontends);
         let gains = proxies.map(|(proxy, counts)| {
@@ -285,7 +285,7 @@ impl Analysis {
             // Use the lower estimate: the share survives a drop in all traffic, and the rate another backend's burst.
             false => (baseline.min_share * frontend_requests as f64).min(baseline.rate * seconds),
         };
-        if expected <= 0.0 || self.is_excused(proxy) {
+        if expected <= 0.0 || self.is_traffic_loss_accepted(proxy) {
             return 0.0;
         }
         let served = match self.scope.gainers.contains(proxy) {
@@ -322,7 +322,7 @@ impl Analysis {
             .min(MAX_LATENCY_EVIDENCE_PER_SECOND * seconds)
     }
 
-    fn is_excused(&self, proxy: &ProxyId) -> bool {
+    fn is_traffic_loss_accepted(&self, proxy: &ProxyId) -> bool {
         let mut names = self.scope.accepting_names(proxy);
         names.any(|name| self.rules.accepted.contains(name))
     }
@@ -481,7 +481,7 @@ pub(crate) fn assess(analyses: &[&Analysis], rules: &AnalysisRules, seconds: f64
         .scope
         .changed
         .iter()
-        .filter(|proxy| !first.is_excused(proxy));
+        .filter(|proxy| !first.is_traffic_loss_accepted(proxy));
     let changed = changed.map(|proxy| (proxy, totals.get(proxy).succeeded));
     let undersampled: Vec<_> = changed
         .filter(|(_, successes)| *successes < REQUIRED_SUCCESSES)

@@ -73,7 +73,7 @@ struct CanaryNode {
     analysis: Option<Analysis>,
     was_candidate: bool,
     started_at: Option<Duration>,
-    recovery: Interval,
+    suspended_traffic: Interval,
     /// A backend with most of its servers down on this node only, and the time when that began.
     servers_down: Option<(Duration, DegradedBackend)>,
 }
@@ -204,7 +204,7 @@ impl Canary {
             if let Some(interval) =
                 interval.filter(|interval| is_rolled_back && !interval.is_partial)
             {
-                node.recovery.add(&interval);
+                node.suspended_traffic.add(&interval);
             }
             return;
         }
@@ -250,7 +250,7 @@ impl Canary {
             ))
         });
         let Some((node, reason, suspects, detection_seconds)) = alarm else {
-            self.assess(now);
+            self.update_assessment(now);
             return None;
         };
         let proxies: BTreeSet<_> = suspects.into_iter().map(|suspect| suspect.proxy).collect();
@@ -277,7 +277,7 @@ impl Canary {
         Some(CanaryAction::Suspend(reason))
     }
 
-    fn assess(&mut self, now: Duration) {
+    fn update_assessment(&mut self, now: Duration) {
         if self.is_finished {
             return;
         }
@@ -289,7 +289,10 @@ impl Canary {
             self.assessment = Assessment::Pending(String::new());
             return;
         }
-        let seconds = self.elapsed_on_all(now).unwrap_or_default().as_secs_f64();
+        let seconds = self
+            .elapsed_since_last_start(now)
+            .unwrap_or_default()
+            .as_secs_f64();
         self.assessment = assess(&analyses, &self.rules, seconds);
         self.is_finished = matches!(&self.assessment, Assessment::Done(conclusion)
             if conclusion.verdict == Verdict::Passed || seconds >= self.rules.deadline());
@@ -298,12 +301,13 @@ impl Canary {
     /// Retries once the suspension has produced a fresh baseline, or fails the wave if that takes too long.
     fn check_suspension(&mut self, now: Duration) -> Option<CanaryAction> {
         let suspension = self.suspension.as_ref()?;
-        if self.nodes.get(&suspension.node)?.recovery.seconds < suspension.required_seconds {
+        if self.nodes.get(&suspension.node)?.suspended_traffic.seconds < suspension.required_seconds
+        {
             let is_late = now >= suspension.since + SUSPENSION_TIMEOUT;
             return is_late.then(|| CanaryAction::Fail(suspension.reason.clone()));
         }
         for node in self.nodes.values_mut() {
-            let suspended_traffic = std::mem::take(&mut node.recovery);
+            let suspended_traffic = std::mem::take(&mut node.suspended_traffic);
             if suspended_traffic.seconds > 0.0 {
                 node.baseline.set_recent(&suspended_traffic);
             }
@@ -316,7 +320,7 @@ impl Canary {
         Some(CanaryAction::Retry)
     }
 
-    fn elapsed_on_all(&self, now: Duration) -> Option<Duration> {
+    fn elapsed_since_last_start(&self, now: Duration) -> Option<Duration> {
         let started = self.nodes.values().map(|node| node.started_at);
         let started: Option<Vec<_>> = started.collect();
         Some(now.saturating_sub(started?.into_iter().max()?))
@@ -331,7 +335,7 @@ impl Canary {
         analyses.for_each(|analysis| totals.add(&analysis.totals));
         let elapsed = self.nodes.values().map(|node| node.elapsed(now)).max();
         let since_last_start = self
-            .elapsed_on_all(now)
+            .elapsed_since_last_start(now)
             .filter(|_| self.suspension.is_none());
         CanaryProgress {
             elapsed: elapsed.unwrap_or_default(),

@@ -348,7 +348,7 @@ impl Sampler {
             Interval {
                 seconds: length.as_secs_f64(),
                 is_partial,
-                proxies: attribute(&rows.collect::<Vec<_>>(), length),
+                proxies: attribute_to_proxies(&rows.collect::<Vec<_>>(), length),
             }
         });
         self.last = Some((now, sample));
@@ -358,7 +358,10 @@ impl Sampler {
 
 /// Returns each proxy's own counts. HAProxy's frontend rows include the failures of their backends, so each frontend is
 /// capped at the excess of all frontends over all backends.
-fn attribute(rows: &[(&ProxyId, ProxyRow)], length: Duration) -> BTreeMap<ProxyId, Counts> {
+fn attribute_to_proxies(
+    rows: &[(&ProxyId, ProxyRow)],
+    length: Duration,
+) -> BTreeMap<ProxyId, Counts> {
     let frontend_excess = |value: fn(&ProxyRow) -> u64| {
         let total = |is_frontend| {
             let rows = rows

@@ -16,9 +16,9 @@ const WINDOW: Duration = Duration::from_secs(60);
 const LONG_WINDOW: Duration = Duration::from_secs(300);
 const WINDOW_REQUESTS: u64 = 50;
 /// The score that opens an incident. It takes five seconds or more, so a restarting server does not reach it.
-const THRESHOLD: f64 = 15.0;
+const INCIDENT_SCORE: f64 = 15.0;
 /// Both counts of the usual failure ratio are halved above this many requests, so that old traffic weighs less.
-const USUAL_REQUESTS: u64 = 50_000;
+const MAX_USUAL_REQUESTS: u64 = 50_000;
 /// An incident closes once its failure rate predicts this many failures, and under a quarter of them have occurred.
 const RECOVERY_FAILURES: f64 = 12.0;
 
@@ -27,9 +27,9 @@ const RECOVERY_FAILURES: f64 = 12.0;
 const STEADY_FAILURES: usize = 5;
 const STEADY_TIME: Duration = Duration::from_secs(25);
 /// HAProxy averages response times over this many requests.
-const MEAN_REQUESTS: u64 = 512;
+const REQUESTS_PER_MEAN: u64 = 512;
 /// The number of successive means that must agree. A few slow responses distort one or two.
-const MEANS: usize = 4;
+const REQUIRED_MEANS: usize = 4;
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ProxyInterval {
@@ -110,7 +110,7 @@ impl Detector {
             }
             self.window.pop_front();
             if self.incident.is_none() {
-                self.learn(oldest.requests);
+                self.add_to_usual(oldest.requests);
             }
         }
         match self.incident {
@@ -145,8 +145,8 @@ impl Detector {
         };
         if self.score.0 == 0.0 {
             self.window.clear();
-            self.learn(requests);
-        } else if self.score.0 >= THRESHOLD && requests.fraction() >= min_fraction {
+            self.add_to_usual(requests);
+        } else if self.score.0 >= INCIDENT_SCORE && requests.fraction() >= min_fraction {
             self.incident = self.window.front().map(|oldest| Incident {
                 since_ms: oldest.start_ms,
                 change: policy.change,
@@ -154,7 +154,7 @@ impl Detector {
                 counts_responses: policy.counts_responses,
             });
         }
-        self.score.0 = self.score.0.min(THRESHOLD);
+        self.score.0 = self.score.0.min(INCIDENT_SCORE);
     }
 
     /// Closes `incident` if failures are under a quarter of its rate or near the usual rate, or else updates it.
@@ -203,9 +203,9 @@ impl Detector {
         total
     }
 
-    fn learn(&mut self, requests: Ratio) {
+    fn add_to_usual(&mut self, requests: Ratio) {
         self.usual += requests;
-        while self.usual.all > USUAL_REQUESTS {
+        while self.usual.all > MAX_USUAL_REQUESTS {
             self.usual = Ratio::new(self.usual.failed / 2, self.usual.all / 2);
         }
     }
@@ -230,10 +230,10 @@ impl Reachability {
         self.requests_since_mean = self
             .requests_since_mean
             .saturating_add(interval.counts.requests);
-        if self.requests_since_mean >= MEAN_REQUESTS {
+        if self.requests_since_mean >= REQUESTS_PER_MEAN {
             self.requests_since_mean = 0;
             self.means_ms.push_back(mean_ms);
-            if self.means_ms.len() > MEANS {
+            if self.means_ms.len() > REQUIRED_MEANS {
                 self.means_ms.pop_front();
             }
         }
@@ -271,7 +271,7 @@ impl Reachability {
             tries: total.attempts().all,
             failed: total.attempts().failed,
             failing_since_ms: self.failing_since_ms,
-            times_ms: times_ms.filter(|_| self.means_ms.len() == MEANS),
+            times_ms: times_ms.filter(|_| self.means_ms.len() == REQUIRED_MEANS),
         }
     }
 }

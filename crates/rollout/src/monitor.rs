@@ -26,10 +26,10 @@ const MIN_IDLE_ANALYSIS_DURATION: Duration = Duration::from_secs(3);
 /// No retry can confirm an alarm here, so the change is blamed only for alarms that begin this soon after it.
 const ONSET_SECONDS: f64 = 5.0;
 /// An incident that begins within this time after a change of its proxy is attributed to the change.
-const ATTRIBUTION: Duration = Duration::from_secs(60);
+const ATTRIBUTION_WINDOW: Duration = Duration::from_secs(60);
 /// Traffic stays out of the history for this long after a canary has ended, or after an alarm that a rollback may follow.
-const AFTER_CANARY: Duration = Duration::from_secs(2);
-const AFTER_ALARM: Duration = Duration::from_secs(60);
+const HISTORY_GAP_AFTER_CANARY: Duration = Duration::from_secs(2);
+const HISTORY_GAP_AFTER_ALARM: Duration = Duration::from_secs(60);
 /// The most entries of each kind that fit into gossip.
 const MAX_REPORTED: usize = 8;
 const OUTAGE_FRACTION: f64 = 0.9;
@@ -50,7 +50,7 @@ struct ChangeAnalysis {
     rules: AnalysisRules,
     analysis: Analysis,
     report: ChangeReport,
-    has_begun: bool,
+    is_past_first_interval: bool,
 }
 
 #[derive(Debug, Default)]
@@ -137,7 +137,7 @@ impl Monitor {
             analysis: Analysis::new(scope, rules.clone(), baseline),
             rules,
             report,
-            has_begun: false,
+            is_past_first_interval: false,
         });
     }
 
@@ -157,13 +157,13 @@ impl Monitor {
             }
             // Frequent edits must not starve the history, so traffic is recorded during an analysis unless it is suspicious.
             if !change.report.alarms.is_empty() {
-                self.record_from = now + AFTER_ALARM;
+                self.record_from = now + HISTORY_GAP_AFTER_ALARM;
             } else if change.analysis.is_suspicious() {
                 self.record_from = now;
             }
         }
         if is_canary {
-            self.record_from = now + AFTER_CANARY;
+            self.record_from = now + HISTORY_GAP_AFTER_CANARY;
         }
         if now.saturating_sub(length) >= self.record_from {
             self.history.record(&interval);
@@ -182,7 +182,7 @@ impl Monitor {
 
     fn check_health(&mut self, proxy: &ProxyId, mut interval: ProxyInterval) {
         let change = self.change.as_ref().filter(|change| {
-            interval.end.saturating_sub(change.started_at) <= ATTRIBUTION
+            interval.end.saturating_sub(change.started_at) <= ATTRIBUTION_WINDOW
                 && change.analysis.scope.covers(proxy)
         });
         let mut policy = DetectorPolicy {
@@ -236,7 +236,7 @@ impl Monitor {
     }
 
     /// Returns the performance of the backends that have problems on this node, and of those in `requested`.
-    pub fn reports(&self, requested: &BTreeSet<&str>) -> Vec<BackendPerformance> {
+    pub fn backend_reports(&self, requested: &BTreeSet<&str>) -> Vec<BackendPerformance> {
         let backends = self.proxies.iter().filter(|(proxy, _)| !proxy.is_frontend);
         let mut reports: Vec<_> = backends
             .map(|(proxy, health)| health.reachability.report(&proxy.name))
@@ -263,12 +263,12 @@ impl ChangeAnalysis {
 
     fn observe(&mut self, now: Duration, interval: &Interval) {
         // The first interval mixes both revisions, unless a reload has reset the counters.
-        if std::mem::replace(&mut self.has_begun, true) || interval.is_partial {
+        if std::mem::replace(&mut self.is_past_first_interval, true) || interval.is_partial {
             self.analysis.observe(interval, &[]);
         }
         let suspects = self.analysis.suspects(1);
         let alarms = suspects.iter().filter(|suspect| suspect.is_alarm);
-        self.report.alarms = alarms.map(|alarm| self.alarm(alarm)).collect();
+        self.report.alarms = alarms.map(|alarm| self.to_traffic_alarm(alarm)).collect();
         self.report
             .alarms
             .sort_by_key(|alarm| !alarm.is_attributable);
@@ -279,7 +279,7 @@ impl ChangeAnalysis {
         }
     }
 
-    fn alarm(&self, alarm: &Suspect) -> TrafficAlarm {
+    fn to_traffic_alarm(&self, alarm: &Suspect) -> TrafficAlarm {
         let names = self.analysis.scope.accepting_names(&alarm.proxy);
         // Only lost traffic can also be accepted through a frontend's name. The list must stay short for gossip.
         let max_names = if alarm.metric == Metric::Traffic {

@@ -27,7 +27,7 @@ pub struct Scope {
     pub(crate) gainers: BTreeSet<ProxyId>,
     /// Proxies that were removed or lost a route. Gainers inherit their baseline.
     pub(crate) donors: BTreeSet<ProxyId>,
-    pub(crate) frontends: BTreeMap<Arc<str>, BTreeSet<Arc<str>>>,
+    pub(crate) frontends_by_backend: BTreeMap<Arc<str>, BTreeSet<Arc<str>>>,
 }
 
 impl Scope {
@@ -59,7 +59,10 @@ impl Scope {
         let modified: BTreeSet<_> = new.proxies.keys().filter(differs).cloned().collect();
         let frontends = old.proxies.iter().filter(|(proxy, _)| proxy.is_frontend);
         let rebound = frontends.filter(|(proxy, definition)| {
-            new.proxies.get(*proxy).map(Definition::binds) != Some(definition.binds())
+            new.proxies
+                .get(*proxy)
+                .map(Definition::binds_and_bind_lines)
+                != Some(definition.binds_and_bind_lines())
         });
         scope.rebound = rebound.map(|(proxy, _)| proxy.clone()).collect();
         // Watch the backends of modified frontends. A name with `%[` is computed per request, and may be any backend.
@@ -69,7 +72,10 @@ impl Scope {
             for frontend in frontends.filter(|frontend| modified.contains(frontend)) {
                 scope.is_global |= backend.contains("%[");
                 scope.watched.insert(ProxyId::backend(backend));
-                let names = scope.frontends.entry((*backend).into()).or_default();
+                let names = scope
+                    .frontends_by_backend
+                    .entry((*backend).into())
+                    .or_default();
                 names.insert(frontend.name);
             }
         }
@@ -113,7 +119,11 @@ impl Scope {
         &'a self,
         proxy: &'a ProxyId,
     ) -> impl Iterator<Item = &'a str> {
-        let frontends = self.frontends.get(&proxy.name).into_iter().flatten();
+        let frontends = self
+            .frontends_by_backend
+            .get(&proxy.name)
+            .into_iter()
+            .flatten();
         let frontends = frontends.filter(|_| !proxy.is_frontend);
         std::iter::once(&proxy.name)
             .chain(frontends)
@@ -130,7 +140,7 @@ enum Definition<'a> {
 }
 
 impl<'a> Definition<'a> {
-    fn binds(&self) -> (&'a [Bind], Vec<Vec<&'a str>>) {
+    fn binds_and_bind_lines(&self) -> (&'a [Bind], Vec<Vec<&'a str>>) {
         let (binds, mut lines): (&[Bind], Vec<_>) = match self {
             Self::Frontend(frontend) => (
                 &frontend.binds,

@@ -524,10 +524,13 @@ fn steadily_failing_connections_are_gossiped() {
     };
     let mut node = Node::after_a_minute_of(normal);
     node.run(10, retried);
-    assert_eq!(node.monitor.reports(&BTreeSet::new()), []);
-    assert_eq!(node.monitor.reports(&["small"].into()).len(), 1);
+    assert_eq!(node.monitor.backend_reports(&BTreeSet::new()), []);
+    assert_eq!(node.monitor.backend_reports(&["small"].into()).len(), 1);
     node.run(20, retried);
-    assert_eq!(node.monitor.reports(&BTreeSet::new())[0].failed, 150);
+    assert_eq!(
+        node.monitor.backend_reports(&BTreeSet::new())[0].failed,
+        150
+    );
 }
 
 #[test]

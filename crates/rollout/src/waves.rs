@@ -79,7 +79,7 @@ pub fn next_wave(
         .filter(|node| current.contains(node))
         .collect();
     for (index, wave) in waves.iter().enumerate().take(last).skip(from) {
-        let mut nodes = extend(wave, &current, eligible);
+        let mut nodes = grow_to_wave(wave, &current, eligible);
         // If the wave would cover every node, leave the worst canary on the old spec as the baseline.
         if nodes.len() >= eligible.len() {
             let others = eligible
@@ -104,7 +104,11 @@ fn ids(eligible: &[EligibleNode]) -> impl Iterator<Item = NodeId> {
         .map(|eligible_node| eligible_node.node.clone())
 }
 
-fn extend(wave: &Wave, current: &BTreeSet<NodeId>, eligible: &[EligibleNode]) -> BTreeSet<NodeId> {
+fn grow_to_wave(
+    wave: &Wave,
+    current: &BTreeSet<NodeId>,
+    eligible: &[EligibleNode],
+) -> BTreeSet<NodeId> {
     let mut nodes = current.clone();
     let target_size = match wave {
         Wave::Count(count) => *count,

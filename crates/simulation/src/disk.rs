@@ -331,8 +331,8 @@ impl Storage for MemoryStorage {
     fn promise(&self, term: Term, leader: &NodeId) -> Result<Term, StoreError> {
         let check = |state: &DiskContent| {
             let promises = Promises {
-                highest: state.term,
-                last: state.last_promise.clone(),
+                highest_term: state.term,
+                last_promise: state.last_promise.clone(),
             };
             promises.check(term, leader)
         };

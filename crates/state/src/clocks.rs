@@ -2,7 +2,7 @@
 //!
 //! Agents never order events by wall clocks. Skew is still reported, because it affects certificate expiry and log
 //! correlation, and because AWS and DNS servers reject requests that are minutes off. The leader's clock also
-//! determines the age of a document that arrived late ([`crate::documents::writer_clock`]).
+//! determines the age of a document that arrived late ([`crate::documents_at_term_4::writer_clock`]).
 //!
 //! Agents of all versions send a `Date` header (RFC 9110, section 6.6.1), so any response from the leader gives its
 //! time to the second.

@@ -146,7 +146,7 @@ impl Node {
     }
 
     /// Copies the conflicts of `other` and returns whether any were new.
-    pub(crate) fn gather(&mut self, other: &Self) -> Option<bool> {
+    pub(crate) fn copy_conflicts_from(&mut self, other: &Self) -> Option<bool> {
         let revision_ids = other.inspect(|documents| handlers::conflicts(documents, KIND))?;
         let mut has_changed = false;
         for revision_id in revision_ids {

@@ -113,7 +113,7 @@ impl MockCa {
                 let server = Arc::clone(&server);
                 // A client that disconnects is not an error.
                 std::thread::spawn(move || {
-                    drop(server.serve(StreamOwned::new(connection, stream)))
+                    drop(server.serve(StreamOwned::new(connection, stream)));
                 });
             }
         });

@@ -109,7 +109,7 @@ impl FaultRunner {
             traffic,
             disrupted_nodes: disrupted_nodes.into_iter().copied().collect(),
             writes: self.writes.counts() - counts_before,
-            lost_writes: self.lost_writes(),
+            lost_writes: self.poll_lost_writes(),
             leftovers: self.leftovers(),
         }
     }
@@ -220,7 +220,7 @@ impl FaultRunner {
                 Ok(status) => status,
                 Err(reason) => return Some(reason),
             };
-            if !self.is_settled(number, &status, &write.revision) {
+            if !self.is_node_settled(number, &status, &write.revision) {
                 return Some(format!("node {number}: {status:#?}"));
             }
             leaders.push(leadership(&status));
@@ -230,7 +230,7 @@ impl FaultRunner {
     }
 
     /// Returns whether `status` shows that all nodes are live and that node `number` has applied `revision`.
-    fn is_settled(&self, number: usize, status: &v1::FleetStatus, revision: &str) -> bool {
+    fn is_node_settled(&self, number: usize, status: &v1::FleetStatus, revision: &str) -> bool {
         let is_live = |node: &&v1::NodeStatus| node.liveness() == Liveness::Live;
         let live = status.nodes.iter().filter(is_live).count();
         let local_node = status
@@ -247,7 +247,7 @@ impl FaultRunner {
 
     /// Returns the acknowledged writes that some node has in neither its history nor its conflicts. Polls first, to let
     /// replication catch up.
-    fn lost_writes(&self) -> Vec<String> {
+    fn poll_lost_writes(&self) -> Vec<String> {
         let start = Instant::now();
         loop {
             let lost: Vec<_> = self

@@ -39,7 +39,7 @@ impl Fleet {
     }
 
     /// Waits for a leader, and returns the number of another node.
-    pub fn follower(&self) -> usize {
+    pub fn wait_follower(&self) -> usize {
         let leader = self.wait_leader();
         self.node_numbers()
             .into_iter()

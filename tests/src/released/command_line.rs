@@ -15,25 +15,25 @@ const MAX_OPTION_INDENT: usize = 6;
 /// Panics if an argument has a value name for which no example is defined.
 pub fn accepted_command_lines(program: &Path) -> BTreeSet<String> {
     let mut lines = BTreeSet::new();
-    let global_options = parse_options(&help(program, &[]));
-    walk(program, &[], &global_options, &mut lines);
+    let global_options = parse_options(&run_help(program, &[]));
+    collect_command_lines(program, &[], &global_options, &mut lines);
     lines
 }
 
-fn help(program: &Path, command_path: &[String]) -> String {
+fn run_help(program: &Path, command_path: &[String]) -> String {
     let output = Command::new(program).args(command_path).arg("-h").output();
     String::from_utf8(output.expect("binary should start").stdout).expect("help should be UTF-8")
 }
 
 /// Adds the command lines for the command `command_path`, such as `pki issue`, and its subcommands. Global options are
 /// listed individually only at the top level; each subcommand gets one line that combines them all.
-fn walk(
+fn collect_command_lines(
     program: &Path,
     command_path: &[String],
     global_options: &[HelpOption],
     lines: &mut BTreeSet<String>,
 ) {
-    let help = help(program, command_path);
+    let help = run_help(program, command_path);
     let mut local_options = parse_options(&help);
     local_options.retain(|option| command_path.is_empty() || !global_options.contains(option));
     let mut spellings: Vec<String> = local_options
@@ -53,7 +53,7 @@ fn walk(
         lines.insert(arguments.join(" "));
     }
     for command in subcommands(&help) {
-        walk(
+        collect_command_lines(
             program,
             &[command_path, &[command]].concat(),
             global_options,

@@ -92,7 +92,7 @@ impl RestoredFleet {
     }
 
     fn start_agent(&mut self, node: &str) {
-        let log = File::create(self.log(node)).expect("agent log should be writable");
+        let log = File::create(self.log_path(node)).expect("agent log should be writable");
         let mut command = Command::new(hafleet_binary());
         command
             .args(["agent", "--config"])
@@ -113,7 +113,7 @@ impl RestoredFleet {
     fn wait_ready(&self) {
         wait_for("the restored fleet is ready", READY_TIMEOUT, || {
             let logs = NODES
-                .map(|node| log_tail(&self.log(node), 10))
+                .map(|node| log_tail(&self.log_path(node), 10))
                 .join("\n---\n");
             let status = self.run(&["status", "--output", "json"]);
             if status.code != Some(0) {
@@ -140,7 +140,7 @@ impl RestoredFleet {
         self.scratch.path().join("fleet")
     }
 
-    fn log(&self, node: &str) -> PathBuf {
+    fn log_path(&self, node: &str) -> PathBuf {
         self.scratch.path().join(format!("{node}.log"))
     }
 

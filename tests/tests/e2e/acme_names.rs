@@ -133,7 +133,7 @@ fn dns_challenge_follows_cnames_into_a_writable_zone() {
     // Two domains delegate to the same record, one of them through a second CNAME.
     let delegate = |owner: &str, target: &str| {
         acme.knot
-            .set_records_in("example.test", owner, &[&format!("CNAME {target}.")])
+            .set_records_in("example.test", owner, &[&format!("CNAME {target}.")]);
     };
     delegate("_acme-challenge", "shared.acme.example.com");
     delegate("_acme-challenge.shop", "_acme-challenge.example.test");

@@ -49,7 +49,7 @@ fn list_blocks(fleet: &Fleet) -> v1::ListBlocksResponse {
 fn block_applies_to_all_nodes_and_prevents_lockout() {
     let (fleet, _) = Fleet::start_serving();
     let attacker = fleet.add_external_host(1);
-    let stopped = fleet.follower();
+    let stopped = fleet.wait_follower();
     let (all, running) = (fleet.node_numbers(), fleet.all_except(&[stopped]));
     assert_served(&fleet, &attacker, &all);
     let processes_before: Vec<_> = all
@@ -325,7 +325,7 @@ fn blocks_survive_a_leader_of_the_previous_version() {
 #[ignore = "needs root"]
 fn follower_relays_the_largest_block_request() {
     let (fleet, _) = Fleet::start_serving();
-    let follower = fleet.client_for(fleet.follower());
+    let follower = fleet.client_for(fleet.wait_follower());
     let networks: Vec<_> = (0..10_000)
         .map(|index| format!("100.64.{}.{}", index / 256, index % 256))
         .collect();

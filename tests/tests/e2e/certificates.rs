@@ -13,7 +13,12 @@ use hafleet_tests::{Fleet, wait_for};
 
 const TLS_PORT: u16 = 8443;
 
-fn generate(fleet: &Fleet, directory: &str, common_name: &str, key_type: &str) -> TestCertificate {
+fn generate_certificate(
+    fleet: &Fleet,
+    directory: &str,
+    common_name: &str,
+    key_type: &str,
+) -> TestCertificate {
     TestCertificate::generate(fleet.scratch().directory(directory), common_name, key_type)
 }
 
@@ -48,7 +53,7 @@ fn wait_until_presented(fleet: &Fleet, name: &str) {
     }
 }
 
-fn list(fleet: &Fleet, node_number: usize) -> Vec<v1::CertificateInfo> {
+fn list_certificates(fleet: &Fleet, node_number: usize) -> Vec<v1::CertificateInfo> {
     let args = ["certificate", "list", "--output", "json"];
     let output = fleet.client_for(node_number).run(&args).expect_code(0);
     output.json::<v1::ListCertificatesResponse>().certificates
@@ -63,8 +68,8 @@ fn certificate_path(fleet: &Fleet, number: usize) -> PathBuf {
 #[ignore = "needs root"]
 fn certificate_is_rotated_on_every_node_without_a_reload() {
     let fleet = Fleet::builder().start();
-    let follower = fleet.follower();
-    let first = generate(&fleet, "one", "one.example.com", "ec:prime256v1");
+    let follower = fleet.wait_follower();
+    let first = generate_certificate(&fleet, "one", "one.example.com", "ec:prime256v1");
     let files = ["key.pem", "chain.pem", "cert.pem"].map(|name| first.path(name));
     upload(&fleet, follower, &files);
     // The leader can validate the spec immediately, although the certificate was uploaded to a follower.
@@ -76,7 +81,7 @@ fn certificate_is_rotated_on_every_node_without_a_reload() {
         .map(|number| fleet.node(number).wait_single_haproxy())
         .collect();
 
-    let second = generate(&fleet, "two", "two.example.com", "rsa:2048");
+    let second = generate_certificate(&fleet, "two", "two.example.com", "rsa:2048");
     let bundle = fleet.scratch().file("all.pem", &second.pem());
     let client = fleet.client_for(follower);
     let args = [
@@ -121,7 +126,7 @@ fn certificate_is_rotated_on_every_node_without_a_reload() {
     // A restarted agent installs the certificate that it missed, without reloading HAProxy.
     fleet.kill_agent(follower);
     fs::remove_file(certificate_path(&fleet, follower)).unwrap();
-    let third = generate(&fleet, "three", "three.example.com", "ec:prime256v1");
+    let third = generate_certificate(&fleet, "three", "three.example.com", "ec:prime256v1");
     let files = ["cert.pem", "key.pem", "chain.pem"].map(|name| third.path(name));
     upload(&fleet, fleet.wait_leader(), &files);
     fleet.node(follower).start_agent();
@@ -133,7 +138,7 @@ fn certificate_is_rotated_on_every_node_without_a_reload() {
             "HAProxy must not reload"
         );
     }
-    let listed = list(&fleet, follower);
+    let listed = list_certificates(&fleet, follower);
     assert_eq!(listed[0].used_by, ["web"]);
 }
 
@@ -141,7 +146,7 @@ fn certificate_is_rotated_on_every_node_without_a_reload() {
 #[ignore = "needs root"]
 fn concurrent_uploads_are_all_stored() {
     let fleet = &Fleet::builder().start();
-    let certificate = generate(fleet, "one", "one.example.com", "ec:prime256v1");
+    let certificate = generate_certificate(fleet, "one", "one.example.com", "ec:prime256v1");
     let files = ["cert.pem", "chain.pem", "key.pem"].map(|name| certificate.path(name));
     let put = &|index: usize| {
         let name = format!("www{index}.pem");
@@ -155,7 +160,7 @@ fn concurrent_uploads_are_all_stored() {
         }
     });
     wait_for("all nodes hold all certificates", FLEET_TIMEOUT, || {
-        let counts = [1, 2, 3].map(|number| list(fleet, number).len());
+        let counts = [1, 2, 3].map(|number| list_certificates(fleet, number).len());
         (counts == [12, 12, 12])
             .then_some(())
             .ok_or(format!("{counts:?}"))
@@ -166,7 +171,7 @@ fn concurrent_uploads_are_all_stored() {
 #[ignore = "needs root"]
 fn local_certificate_files_keep_working() {
     let fleet = Fleet::builder().start();
-    let local = generate(&fleet, "own", "file.example.com", "ec:prime256v1");
+    let local = generate_certificate(&fleet, "own", "file.example.com", "ec:prime256v1");
     for number in fleet.node_numbers() {
         let home = &fleet.node(number).settings().home;
         fs::write(home.join("certificates/www.pem"), local.pem()).unwrap();
@@ -175,7 +180,7 @@ fn local_certificate_files_keep_working() {
     wait_until_presented(&fleet, "file.example.com");
 
     // An uploaded certificate takes precedence over the local file until it is removed.
-    let uploaded = generate(&fleet, "one", "one.example.com", "ec:prime256v1");
+    let uploaded = generate_certificate(&fleet, "one", "one.example.com", "ec:prime256v1");
     let files = ["cert.pem", "chain.pem", "key.pem"].map(|name| uploaded.path(name));
     upload(&fleet, 2, &files);
     wait_until_presented(&fleet, "one.example.com");
@@ -193,7 +198,7 @@ fn local_certificate_files_keep_working() {
                 .ok_or("the file still exists")
         });
     }
-    assert!(list(&fleet, 1).is_empty());
+    assert!(list_certificates(&fleet, 1).is_empty());
     let unknown = client.run(&["certificate", "remove", "www.pem"]);
     unknown.expect_failure(1, &["no certificate www.pem"]);
 }
@@ -203,8 +208,8 @@ fn local_certificate_files_keep_working() {
 fn invalid_uploads_are_rejected_and_keys_are_never_printed() {
     let fleet = Fleet::builder().nodes(1).start();
     let client = fleet.client();
-    let certificate = generate(&fleet, "one", "one.example.com", "ec:prime256v1");
-    let other = generate(&fleet, "other", "other.example.com", "rsa:2048");
+    let certificate = generate_certificate(&fleet, "one", "one.example.com", "ec:prime256v1");
+    let other = generate_certificate(&fleet, "other", "other.example.com", "rsa:2048");
     let (cert, chain, key) = (
         certificate.path("cert.pem"),
         certificate.path("chain.pem"),
@@ -225,7 +230,7 @@ fn invalid_uploads_are_rejected_and_keys_are_never_printed() {
     let expired = certificate.issue_expired();
     let expired_upload = put(&[&expired, &chain, &key]).expect_code(2);
     expired_upload.expect_stderr(&["expired at", "--allow-expired"]);
-    assert!(list(&fleet, 1).is_empty());
+    assert!(list_certificates(&fleet, 1).is_empty());
     let expired_upload = put(&[&expired, &chain, &key, "--allow-expired"]);
     expired_upload.expect_code(0);
 

@@ -70,7 +70,7 @@ fn agent_dashboard_survives_leader_failure() {
         1,
         &format!("version: 1\nbackends:\n  - name: app\n    servers: [{{name: good, address: {server}, port: 8101}}]\n"),
     );
-    let (leader, follower) = (fleet.wait_leader(), fleet.follower());
+    let (leader, follower) = (fleet.wait_leader(), fleet.wait_follower());
     // A client certificate also grants access. Without one, the page shows how to sign in.
     let url = format!("https://{}:7443/fleet", fleet.node(follower).address());
     let fetch = |args: &[&str]| {

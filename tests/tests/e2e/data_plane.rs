@@ -169,7 +169,7 @@ fn idle_connections_survive_automatic_and_manual_reloads() {
 #[ignore = "needs root"]
 fn killing_the_agent_during_a_reload_loses_no_requests() {
     let (fleet, _) = Fleet::start_serving();
-    let (victim, leader) = (fleet.follower(), fleet.wait_leader());
+    let (victim, leader) = (fleet.wait_follower(), fleet.wait_leader());
     let load = start_load(&fleet, 150);
     for round in 0_u32..12 {
         let marker = format!("round-{round}");

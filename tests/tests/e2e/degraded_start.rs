@@ -31,7 +31,7 @@ fn power_off(fleet: &Fleet) {
 }
 
 /// Starts the agent of [`NODE`], and asserts that the spec with `marker` is served within [`MAX_TIME_TO_SERVE`].
-fn boot(fleet: &Fleet, marker: &str) {
+fn boot_and_expect_served(fleet: &Fleet, marker: &str) {
     let started = Instant::now();
     fleet.node(NODE).start_agent();
     let time_to_serve = wait_for("clients are served", FLEET_TIMEOUT, || {
@@ -78,7 +78,7 @@ fn node_boots_degraded_and_joins_once_the_fault_is_fixed() {
     power_off(&fleet);
     let contents = fs::read(&store).expect("store should be readable");
     fs::write(&store, vec![b'?'; contents.len()]).expect("store should be writable");
-    boot(&fleet, "first");
+    boot_and_expect_served(&fleet, "first");
     wait_degraded(&fleet, "damaged or not a hafleet store");
     // The degraded agent still supervises HAProxy.
     fleet.node(NODE).wait_single_haproxy().kill();
@@ -90,7 +90,7 @@ fn node_boots_degraded_and_joins_once_the_fault_is_fixed() {
     power_off(&fleet);
     let moved = certificate.with_extension("aside");
     fs::rename(&certificate, &moved).expect("certificate should be moved");
-    boot(&fleet, "first");
+    boot_and_expect_served(&fleet, "first");
     wait_degraded(&fleet, "cert.pem");
     fs::rename(&moved, &certificate).expect("certificate should be restored");
     fleet.wait_formed();
@@ -98,7 +98,7 @@ fn node_boots_degraded_and_joins_once_the_fault_is_fixed() {
     power_off(&fleet);
     // 3,000 days from now, the node's certificate has expired.
     clock::set_offset(settings, 3_000 * 86_400);
-    boot(&fleet, "first");
+    boot_and_expect_served(&fleet, "first");
     wait_degraded(&fleet, "expired");
     clock::set_offset(settings, 0);
     fleet.wait_formed();
@@ -110,7 +110,7 @@ fn node_boots_degraded_and_joins_once_the_fault_is_fixed() {
         .namespace()
         .run(|| TcpListener::bind(agent_address));
     let port_holder = port_holder.expect("the agent's port is free");
-    boot(&fleet, "first");
+    boot_and_expect_served(&fleet, "first");
     wait_degraded(&fleet, "cannot listen on");
     drop(port_holder);
     fleet.wait_formed();
@@ -211,7 +211,7 @@ fn boot_serves_despite_a_rejected_spec_and_an_occupied_port() {
         let namespace = fleet.node(NODE).namespace();
         namespace.run(|| TcpListener::bind((address, 9090)))
     });
-    boot(&fleet, "first");
+    boot_and_expect_served(&fleet, "first");
     fleet.node(NODE).wait_logged("port 9090 is taken by");
     fleet.wait_apply_status(NODE, |apply| {
         apply.state() == State::Failed && apply.running_revision == first_revision
@@ -259,14 +259,14 @@ fn certificates_in_memory_are_restored_before_haproxy_starts() {
     power_off(&fleet);
     let moved = certificate.with_extension("aside");
     fs::rename(&certificate, &moved).expect("certificate should be moved");
-    boot(&fleet, "first");
+    boot_and_expect_served(&fleet, "first");
     assert_eq!(presented_name().as_deref(), Some("www"));
 
     // If the store is damaged too, HAProxy serves without the certificates until the node rejoins.
     power_off(&fleet);
     let store = settings.data_dir().join("state.redb");
     fs::write(&store, "?").expect("store should be writable");
-    boot(&fleet, "first");
+    boot_and_expect_served(&fleet, "first");
     assert_eq!(presented_name(), None);
     fleet
         .node(NODE)

@@ -13,14 +13,14 @@ use crate::{EXIT_FAILED, EXIT_INVALID};
 
 const NOBODY_ID: u32 = 65534;
 
-fn start(arguments: &[&str]) -> Demo {
+fn start_demo(arguments: &[&str]) -> Demo {
     Demo::start(&hafleet_binary(), ScratchDir::new(), arguments, |_| {})
 }
 
 #[test]
 #[ignore = "needs root"]
 fn demo_serves_and_exits_after_its_duration() {
-    let mut demo = start(&["--for", "10s"]);
+    let mut demo = start_demo(&["--for", "10s"]);
     demo.wait_ready();
     for last_octet in [11, 12, 13] {
         demo.assert_serves(last_octet);
@@ -56,7 +56,7 @@ fn demo_serves_and_exits_after_its_duration() {
 #[test]
 #[ignore = "needs root"]
 fn two_node_demo_exits_on_interrupt() {
-    let mut demo = start(&["--nodes", "2"]);
+    let mut demo = start_demo(&["--nodes", "2"]);
     demo.wait_ready();
     for last_octet in [11, 12] {
         demo.assert_serves(last_octet);
@@ -98,7 +98,7 @@ fn demo_runs_without_root() {
 #[test]
 #[ignore = "needs root"]
 fn demo_reports_why_it_cannot_start() {
-    let mut first = start(&["--nodes", "1"]);
+    let mut first = start_demo(&["--nodes", "1"]);
     first.wait_ready();
     let scratch = ScratchDir::new();
     let client = CliClient {
@@ -157,7 +157,7 @@ fn documented_elb_example_works_on_all_demo_nodes() {
     let example = example.and_then(|(_, rest)| rest.split("```").nth(1));
     let example = example.and_then(|block| block.strip_prefix("sh\n"));
     let example = example.expect("an example for the demo");
-    let mut demo = start(&[]);
+    let mut demo = start_demo(&[]);
     demo.wait_ready();
     let output = demo.output();
     assert!(output.contains("http://127.0.0.11:7442"), "{output}");

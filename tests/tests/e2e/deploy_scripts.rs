@@ -140,7 +140,7 @@ fn instance_is_drained_only_on_termination() {
     );
 }
 
-const SPOT_INTERRUPTION_STUB: &str = r#"
+const SPOT_INTERRUPTION_METADATA_STUB: &str = r#"
 for url; do :; done
 case $url in
     */latest/api/token) echo token ;;
@@ -152,7 +152,7 @@ esac
 #[test]
 fn spot_instance_is_drained_within_the_interruption_notice() {
     let stubs = Stubs::new();
-    stubs.add("curl", SPOT_INTERRUPTION_STUB);
+    stubs.add("curl", SPOT_INTERRUPTION_METADATA_STUB);
     assert_exit_code(&stubs.run("aws/lifecycle-hook", &[], NODE_ENV), 0);
     let calls = stubs.take_calls_except_curl();
     let drain_call = "hafleet node drain lb1 --wait 90s --for 1d -m Spot Instance interruption";

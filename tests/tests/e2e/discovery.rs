@@ -26,7 +26,7 @@ fn start_fleet(discovery_settings: &[&str]) -> (Fleet, ServerListFile, Vec<Backe
     (fleet, list, servers)
 }
 
-fn haproxies(fleet: &Fleet) -> Vec<Process> {
+fn haproxy_processes(fleet: &Fleet) -> Vec<Process> {
     let numbers = fleet.node_numbers().into_iter();
     numbers
         .map(|number| fleet.node(number).wait_single_haproxy())
@@ -72,7 +72,7 @@ fn app_backend(sources: &v1::ListSourcesResponse) -> v1::BackendStatus {
 #[ignore = "needs root"]
 fn discovered_server_reaches_all_nodes_without_a_reload() {
     let (fleet, list, mut servers) = start_fleet(&[]);
-    let processes_before = haproxies(&fleet);
+    let processes_before = haproxy_processes(&fleet);
     let load = start_load(&fleet);
     servers.extend(fleet.start_servers(8105..8107));
     list.write(addresses(&servers));
@@ -83,7 +83,7 @@ fn discovered_server_reaches_all_nodes_without_a_reload() {
     fleet.wait_routes_to(&fleet.node_numbers(), &servers[2..]);
     load.stop_expecting_no_errors();
     assert_eq!(
-        haproxies(&fleet),
+        haproxy_processes(&fleet),
         processes_before,
         "HAProxy must not reload"
     );
@@ -160,7 +160,7 @@ fn new_leader_resumes_discovery() {
     let (fleet, list, mut servers) = start_fleet(&[]);
     let (leader, revision_before) = (
         fleet.wait_leader(),
-        fleet.endpoints_revision(fleet.follower()),
+        fleet.endpoints_revision(fleet.wait_follower()),
     );
     let load = start_load(&fleet);
     fleet.kill_agent(leader);
@@ -191,7 +191,7 @@ fn new_leader_resumes_discovery() {
 #[ignore = "needs root"]
 fn failing_source_removes_no_servers() {
     let (fleet, list, servers) = start_fleet(&[]);
-    let follower = fleet.follower();
+    let follower = fleet.wait_follower();
     let revision_before = fleet.endpoints_revision(follower);
     list.remove();
     let sources = fleet.wait_sources(follower, "the error is reported", has_failing_source);
@@ -230,7 +230,7 @@ fn failing_source_removes_no_servers() {
 #[ignore = "needs root"]
 fn mass_removal_is_held_until_approved() {
     let (fleet, list, servers) = start_fleet(&["shrink_confirm: 100000"]);
-    let follower = fleet.follower();
+    let follower = fleet.wait_follower();
     let revision_before = fleet.endpoints_revision(follower);
     list.write(addresses(&servers[..1]));
     let sources = fleet.wait_sources(follower, "the removal is held", |sources| {
@@ -302,7 +302,7 @@ fn mass_removal_is_held_until_approved() {
 #[ignore = "needs root"]
 fn discovery_continues_on_the_last_agent() {
     let (fleet, list, mut servers) = start_fleet(&[]);
-    let survivor = fleet.follower();
+    let survivor = fleet.wait_follower();
     for number in fleet.node_numbers() {
         if number != survivor {
             fleet.kill_agent(number);

@@ -10,7 +10,7 @@ use hafleet_tests::backend::BackendServer;
 use hafleet_tests::docker::{CONTAINER_SUBNET, Docker};
 use hafleet_tests::server_list::spec_with_source;
 
-fn ip(args: &[&str]) -> Command {
+fn ip_command(args: &[&str]) -> Command {
     let mut command = Command::new("ip");
     command.args(args);
     command
@@ -60,10 +60,10 @@ fn instances_are_discovered_and_survive_an_ec2_outage() {
         .run(|| cloud.terminate_instances(&[&ids[0]]));
     fleet.wait_routes_to(&fleet.node_numbers(), &servers[1..]);
 
-    let revision_before = fleet.endpoints_revision(fleet.follower());
+    let revision_before = fleet.endpoints_revision(fleet.wait_follower());
     cloud.start_outage();
     fleet.wait_sources(
-        fleet.follower(),
+        fleet.wait_follower(),
         "the error is reported",
         has_failing_source,
     );
@@ -120,7 +120,7 @@ fn reports_containers(id: &str, count: u32) -> impl Fn(&v1::ListSourcesResponse)
 #[ignore = "needs root"]
 fn containers_serve_all_nodes_and_outlive_their_hosts_agent() {
     let mut fleet = Fleet::builder().start();
-    let docker_node = fleet.follower();
+    let docker_node = fleet.wait_follower();
     let docker = match Docker::start(fleet.node(docker_node).namespace()) {
         Ok(docker) => docker,
         Err(reason) => {
@@ -143,7 +143,10 @@ fn containers_serve_all_nodes_and_outlive_their_hosts_agent() {
         .filter(|number| *number != docker_node)
     {
         let route = ["route", "add", CONTAINER_SUBNET, "via", &gateway];
-        fleet.node(number).namespace().output(&mut ip(&route));
+        fleet
+            .node(number)
+            .namespace()
+            .output(&mut ip_command(&route));
     }
     for name in ["s1", "s2"] {
         docker.run(name, &["hafleet.backend=app"]);

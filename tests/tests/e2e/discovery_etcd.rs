@@ -22,7 +22,7 @@ fn start_etcd(fleet: &Fleet) -> Etcd<'_> {
     Etcd::start(fleet.outside(), fleet.outside_address(), fleet.scratch())
 }
 
-fn key(server: &BackendServer) -> String {
+fn server_key(server: &BackendServer) -> String {
     format!("/hafleet/shop/backends/app/s{}", server.address().port())
 }
 
@@ -33,16 +33,16 @@ fn etcd_key_becomes_a_server_on_all_nodes() {
     let etcd = start_etcd(&fleet);
     let servers = fleet.start_servers(8101..8105);
     for server in &servers[..3] {
-        etcd.put(&key(server), &server.address().to_string());
+        etcd.put(&server_key(server), &server.address().to_string());
     }
     let etcd_line = format!("etcd: {{ endpoints: ['{}'] }}", etcd.url());
     fleet.apply(1, &spec_with_source("etcd: {}", &[&etcd_line]));
     fleet.wait_routes_to(&fleet.node_numbers(), &servers[..3]);
 
     let haproxy = fleet.node(2).wait_single_haproxy();
-    etcd.put(&key(&servers[3]), &servers[3].address().to_string());
+    etcd.put(&server_key(&servers[3]), &servers[3].address().to_string());
     fleet.wait_routes_to(&fleet.node_numbers(), &servers);
-    etcd.delete(&key(&servers[0]));
+    etcd.delete(&server_key(&servers[0]));
     fleet.wait_routes_to(&fleet.node_numbers(), &servers[1..]);
     etcd.put("/hafleet/shop/backends/app/wrong", "nowhere");
     let sources = fleet.wait_sources(1, "the invalid key is reported", has_skipped_entry);
@@ -183,7 +183,7 @@ fn service_certificate_is_stored_in_the_fleet() {
 
     let show_certificate = || {
         let args = ["certificate", "show", "etcd-shop.pem", "--output", "json"];
-        let output = fleet.client_for(fleet.follower()).run(&args);
+        let output = fleet.client_for(fleet.wait_follower()).run(&args);
         match output.code {
             Some(0) => Ok(output.json::<v1::CertificateInfo>()),
             _ => Err(output.to_string()),

@@ -15,7 +15,7 @@ fn disk_failure_loses_neither_traffic_nor_writes() {
         return;
     }
     let runner = FaultRunner::new(Fleet::builder().breakable_disks().start());
-    let (leader, follower) = (runner.fleet().wait_leader(), runner.fleet().follower());
+    let (leader, follower) = (runner.fleet().wait_leader(), runner.fleet().wait_follower());
     runner.assert_survives([
         boxed(BrokenDisk::new(leader)),
         boxed(BrokenDisk::new(follower).with_restart()),
@@ -113,7 +113,7 @@ fn first_start_on_a_full_disk_completes_once_space_is_freed() {
         return;
     }
     let fleet = Fleet::builder().breakable_disks().start();
-    let follower = fleet.follower();
+    let follower = fleet.wait_follower();
     let data_dir = fleet.node(follower).settings().data_dir();
     fleet.kill_agent(follower);
     std::fs::remove_file(data_dir.join("state.redb")).expect("the stopped agent's store");

@@ -45,8 +45,8 @@ fn publishes_addresses_from_instance_metadata() {
     dns_fleet.apply_records(&format!(
         "[{{zone: {ZONE}, name: {DNS_NAME}, ttl: 5s, {address_kinds}}}, {{zone: {ZONE}, name: {private_name}, addresses: [private]}}]"
     ));
-    wait_values(&dns_fleet, "A", &["198.51.100.1", "198.51.100.2"]);
-    wait_values(&dns_fleet, "AAAA", &["2001:db8::1"]);
+    wait_record_values(&dns_fleet, "A", &["198.51.100.1", "198.51.100.2"]);
+    wait_record_values(&dns_fleet, "AAAA", &["2001:db8::1"]);
     let (route53, zone) = (&dns_fleet.service.route53, &dns_fleet.service.zone_id);
     assert_eq!(
         route53.addresses(zone, private_name),
@@ -62,13 +62,13 @@ fn publishes_addresses_from_instance_metadata() {
         );
         let started = std::time::Instant::now();
         hafleet_tests::repeat_for(started, Duration::from_secs(60), || {});
-        wait_values(&dns_fleet, "A", &["198.51.100.1", "198.51.100.77"]);
+        wait_record_values(&dns_fleet, "A", &["198.51.100.1", "198.51.100.77"]);
     }
 }
 
 /// Waits until the records of type `record_type` for [`DNS_NAME`] have exactly the `expected` values.
 #[track_caller]
-fn wait_values(dns_fleet: &DnsFleet, record_type: &str, expected: &[&str]) {
+fn wait_record_values(dns_fleet: &DnsFleet, record_type: &str, expected: &[&str]) {
     wait_for(
         "DNS has the addresses from instance metadata",
         DNS_TIMEOUT,
@@ -173,7 +173,7 @@ fn dynamic_updates_track_the_nodes_in_service() {
     let fixture = Rfc2136Fleet::start(DNS_NAME, |_| {});
     let fleet = &fixture.fleet;
     let initial_ownership = fixture.wait_published(DNS_NAME, &[1, 2, 3]);
-    let (leader, follower) = (fleet.wait_leader(), fleet.follower());
+    let (leader, follower) = (fleet.wait_leader(), fleet.wait_follower());
     assert_eq!(initial_ownership.leader.as_str(), fleet.node(leader).id());
 
     let id = fleet.node(follower).id().to_owned();

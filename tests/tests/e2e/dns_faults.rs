@@ -17,7 +17,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 fn write_of_a_paused_leader_is_fenced() {
     let dns_fleet = DnsFleet::start(NO_EXTRA_RECORD_FIELDS);
     let fleet = &dns_fleet.fleet;
-    let (leader, follower) = (fleet.wait_leader(), fleet.follower());
+    let (leader, follower) = (fleet.wait_leader(), fleet.wait_follower());
     let (old_term, _) = dns_fleet.owner();
     let others = dns_fleet.others(leader);
 
@@ -70,7 +70,7 @@ fn partitioned_leader_does_not_reclaim_dns_from_its_successor() {
     let fleet = &dns_fleet.fleet;
     let rounds = if is_long_run() { 4 } else { 1 };
     for _ in 0..rounds {
-        let (leader, follower) = (fleet.wait_leader(), fleet.follower());
+        let (leader, follower) = (fleet.wait_leader(), fleet.wait_follower());
         let (term, holder) = dns_fleet.owner();
         let others = dns_fleet.others(leader);
 
@@ -233,7 +233,7 @@ fn dead_node_is_removed_from_40_names_while_additions_fail() {
             },
         );
     };
-    let follower = fleet.follower();
+    let follower = fleet.wait_follower();
     let address = fleet.node(follower).address().to_string();
     apply_alternating_routing(["multivalue"; 2]);
     wait_sets_containing(&address, 40, DNS_TIMEOUT);

@@ -7,7 +7,7 @@ use hafleet_tests::is_long_run;
 
 use crate::NO_EXTRA_RECORD_FIELDS;
 
-fn records() -> String {
+fn records_yaml() -> String {
     format!("[{{zone: {ZONE}, name: {DNS_NAME}, ttl: 5s}}]")
 }
 
@@ -24,7 +24,7 @@ fn leader_without_credentials_yields_unless_it_is_the_last_node() {
         });
     let fleet = &dns_fleet.fleet;
     assert_eq!(fleet.wait_leader(), 1);
-    dns_fleet.apply_records(&records());
+    dns_fleet.apply_records(&records_yaml());
     dns_fleet.wait_published(&[1, 2, 3]);
     let new_leader = fleet.wait_leader();
     assert_ne!(new_leader, 1);
@@ -47,7 +47,7 @@ fn leader_without_credentials_yields_unless_it_is_the_last_node() {
 fn term_is_learned_from_the_ownership_record() {
     let dns_fleet = DnsFleet::start(NO_EXTRA_RECORD_FIELDS);
     let fleet = &dns_fleet.fleet;
-    let (leader, follower) = (fleet.wait_leader(), fleet.follower());
+    let (leader, follower) = (fleet.wait_leader(), fleet.wait_follower());
     let (route53, zone) = (&dns_fleet.service.route53, &dns_fleet.service.zone_id);
 
     // Pretend that an unknown leader wrote last, in a much higher term, as if the fleet's stores had been lost.

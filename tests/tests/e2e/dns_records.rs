@@ -29,7 +29,7 @@ fn held_back_reasons(list: &v1::ListDnsResponse) -> String {
 fn records_track_the_nodes_in_service() {
     let dns_fleet = DnsFleet::start(NO_EXTRA_RECORD_FIELDS);
     let fleet = &dns_fleet.fleet;
-    let follower = fleet.follower();
+    let follower = fleet.wait_follower();
     let others = dns_fleet.others(follower);
 
     // A node whose HAProxy is unresponsive is removed, although its agent is healthy.
@@ -77,7 +77,7 @@ fn drain_on_stop_unpublishes_the_node_while_haproxy_still_serves() {
     dns_fleet.publish(NO_EXTRA_RECORD_FIELDS);
     dns_fleet.wait_published(&fleet.node_numbers());
 
-    for number in [fleet.follower(), fleet.wait_leader()] {
+    for number in [fleet.wait_follower(), fleet.wait_leader()] {
         let others = dns_fleet.others(number);
         fleet.node(number).terminate_agent();
         let is_removed = dns_fleet.addresses().len() == 2;
@@ -99,7 +99,7 @@ fn drain_on_stop_unpublishes_the_node_while_haproxy_still_serves() {
 fn dead_node_is_removed_but_node_without_agent_stays() {
     let dns_fleet = DnsFleet::start(NO_EXTRA_RECORD_FIELDS);
     let fleet = &dns_fleet.fleet;
-    let (leader, follower) = (fleet.wait_leader(), fleet.follower());
+    let (leader, follower) = (fleet.wait_leader(), fleet.wait_follower());
     let id = fleet.node(follower).id().to_owned();
 
     // When only the agent dies, the leader's probe finds that HAProxy still serves, so the node stays in DNS.
@@ -210,7 +210,7 @@ fn foreign_records_are_untouched_until_adopted() {
 fn min_published_is_enforced() {
     let dns_fleet = DnsFleet::start(", min_published: 3");
     let fleet = &dns_fleet.fleet;
-    let (leader, follower) = (fleet.wait_leader(), fleet.follower());
+    let (leader, follower) = (fleet.wait_leader(), fleet.wait_follower());
 
     // A node that cannot be removed from DNS is not reported as safe to stop.
     let id = fleet.node(follower).id().to_owned();
@@ -241,7 +241,7 @@ fn min_published_is_enforced() {
 
 /// Drains `follower`, and asserts that the command returns only after cached DNS records of the node have expired.
 #[track_caller]
-fn assert_drain_outlasts_resolvers(dns_fleet: &DnsFleet, follower: usize) {
+fn assert_drain_waits_for_ttl(dns_fleet: &DnsFleet, follower: usize) {
     let fleet = &dns_fleet.fleet;
     let id = fleet.node(follower).id().to_owned();
     let args = ["node", "drain", &id, "--wait", "80s"];
@@ -264,10 +264,10 @@ fn assert_drain_outlasts_resolvers(dns_fleet: &DnsFleet, follower: usize) {
 fn drain_waits_for_the_ttl_with_simple_and_weighted_routing() {
     let dns_fleet = DnsFleet::start(NO_EXTRA_RECORD_FIELDS);
     let (fleet, route53) = (&dns_fleet.fleet, &dns_fleet.service.route53);
-    let (leader, follower) = (fleet.wait_leader(), fleet.follower());
+    let (leader, follower) = (fleet.wait_leader(), fleet.wait_follower());
     // The second drain waits too, because each command counts the TTL from when it first sees the node out of DNS.
     for _ in 0..2 {
-        assert_drain_outlasts_resolvers(&dns_fleet, follower);
+        assert_drain_waits_for_ttl(&dns_fleet, follower);
     }
     dns_fleet.run_node_command("undrain", follower, &fleet.node_numbers());
     dns_fleet.wait_published(&fleet.node_numbers());
@@ -292,7 +292,7 @@ fn drain_waits_for_the_ttl_with_simple_and_weighted_routing() {
     // With weighted routing, a drained node keeps its record with weight 0.
     wait_weight(|weight| weight == 0);
     assert_eq!(dns_fleet.addresses().len(), 3);
-    assert_drain_outlasts_resolvers(&dns_fleet, follower);
+    assert_drain_waits_for_ttl(&dns_fleet, follower);
 }
 
 #[test]

@@ -74,7 +74,7 @@ impl DrainCommand {
     }
 }
 
-fn connections(fleet: &Fleet, number: usize) -> Option<u64> {
+fn connection_count(fleet: &Fleet, number: usize) -> Option<u64> {
     let id = fleet.node(number).id().to_owned();
     let args = ["node", "show", &id, "--output", "json"];
     let detail: v1::NodeDetail = fleet.client().run(&args).expect_code(0).json();
@@ -86,7 +86,7 @@ fn wait_for_connections(fleet: &Fleet, number: usize, expected: u64) {
     wait_for(
         "connections are counted",
         FLEET_TIMEOUT,
-        || match connections(fleet, number) {
+        || match connection_count(fleet, number) {
             Some(count) if count == expected => Ok(()),
             other => Err(format!("{other:?}")),
         },
@@ -94,7 +94,7 @@ fn wait_for_connections(fleet: &Fleet, number: usize, expected: u64) {
 }
 
 /// Opens a client connection to node `number` and waits until the node counts it.
-fn connect(fleet: &Fleet, number: usize) -> TcpStream {
+fn open_client_connection(fleet: &Fleet, number: usize) -> TcpStream {
     let target = fleet.node(number).traffic_address();
     let connected = fleet.outside().run(|| TcpStream::connect(target));
     let stream = connected.expect("HAProxy listens");
@@ -106,10 +106,10 @@ fn connect(fleet: &Fleet, number: usize) -> TcpStream {
 #[ignore = "needs root"]
 fn drain_waits_for_clients_until_its_timeout() {
     let (fleet, _) = Fleet::start_serving();
-    let number = fleet.follower();
+    let number = fleet.wait_follower();
     let id = fleet.node(number).id().to_owned();
     wait_for_connections(&fleet, number, 0);
-    let connection = connect(&fleet, number);
+    let connection = open_client_connection(&fleet, number);
 
     let started = Instant::now();
     let timed_out = fleet
@@ -149,7 +149,7 @@ fn drain_waits_for_clients_until_its_timeout() {
 #[ignore = "needs root"]
 fn unreachable_node_is_not_reported_safe_to_stop() {
     let (fleet, _) = Fleet::start_serving();
-    let number = fleet.follower();
+    let number = fleet.wait_follower();
     let id = fleet.node(number).id().to_owned();
     let leader = fleet.wait_leader();
     fleet.kill_agent(number);

@@ -23,7 +23,7 @@ fn start_fleet() -> Fleet {
 }
 
 /// Runs `aws elb` against node `number`. Returns `None` if Python, and therefore the AWS CLI, is unavailable.
-fn aws(
+fn run_aws_elb(
     fleet: &Fleet,
     number: usize,
     key: &AccessKeyPair,
@@ -158,7 +158,7 @@ fn aws_cli_and_hafleet_cli_share_one_spec() {
         &["describe-load-balancers"],
     ];
     for (index, arguments) in calls.into_iter().enumerate() {
-        let Some(output) = aws(&fleet, index % 3 + 1, &key, arguments) else {
+        let Some(output) = run_aws_elb(&fleet, index % 3 + 1, &key, arguments) else {
             return;
         };
         let output = output.expect_code(0);
@@ -182,7 +182,8 @@ fn aws_cli_and_hafleet_cli_share_one_spec() {
         "--load-balancer-name=shop",
         "--listeners=Protocol=TCP,LoadBalancerPort=8085,InstancePort=8101",
     ];
-    let rejected = aws(&fleet, 1, &key, &conflicting_listener).expect("the AWS CLI is installed");
+    let rejected =
+        run_aws_elb(&fleet, 1, &key, &conflicting_listener).expect("the AWS CLI is installed");
     assert!(
         rejected.code != Some(0)
             && rejected
@@ -196,7 +197,7 @@ fn aws_cli_and_hafleet_cli_share_one_spec() {
 /// Asserts that a wrong secret, an expired key and a removed key are rejected. Removes `key`.
 fn assert_invalid_keys_are_rejected(fleet: &Fleet, key: &AccessKeyPair) {
     let wrong_secret = [key[0].clone(), "wrong-secret-wrong-secret-123".to_owned()];
-    let rejected = aws(fleet, 1, &wrong_secret, &["describe-load-balancers"])
+    let rejected = run_aws_elb(fleet, 1, &wrong_secret, &["describe-load-balancers"])
         .expect("the AWS CLI is installed");
     assert!(
         rejected.stderr.contains("SignatureDoesNotMatch"),
@@ -207,7 +208,7 @@ fn assert_invalid_keys_are_rejected(fleet: &Fleet, key: &AccessKeyPair) {
         "the key expires with its user's access",
         FLEET_TIMEOUT,
         || {
-            let rejected = aws(fleet, 1, &short_lived_key, &["describe-load-balancers"])
+            let rejected = run_aws_elb(fleet, 1, &short_lived_key, &["describe-load-balancers"])
                 .expect("the AWS CLI is installed");
             let expected = ["(ExpiredToken)", "hafleet elb key create"];
             let is_explained = expected.iter().all(|word| rejected.stderr.contains(word));
@@ -223,7 +224,7 @@ fn assert_invalid_keys_are_rejected(fleet: &Fleet, key: &AccessKeyPair) {
     );
     client.run(&remove).expect_code(0);
     let rejected =
-        aws(fleet, 1, key, &["describe-load-balancers"]).expect("the AWS CLI is installed");
+        run_aws_elb(fleet, 1, key, &["describe-load-balancers"]).expect("the AWS CLI is installed");
     assert!(
         rejected.stderr.contains("InvalidClientTokenId"),
         "{rejected}"
@@ -268,7 +269,7 @@ fn agent_ports_and_loopback_are_rejected_as_servers() {
             "--listeners",
             &listener,
         ];
-        aws(
+        run_aws_elb(
             &fleet,
             1,
             &key,
@@ -290,7 +291,7 @@ fn agent_ports_and_loopback_are_rejected_as_servers() {
             "--instances",
             instance,
         ];
-        aws(&fleet, 2, &key, &arguments).expect("the AWS CLI is installed")
+        run_aws_elb(&fleet, 2, &key, &arguments).expect("the AWS CLI is installed")
     };
     for (name, instance, expected) in [
         ("bad", "127.0.0.11", "127.0.0.11:6666 is an agent port of"),
@@ -318,7 +319,7 @@ fn agent_ports_and_loopback_are_rejected_as_servers() {
         "--load-balancer-name",
         "shop",
     ];
-    aws(&fleet, 3, &key, &wait)
+    run_aws_elb(&fleet, 3, &key, &wait)
         .expect("the AWS CLI is installed")
         .expect_code(0);
     for number in fleet.node_numbers() {

@@ -44,7 +44,7 @@ fn tolerates_partitions_packet_loss_and_delay() {
 #[ignore = "needs root"]
 fn tolerates_killed_and_paused_processes() {
     let runner = FaultRunner::start();
-    let (leader, follower) = (runner.fleet().wait_leader(), runner.fleet().follower());
+    let (leader, follower) = (runner.fleet().wait_leader(), runner.fleet().wait_follower());
     runner.assert_survives([
         boxed(KilledHaproxy::new(follower)),
         boxed(SuspendedHaproxy::new(leader)),
@@ -60,7 +60,7 @@ fn tolerates_killed_and_paused_processes() {
 #[ignore = "needs root"]
 fn tolerates_disk_and_clock_faults() {
     let runner = FaultRunner::start();
-    let (leader, follower) = (runner.fleet().wait_leader(), runner.fleet().follower());
+    let (leader, follower) = (runner.fleet().wait_leader(), runner.fleet().wait_follower());
     let (flipped_bits, seed) = (1_000, 1);
     runner.assert_survives([
         boxed(ReadOnlyDisk::new(follower)),
@@ -156,13 +156,13 @@ fn replicates_a_five_megabyte_spec() {
     let (fleet, _) = Fleet::start_serving();
     let revision = apply_with_retries(
         &fleet,
-        fleet.follower(),
+        fleet.wait_follower(),
         &padded(&fleet.spec("large"), FIVE_MEGABYTES),
     );
     fleet.wait_converged(&revision);
     fleet.wait_served("large");
 
-    let offline = fleet.follower();
+    let offline = fleet.wait_follower();
     fleet.kill_agent(offline);
     let spec = padded(&fleet.spec("larger"), FIVE_MEGABYTES);
     let revision = apply_with_retries(&fleet, fleet.all_except(&[offline])[0], &spec);

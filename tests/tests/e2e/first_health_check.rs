@@ -24,7 +24,7 @@ const INSTANCE_PORT: u16 = 8101;
 const EXTERNAL_HOST_1_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 201);
 
 /// Runs `aws elb` with `action` on the load balancer `shop`, and asserts that it succeeds.
-fn aws(
+fn run_aws_elb(
     fleet: &Fleet,
     key: &AccessKeyPair,
     action: &str,
@@ -54,18 +54,18 @@ fn slow_starting_instance_loses_no_requests() {
     let listener =
         format!("Protocol=HTTP,LoadBalancerPort={LOAD_BALANCER_PORT},InstancePort={INSTANCE_PORT}");
     let create_args = ["--availability-zones=a", "--listeners", &listener];
-    aws(&fleet, &key, "create-load-balancer", None, &create_args);
+    run_aws_elb(&fleet, &key, "create-load-balancer", None, &create_args);
     let check = format!(
         "Target=HTTP:{INSTANCE_PORT}/,Interval=5,Timeout=2,UnhealthyThreshold=2,HealthyThreshold=10"
     );
-    aws(
+    run_aws_elb(
         &fleet,
         &key,
         "configure-health-check",
         None,
         &["--health-check", &check],
     );
-    aws(
+    run_aws_elb(
         &fleet,
         &key,
         "register-instances-with-load-balancer",
@@ -90,7 +90,7 @@ fn slow_starting_instance_loses_no_requests() {
     );
     let machine = fleet.add_external_host(1);
     let new_address = EXTERNAL_HOST_1_ADDRESS;
-    aws(
+    run_aws_elb(
         &fleet,
         &key,
         "register-instances-with-load-balancer",
@@ -102,7 +102,7 @@ fn slow_starting_instance_loses_no_requests() {
             std::thread::sleep(BOOT_TIME);
             BackendServer::start(&machine, (new_address, INSTANCE_PORT).into(), "new")
         });
-        aws(
+        run_aws_elb(
             &fleet,
             &key,
             "wait instance-in-service",
@@ -115,7 +115,7 @@ fn slow_starting_instance_loses_no_requests() {
         );
         boot_thread.join().expect("the new instance starts")
     });
-    aws(
+    run_aws_elb(
         &fleet,
         &key,
         "deregister-instances-from-load-balancer",

@@ -34,7 +34,7 @@ fn wait_for_problem(fleet: &Fleet, number: usize, problem_id: &str, should_exist
     );
 }
 
-fn start_load(fleet: &Fleet, numbers: &[usize]) -> Load {
+fn apply_spec_and_start_load(fleet: &Fleet, numbers: &[usize]) -> Load {
     fleet.apply(1, &fleet.spec("before"));
     fleet.wait_served("before");
     let targets = numbers
@@ -47,7 +47,7 @@ fn start_load(fleet: &Fleet, numbers: &[usize]) -> Load {
     Load::start(fleet.outside(), plan)
 }
 
-fn assert_none_lost(load: Load) {
+fn stop_and_assert_no_failures(load: Load) {
     let outcome = load.stop();
     assert!(outcome.sent > 100, "{outcome}");
     assert_eq!(outcome.failed(), 0, "{outcome}");
@@ -64,9 +64,9 @@ fn run_on_node(fleet: &Fleet, number: usize, command_line: &str) {
 fn write_is_relayed_around_a_broken_path() {
     let fleet = Fleet::builder().start();
     let leader = fleet.wait_leader();
-    let follower = fleet.follower();
+    let follower = fleet.wait_follower();
     let others = fleet.all_except(&[leader, follower]);
-    let load = start_load(&fleet, &fleet.node_numbers());
+    let load = apply_spec_and_start_load(&fleet, &fleet.node_numbers());
     fleet
         .network()
         .partition(fleet.node(leader).address(), fleet.node(follower).address());
@@ -78,15 +78,15 @@ fn write_is_relayed_around_a_broken_path() {
         .client_for(follower)
         .run(&["node", "show", &format!("n{leader}")]);
     shown.expect_code(0);
-    assert_none_lost(load);
+    stop_and_assert_no_failures(load);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn firewalled_node_replicates_over_outbound_connections() {
     let fleet = Fleet::builder().start();
-    let firewalled = fleet.follower();
-    let load = start_load(&fleet, &fleet.node_numbers());
+    let firewalled = fleet.wait_follower();
+    let load = apply_spec_and_start_load(&fleet, &fleet.node_numbers());
     run_on_node(
         &fleet,
         firewalled,
@@ -97,18 +97,18 @@ fn firewalled_node_replicates_over_outbound_connections() {
     fleet.apply(others[0], &fleet.spec("firewalled"));
     fleet.wait_served("firewalled");
     wait_problem_reported(&fleet, others[0], "path-cut");
-    assert_none_lost(load);
+    stop_and_assert_no_failures(load);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn lost_address_is_reported_until_restored() {
     let fleet = Fleet::builder().start();
-    let affected = fleet.follower();
+    let affected = fleet.wait_follower();
     let others = fleet.all_except(&[affected]);
     let observer = others[0];
     // Send no load to the address that is about to be removed.
-    let load = start_load(&fleet, &others);
+    let load = apply_spec_and_start_load(&fleet, &others);
     let address = fleet.node(affected).address();
     let change_address =
         |args: String| run_on_node(&fleet, affected, &format!("ip address {args} dev eth0"));
@@ -117,23 +117,23 @@ fn lost_address_is_reported_until_restored() {
     wait_problem_reported(&fleet, observer, "address-lost");
     change_address(format!("add {address}/24"));
     wait_problem_cleared(&fleet, observer, "address-lost");
-    assert_none_lost(load);
+    stop_and_assert_no_failures(load);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn duplicate_node_is_rejected_and_the_original_keeps_running() {
     let fleet = Fleet::builder().start();
-    let original = fleet.follower();
+    let original = fleet.wait_follower();
     let process = fleet.node(original).agent_process();
-    let load = start_load(&fleet, &fleet.node_numbers());
+    let load = apply_spec_and_start_load(&fleet, &fleet.node_numbers());
     let clone = fleet.duplicate_node(original);
     clone.start_agent();
     clone.wait_logged("looks like its clone");
     wait_problem_reported(&fleet, fleet.all_except(&[original])[0], "twins");
     assert!(process.is_running());
     fleet.apply_and_wait(original, &fleet.spec("original"));
-    assert_none_lost(load);
+    stop_and_assert_no_failures(load);
 }
 
 #[test]
@@ -145,7 +145,7 @@ fn leader_with_a_hung_disk_is_replaced() {
     let fleet = Fleet::builder().breakable_disks().start();
     let leader = fleet.wait_leader();
     let others = fleet.all_except(&[leader]);
-    let load = start_load(&fleet, &fleet.node_numbers());
+    let load = apply_spec_and_start_load(&fleet, &fleet.node_numbers());
     let data_dir = fleet.node(leader).settings().data_dir();
     // Apply a spec without waiting, so that the disk hangs while the agent is writing files, including HAProxy's.
     fleet.apply(leader, &fleet.spec("in-progress"));
@@ -164,5 +164,5 @@ fn leader_with_a_hung_disk_is_replaced() {
     drop(frozen_disk);
     fleet.wait_converged(&revision);
     wait_problem_cleared(&fleet, others[0], "disk-fails");
-    assert_none_lost(load);
+    stop_and_assert_no_failures(load);
 }

@@ -141,7 +141,7 @@ fn local_config_of(fleet: &Fleet, number: usize, observer: usize) -> Option<v1::
     node.and_then(|node| node.own_configuration)
 }
 
-fn server_state_line(response: &Response, server: &str) -> String {
+fn state_and_description(response: &Response, server: &str) -> String {
     let servers = response.body["message"]
         .as_array()
         .cloned()
@@ -168,7 +168,7 @@ fn python_requests_client_works_unchanged() {
         settings.extra_sections = vec![format!("[lb_agent]\n{section}")];
     });
     let fleet = builder.start();
-    let number = fleet.follower();
+    let number = fleet.wait_follower();
     let client = CliClient {
         namespace: Some(fleet.node(number).namespace()),
         ..fleet.client()
@@ -204,7 +204,7 @@ fn posted_config_becomes_the_spec_unless_invalid() {
         3,
         "certificate = \"{pki}/ada/cert.pem\"\nonly_prefix = \"i-\"",
     );
-    let number = fleet.follower();
+    let number = fleet.wait_follower();
     let first = fleet_config(&fleet, "first", 8001);
     assert_eq!(post(&fleet, number, &first, &[]), success_response());
     fleet.wait_served("first");
@@ -271,7 +271,7 @@ fn fleet_scope_needs_a_response_from_every_node() {
     let wait_state = |url: &str, server: &str, prefix: &str| {
         wait_for("the server has the expected state", FLEET_TIMEOUT, || {
             let response = curl(&fleet, 1, &[url]);
-            match server_state_line(&response, server).starts_with(prefix) {
+            match state_and_description(&response, server).starts_with(prefix) {
                 true => Ok(()),
                 false => Err(format!("{prefix}: {response:?}")),
             }
@@ -457,12 +457,12 @@ fn node_keeps_its_local_config_until_follow_fleet() {
     fleet.wait_served_by(&[2], "fleet");
 }
 
-fn post_as(fleet: &Fleet, uid: u32, config: &str) -> Response {
+fn post_as_local_user(fleet: &Fleet, uid: u32, config: &str) -> Response {
     let url = format!("{LOCAL_URL}/reload");
-    curl_as(fleet, uid, &["--data-binary", config, &url])
+    curl_as_local_user(fleet, uid, &["--data-binary", config, &url])
 }
 
-fn curl_as(fleet: &Fleet, uid: u32, arguments: &[&str]) -> Response {
+fn curl_as_local_user(fleet: &Fleet, uid: u32, arguments: &[&str]) -> Response {
     let id = uid.to_string();
     let mut command = Command::new("setpriv");
     command.args(["--reuid", &id, "--regid", &id, "--clear-groups", "curl"]);
@@ -479,12 +479,12 @@ fn only_root_and_listed_local_users_may_write() {
     );
     let config_with = |marker: &str| node_config(&fleet, 1, marker, 8001);
     assert_eq!(
-        post_as(&fleet, ROOT_UID, &config_with("root")),
+        post_as_local_user(&fleet, ROOT_UID, &config_with("root")),
         success_response()
     );
     fleet.wait_served("root");
     assert_eq!(
-        post_as(&fleet, DAEMON_UID, &config_with("daemon")),
+        post_as_local_user(&fleet, DAEMON_UID, &config_with("daemon")),
         success_response()
     );
     fleet.wait_served("daemon");
@@ -492,7 +492,7 @@ fn only_root_and_listed_local_users_may_write() {
         (2, "this is bin, uid 2: write `users = [\"bin\"]`"),
         (65_534, "this is nobody, uid 65534, who may be anybody"),
     ] {
-        let rejected = post_as(&fleet, uid, &config_with("other"));
+        let rejected = post_as_local_user(&fleet, uid, &config_with("other"));
         assert_eq!(rejected.status, 403, "{rejected:?}");
         for expected in [expected, "lb_agent.tokens"] {
             assert!(
@@ -501,7 +501,7 @@ fn only_root_and_listed_local_users_may_write() {
             );
         }
         assert_eq!(
-            curl_as(&fleet, uid, &[&format!("{LOCAL_URL}/getBackends")]).status,
+            curl_as_local_user(&fleet, uid, &[&format!("{LOCAL_URL}/getBackends")]).status,
             200
         );
     }

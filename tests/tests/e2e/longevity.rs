@@ -15,8 +15,8 @@ use hafleet_tests::site::{
 use hafleet_tests::{clock, is_long_run, wait_for};
 use jiff::Timestamp;
 
-const DAY: i64 = 86_400;
-const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+const SECONDS_PER_DAY: i64 = 86_400;
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The path, on the machines, of the file that sets their clock.
 const CLOCK_FILE: &str = "/srv/clock";
 /// The number of the machine that `assert_works` joins to the fleet, destroys and removes on each simulated day.
@@ -37,7 +37,7 @@ struct AgingFleet {
 
 impl AgingFleet {
     /// Creates a site with a name server and no machines, where day 0 is `start`.
-    fn at(site: Site, start: Timestamp) -> Self {
+    fn without_machines(site: Site, start: Timestamp) -> Self {
         let clock = site.shared_dir().join("clock");
         fs::write(site.shared_dir().join("dns.key"), TSIG_SECRET).expect("a file");
         let start_offset = start.as_second() - Timestamp::now().as_second();
@@ -60,7 +60,7 @@ impl AgingFleet {
 
     /// Sets up three machines as the manual describes, starting at `start`. Returns `None` if systemd cannot boot here.
     fn start(start: Timestamp) -> Option<Self> {
-        let mut fleet = Self::at(Site::new(), start);
+        let mut fleet = Self::without_machines(Site::new(), start);
         let first = fleet.boot_machine(1)?;
         fleet
             .run(&first, "hafleet init --fleet shop")
@@ -93,7 +93,8 @@ impl AgingFleet {
         assert!(unpacked.expect("tar starts").success());
         let created_at =
             fs::read_to_string(shared.join("made")).expect("the fleet's creation time");
-        let mut fleet = Self::at(site, created_at.trim().parse().expect("a valid timestamp"));
+        let mut fleet =
+            Self::without_machines(site, created_at.trim().parse().expect("a valid timestamp"));
         for number in 1..=3 {
             let machine = fleet.boot_machine(number)?;
             let files = format!("/srv/lb{number}/.");
@@ -162,7 +163,7 @@ impl AgingFleet {
     /// Sets the clocks to `day`, and touches a file to trigger the certificate check that otherwise runs every minute.
     fn advance_to(&mut self, day: i64) {
         self.day = day;
-        let seconds = self.start_offset + day * DAY;
+        let seconds = self.start_offset + day * SECONDS_PER_DAY;
         clock::write_offset(&self.clock, seconds);
         clock::write_offset(&self.knot_clock, seconds);
         for machine in &self.machines {
@@ -181,7 +182,7 @@ impl AgingFleet {
             .collect();
         addresses.sort();
         for machine in &self.machines {
-            wait_for("status and DNS are as expected", WAIT_TIMEOUT, || {
+            wait_for("status and DNS are as expected", RECOVERY_TIMEOUT, || {
                 let output = self.hafleet(machine, "status");
                 let published = self.knot.addresses("www.example.com.");
                 let has_summary = output
@@ -240,7 +241,7 @@ impl AgingFleet {
             .expect("systemd boots again");
         self.wait_healthy();
         drop(self.machines.pop());
-        wait_for("a dead node can be removed", WAIT_TIMEOUT, || {
+        wait_for("a dead node can be removed", RECOVERY_TIMEOUT, || {
             let removed = self.hafleet(
                 &self.machines[0],
                 &format!("node remove lb{TEMPORARY_NODE}"),
@@ -314,13 +315,17 @@ fn node_rejoins_automatically_after_a_year_offline() {
         fleet.wait_status(": 1 warning");
     }
     // Many machines boot with a clock in the past, until a time server responds.
-    clock::write_offset(&fleet.clock, -2_500 * DAY);
+    clock::write_offset(&fleet.clock, -2_500 * SECONDS_PER_DAY);
     offline.systemd.systemctl_checked(&["start", AGENT_UNIT]);
-    wait_for("the agent waits for a valid clock", WAIT_TIMEOUT, || {
-        let status_text = offline.systemd.property(AGENT_UNIT, "StatusText");
-        let is_waiting = status_text.contains("is not valid before");
-        is_waiting.then_some(()).ok_or(status_text)
-    });
+    wait_for(
+        "the agent waits for a valid clock",
+        RECOVERY_TIMEOUT,
+        || {
+            let status_text = offline.systemd.property(AGENT_UNIT, "StatusText");
+            let is_waiting = status_text.contains("is not valid before");
+            is_waiting.then_some(()).ok_or(status_text)
+        },
+    );
     fleet.machines.push(offline);
     fleet.advance_to(500);
     fleet.assert_works();
@@ -343,7 +348,7 @@ fn removed_node_needs_a_token_to_rejoin_after_a_month() {
         if rejoins_without_token {
             fleet.machines.push(removed);
         } else {
-            wait_for("status explains how to rejoin", WAIT_TIMEOUT, || {
+            wait_for("status explains how to rejoin", RECOVERY_TIMEOUT, || {
                 let output = fleet.hafleet(&removed, "status").text;
                 let has_hint = output.contains("hafleet init --join");
                 has_hint.then_some(()).ok_or(output)

@@ -154,7 +154,7 @@ fn leader_leaves_the_quorum_and_rejoins_on_restart() {
 #[ignore = "needs root"]
 fn forgotten_node_rejoins_when_it_returns() {
     let (fleet, _) = Fleet::start_serving();
-    let dead = fleet.follower();
+    let dead = fleet.wait_follower();
     let dead_id = node_id(&fleet, dead);
     let others = fleet.all_except(&[dead]);
     let client = fleet.client_for(others[0]);
@@ -456,7 +456,7 @@ fn node_is_removed_only_when_ec2_confirms_termination() {
         reported.eq(expected)
     });
     let leader = fleet.wait_leader();
-    let dead = fleet.follower();
+    let dead = fleet.wait_follower();
     let dead_id = node_id(&fleet, dead);
 
     // While EC2 is unavailable, the node stays a member.

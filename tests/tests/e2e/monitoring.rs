@@ -54,7 +54,7 @@ fn fetch_page(fleet: &Fleet, number: usize, path: &str) -> String {
     stdout_of(&fleet.client(), "curl", &arguments)
 }
 
-fn http_status(fleet: &Fleet, number: usize, path: &str) -> String {
+fn unauthenticated_http_status(fleet: &Fleet, number: usize, path: &str) -> String {
     let url = format!("https://{}:7443{path}", fleet.node(number).address());
     let arguments = ["-sk", "-o", "/dev/null", "-w", "%{http_code}", &url];
     stdout_of(&fleet.client(), "curl", &arguments)
@@ -144,14 +144,14 @@ fn prometheus_scrapes_metrics_and_problems() {
     let file = fleet.scratch().file("metrics.txt", &metrics);
     let lint = format!("promtool check metrics < {}", file.display());
     assert_eq!(stdout_of(&client, "bash", &["-c", &lint]), "");
-    assert_eq!(http_status(&fleet, 1, "/metrics"), "401");
-    assert_eq!(http_status(&fleet, 1, "/live"), "200");
-    assert_eq!(http_status(&fleet, 2, "/ready"), "200");
+    assert_eq!(unauthenticated_http_status(&fleet, 1, "/metrics"), "401");
+    assert_eq!(unauthenticated_http_status(&fleet, 1, "/live"), "200");
+    assert_eq!(unauthenticated_http_status(&fleet, 2, "/ready"), "200");
     client.run(&["node", "drain", "n2"]).expect_code(0);
     wait_for(
         "n2 is no longer ready",
         FLEET_TIMEOUT,
-        || match http_status(&fleet, 2, "/ready") {
+        || match unauthenticated_http_status(&fleet, 2, "/ready") {
             status if status == "503" => Ok(()),
             other => Err(other),
         },
@@ -191,7 +191,7 @@ fn prometheus_scrapes_metrics_and_problems() {
 }
 
 /// Returns a metrics page's series as `name labels`, sorted and without `fleet` and `node`. Skips NaN values.
-fn series(page: &str) -> BTreeSet<String> {
+fn series_in(page: &str) -> BTreeSet<String> {
     let lines = page.lines().filter(|line| !line.starts_with('#'));
     let lines = lines.filter_map(|line| line.rsplit_once(' '));
     let samples = lines.filter(|(_, value)| *value != "NaN");
@@ -226,9 +226,9 @@ fn haproxy_metrics_match_the_built_in_exporter() {
         let output = Command::new("curl").args(arguments).output();
         output.expect("curl is installed").stdout
     });
-    let built_in = series(&String::from_utf8_lossy(&built_in));
+    let built_in = series_in(&String::from_utf8_lossy(&built_in));
     assert!(built_in.len() > 200, "{built_in:?}");
-    let exported = series(&fetch_page(&fleet, 1, "/metrics"));
+    let exported = series_in(&fetch_page(&fleet, 1, "/metrics"));
     // The agent deliberately omits a legacy alias, check results that did not occur, and absent check codes.
     let is_required = |name: &String| {
         !name.starts_with("haproxy_backend_agg_server_check_status ")
@@ -243,7 +243,7 @@ fn haproxy_metrics_match_the_built_in_exporter() {
 }
 
 /// Decodes the spans in `file`, to which the OTLP receiver writes one hex-encoded request per line.
-fn spans(file: &Path) -> Vec<Span> {
+fn read_spans(file: &Path) -> Vec<Span> {
     let text = fs::read_to_string(file).unwrap_or_default();
     let lines = text.lines().map(|line| {
         let bytes = (0..line.len()).step_by(2);
@@ -299,7 +299,7 @@ fn apply_produces_one_trace_across_all_nodes() {
     let trace: Value = trace.expect_code(0).json();
     let trace_id = trace["trace_id"].as_str().expect("a trace ID");
     let spans = wait_for("all nodes have sent their spans", FLEET_TIMEOUT, || {
-        let spans = spans(&file);
+        let spans = read_spans(&file);
         let applies = spans.iter().filter(|span| span.name == "apply spec");
         match applies.count() {
             3 => Ok(spans),

@@ -18,7 +18,7 @@ const TTL: Duration = Duration::from_secs(5);
 fn node_leaves_one_ttl_after_its_dns_removal() {
     let dns_fleet = DnsFleet::start(NO_EXTRA_RECORD_FIELDS);
     let fleet = &dns_fleet.fleet;
-    let (leader, leaving_node) = (fleet.wait_leader(), fleet.follower());
+    let (leader, leaving_node) = (fleet.wait_leader(), fleet.wait_follower());
     let id = fleet.node(leaving_node).id();
     let client = fleet.client_for(leader);
 
@@ -74,7 +74,7 @@ fn node_leaves_one_ttl_after_its_dns_removal() {
 fn leave_with_stop_haproxy_waits_for_open_connections() {
     let dns_fleet = DnsFleet::start(NO_EXTRA_RECORD_FIELDS);
     let fleet = &dns_fleet.fleet;
-    let leaving_node = fleet.follower();
+    let leaving_node = fleet.wait_follower();
     let id = fleet.node(leaving_node).id();
     let client = fleet.client();
     let connection = fleet

@@ -40,7 +40,7 @@ fn spec(marker: &str, servers: &[BackendServer]) -> String {
     format!("{head}{servers}")
 }
 
-fn haproxies(fleet: &Fleet) -> Vec<Process> {
+fn haproxy_processes(fleet: &Fleet) -> Vec<Process> {
     let numbers = fleet.node_numbers().into_iter();
     numbers
         .map(|number| fleet.node(number).wait_single_haproxy())
@@ -57,7 +57,7 @@ fn start_load(fleet: &Fleet) -> Load {
 
 /// Runs a `hafleet server` command through node `number`, and waits until all nodes have applied it.
 #[track_caller]
-fn server_command(fleet: &Fleet, number: usize, args: &[&str]) -> CommandOutput {
+fn apply_server_command(fleet: &Fleet, number: usize, args: &[&str]) -> CommandOutput {
     let args = [&["server"], args, &["--wait"]].concat();
     fleet.client_for(number).run(&args).expect_code(0)
 }
@@ -95,14 +95,14 @@ fn assert_no_drift(fleet: &Fleet) {
 #[ignore = "needs root"]
 fn overrides_apply_without_reloads_or_failed_requests() {
     let (fleet, servers) = start_fleet();
-    let follower = fleet.follower();
-    let processes_before = haproxies(&fleet);
+    let follower = fleet.wait_follower();
+    let processes_before = haproxy_processes(&fleet);
     let load = start_load(&fleet);
-    server_command(&fleet, follower, &["drain", "app/s8101"]);
+    apply_server_command(&fleet, follower, &["drain", "app/s8101"]);
     assert_served_from(&fleet, &servers[1..]);
-    server_command(&fleet, follower, &["maint", "app/s8102", "-m", "disks"]);
+    apply_server_command(&fleet, follower, &["maint", "app/s8102", "-m", "disks"]);
     assert_served_from(&fleet, &servers[2..]);
-    server_command(&fleet, follower, &["weight", "app/s8103", "0"]);
+    apply_server_command(&fleet, follower, &["weight", "app/s8103", "0"]);
     assert_served_from(&fleet, &servers[3..]);
 
     let list = list_overrides(&fleet, follower);
@@ -137,14 +137,14 @@ fn overrides_apply_without_reloads_or_failed_requests() {
     }
 
     for path in ["app/s8101", "app/s8102"] {
-        server_command(&fleet, follower, &["ready", path]);
+        apply_server_command(&fleet, follower, &["ready", path]);
     }
     // Without a value, `weight` removes the override.
-    server_command(&fleet, follower, &["weight", "app/s8103"]);
+    apply_server_command(&fleet, follower, &["weight", "app/s8103"]);
     assert_served_from(&fleet, &servers);
     load.stop_expecting_no_errors();
     assert_eq!(
-        haproxies(&fleet),
+        haproxy_processes(&fleet),
         processes_before,
         "no HAProxy was reloaded"
     );
@@ -162,15 +162,15 @@ fn overrides_apply_without_reloads_or_failed_requests() {
 #[ignore = "needs root"]
 fn overrides_survive_reloads_and_restarts() {
     let (fleet, servers) = start_fleet();
-    server_command(&fleet, 1, &["drain", "app/s8101"]);
-    server_command(&fleet, 1, &["maint", "app/s8102"]);
-    server_command(&fleet, 1, &["weight", "app/s8103", "0"]);
+    apply_server_command(&fleet, 1, &["drain", "app/s8101"]);
+    apply_server_command(&fleet, 1, &["maint", "app/s8102"]);
+    apply_server_command(&fleet, 1, &["weight", "app/s8103", "0"]);
     let load = start_load(&fleet);
-    let processes_before = haproxies(&fleet);
+    let processes_before = haproxy_processes(&fleet);
     fleet.apply_and_wait(1, &spec("second", &servers));
     fleet.wait_served("second");
     wait_for("the old processes have exited", FLEET_TIMEOUT, || {
-        let current = haproxies(&fleet);
+        let current = haproxy_processes(&fleet);
         let is_new = current
             .iter()
             .all(|process| !processes_before.contains(process));
@@ -185,7 +185,7 @@ fn overrides_survive_reloads_and_restarts() {
     assert_served_from(&fleet, &servers[3..]);
     load.stop_expecting_no_errors();
 
-    let follower = fleet.follower();
+    let follower = fleet.wait_follower();
     fleet.node(follower).wait_single_haproxy().kill();
     fleet.wait_routes_to(&[follower], &servers[3..]);
     assert_no_drift(&fleet);
@@ -195,9 +195,9 @@ fn overrides_survive_reloads_and_restarts() {
     fleet.restart_agent(follower);
     fleet.wait_routes_to(&[follower], &servers[3..]);
     fleet.wait_formed();
-    server_command(&fleet, 1, &["ready", "app/s8101"]);
-    server_command(&fleet, 1, &["ready", "app/s8102"]);
-    server_command(&fleet, 1, &["weight", "app/s8103"]);
+    apply_server_command(&fleet, 1, &["ready", "app/s8101"]);
+    apply_server_command(&fleet, 1, &["ready", "app/s8102"]);
+    apply_server_command(&fleet, 1, &["weight", "app/s8103"]);
     assert_served_from(&fleet, &servers);
 }
 
@@ -233,14 +233,14 @@ fn overrides_apply_to_servers_in_haproxy_cfg() {
     let servers = fleet.start_servers(8101..8104);
     fleet.apply_and_wait(1, &raw_spec("first", &servers));
     fleet.wait_routes_to(&fleet.node_numbers(), &servers);
-    let follower = fleet.follower();
-    let processes_before = haproxies(&fleet);
+    let follower = fleet.wait_follower();
+    let processes_before = haproxy_processes(&fleet);
     let load = start_load(&fleet);
-    server_command(&fleet, follower, &["drain", "app/s8101"]);
-    server_command(&fleet, follower, &["maint", "app/s8102", "-m", "disks"]);
+    apply_server_command(&fleet, follower, &["drain", "app/s8101"]);
+    apply_server_command(&fleet, follower, &["maint", "app/s8102", "-m", "disks"]);
     assert_served_from(&fleet, &servers[2..]);
     assert_eq!(
-        haproxies(&fleet),
+        haproxy_processes(&fleet),
         processes_before,
         "no HAProxy was reloaded"
     );
@@ -263,8 +263,8 @@ fn overrides_apply_to_servers_in_haproxy_cfg() {
     fleet.node(follower).wait_single_haproxy().kill();
     fleet.wait_routes_to(&[follower], &servers[2..]);
     fleet.wait_formed();
-    server_command(&fleet, 1, &["ready", "app/s8101"]);
-    server_command(&fleet, 1, &["ready", "app/s8102"]);
+    apply_server_command(&fleet, 1, &["ready", "app/s8101"]);
+    apply_server_command(&fleet, 1, &["ready", "app/s8102"]);
     fleet.wait_routes_to(&fleet.node_numbers(), &servers);
     assert_no_drift(&fleet);
 }
@@ -273,8 +273,8 @@ fn overrides_apply_to_servers_in_haproxy_cfg() {
 #[ignore = "needs root"]
 fn timed_override_expires_even_without_a_quorum() {
     let (fleet, servers) = start_fleet();
-    let processes_before = haproxies(&fleet);
-    server_command(&fleet, 1, &["maint", "app/s8101", "--for", "12s"]);
+    let processes_before = haproxy_processes(&fleet);
+    apply_server_command(&fleet, 1, &["maint", "app/s8101", "--for", "12s"]);
     let initial_revision = list_overrides(&fleet, 1)
         .revision
         .unwrap_or_default()
@@ -296,8 +296,8 @@ fn timed_override_expires_even_without_a_quorum() {
     );
 
     // Expiry needs no quorum.
-    server_command(&fleet, 1, &["drain", "app/s8102", "--for", "12s"]);
-    let survivor = fleet.follower();
+    apply_server_command(&fleet, 1, &["drain", "app/s8102", "--for", "12s"]);
+    let survivor = fleet.wait_follower();
     for number in fleet.node_numbers() {
         if number != survivor {
             fleet.kill_agent(number);
@@ -305,7 +305,7 @@ fn timed_override_expires_even_without_a_quorum() {
     }
     fleet.wait_routes_to(&[survivor], &servers);
     assert_eq!(
-        haproxies(&fleet),
+        haproxy_processes(&fleet),
         processes_before,
         "no HAProxy was reloaded"
     );
@@ -322,9 +322,9 @@ fn clock_offsets(fleet: &Fleet, number: usize) -> Result<Vec<(String, i64)>, Str
 #[ignore = "needs root"]
 fn override_duration_ignores_a_skewed_follower_clock() {
     let (fleet, servers) = start_fleet_with(clock::enable);
-    let (leader, skewed) = (fleet.wait_leader(), fleet.follower());
+    let (leader, skewed) = (fleet.wait_leader(), fleet.wait_follower());
     clock::set_offset(fleet.node(skewed).settings(), TWO_HOURS_IN_SECONDS);
-    server_command(&fleet, leader, &["maint", "app/s8101", "--for", "1h"]);
+    apply_server_command(&fleet, leader, &["maint", "app/s8101", "--for", "1h"]);
     assert_served_from(&fleet, &servers[1..]);
     fleet.restart_agent(skewed);
     fleet.wait_formed();
@@ -353,7 +353,7 @@ fn override_duration_survives_failover_to_a_skewed_leader() {
     for number in &others {
         clock::set_offset(fleet.node(*number).settings(), TWO_HOURS_IN_SECONDS);
     }
-    server_command(&fleet, old_leader, &["maint", "app/s8101", "--for", "1h"]);
+    apply_server_command(&fleet, old_leader, &["maint", "app/s8101", "--for", "1h"]);
     fleet.kill_agent(old_leader);
     let new_leader = fleet.wait_leader();
     let drain = ["server", "drain", "app/s8102", "--for", "12s"];
@@ -429,7 +429,7 @@ fn unknown_targets_are_rejected_and_orphaned_overrides_are_kept() {
     run(&["node", "undrain", "n1", "--wait"]).expect_code(EXIT_INVALID);
     assert!(list_overrides(&fleet, 1).servers.is_empty());
 
-    server_command(&fleet, 1, &["maint", "app/s8101"]);
+    apply_server_command(&fleet, 1, &["maint", "app/s8101"]);
     let conflicting_expiry = ["server", "weight", "app/s8101", "5", "--for", "1m"];
     run(&conflicting_expiry).expect_failure(EXIT_INVALID, &["share one expiry time"]);
     // An override outlives the removal of its server, and is listed as having no effect.
@@ -458,8 +458,8 @@ fn unknown_targets_are_rejected_and_orphaned_overrides_are_kept() {
 #[ignore = "needs root"]
 fn overrides_require_a_quorum() {
     let (fleet, servers) = start_fleet();
-    server_command(&fleet, 1, &["drain", "app/s8101"]);
-    let survivor = fleet.follower();
+    apply_server_command(&fleet, 1, &["drain", "app/s8101"]);
+    let survivor = fleet.wait_follower();
     for number in fleet.node_numbers() {
         if number != survivor {
             fleet.kill_agent(number);
@@ -513,7 +513,7 @@ fn concurrent_overrides_are_all_applied() {
 #[ignore = "needs root"]
 fn viewers_read_overrides_and_operators_write_them() {
     let (fleet, servers) = start_fleet();
-    let follower = fleet.follower();
+    let follower = fleet.wait_follower();
     fleet.ca().issue_user("vera", "viewer");
     fleet.ca().issue_user("olaf", "operator");
     let (viewer, operator) = (

@@ -61,7 +61,7 @@ fn wait_for_publishing_leader(fleet: &Fleet, route53: &Route53Recorder) -> usize
 fn isolate_leader(fleet: &Fleet, route53: &Route53Recorder, partition: Partition) -> usize {
     let mut leader = wait_for_publishing_leader(fleet, route53);
     if partition == Partition::AfterFollowerRestart {
-        fleet.restart_agent(fleet.follower());
+        fleet.restart_agent(fleet.wait_follower());
         leader = wait_for_publishing_leader(fleet, route53);
     }
     if partition == Partition::BeforeRenewal {

@@ -30,7 +30,7 @@ fn history(fleet: &Fleet, number: usize) -> v1::ListSpecHistoryResponse {
 #[ignore = "needs root"]
 fn minority_rejects_writes_unless_forced() {
     let (fleet, first_revision) = Fleet::start_serving();
-    let isolated = fleet.follower();
+    let isolated = fleet.wait_follower();
     let others = fleet.all_except(&[isolated]);
     fleet.partition(isolated);
     let client = fleet.client_for(isolated);

@@ -11,8 +11,8 @@ const EXIT_FAILED: i32 = 1;
 const EXIT_REJECTED: i32 = 3;
 const EXIT_UNAVAILABLE: i32 = 4;
 
-const ROLLOUT: &str = "rollout: {waves: [1, 100%], settle: 3s}\n";
-const WAIT: [&str; 2] = ["--wait", "120s"];
+const ROLLOUT_POLICY: &str = "rollout: {waves: [1, 100%], settle: 3s}\n";
+const WAIT_ARGS: [&str; 2] = ["--wait", "120s"];
 
 /// Returns a spec whose backend forwards to a second frontend, which plays the application. The arguments are extra
 /// YAML fields for the frontend `web` and the backend `app`, or `""` for none.
@@ -32,14 +32,14 @@ backends:
 }
 
 fn spec_with_rollout(frontend_fields: &str, backend_fields: &str) -> String {
-    spec(frontend_fields, backend_fields) + ROLLOUT
+    spec(frontend_fields, backend_fields) + ROLLOUT_POLICY
 }
 
 fn base_spec_with_rollout() -> String {
     spec_with_rollout("", "")
 }
 
-const DENY: &str = "raw: [http-request deny]";
+const DENY_ALL_REQUESTS: &str = "raw: [http-request deny]";
 const FAIL_WITH_503: &str = "raw: [http-request set-header x-fail 1]";
 
 fn start_fleet(nodes: u8, spec: &str) -> Fleet {
@@ -102,10 +102,10 @@ fn active_node_of_a_pair_is_the_canary() {
     let fleet = start_fleet(2, &base_spec_with_rollout());
     let active = fleet.wait_leader();
     let _load = start_load(&fleet, &[active]);
-    let renamed = spec_with_rollout(DENY, "").replace("name: web", "name: edge");
+    let renamed = spec_with_rollout(DENY_ALL_REQUESTS, "").replace("name: web", "name: edge");
     let applied = fleet
         .client()
-        .apply(&renamed, &WAIT)
+        .apply(&renamed, &WAIT_ARGS)
         .expect_code(EXIT_FAILED);
     applied.expect_stderr(&[
         &format!("rolled back: on {}", fleet.node(active).id()),
@@ -121,7 +121,7 @@ fn tcp_connections_without_a_response_fail_the_canary() {
     let tcp_spec = |server_options: &str| {
         // With `send-proxy`, the frontend `application` gets an invalid request, and closes the connection silently.
         format!(
-            "version: 1\n{ROLLOUT}raw: |
+            "version: 1\n{ROLLOUT_POLICY}raw: |
   frontend web
     mode tcp
     bind :8080
@@ -140,7 +140,7 @@ fn tcp_connections_without_a_response_fail_the_canary() {
     let _load = start_load(&fleet, &[1]);
     let applied = fleet
         .client()
-        .apply(&tcp_spec("send-proxy"), &WAIT)
+        .apply(&tcp_spec("send-proxy"), &WAIT_ARGS)
         .expect_code(EXIT_FAILED);
     applied.expect_stderr(&["closed without a response at backend app"]);
 }
@@ -151,7 +151,7 @@ fn idle_fleet_completes_a_rollout_as_inconclusive() {
     let fleet = start_fleet(2, &base_spec_with_rollout());
     let applied = fleet
         .client()
-        .apply(&spec_with_rollout("maxconn: 500", ""), &WAIT);
+        .apply(&spec_with_rollout("maxconn: 500", ""), &WAIT_ARGS);
     applied
         .expect_code(0)
         .expect_stderr(&["inconclusive", "nothing was verified"]);
@@ -192,7 +192,7 @@ fn failure_in_the_last_wave_is_rolled_back() {
         format!("raw: ['http-request set-header x-fail 1 if {{ dst {address} }}']");
     let applied = fleet
         .client()
-        .apply(&spec_with_rollout("", &breaks_the_leader), &WAIT);
+        .apply(&spec_with_rollout("", &breaks_the_leader), &WAIT_ARGS);
     applied
         .expect_code(EXIT_FAILED)
         .expect_stderr(&["wave 2 of 2", "5xx at backend app"]);
@@ -213,7 +213,9 @@ fn single_node_commits_immediately_and_rolls_back_automatically() {
         rollout(&fleet).taken_back.is_some_and(|last| last.harmful)
     });
     wait_until_served(&fleet);
-    let applied = fleet.client().apply(&spec_with_rollout(DENY, ""), &WAIT);
+    let applied = fleet
+        .client()
+        .apply(&spec_with_rollout(DENY_ALL_REQUESTS, ""), &WAIT_ARGS);
     applied
         .expect_code(EXIT_FAILED)
         .expect_stderr(&["rolled back", "backend app"]);
@@ -256,7 +258,7 @@ fn displaced_apply_exits_with_status_1() {
     // the apply fails and names the user who interrupted it.
     let displace = |spec: &str, stage: Stage, command: &(dyn Fn() + Sync)| {
         std::thread::scope(|scope| {
-            let waiting = scope.spawn(|| client.apply(spec, &WAIT));
+            let waiting = scope.spawn(|| client.apply(spec, &WAIT_ARGS));
             wait_for_wave(&fleet, 1);
             if stage == Stage::LastWave {
                 client.run(&["rollout", "promote", "--all"]).expect_code(0);
@@ -308,7 +310,7 @@ fn queued_apply_does_not_undo_the_change_that_it_waited_for() {
         .expect_code(0);
     // This spec lacks `maxconn: 500`, so it would undo the change whose rollout it has to wait for.
     let stale_spec = spec_with_rollout("", "balance: leastconn");
-    let queued = client.apply(&stale_spec, &WAIT);
+    let queued = client.apply(&stale_spec, &WAIT_ARGS);
     assert!(queued.elapsed > Duration::from_secs(2), "{queued}");
     queued.expect_failure(
         EXIT_REJECTED,

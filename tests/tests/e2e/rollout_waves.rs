@@ -85,7 +85,7 @@ fn change_reaches_one_node_before_the_others() {
 fn regression_stops_at_the_canary_and_operators_control_rollouts() {
     let settle_seconds = 30;
     let fleet = start_fleet(settle_seconds);
-    let canary = fleet.follower();
+    let canary = fleet.wait_follower();
     let load = start_load(&fleet);
     // Nothing listens on port 9, so every request to the canary fails.
     let bad = marked_spec("bad", &[(fleet.outside_address(), 9).into()]);

@@ -23,7 +23,7 @@ fn start_fleet() -> (Fleet, usize, Vec<usize>) {
     let fleet = fleet.start();
     fleet.apply_and_wait(1, &fleet.spec("first"));
     fleet.wait_served("first");
-    let canary = fleet.follower();
+    let canary = fleet.wait_follower();
     let others = fleet.all_except(&[canary]);
     (fleet, canary, others)
 }

@@ -344,7 +344,7 @@ fn rotation_and_replacement_leak_no_keys() {
     let key_fragment = put_certificate(&fleet, 1, "one.example.com");
     fleet.apply_and_wait(1, &spec(&fleet, "first"));
     let counts_before = key_counts(&fleet);
-    let follower = fleet.follower();
+    let follower = fleet.wait_follower();
     let rotated: v1::WriteCertificateResponse = fleet
         .client_for(follower)
         .run(&rotate)
@@ -384,7 +384,7 @@ fn rotated_key_is_withheld_from_a_just_revoked_node() {
     wait_until("all nodes have the fleet key", FLEET_TIMEOUT, || {
         key_counts(&fleet).iter().all(|count| *count == 1)
     });
-    let revoked = fleet.follower();
+    let revoked = fleet.wait_follower();
     let others = fleet
         .node_numbers()
         .into_iter()

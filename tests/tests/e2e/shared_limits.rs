@@ -5,7 +5,7 @@ use hafleet_tests::{Fleet, wait_for};
 
 /// Waits until the nodes `numbers` limit every server to `maxconn` connections (`slim` in HAProxy's statistics).
 #[track_caller]
-fn wait_share(fleet: &Fleet, numbers: &[usize], maxconn: u32) {
+fn wait_per_node_limit(fleet: &Fleet, numbers: &[usize], maxconn: u32) {
     let expression = format!(
         "size(lbs) == {} && lbs.all(lb, size(lb.servers) > 0 && lb.servers.all(s, s.slim == {maxconn}))",
         numbers.len()
@@ -35,7 +35,7 @@ fn connection_and_rate_limits_are_shared_across_nodes() {
     };
     fleet.apply_and_wait(1, &spec(30));
     // The limit of 30 is divided among the live nodes: 10 each for three, and 15 each for two.
-    wait_share(&fleet, &fleet.node_numbers(), 10);
+    wait_per_node_limit(&fleet, &fleet.node_numbers(), 10);
 
     // The rate limit is 60 requests for the whole fleet. If it applied per node, the three nodes would serve 180.
     let served = fleet.request_until_limited(200);
@@ -44,16 +44,16 @@ fn connection_and_rate_limits_are_shared_across_nodes() {
         "{served:?}"
     );
 
-    let stopped = fleet.follower();
+    let stopped = fleet.wait_follower();
     let remaining = fleet.all_except(&[stopped]);
     let processes_before: Vec<_> = remaining
         .iter()
         .map(|number| fleet.node(*number).wait_single_haproxy())
         .collect();
     fleet.node(stopped).terminate_agent();
-    wait_share(&fleet, &remaining, 15);
+    wait_per_node_limit(&fleet, &remaining, 15);
     fleet.node(stopped).start_agent();
-    wait_share(&fleet, &fleet.node_numbers(), 10);
+    wait_per_node_limit(&fleet, &fleet.node_numbers(), 10);
     let processes_after: Vec<_> = remaining
         .iter()
         .map(|number| fleet.node(*number).wait_single_haproxy())

@@ -111,7 +111,7 @@ fn restarted_and_rebuilt_nodes_fetch_the_files() {
     let fleet = Fleet::builder().start();
     let spec_dir = SpecDir::new(&fleet);
     spec_dir.apply("first");
-    let follower = fleet.follower();
+    let follower = fleet.wait_follower();
     let others = fleet.all_except(&[follower]);
     fleet.node(follower).terminate_agent();
     let revision = expect_committed(&fleet.client_as("ada", &others).run(&[
@@ -227,7 +227,7 @@ fn files_are_rejected_until_all_agents_support_them() {
         node.terminate_agent();
         node.start_agent_with(&settings);
     };
-    let old_node = fleet.follower();
+    let old_node = fleet.wait_follower();
     fleet.all_except(&[old_node]).into_iter().for_each(upgrade);
     fleet.wait_formed();
     let spec_dir = SpecDir::new(&fleet);

@@ -6,7 +6,7 @@ use hafleet_tests::agent::PORT;
 use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::{Fleet, wait_for};
 
-const STANDALONE: usize = 4;
+const STANDALONE_NODE: usize = 4;
 
 fn revision(info: Option<&v1::RevisionInfo>) -> &str {
     info.map_or("", |info| info.revision.as_str())
@@ -16,7 +16,7 @@ fn revision(info: Option<&v1::RevisionInfo>) -> &str {
 #[ignore = "needs root"]
 fn standalone_node_adopts_the_fleets_spec_when_it_joins() {
     // The harness gives node N the address 10.77.0.(10 + N).
-    let seeds: Vec<_> = (1..STANDALONE)
+    let seeds: Vec<_> = (1..STANDALONE_NODE)
         .map(|number| format!("10.77.0.{}:{PORT}", 10 + number))
         .collect();
     let fleet = Fleet::builder()
@@ -33,18 +33,18 @@ fn standalone_node_adopts_the_fleets_spec_when_it_joins() {
     }
     let fleet_revision = fleet.apply(1, &fleet.spec("fleet-spec"));
 
-    let joining = fleet.node(STANDALONE);
+    let joining = fleet.node(STANDALONE_NODE);
     joining.set_seeds_enabled(false);
     joining.start_agent();
-    fleet.wait_leader_among(&[STANDALONE]);
+    fleet.wait_leader_among(&[STANDALONE_NODE]);
     // The standalone node starts with the same text as the fleet's first spec, as is likely when a user experiments.
-    fleet.apply(STANDALONE, &fleet.spec("write-1"));
+    fleet.apply(STANDALONE_NODE, &fleet.spec("write-1"));
     // Each restart starts a new term, which raises the node's revisions above the fleet's.
     for _ in 0..2 {
-        fleet.restart_agent(STANDALONE);
-        fleet.wait_leader_among(&[STANDALONE]);
+        fleet.restart_agent(STANDALONE_NODE);
+        fleet.wait_leader_among(&[STANDALONE_NODE]);
     }
-    let standalone_revision = fleet.apply(STANDALONE, &fleet.spec("standalone-spec"));
+    let standalone_revision = fleet.apply(STANDALONE_NODE, &fleet.spec("standalone-spec"));
     let term_of = |revision: &str| -> Option<u64> { revision.split('.').next()?.parse().ok() };
     assert!(
         term_of(&standalone_revision) > term_of(&fleet_revision),
@@ -61,7 +61,7 @@ fn standalone_node_adopts_the_fleets_spec_when_it_joins() {
             || {
                 let status = fleet.status_of(number)?;
                 let has_converged = revision(status.spec.as_ref()) == fleet_revision
-                    && status.nodes.len() == STANDALONE
+                    && status.nodes.len() == STANDALONE_NODE
                     && status
                         .conflicts
                         .iter()

@@ -60,7 +60,7 @@ fn spec_with_checks(fleet: &Fleet, ports: &[u16]) -> String {
     )
 }
 
-fn issue_short_lived_user(fleet: &Fleet) {
+fn issue_expiring_certificate_to_tom(fleet: &Fleet) {
     let ca_directory = fleet.ca().directory();
     let mut command = Command::new(hafleet_binary());
     command.args(["pki", "issue", "--person", "tom", "--role", "viewer"]);
@@ -129,7 +129,7 @@ fn reports_invalid_managed_and_node_local_certificates() {
     client.run(&["check", "certificates"]).expect_code(0);
 
     // An expiring client certificate is reported only to its holder.
-    issue_short_lived_user(&fleet);
+    issue_expiring_certificate_to_tom(&fleet);
     wait_for(
         "tom's certificate is reported as expiring",
         FLEET_TIMEOUT,

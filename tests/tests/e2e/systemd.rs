@@ -18,9 +18,9 @@ const AGENT_CONFIG: &str = "/etc/hafleet/agent.toml";
 /// The UID of the user `hafleet`, which exists only on the test machine.
 const UID: u32 = 61_990;
 /// `CAP_NET_BIND_SERVICE` is bit 10, `CAP_NET_ADMIN` bit 12 (capabilities(7)).
-const CAPABILITIES: u64 = 1 << 10 | 1 << 12;
+const CAPABILITY_MASK: u64 = 1 << 10 | 1 << 12;
 /// The node whose agent systemd starts.
-const NODE: usize = 3;
+const SYSTEMD_NODE: usize = 3;
 
 /// Installs the unit, the user, the identity and the agent configuration, as the unit's header comment instructs.
 fn install_files(fleet: &Fleet, directory: &Path) {
@@ -46,7 +46,7 @@ fn install_files(fleet: &Fleet, directory: &Path) {
             .expect("the host's account file is readable");
         fs::write(etc.join(file), existing + &line).expect("the account file is written");
     }
-    let settings = fleet.node(NODE).settings();
+    let settings = fleet.node(SYSTEMD_NODE).settings();
     for file in ["ca.pem", "cert.pem", "key.pem"] {
         let target = config_dir.join("identity").join(file);
         fs::copy(settings.identity_dir.join(file), &target).expect("the identity file is copied");
@@ -59,7 +59,7 @@ fn install_files(fleet: &Fleet, directory: &Path) {
 }
 
 fn agent_config(fleet: &Fleet, handover: &str) -> String {
-    let settings = fleet.node(NODE).settings();
+    let settings = fleet.node(SYSTEMD_NODE).settings();
     format!(
         "node_id = {:?}\nfleet = {:?}\naddress = \"{}\"\nseeds = {:?}\n\n[haproxy]\nhandover = {handover:?}\n\n\
          [log]\nformat = \"text\"\nfilter = \"info\"\n",
@@ -69,7 +69,7 @@ fn agent_config(fleet: &Fleet, handover: &str) -> String {
 
 fn wait_agent_process(fleet: &Fleet) -> Process {
     wait_for("systemd runs the agent", FLEET_TIMEOUT, || {
-        let processes = fleet.node(NODE).namespace().processes();
+        let processes = fleet.node(SYSTEMD_NODE).namespace().processes();
         let mut agents = processes
             .iter()
             .filter(|process| process.program == "hafleet");
@@ -97,7 +97,7 @@ fn assert_confined(process: &Process) {
     for set in ["CapEff:", "CapPrm:", "CapBnd:"] {
         let capabilities = u64::from_str_radix(&status_field(process, set), 16)
             .expect("a hexadecimal capability mask");
-        assert_eq!(capabilities & !CAPABILITIES, 0, "{set} of {process:?}");
+        assert_eq!(capabilities & !CAPABILITY_MASK, 0, "{set} of {process:?}");
     }
     assert_eq!(status_field(process, "NoNewPrivs:"), "1", "{process:?}");
     // Mode 2 is a seccomp filter (proc(5)).
@@ -111,20 +111,29 @@ fn assert_spec_checks_are_sandboxed(fleet: &Fleet) {
     let file = fleet.scratch().file("spec.yaml", &spec);
     let check = ["spec", "check", file.to_str().expect("a UTF-8 path")];
     fleet.ca().issue_user("vic", "viewer");
-    fleet.client_as("vic", &[NODE]).run(&check).expect_code(0);
+    fleet
+        .client_as("vic", &[SYSTEMD_NODE])
+        .run(&check)
+        .expect_code(0);
     let acl_reading_key = "    raw:\n      - acl own src -f /etc/hafleet/identity/key.pem\n";
     fs::write(&file, spec.replace("    raw:\n", acl_reading_key)).expect("a file");
-    let rejected = fleet.client_for(NODE).run(&check).expect_code(2);
+    let rejected = fleet.client_for(SYSTEMD_NODE).run(&check).expect_code(2);
     rejected.expect_stderr(&["failed to open pattern file"]);
 }
 
-/// Applies a new spec that also binds a privileged port, and returns the handover that [`NODE`] used.
+/// Applies a new spec that also binds a privileged port, and returns the handover that [`SYSTEMD_NODE`] used.
 fn apply_and_get_handover(fleet: &Fleet, marker: &str) -> String {
     let spec = fleet.spec_on_ports(marker, &[hafleet_tests::spec::TRAFFIC_PORT, 80]);
     let revision = fleet.apply(1, &spec);
     fleet.wait_converged(&revision);
     fleet.wait_served(marker);
-    let args = ["node", "show", fleet.node(NODE).id(), "--output", "json"];
+    let args = [
+        "node",
+        "show",
+        fleet.node(SYSTEMD_NODE).id(),
+        "--output",
+        "json",
+    ];
     let detail: v1::NodeDetail = fleet.client().run(&args).expect_code(0).json();
     // Reloads are listed newest first.
     let last = detail.reloads.first();
@@ -138,7 +147,7 @@ fn liveness_seen_by_node_1(fleet: &Fleet) -> Result<Liveness, String> {
     let node_status = status
         .nodes
         .iter()
-        .find(|node| node.id == fleet.node(NODE).id());
+        .find(|node| node.id == fleet.node(SYSTEMD_NODE).id());
     node_status
         .map(v1::NodeStatus::liveness)
         .ok_or_else(|| format!("{status:#?}"))
@@ -156,7 +165,7 @@ fn wait_liveness(fleet: &Fleet, expected: Liveness, timeout: Duration) {
 }
 
 /// Asserts that `hafleet agent --check` tests file access as the agent's user, even while the agent holds its port.
-fn assert_checks_as_its_user(systemd: &Systemd) {
+fn assert_check_runs_as_agent_user(systemd: &Systemd) {
     let check = || systemd.run("/usr/local/bin/hafleet", &["agent", "--check"]);
     let output = check();
     assert!(output.status.success(), "{output:?}");
@@ -182,11 +191,11 @@ fn assert_renews_certificate(fleet: &Fleet, systemd: &Systemd) {
     fleet.wait_formed();
 }
 
-/// Installs the agent's files and boots systemd on [`NODE`]. Returns `None` if systemd cannot boot here.
+/// Installs the agent's files and boots systemd on [`SYSTEMD_NODE`]. Returns `None` if systemd cannot boot here.
 fn boot(fleet: &Fleet) -> Option<Systemd> {
     let directory = fleet.scratch().directory("machine");
     install_files(fleet, &directory);
-    Systemd::boot(fleet.node(NODE).namespace(), &directory)
+    Systemd::boot(fleet.node(SYSTEMD_NODE).namespace(), &directory)
 }
 
 #[test]
@@ -196,29 +205,29 @@ fn unit_runs_confines_and_restarts_the_agent() {
     let Some(systemd) = boot(&fleet) else {
         return;
     };
-    for number in fleet.all_except(&[NODE]) {
+    for number in fleet.all_except(&[SYSTEMD_NODE]) {
         fleet.node(number).start_agent();
     }
     systemd.systemctl_checked(&["start", UNIT]);
     fleet.wait_formed();
     assert_confined(&wait_agent_process(&fleet));
-    assert_checks_as_its_user(&systemd);
+    assert_check_runs_as_agent_user(&systemd);
 
     // All handovers work under the sandbox.
     apply_and_get_handover(&fleet, "first");
-    let haproxy = fleet.node(NODE).wait_single_haproxy();
+    let haproxy = fleet.node(SYSTEMD_NODE).wait_single_haproxy();
     assert_confined(&haproxy);
     assert_spec_checks_are_sandboxed(&fleet);
     let nfqueue_strategy = Some("hold-syn").filter(|_| host::supports_nfqueue());
     let strategies = ["pass-fds", "migrate", "drop-syn"].into_iter();
     for strategy in strategies.chain(nfqueue_strategy) {
         systemd.write(AGENT_CONFIG, &agent_config(&fleet, strategy));
-        let before = fleet.node(NODE).wait_single_haproxy();
+        let before = fleet.node(SYSTEMD_NODE).wait_single_haproxy();
         systemd.systemctl_checked(&["restart", UNIT]);
         wait_liveness(&fleet, Liveness::Live, FLEET_TIMEOUT);
         fleet.wait_formed();
         assert_eq!(
-            fleet.node(NODE).wait_single_haproxy(),
+            fleet.node(SYSTEMD_NODE).wait_single_haproxy(),
             before,
             "HAProxy survives the agent restart"
         );
@@ -239,24 +248,24 @@ fn unit_runs_confines_and_restarts_the_agent() {
     apply_and_get_handover(&fleet, "restarted");
 
     // `systemctl reload` reloads HAProxy.
-    let before = fleet.node(NODE).wait_single_haproxy();
+    let before = fleet.node(SYSTEMD_NODE).wait_single_haproxy();
     systemd.systemctl_checked(&["reload", UNIT]);
     wait_until("a new HAProxy process serves", FLEET_TIMEOUT, || {
-        fleet.node(NODE).wait_single_haproxy() != before
+        fleet.node(SYSTEMD_NODE).wait_single_haproxy() != before
     });
 
     // A stopped agent notifies its peers, and its HAProxy keeps serving.
-    let haproxy = fleet.node(NODE).wait_single_haproxy();
+    let haproxy = fleet.node(SYSTEMD_NODE).wait_single_haproxy();
     systemd.systemctl_checked(&["stop", UNIT]);
     assert_eq!(systemd.property(UNIT, "ActiveState"), "inactive");
     assert_eq!(systemd.property(UNIT, "Result"), "success");
     // Peers learn of the stop immediately, without waiting for the failure detector.
     wait_liveness(&fleet, Liveness::Dead, Duration::from_secs(2));
-    fleet.assert_serves(NODE, "restarted");
-    assert_eq!(fleet.node(NODE).wait_single_haproxy(), haproxy);
+    fleet.assert_serves(SYSTEMD_NODE, "restarted");
+    assert_eq!(fleet.node(SYSTEMD_NODE).wait_single_haproxy(), haproxy);
     systemd.systemctl_checked(&["start", UNIT]);
     fleet.wait_formed();
-    assert_eq!(fleet.node(NODE).wait_single_haproxy(), haproxy);
+    assert_eq!(fleet.node(SYSTEMD_NODE).wait_single_haproxy(), haproxy);
 }
 
 #[test]
@@ -285,7 +294,7 @@ fn panicking_agent_is_restarted_until_it_recovers() {
     fs::remove_file(systemd.host_path(&fault)).expect("the drop-in is removed");
     systemd.systemctl_checked(&["daemon-reload"]);
     wait_for("the agent recovers", FLEET_TIMEOUT, || {
-        fleet.status_of(NODE)
+        fleet.status_of(SYSTEMD_NODE)
     });
 
     // An agent that cannot start writes the reason to the unit's log.
@@ -377,10 +386,10 @@ fn systemd_managed_haproxy_starts_after_a_reboot() {
         .replace("[haproxy]\n", &format!("[haproxy]\n{systemd_settings}"));
     fs::write(directory.join("files/etc/hafleet/agent.toml"), config)
         .expect("the agent configuration is written");
-    let Some(systemd) = Systemd::boot(fleet.node(NODE).namespace(), &directory) else {
+    let Some(systemd) = Systemd::boot(fleet.node(SYSTEMD_NODE).namespace(), &directory) else {
         return;
     };
-    for number in fleet.all_except(&[NODE]) {
+    for number in fleet.all_except(&[SYSTEMD_NODE]) {
         fleet.node(number).start_agent();
     }
     systemd.systemctl_checked(&["start", UNIT]);
@@ -399,7 +408,7 @@ fn systemd_managed_haproxy_starts_after_a_reboot() {
         .expect("the runtime directory is removed");
     let started = std::time::Instant::now();
     systemd.systemctl_checked(&[&["start"], &both_units[..]].concat());
-    fleet.wait_served_by(&[NODE], "first");
+    fleet.wait_served_by(&[SYSTEMD_NODE], "first");
     eprintln!("served after {:?}", started.elapsed());
     assert_eq!(
         systemd.property("haproxy.service", "NRestarts"),
@@ -418,7 +427,7 @@ fn systemd_managed_haproxy_starts_after_a_reboot() {
     fs::rename(&certificate, certificate.with_extension("aside"))
         .expect("the certificate is moved away");
     systemd.systemctl_checked(&[&["start"], &both_units[..]].concat());
-    fleet.wait_served_by(&[NODE], "first");
+    fleet.wait_served_by(&[SYSTEMD_NODE], "first");
     wait_for("the unit's status gives the reason", FLEET_TIMEOUT, || {
         let status = systemd.property(UNIT, "StatusText");
         match status.contains("cert.pem") {

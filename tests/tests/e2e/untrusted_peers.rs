@@ -15,7 +15,7 @@ const TLS_ALERT_RECORD: u8 = 21;
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
 /// Returns deterministic pseudo-random bytes from a linear congruential generator.
-fn noise(length: usize) -> Vec<u8> {
+fn random_bytes(length: usize) -> Vec<u8> {
     let mut state = 0x9e37_79b9_u32;
     let next = |_| {
         state = state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
@@ -154,8 +154,8 @@ fn assert_malformed_peer_input_is_harmless(fleet: &Fleet, revision: &str) {
     let raw_client = RawPeer::new(sender, &identity);
 
     // Input that is not gRPC: random bytes without and with a preface, an oversized HTTP/2 frame, and no data at all.
-    raw_client.send(target, &noise(20_000));
-    raw_client.send(target, &[HTTP2_PREFACE, &noise(20_000)].concat());
+    raw_client.send(target, &random_bytes(20_000));
+    raw_client.send(target, &[HTTP2_PREFACE, &random_bytes(20_000)].concat());
     raw_client.send(
         target,
         &[HTTP2_PREFACE, b"\xff\xff\xff\x00\x00\x00\x00\x00\x01"].concat(),
@@ -169,12 +169,12 @@ fn assert_malformed_peer_input_is_harmless(fleet: &Fleet, revision: &str) {
     // Each entry is a gossip stream, which must open with the sender's address. The first three do not, and the rest
     // send garbage after that opening frame.
     let streams: Vec<Vec<Vec<u8>>> = vec![
-        vec![noise(100)],
+        vec![random_bytes(100)],
         vec![vec![]],
-        vec![gossip(&noise(100))],
-        vec![opening_frame.clone(), noise(100)],
+        vec![gossip(&random_bytes(100))],
+        vec![opening_frame.clone(), random_bytes(100)],
         vec![opening_frame.clone(), gossip(&[])],
-        vec![opening_frame.clone(), gossip(&noise(120))],
+        vec![opening_frame.clone(), gossip(&random_bytes(120))],
         vec![
             opening_frame.clone(),
             gossip(&[0; 120]),
@@ -201,7 +201,7 @@ fn assert_malformed_peer_input_is_harmless(fleet: &Fleet, revision: &str) {
         "/hafleet.v1.Peer/FetchDocument",
         "/hafleet.v1.Admin/ApplySpec",
     ] {
-        let response = raw_client.call(target, path, vec![noise(200)]);
+        let response = raw_client.call(target, path, vec![random_bytes(200)]);
         assert!(
             response.is_err(),
             "{path} accepted random bytes: {response:?}"

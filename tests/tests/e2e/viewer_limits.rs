@@ -26,7 +26,7 @@ fn exponential_query() -> String {
 #[ignore = "needs root"]
 fn runaway_queries_block_neither_gossip_nor_writes() {
     let (fleet, _) = Fleet::start_serving();
-    let (leader, follower) = (fleet.wait_leader(), fleet.follower());
+    let (leader, follower) = (fleet.wait_leader(), fleet.wait_follower());
     let current_term = || {
         let status = fleet.status_of(follower).expect("the agent responds");
         status.leadership.unwrap_or_default().term

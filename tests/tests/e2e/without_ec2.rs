@@ -10,8 +10,8 @@ use hafleet_tests::host::{hafleet_binary, hafleet_without_ec2, repository_root};
 use hafleet_tests::scratch::ScratchDir;
 use hafleet_tests::{Fleet, repeat_for, wait_for};
 
-const SOURCES: &str = "sources=[{ec2: {tags: {role: web}, port: 8080}}]";
-const REMEDY: [&str; 2] = ["without the `ec2` feature", "make build"];
+const EC2_SOURCES_FIELD: &str = "sources=[{ec2: {tags: {role: web}, port: 8080}}]";
+const MISSING_FEATURE_FRAGMENTS: [&str; 2] = ["without the `ec2` feature", "make build"];
 
 #[test]
 #[ignore = "needs root"]
@@ -26,10 +26,12 @@ fn demo_serves_and_rejects_specs_that_need_ec2() {
         &["plan", spec],
         &["apply", spec],
         &["apply", spec, "--canary"],
-        &["backend", "set", "site", SOURCES],
+        &["backend", "set", "site", EC2_SOURCES_FIELD],
     ];
     for command in commands {
-        let rejected = client.run(command).expect_failure(2, &REMEDY);
+        let rejected = client
+            .run(command)
+            .expect_failure(2, &MISSING_FEATURE_FRAGMENTS);
         rejected.expect_stderr(&["backends[0].sources[0].ec2"]);
     }
     for last_octet in [11, 12, 13] {
@@ -51,7 +53,12 @@ fn local_commands_name_the_missing_feature() {
         let output = command.args(arguments).env_clear().output().unwrap();
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.code(), Some(2), "{stderr}");
-        assert!(REMEDY.iter().all(|part| stderr.contains(part)), "{stderr}");
+        assert!(
+            MISSING_FEATURE_FRAGMENTS
+                .iter()
+                .all(|part| stderr.contains(part)),
+            "{stderr}"
+        );
     }
 }
 
@@ -75,7 +82,8 @@ fn wait_leaderless(fleet: &Fleet, number: usize) {
         let status = fleet.status_of(number)?;
         let mut nodes = status.nodes.iter();
         let own_status = nodes.find(|node| node.id == fleet.node(number).id());
-        let is_unfit = own_status.is_some_and(|own| own.unfit.contains(REMEDY[0]));
+        let is_unfit =
+            own_status.is_some_and(|own| own.unfit.contains(MISSING_FEATURE_FRAGMENTS[0]));
         let leader = status.leadership.clone().unwrap_or_default().leader;
         (is_unfit && leader.is_empty())
             .then_some(())

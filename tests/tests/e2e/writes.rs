@@ -20,7 +20,7 @@ fn revisions(fleet: &Fleet) -> Vec<v1::RevisionInfo> {
 #[ignore = "needs root"]
 fn write_through_a_follower_reaches_every_node() {
     let fleet = Fleet::builder().start();
-    let (leader, follower) = (fleet.wait_leader(), fleet.follower());
+    let (leader, follower) = (fleet.wait_leader(), fleet.wait_follower());
     let spec = fleet.spec("first");
     fleet.apply_and_wait(follower, &spec);
     for number in fleet.node_numbers() {

@@ -235,7 +235,7 @@ impl Connections {
         match error {
             _ if is_backing_off => {}
             Some(error) if error.kind.affects_account() => {
-                self.back_off(&ca.account_id, error, now)
+                self.back_off(&ca.account_id, error, now);
             }
             Some(_) => {}
             None => drop(self.backoffs.remove(&ca.account_id)),

@@ -71,7 +71,7 @@ pub(crate) async fn serve(
 fn local_user_resolver(auth: AuthConfig, api: &AdminApi) -> Option<UidLookup> {
     let inspector = api.local.renderer.inspector.clone();
     let users = auth.users;
-    let trusts_loopback = auth.local != LoopbackIdentity::Rejected;
+    let trusts_loopback = auth.loopback_identity != LoopbackIdentity::Rejected;
     trusts_loopback.then(|| {
         Arc::new(move |stream: &TcpStream| inspector.local_user(stream, |uid| users.contains(uid)))
             as _

@@ -120,13 +120,13 @@ impl QueryApi {
         let with_witnesses = request.problems;
         let members = || queried_members(&view, with_witnesses);
         let parts = members().map(|member| self.fetch_part(member, request, options.node_timeout));
-        let mut gathered = empty_result(&view);
+        let mut gathered = result_without_parts(&view);
         for (member, part) in members().zip(join_all(parts).await) {
             match part {
                 Ok(part) => gathered.parts.push(part),
                 Err(error) => gathered
                     .missing
-                    .push(missing(&member.report.id, error.message)),
+                    .push(missing_node(&member.report.id, error.message)),
             }
         }
         gathered.no_older_than(options.max_age)
@@ -148,14 +148,14 @@ impl QueryApi {
     /// Builds every node's part from gossip, without sending requests.
     fn gather_from_gossip(&self) -> GatheredParts {
         let view = self.fleet.view();
-        let mut gathered = empty_result(&view);
+        let mut gathered = result_without_parts(&view);
         let with_witnesses = false;
         for member in queried_members(&view, with_witnesses) {
             match &member.liveness {
                 Liveness::Dead { reason } => {
                     gathered
                         .missing
-                        .push(missing(&member.report.id, dead_reason(reason)));
+                        .push(missing_node(&member.report.id, dead_reason(reason)));
                 }
                 Liveness::Live | Liveness::Suspect { .. } => gathered.parts.push(Part {
                     message: part_from_report(&view, member),
@@ -334,7 +334,7 @@ fn dead_reason(reason: &str) -> String {
     format!("the node is unreachable: {reason}")
 }
 
-fn missing(node: &NodeId, reason: String) -> Missing {
+fn missing_node(node: &NodeId, reason: String) -> Missing {
     Missing {
         node_id: node.to_string(),
         reason,
@@ -342,7 +342,7 @@ fn missing(node: &NodeId, reason: String) -> Missing {
 }
 
 /// Returns a result with the newest revisions and no parts. Seeds not yet contacted are listed as missing.
-fn empty_result(view: &View) -> GatheredParts {
+fn result_without_parts(view: &View) -> GatheredParts {
     let newest_revision_of = |kind| {
         let live = view.live();
         let stored = live.filter_map(|member| member.report.held.get(&kind));

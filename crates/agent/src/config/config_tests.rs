@@ -274,12 +274,12 @@ fn lb_agent_callers_must_be_authenticated_or_local() {
     let node_scope = load_with("scope = \"node\"").unwrap();
     assert_eq!(node_scope.listen, "127.0.0.1:6666".parse().unwrap());
     assert_eq!(
-        (node_scope.scope, node_scope.auth_config().local),
+        (node_scope.scope, node_scope.auth_config().loopback_identity),
         (Scope::ThisNode, LoopbackIdentity::Node)
     );
     let fleet_scope = load_with("certificate = \"/ada.pem\"").unwrap();
     assert_eq!(
-        fleet_scope.auth_config().local,
+        fleet_scope.auth_config().loopback_identity,
         LoopbackIdentity::User("/ada.pem".into())
     );
     let with_users = load_with("scope = \"node\"\nusers = [\"1001\", \"no-such-user\"]").unwrap();
@@ -289,12 +289,18 @@ fn lb_agent_callers_must_be_authenticated_or_local() {
     let token = "tokens = [{ file = \"/t\", certificate = \"/ada.pem\" }]\n";
     let with_token = load_with(token).unwrap();
     assert_eq!(
-        (with_token.auth_config().local, with_token.tokens.len()),
+        (
+            with_token.auth_config().loopback_identity,
+            with_token.tokens.len()
+        ),
         (LoopbackIdentity::Rejected, 1)
     );
     let public = "listen = \"0.0.0.0:6666\"\n";
     let public_tls = load_with(&format!("{public}tls = true")).unwrap();
-    assert_eq!(public_tls.auth_config().local, LoopbackIdentity::Rejected);
+    assert_eq!(
+        public_tls.auth_config().loopback_identity,
+        LoopbackIdentity::Rejected
+    );
     for (section, expected) in [
         (public, "0.0.0.0:6666 is not loopback"),
         (&format!("{public}{token}"), "set lb_agent.tls = true"),

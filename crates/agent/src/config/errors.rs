@@ -43,7 +43,7 @@ pub(super) fn format_error(path: &Path, figment: &Figment, error: &figment::Erro
         Kind::MissingField(field) => return format!("{source}: `{field}` is missing"),
         Kind::Message(message) if message.starts_with("TOML parse error") => {
             let text = std::fs::read_to_string(path).unwrap_or_default();
-            match likely_cause(&text) {
+            match syntax_error_cause(&text) {
                 Some(cause) => format!("{}\n{cause}", message.trim_end()),
                 None => message.clone(),
             }
@@ -71,7 +71,7 @@ pub(super) fn format_error(path: &Path, figment: &Figment, error: &figment::Erro
 }
 
 /// Looks for the usual causes of a syntax error that the parser's message does not reveal.
-fn likely_cause(text: &str) -> Option<String> {
+fn syntax_error_cause(text: &str) -> Option<String> {
     text.lines().zip(1..).find_map(|(line, number)| {
         let unquoted = line.split(['"', '\'', '#']).next().unwrap_or_default();
         let cause = if line.contains('\r') {

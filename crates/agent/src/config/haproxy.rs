@@ -28,7 +28,7 @@ pub struct HaproxyConfig {
     /// The directory for runtime sockets, whose paths must be short. Defaults to `run` in the data directory.
     pub runtime_dir: PathBuf,
     #[serde(default)]
-    process: ProcessName,
+    process: ProcessKind,
     unit: Option<String>,
     script: Option<PathBuf>,
     reload_command: Option<Vec<String>>,
@@ -68,7 +68,7 @@ fn default_settle() -> TimeSpan {
 /// The values of `haproxy.process`, which select a [`ProcessMode`]. `Own` means that the agent starts HAProxy itself.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum ProcessName {
+enum ProcessKind {
     #[default]
     Own,
     Systemd,
@@ -87,18 +87,18 @@ impl HaproxyConfig {
     /// Returns how HAProxy is started and reloaded.
     pub fn process(&self) -> ProcessMode {
         match self.process {
-            ProcessName::Own => ProcessMode::Own,
-            ProcessName::Systemd => ProcessMode::Systemd {
+            ProcessKind::Own => ProcessMode::Own,
+            ProcessKind::Systemd => ProcessMode::Systemd {
                 unit: self.unit.clone().unwrap_or("haproxy.service".into()),
             },
-            ProcessName::Sysvinit => ProcessMode::Sysvinit {
+            ProcessKind::Sysvinit => ProcessMode::Sysvinit {
                 script: self.script.clone().unwrap_or("/etc/init.d/haproxy".into()),
             },
-            ProcessName::Command => ProcessMode::Command {
+            ProcessKind::Command => ProcessMode::Command {
                 reload: self.reload_command.clone().unwrap_or_default(),
                 start: self.start_command.clone(),
             },
-            ProcessName::Signal => ProcessMode::Signal,
+            ProcessKind::Signal => ProcessMode::Signal,
         }
     }
 
@@ -107,10 +107,10 @@ impl HaproxyConfig {
         let has_reload = self.reload_command.is_some();
         let has_start = self.start_command.is_some();
         for (key, is_set, required_mode) in [
-            ("unit", self.unit.is_some(), ProcessName::Systemd),
-            ("script", self.script.is_some(), ProcessName::Sysvinit),
-            ("reload_command", has_reload, ProcessName::Command),
-            ("start_command", has_start, ProcessName::Command),
+            ("unit", self.unit.is_some(), ProcessKind::Systemd),
+            ("script", self.script.is_some(), ProcessKind::Sysvinit),
+            ("reload_command", has_reload, ProcessKind::Command),
+            ("start_command", has_start, ProcessKind::Command),
         ] {
             if is_set && self.process != required_mode {
                 let required_mode = format!("{required_mode:?}").to_lowercase();
@@ -119,14 +119,14 @@ impl HaproxyConfig {
                 ));
             }
         }
-        if self.process != ProcessName::Own && self.config_file.is_none() {
+        if self.process != ProcessKind::Own && self.config_file.is_none() {
             errors.push(
                 "haproxy.config_file: required; set it to the file that the service reads, such as \
                  \"/etc/haproxy/haproxy.cfg\""
                     .into(),
             );
         }
-        if self.process == ProcessName::Command && self.reload_command.is_none() {
+        if self.process == ProcessKind::Command && self.reload_command.is_none() {
             errors.push(
                 "haproxy.reload_command: required; set it to a list of the program and its arguments"
                     .into(),

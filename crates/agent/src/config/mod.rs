@@ -177,7 +177,7 @@ impl Config {
                     .collect(),
             )
         })?;
-        let messages = config.check();
+        let messages = config.validate_and_load_keys();
         if !messages.is_empty() {
             let messages = messages.into_iter();
             let messages = messages.map(|message| format!("{}: {message}", path.display()));
@@ -267,7 +267,7 @@ impl Config {
     }
 
     /// Validates all sections, loads the TSIG keys and returns the errors.
-    fn check(&mut self) -> Vec<String> {
+    fn validate_and_load_keys(&mut self) -> Vec<String> {
         let mut errors = Vec::new();
         if self.port == 0 {
             errors.push("port: 0 is not allowed; use a port from 1 to 65535".into());

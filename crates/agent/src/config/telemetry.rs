@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use hafleet_model::spec::TimeSpan;
 use serde::Deserialize;
 
-const MIN_BYTES: u64 = 10_000;
-const MAX_KEEP: u32 = 100;
+const MIN_AUDIT_FILE_BYTES: u64 = 10_000;
+const MAX_ROTATED_AUDIT_FILES: u32 = 100;
 const STATSD_PORT: u16 = 8125;
 
 /// The settings of the agent's log, which is written to stderr.
@@ -68,14 +68,14 @@ impl AuditConfig {
             }
             _ => {}
         }
-        if let Some(max_bytes) = self.max_bytes.filter(|bytes| *bytes < MIN_BYTES) {
+        if let Some(max_bytes) = self.max_bytes.filter(|bytes| *bytes < MIN_AUDIT_FILE_BYTES) {
             errors.push(format!(
-                "audit.max_bytes: {max_bytes} is too small; use {MIN_BYTES} or more"
+                "audit.max_bytes: {max_bytes} is too small; use {MIN_AUDIT_FILE_BYTES} or more"
             ));
         }
-        if let Some(keep) = self.keep.filter(|keep| *keep > MAX_KEEP) {
+        if let Some(keep) = self.keep.filter(|keep| *keep > MAX_ROTATED_AUDIT_FILES) {
             errors.push(format!(
-                "audit.keep: {keep} is too many; use 0 to {MAX_KEEP}"
+                "audit.keep: {keep} is too many; use 0 to {MAX_ROTATED_AUDIT_FILES}"
             ));
         }
     }

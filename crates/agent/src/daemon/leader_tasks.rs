@@ -56,25 +56,25 @@ pub(super) fn spawn_leader_tasks(
         dns_request_budget,
     );
     let dns_leases = dns_controller.leases_held();
-    tasks.reconcile(
+    tasks.spawn_loop(
         LeaderLoop::new(fleet, dns_controller),
         dns::controller::SCHEDULE,
     );
     let elastic_ips = ElasticIpController::new(renderer.clone(), fitness.clone(), ec2, dns_leases);
-    tasks.reconcile(
+    tasks.spawn_loop(
         LeaderLoop::new(fleet, elastic_ips),
         elastic::controller::SCHEDULE,
     );
     let (writer, handle) = (api.certificates.clone(), api.acme.clone());
     let acme_controller = AcmeController::new(writer, handle, &api.credentials, Arc::clone(&zones));
-    tasks.reconcile(
+    tasks.spawn_loop(
         LeaderLoop::new(fleet, acme_controller),
         acme::controller::SCHEDULE,
     );
     let expiry = ExpiryController::new(fleet);
-    tasks.reconcile(LeaderLoop::new(fleet, expiry), expiry::SCHEDULE);
+    tasks.spawn_loop(LeaderLoop::new(fleet, expiry), expiry::SCHEDULE);
     let members = MembersController::new(fleet, config.member_retention(), ec2);
-    tasks.reconcile(
+    tasks.spawn_loop(
         LeaderLoop::new(fleet, members),
         members::controller::SCHEDULE,
     );
@@ -86,7 +86,7 @@ pub(super) fn spawn_leader_tasks(
     let feature_check = FeatureCheck::new(features, fleet.clone());
     let (cluster, required) = (&fleet.cluster, RequiredResources::new(fleet.clone()));
     let access_loop = AccessLoop::new(cluster.clone(), &fitness, required.clone(), ec2, zones);
-    tasks.reconcile(access_loop, fitness::SCHEDULE);
+    tasks.spawn_loop(access_loop, fitness::SCHEDULE);
     let fitness_loop = FitnessLoop::new(
         cluster.clone(),
         &fitness,
@@ -94,7 +94,7 @@ pub(super) fn spawn_leader_tasks(
         feature_check,
         required,
     );
-    tasks.reconcile(fitness_loop, fitness::SCHEDULE);
+    tasks.spawn_loop(fitness_loop, fitness::SCHEDULE);
 }
 
 /// Runs the discovery controller and, if this node has a Docker engine, the loop that reports the node's containers.

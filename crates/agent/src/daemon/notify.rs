@@ -10,7 +10,7 @@ use tokio::sync::watch;
 /// The startup timeout in microseconds. Large configurations and unresolvable host names make HAProxy slow to start.
 const START_TIMEOUT_MICROS: u32 = 600_000_000;
 
-pub(crate) fn starting() {
+pub(crate) fn extend_start_timeout() {
     send(&[NotifyState::ExtendTimeoutUsec(START_TIMEOUT_MICROS)]);
 }
 
@@ -20,7 +20,7 @@ pub(crate) fn ready() {
 }
 
 /// Reports readiness after `delay`, in case nothing has reported it by then. Repeated notifications are ignored.
-pub(crate) fn ready_within(delay: Duration) {
+pub(crate) fn ready_after(delay: Duration) {
     tokio::spawn(async move {
         tokio::time::sleep(delay).await;
         ready();
@@ -41,7 +41,7 @@ pub(crate) fn spawn_watchdog() {
 }
 
 /// Sets the status text that `systemctl status` shows.
-pub(crate) fn status(text: &str) {
+pub(crate) fn set_status(text: &str) {
     // The status must be a single line.
     let line = text.lines().collect::<Vec<_>>().join("; ");
     send(&[NotifyState::Status(&line)]);
@@ -53,7 +53,7 @@ pub(crate) async fn publish_status(mut view: watch::Receiver<Arc<View>>, fleet: 
     loop {
         let current = status_text(&view.borrow_and_update(), &fleet);
         if current != last {
-            status(&current);
+            set_status(&current);
             last = current;
         }
         if view.changed().await.is_err() {

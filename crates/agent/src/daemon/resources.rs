@@ -27,7 +27,7 @@ use crate::trust::tokens::TokenStore;
 pub(crate) struct AgentResources {
     pub(crate) credentials: Arc<Credentials>,
     pub(crate) revocations: RevocationStore,
-    pub(crate) listener: TcpListener,
+    pub(crate) grpc_listener: TcpListener,
     pub(crate) lb_agent: Option<(lb_agent::Settings, Port)>,
     pub(crate) elb: Option<(elb::Settings, Port)>,
     pub(crate) http: Option<(HttpConfig, Port)>,
@@ -38,8 +38,8 @@ pub(crate) struct AgentResources {
     pub(crate) vault: Vault,
     pub(crate) cluster: Cluster,
     pub(crate) peers: PeerServer,
-    pub(crate) addresses: AddressesLoop,
-    pub(crate) instance: InstanceLoop,
+    pub(crate) addresses_loop: AddressesLoop,
+    pub(crate) instance_loop: InstanceLoop,
 }
 
 impl AgentResources {
@@ -89,7 +89,7 @@ impl AgentResources {
         Ok(Self {
             credentials,
             revocations,
-            listener,
+            grpc_listener: listener,
             lb_agent,
             elb,
             http,
@@ -99,12 +99,12 @@ impl AgentResources {
             audit,
             vault,
             peers,
-            addresses: AddressesLoop {
+            addresses_loop: AddressesLoop {
                 sources: address_sources,
                 known: addresses,
                 cluster: cluster.clone(),
             },
-            instance: InstanceLoop {
+            instance_loop: InstanceLoop {
                 source: config.instance.clone(),
                 known: instance,
                 cluster: cluster.clone(),

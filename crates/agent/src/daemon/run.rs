@@ -49,7 +49,7 @@ pub async fn run(config: Config, features: Features) -> Result<(), AgentError> {
                 opened = &mut open_resources => break opened?,
                 _ = terminate.recv() => stop.cancel(),
                 _ = interrupt.recv() => stop.cancel(),
-                failure = panics.first() => return Err(AgentError::TaskFailed(failure)),
+                failure = panics.wait_for_panic() => return Err(AgentError::TaskFailed(failure)),
             }
         }
     };
@@ -69,7 +69,7 @@ pub async fn run(config: Config, features: Features) -> Result<(), AgentError> {
         left = leave_signal.wait() => Ok(Some(left)),
         error = cluster.failed() => Err(AgentError::ClusterFailed(error)),
         // A panic triggers both of the following branches. The panic hook has more detail than the task's `JoinError`.
-        failure = panics.first() => Err(AgentError::TaskFailed(failure)),
+        failure = panics.wait_for_panic() => Err(AgentError::TaskFailed(failure)),
         failure = tasks.next_failure() => Err(AgentError::TaskFailed(failure)),
     };
     if let (Ok(None), Some(limit)) = (&result, config.drain_on_stop) {

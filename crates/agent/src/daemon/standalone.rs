@@ -41,11 +41,11 @@ impl Standalone {
     /// # Errors
     /// Fails if the HAProxy binary or its directories are unusable. A failure to start HAProxy is retried instead.
     pub(crate) async fn start(config: &Config) -> Result<Self, AgentError> {
-        notify::starting();
+        notify::extend_start_timeout();
         create_directories(config)?;
         if config.witness {
             let inspector = Inspector::without_haproxy(haproxy_settings(config)).await?;
-            notify::ready_within(READY_TIMEOUT);
+            notify::ready_after(READY_TIMEOUT);
             return Ok(Self {
                 proxy: None,
                 inspector,
@@ -67,7 +67,7 @@ impl Standalone {
             notify::ready();
         }
         standalone.ensure_haproxy_running().await;
-        notify::ready_within(READY_TIMEOUT);
+        notify::ready_after(READY_TIMEOUT);
         Ok(standalone)
     }
 
@@ -105,7 +105,7 @@ impl Standalone {
                     reason = error,
                     "this node cannot join its fleet; managing HAProxy in standalone mode and retrying"
                 );
-                notify::status(&format!("managing HAProxy in standalone mode: {error}"));
+                notify::set_status(&format!("managing HAProxy in standalone mode: {error}"));
                 let since_ms = marker.as_ref().map(|marker| marker.since_ms);
                 marker = Some(StandaloneMarker::write(config, error, since_ms));
             }

@@ -122,7 +122,7 @@ pub(super) fn start(
     });
     let (traces, trace_receiver) = Traces::new(config.node_id.clone(), config.traces.is_some());
     let incoming = Incoming::with_limits(
-        resources.listener,
+        resources.grpc_listener,
         &credentials,
         config.limits.connections(),
     )
@@ -190,18 +190,18 @@ pub(super) fn start(
     };
     // Start HAProxy's loops before all others. A witness has no HAProxy.
     if let Some(proxy) = proxy {
-        spawn_haproxy(&mut tasks, config, &api, proxy, stop);
+        spawn_haproxy_loops(&mut tasks, config, &api, proxy, stop);
     }
     // Start the loops that run on every node.
     if let Some((collector, receiver)) = config.traces.clone().zip(trace_receiver) {
         let names = (&config.fleet, &config.node_id);
         let trace_exporter = OtlpLoop::new(collector, names, cluster.clone(), receiver);
-        tasks.reconcile(trace_exporter, otlp::SCHEDULE);
+        tasks.spawn_loop(trace_exporter, otlp::SCHEDULE);
     }
-    spawn_node(&mut tasks, config, &api, resources.ports);
-    tasks.reconcile(resources.addresses, metadata::ADDRESSES_SCHEDULE);
-    tasks.reconcile(resources.instance, metadata::INSTANCE_SCHEDULE);
-    spawn_trust(&mut tasks, &api.trust);
+    spawn_node_loops(&mut tasks, config, &api, resources.ports);
+    tasks.spawn_loop(resources.addresses_loop, metadata::ADDRESSES_SCHEDULE);
+    tasks.spawn_loop(resources.instance_loop, metadata::INSTANCE_SCHEDULE);
+    spawn_trust_loops(&mut tasks, &api.trust);
     let join_server = join_listener::serve(enrollment, config.limits.connections(), stop.clone());
     tasks.spawn_fallible("issuer", join_server);
     // Start the loops that are active only on the leader.
@@ -219,7 +219,7 @@ pub(super) fn start(
     let request_limits = config.limits.requests();
     let gate = Gate::new(Arc::clone(&credentials), Arc::new(api.audit.clone()));
     let rollouts = LeaderLoop::new(&fleet, RolloutController::new(api.rollouts.clone()));
-    tasks.reconcile(rollouts, rollout::controller::SCHEDULE);
+    tasks.spawn_loop(rollouts, rollout::controller::SCHEDULE);
     let lb_agent_server = lb_agent::serve(
         resources.lb_agent,
         api.clone(),
@@ -250,7 +250,7 @@ pub(super) fn start(
         let logs = logs.write(inspector, newest_spec, stop.clone());
         tasks.spawn("access logs", logs);
     }
-    let (health_reporter, services) = services(api.clone(), resources.peers)?;
+    let (health_reporter, services) = build_grpc_services(api.clone(), resources.peers)?;
     let guard = RequestGuard::new(request_limits.clone());
     let relay = Relay::new(Arc::new(fleet.clone()));
     let dashboard_service = guard.layer(gate.layer(relay.layer(services.clone())));
@@ -307,7 +307,7 @@ async fn reload_on_sighup(mut hangups: Signal, reloads: ReloadLog) {
     std::future::pending::<()>().await;
 }
 
-fn spawn_haproxy(
+fn spawn_haproxy_loops(
     tasks: &mut Tasks,
     config: &Config,
     api: &AdminApi,
@@ -321,7 +321,7 @@ fn spawn_haproxy(
     let data_plane = reconcile::run(data_plane, control_loop::SCHEDULE, stop.clone());
     tasks.spawn(DATA_PLANE, data_plane);
     if let Some(blocklist_controller) = BlocklistController::new(&api.blocklist) {
-        tasks.reconcile(blocklist_controller, blocklist::controller::SCHEDULE);
+        tasks.spawn_loop(blocklist_controller, blocklist::controller::SCHEDULE);
     }
     let traffic_file = config.data_dir.join("traffic.json");
     let (specs, monitor) = (api.fleet.specs.clone(), api.queries.monitor.clone());
@@ -333,17 +333,17 @@ fn spawn_haproxy(
         activity.clone(),
         traffic,
     );
-    tasks.reconcile(health_monitor, backend_monitor::SCHEDULE);
+    tasks.spawn_loop(health_monitor, backend_monitor::SCHEDULE);
     let rate_limit_controller = RateLimitController {
         renderer: renderer.clone(),
         counts: api.counts.clone(),
     };
-    tasks.reconcile(rate_limit_controller, rate_limits::controller::SCHEDULE);
+    tasks.spawn_loop(rate_limit_controller, rate_limits::controller::SCHEDULE);
     let routes = RouteMonitor::new(cluster.clone(), renderer.clone());
-    tasks.reconcile(routes, route_monitor::SCHEDULE);
+    tasks.spawn_loop(routes, route_monitor::SCHEDULE);
     let certificates = CertificateMonitor::new(renderer.clone(), api.served.clone());
-    tasks.reconcile(certificates, served::SCHEDULE);
-    tasks.reconcile(
+    tasks.spawn_loop(certificates, served::SCHEDULE);
+    tasks.spawn_loop(
         ActivityLoop {
             inspector,
             activity,
@@ -353,43 +353,46 @@ fn spawn_haproxy(
     if let Some(statsd) = &config.statsd {
         let metrics = StatsdLoop::new(statsd.clone(), api.local.clone());
         let schedule = metrics.schedule();
-        tasks.reconcile(metrics, schedule);
+        tasks.spawn_loop(metrics, schedule);
     }
 }
 
 /// Starts the loops that resolve host names, monitor the host and its clock, and manage VIPs.
-fn spawn_node(tasks: &mut Tasks, config: &Config, api: &AdminApi, ports: Ports) {
+fn spawn_node_loops(tasks: &mut Tasks, config: &Config, api: &AdminApi, ports: Ports) {
     let (fleet, renderer) = (&api.fleet, &api.local.renderer);
     let resolver_loop = ResolverLoop::new(renderer.resolver.clone(), fleet.specs.clone());
-    tasks.reconcile(resolver_loop, resolver::SCHEDULE);
+    tasks.spawn_loop(resolver_loop, resolver::SCHEDULE);
     let vrrp_condition = UnsupervisedVips::default();
     let host_monitor = HostMonitor::new(config, ports, renderer, vrrp_condition.clone());
-    tasks.reconcile(host_monitor, conditions::SCHEDULE);
+    tasks.spawn_loop(host_monitor, conditions::SCHEDULE);
     if !config.witness {
         let vips = VrrpController::new(fleet.clone(), &config.data_dir, vrrp_condition);
-        tasks.reconcile(vips, vrrp::controller::SCHEDULE);
+        tasks.spawn_loop(vips, vrrp::controller::SCHEDULE);
     }
     let clocks = ClockLoop::new(fleet.clone(), config.data_dir.clone());
-    tasks.reconcile(clocks, clocks::SCHEDULE);
+    tasks.spawn_loop(clocks, clocks::SCHEDULE);
 }
 
 /// Starts the loops that maintain the node certificate, admissions, revocation lists and encryption keys.
-fn spawn_trust(tasks: &mut Tasks, trust: &TrustApi) {
+fn spawn_trust_loops(tasks: &mut Tasks, trust: &TrustApi) {
     let cluster = trust.fleet.cluster.clone();
-    tasks.reconcile(SealingLoop::new(trust.fleet.clone()), sealing::SCHEDULE);
+    tasks.spawn_loop(SealingLoop::new(trust.fleet.clone()), sealing::SCHEDULE);
     let renewal = RenewalLoop::new(
         trust.enrollment.ca_provider.clone(),
         trust.certificates.clone(),
     );
-    tasks.reconcile(renewal, renewal::SCHEDULE);
+    tasks.spawn_loop(renewal, renewal::SCHEDULE);
     let admissions = AdmissionsLoop::new(trust.enrollment.admissions.clone(), cluster.clone());
-    tasks.reconcile(admissions, admissions::SCHEDULE);
+    tasks.spawn_loop(admissions, admissions::SCHEDULE);
     let revocations = RevocationLoop::new(trust.revocations.clone(), cluster);
-    tasks.reconcile(revocations, revocations::SCHEDULE);
+    tasks.spawn_loop(revocations, revocations::SCHEDULE);
 }
 
 /// Builds the gRPC services and the reporter for the gRPC health service.
-fn services(api: AdminApi, peers: PeerServer) -> Result<(HealthReporter, Routes), AgentError> {
+fn build_grpc_services(
+    api: AdminApi,
+    peers: PeerServer,
+) -> Result<(HealthReporter, Routes), AgentError> {
     let server_error = |error| AgentError::Server(with_causes(&error));
     let (reporter, health) = tonic_health::server::health_reporter();
     let (mut services, queries) = (RoutesBuilder::default(), Arc::new(api.queries.clone()));

@@ -55,7 +55,7 @@ impl Tasks {
     }
 
     /// Spawns a control loop under its `Reconcile::NAME`.
-    pub(crate) fn reconcile<R: Reconcile + 'static>(&mut self, reconciler: R, schedule: Schedule) {
+    pub(crate) fn spawn_loop<R: Reconcile + 'static>(&mut self, reconciler: R, schedule: Schedule) {
         self.spawn(
             R::NAME,
             reconcile::run(reconciler, schedule, self.stop.clone()),
@@ -167,7 +167,7 @@ impl PanicWatcher {
     }
 
     /// Waits for the first panic. Cancel-safe.
-    pub(crate) async fn first(&mut self) -> TaskFailure {
+    pub(crate) async fn wait_for_panic(&mut self) -> TaskFailure {
         let first = self.0.wait_for(Option::is_some).await;
         match first.ok().and_then(|first| first.clone()) {
             Some(failure) => failure,
@@ -226,7 +226,7 @@ mod tests {
     async fn panic_in_unnamed_task_reports_location() {
         let mut panics = PanicWatcher::install();
         tokio::spawn(async { panic!("in an unnamed task") });
-        let failure = panics.first().await;
+        let failure = panics.wait_for_panic().await;
         assert!(failure.task.contains("tasks.rs"), "{failure}");
         assert!(failure.description.contains("an unnamed task"), "{failure}");
     }
@@ -236,7 +236,7 @@ mod tests {
         let mut panics = PanicWatcher::install();
         let mut tasks = Tasks::default();
         tasks.spawn("clumsy", async { panic!("over the edge") });
-        let failure = panics.first().await;
+        let failure = panics.wait_for_panic().await;
         assert_eq!(failure.task, "clumsy");
         assert!(failure.description.contains("over the edge"), "{failure}");
     }

@@ -31,8 +31,8 @@ pub(crate) struct ActivityHistory(Arc<Mutex<HistoryState>>);
 struct HistoryState {
     samples: VecDeque<v1::Activity>,
     last_counters: Option<(Instant, TrafficTotals)>,
-    timings: BackendTimings,
-    previous_timings: BackendTimings,
+    latest_timings: BackendTimings,
+    timings_at_last_sample: BackendTimings,
 }
 
 /// The timing of each backend, by name.
@@ -61,15 +61,15 @@ impl ActivityHistory {
             };
             (row.proxy().to_owned(), timing)
         });
-        self.0.lock().timings = timings.collect();
+        self.0.lock().latest_timings = timings.collect();
     }
 
     /// Appends a sample computed from the cumulative `counters` of all processes. The first call only stores them.
     fn record_sample(&self, counters: TrafficTotals, now: Instant) {
         let mut state = self.0.lock();
         let last = state.last_counters.replace((now, counters));
-        let timings = state.timings.clone();
-        let previous_timings = std::mem::replace(&mut state.previous_timings, timings);
+        let timings = state.latest_timings.clone();
+        let previous_timings = std::mem::replace(&mut state.timings_at_last_sample, timings);
         let Some((previous_time, before)) = last else {
             return;
         };
@@ -82,7 +82,7 @@ impl ActivityHistory {
             }),
             requests: rate(counters.requests, before.requests),
             errors: rate(counters.errors, before.errors),
-            response_ms: response_ms(&state.timings, &previous_timings),
+            response_ms: response_ms(&state.latest_timings, &previous_timings),
         };
         state.samples.push_back(sample);
         if state.samples.len() > MAX_SAMPLES {
@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     /// Returns statistics with the request totals of two backends, whose response times are 10 ms and 100 ms.
-    fn page(fast: u64, slow: u64) -> Statistics {
+    fn statistics(fast: u64, slow: u64) -> Statistics {
         let page = format!(
             "# pxname,svname,type,stot,qtime,ctime,rtime,\n\
              fast,BACKEND,1,{fast},0,1,9,\nslow,BACKEND,1,{slow},10,10,80,\n"
@@ -154,11 +154,11 @@ mod tests {
     fn samples_hold_rates_and_weighted_mean() {
         let (activity, start) = (ActivityHistory::default(), Instant::now());
         let polls = [
-            (page(50, 50), counters(100, 3)),
-            (page(200, 100), counters(300, 23)),
-            (page(200, 100), counters(300, 23)),
+            (statistics(50, 50), counters(100, 3)),
+            (statistics(200, 100), counters(300, 23)),
+            (statistics(200, 100), counters(300, 23)),
             // A reload resets backend counters, but not the node's totals.
-            (page(10, 0), counters(310, 23)),
+            (statistics(10, 0), counters(310, 23)),
         ];
         for ((page, totals), index) in polls.into_iter().zip(0..) {
             activity.record_timings(&page);

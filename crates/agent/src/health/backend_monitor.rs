@@ -30,7 +30,7 @@ const MAX_PER_BACKEND_QUERIES: usize = 8;
 /// still fetched, because the same server counts can hide a different set of failed servers.
 const POLLS_PER_FULL_REFRESH: u32 = 3;
 const MAX_REPORTED_BACKENDS: usize = 8;
-const NO_SERVERS: &str = "The backend has no servers";
+const NO_SERVERS_CAUSE: &str = "The backend has no servers";
 const MAX_CAUSE_CHARS: usize = 160;
 const PROXY_ID_COLUMN: &str = "iid";
 
@@ -53,7 +53,7 @@ struct BackendSnapshot {
     fingerprint: [String; 4],
     failure: Option<DegradedBackend>,
     /// The number of serving servers, if all of the backend's servers were serving.
-    full_count: Option<u64>,
+    full_capacity: Option<u64>,
 }
 
 /// The last failure of each backend, kept to preserve its start time across reloads, which reset HAProxy's counters.
@@ -62,7 +62,7 @@ struct FailureStarts(BTreeMap<String, DegradedBackend>);
 
 impl FailureStarts {
     /// Records `failure`. It keeps the previous start time if the backend, or one of the same servers, is still down.
-    fn record(&mut self, failure: &mut DegradedBackend) {
+    fn record_and_backdate(&mut self, failure: &mut DegradedBackend) {
         if let Some(previous) = self.0.get(&failure.backend) {
             let mut down = previous.down.iter();
             let is_continuation = (previous.is_down && failure.is_down)
@@ -125,7 +125,7 @@ impl BackendMonitor {
             let snapshot = BackendSnapshot {
                 fingerprint: backend_fingerprint(row),
                 failure: None,
-                full_count: previous.and_then(|previous| previous.full_count),
+                full_capacity: previous.and_then(|previous| previous.full_capacity),
             };
             self.backends.insert(row.proxy().to_owned(), snapshot);
         }
@@ -182,12 +182,12 @@ impl BackendMonitor {
         let now_ms = jiff::Timestamp::now().as_millisecond();
         let mut failure = backend_failure(backend, servers, needs_servers, now_ms);
         if let Some(failure) = &mut failure {
-            self.failure_starts.record(failure);
+            self.failure_starts.record_and_backdate(failure);
         }
         let snapshot = BackendSnapshot {
             fingerprint: backend_fingerprint(backend),
             failure,
-            full_count: all_serving(backend, servers),
+            full_capacity: count_if_all_serving(backend, servers),
         };
         self.backends.insert(backend.proxy().to_owned(), snapshot);
     }
@@ -197,13 +197,15 @@ impl BackendMonitor {
         let expected = self.inspector.expected_servers(backend.proxy());
         let expected = expected.filter(|expected| *expected > 0).or_else(|| {
             let snapshot = self.backends.get(backend.proxy())?;
-            snapshot.full_count.filter(|_| snapshot.failure.is_none())
+            snapshot
+                .full_capacity
+                .filter(|_| snapshot.failure.is_none())
         });
         expected == Some(serving_count(backend))
     }
 
     /// Gossips the worst failures: backends that are entirely down come first, then the oldest failures.
-    fn report(&self) {
+    fn publish_failures(&self) {
         let mut worst: Vec<_> = self
             .backends
             .values()
@@ -246,7 +248,7 @@ fn group_by_backend(pages: &[Statistics]) -> BTreeMap<&str, Vec<Row<'_>>> {
 }
 
 /// Returns the backend's server count if all of `servers` are serving.
-fn all_serving(backend: Row<'_>, servers: &[Row<'_>]) -> Option<u64> {
+fn count_if_all_serving(backend: Row<'_>, servers: &[Row<'_>]) -> Option<u64> {
     let are_all_serving = servers
         .iter()
         .all(|row| is_serving(ServerState::from_row(*row)));
@@ -320,7 +322,7 @@ fn backend_failure(
         wanted: saturating_u32(active_servers().count()),
         cause: match down.first() {
             Some((row, _)) => last_check_result(*row),
-            None if is_empty => NO_SERVERS.to_owned(),
+            None if is_empty => NO_SERVERS_CAUSE.to_owned(),
             None => String::new(),
         },
         down: down
@@ -367,7 +369,7 @@ impl Reconcile for BackendMonitor {
             // Backend states are unknown, so none are reported. The data plane reports that HAProxy is unresponsive.
             self.backends.clear();
         }
-        self.report();
+        self.publish_failures();
         let needs_fast_samples = has_responded && self.traffic.is_analysing();
         if Instant::now() < self.fast_poll_until || needs_fast_samples {
             return Outcome::defer(
@@ -383,7 +385,7 @@ impl Reconcile for BackendMonitor {
 mod tests {
     use super::*;
 
-    const PAGE: &str = "# pxname,svname,status,weight,act,bck,chkdown,lastchg,last_chk,check_desc,iid,type,\n\
+    const STATS_CSV: &str = "# pxname,svname,status,weight,act,bck,chkdown,lastchg,last_chk,check_desc,iid,type,\n\
         site,s1,DOWN,1,1,0,1,9,Connection refused,Layer4 connection problem,3,2,\n\
         site,s2,UP,1,1,0,0,90,,Layer7 check passed,3,2,\n\
         site,BACKEND,UP,1,1,0,1,90,,,3,1,\n\
@@ -403,9 +405,9 @@ mod tests {
         all.remove(name).unwrap_or_default()
     }
 
-    /// Returns the failure of a backend in `PAGE` at Unix time 100 s. `lastchg` is the failure's age in seconds.
+    /// Returns the failure of a backend in `STATS_CSV` at Unix time 100 s. `lastchg` is the failure's age in seconds.
     fn failure_of(name: &str) -> Option<DegradedBackend> {
-        let page = Statistics::parse(PAGE).unwrap();
+        let page = Statistics::parse(STATS_CSV).unwrap();
         backend_failure(
             page.backend(name).unwrap(),
             &servers(&page, name),
@@ -423,7 +425,7 @@ mod tests {
                 since_ms,
                 ..failure_of(name).unwrap()
             };
-            starts.record(&mut failure);
+            starts.record_and_backdate(&mut failure);
             failure.since_ms
         };
         assert_eq!(record("site", &["s1"], 5_000), 5_000);
@@ -445,8 +447,9 @@ mod tests {
 
     #[test]
     fn full_count_requires_all_servers_serving() {
-        let page = Statistics::parse(PAGE).unwrap();
-        let capacity_of = |name| all_serving(page.backend(name).unwrap(), &servers(&page, name));
+        let page = Statistics::parse(STATS_CSV).unwrap();
+        let capacity_of =
+            |name| count_if_all_serving(page.backend(name).unwrap(), &servers(&page, name));
         assert_eq!(
             (
                 capacity_of("site"),
@@ -455,22 +458,22 @@ mod tests {
             ),
             (None, None, None)
         );
-        let page = PAGE
+        let page = STATS_CSV
             .replace("DRAIN", "UP")
             .replace("well,BACKEND,UP,1,1", "well,BACKEND,UP,2,2");
         let page = Statistics::parse(&page).unwrap();
         assert_eq!(
-            all_serving(page.backend("well").unwrap(), &servers(&page, "well")),
+            count_if_all_serving(page.backend("well").unwrap(), &servers(&page, "well")),
             Some(2)
         );
     }
 
     #[test]
     fn empty_backend_is_down() {
-        let page = Statistics::parse(PAGE).unwrap();
+        let page = Statistics::parse(STATS_CSV).unwrap();
         let failure = backend_failure(page.backend("none").unwrap(), &[], true, 100_000).unwrap();
         assert_eq!((failure.is_down, failure.up, failure.wanted), (true, 0, 0));
-        assert_eq!(failure.cause, NO_SERVERS);
+        assert_eq!(failure.cause, NO_SERVERS_CAUSE);
     }
 
     #[test]

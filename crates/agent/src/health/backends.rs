@@ -14,7 +14,7 @@ use super::problems::{
 pub(super) const ATTRIBUTION_WINDOW_MS: i64 = 120_000;
 
 /// The failures that load balancers report for one backend.
-struct BackendState<'a> {
+struct BackendFailures<'a> {
     name: &'a str,
     /// The number of load balancers whose HAProxy is up.
     balancer_count: usize,
@@ -34,7 +34,7 @@ pub(super) fn detect_problems(snapshot: &HealthSnapshot<'_>) -> Vec<Problem> {
             reports.push((member, failure));
         }
     }
-    let states = backends.into_iter().map(|(name, reports)| BackendState {
+    let states = backends.into_iter().map(|(name, reports)| BackendFailures {
         name,
         balancer_count,
         reports,
@@ -42,7 +42,7 @@ pub(super) fn detect_problems(snapshot: &HealthSnapshot<'_>) -> Vec<Problem> {
     states.map(|state| state.to_problem(snapshot)).collect()
 }
 
-impl BackendState<'_> {
+impl BackendFailures<'_> {
     /// Returns a critical problem if some node has no server up, and otherwise a warning about the failed servers.
     fn to_problem(&self, snapshot: &HealthSnapshot<'_>) -> Problem {
         let outages: Vec<_> = self

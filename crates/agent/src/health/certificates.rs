@@ -123,7 +123,7 @@ impl HealthSnapshot<'_> {
 
     fn node_certificate_problems(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
-        for member in self.live() {
+        for member in self.live_members() {
             let id = &member.report.id;
             let Some(certificate) = &member.report.certificate else {
                 continue;
@@ -158,7 +158,7 @@ impl HealthSnapshot<'_> {
 
     /// Gives early notice that node certificates will not be renewed because the fleet has no intermediate CA.
     fn missing_ca_problem(&self) -> Option<Problem> {
-        let members = self.live();
+        let members = self.live_members();
         let remaining = members.filter_map(|member| {
             let certificate = member.report.certificate.as_ref()?;
             let remaining_ms = certificate.not_after_ms.saturating_sub(self.now_ms);

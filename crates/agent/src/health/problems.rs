@@ -105,13 +105,14 @@ impl<'a> HealthSnapshot<'a> {
         self.view.members.iter().filter(|member| member.is_counted)
     }
 
-    pub(super) fn live(&self) -> impl Iterator<Item = &'a Member> {
+    pub(super) fn live_members(&self) -> impl Iterator<Item = &'a Member> {
         self.view.live()
     }
 
     /// Returns the live nodes that are not witnesses.
     pub(super) fn live_balancers(&self) -> impl Iterator<Item = &'a Member> {
-        self.live().filter(|member| !member.report.is_witness)
+        self.live_members()
+            .filter(|member| !member.report.is_witness)
     }
 
     pub(super) fn is_drained(&self, report: &NodeReport) -> bool {
@@ -246,7 +247,7 @@ impl<'a> HealthSnapshot<'a> {
                 )
             });
         }
-        for member in self.live() {
+        for member in self.live_members() {
             let report = &member.report;
             let unsent = [
                 ("metrics-not-sent", "metrics", &report.unsent_figures),
@@ -267,7 +268,7 @@ impl<'a> HealthSnapshot<'a> {
                 });
             }
         }
-        problems.extend(condition_problems(self.live()));
+        problems.extend(condition_problems(self.live_members()));
         problems.extend(self.leader_eligibility_problem());
         problems.extend(self.version_skew_problem());
         problems.extend(self.conflict_problem());
@@ -276,7 +277,7 @@ impl<'a> HealthSnapshot<'a> {
 
     /// Warns if at most one of three or more live nodes is fit to lead, so that leadership cannot fail over.
     fn leader_eligibility_problem(&self) -> Option<Problem> {
-        let live: Vec<_> = self.live().collect();
+        let live: Vec<_> = self.live_members().collect();
         let ineligible: Vec<_> = live
             .iter()
             .copied()
@@ -302,7 +303,7 @@ impl<'a> HealthSnapshot<'a> {
 
     fn version_skew_problem(&self) -> Option<Problem> {
         let mut by_version: BTreeMap<&str, Vec<String>> = BTreeMap::new();
-        for member in self.live() {
+        for member in self.live_members() {
             let nodes = by_version.entry(&member.report.version).or_default();
             nodes.push(member.report.id.to_string());
         }

@@ -26,7 +26,7 @@ pub(crate) struct RouteMonitor {
     view: watch::Receiver<Arc<View>>,
     spec: watch::Receiver<Option<Arc<Document>>>,
     /// Whether this node was the test runner in the last round.
-    is_responsible: bool,
+    was_test_runner: bool,
     tested_spec: Option<RevisionId>,
     last_run: Instant,
     reported_failure: Option<String>,
@@ -39,7 +39,7 @@ impl RouteMonitor {
             view: cluster.view(),
             spec: cluster.document(DocumentKind::Spec),
             cluster,
-            is_responsible: false,
+            was_test_runner: false,
             tested_spec: None,
             last_run: Instant::now(),
             reported_failure: None,
@@ -84,7 +84,7 @@ impl Reconcile for RouteMonitor {
     const NAME: &'static str = "tests of routes";
 
     async fn changed(&mut self) {
-        let was_test_runner = self.is_responsible;
+        let was_test_runner = self.was_test_runner;
         tokio::select! {
             Ok(()) = self.spec.changed() => {}
             () = watch_for(&mut self.view, |view| is_test_runner(view) != was_test_runner) => {}
@@ -94,7 +94,7 @@ impl Reconcile for RouteMonitor {
 
     async fn reconcile(&mut self, _: Activation) -> Outcome {
         let runs_tests = is_test_runner(&self.view.borrow_and_update());
-        self.is_responsible = runs_tests;
+        self.was_test_runner = runs_tests;
         let document = self.spec.borrow_and_update().clone();
         let Some(document) = document.filter(|_| runs_tests) else {
             self.tested_spec = None;

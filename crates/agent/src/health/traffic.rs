@@ -34,7 +34,7 @@ pub(crate) type SharedMonitor = Arc<Mutex<Monitor>>;
 
 /// The traffic fields of the node's report. In gossip, `failures` is named `answers` and `performance` is `paces`.
 #[derive(PartialEq)]
-struct Report {
+struct TrafficReport {
     failures: TrafficFailures,
     performance: Vec<BackendPerformance>,
     analysis: Option<ChangeReport>,
@@ -48,12 +48,12 @@ pub(crate) struct TrafficTracker {
     started: Instant,
     /// The file that preserves open incidents across restarts of the agent.
     file: PathBuf,
-    saved: Vec<SavedIncident>,
+    saved_incidents: Vec<SavedIncident>,
     /// The revision that HAProxy runs, and its spec if that is readable.
     running: Option<(Revision, Option<Arc<LoadedSpec>>)>,
     /// The digest of the canary spec that HAProxy ran at the previous sample.
     canary: Option<Digest>,
-    reported: Option<(Instant, Report)>,
+    last_published: Option<(Instant, TrafficReport)>,
 }
 
 impl TrafficTracker {
@@ -73,10 +73,10 @@ impl TrafficTracker {
             monitor,
             started: Instant::now(),
             file,
-            saved,
+            saved_incidents: saved,
             running: None,
             canary: None,
-            reported: None,
+            last_published: None,
         }
     }
 
@@ -109,7 +109,7 @@ impl TrafficTracker {
         let sample = block_in_place(|| Sample::parse(statistics, pid.unwrap_or_default().into()));
         let is_canary = report.tries.is_some();
         (self.monitor.lock()).observe(self.started.elapsed(), now_ms(), sample, is_canary);
-        self.save();
+        self.save_incidents_if_changed();
         self.publish_report(&view);
     }
 
@@ -150,20 +150,20 @@ impl TrafficTracker {
         (self.monitor.lock()).begin(self.started.elapsed(), revision, scope, stop_at);
     }
 
-    fn save(&mut self) {
+    fn save_incidents_if_changed(&mut self) {
         let incidents = self.monitor.lock().incidents();
         let keys = |incidents: &[SavedIncident]| -> Vec<_> {
             let keys = incidents.iter();
             keys.map(|(proxy, _, incident)| (proxy.clone(), incident.since_ms()))
                 .collect()
         };
-        if keys(&incidents) == keys(&self.saved) {
+        if keys(&incidents) == keys(&self.saved_incidents) {
             return;
         }
-        if let Err(error) = block_in_place(|| write(&self.file, &incidents)) {
+        if let Err(error) = block_in_place(|| write_incidents(&self.file, &incidents)) {
             tracing::warn!(%error, file = %self.file.display(), "failed to save traffic incidents");
         }
-        self.saved = incidents;
+        self.saved_incidents = incidents;
     }
 
     fn publish_report(&mut self, view: &View) {
@@ -171,13 +171,13 @@ impl TrafficTracker {
         let degraded = peer_stats.filter(|stats| stats.is_degraded());
         let degraded_on_peers = degraded.map(|stats| stats.backend.as_str()).collect();
         let monitor = self.monitor.lock();
-        let new = Report {
+        let new = TrafficReport {
             failures: monitor.report(),
-            performance: monitor.reports(&degraded_on_peers),
+            performance: monitor.backend_reports(&degraded_on_peers),
             analysis: monitor.change_report().cloned(),
         };
         drop(monitor);
-        if let Some((reported_at, old)) = &self.reported {
+        if let Some((reported_at, old)) = &self.last_published {
             let is_due = reported_at.elapsed() >= REPORT_INTERVAL;
             let only_numbers_differ =
                 (&new.analysis, new.subjects()) == (&old.analysis, old.subjects());
@@ -190,7 +190,7 @@ impl TrafficTracker {
             report.paces.clone_from(&new.performance);
             report.analysis.clone_from(&new.analysis);
         });
-        self.reported = Some((Instant::now(), new));
+        self.last_published = Some((Instant::now(), new));
     }
 }
 
@@ -200,7 +200,7 @@ enum Subject<'a> {
     Backend { name: &'a str, is_degraded: bool },
 }
 
-impl Report {
+impl TrafficReport {
     /// Returns which incidents and backends the report covers, without their counters.
     fn subjects(&self) -> BTreeSet<Subject<'_>> {
         let incidents = self
@@ -221,6 +221,6 @@ impl Report {
     }
 }
 
-fn write(path: &Path, incidents: &[SavedIncident]) -> std::io::Result<()> {
+fn write_incidents(path: &Path, incidents: &[SavedIncident]) -> std::io::Result<()> {
     file::write(path, &serde_json::to_vec(incidents)?, file::PRIVATE)
 }

@@ -45,7 +45,7 @@ pub(crate) struct HostMonitor {
     specs: SpecCache,
     lists: ListsCache,
     unsupervised_vips: UnsupervisedVips,
-    reported: BTreeMap<NodeCondition, String>,
+    reported_conditions: BTreeMap<NodeCondition, String>,
 }
 
 impl HostMonitor {
@@ -75,7 +75,7 @@ impl HostMonitor {
             specs: renderer.fleet.specs.clone(),
             lists: renderer.lists.clone(),
             unsupervised_vips,
-            reported: BTreeMap::new(),
+            reported_conditions: BTreeMap::new(),
         }
     }
 
@@ -214,13 +214,13 @@ impl Reconcile for HostMonitor {
             .chain(list_conditions)
             .chain(self.config_conditions.clone())
             .collect();
-        if conditions == self.reported {
+        if conditions == self.reported_conditions {
             return Outcome::Done;
         }
         for (kind, detail) in &conditions {
             match kind {
                 // Log each condition only when it first appears.
-                _ if self.reported.contains_key(kind) => {}
+                _ if self.reported_conditions.contains_key(kind) => {}
                 NodeCondition::Path => {
                     tracing::warn!("cannot reach {detail}, although other nodes can");
                 }
@@ -251,13 +251,13 @@ impl Reconcile for HostMonitor {
             }
         }
         for kind in self
-            .reported
+            .reported_conditions
             .keys()
             .filter(|kind| !conditions.contains_key(*kind))
         {
             tracing::info!(?kind, "host condition cleared");
         }
-        self.reported.clone_from(&conditions);
+        self.reported_conditions.clone_from(&conditions);
         self.cluster.update_report(|report| {
             // Replace only the host's conditions; other loops report the fleet-wide ones.
             report.troubles.retain(|kind, _| kind.is_fleet_wide());

@@ -39,13 +39,13 @@ pub(crate) type Services = GuardedService<Gated<Relayed<Routes>>>;
 /// The pending one-time login links.
 #[derive(Clone)]
 pub(crate) struct Logins {
-    base: String,
+    base_url: String,
     port: Port,
     pending: Arc<Mutex<Vec<Login>>>,
 }
 
 struct Login {
-    secret: Digest,
+    secret_digest: Digest,
     caller: Caller,
     expires_at: Instant,
 }
@@ -61,7 +61,7 @@ impl Logins {
         let scheme = if config.tls { "https" } else { "http" };
         let socket_address = SocketAddr::new(host, config.listen.port());
         Some(Self {
-            base: format!("{scheme}://{socket_address}"),
+            base_url: format!("{scheme}://{socket_address}"),
             port: port.clone(),
             pending: Arc::default(),
         })
@@ -77,27 +77,30 @@ impl Logins {
             return Err(problem);
         }
         let (secret, digest) = new_secret();
-        let mut pending = self.lock_pending();
+        let mut pending = self.prune_and_lock_pending();
         if pending.len() >= MAX_ENTRIES {
             pending.remove(0);
         }
         pending.push(Login {
-            secret: digest,
+            secret_digest: digest,
             caller,
             expires_at: Instant::now() + LINK_TTL,
         });
-        Ok((format!("{}{}", self.base, login_path(&secret)), LINK_TTL))
+        Ok((
+            format!("{}{}", self.base_url, login_path(&secret)),
+            LINK_TTL,
+        ))
     }
 
     fn redeem(&self, secret_digest: Digest) -> Option<Caller> {
-        let mut pending = self.lock_pending();
+        let mut pending = self.prune_and_lock_pending();
         let index = pending
             .iter()
-            .position(|login| login.secret == secret_digest)?;
+            .position(|login| login.secret_digest == secret_digest)?;
         Some(pending.remove(index).caller)
     }
 
-    fn lock_pending(&self) -> MutexGuard<'_, Vec<Login>> {
+    fn prune_and_lock_pending(&self) -> MutexGuard<'_, Vec<Login>> {
         let mut pending = self.pending.lock();
         let now = Instant::now();
         pending.retain(|login| login.expires_at > now);
@@ -132,7 +135,7 @@ struct SessionStore {
 }
 
 impl SessionStore {
-    fn session(&self, caller: &Caller) -> Option<Arc<Session>> {
+    fn get_or_create_session(&self, caller: &Caller) -> Option<Arc<Session>> {
         let user = DashboardUser::from_identity(&caller.identity)?;
         let certificate_digest = Digest::of(&caller.certificate);
         let mut sessions = self.sessions.lock();
@@ -143,7 +146,7 @@ impl SessionStore {
         let session = session.or_insert_with(|| {
             let connector = UserConnector {
                 caller: caller.clone(),
-                verified_at: Mutex::default(),
+                last_verified_at: Mutex::default(),
                 credentials: Arc::clone(&self.credentials),
                 services: self.services.clone(),
             };
@@ -156,14 +159,14 @@ impl SessionStore {
 impl SessionProvider for SessionStore {
     fn redeem_link(&self, secret: Digest, client: &HttpPeer) -> Option<Arc<Session>> {
         let caller = self.logins.redeem(secret)?;
-        self.session(&Caller {
+        self.get_or_create_session(&Caller {
             remote: client.remote,
             ..caller
         })
     }
 
     fn certificate_session(&self, client: &HttpPeer) -> Option<Arc<Session>> {
-        self.session(client.caller.as_ref()?)
+        self.get_or_create_session(client.caller.as_ref()?)
     }
 
     fn login_hint(&self) -> &'static str {
@@ -181,7 +184,7 @@ const VERIFICATION_TTL: Duration = Duration::from_secs(1);
 /// Connects to the agent's services in-process, with a user's identity.
 struct UserConnector {
     caller: Caller,
-    verified_at: Mutex<Option<Instant>>,
+    last_verified_at: Mutex<Option<Instant>>,
     credentials: Arc<Credentials>,
     services: Services,
 }
@@ -203,7 +206,7 @@ impl Connector for UserConnector {
     }
 
     fn denial_reason(&self) -> Option<String> {
-        let mut verified_at = self.verified_at.lock();
+        let mut verified_at = self.last_verified_at.lock();
         if verified_at.is_some_and(|at| at.elapsed() < VERIFICATION_TTL) {
             return None;
         }

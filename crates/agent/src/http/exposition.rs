@@ -77,10 +77,10 @@ const CHUNK_HEADROOM: usize = CHUNK_SIZE / 16;
 /// A metrics response under construction. The samples of a family must be written consecutively.
 pub(crate) struct Exposition {
     format: Format,
-    labels: String,
-    chunks: Vec<String>,
-    text: String,
-    family: String,
+    shared_labels: String,
+    full_chunks: Vec<String>,
+    current_chunk: String,
+    current_family: String,
     /// The documented label names of the current family, if it is in the catalog.
     label_names: Option<&'static [&'static str]>,
     filter: FamilyFilter,
@@ -101,10 +101,10 @@ impl Exposition {
         }
         Self {
             format,
-            labels: encoded,
-            chunks: Vec::new(),
-            text: String::with_capacity(CHUNK_SIZE),
-            family: String::new(),
+            shared_labels: encoded,
+            full_chunks: Vec::new(),
+            current_chunk: String::with_capacity(CHUNK_SIZE),
+            current_family: String::new(),
             label_names: None,
             filter: FamilyFilter::default(),
             is_included: true,
@@ -143,16 +143,16 @@ impl Exposition {
         };
         // Writing to a `String` cannot fail.
         let _ = writeln!(
-            self.text,
+            self.current_chunk,
             "# HELP {family_name} {help}\n# TYPE {family_name} {kind}"
         );
-        name.clone_into(&mut self.family);
+        name.clone_into(&mut self.current_family);
         self
     }
 
     /// Encodes the shared labels followed by `labels`.
     pub(crate) fn labels(&self, labels: &[(&str, &str)]) -> Labels {
-        let mut encoded = self.labels.clone();
+        let mut encoded = self.shared_labels.clone();
         for (name, value) in labels {
             push_label(&mut encoded, name, value);
         }
@@ -177,28 +177,29 @@ impl Exposition {
             return self;
         }
         // Start a new chunk early, so that this sample fits without a reallocation.
-        if self.text.len() > CHUNK_SIZE - CHUNK_HEADROOM {
-            let chunk = std::mem::replace(&mut self.text, String::with_capacity(CHUNK_SIZE));
-            self.chunks.push(chunk);
+        if self.current_chunk.len() > CHUNK_SIZE - CHUNK_HEADROOM {
+            let chunk =
+                std::mem::replace(&mut self.current_chunk, String::with_capacity(CHUNK_SIZE));
+            self.full_chunks.push(chunk);
         }
-        self.text.push_str(&self.family);
-        self.text.push('{');
-        self.text.push_str(&labels.0);
+        self.current_chunk.push_str(&self.current_family);
+        self.current_chunk.push('{');
+        self.current_chunk.push_str(&labels.0);
         for (name, value) in extra {
-            push_label(&mut self.text, name, value);
+            push_label(&mut self.current_chunk, name, value);
         }
-        self.text.push_str("} ");
-        self.text.push_str(number);
-        self.text.push('\n');
+        self.current_chunk.push_str("} ");
+        self.current_chunk.push_str(number);
+        self.current_chunk.push('\n');
         self
     }
 
     pub(crate) fn finish(mut self) -> Vec<String> {
         if self.format == Format::OpenMetrics {
-            self.text.push_str("# EOF\n");
+            self.current_chunk.push_str("# EOF\n");
         }
-        self.chunks.push(self.text);
-        self.chunks
+        self.full_chunks.push(self.current_chunk);
+        self.full_chunks
     }
 }
 

@@ -189,7 +189,7 @@ fn write_agent(handles: &HttpHandles, exposition: &mut Exposition) {
         .sample(&[("outcome", "turned away")], handshakes.over_limit());
     exposition
         .metric(&catalog::CALLS_DENIED_TOTAL)
-        .sample(&[], handles.audit.denied());
+        .sample(&[], handles.audit.denied_count());
     exposition
         .metric(&catalog::GOSSIP_RECEIVED_BYTES_TOTAL)
         .sample(&[], handles.fleet.cluster.gossip_received_bytes());

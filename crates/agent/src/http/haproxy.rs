@@ -18,7 +18,7 @@ const SERVERS_BY_STATE: &str = "haproxy_backend_agg_server_status";
 const SERVERS_BY_CHECK_RESULT: &str = "haproxy_backend_agg_check_status";
 
 /// Returns the status metric of a row kind and its possible states.
-fn states(kind: RowKind) -> (&'static str, &'static [&'static str]) {
+fn status_metric(kind: RowKind) -> (&'static str, &'static [&'static str]) {
     match kind {
         RowKind::Server => ("haproxy_server_status", &SERVER_STATES),
         RowKind::Backend => ("haproxy_backend_status", &["DOWN", "UP"]),
@@ -35,7 +35,8 @@ pub(super) async fn write_metrics(
 ) {
     exposition.set_filter(filter.selection.clone());
     let is_needed = |kind: &RowKind| {
-        filter.has_scope(Scope::Rows(*kind)) || (*kind == RowKind::Server && has_aggregates(filter))
+        filter.has_scope(Scope::Rows(*kind))
+            || (*kind == RowKind::Server && requests_aggregates(filter))
     };
     let kinds = KINDS.into_iter().filter(is_needed);
     let mask = kinds.map(RowKind::mask).sum();
@@ -64,7 +65,7 @@ pub(super) async fn write_metrics(
     }
 }
 
-fn has_aggregates(filter: &ScrapeFilter) -> bool {
+fn requests_aggregates(filter: &ScrapeFilter) -> bool {
     let is_selected = |name: &&str| filter.selection.includes(name);
     filter.has_scope(Scope::Rows(RowKind::Backend)) && AGGREGATES.iter().any(is_selected)
 }
@@ -152,7 +153,7 @@ fn write_rows(exposition: &mut Exposition, statistics: &Statistics, filter: &Scr
                 write_extra_counters(exposition, statistics, kind, &rows);
             }
         }
-        if kind == RowKind::Server && has_aggregates(filter) {
+        if kind == RowKind::Server && requests_aggregates(filter) {
             write_aggregates(exposition, statistics);
         }
     }
@@ -178,7 +179,7 @@ fn write_row_kind(
         let help = format!("The {} column of HAProxy's `show stat`.", column.name);
         exposition.family(metric, column.kind, &help);
         for (row, labels) in rows {
-            match (number(*row, position), column.is_ms) {
+            match (integer_field(*row, position), column.is_ms) {
                 (None, _) => continue,
                 (Some(value), false) | (Some(value @ "0"), true) => {
                     exposition.sample_with(labels, &[], value)
@@ -217,7 +218,10 @@ fn write_extra_counters(
     let columns = statistics.columns().enumerate();
     let extra = columns.skip_while(|(_, name)| *name != "-");
     for (position, name) in extra.filter(|(_, name)| is_valid_metric_name(name)) {
-        if !rows.iter().any(|(row, _)| number(*row, position).is_some()) {
+        if !rows
+            .iter()
+            .any(|(row, _)| integer_field(*row, position).is_some())
+        {
             continue;
         }
         let module = name.split('_').next().unwrap_or_default();
@@ -228,7 +232,7 @@ fn write_extra_counters(
             &help,
         );
         for (row, labels) in rows {
-            if let Some(value) = number(*row, position) {
+            if let Some(value) = integer_field(*row, position) {
                 exposition.sample_with(labels, &[("mod", module)], value);
             }
         }
@@ -236,7 +240,7 @@ fn write_extra_counters(
 }
 
 /// Returns the text of a column if it is an integer.
-fn number<'s>(row: Row<'s>, position: usize) -> Option<&'s str> {
+fn integer_field<'s>(row: Row<'s>, position: usize) -> Option<&'s str> {
     row.field_at(position).filter(|text| {
         let digits = text.strip_prefix('-').unwrap_or(text);
         !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit())
@@ -266,7 +270,7 @@ fn state<'s>(row: Row<'s>) -> &'s str {
 
 /// Writes one sample per state: 1 for the current state and 0 for the others.
 fn write_status(exposition: &mut Exposition, kind: RowKind, rows: &[LabeledRow<'_>]) {
-    let (metric, states) = states(kind);
+    let (metric, states) = status_metric(kind);
     exposition.family(
         metric,
         Gauge,
@@ -366,7 +370,7 @@ fn write_responses(
     exposition.family(metric, Counter, help);
     for (row, labels) in rows {
         for (position, code) in &positions {
-            if let Some(value) = position.and_then(|position| number(*row, position)) {
+            if let Some(value) = position.and_then(|position| integer_field(*row, position)) {
                 exposition.sample_with(labels, &[("code", code)], value);
             }
         }
@@ -378,7 +382,7 @@ mod tests {
     use super::super::exposition::Format;
     use super::*;
 
-    const PAGE: &str = "# pxname,svname,scur,stot,status,rtime,hrsp_2xx,type,-,h2_streams,\n\
+    const SHOW_STAT_OUTPUT: &str = "# pxname,svname,scur,stot,status,rtime,hrsp_2xx,type,-,h2_streams,\n\
         web,FRONTEND,3,40,OPEN,,39,0,,7,\napp,s1,1,20,UP 1/3,12,19,2,,,\napp,s2,0,0,no check,,,2,,,\n\
         app,s3,0,0,MAINT (via app/s1),,,2,,,\napp,BACKEND,1,20,UP,12,19,1,,,\n";
 
@@ -386,7 +390,11 @@ mod tests {
         let mut exposition = Exposition::new(Format::Text, &[]);
         let filter = ScrapeFilter::parse(query).unwrap();
         exposition.set_filter(filter.selection.clone());
-        write_rows(&mut exposition, &Statistics::parse(PAGE).unwrap(), &filter);
+        write_rows(
+            &mut exposition,
+            &Statistics::parse(SHOW_STAT_OUTPUT).unwrap(),
+            &filter,
+        );
         let text = exposition.finish().concat();
         text.lines().map(str::to_owned).collect()
     }

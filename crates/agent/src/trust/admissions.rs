@@ -97,7 +97,11 @@ impl Admissions {
     }
 
     /// Fetches the record of `node` and merges it into this node's record.
-    pub(crate) async fn fetch(&self, cluster: &Cluster, node: &NodeId) -> Result<(), String> {
+    pub(crate) async fn fetch_and_merge(
+        &self,
+        cluster: &Cluster,
+        node: &NodeId,
+    ) -> Result<(), String> {
         let response = tokio::time::timeout(FETCH_TIMEOUT, Peer::admissions(cluster, node)).await;
         let response = response.map_err(|_| format!("{node}: timed out"))??;
         self.merge(response)
@@ -172,7 +176,7 @@ pub(crate) struct AdmissionsLoop {
     cluster: Cluster,
     view: watch::Receiver<Arc<View>>,
     /// The digest that each peer had when its record was last merged.
-    merged: BTreeMap<NodeId, Digest>,
+    merged_digests: BTreeMap<NodeId, Digest>,
 }
 
 impl AdmissionsLoop {
@@ -181,7 +185,7 @@ impl AdmissionsLoop {
             admissions,
             view: cluster.view(),
             cluster,
-            merged: BTreeMap::new(),
+            merged_digests: BTreeMap::new(),
         }
     }
 }
@@ -197,17 +201,20 @@ impl Reconcile for AdmissionsLoop {
 
     async fn reconcile(&mut self, _: Activation) -> Outcome {
         let view = Arc::clone(&self.view.borrow_and_update());
-        self.merged.retain(|node, _| view.member(node).is_some());
+        self.merged_digests
+            .retain(|node, _| view.member(node).is_some());
         let mut outcome = Outcome::Done;
         for peer in view.live_peers() {
             let (node, Some(digest)) = (&peer.report.id, peer.report.admissions) else {
                 continue;
             };
-            if self.admissions.digest() == Some(digest) || self.merged.get(node) == Some(&digest) {
+            if self.admissions.digest() == Some(digest)
+                || self.merged_digests.get(node) == Some(&digest)
+            {
                 continue;
             }
-            match self.admissions.fetch(&self.cluster, node).await {
-                Ok(()) => drop(self.merged.insert(node.clone(), digest)),
+            match self.admissions.fetch_and_merge(&self.cluster, node).await {
+                Ok(()) => drop(self.merged_digests.insert(node.clone(), digest)),
                 Err(error) => outcome = Outcome::Failed(error),
             }
         }

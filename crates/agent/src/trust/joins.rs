@@ -285,7 +285,7 @@ impl Enrollment {
         let csr = &request.request;
         let certificate_pem = self.issue(csr, &issue_request)?;
         if let Some(creator) = token.creator() {
-            self.record(&certificate_pem, &creator)
+            self.record_admission(&certificate_pem, &creator)
                 .map_err(JoinError::Internal)?;
         }
         // Redeem the token last, so that a failed request does not consume it.
@@ -299,7 +299,11 @@ impl Enrollment {
     }
 
     /// Records the admission of a new certificate. If this fails, the certificate must not be given to its holder.
-    pub(crate) fn record(&self, certificate_pem: &str, admitted_by: &Holder) -> Result<(), String> {
+    pub(crate) fn record_admission(
+        &self,
+        certificate_pem: &str,
+        admitted_by: &Holder,
+    ) -> Result<(), String> {
         let details = certificate::parse_pem(certificate_pem).map_err(|error| error.to_string())?;
         self.admissions
             .record(&details, admitted_by, &self.cluster)

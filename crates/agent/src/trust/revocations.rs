@@ -235,7 +235,7 @@ pub(crate) struct RevocationLoop {
     view: watch::Receiver<Arc<View>>,
     startup_query: RevocationQuery,
     /// The digests of peers' CRL sets that have already been merged into the store.
-    merged: BTreeSet<Digest>,
+    merged_digests: BTreeSet<Digest>,
 }
 
 impl RevocationLoop {
@@ -250,7 +250,7 @@ impl RevocationLoop {
             view: cluster.view(),
             cluster,
             startup_query: RevocationQuery::new(may_time_out, Instant::now()),
-            merged: BTreeSet::new(),
+            merged_digests: BTreeSet::new(),
         }
     }
 
@@ -302,13 +302,17 @@ impl RevocationLoop {
     async fn catch_up(&mut self) -> Result<(), String> {
         let view = Arc::clone(&self.view.borrow_and_update());
         let mut result = Ok(());
-        for source in crl_sources(&view, &self.store.credentials.revocations(), &self.merged) {
+        for source in crl_sources(
+            &view,
+            &self.store.credentials.revocations(),
+            &self.merged_digests,
+        ) {
             match self.fetch(&source.node, &source.authority).await {
                 Ok(()) => {
-                    if self.merged.len() >= MAX_MERGED_DIGESTS {
-                        self.merged.clear();
+                    if self.merged_digests.len() >= MAX_MERGED_DIGESTS {
+                        self.merged_digests.clear();
                     }
-                    self.merged.extend(source.digest);
+                    self.merged_digests.extend(source.digest);
                 }
                 Err(error) => {
                     result = Err(format!(

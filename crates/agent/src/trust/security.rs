@@ -36,12 +36,12 @@ const OTHERS_SEARCH: u32 = 0o001;
 #[derive(Debug, Clone)]
 pub(crate) struct SecurityChecker {
     node: NodeId,
-    key: PathBuf,
+    node_key_path: PathBuf,
     /// The paths at which the root CA's key may have been copied to this node or left behind.
     root_ca_key_paths: [PathBuf; 2],
     /// The local users, other than root, who may change HAProxy's configuration without a token.
     local_users: Vec<String>,
-    access_logs: Option<PathBuf>,
+    elb_access_log_dir: Option<PathBuf>,
     agent_binary: Option<PathBuf>,
 }
 
@@ -61,13 +61,13 @@ impl SecurityChecker {
         let users = users.iter().flat_map(|users| users.non_root_labels());
         Self {
             node: config.node_id.clone(),
-            key: config.tls.key.clone(),
+            node_key_path: config.tls.key.clone(),
             root_ca_key_paths: [
                 config.tls.ca.with_file_name(ROOT_CA_KEY_NAME),
                 INIT_ROOT_CA_KEY_PATH.into(),
             ],
             local_users: users.map(str::to_owned).collect(),
-            access_logs: config.elb.as_ref().and_then(|elb| elb.access_logs.clone()),
+            elb_access_log_dir: config.elb.as_ref().and_then(|elb| elb.access_logs.clone()),
             agent_binary: std::env::current_exe().ok(),
         }
     }
@@ -134,8 +134,11 @@ impl SecurityChecker {
     }
 
     fn check_key_permissions(&self) -> Option<Problem> {
-        let mode = std::fs::metadata(&self.key).ok()?.permissions().mode();
-        let path = self.key.display();
+        let mode = std::fs::metadata(&self.node_key_path)
+            .ok()?
+            .permissions()
+            .mode();
+        let path = self.node_key_path.display();
         (mode & OTHERS_ANY_ACCESS != 0).then(|| {
             let texts = ProblemText {
                 sentence: "The node's key is world-readable".to_owned(),
@@ -184,7 +187,7 @@ impl SecurityChecker {
 
     /// Detects world-readable access logs, which agents up to 0.2.0 wrote.
     fn check_access_logs(&self) -> Option<Problem> {
-        let directory = self.access_logs.as_ref()?;
+        let directory = self.elb_access_log_dir.as_ref()?;
         let texts = ProblemText {
             sentence: "Access logs are world-readable".to_owned(),
             cause: format!(

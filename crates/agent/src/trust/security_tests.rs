@@ -76,7 +76,7 @@ fn world_readable_access_logs_are_reported() {
     let (dir, mut checker) = checker_with("");
     let (logs, bucket) = (dir.path().join("logs"), dir.path().join("logs/bucket"));
     fs::create_dir_all(&bucket).unwrap();
-    checker.access_logs = Some(logs.clone());
+    checker.elb_access_log_dir = Some(logs.clone());
     let file = bucket.join("shop.log");
     fs::write(&file, "placeholder").unwrap();
     let set_mode =

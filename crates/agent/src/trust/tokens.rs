@@ -113,7 +113,7 @@ impl TokenStore {
 
     pub(crate) fn add(&self, token: StoredToken, now: Timestamp) -> std::io::Result<()> {
         let mut tokens = self.tokens.lock();
-        let mut updated = retained(&tokens, now);
+        let mut updated = without_long_expired(&tokens, now);
         let valid_count = updated.iter().filter(|token| is_valid(token, now)).count();
         if valid_count >= MAX_VALID_TOKENS {
             return Err(std::io::Error::other(format!(
@@ -153,7 +153,7 @@ impl TokenStore {
         if let Err(error) = find_valid(&tokens, id, secret, Some(node), now) {
             return Ok(Err(error));
         }
-        let mut updated = retained(&tokens, now);
+        let mut updated = without_long_expired(&tokens, now);
         for token in updated.iter_mut().filter(|token| token.id == id) {
             token.used_by = Some(node.clone());
         }
@@ -170,7 +170,7 @@ impl TokenStore {
             .iter()
             .any(|token| token.id == id && is_valid(token, now));
         if exists {
-            let mut updated = retained(&tokens, now);
+            let mut updated = without_long_expired(&tokens, now);
             updated.retain(|token| token.id != id);
             self.persist(&mut tokens, updated)?;
         }
@@ -179,7 +179,7 @@ impl TokenStore {
 
     /// Returns all tokens, used or not, except those that expired more than [`RETENTION`] ago.
     pub(crate) fn list(&self, now: Timestamp) -> Vec<StoredToken> {
-        retained(&self.tokens.lock(), now)
+        without_long_expired(&self.tokens.lock(), now)
     }
 
     pub(crate) fn has_valid(&self, now: Timestamp) -> bool {
@@ -210,7 +210,7 @@ fn is_valid(token: &StoredToken, now: Timestamp) -> bool {
     token.used_by.is_none() && now.as_millisecond() < token.expires_at_ms
 }
 
-fn retained(tokens: &[StoredToken], now: Timestamp) -> Vec<StoredToken> {
+fn without_long_expired(tokens: &[StoredToken], now: Timestamp) -> Vec<StoredToken> {
     let cutoff_ms = now.as_millisecond() - i64::try_from(RETENTION.as_millis()).unwrap_or(i64::MAX);
     let recent = tokens
         .iter()

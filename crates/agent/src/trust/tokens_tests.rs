@@ -8,7 +8,7 @@ fn node_id(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
 }
 
-fn at(ms: i64) -> Timestamp {
+fn time_at_ms(ms: i64) -> Timestamp {
     Timestamp::from_millisecond(1_800_000_000_000 + ms).unwrap()
 }
 
@@ -19,7 +19,7 @@ fn token(id: &str, node: Option<&str>) -> StoredToken {
         secret: Digest::of(b"secret"),
         node: node.map(self::node_id),
         addresses: Vec::new(),
-        expires_at_ms: at(60_000).as_millisecond(),
+        expires_at_ms: time_at_ms(60_000).as_millisecond(),
         author: "ada (admin)".into(),
         used_by: None,
         revoked_up_to_ms: 0,
@@ -28,26 +28,26 @@ fn token(id: &str, node: Option<&str>) -> StoredToken {
     }
 }
 
-fn open(directory: &tempfile::TempDir) -> TokenStore {
+fn open_store(directory: &tempfile::TempDir) -> TokenStore {
     TokenStore::open(directory.path().join("tokens.json")).unwrap()
 }
 
 #[test]
 fn token_is_single_use_across_restarts() {
     let directory = tempfile::tempdir().unwrap();
-    let tokens = open(&directory);
-    tokens.add(token("a", Some("lb9")), at(0)).unwrap();
-    let tokens = open(&directory);
-    assert!(tokens.check("a", "secret", None, at(1)).is_ok());
+    let tokens = open_store(&directory);
+    tokens.add(token("a", Some("lb9")), time_at_ms(0)).unwrap();
+    let tokens = open_store(&directory);
+    assert!(tokens.check("a", "secret", None, time_at_ms(1)).is_ok());
     assert_eq!(
         tokens
-            .redeem("a", "secret", &node_id("lb9"), at(2))
+            .redeem("a", "secret", &node_id("lb9"), time_at_ms(2))
             .unwrap(),
         Ok(())
     );
-    for tokens in [&tokens, &open(&directory)] {
+    for tokens in [&tokens, &open_store(&directory)] {
         let second_use = tokens
-            .redeem("a", "secret", &node_id("lb9"), at(3))
+            .redeem("a", "secret", &node_id("lb9"), time_at_ms(3))
             .unwrap();
         assert_eq!(second_use, Err(JoinTokenError::Used(node_id("lb9"))));
         assert!(tokens.was_redeemed_by(&node_id("lb9")));
@@ -57,13 +57,16 @@ fn token_is_single_use_across_restarts() {
 #[test]
 fn only_one_concurrent_redemption_succeeds() {
     let directory = tempfile::tempdir().unwrap();
-    let tokens = Arc::new(open(&directory));
-    tokens.add(token("a", None), at(0)).unwrap();
+    let tokens = Arc::new(open_store(&directory));
+    tokens.add(token("a", None), time_at_ms(0)).unwrap();
     let redeem = |number: u8| {
         let tokens = Arc::clone(&tokens);
         std::thread::spawn(move || {
             let node = node_id(&format!("lb{number}"));
-            tokens.redeem("a", "secret", &node, at(1)).unwrap().is_ok()
+            tokens
+                .redeem("a", "secret", &node, time_at_ms(1))
+                .unwrap()
+                .is_ok()
         })
     };
     let threads: Vec<_> = (0..16).map(redeem).collect();
@@ -74,29 +77,32 @@ fn only_one_concurrent_redemption_succeeds() {
 #[test]
 fn rejection_states_the_reason() {
     let directory = tempfile::tempdir().unwrap();
-    let tokens = open(&directory);
-    tokens.add(token("a", Some("lb9")), at(0)).unwrap();
+    let tokens = open_store(&directory);
+    tokens.add(token("a", Some("lb9")), time_at_ms(0)).unwrap();
     let check = |id, secret, node, now| tokens.check(id, secret, node, now).map(|_| ());
     assert_eq!(
-        check("b", "secret", None, at(1)),
+        check("b", "secret", None, time_at_ms(1)),
         Err(JoinTokenError::Unknown)
     );
     assert_eq!(
-        check("a", "secre", None, at(1)),
+        check("a", "secre", None, time_at_ms(1)),
         Err(JoinTokenError::Unknown)
     );
-    assert_eq!(check("a", "", None, at(1)), Err(JoinTokenError::Unknown));
+    assert_eq!(
+        check("a", "", None, time_at_ms(1)),
+        Err(JoinTokenError::Unknown)
+    );
     let other_node = node_id("lb8");
     assert_eq!(
-        check("a", "secret", Some(&other_node), at(1)),
+        check("a", "secret", Some(&other_node), time_at_ms(1)),
         Err(JoinTokenError::WrongNode(node_id("lb9")))
     );
-    let expired = check("a", "secret", None, at(60_000));
-    assert_eq!(expired, Err(JoinTokenError::Expired(at(60_000))));
-    assert!(tokens.remove("a", at(1)).unwrap());
-    assert!(!tokens.remove("a", at(1)).unwrap());
+    let expired = check("a", "secret", None, time_at_ms(60_000));
+    assert_eq!(expired, Err(JoinTokenError::Expired(time_at_ms(60_000))));
+    assert!(tokens.remove("a", time_at_ms(1)).unwrap());
+    assert!(!tokens.remove("a", time_at_ms(1)).unwrap());
     assert_eq!(
-        check("a", "secret", None, at(1)),
+        check("a", "secret", None, time_at_ms(1)),
         Err(JoinTokenError::Unknown)
     );
 }
@@ -104,15 +110,15 @@ fn rejection_states_the_reason() {
 #[test]
 fn valid_tokens_are_limited_and_expired_tokens_are_pruned() {
     let directory = tempfile::tempdir().unwrap();
-    let tokens = open(&directory);
+    let tokens = open_store(&directory);
     for number in 0..MAX_VALID_TOKENS {
         let token = token(&number.to_string(), None);
         // Bypass `add`, which would rewrite the file for every token.
         tokens.tokens.lock().push(token);
     }
-    assert!(tokens.add(token("more", None), at(0)).is_err());
-    assert_eq!(tokens.list(at(61_000)).len(), MAX_VALID_TOKENS);
-    let after_retention = at(i64::try_from(RETENTION.as_millis()).unwrap() + 60_000);
+    assert!(tokens.add(token("more", None), time_at_ms(0)).is_err());
+    assert_eq!(tokens.list(time_at_ms(61_000)).len(), MAX_VALID_TOKENS);
+    let after_retention = time_at_ms(i64::try_from(RETENTION.as_millis()).unwrap() + 60_000);
     tokens
         .add(
             StoredToken {
@@ -122,14 +128,14 @@ fn valid_tokens_are_limited_and_expired_tokens_are_pruned() {
             after_retention,
         )
         .unwrap();
-    assert_eq!(open(&directory).list(after_retention).len(), 1);
+    assert_eq!(open_store(&directory).list(after_retention).len(), 1);
 }
 
 #[test]
 fn failed_write_does_not_redeem_the_token() {
     let directory = tempfile::tempdir().unwrap();
-    let tokens = open(&directory);
-    tokens.add(token("a", None), at(0)).unwrap();
+    let tokens = open_store(&directory);
+    tokens.add(token("a", None), time_at_ms(0)).unwrap();
     // Point the store at a directory that does not exist, so that every write fails.
     let missing_directory = directory.path().join("gone");
     let tokens = TokenStore {
@@ -138,8 +144,8 @@ fn failed_write_does_not_redeem_the_token() {
     };
     assert!(
         tokens
-            .redeem("a", "secret", &node_id("lb9"), at(1))
+            .redeem("a", "secret", &node_id("lb9"), time_at_ms(1))
             .is_err()
     );
-    assert!(tokens.check("a", "secret", None, at(1)).is_ok());
+    assert!(tokens.check("a", "secret", None, time_at_ms(1)).is_ok());
 }

@@ -67,7 +67,9 @@ pub(crate) async fn certify(
     let certificate_pem =
         result.map_err(|error| Failure::invalid("request", with_causes(&error)))?;
     let admitted_by = Holder::from(&caller.identity.principal);
-    let recorded = trust.enrollment.record(&certificate_pem, &admitted_by);
+    let recorded = trust
+        .enrollment
+        .record_admission(&certificate_pem, &admitted_by);
     recorded.map_err(Failure::Internal)?;
     Ok(Response::new(v1::CertifyPersonResponse {
         certificate_pem,
@@ -109,7 +111,7 @@ pub(crate) async fn list_admissions(
     let live_peers = trust.fleet.live_peers();
     let fetches = live_peers
         .iter()
-        .map(|node| admission_store.fetch(&trust.fleet.cluster, node));
+        .map(|node| admission_store.fetch_and_merge(&trust.fleet.cluster, node));
     let failures = join_all(fetches).await.into_iter().filter_map(Result::err);
     // Members that count towards the quorum but are not live were not queried, so they are reported as missing too.
     let view = trust.fleet.view();

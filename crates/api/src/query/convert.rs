@@ -155,7 +155,7 @@ pub fn parse_part_request(message: v1::GetPartRequest) -> Result<PartRequest, Fa
         let kinds = kinds.into_iter().filter(|(is_selected, _)| *is_selected);
         Selection {
             kinds: kinds.map(|(_, kind)| kind).collect(),
-            columns: columns(table.columns),
+            columns: parse_columns(table.columns),
             proxies: (!table.proxies.is_empty()).then(|| table.proxies.into_iter().collect()),
         }
     });
@@ -168,11 +168,11 @@ pub fn parse_part_request(message: v1::GetPartRequest) -> Result<PartRequest, Fa
         problems: message.problems,
         baseline: message.baseline,
         table,
-        info: columns(message.info),
+        info: parse_columns(message.info),
     })
 }
 
-fn columns(message: Option<v1::NameSelection>) -> Columns {
+fn parse_columns(message: Option<v1::NameSelection>) -> Columns {
     match message {
         Some(message) if message.all => Columns::All,
         Some(message) => Columns::Some(message.names.into_iter().collect()),

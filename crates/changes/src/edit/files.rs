@@ -50,7 +50,7 @@ impl<'t> FilesSection<'t> {
 }
 
 /// Parses the `files` entries of the valid spec `text`. Fails if their YAML cannot be parsed on its own.
-pub(crate) fn entries(text: &str) -> Result<FileEntries, Failure> {
+pub(crate) fn parse_entries(text: &str) -> Result<FileEntries, Failure> {
     let parse = |text: &str| {
         let root = spec::parse_yaml(text, MAX_VALUES).ok()?;
         let entries = root.get(FILES).cloned();
@@ -63,7 +63,7 @@ pub(crate) fn entries(text: &str) -> Result<FileEntries, Failure> {
 
 /// Returns `text` with an entry `name` whose content is an attachment. Fails if the text cannot be edited in place.
 pub(crate) fn with_entry(text: &str, name: &str) -> Result<String, Failure> {
-    let entries = entries(text)?;
+    let entries = parse_entries(text)?;
     if let Some(SpecFile::Kept(_)) = entries.get(name) {
         return Ok(text.to_owned());
     }
@@ -90,7 +90,7 @@ pub(crate) fn with_entry(text: &str, name: &str) -> Result<String, Failure> {
 
 /// Returns `text` without the entry `name`. Fails if the text cannot be edited in place.
 pub(crate) fn without_entry(text: &str, name: &str) -> Result<String, Failure> {
-    let entries = entries(text)?;
+    let entries = parse_entries(text)?;
     if !entries.contains_key(name) {
         return Ok(text.to_owned());
     }
@@ -129,7 +129,7 @@ pub(crate) fn with_digests(text: &str, digests: &[(&str, Digest)]) -> Result<Str
         })
     })?;
     // Parse the result to verify that every patch took effect.
-    let entries = entries(&patched)?;
+    let entries = parse_entries(&patched)?;
     let has_digest = |(name, digest): &(&str, Digest)| {
         let stored = entries.get(*name).and_then(SpecFile::attachment_digest);
         stored == Some(*digest)
@@ -199,7 +199,7 @@ mod tests {
         ];
         for text in texts {
             let changed = with_digests(text, &[("a.map", digest())]).unwrap();
-            let entries = entries(&changed).unwrap();
+            let entries = parse_entries(&changed).unwrap();
             assert_eq!(
                 entries["a.map"].attachment_digest(),
                 Some(digest()),
@@ -222,13 +222,13 @@ mod tests {
             "{\"version\": 1}\n",
         ];
         for text in texts {
-            let before = entries(text).unwrap();
+            let before = parse_entries(text).unwrap();
             let added = with_entry(text, "a.map").unwrap();
-            let after = entries(&added).unwrap();
+            let after = parse_entries(&added).unwrap();
             assert!(matches!(after["a.map"], SpecFile::Kept(_)), "{added}");
             assert_eq!(after.len(), before.len() + 1, "{added}");
             let removed = without_entry(&added, "a.map").unwrap();
-            assert_eq!(entries(&removed).unwrap(), before, "{removed}");
+            assert_eq!(parse_entries(&removed).unwrap(), before, "{removed}");
             assert!(spec::load(&removed).is_ok(), "{removed}");
         }
     }
@@ -237,7 +237,7 @@ mod tests {
     fn stored_file_replaces_inline_content() {
         let text = "version: 1\nfiles:\n  a.lua: |\n    core.log(1)\n  b.map: {from: b}\n";
         let changed = with_entry(text, "a.lua").unwrap();
-        let entries = entries(&changed).unwrap();
+        let entries = parse_entries(&changed).unwrap();
         assert!(matches!(entries["a.lua"], SpecFile::Kept(_)), "{changed}");
         assert_eq!(entries.len(), 2, "{changed}");
     }

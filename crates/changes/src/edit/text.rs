@@ -37,7 +37,7 @@ impl From<String> for SpecText {
 }
 
 impl SpecText {
-    fn document(&self) -> Result<Document, Failure> {
+    fn parse(&self) -> Result<Document, Failure> {
         let parsed_document = Document::new(self.text.as_str());
         parsed_document.map_err(|error| match self.text.lines().count() {
             lines if lines > MAX_LINES => Failure::invalid(
@@ -54,7 +54,7 @@ impl SpecText {
 
     fn patch(&mut self, route: Route<'_>, operation: Op<'_>) -> Result<(), Failure> {
         let patch = Patch { route, operation };
-        let patched = apply_yaml_patches(&self.document()?, &[patch]);
+        let patched = apply_yaml_patches(&self.parse()?, &[patch]);
         let patched = patched.map_err(|error| unsupported_syntax(&error.to_string()))?;
         patched.source().clone_into(&mut self.text);
         Ok(())
@@ -73,7 +73,7 @@ impl SpecText {
         }
         // Create the list if it is missing. Otherwise try block style first, and then flow style.
         let list = parent.with_key(name);
-        let document = self.document()?;
+        let document = self.parse()?;
         let is_top_level = parent.is_empty() && !self.text.trim_start().starts_with('{');
         if is_top_level
             && !document.query_exists(&list)
@@ -135,7 +135,7 @@ impl SpecText {
         if becomes_empty && name == LoadBalancer::LIST {
             return self.patch(list, Op::Remove);
         }
-        if let Some((start, end)) = flow_span(&self.document()?, &list) {
+        if let Some((start, end)) = flow_span(&self.parse()?, &list) {
             let index = index - self.skipped_items;
             return self.edit_flow_list((start, end), |items| drop(items.remove(index)));
         }
@@ -155,7 +155,7 @@ impl SpecText {
         if self.is_json {
             return Ok(());
         }
-        let document = self.document()?;
+        let document = self.parse()?;
         if let Some((start, end)) = flow_span(&document, item) {
             let mapping_text = self.text.get(start..end).unwrap_or_default();
             let Value::Object(mut fields) = parse_fragment(mapping_text)? else {

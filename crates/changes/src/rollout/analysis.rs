@@ -31,8 +31,11 @@ impl Rollouts {
     }
 
     /// Fetches the traffic baselines of `nodes`. An unreachable node or an older agent has an empty baseline.
-    pub(crate) async fn baselines(&self, nodes: &BTreeSet<NodeId>) -> BTreeMap<NodeId, Baseline> {
-        let baselines = nodes.iter().map(|node| self.baseline(node));
+    pub(crate) async fn fetch_baselines(
+        &self,
+        nodes: &BTreeSet<NodeId>,
+    ) -> BTreeMap<NodeId, Baseline> {
+        let baselines = nodes.iter().map(|node| self.fetch_baseline(node));
         let baselines = join_all(baselines).await.into_iter();
         nodes
             .iter()
@@ -41,7 +44,7 @@ impl Rollouts {
             .collect()
     }
 
-    async fn baseline(&self, node: &NodeId) -> Option<Baseline> {
+    async fn fetch_baseline(&self, node: &NodeId) -> Option<Baseline> {
         if *node == self.fleet.node {
             return Some(self.statistics.baseline());
         }
@@ -62,7 +65,7 @@ impl Rollouts {
     }
 
     /// Returns the load balancers that can be canaries for `spec`, with how much of the change their traffic covers.
-    pub(crate) async fn eligible(&self, spec: &str) -> Vec<EligibleNode> {
+    pub(crate) async fn eligible_nodes(&self, spec: &str) -> Vec<EligibleNode> {
         let view = self.fleet.view();
         let members = view
             .members
@@ -72,7 +75,7 @@ impl Rollouts {
             .clone()
             .map(|member| member.report.id.clone())
             .collect();
-        let baselines = self.baselines(&nodes).await;
+        let baselines = self.fetch_baselines(&nodes).await;
         let coverage = self.scope_of(spec).coverage(&baselines);
         let drained = self.fleet.overrides.unexpired().nodes;
         let eligible = members.map(|member| {

@@ -11,7 +11,7 @@ const MAX_REVISIONS: usize = 200;
 
 impl Rollouts {
     /// Returns up to `limit` rolled-back candidates, newest first.
-    pub(crate) fn rolled_back(&self, limit: usize) -> Result<Vec<RollbackRecord>, StoreError> {
+    pub(crate) fn recent_rollbacks(&self, limit: usize) -> Result<Vec<RollbackRecord>, StoreError> {
         let kind = DocumentKind::Overrides;
         let mut rollbacks: Vec<RollbackRecord> = Vec::new();
         for header in self

@@ -137,7 +137,7 @@ impl Rollouts {
             });
             return named.collect();
         }
-        let eligible = self.eligible(spec).await;
+        let eligible = self.eligible_nodes(spec).await;
         let chosen = eligible
             .iter()
             .min_by_key(|eligible_node| (eligible_node.rank(), &eligible_node.node));

@@ -65,7 +65,7 @@ fn node_state(member: Option<&Member>, rollout: &Rollout) -> (v1::rollout_node::
 }
 
 /// Converts the traffic of the canaries (`nodes`) and of the nodes on the old spec (`others`) to its API message.
-pub(crate) fn comparison(status: RolloutStatus) -> v1::RolloutComparison {
+pub(crate) fn comparison_message(status: RolloutStatus) -> v1::RolloutComparison {
     let traffic = |counts: Counts| v1::RolloutTraffic {
         requests: counts.responses,
         errors: counts.errors,
@@ -112,7 +112,7 @@ pub(crate) struct RolloutStatus {
     pub(crate) nodes: BTreeSet<NodeId>,
     pub(crate) progress: CanaryProgress,
     /// The earliest start of the next wave in Unix milliseconds, if known.
-    pub(crate) next_ms: Option<i64>,
+    pub(crate) next_wave_at_ms: Option<i64>,
     /// The reason why the next wave has not started. May be empty.
     pub(crate) wait_reason: String,
 }

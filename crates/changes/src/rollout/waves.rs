@@ -23,12 +23,12 @@ use crate::rollout_store::{RolloutEnding, node_names};
 /// The rollout options of `ApplySpec`. [`v1::ApplySpecRequest`] documents them under their released names.
 #[derive(Default)]
 pub(crate) struct ApplyOptions {
-    pub(crate) can_follow: bool,
-    pub(crate) now: bool,
-    pub(crate) again: bool,
-    pub(crate) replace: bool,
+    pub(crate) client_supports_rollouts: bool,
+    pub(crate) skip_rollout: bool,
+    pub(crate) allow_rolled_back: bool,
+    pub(crate) replace_active_rollout: bool,
     pub(crate) require_pass: bool,
-    pub(crate) accept: BTreeSet<String>,
+    pub(crate) accepted_proxies: BTreeSet<String>,
 }
 
 /// How far [`Rollouts::advance`] moves a rollout.
@@ -61,7 +61,12 @@ impl Rollouts {
         options: ApplyOptions,
     ) -> Result<Delivery, Failure> {
         self.fleet.require_leader()?;
-        let Some(current) = self.fleet.specs.document().filter(|_| !options.now) else {
+        let Some(current) = self
+            .fleet
+            .specs
+            .document()
+            .filter(|_| !options.skip_rollout)
+        else {
             return Ok(Delivery::Direct);
         };
         let digest = Digest::of(spec.as_bytes());
@@ -71,20 +76,22 @@ impl Rollouts {
             return Ok(canary.map_or(Delivery::Direct, Delivery::Aborts));
         }
         match in_progress {
-            Some(rollout) if rollout.given == digest && options.can_follow => {
+            Some(rollout) if rollout.given == digest && options.client_supports_rollouts => {
                 return Ok(Delivery::InProgress(current, rollout));
             }
-            Some(rollout) if !options.replace => return Err(in_progress_error(&rollout)),
+            Some(rollout) if !options.replace_active_rollout => {
+                return Err(in_progress_error(&rollout));
+            }
             _ => {}
         }
-        let Some(mut plan) = self.rollout_plan(&current, spec, options.accept) else {
+        let Some(mut plan) = self.rollout_plan(&current, spec, options.accepted_proxies) else {
             return Ok(Delivery::Direct);
         };
         if options.require_pass {
             plan.rules.then = Then::Pause;
         }
-        let eligible = self.eligible(spec).await;
-        if !options.replace {
+        let eligible = self.eligible_nodes(spec).await;
+        if !options.replace_active_rollout {
             // Another rollout may have started while the previous step waited for the nodes' traffic data.
             self.ensure_no_automatic_rollout()?;
         }
@@ -94,14 +101,14 @@ impl Rollouts {
         else {
             return Ok(Delivery::WithoutCanary(plan.into()));
         };
-        if !options.can_follow {
+        if !options.client_supports_rollouts {
             return Err(Failure::ClientLacksRollouts);
         }
         // A candidate that failed or was aborted needs `--again`. `tried` is the released name of the last rollback.
         let rollback = self.fleet.overrides.newest().value.tried.clone();
         let rejected = rollback.filter(|rollback| rollback.does_harm || rollback.is_aborted);
         if let Some(rollback) =
-            rejected.filter(|rollback| rollback.spec == digest && !options.again)
+            rejected.filter(|rollback| rollback.spec == digest && !options.allow_rolled_back)
         {
             return Err(Failure::PreviouslyRolledBack(rollback.reason));
         }
@@ -179,7 +186,7 @@ impl Rollouts {
             .as_ref()
             .filter(|_| target == Advance::NextWave);
         let eligible = match plan.and(self.fleet.rollout()) {
-            Some((_, spec)) => self.eligible(&spec).await,
+            Some((_, spec)) => self.eligible_nodes(&spec).await,
             None => Vec::new(),
         };
         let next_step = plan.map(|plan| {

@@ -16,7 +16,9 @@ use tonic::{Request, Response};
 
 use crate::rollout::Rollouts;
 use crate::rollout::start::NewRollout;
-use crate::rollout::status::{analysis_message, comparison, rollback_message, rollout_message};
+use crate::rollout::status::{
+    analysis_message, comparison_message, rollback_message, rollout_message,
+};
 use crate::rollout::waves::{Advance, expect_digest};
 use crate::rollout_store::node_names;
 
@@ -111,7 +113,7 @@ pub async fn get(
     };
     let mut rollout = rollout_message(&rollouts.fleet.view(), &rollout);
     if let Some(status) = &status {
-        rollout.next = status.next_ms.map(timestamp);
+        rollout.next = status.next_wave_at_ms.map(timestamp);
         if !rollout.paused {
             rollout.waits.clone_from(&status.wait_reason);
         }
@@ -121,7 +123,7 @@ pub async fn get(
     Ok(Response::new(v1::GetRolloutResponse {
         rollout: Some(rollout),
         diff,
-        comparison: status.map(comparison),
+        comparison: status.map(comparison_message),
         ..response
     }))
 }

@@ -13,7 +13,7 @@ use tonic::{Code, Request, Response};
 
 use super::specs::audit_proposal;
 use crate::apply::Changes;
-use crate::validate::no_haproxy;
+use crate::validate::no_haproxy_error;
 
 pub async fn get<A: Admin>(
     changes: &Changes,
@@ -88,7 +88,7 @@ async fn forward_to_peer<A: Admin>(
             response => return response,
         }
     }
-    Err(no_haproxy(&reasons).into())
+    Err(no_haproxy_error(&reasons).into())
 }
 
 fn route_test(request: v1::GetRouteRequest) -> Result<RouteTest, Failure> {

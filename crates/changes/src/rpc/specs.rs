@@ -19,7 +19,7 @@ use tonic::{Request, Response};
 use crate::apply::{Applied, Changes, Proposal};
 use crate::commit::CommitCause;
 use crate::edit::describe_edits;
-use crate::edit::files::{FileEntries, entries};
+use crate::edit::files::{FileEntries, parse_entries};
 use crate::rollout::status::rollback_message;
 use crate::rollout::waves::ApplyOptions;
 
@@ -123,12 +123,12 @@ pub async fn apply(
         expected: optional("expected_revision", &request.expected_revision)?,
         base_revision: optional("seen_revision", &request.seen_revision)?,
         options: ApplyOptions {
-            can_follow: request.can_follow,
-            now: request.now || request.force_without_majority,
-            again: request.again,
-            replace: request.replace,
+            client_supports_rollouts: request.can_follow,
+            skip_rollout: request.now || request.force_without_majority,
+            allow_rolled_back: request.again,
+            replace_active_rollout: request.replace,
             require_pass: request.require_pass,
-            accept: request.accept.into_iter().collect(),
+            accepted_proxies: request.accept.into_iter().collect(),
         },
     };
     let intent = intent.with_preparation_time(request.spent);
@@ -232,7 +232,7 @@ pub async fn history(
         .dismissed_conflicts(kind)
         .into_iter()
         .take(limit);
-    let rolled_back = block_in_place(|| changes.rollouts.rolled_back(limit))
+    let rolled_back = block_in_place(|| changes.rollouts.recent_rollbacks(limit))
         .map_err(|error| store_failure(&error))?;
     Ok(Response::new(v1::ListSpecHistoryResponse {
         revisions: revisions.map(Into::into).collect(),
@@ -279,7 +279,7 @@ pub async fn files(
     let loaded = loaded.map_err(Failure::InvalidSpec)?;
     let entries = match loaded.spec.files.is_empty() {
         true => FileEntries::new(),
-        false => entries(document.body())?,
+        false => parse_entries(document.body())?,
     };
     let contents = loaded.spec.files.iter();
     let contents = contents.filter_map(|(name, file)| Some((name, file.text()?)));

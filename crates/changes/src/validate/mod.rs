@@ -26,7 +26,7 @@ pub(crate) struct HaproxyReport {
 }
 
 /// Returns the error for when no node's HAProxy is available, with one reason per node.
-pub(crate) fn no_haproxy(reasons: &[String]) -> Failure {
+pub(crate) fn no_haproxy_error(reasons: &[String]) -> Failure {
     Failure::NoHaproxy(match reasons.is_empty() {
         true => "the fleet has no live load balancer".to_owned(),
         false => reasons.join("; "),
@@ -138,7 +138,7 @@ impl Validator {
                 Err(PeerCallError::Retryable(reason)) => reasons.push(format!("{node}: {reason}")),
             }
         }
-        Err(no_haproxy(&reasons))
+        Err(no_haproxy_error(&reasons))
     }
 
     /// Returns warnings about changes in `spec` that a canary cannot evaluate reliably.

@@ -10,7 +10,7 @@ use hafleet_state::{Fleet, Permit, parse_with_timeout};
 
 /// The maximum number of revisions that are examined individually. Each requires parsing a spec.
 const MAX_REVISIONS: usize = 10;
-const MAX_PATHS: usize = 3;
+const MAX_LISTED_PATHS: usize = 3;
 
 /// Returns a warning for each revision that `spec` undoes, back to the last revision by `author`. `base_revision` is
 /// the latest revision that the caller can have seen; later revisions are *unseen*. Fails if `spec` undoes an unseen
@@ -74,7 +74,7 @@ fn search_history(
         };
         let paths = proposed.undoes((&before, &after), &current);
         if !paths.is_empty() {
-            let description = describe(&revision, skips_to_base, &paths);
+            let description = describe_undo(&revision, skips_to_base, &paths);
             if is_unseen(&revision) {
                 return Err(Failure::WouldUndo(description));
             }
@@ -88,8 +88,8 @@ fn search_history(
     Ok(warnings)
 }
 
-fn describe(revision: &Document, includes_earlier: bool, paths: &[String]) -> String {
-    let listed_paths = abridged(paths, MAX_PATHS);
+fn describe_undo(revision: &Document, includes_earlier: bool, paths: &[String]) -> String {
+    let listed_paths = abridged(paths, MAX_LISTED_PATHS);
     let earlier = if includes_earlier {
         " or an earlier one"
     } else {

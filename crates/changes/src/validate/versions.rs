@@ -83,7 +83,7 @@ impl Validator {
     /// skipped, because they would forward the request or fail to parse the spec.
     async fn check_other_versions(&self, checked_node: &NodeId, spec: &str) -> Vec<VersionCheck> {
         let view = self.fleet.view();
-        let checked_version = view.member(checked_node).and_then(version);
+        let checked_version = view.member(checked_node).and_then(effective_version);
         let Some(checked_version) = checked_version else {
             return Vec::new();
         };
@@ -91,7 +91,9 @@ impl Validator {
         let others = view.members.iter().filter(|member| member.is_counted);
         let others = others.filter(|member| !member.is_self && member.report.knows_rollouts);
         for member in others {
-            if let Some(version) = version(member).filter(|version| *version != checked_version) {
+            if let Some(version) =
+                effective_version(member).filter(|version| *version != checked_version)
+            {
                 versions.entry(version).or_default().push(member);
             }
         }
@@ -112,7 +114,7 @@ impl Validator {
             .into_iter()
             .filter(|member| member.liveness.is_live())
             .collect();
-        live.sort_by_key(|member| is_behind(member));
+        live.sort_by_key(|member| has_failed_to_apply(member));
         let attempts = live.into_iter().take(MAX_NODES_PER_VERSION).zip(0..);
         let attempts = attempts.map(|(member, index)| {
             let attempt = async move {
@@ -155,7 +157,7 @@ impl Validator {
                     errors if errors.is_empty() => Err(status.message().to_owned()),
                     errors => Ok(Verdict::Rejected {
                         errors,
-                        is_behind: is_behind(member),
+                        is_behind: has_failed_to_apply(member),
                     }),
                 }
             }
@@ -166,14 +168,14 @@ impl Validator {
 }
 
 /// Returns the HAProxy version that `member` will run after its next reload.
-fn version(member: &Member) -> Option<Version> {
+fn effective_version(member: &Member) -> Option<Version> {
     let DataPlane {
         version, installed, ..
     } = &member.report.data_plane;
     installed.as_ref().or(version.as_ref())?.parse().ok()
 }
 
-fn is_behind(member: &Member) -> bool {
+fn has_failed_to_apply(member: &Member) -> bool {
     matches!(member.report.apply, ApplyState::Failed { .. })
 }
 

@@ -23,15 +23,15 @@ const MIN_COMMON_USES: usize = 3;
 
 #[test]
 fn command_line_page_is_up_to_date() {
-    assert_generated("command-line.md", &command_line_page());
+    check_or_update_page("command-line.md", &command_line_page());
 }
 
 #[test]
 fn columns_page_is_up_to_date() {
-    assert_generated("columns.md", &columns_page());
+    check_or_update_page("columns.md", &columns_page());
 }
 
-fn assert_generated(page: &str, generated: &str) {
+fn check_or_update_page(page: &str, generated: &str) {
     let path = repository_root().join("docs/src").join(page);
     let text = std::fs::read_to_string(&path).unwrap();
     let (introduction, committed) = text.split_once(MARKER).expect(MARKER);
@@ -75,7 +75,7 @@ fn command_line_page() -> String {
     let mut text = "## Options for all commands\n\n".to_owned();
     text.push_str(&format_arguments(options(&command)));
     text.push_str("\n## Common options\n\n");
-    text.push_str(&common.list(&command));
+    text.push_str(&common.format_all(&command));
     for (group, names) in help::GROUPS {
         write!(text, "\n## {group}\n").unwrap();
         for name in names {
@@ -100,7 +100,7 @@ impl CommonOptions {
     }
 
     /// Formats all common options, each as defined by the first command that has it.
-    fn list(&self, command: &Command) -> String {
+    fn format_all(&self, command: &Command) -> String {
         fn collect_options<'c>(command: &'c Command, by_key: &mut BTreeMap<OptionKey, &'c Arg>) {
             for command in visible_subcommands(command) {
                 for option in options(command) {

@@ -24,7 +24,7 @@ pub(crate) fn run(args: &AgentArgs, printer: Printer) -> ExitCode {
     {
         return exit_code;
     }
-    match start(args) {
+    match check_or_run(args) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             let exit = failure.exit.into();
@@ -63,7 +63,7 @@ fn check_as_service_user() -> Option<ExitCode> {
     Some(code.map_or(ExitCode::FAILURE, ExitCode::from))
 }
 
-fn start(args: &AgentArgs) -> Result<(), Failure> {
+fn check_or_run(args: &AgentArgs) -> Result<(), Failure> {
     let config = hafleet_agent::Config::load(&args.config).map_err(Failure::invalid)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)

@@ -132,7 +132,7 @@ async fn block(args: &BlockArgs, target: &Target, printer: Printer) -> Result<()
         "blocked {} {expiry_text}",
         truncated_list(&cidr_strings(&args.networks))
     );
-    finish(&response, &summary, write, printer)
+    report_write(&response, &summary, write, printer)
 }
 
 async fn unblock(args: &UnblockArgs, target: &Target, printer: Printer) -> Result<(), Failure> {
@@ -149,7 +149,7 @@ async fn unblock(args: &UnblockArgs, target: &Target, printer: Printer) -> Resul
         "unblocked {}",
         truncated_list(&cidr_strings(&args.networks))
     );
-    finish(&response, &summary, write, printer)
+    report_write(&response, &summary, write, printer)
 }
 
 async fn list(target: &Target, printer: Printer) -> Result<(), Failure> {
@@ -184,7 +184,7 @@ fn rpc_failure(status: Status) -> Failure {
 }
 
 /// Prints the nodes that have applied the write, and fails if a live node has not.
-fn finish(
+fn report_write(
     response: &v1::WriteBlocksResponse,
     summary: &str,
     write: &BasicWriteArgs,

@@ -59,7 +59,7 @@ pub(crate) async fn run(
             for warning in &response.warnings {
                 print::note(&format!("{name}: warning: {warning}"));
             }
-            finish(&response, &name, &write, printer)
+            report_write(&response, &name, &write, printer)
         }
         CertificateCommand::Remove {
             name,
@@ -78,7 +78,7 @@ pub(crate) async fn run(
                 force_without_majority: write.force_without_majority,
             });
             let response = into_message(client.admin.remove_certificate(request).await)?;
-            finish(&response, &name, &write, printer)
+            report_write(&response, &name, &write, printer)
         }
         CertificateCommand::List => {
             let mut client = Client::connect(target).await?;
@@ -98,7 +98,7 @@ pub(crate) async fn run(
         }
         CertificateCommand::Show { name } => {
             let mut client = Client::connect(target).await?;
-            let info = get(&mut client, &name).await?;
+            let info = fetch_certificate(&mut client, &name).await?;
             printer.print(&info, format_details)
         }
     }
@@ -118,7 +118,7 @@ async fn replacement_warning(
         result => into_message(result)?,
     };
     let names = info.certificate.unwrap_or_default().names;
-    let uncovered = not_covered(names, &bundle.leaf().names);
+    let uncovered = uncovered_names(names, &bundle.leaf().names);
     let affects_clients = !(uncovered.is_empty() || info.used_by.is_empty());
     Ok(affects_clients.then(|| {
         let (uncovered, used_by) = (
@@ -130,7 +130,7 @@ async fn replacement_warning(
 }
 
 /// Returns the `names` that match none of `certified_names`, either exactly or by wildcard.
-fn not_covered(mut names: Vec<String>, certified_names: &[String]) -> Vec<String> {
+fn uncovered_names(mut names: Vec<String>, certified_names: &[String]) -> Vec<String> {
     names.retain(|name| {
         let wildcard = name.split_once('.').map(|(_, rest)| format!("*.{rest}"));
         !(certified_names.contains(name)
@@ -140,7 +140,9 @@ fn not_covered(mut names: Vec<String>, certified_names: &[String]) -> Vec<String
 }
 
 async fn removal_warning(client: &mut Client, name: &CertificateName) -> String {
-    let used_by = get(client, name).await.map(|info| info.used_by);
+    let used_by = fetch_certificate(client, name)
+        .await
+        .map(|info| info.used_by);
     let used_by = used_by.unwrap_or_default();
     let usage = match used_by.is_empty() {
         true => String::new(),
@@ -149,7 +151,10 @@ async fn removal_warning(client: &mut Client, name: &CertificateName) -> String 
     format!("{name} and its private key will be permanently deleted{usage}")
 }
 
-async fn get(client: &mut Client, name: &CertificateName) -> Result<v1::CertificateInfo, Failure> {
+async fn fetch_certificate(
+    client: &mut Client,
+    name: &CertificateName,
+) -> Result<v1::CertificateInfo, Failure> {
     let name = name.to_string();
     let request = client.request(v1::GetCertificateRequest { name });
     into_message(client.admin.get_certificate(request).await)
@@ -180,7 +185,7 @@ fn read_bundle(files: &[PathBuf], password_file: Option<&Path>) -> Result<Bundle
     Ok(bundle)
 }
 
-fn finish(
+fn report_write(
     response: &v1::WriteCertificateResponse,
     name: &CertificateName,
     write: &BasicWriteArgs,
@@ -381,7 +386,7 @@ mod tests {
     fn names_are_covered_exactly_or_by_wildcard() {
         let names = |text: &str| text.split(' ').map(str::to_owned).collect::<Vec<_>>();
         let before = names("example.com www.example.com a.b.example.com 192.0.2.1");
-        let uncovered = not_covered(before, &names("*.example.com 192.0.2.1"));
+        let uncovered = uncovered_names(before, &names("*.example.com 192.0.2.1"));
         assert_eq!(uncovered, ["example.com", "a.b.example.com"]);
     }
 

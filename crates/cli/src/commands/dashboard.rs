@@ -52,7 +52,7 @@ pub(crate) enum DashboardCommand {
 }
 
 /// A session provider with a single session, which goes to the first browser that opens the login link.
-struct SingleUserHost {
+struct SingleSessionProvider {
     /// The digest of the login link's secret, or `None` once the link has been used.
     secret: Mutex<Option<Digest>>,
     session: Arc<Session>,
@@ -60,7 +60,7 @@ struct SingleUserHost {
     logged_in: Arc<Notify>,
 }
 
-impl SessionProvider for SingleUserHost {
+impl SessionProvider for SingleSessionProvider {
     fn redeem_link(&self, secret: Digest, _: &HttpPeer) -> Option<Arc<Session>> {
         let mut expected = self.secret.lock().unwrap_or_else(PoisonError::into_inner);
         expected.take_if(|expected| *expected == secret)?;
@@ -128,7 +128,7 @@ pub(crate) async fn run(
     let logged_in = Arc::new(Notify::new());
     if !args.no_browser && printer.is_human_readable() {
         match open_in_browser(&url) {
-            Ok(redirect_dir) => drop(tokio::spawn(remove_when_used(
+            Ok(redirect_dir) => drop(tokio::spawn(remove_redirect_after_login(
                 redirect_dir,
                 Arc::clone(&logged_in),
             ))),
@@ -145,7 +145,7 @@ pub(crate) async fn run(
         Arc::new(FleetConnector(target.clone())),
         Arc::default(),
     );
-    let provider = SingleUserHost {
+    let provider = SingleSessionProvider {
         secret: Mutex::new(Some(secret_digest)),
         session,
         logged_in,
@@ -180,7 +180,7 @@ fn open_in_browser(url: &str) -> io::Result<TempDir> {
     Ok(directory)
 }
 
-async fn remove_when_used(redirect_dir: TempDir, logged_in: Arc<Notify>) {
+async fn remove_redirect_after_login(redirect_dir: TempDir, logged_in: Arc<Notify>) {
     // After the timeout, the user can still open the printed URL.
     let _ = tokio::time::timeout(REDIRECT_FILE_LIFETIME, logged_in.notified()).await;
     drop(redirect_dir);

@@ -290,7 +290,7 @@ pub(super) async fn wait_for_rollback(
 
 /// Waits briefly for the nodes to roll back, so that clients are served again by the time that the command reports the
 /// rollback. Only warns if the nodes take longer.
-async fn await_recovery(client: &mut Client, rollout: &v1::Rollout) {
+async fn wait_for_rollback_or_warn(client: &mut Client, rollout: &v1::Rollout) {
     if let Err(failure) = wait_for_rollback(client, rollout, ROLLBACK_TIMEOUT).await {
         print::note(&format!("{failure} (warning)"));
     }
@@ -324,7 +324,7 @@ async fn follow_canary(
                 let failure = rollback_error(&response, &started.digest, since);
                 drop(progress);
                 if failure.is_some() {
-                    await_recovery(client, started).await;
+                    wait_for_rollback_or_warn(client, started).await;
                 }
                 return Err(failure.unwrap_or_else(|| Failure::new(Exit::Failed, message)));
             };
@@ -404,7 +404,7 @@ fn format_canary_started(rollout: &v1::Rollout) -> String {
 
 fn format_rollout(response: &v1::GetRolloutResponse) -> String {
     let Some(rollout) = &response.rollout else {
-        return format!("no rollout is in progress{}", last_outcome(response));
+        return format!("no rollout is in progress{}", format_last_outcome(response));
     };
     let provenance = rollout.provenance.clone().unwrap_or_default();
     let comment = match provenance.comment.as_str() {
@@ -464,7 +464,7 @@ fn format_rollout(response: &v1::GetRolloutResponse) -> String {
     )
 }
 
-fn last_outcome(response: &v1::GetRolloutResponse) -> String {
+fn format_last_outcome(response: &v1::GetRolloutResponse) -> String {
     let rolled_back_at = response.taken_back.as_ref().and_then(|last| last.at);
     match (&response.promotion, &response.taken_back) {
         (Some(last), _) if !is_before(last.at, rolled_back_at) => format!(

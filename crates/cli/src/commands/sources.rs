@@ -79,7 +79,7 @@ fn format_sources(list: &v1::ListSourcesResponse, now: Timestamp) -> String {
     if list.sources.is_empty() {
         return "no backend in the spec has sources".to_owned();
     }
-    let sources = list.sources.iter().map(|source| row(source, now));
+    let sources = list.sources.iter().map(|source| source_row(source, now));
     let mut sections = vec![print::table(
         &[
             "source",
@@ -113,7 +113,7 @@ fn format_sources(list: &v1::ListSourcesResponse, now: Timestamp) -> String {
     sections.join("\n\n")
 }
 
-fn row(source: &v1::SourceStatus, now: Timestamp) -> Vec<(String, Tone)> {
+fn source_row(source: &v1::SourceStatus, now: Timestamp) -> Vec<(String, Tone)> {
     let last_response = match (&source.answered_at, source.error.is_empty()) {
         (Some(time), true) => (format_age(time, now), Tone::Good),
         (Some(time), false) => (format!("{}, now failing", format_age(time, now)), Tone::Bad),
@@ -203,7 +203,7 @@ fn format_age(time: &pbjson_types::Timestamp, now: Timestamp) -> String {
 mod tests {
     use super::*;
 
-    fn at(seconds: i64) -> Option<pbjson_types::Timestamp> {
+    fn timestamp(seconds: i64) -> Option<pbjson_types::Timestamp> {
         Some(pbjson_types::Timestamp { seconds, nanos: 0 })
     }
 
@@ -213,15 +213,15 @@ mod tests {
             sources: vec![v1::SourceStatus {
                 query: "file /x".into(),
                 backends: vec!["app".into()],
-                answered_at: at(40),
+                answered_at: timestamp(40),
                 found: 1,
                 change: Some(v1::SourceChange {
-                    at: at(40),
+                    at: timestamp(40),
                     removed: 3,
                     ..Default::default()
                 }),
                 error: "no such file".into(),
-                failing_since: at(50),
+                failing_since: timestamp(50),
                 left_out: vec![v1::LeftOut {
                     what: "s9".into(),
                     why: "no port".into(),

@@ -259,7 +259,7 @@ fn comment_suffix(info: &v1::RevisionInfo) -> String {
 
 /// Formats the node table, followed by notes on each node's problems, local configuration and drain.
 pub(crate) fn node_table(nodes: &[v1::NodeStatus]) -> String {
-    let rows = nodes.iter().map(row).collect();
+    let rows = nodes.iter().map(node_row).collect();
     let table = print::table(
         &[
             "node",
@@ -321,7 +321,7 @@ pub(crate) fn describe_local_config(config: &v1::OwnConfiguration) -> String {
     )
 }
 
-fn row(node: &v1::NodeStatus) -> Vec<(String, Tone)> {
+fn node_row(node: &v1::NodeStatus) -> Vec<(String, Tone)> {
     let pid = match node.haproxy.as_ref().map_or(0, |haproxy| haproxy.pid) {
         0 => "-".to_owned(),
         pid => pid.to_string(),

@@ -72,7 +72,7 @@ impl Layout {
             }
         };
         let nodes = addresses.enumerate();
-        let nodes = nodes.map(|(index, address)| node(&root, index, address));
+        let nodes = nodes.map(|(index, address)| demo_node(&root, index, address));
         Ok(Self {
             nodes: nodes.collect::<Result<_, _>>()?,
             root,
@@ -159,7 +159,8 @@ impl Layout {
             name: UserName::new("demo")?,
             role: Role::Admin,
         };
-        let issue_into = |request: &IssueRequest, dir: &Path| issue(&root_ca, &pki, request, dir);
+        let issue_into =
+            |request: &IssueRequest, dir: &Path| issue_identity(&root_ca, &pki, request, dir);
         issue_into(&IssueRequest::new(admin), &self.admin_identity_dir())?;
         let seeds: Vec<_> = self
             .nodes
@@ -199,7 +200,7 @@ fn node_address(index: u8) -> IpAddr {
     IpAddr::V4(Ipv4Addr::new(127, 0, 0, last_octet))
 }
 
-fn node(root: &Path, index: usize, address: IpAddr) -> anyhow::Result<DemoNode> {
+fn demo_node(root: &Path, index: usize, address: IpAddr) -> anyhow::Result<DemoNode> {
     let id = NodeId::new(format!("lb{}", index + 1))?;
     Ok(DemoNode {
         dir: root.join(id.as_str()),
@@ -208,7 +209,12 @@ fn node(root: &Path, index: usize, address: IpAddr) -> anyhow::Result<DemoNode> 
     })
 }
 
-fn issue(root_ca: &RootCa, pki: &Path, request: &IssueRequest, dir: &Path) -> anyhow::Result<()> {
+fn issue_identity(
+    root_ca: &RootCa,
+    pki: &Path,
+    request: &IssueRequest,
+    dir: &Path,
+) -> anyhow::Result<()> {
     with_path(dir, file::create_dir_all(dir))?;
     let issued = root_ca.issue(request)?;
     ledger::record_certificate(pki, &issued)?;

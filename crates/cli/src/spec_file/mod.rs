@@ -38,11 +38,11 @@ pub(crate) struct SpecFile {
     /// The directory against which the `from` paths of the spec's `files` entries are resolved.
     directory: PathBuf,
     /// The files of a haproxy.cfg. Empty for a YAML or JSON spec.
-    parts: Vec<ConfigPart>,
+    parts: Vec<SourceFile>,
 }
 
 #[derive(Debug)]
-struct ConfigPart {
+struct SourceFile {
     name: String,
     text: String,
 }
@@ -56,10 +56,10 @@ impl SpecFile {
         let mut parts = Vec::new();
         for path in paths.iter().map(|path| expand_path(path)) {
             for path in path? {
-                parts.push((path.clone(), ConfigPart::read(&path)?));
+                parts.push((path.clone(), SourceFile::read(&path)?));
             }
         }
-        let is_spec = |(path, part): &(PathBuf, ConfigPart)| !is_haproxy_cfg(path, &part.text);
+        let is_spec = |(path, part): &(PathBuf, SourceFile)| !is_haproxy_cfg(path, &part.text);
         let mut specs = parts.iter().filter(|part| is_spec(part));
         match (specs.next(), parts.len()) {
             (Some((path, spec)), 1) => Ok(Self {
@@ -78,7 +78,7 @@ impl SpecFile {
         }
     }
 
-    fn from_parts(parts: Vec<ConfigPart>) -> Self {
+    fn from_parts(parts: Vec<SourceFile>) -> Self {
         let mut file = Self {
             text: String::new(),
             name: parts
@@ -238,7 +238,7 @@ impl SpecFile {
     }
 }
 
-impl ConfigPart {
+impl SourceFile {
     fn read(path: &Path) -> Result<Self, Failure> {
         let name = match path == Path::new("-") {
             true => "standard input".to_owned(),

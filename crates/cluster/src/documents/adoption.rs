@@ -6,7 +6,7 @@
 use hafleet_model::{Document, DocumentKind, Header, RevisionId};
 
 use super::origin::fleet_ids_differ;
-use super::{AdoptError, AdoptOutcome, Documents, GatherOutcome};
+use super::{AdoptConflictOutcome, AdoptError, AdoptOutcome, Documents};
 use crate::history::{Adoption, Classification, History, check_ancestry};
 use crate::store::{ConflictReason, StoreChange, StoreError};
 use crate::terms::is_far_above;
@@ -38,7 +38,7 @@ fn check_parent(header: &Header, ancestry: &[RevisionId]) -> Result<(), AdoptErr
 
 impl Documents {
     /// Stores a peer's conflict locally, so that every node can list and restore it.
-    pub fn adopt_conflict(&self, document: Document) -> Result<GatherOutcome, StoreError> {
+    pub fn adopt_conflict(&self, document: Document) -> Result<AdoptConflictOutcome, StoreError> {
         let (kind, revision_id) = (document.kind(), document.revision_id());
         let history = self.lock_for_update(kind)?;
         debug_assert!(
@@ -49,11 +49,11 @@ impl Documents {
             || history.contains(revision_id)
             || self.is_conflict(kind, revision_id)
         {
-            return Ok(GatherOutcome::Known);
+            return Ok(AdoptConflictOutcome::Known);
         }
         let is_foreign = fleet_ids_differ(self.fleet_id(), document.header().origin);
         if !is_foreign && history.head().is_none_or(|head| head < revision_id) {
-            return Ok(GatherOutcome::Ahead);
+            return Ok(AdoptConflictOutcome::Ahead);
         }
         let reason = if history.diverges(revision_id) {
             ConflictReason::Divergent
@@ -65,7 +65,7 @@ impl Documents {
             ..self.empty_change(kind)
         };
         self.commit(kind, &change)?;
-        Ok(GatherOutcome::Stored)
+        Ok(AdoptConflictOutcome::Stored)
     }
 
     /// Adopts a revision from a peer. `is_final` means that the peer cannot supply a longer ancestry. In that case,

@@ -100,7 +100,7 @@ pub struct Documents {
 
 /// The result of adopting a conflict from a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum GatherOutcome {
+pub enum AdoptConflictOutcome {
     /// The revision is now a conflict on this node too.
     Stored,
     /// The revision was already a conflict or in the history.
@@ -186,7 +186,7 @@ impl Documents {
 
     /// Returns the ancestors of a revision in the history, newest first.
     pub fn ancestry(&self, kind: DocumentKind, revision_id: RevisionId) -> Vec<RevisionId> {
-        self.lock(kind).ancestry(revision_id)
+        self.lock_history(kind).ancestry(revision_id)
     }
 
     /// Returns the stored headers of the history, newest first.
@@ -242,12 +242,12 @@ impl Documents {
     }
 
     pub fn is_in_history(&self, kind: DocumentKind, revision_id: RevisionId) -> bool {
-        self.lock(kind).contains(revision_id)
+        self.lock_history(kind).contains(revision_id)
     }
 
     /// Returns whether the revision is in the history or is a conflict.
     pub fn is_known(&self, kind: DocumentKind, revision_id: RevisionId) -> bool {
-        self.lock(kind).contains(revision_id) || self.is_conflict(kind, revision_id)
+        self.lock_history(kind).contains(revision_id) || self.is_conflict(kind, revision_id)
     }
 
     pub fn is_conflict(&self, kind: DocumentKind, revision_id: RevisionId) -> bool {
@@ -426,7 +426,7 @@ impl Documents {
         }
     }
 
-    fn lock(&self, kind: DocumentKind) -> MutexGuard<'_, History> {
+    fn lock_history(&self, kind: DocumentKind) -> MutexGuard<'_, History> {
         let cache = self.cache(kind);
         debug_assert_eq!(cache.kind, kind);
         // The history is only replaced as a whole, after the store has it, so it remains valid after a panic.
@@ -436,7 +436,7 @@ impl Documents {
     /// Locks the history for modification. If an earlier write failed, first reloads the cache from the store, because
     /// that write may still have reached the disk, and the cache must match the state after a restart.
     fn lock_for_update(&self, kind: DocumentKind) -> Result<MutexGuard<'_, History>, StoreError> {
-        let mut history = self.lock(kind);
+        let mut history = self.lock_history(kind);
         let cache = self.cache(kind);
         if cache.needs_reload.load(Ordering::Relaxed) {
             let reloaded = DocumentCache::load(&*self.store, kind)?;

@@ -157,7 +157,7 @@ fn losing_fork_of_endpoints_is_dropped() {
     let late = child_of_kind(kind, Some(common), 1, "mine");
     assert_eq!(
         documents.adopt_conflict(late.clone()).unwrap(),
-        GatherOutcome::Known
+        AdoptConflictOutcome::Known
     );
     documents
         .adopt(late, &[common], EXTENDABLE_ANCESTRY)
@@ -244,7 +244,7 @@ fn greater_digest_wins_a_divergent_revision() {
     let remote = child_of(None, 1, "theirs");
     assert_eq!(
         documents.adopt_conflict(remote.clone()).unwrap(),
-        GatherOutcome::Ahead,
+        AdoptConflictOutcome::Ahead,
         "the revision should become the head, not a conflict"
     );
     assert_eq!(
@@ -273,23 +273,23 @@ fn peer_conflicts_are_adopted_and_bounded() {
         .collect();
     assert_eq!(
         documents.adopt_conflict(lost[0].clone()).unwrap(),
-        GatherOutcome::Ahead,
+        AdoptConflictOutcome::Ahead,
         "the history is still empty"
     );
     let local = append(&documents, 5, "mine");
     assert_eq!(
         documents.adopt_conflict(local).unwrap(),
-        GatherOutcome::Known
+        AdoptConflictOutcome::Known
     );
     assert!(documents.conflict_digests().is_empty());
     for document in &lost {
         assert_eq!(
             documents.adopt_conflict(document.clone()).unwrap(),
-            GatherOutcome::Stored
+            AdoptConflictOutcome::Stored
         );
         assert_eq!(
             documents.adopt_conflict(document.clone()).unwrap(),
-            GatherOutcome::Known
+            AdoptConflictOutcome::Known
         );
     }
     let digests = documents.conflict_digests();
@@ -463,7 +463,7 @@ fn switching_fleets_keeps_old_documents_as_conflicts() {
         .unwrap();
     assert_eq!(
         other_node.adopt_conflict(standalone).unwrap(),
-        GatherOutcome::Stored
+        AdoptConflictOutcome::Stored
     );
 }
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use hafleet_model::{Digest, Document, DocumentKind, NodeId, RevisionId};
 
 use super::GatherError;
-use crate::documents::{Documents, GatherOutcome};
+use crate::documents::{AdoptConflictOutcome, Documents};
 use crate::exchange::client::PeerCallError;
 use crate::view::View;
 
@@ -72,11 +72,11 @@ impl ConflictSync {
         };
         let (kind, revision_id) = (self.kind, document.revision_id());
         match documents.adopt_conflict(document)? {
-            GatherOutcome::Stored => {
+            AdoptConflictOutcome::Stored => {
                 tracing::warn!(%kind, stamp = %revision_id, found_by = %self.peer, "revision lost to a later revision; keeping it as a conflict");
             }
-            GatherOutcome::Known => {}
-            GatherOutcome::Ahead => return Err(GatherError::Behind),
+            AdoptConflictOutcome::Known => {}
+            AdoptConflictOutcome::Ahead => return Err(GatherError::Behind),
         }
         Ok(())
     }

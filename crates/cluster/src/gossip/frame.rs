@@ -98,7 +98,7 @@ pub(crate) struct FrameRules {
     local_id: NodeId,
     generation: u64,
     /// The serialized IDs of the nodes that are known to fit in a digest.
-    known: Arc<Mutex<HashSet<Box<[u8]>>>>,
+    known_nodes: Arc<Mutex<HashSet<Box<[u8]>>>>,
     /// The version of this node's latest change to its own keys.
     local_version: Arc<AtomicU64>,
     /// The highest generation of this node that a peer has reported, or 0 if none was above the current generation.
@@ -112,7 +112,7 @@ impl FrameRules {
             fleet,
             local_id,
             generation,
-            known: Arc::default(),
+            known_nodes: Arc::default(),
             local_version: Arc::default(),
             newer_generation: Arc::default(),
             saw_forged_state: Arc::default(),
@@ -138,7 +138,7 @@ impl FrameRules {
 
     /// Replaces the known nodes with chitchat's current set, so that forgotten nodes free their space in the digest.
     pub(crate) fn set_known<'a>(&self, ids: impl ExactSizeIterator<Item = &'a ChitchatId> + Clone) {
-        let mut known = self.known.lock();
+        let mut known = self.known_nodes.lock();
         let mut serialized = Vec::new();
         let is_known = |id: &ChitchatId| {
             serialized.clear();
@@ -198,7 +198,7 @@ impl FrameRules {
     fn check_digest(&self, input: &mut &[u8]) -> Result<(), FrameError> {
         let count: u16 = read(input)?;
         let mut new_ids = HashSet::new();
-        let mut known = self.known.lock();
+        let mut known = self.known_nodes.lock();
         for _ in 0..count {
             let mut serialized_id = take_serialized_id(input)?;
             // The heartbeat, the last garbage-collected version and the maximum version.

@@ -112,7 +112,7 @@ impl<'a> Operation<'a> {
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "simplifies the call sites")]
-fn rejection(message: Message) -> FrameError {
+fn expect_rejection(message: Message) -> FrameError {
     rules().check(&message.0).unwrap_err()
 }
 
@@ -146,7 +146,7 @@ fn max_version_below_a_value_is_rejected() {
         Operation::SetMaxVersion(5),
     ];
     assert_eq!(
-        rejection(Message::new(ACK).delta(&operations)),
+        expect_rejection(Message::new(ACK).delta(&operations)),
         FrameError::OutOfBounds {
             what: "a maximum version"
         }
@@ -177,22 +177,28 @@ fn counters_near_overflow_are_rejected() {
         Operation::set("k", "v", u64::MAX),
     ];
     assert!(matches!(
-        rejection(Message::new(ACK).delta(&operations)),
+        expect_rejection(Message::new(ACK).delta(&operations)),
         FrameError::OutOfBounds { .. }
     ));
     let operations = [Operation::Node(node("a", 1), u64::MAX, 0)];
     assert!(matches!(
-        rejection(Message::new(ACK).delta(&operations)),
+        expect_rejection(Message::new(ACK).delta(&operations)),
         FrameError::OutOfBounds { .. }
     ));
     let syn = Message::new(SYN)
         .digest(&[(node("a", 1), [u64::MAX, 0, 0])])
         .put(&"shop".to_owned());
-    assert!(matches!(rejection(syn), FrameError::OutOfBounds { .. }));
+    assert!(matches!(
+        expect_rejection(syn),
+        FrameError::OutOfBounds { .. }
+    ));
     let syn = Message::new(SYN)
         .digest(&[(node("a", u64::MAX), HEARTBEAT_ONLY)])
         .put(&"shop".to_owned());
-    assert!(matches!(rejection(syn), FrameError::OutOfBounds { .. }));
+    assert!(matches!(
+        expect_rejection(syn),
+        FrameError::OutOfBounds { .. }
+    ));
 }
 
 #[test]
@@ -202,7 +208,7 @@ fn forged_local_state_is_rejected() {
         Operation::set("claim", "9", 99),
     ];
     assert_eq!(
-        rejection(Message::new(ACK).delta(&operations)),
+        expect_rejection(Message::new(ACK).delta(&operations)),
         FrameError::ForgedLocalState
     );
     // Peers may still hold this node's older generations.
@@ -319,7 +325,7 @@ fn digest_overflow_is_rejected() {
 #[test]
 fn foreign_oversized_and_malformed_frames_are_rejected() {
     assert!(matches!(
-        rejection(Message::new(SYN).digest(&[]).put(&"other".to_owned())),
+        expect_rejection(Message::new(SYN).digest(&[]).put(&"other".to_owned())),
         FrameError::OtherFleet { .. }
     ));
     assert!(matches!(
@@ -329,24 +335,27 @@ fn foreign_oversized_and_malformed_frames_are_rejected() {
     let syn = Message::new(SYN)
         .digest(&[(node("a b", 1), HEARTBEAT_ONLY)])
         .put(&"shop".to_owned());
-    assert!(matches!(rejection(syn), FrameError::InvalidNodeId(_)));
     assert!(matches!(
-        rejection(Message::new(BAD_CLUSTER).put(&7_u8)),
+        expect_rejection(syn),
+        FrameError::InvalidNodeId(_)
+    ));
+    assert!(matches!(
+        expect_rejection(Message::new(BAD_CLUSTER).put(&7_u8)),
         FrameError::Malformed { .. }
     ));
     assert!(matches!(
-        rejection(Message::new(UNKNOWN_MESSAGE_TYPE)),
+        expect_rejection(Message::new(UNKNOWN_MESSAGE_TYPE)),
         FrameError::Malformed { .. }
     ));
     let long = "x".repeat(MAX_VALUE_LEN + 1);
     let operations = [Operation::node(node("a", 1)), Operation::set("k", &long, 1)];
     assert_eq!(
-        rejection(Message::new(ACK).delta(&operations)),
+        expect_rejection(Message::new(ACK).delta(&operations)),
         FrameError::OutOfBounds { what: "a value" }
     );
     let orphan = [Operation::set("k", "v", 1)];
     assert!(matches!(
-        rejection(Message::new(ACK).delta(&orphan)),
+        expect_rejection(Message::new(ACK).delta(&orphan)),
         FrameError::Malformed { .. }
     ));
 }
@@ -363,7 +372,7 @@ fn decompression_bomb_is_rejected() {
     }
     let message = message.put(&BLOCK_END);
     assert_eq!(
-        rejection(message),
+        expect_rejection(message),
         FrameError::OutOfBounds {
             what: "the decompressed length"
         }

@@ -128,7 +128,7 @@ impl LinkRunner {
         });
     }
 
-    fn open(&self) -> (mpsc::Sender<proto::Frame>, ReceiverStream<proto::Frame>) {
+    fn open_outgoing_stream(&self) -> (mpsc::Sender<proto::Frame>, ReceiverStream<proto::Frame>) {
         let (outgoing, stream) = mpsc::channel(QUEUE_LEN);
         // A new channel always has capacity.
         let _ = outgoing.try_send(wire::opening(self.links.local_address));
@@ -144,7 +144,7 @@ impl LinkRunner {
         channel: Channel,
         peer: Option<NodeId>,
     ) -> Result<(), Status> {
-        let (outgoing, stream) = self.open();
+        let (outgoing, stream) = self.open_outgoing_stream();
         let mut client = peer_client(channel);
         let (links, address) = (Arc::clone(&self.links), self.address);
         let receive = async {
@@ -178,7 +178,7 @@ impl LinkRunner {
 
     /// Sends one-way gossip to an older agent, and returns the reason why the stream ended.
     async fn gossip_one_way(&mut self, channel: Channel) -> String {
-        let (outgoing, stream) = self.open();
+        let (outgoing, stream) = self.open_outgoing_stream();
         let mut client = peer_client(channel);
         let call = client.gossip(stream);
         tokio::pin!(call);

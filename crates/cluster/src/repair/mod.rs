@@ -47,10 +47,10 @@ pub(crate) async fn fetch_newest(
     peer: PeerHandle,
     kind: DocumentKind,
 ) -> Result<(), RepairError> {
-    fetch(documents, peer, kind, None).await
+    fetch_and_adopt(documents, peer, kind, None).await
 }
 
-async fn fetch(
+async fn fetch_and_adopt(
     documents: &Arc<Documents>,
     mut peer: PeerHandle,
     kind: DocumentKind,
@@ -86,7 +86,7 @@ pub(crate) struct Repairer {
     pub(crate) documents: Arc<Documents>,
     pub(crate) links: Arc<Links>,
     pub(crate) view: watch::Receiver<Arc<View>>,
-    pub(crate) grace: Duration,
+    pub(crate) push_grace_period: Duration,
     /// The polling interval when the view does not change.
     pub(crate) interval: Duration,
     pub(crate) stop: CancellationToken,
@@ -98,8 +98,8 @@ impl Repairer {
             () = self.stop.cancelled() => return,
             () = self.documents.revocation_check().wait_until_finished() => {}
         }
-        let mut states =
-            DocumentKind::ALL.map(|kind| RepairState::new(kind, self.grace, self.interval));
+        let mut states = DocumentKind::ALL
+            .map(|kind| RepairState::new(kind, self.push_grace_period, self.interval));
         loop {
             let mut wait = self.interval;
             let view = Arc::clone(&self.view.borrow_and_update());
@@ -141,7 +141,7 @@ impl Repairer {
             let (kind, revision_id) = (fetch.kind(), fetch.revision_id());
             let fetched = tokio::select! {
                 () = self.stop.cancelled() => Err(RepairError::Stopping),
-                fetched = self::fetch(&self.documents, peer, kind, Some(revision_id)) => fetched,
+                fetched = self::fetch_and_adopt(&self.documents, peer, kind, Some(revision_id)) => fetched,
             };
             match fetched {
                 Ok(()) => return true,

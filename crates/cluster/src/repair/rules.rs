@@ -84,7 +84,7 @@ fn error_rank(failure: &RepairError) -> u8 {
 #[derive(Debug)]
 pub struct RepairState {
     kind: DocumentKind,
-    grace: Duration,
+    push_grace_period: Duration,
     target: Option<RepairTarget>,
     retry_at: Option<Instant>,
     backoff: Backoff,
@@ -104,7 +104,7 @@ impl RepairState {
     pub fn new(kind: DocumentKind, push_grace_period: Duration, poll_interval: Duration) -> Self {
         Self {
             kind,
-            grace: push_grace_period,
+            push_grace_period,
             target: None,
             retry_at: None,
             backoff: Backoff::new(poll_interval * 2, MAX_BACKOFF),
@@ -131,12 +131,12 @@ impl RepairState {
             first_seen_at,
         });
         // Give the leader's push time to arrive before fetching the revision.
-        let due = (first_seen_at + self.grace).max(retry_at.unwrap_or(first_seen_at));
+        let due = (first_seen_at + self.push_grace_period).max(retry_at.unwrap_or(first_seen_at));
         if now < due {
             return RepairAction::Wait(Some(due - now));
         }
         let is_backfill = false;
-        RepairAction::Fetch(self.fetch(revision_id, holders, is_backfill))
+        RepairAction::Fetch(self.new_fetch(revision_id, holders, is_backfill))
     }
 
     /// Returns the highest revision on a peer that is newer than this node's newest revision (its head) or diverges
@@ -176,7 +176,7 @@ impl RepairState {
         match missing.pop() {
             Some(newest) if !holders.is_empty() => {
                 let is_backfill = true;
-                RepairAction::Fetch(self.fetch(newest, holders, is_backfill))
+                RepairAction::Fetch(self.new_fetch(newest, holders, is_backfill))
             }
             _ => {
                 self.retry_at = None;
@@ -186,7 +186,7 @@ impl RepairState {
         }
     }
 
-    fn fetch(
+    fn new_fetch(
         &self,
         revision_id: RevisionId,
         holders: Vec<NodeId>,

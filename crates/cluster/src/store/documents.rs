@@ -320,7 +320,7 @@ impl<'t> Tables<'t> {
         self.take_conflict(revision_id).map(drop)
     }
 
-    fn record(&self, revision: Revision) -> Result<Option<HistoryRecord>, TransactionError> {
+    fn read_record(&self, revision: Revision) -> Result<Option<HistoryRecord>, TransactionError> {
         let record = self.history.get(history_key(self.kind, revision))?;
         let record = record.map(|record| serde_json::from_str(record.value()));
         Ok(record.transpose()?)
@@ -346,7 +346,7 @@ impl<'t> Tables<'t> {
         let header = self
             .take_conflict(revision_id)?
             .map(|conflict| conflict.header);
-        let existing = self.record(revision_id.revision)?;
+        let existing = self.read_record(revision_id.revision)?;
         let existing = existing.filter(|record| record.stamp == revision_id);
         self.put_record(&HistoryRecord {
             stamp: revision_id,
@@ -394,7 +394,7 @@ impl<'t> Tables<'t> {
         reason: ConflictReason,
         change: &StoreChange,
     ) -> Result<(), TransactionError> {
-        let existing = self.record(revision_id.revision)?;
+        let existing = self.read_record(revision_id.revision)?;
         // An earlier change may have reached the disk although it reported an error, and already replaced the entry.
         let Some(record) = existing.filter(|record| record.stamp == revision_id) else {
             return Ok(());
@@ -435,7 +435,7 @@ impl<'t> Tables<'t> {
     }
 
     fn evict_body(&mut self, revision_id: RevisionId) -> Result<(), TransactionError> {
-        let record = self.record(revision_id.revision)?;
+        let record = self.read_record(revision_id.revision)?;
         self.release_attachments(record.and_then(|record| record.header).as_ref());
         self.remove_body(revision_id)
     }

@@ -10,27 +10,27 @@ use super::documents::{BODIES, CONFLICTS, HISTORY};
 use super::members::MEMBERS;
 use super::{META, META_TEXT, StoreError, TransactionError};
 
-pub(super) const FORMAT: u64 = 1;
+pub(super) const CURRENT_FORMAT: u64 = 1;
 const FORMAT_KEY: &str = "format";
 
 pub(super) fn migrate(transaction: &WriteTransaction, path: &Path) -> Result<(), TransactionError> {
     let mut metadata = transaction.open_table(META)?;
     let stored_format = metadata.get(FORMAT_KEY)?.map_or(0, |format| format.value());
-    if stored_format > FORMAT {
+    if stored_format > CURRENT_FORMAT {
         return Err(TransactionError::Rejected(StoreError::TooNew {
             path: path.to_owned(),
             found: stored_format,
-            known: FORMAT,
+            known: CURRENT_FORMAT,
         }));
     }
-    for format in stored_format..FORMAT {
+    for format in stored_format..CURRENT_FORMAT {
         // Each iteration migrates from `format` to `format + 1`. Format 0 is a new store without tables.
         if format == 0 {
             create_tables(transaction)?;
         }
     }
-    if stored_format < FORMAT {
-        metadata.insert(FORMAT_KEY, FORMAT)?;
+    if stored_format < CURRENT_FORMAT {
+        metadata.insert(FORMAT_KEY, CURRENT_FORMAT)?;
     }
     Ok(())
 }

@@ -248,7 +248,7 @@ impl Store {
 
     pub fn highest_term(&self) -> Result<Term, StoreError> {
         // The term is cached because it is needed constantly, even while the disk is unresponsive.
-        if let Some(term) = self.reopen_guard.term() {
+        if let Some(term) = self.reopen_guard.cached_term() {
             return Ok(term);
         }
         let term = self.read(|transaction| {
@@ -551,8 +551,8 @@ fn read_promises(
         _ => None,
     };
     Ok(Promises {
-        highest: Term(number(TERM)?.unwrap_or_default()),
-        last,
+        highest_term: Term(number(TERM)?.unwrap_or_default()),
+        last_promise: last,
     })
 }
 

@@ -49,7 +49,7 @@ impl ReopenGuard {
     }
 
     /// Returns the cached highest term, or `None` if there is none or a failed write may have stored a higher term.
-    pub(super) fn term(&self) -> Option<Term> {
+    pub(super) fn cached_term(&self) -> Option<Term> {
         let state = self.state.lock();
         state.term.filter(|term| *term >= state.attempted_term)
     }

@@ -46,7 +46,7 @@ fn view() -> Arc<View> {
     })
 }
 
-fn documents() -> (TempDir, Documents) {
+fn documents_at_term_4() -> (TempDir, Documents) {
     let directory = tempfile::tempdir().unwrap();
     let store = Store::open(directory.path().join("state.redb")).unwrap();
     let documents = Documents::load(store, Clock::system(), HISTORY_LIMIT, Arc::default()).unwrap();
@@ -56,7 +56,7 @@ fn documents() -> (TempDir, Documents) {
 
 #[test]
 fn leaderless_quorum_elects_the_candidate() {
-    let (_directory, documents) = documents();
+    let (_directory, documents) = documents_at_term_4();
     let mut succession = Succession::begin(&id("a"), &view());
     assert_eq!(succession.peers(), ["b", "c", "d"].map(id));
     assert_eq!(
@@ -115,7 +115,7 @@ fn isolated_node_learns_that_the_leader_is_reachable() {
 
 #[test]
 fn attempt_fails_without_enough_promises() {
-    let (_directory, documents) = documents();
+    let (_directory, documents) = documents_at_term_4();
     let mut succession = Succession::begin(&id("a"), &view());
     succession.on_leader_response(&id("b"), Ok(NO_LEADER));
     succession.on_leader_response(&id("c"), Ok(NO_LEADER));

@@ -32,7 +32,7 @@ impl SuccessionRunner {
     /// Runs one attempt, waits for the backoff if it failed, and then wakes the cluster's main loop.
     pub(crate) async fn attempt(self, view: Arc<View>) {
         let outcome = self
-            .query_leaders(Succession::begin(&self.local_id, &view))
+            .run_to_outcome(Succession::begin(&self.local_id, &view))
             .await;
         tracing::debug!(?outcome, "succession attempt finished");
         let membership = Arc::clone(&self.membership);
@@ -41,7 +41,7 @@ impl SuccessionRunner {
         self.wake.notify_one();
     }
 
-    async fn query_leaders(&self, mut succession: Succession) -> SuccessionOutcome {
+    async fn run_to_outcome(&self, mut succession: Succession) -> SuccessionOutcome {
         let requests = succession.peers().into_iter().map(|id| async {
             let response = match self.peer(&id) {
                 Some(mut peer) => peer.reachable_leader().await,

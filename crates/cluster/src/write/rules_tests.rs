@@ -52,11 +52,11 @@ fn fleet_view(names: &[&str], term: Term) -> Arc<View> {
     })
 }
 
-fn begin(view: &Arc<View>) -> PendingWrite {
-    begin_as(&local_id(), view)
+fn begin_write(view: &Arc<View>) -> PendingWrite {
+    begin_write_as(&local_id(), view)
 }
 
-fn begin_as(leader: &NodeId, view: &Arc<View>) -> PendingWrite {
+fn begin_write_as(leader: &NodeId, view: &Arc<View>) -> PendingWrite {
     let request = WriteRequest {
         kind: DocumentKind::Spec,
         body: "body".into(),
@@ -80,7 +80,7 @@ fn leader_cannot_write_after_promising_a_later_term() {
     documents.raise_term(Term(5)).unwrap();
     let view = single_node_view(Term(5));
     let other = NodeId::new("n9").unwrap();
-    let (first, second) = (begin(&view), begin(&view));
+    let (first, second) = (begin_write(&view), begin_write(&view));
     assert!(first.append(&documents, ENTROPY, still_leads).is_ok());
     // This node promises term 6 to another leader, which sees the first write and will build on it.
     assert_eq!(
@@ -107,7 +107,7 @@ fn term_is_promised_to_one_leader_across_restarts() {
     assert!(handlers::heads(&documents, &other, Term(5)).is_ok());
     drop(documents);
     let documents = load();
-    let write = begin(&single_node_view(Term(5)));
+    let write = begin_write(&single_node_view(Term(5)));
     let result = write.append(&documents, ENTROPY, still_leads);
     assert!(matches!(result, Err(WriteError::Superseded)), "{result:?}");
     // Term 5 belongs to the other leader, so this node raises its term and can lead only a later one.
@@ -128,7 +128,7 @@ fn leader_of(id: &NodeId, term: Term) -> Leader<'_> {
     }
 }
 
-fn open(directory: &tempfile::TempDir, name: &str) -> Documents {
+fn open_documents(directory: &tempfile::TempDir, name: &str) -> Documents {
     let store = Store::open(directory.path().join(name)).unwrap();
     Documents::load(store, Clock::system(), HISTORY_LIMIT, Arc::default()).unwrap()
 }
@@ -137,11 +137,13 @@ fn open(directory: &tempfile::TempDir, name: &str) -> Documents {
 fn revision_fetched_by_a_majority_is_not_committed() {
     let directory = tempfile::tempdir().unwrap();
     let id = |name: &str| NodeId::new(name).unwrap();
-    let [a, b, c] = ["a", "b", "c"].map(|name| open(&directory, name));
+    let [a, b, c] = ["a", "b", "c"].map(|name| open_documents(&directory, name));
     let names = ["a", "b", "c"];
     // The leader of term 1 writes, but its push reaches no peer.
     let first_view = fleet_view(&names, Term(1));
-    let first = begin(&first_view).append(&a, ENTROPY, still_leads).unwrap();
+    let first = begin_write(&first_view)
+        .append(&a, ENTROPY, still_leads)
+        .unwrap();
     // `b` and `c` promise term 2 to `b`. Only afterwards does `c` fetch the write from `a`, so `b` never sees it.
     for documents in [&b, &c] {
         assert!(
@@ -157,7 +159,7 @@ fn revision_fetched_by_a_majority_is_not_committed() {
     let status = replication_status(&first_view, &ids(&["a"]), &ids(&["a", "c"]));
     assert_eq!((status.nodes.len(), status.is_committed), (2, false));
     // The later leader's write wins, and the first write becomes a conflict on the nodes that have it.
-    let later = begin_as(&id("b"), &fleet_view(&names, Term(2)));
+    let later = begin_write_as(&id("b"), &fleet_view(&names, Term(2)));
     let later = later.append(&b, ENTROPY, still_leads).unwrap();
     let stored = handlers::store(&c, leader_of(&id("b"), Term(2)), (*later).clone(), &[]).unwrap();
     assert_eq!(stored, crate::documents::AdoptOutcome::Adopted { lost: 1 });
@@ -170,11 +172,11 @@ fn revision_fetched_by_a_majority_is_not_committed() {
 #[test]
 fn revision_in_history_is_served_with_the_nodes_current_fleet_id() {
     let directory = tempfile::tempdir().unwrap();
-    let [a, b] = ["a", "b"].map(|name| open(&directory, name));
+    let [a, b] = ["a", "b"].map(|name| open_documents(&directory, name));
     let (local_fleet_id, foreign_fleet_id) = (FleetId::generate(3, 0), FleetId::generate(1, 0));
-    let foreign = begin(&fleet_view(&["a", "b"], Term(1))).append(&a, ENTROPY, still_leads);
+    let foreign = begin_write(&fleet_view(&["a", "b"], Term(1))).append(&a, ENTROPY, still_leads);
     let foreign = (*foreign.unwrap()).clone().with_fleet_id(foreign_fleet_id);
-    let serving_node = open(&directory, "other");
+    let serving_node = open_documents(&directory, "other");
     let is_full_ancestry = true;
     serving_node
         .adopt(foreign.clone(), &[], is_full_ancestry)
@@ -190,7 +192,7 @@ fn revision_in_history_is_served_with_the_nodes_current_fleet_id() {
 #[test]
 fn implausible_term_is_neither_promised_nor_learned() {
     let directory = tempfile::tempdir().unwrap();
-    let documents = open(&directory, "a");
+    let documents = open_documents(&directory, "a");
     let (implausible, forger) = (Term(1 << 50), NodeId::new("n9").unwrap());
     documents.raise_term(Term(7)).unwrap();
     let promised = handlers::heads(&documents, &forger, implausible);
@@ -198,7 +200,7 @@ fn implausible_term_is_neither_promised_nor_learned() {
         matches!(promised, Err(HandlerError::Invalid(_))),
         "{promised:?}"
     );
-    let pushed = begin(&single_node_view(Term(8))).append(&documents, 0, still_leads);
+    let pushed = begin_write(&single_node_view(Term(8))).append(&documents, 0, still_leads);
     let document = (*pushed.unwrap()).clone();
     let stored = handlers::store(&documents, leader_of(&forger, implausible), document, &[]);
     assert!(
@@ -216,7 +218,7 @@ fn implausible_term_is_neither_promised_nor_learned() {
         ),
         (NodeId::new("c").unwrap(), Ok(Vec::new())),
     ];
-    let step = begin(&fleet).on_heads(&documents, &responses);
+    let step = begin_write(&fleet).on_heads(&documents, &responses);
     assert!(matches!(step, WriteStep::Append), "{step:?}");
 }
 
@@ -233,10 +235,10 @@ fn with_fleet_id_support(names: &[&str], old_agents: &[&str]) -> Arc<View> {
 #[test]
 fn fleet_id_is_committed_by_a_quorum_write() {
     let directory = tempfile::tempdir().unwrap();
-    let documents = open(&directory, "a");
+    let documents = open_documents(&directory, "a");
     let names = ["a", "b", "c"];
     let write = |view: &Arc<View>, force| {
-        let mut write = begin(view);
+        let mut write = begin_write(view);
         write.request.force = force;
         let document = write.append(&documents, ENTROPY, still_leads).unwrap();
         (write, document)

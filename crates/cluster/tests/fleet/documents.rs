@@ -24,7 +24,7 @@ async fn three_nodes_agree_on_one_leader_and_store_its_writes() {
 
     // A follower's error names the leader, and the follower has a channel to it.
     let follower = fleet.nodes().find(|node| node.id != leader.id).unwrap();
-    let error = follower.write_error().await;
+    let error = follower.expect_write_error().await;
     let WriteError::NotLeader {
         leader: Some((id, address)),
         ..
@@ -85,7 +85,7 @@ async fn write_without_quorum_requires_force() {
     fleet.node(&followers[0]).cluster.shutdown().await;
     fleet.kill_all_except(&leader).await;
     let survivor = fleet.node(&leader);
-    let error = survivor.write_error().await;
+    let error = survivor.expect_write_error().await;
     let WriteError::NoQuorum {
         live: 1,
         known: 3,
@@ -171,7 +171,7 @@ async fn write_divergently(
     fleet.kill(left).await;
     fleet.start(right).await;
     let right_node = fleet.node(right);
-    right_node.wait_until_leader().await;
+    right_node.wait_until_elected().await;
     right_node.cluster.write(write("right")).await.unwrap();
     fleet.start(left).await;
 }

@@ -78,7 +78,7 @@ async fn stopping_leader_rejects_writes_even_if_its_successor_is_late() {
     let mut shutdown = std::pin::pin!(leader.cluster.shutdown());
     // The shutdown blocks writes from its first poll.
     assert!(futures_util::poll!(&mut shutdown).is_pending());
-    let ((), error) = tokio::join!(shutdown, leader.write_error());
+    let ((), error) = tokio::join!(shutdown, leader.expect_write_error());
     assert!(matches!(error, WriteError::NotLeader { .. }), "{error:?}");
     assert_eq!(leader.newest(DocumentKind::Spec).unwrap().body(), "one");
 }
@@ -144,8 +144,8 @@ async fn new_node_rejects_writes_until_it_reaches_most_seeds() {
     let ids = fleet.ids();
     fleet.start(&ids[0]).await;
     let first = fleet.node(&ids[0]);
-    first.wait_until_leader().await;
-    let error = first.write_error().await;
+    first.wait_until_elected().await;
+    let error = first.expect_write_error().await;
     let message = error.to_string();
     let WriteError::NoQuorum {
         live: 1,
@@ -161,7 +161,7 @@ async fn new_node_rejects_writes_until_it_reaches_most_seeds() {
     // A restart does not help: the unreached seeds still count as dead members.
     fleet.restart(&ids[0]).await;
     let first = fleet.node(&ids[0]);
-    first.wait_until_leader().await;
+    first.wait_until_elected().await;
     assert!(!first.view().has_quorum());
 
     fleet.start(&ids[1]).await;
@@ -186,9 +186,9 @@ async fn restarted_minority_has_no_quorum() {
     }
     fleet.start(&ids[2]).await;
     let alone = fleet.node(&ids[2]);
-    alone.wait_until_leader().await;
+    alone.wait_until_elected().await;
     assert_eq!(alone.view().members.len(), 3);
-    let error = alone.write_error().await;
+    let error = alone.expect_write_error().await;
     let lacks_quorum = matches!(
         error,
         WriteError::NoQuorum {

@@ -99,7 +99,7 @@ impl Node {
     }
 
     /// Attempts a spec write that must fail, and returns the error.
-    pub(crate) async fn write_error(&self) -> WriteError {
+    pub(crate) async fn expect_write_error(&self) -> WriteError {
         let result = self.cluster.write(spec_request("x", Expect::Any)).await;
         result.unwrap_err()
     }
@@ -108,7 +108,7 @@ impl Node {
         self.cluster.document(kind).borrow().clone()
     }
 
-    pub(crate) async fn wait_until_leader(&self) {
+    pub(crate) async fn wait_until_elected(&self) {
         self.wait_until("the node is the leader", |node| {
             node.view().leadership.is_leader()
         })
@@ -301,7 +301,7 @@ impl Fleet {
     pub(crate) async fn wait_for_leader(&self) -> &Node {
         let agreed = tokio::time::timeout(WAIT_TIMEOUT, async {
             loop {
-                if let Some(leader) = self.leader() {
+                if let Some(leader) = self.agreed_leader() {
                     return leader;
                 }
                 tokio::time::sleep(Duration::from_millis(10)).await;
@@ -316,7 +316,7 @@ impl Fleet {
         }
     }
 
-    fn leader(&self) -> Option<&Node> {
+    fn agreed_leader(&self) -> Option<&Node> {
         let mut statuses = self.nodes().map(|node| node.view().leadership.clone());
         let first = statuses.next()?;
         let is_agreed =

@@ -121,7 +121,7 @@ pub async fn list(
 ) -> RpcResult<v1::ListBlocksResponse> {
     let request = request.into_inner();
     let revision: Option<Revision> = optional("revision", &request.revision)?;
-    let local = blocklist.local_blocks(revision).await;
+    let local = blocklist.wait_for_local_blocks(revision).await;
     if request.this_node_only {
         return Ok(Response::new(local));
     }
@@ -254,7 +254,7 @@ impl BlocklistHandle {
     ) -> Response<v1::WriteBlocksResponse> {
         let written = response.get_mut();
         let revision = written.revision.clone().unwrap_or_default().revision;
-        let local = self.local_blocks(revision.parse().ok());
+        let local = self.wait_for_local_blocks(revision.parse().ok());
         let (local, (others, _)) = tokio::join!(local, self.query_peers(&revision));
         written.nodes = local.nodes;
         written.nodes.extend(others);
@@ -264,7 +264,7 @@ impl BlocklistHandle {
 
     /// Returns this node's blocklist once HAProxy has applied `revision`, applying has failed, or [`APPLY_TIMEOUT`] has
     /// elapsed.
-    async fn local_blocks(&self, revision: Option<Revision>) -> v1::ListBlocksResponse {
+    async fn wait_for_local_blocks(&self, revision: Option<Revision>) -> v1::ListBlocksResponse {
         let mut status = self.status.subscribe();
         let settled =
             status.wait_for(|status| status.applied >= revision || status.problem.is_some());

@@ -26,7 +26,7 @@ pub struct ContainersLoop {
     cluster: Cluster,
     handle: DiscoveryHandle,
     view: watch::Receiver<Arc<View>>,
-    readings: watch::Receiver<Option<SourceUpdate>>,
+    docker_updates: watch::Receiver<Option<SourceUpdate>>,
     last_sent: Option<Delivery>,
     /// Stops the Docker source when dropped.
     _stop: DropGuard,
@@ -57,14 +57,14 @@ impl ContainersLoop {
             view: fleet.cluster.view(),
             cluster: fleet.cluster.clone(),
             handle,
-            readings: docker_updates,
+            docker_updates,
             last_sent: None,
             _stop: stop.drop_guard(),
         }
     }
 }
 
-fn leader(view: &View) -> Option<Leader> {
+fn current_leader(view: &View) -> Option<Leader> {
     Some(Leader {
         id: view.leadership.leader.clone()?,
         term: view.leadership.term,
@@ -79,7 +79,7 @@ impl Reconcile for ContainersLoop {
         let view = &mut self.view;
         let leader_changed = async {
             while view.changed().await.is_ok() {
-                if leader(&view.borrow_and_update()).as_ref() != last_leader {
+                if current_leader(&view.borrow_and_update()).as_ref() != last_leader {
                     return;
                 }
             }
@@ -87,14 +87,14 @@ impl Reconcile for ContainersLoop {
         };
         tokio::select! {
             () = leader_changed => {}
-            Ok(()) = self.readings.changed() => {}
+            Ok(()) = self.docker_updates.changed() => {}
             else => std::future::pending().await,
         }
     }
 
     async fn reconcile(&mut self, _: Activation) -> Outcome {
-        let leader = leader(&self.view.borrow_and_update());
-        let update = self.readings.borrow_and_update().clone();
+        let leader = current_leader(&self.view.borrow_and_update());
+        let update = self.docker_updates.borrow_and_update().clone();
         let Some(leader) = leader else {
             return Outcome::Idle("there is no leader");
         };

@@ -143,7 +143,7 @@ impl DiscoveryController {
         // Carries the certificate error of the last write attempt out of the closure.
         let certificate_error = &Mutex::new(None);
         let written = writer.fleet.endpoints.rewrite(author, |newest| {
-            let evaluation = self.decide(&newest.readable.endpoints);
+            let evaluation = self.evaluate_sources(&newest.readable.endpoints);
             async move {
                 let (evaluation, current) = (evaluation?, &newest.readable.endpoints);
                 let stored = store_certificates(writer, controller_author, &evaluation).await;
@@ -169,7 +169,7 @@ impl DiscoveryController {
     }
 
     /// Computes the next endpoints from `current`, and publishes the status of the sources.
-    fn decide(&mut self, current: &Endpoints) -> Option<Evaluation> {
+    fn evaluate_sources(&mut self, current: &Endpoints) -> Option<Evaluation> {
         let term_state = self.term_state.as_mut()?;
         if let Some(MembershipSnapshot { members, agents }) = &self.membership {
             term_state.forget_former_members(current, members);

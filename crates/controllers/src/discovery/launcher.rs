@@ -66,7 +66,7 @@ impl SourceFactory for Launcher {
 
 /// Gives sources access to the fleet's certificates.
 struct FleetCertificates {
-    cache: SecretStore,
+    secrets: SecretStore,
     cached_names: Mutex<CachedNames>,
 }
 
@@ -80,7 +80,7 @@ struct CachedNames {
 impl FleetCertificates {
     fn new(secrets: SecretStore) -> Self {
         Self {
-            cache: secrets,
+            secrets,
             cached_names: Mutex::default(),
         }
     }
@@ -102,10 +102,10 @@ impl CertificateStore for FleetCertificates {
 
     fn contains(&self, name: &CertificateName) -> bool {
         let mut cached = self.cached_names.lock();
-        let document = self.cache.document();
+        let document = self.secrets.document();
         let revision_id = document.as_ref().map(|document| document.revision_id());
         if cached.revision_id != revision_id {
-            let Ok(secrets) = self.cache.vault.read(document.as_deref()) else {
+            let Ok(secrets) = self.secrets.vault.read(document.as_deref()) else {
                 return false;
             };
             cached.revision_id = revision_id;

@@ -23,7 +23,7 @@ pub(super) fn list_response(status: Status) -> v1::ListSourcesResponse {
         sources: status
             .sources
             .into_iter()
-            .map(|source| clock.source_message(source))
+            .map(|source| clock.source_status_message(source))
             .collect(),
         backends: backends.map(backend_message).collect(),
     }
@@ -51,7 +51,7 @@ impl Clock {
         )
     }
 
-    fn source_message(&self, source: SourceStatus) -> v1::SourceStatus {
+    fn source_status_message(&self, source: SourceStatus) -> v1::SourceStatus {
         let node_id = match source.kind {
             "docker" => source.name.trim_start_matches("docker ").to_owned(),
             _ => String::new(),
@@ -86,7 +86,7 @@ fn backend_message(status: BackendStatus) -> v1::BackendStatus {
             let message = format!("no response yet from {}", sources.join(", "));
             (message, None)
         }
-        BackendState::Deferred(held) => (String::new(), Some(held_message(held))),
+        BackendState::Deferred(held) => (String::new(), Some(deferred_removal_message(held))),
     };
     v1::BackendStatus {
         backend: status.name,
@@ -96,7 +96,7 @@ fn backend_message(status: BackendStatus) -> v1::BackendStatus {
     }
 }
 
-fn held_message(held: DeferredRemoval<String>) -> v1::HeldBack {
+fn deferred_removal_message(held: DeferredRemoval<String>) -> v1::HeldBack {
     let reason = match held.reason {
         DeferralReason::Empty => "all servers would be removed at once".to_owned(),
         DeferralReason::Shrink { removed, total } => {

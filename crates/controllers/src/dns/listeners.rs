@@ -80,7 +80,7 @@ impl Listeners {
         &self,
         nodes: &BTreeMap<NodeId, NodeServiceState>,
     ) -> BTreeMap<NodeId, NodeObservation> {
-        let probes = self.probe(nodes).await;
+        let probes = self.probe_unknown_nodes(nodes).await;
         let nodes = nodes.iter().map(|(id, node)| {
             let probe = probes.get(id).copied();
             (id.clone(), node.with_probe(probe))
@@ -90,19 +90,19 @@ impl Listeners {
 
     /// Concurrently probes all nodes whose HAProxy state is unknown. A node passes if any port responds. The result is
     /// empty if there are no ports to probe.
-    async fn probe(
+    async fn probe_unknown_nodes(
         &self,
         nodes: &BTreeMap<NodeId, NodeServiceState>,
     ) -> BTreeMap<NodeId, ProbeResult> {
         let unknown = nodes.iter().filter(|(_, node)| node.needs_probe);
         let probes = unknown.map(|(id, node)| async move {
-            let probe = self.probe_at(node.data_address).await?;
+            let probe = self.probe_node(node.data_address).await?;
             Some((id.clone(), probe))
         });
         join_all(probes).await.into_iter().flatten().collect()
     }
 
-    async fn probe_at(&self, address: IpAddr) -> Option<ProbeResult> {
+    async fn probe_node(&self, address: IpAddr) -> Option<ProbeResult> {
         let probes = self
             .targets
             .iter()

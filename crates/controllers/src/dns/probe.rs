@@ -65,10 +65,10 @@ mod tests {
 
     use super::*;
 
-    const LIMIT: Duration = Duration::from_secs(5);
+    const TIME_LIMIT: Duration = Duration::from_secs(5);
 
     /// Starts a listener that writes `response` to each connection and keeps it open.
-    async fn listener(response: &'static str) -> SocketAddr {
+    async fn start_server(response: &'static str) -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         tokio::spawn(async move {
@@ -91,8 +91,11 @@ mod tests {
 
     #[tokio::test]
     async fn tcp_connect_suffices_without_a_path() {
-        let address = listener("").await;
-        assert_eq!(probe(address, None, LIMIT).await, ProbeResult::Succeeded);
+        let address = start_server("").await;
+        assert_eq!(
+            probe(address, None, TIME_LIMIT).await,
+            ProbeResult::Succeeded
+        );
         let short_limit = Duration::from_millis(50);
         let no_response = probe(address, Some(&http_check("/")), short_limit).await;
         assert_eq!(no_response, ProbeResult::Failed);
@@ -100,7 +103,7 @@ mod tests {
         let closed_address = unused_listener.local_addr().unwrap();
         drop(unused_listener);
         assert_eq!(
-            probe(closed_address, None, LIMIT).await,
+            probe(closed_address, None, TIME_LIMIT).await,
             ProbeResult::Failed
         );
     }
@@ -116,8 +119,8 @@ mod tests {
             ),
             ("SSH-2.0-OpenSSH_9.6\r\n", ProbeResult::Failed),
         ] {
-            let address = listener(response).await;
-            let result = probe(address, Some(&http_check("/up")), LIMIT).await;
+            let address = start_server(response).await;
+            let result = probe(address, Some(&http_check("/up")), TIME_LIMIT).await;
             assert_eq!(result, expected, "{response}");
         }
     }

@@ -24,9 +24,9 @@ impl Withdrawal {
     pub async fn run(&self) {
         let cluster = &self.fleet.cluster;
         cluster.update_report(|report| report.is_stopping = true);
-        while self.may_be_unpublished() {
+        while self.can_withdraw() {
             let delay = match self.leader_status().await {
-                Some(status) if is_settled(&status, self.fleet.node.as_str()) => return,
+                Some(status) if is_withdrawal_finished(&status, self.fleet.node.as_str()) => return,
                 Some(_) => POLL_INTERVAL,
                 None => RETRY_INTERVAL,
             };
@@ -35,7 +35,7 @@ impl Withdrawal {
     }
 
     /// Returns whether the spec has DNS records, and a live peer can take over this node's clients.
-    fn may_be_unpublished(&self) -> bool {
+    fn can_withdraw(&self) -> bool {
         let spec = self.fleet.specs.newest();
         spec.is_some_and(|loaded| !loaded.spec.dns.records.is_empty())
             && self.fleet.view().live_peers().next().is_some()
@@ -54,7 +54,7 @@ impl Withdrawal {
 }
 
 /// Returns whether `node` has left all records, or must stay in them because no other node is in service (I8).
-fn is_settled(status: &v1::ListDnsResponse, node: &str) -> bool {
+fn is_withdrawal_finished(status: &v1::ListDnsResponse, node: &str) -> bool {
     // A leader that has just been elected knows neither the nodes nor the records yet.
     let is_unread = |name: &v1::DnsName| name.read_at.is_none() && name.changed_at.is_none();
     if status.nodes.is_empty() || status.names.iter().any(is_unread) {

@@ -22,7 +22,7 @@ impl FeatureCheck {
     }
 
     /// Returns the reason why this binary must not lead, if a feature is missing.
-    pub(super) fn missing(&mut self) -> Option<String> {
+    pub(super) fn unfit_reason(&mut self) -> Option<String> {
         if self.features.is_complete() {
             return None;
         }

@@ -89,7 +89,7 @@ pub struct FitnessLoop {
     features: FeatureCheck,
     required: RequiredResources,
     rule: FitnessRule,
-    published: Option<String>,
+    reported_unfit_reason: Option<String>,
 }
 
 impl FitnessLoop {
@@ -109,7 +109,7 @@ impl FitnessLoop {
             required,
             cluster,
             rule: FitnessRule::default(),
-            published: None,
+            reported_unfit_reason: None,
         }
     }
 }
@@ -247,16 +247,16 @@ impl Reconcile for FitnessLoop {
             .release_hold_unless(|resource| self.required.current().contains_key(resource));
         let now = tokio::time::Instant::now();
         let unfit = self.rule.decide(now, leadership, &faults);
-        let unfit = self.features.missing().or(unfit);
-        if unfit != self.published {
+        let unfit = self.features.unfit_reason().or(unfit);
+        if unfit != self.reported_unfit_reason {
             match &unfit {
                 Some(reason) => tracing::warn!(reason, "this node is unfit to lead"),
                 None => tracing::info!("this node is fit to lead again"),
             }
-            self.published.clone_from(&unfit);
+            self.reported_unfit_reason.clone_from(&unfit);
             self.cluster.update_report(|report| report.unfit = unfit);
         }
-        match self.rule.due() {
+        match self.rule.next_deadline() {
             Some(until) if until > now => Outcome::Deferred {
                 until,
                 reason: "waiting for the grace period or the hold of a failed leader job to end",

@@ -79,7 +79,7 @@ pub(crate) struct FitnessRule {
     hold_backoff: Backoff,
     /// The time since which this node has led without faults.
     healthy_since: Option<Instant>,
-    due: Option<Instant>,
+    next_deadline: Option<Instant>,
 }
 
 impl Default for FitnessRule {
@@ -89,7 +89,7 @@ impl Default for FitnessRule {
             hold: None,
             hold_backoff: Backoff::new(INITIAL_HOLD, MAX_HOLD),
             healthy_since: None,
-            due: None,
+            next_deadline: None,
         }
     }
 }
@@ -131,10 +131,10 @@ impl FitnessRule {
         leadership: LeadershipState,
         faults: &BTreeMap<Job, JobFault>,
     ) -> Option<String> {
-        self.due = None;
+        self.next_deadline = None;
         if let Some(Hold { reason, until, .. }) = &self.hold {
             if now < *until && leadership.is_another_fit {
-                self.due = Some(*until);
+                self.next_deadline = Some(*until);
                 return Some(reason.clone());
             }
             // The hold has expired, or no other node can lead. Faults that persist get a new grace period.
@@ -162,7 +162,7 @@ impl FitnessRule {
         });
         let (deadline, job, fault) = deadlines.min_by_key(|(deadline, ..)| *deadline)?;
         if now < deadline {
-            self.due = Some(deadline);
+            self.next_deadline = Some(deadline);
             return None;
         }
         if !leadership.is_another_fit {
@@ -175,7 +175,7 @@ impl FitnessRule {
             reason: reason.clone(),
             until,
         });
-        self.due = Some(until);
+        self.next_deadline = Some(until);
         Some(reason)
     }
 
@@ -203,8 +203,8 @@ impl FitnessRule {
     }
 
     /// Returns when `decide` must be called again even if no input changes.
-    pub(crate) fn due(&self) -> Option<Instant> {
-        self.due
+    pub(crate) fn next_deadline(&self) -> Option<Instant> {
+        self.next_deadline
     }
 }
 

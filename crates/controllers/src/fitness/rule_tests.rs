@@ -3,7 +3,7 @@
 use super::*;
 use crate::fitness::resources::ResourceKind;
 
-fn zone() -> Job {
+fn zone_job() -> Job {
     Job::Access(Resource {
         kind: ResourceKind::Zone,
         name: "example.com".into(),
@@ -29,17 +29,17 @@ impl Fixture {
                 is_leader: true,
                 is_another_fit: true,
             },
-            faults: [(zone(), denied)].into(),
+            faults: [(zone_job(), denied)].into(),
         }
     }
 
-    fn decide_at(&mut self, secs: u64) -> Option<String> {
+    fn unfit_reason_at(&mut self, secs: u64) -> Option<String> {
         let now = self.start + Duration::from_secs(secs);
         self.rule.decide(now, self.leadership, &self.faults)
     }
 
-    fn due(&self) -> Option<u64> {
-        let due = self.rule.due()?;
+    fn next_deadline_secs(&self) -> Option<u64> {
+        let due = self.rule.next_deadline()?;
         Some(due.duration_since(self.start).as_secs())
     }
 }
@@ -47,64 +47,79 @@ impl Fixture {
 #[test]
 fn denied_leader_steps_down_and_stays_unfit_during_hold() {
     let mut fixture = Fixture::denied_leader();
-    assert_eq!((fixture.decide_at(0), fixture.due()), (None, Some(3)));
-    assert_eq!(fixture.decide_at(2), None);
-    assert_eq!(fixture.decide_at(3).as_deref(), Some("no credentials"));
+    assert_eq!(
+        (fixture.unfit_reason_at(0), fixture.next_deadline_secs()),
+        (None, Some(3))
+    );
+    assert_eq!(fixture.unfit_reason_at(2), None);
+    assert_eq!(
+        fixture.unfit_reason_at(3).as_deref(),
+        Some("no credentials")
+    );
     fixture.leadership.is_leader = false;
     fixture.faults.clear();
     assert!(
-        fixture.decide_at(4).is_some(),
+        fixture.unfit_reason_at(4).is_some(),
         "the hold outlasts the fault"
     );
-    assert!(fixture.decide_at(602).is_some());
-    assert_eq!(fixture.decide_at(603), None);
+    assert!(fixture.unfit_reason_at(602).is_some());
+    assert_eq!(fixture.unfit_reason_at(603), None);
 }
 
 #[test]
 fn unreachable_has_longer_grace_period_than_denied() {
     let mut fixture = Fixture::denied_leader();
     let unreachable = JobFault::Unreachable("no response".into());
-    fixture.faults = [(zone(), unreachable)].into();
-    assert_eq!((fixture.decide_at(0), fixture.due()), (None, Some(30)));
-    assert_eq!(fixture.decide_at(29), None);
-    assert!(fixture.decide_at(30).is_some());
+    fixture.faults = [(zone_job(), unreachable)].into();
+    assert_eq!(
+        (fixture.unfit_reason_at(0), fixture.next_deadline_secs()),
+        (None, Some(30))
+    );
+    assert_eq!(fixture.unfit_reason_at(29), None);
+    assert!(fixture.unfit_reason_at(30).is_some());
 }
 
 #[test]
 fn transient_fault_restarts_grace_period() {
     let mut fixture = Fixture::denied_leader();
     let faults = fixture.faults.clone();
-    fixture.decide_at(0);
+    fixture.unfit_reason_at(0);
     fixture.faults.clear();
-    assert_eq!((fixture.decide_at(2), fixture.due()), (None, None));
+    assert_eq!(
+        (fixture.unfit_reason_at(2), fixture.next_deadline_secs()),
+        (None, None)
+    );
     fixture.faults = faults;
-    assert_eq!((fixture.decide_at(4), fixture.due()), (None, Some(7)));
+    assert_eq!(
+        (fixture.unfit_reason_at(4), fixture.next_deadline_secs()),
+        (None, Some(7))
+    );
 }
 
 #[test]
 fn leader_steps_down_only_when_another_node_is_fit() {
     let mut fixture = Fixture::denied_leader();
     fixture.leadership.is_another_fit = false;
-    assert_eq!(fixture.decide_at(0), None);
-    assert_eq!(fixture.decide_at(1_000), None);
+    assert_eq!(fixture.unfit_reason_at(0), None);
+    assert_eq!(fixture.unfit_reason_at(1_000), None);
     fixture.leadership.is_another_fit = true;
-    assert!(fixture.decide_at(1_001).is_some());
+    assert!(fixture.unfit_reason_at(1_001).is_some());
 }
 
 #[test]
 fn hold_ends_and_grace_period_restarts_without_fit_peers() {
     let mut fixture = Fixture::denied_leader();
-    fixture.decide_at(0);
-    assert!(fixture.decide_at(3).is_some());
+    fixture.unfit_reason_at(0);
+    assert!(fixture.unfit_reason_at(3).is_some());
     fixture.leadership.is_another_fit = false;
-    assert_eq!(fixture.decide_at(5), None);
+    assert_eq!(fixture.unfit_reason_at(5), None);
     fixture.leadership.is_another_fit = true;
     assert_eq!(
-        fixture.decide_at(7),
+        fixture.unfit_reason_at(7),
         None,
         "two nodes that become fit together must not both step down immediately"
     );
-    assert!(fixture.decide_at(8).is_some());
+    assert!(fixture.unfit_reason_at(8).is_some());
 }
 
 #[test]
@@ -113,18 +128,18 @@ fn hold_doubles_and_resets_after_healthy_period() {
     let faults = fixture.faults.clone();
     let mut now = 0;
     for hold in [600, 1_200, 2_400] {
-        fixture.decide_at(now);
-        assert!(fixture.decide_at(now + 3).is_some());
-        assert_eq!(fixture.due(), Some(now + 3 + hold));
+        fixture.unfit_reason_at(now);
+        assert!(fixture.unfit_reason_at(now + 3).is_some());
+        assert_eq!(fixture.next_deadline_secs(), Some(now + 3 + hold));
         now += 3 + hold;
     }
     fixture.faults.clear();
-    fixture.decide_at(now);
-    fixture.decide_at(now + 60);
+    fixture.unfit_reason_at(now);
+    fixture.unfit_reason_at(now + 60);
     fixture.faults = faults;
-    fixture.decide_at(now + 61);
-    assert!(fixture.decide_at(now + 64).is_some());
-    assert_eq!(fixture.due(), Some(now + 64 + 600));
+    fixture.unfit_reason_at(now + 61);
+    assert!(fixture.unfit_reason_at(now + 64).is_some());
+    assert_eq!(fixture.next_deadline_secs(), Some(now + 64 + 600));
 }
 
 #[test]
@@ -132,30 +147,30 @@ fn follower_is_unfit_only_while_its_store_fails() {
     let mut fixture = Fixture::denied_leader();
     fixture.leadership.is_leader = false;
     assert_eq!(
-        fixture.decide_at(0),
+        fixture.unfit_reason_at(0),
         None,
         "a follower needs no access to zones"
     );
     let fault = JobFault::Denied("read-only".into());
     fixture.faults = [(Job::Storage, fault)].into();
-    assert_eq!(fixture.decide_at(1).as_deref(), Some("read-only"));
+    assert_eq!(fixture.unfit_reason_at(1).as_deref(), Some("read-only"));
     fixture.leadership.is_another_fit = false;
-    assert_eq!(fixture.decide_at(2), None, "the fleet needs a leader");
+    assert_eq!(fixture.unfit_reason_at(2), None, "the fleet needs a leader");
     fixture.leadership.is_another_fit = true;
-    assert!(fixture.decide_at(3).is_some());
+    assert!(fixture.unfit_reason_at(3).is_some());
     fixture.faults.clear();
-    assert_eq!(fixture.decide_at(4), None);
+    assert_eq!(fixture.unfit_reason_at(4), None);
 }
 
 #[test]
 fn hold_ends_when_its_resource_leaves_the_spec() {
     let mut fixture = Fixture::denied_leader();
-    fixture.decide_at(0);
-    assert!(fixture.decide_at(3).is_some());
+    fixture.unfit_reason_at(0);
+    assert!(fixture.unfit_reason_at(3).is_some());
     fixture.leadership.is_leader = false;
     fixture.faults.clear();
     fixture.rule.release_hold_unless(|_| true);
-    assert!(fixture.decide_at(4).is_some());
+    assert!(fixture.unfit_reason_at(4).is_some());
     fixture.rule.release_hold_unless(|_| false);
-    assert_eq!(fixture.decide_at(5), None);
+    assert_eq!(fixture.unfit_reason_at(5), None);
 }

@@ -51,7 +51,7 @@ impl MembersController {
     async fn plan_change(&mut self) -> Option<MembershipChange> {
         let view = Arc::clone(&self.view.borrow_and_update());
         let dead = plan::dead_instances(&view);
-        let terminated = self.terminations.terminated(dead).await;
+        let terminated = self.terminations.poll_terminated(dead).await;
         let removed = &self.fleet.overrides.newest().value.removed;
         let is_clock_stable = self
             .clock
@@ -74,7 +74,7 @@ impl MembersController {
         let view = Arc::clone(&self.view.borrow());
         let terminated = self
             .terminations
-            .terminated(plan::dead_instances(&view))
+            .poll_terminated(plan::dead_instances(&view))
             .await;
         match plan::removal_restoring_quorum(&view, terminated) {
             Some(change) => {
@@ -88,7 +88,7 @@ impl MembersController {
     async fn apply(&self, change: &MembershipChange, force: bool) -> Outcome {
         tracing::info!(step = ?change, "changing the fleet's membership");
         let author = self.author();
-        let rewrite = |stored: &Overrides| Ok(rewrite(stored, change, &author, now_ms()));
+        let rewrite = |stored: &Overrides| Ok(updated_overrides(stored, change, &author, now_ms()));
         match self
             .fleet
             .overrides
@@ -158,7 +158,7 @@ impl LeaderTask for MembersController {
 }
 
 /// Applies `change` to `stored`. Returns `None` if it is already in effect.
-fn rewrite(
+fn updated_overrides(
     stored: &Overrides,
     change: &MembershipChange,
     author: &str,
@@ -206,14 +206,14 @@ const MAX_CLOCK_DRIFT_MS: u64 = 10_000;
 /// Detects jumps of the wall clock, after which last-seen times do not show how long a node has been dead.
 #[derive(Debug, Default)]
 struct ClockJumpDetector {
-    last: Option<(Instant, i64)>,
+    last_reading: Option<(Instant, i64)>,
     jumped_at: Option<Instant>,
 }
 
 impl ClockJumpDetector {
     /// Records that the wall clock shows `now_ms` at `now`. Returns `false` if the clock jumped within the last `span`.
     fn is_stable_for(&mut self, span: Duration, now: Instant, now_ms: i64) -> bool {
-        if let Some((last_instant, last_ms)) = self.last.replace((now, now_ms)) {
+        if let Some((last_instant, last_ms)) = self.last_reading.replace((now, now_ms)) {
             let elapsed_ms = i64::try_from((now - last_instant).as_millis()).unwrap_or(i64::MAX);
             let drift_ms = now_ms.saturating_sub(last_ms).saturating_sub(elapsed_ms);
             if drift_ms.unsigned_abs() > MAX_CLOCK_DRIFT_MS {

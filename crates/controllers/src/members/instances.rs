@@ -43,7 +43,7 @@ impl TerminationTracker {
 
     /// Returns the nodes in `dead` whose instances are terminated. First queries EC2, unless `dead` is empty or the
     /// same instances were queried recently.
-    pub(super) async fn terminated(
+    pub(super) async fn poll_terminated(
         &mut self,
         dead: BTreeMap<Ec2Instance, NodeId>,
     ) -> &BTreeSet<NodeId> {

@@ -44,7 +44,7 @@ fn removed_member(name: &str) -> Member {
     }
 }
 
-fn removed(name: &str, reason: RemovalReason, generation: u64) -> BTreeMap<NodeId, Removal> {
+fn removals(name: &str, reason: RemovalReason, generation: u64) -> BTreeMap<NodeId, Removal> {
     let provenance = Provenance {
         author: "ada".into(),
         comment: String::new(),
@@ -81,7 +81,7 @@ fn plan_change(
 
 #[test]
 fn crashed_node_still_live_in_gossip_is_not_readmitted() {
-    let removed = removed("b", RemovalReason::Forgotten, 5);
+    let removed = removals("b", RemovalReason::Forgotten, 5);
     let mut crashed = removed_member("b");
     crashed.link = Some(LinkState::Connecting);
     assert_eq!(
@@ -100,7 +100,7 @@ fn returning_node_is_readmitted_but_leaving_node_is_not() {
         (RemovalReason::Forgotten, 5, true),
         (RemovalReason::Expired, 4, true),
     ] {
-        let removed = removed("b", reason, generation);
+        let removed = removals("b", reason, generation);
         let members = vec![live_member("a"), removed_member("b")];
         let expected = readmit.clone().filter(|_| is_readmitted);
         assert_eq!(

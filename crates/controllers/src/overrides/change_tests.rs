@@ -10,7 +10,7 @@ fn server(name: &str) -> ServerPath {
     name.parse().unwrap()
 }
 
-fn write(change: OverrideChange, comment: &str) -> OverrideWrite {
+fn request(change: OverrideChange, comment: &str) -> OverrideWrite {
     OverrideWrite {
         change,
         intent: WriteIntent {
@@ -23,22 +23,22 @@ fn write(change: OverrideChange, comment: &str) -> OverrideWrite {
 }
 
 /// Returns a request to set the state of a server, with the comment "disk swap".
-fn set_state(name: &str, state: AdminState, ttl_secs: Option<u64>) -> OverrideWrite {
+fn state_request(name: &str, state: AdminState, ttl_secs: Option<u64>) -> OverrideWrite {
     let change = OverrideChange::State {
         server: server(name),
         state,
         duration: ttl_secs.map(Duration::from_secs),
     };
-    write(change, "disk swap")
+    request(change, "disk swap")
 }
 
-fn set_weight(name: &str, weight: Option<u16>, ttl_secs: Option<u64>) -> OverrideWrite {
+fn weight_request(name: &str, weight: Option<u16>, ttl_secs: Option<u64>) -> OverrideWrite {
     let change = OverrideChange::Weight {
         server: server(name),
         weight,
         duration: ttl_secs.map(Duration::from_secs),
     };
-    write(change, "")
+    request(change, "")
 }
 
 /// Applies `write` to `active` in a fleet with the nodes n1 and n2, and no servers other than those with overrides.
@@ -76,7 +76,7 @@ fn conflict_id() -> RevisionId {
 fn forget_requires_dead_node_and_is_idempotent() {
     let forget = |name: &str| {
         let node = NodeId::new(name).unwrap();
-        write(OverrideChange::Forget { node }, "disk failure")
+        request(OverrideChange::Forget { node }, "disk failure")
     };
     let update = apply(&Overrides::default(), &forget("n2"))
         .unwrap()
@@ -103,7 +103,7 @@ fn forget_requires_dead_node_and_is_idempotent() {
 fn last_live_node_cannot_leave() {
     let leave = |name: &str| {
         let node = NodeId::new(name).unwrap();
-        write(
+        request(
             OverrideChange::Leave {
                 node,
                 generation: 9,
@@ -123,7 +123,7 @@ fn dismiss_requires_conflict_and_is_idempotent() {
     let dismiss = |sequence| {
         let revision = Revision::new(Term(3), sequence);
         let kind = DocumentKind::Spec;
-        write(OverrideChange::Dismiss { kind, revision }, "not needed")
+        request(OverrideChange::Dismiss { kind, revision }, "not needed")
     };
     let update = apply(&Overrides::default(), &dismiss(7)).unwrap().unwrap();
     assert_eq!(update.comment, "dismiss the conflict spec 3.7: not needed");
@@ -164,12 +164,12 @@ fn undrain_reverts_drain_and_is_idempotent() {
         node: node.clone(),
         duration: Some(Duration::from_secs(60)),
     };
-    let drained = apply(&Overrides::default(), &write(drain, "disk swap"));
+    let drained = apply(&Overrides::default(), &request(drain, "disk swap"));
     let drained = drained.unwrap().unwrap();
     assert_eq!(drained.comment, "drain n2: disk swap");
     let provenance = &drained.overrides.nodes[&node].provenance;
     assert_eq!(provenance.until_ms, Some(NOW_MS + 60_000));
-    let undrain = write(OverrideChange::Undrain { node }, "");
+    let undrain = request(OverrideChange::Undrain { node }, "");
     let undrained = apply(&drained.overrides, &undrain).unwrap().unwrap();
     assert_eq!(undrained.overrides, Overrides::default());
     assert!(apply(&undrained.overrides, &undrain).unwrap().is_none());
@@ -181,9 +181,9 @@ fn unknown_target_is_rejected_unless_it_has_an_override() {
         node: NodeId::new("n3").unwrap(),
         duration: None,
     };
-    let error = apply(&Overrides::default(), &write(drain, "")).unwrap_err();
+    let error = apply(&Overrides::default(), &request(drain, "")).unwrap_err();
     assert!(error.to_string().contains("known nodes: n1, n2"), "{error}");
-    let ready = set_state("app/s1", AdminState::Ready, None);
+    let ready = state_request("app/s1", AdminState::Ready, None);
     assert!(apply(&Overrides::default(), &ready).is_err());
     let cleared = apply(&draining("app/s1", None), &ready).unwrap().unwrap();
     assert_eq!(cleared.overrides, Overrides::default());
@@ -193,8 +193,8 @@ fn unknown_target_is_rejected_unless_it_has_an_override() {
 fn state_and_weight_share_one_expiry() {
     let (path, until_ms) = (server("app/s1"), Some(NOW_MS + 5));
     let drained = draining("app/s1", until_ms);
-    assert!(apply(&drained, &set_weight("app/s1", Some(3), Some(9))).is_err());
-    let both = apply(&drained, &set_weight("app/s1", Some(3), None));
+    assert!(apply(&drained, &weight_request("app/s1", Some(3), Some(9))).is_err());
+    let both = apply(&drained, &weight_request("app/s1", Some(3), None));
     let both = both.unwrap().unwrap().overrides;
     let entry = &both.servers[&path];
     assert_eq!(entry.state, Some(AdminState::Drain));
@@ -204,18 +204,18 @@ fn state_and_weight_share_one_expiry() {
     );
     assert_eq!(entry.provenance.comment, "disk swap");
 
-    let weight_only = apply(&both, &set_state("app/s1", AdminState::Ready, None));
+    let weight_only = apply(&both, &state_request("app/s1", AdminState::Ready, None));
     let weight_only = weight_only.unwrap().unwrap().overrides;
     let entry = &weight_only.servers[&path];
     assert_eq!((entry.state, entry.weight), (None, Some(3)));
     assert_eq!(entry.provenance.until_ms, until_ms);
-    let cleared = apply(&weight_only, &set_weight("app/s1", None, None));
+    let cleared = apply(&weight_only, &weight_request("app/s1", None, None));
     assert_eq!(cleared.unwrap().unwrap().overrides, Overrides::default());
 }
 
 #[test]
 fn server_disabled_before_adoption_gets_explicit_ready_override() {
-    let ready = set_state("app/s1", AdminState::Ready, None);
+    let ready = state_request("app/s1", AdminState::Ready, None);
     let servers = KnownServers::from_names("app", &["s1"]);
     let targets_with = |disabled: Option<&str>| OverrideTargets {
         servers: servers.clone(),
@@ -240,13 +240,13 @@ fn server_disabled_before_adoption_gets_explicit_ready_override() {
 #[test]
 fn new_state_replaces_expiry_and_clearing_unset_weight_is_noop() {
     let drained = draining("app/s1", Some(NOW_MS + 5));
-    let replaced = set_state("app/s1", AdminState::Maint, Some(60));
+    let replaced = state_request("app/s1", AdminState::Maint, Some(60));
     let replaced = apply(&drained, &replaced).unwrap().unwrap().overrides;
     let entry = &replaced.servers[&server("app/s1")];
     assert_eq!(entry.state, Some(AdminState::Maint));
     assert_eq!(entry.provenance.until_ms, Some(NOW_MS + 60_000));
     assert!(
-        apply(&replaced, &set_weight("app/s1", None, None))
+        apply(&replaced, &weight_request("app/s1", None, None))
             .unwrap()
             .is_none()
     );

@@ -28,7 +28,7 @@ const MAX_LISTED: usize = 10;
 /// The leader task that removes expired overrides, and *stale* rollouts, whose base spec has been replaced.
 pub struct ExpiryController {
     node: NodeId,
-    cache: OverridesCache,
+    overrides_cache: OverridesCache,
 
     overrides: watch::Receiver<Option<Arc<Document>>>,
     spec: watch::Receiver<Option<Arc<Document>>>,
@@ -36,30 +36,30 @@ pub struct ExpiryController {
     /// The time of the next removal.
     due: Option<Instant>,
     /// The time at which this node noticed that the rollout is stale.
-    replaced_since: Option<Instant>,
+    stale_since: Option<Instant>,
 }
 
 impl ExpiryController {
     pub fn new(fleet: &Fleet) -> Self {
         Self {
             node: fleet.node.clone(),
-            cache: fleet.overrides.clone(),
+            overrides_cache: fleet.overrides.clone(),
             overrides: fleet.cluster.document(DocumentKind::Overrides),
             spec: fleet.cluster.document(DocumentKind::Spec),
 
             due: None,
-            replaced_since: None,
+            stale_since: None,
         }
     }
 
     /// Returns the time at which the next expired entry is due for removal.
     fn next_due(&self) -> Option<Instant> {
-        let newest = self.cache.newest();
+        let newest = self.overrides_cache.newest();
         let next = newest
             .value
             .next_expiry()
             .and_then(|ms| newest.clock.instant_at(ms));
-        let expiries = [next, self.replaced_since];
+        let expiries = [next, self.stale_since];
         expiries
             .into_iter()
             .flatten()
@@ -84,9 +84,10 @@ impl LeaderTask for ExpiryController {
     fn observe(&mut self, _: &View) {
         self.overrides.mark_unchanged();
         let spec = self.spec.borrow_and_update().clone();
-        let stale_reason = stale_rollout_reason(&self.cache.newest().value, spec.as_deref());
-        let since = self.replaced_since.unwrap_or_else(Instant::now);
-        self.replaced_since = stale_reason.map(|_| since);
+        let stale_reason =
+            stale_rollout_reason(&self.overrides_cache.newest().value, spec.as_deref());
+        let since = self.stale_since.unwrap_or_else(Instant::now);
+        self.stale_since = stale_reason.map(|_| since);
         self.due = None;
     }
 
@@ -101,10 +102,10 @@ impl LeaderTask for ExpiryController {
         let change = |stored: &Overrides| -> Result<Option<OverridesUpdate>, UpdateError> {
             Ok(remove_expired(stored, spec.as_deref()))
         };
-        let rewritten = self.cache.rewrite(Author::named(&author), change);
+        let rewritten = self.overrides_cache.rewrite(Author::named(&author), change);
         match rewritten.await {
             Ok(_) => {
-                self.replaced_since = None;
+                self.stale_since = None;
                 self.due = self.next_due();
                 Outcome::Done
             }

@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use hafleet_api::call::{RpcResult, split_write_request};
 use hafleet_api::convert::timestamp;
 use hafleet_api::gate::AuditContext;
-use hafleet_api::overrides::{OverrideChange, OverrideWrite, state_message};
+use hafleet_api::overrides::{OverrideChange, OverrideWrite, state_to_proto};
 use hafleet_api::relay::InProcessClient;
 use hafleet_api::v1::admin_server::Admin;
 use hafleet_api::{Failure, v1};
@@ -45,7 +45,7 @@ pub async fn list(
         server: path.server,
         state: entry
             .state
-            .map_or(v1::ServerState::Unspecified, state_message)
+            .map_or(v1::ServerState::Unspecified, state_to_proto)
             .into(),
         weight: entry.weight.map(u32::from),
         provenance: Some(entry.provenance.into()),

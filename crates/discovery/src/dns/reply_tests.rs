@@ -13,12 +13,12 @@ fn a_record(owner: &str, ttl: u32, last_octet: u8) -> Record {
     Record::from_rdata(name(owner), ttl, RData::from(ip))
 }
 
-fn alias(owner: &str, ttl: u32, target: &str) -> Record {
+fn cname_record(owner: &str, ttl: u32, target: &str) -> Record {
     Record::from_rdata(name(owner), ttl, RData::CNAME(CNAME(name(target))))
 }
 
 /// Interprets a reply to an A query for `app.test.`.
-fn reply(code: ResponseCode, records: &[Record]) -> Result<Reply, SourceError> {
+fn interpret_reply(code: ResponseCode, records: &[Record]) -> Result<Reply, SourceError> {
     let mut message = Message::response(0, OpCode::Query);
     message.add_query(Query::query(name("app.test."), RecordType::A));
     message.add_answers(records.iter().cloned());
@@ -37,23 +37,29 @@ fn count_and_ttl(reply: Result<Reply, SourceError>) -> (usize, Option<u64>) {
 fn reply_has_the_lowest_ttl_of_its_records() {
     let records = [a_record("app.test.", 60, 1), a_record("App.Test.", 30, 2)];
     assert_eq!(
-        count_and_ttl(reply(ResponseCode::NoError, &records)),
+        count_and_ttl(interpret_reply(ResponseCode::NoError, &records)),
         (2, Some(30))
     );
-    let records = [a_record("x.test.", 60, 1), alias("app.test.", 5, "x.test.")];
+    let records = [
+        a_record("x.test.", 60, 1),
+        cname_record("app.test.", 5, "x.test."),
+    ];
     assert_eq!(
-        count_and_ttl(reply(ResponseCode::NoError, &records)),
+        count_and_ttl(interpret_reply(ResponseCode::NoError, &records)),
         (1, Some(5))
     );
 }
 
 #[test]
 fn unresolved_cname_is_followed_unless_nxdomain() {
-    let records = [alias("app.test.", 5, "x.test.")];
+    let records = [cname_record("app.test.", 5, "x.test.")];
     let expected = Reply::Alias(name("x.test."), Duration::from_secs(5));
-    assert_eq!(reply(ResponseCode::NoError, &records), Ok(expected));
     assert_eq!(
-        count_and_ttl(reply(ResponseCode::NXDomain, &records)),
+        interpret_reply(ResponseCode::NoError, &records),
+        Ok(expected)
+    );
+    assert_eq!(
+        count_and_ttl(interpret_reply(ResponseCode::NXDomain, &records)),
         (0, Some(5))
     );
 }
@@ -61,11 +67,11 @@ fn unresolved_cname_is_followed_unless_nxdomain() {
 #[test]
 fn cname_loops_and_unrelated_records_are_errors() {
     let cname_loop = [
-        alias("app.test.", 5, "x.test."),
-        alias("x.test.", 5, "app.test."),
+        cname_record("app.test.", 5, "x.test."),
+        cname_record("x.test.", 5, "app.test."),
     ];
     for records in [&cname_loop[..], &[a_record("other.test.", 60, 1)]] {
-        let error = reply(ResponseCode::NoError, records).unwrap_err();
+        let error = interpret_reply(ResponseCode::NoError, records).unwrap_err();
         assert!(matches!(error, SourceError::Malformed { .. }), "{error}");
     }
 }

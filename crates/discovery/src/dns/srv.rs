@@ -59,7 +59,7 @@ mod tests {
         SRV::new(priority, weight, 80, Name::from_ascii(target).unwrap())
     }
 
-    fn weights(srv_weights: &[u16]) -> Vec<Option<u16>> {
+    fn haproxy_weights(srv_weights: &[u16]) -> Vec<Option<u16>> {
         let records: Vec<_> = srv_weights
             .iter()
             .enumerate()
@@ -72,18 +72,18 @@ mod tests {
     #[test]
     fn weights_in_haproxy_range_are_unchanged() {
         assert_eq!(
-            weights(&[1, 100, 256]),
+            haproxy_weights(&[1, 100, 256]),
             [1, 100, 256].map(Some),
             "weights up to 256 are not scaled"
         );
-        assert_eq!(weights(&[0, 10]), [Some(1), Some(10)]);
-        assert_eq!(weights(&[0, 0]), [None, None]);
+        assert_eq!(haproxy_weights(&[0, 10]), [Some(1), Some(10)]);
+        assert_eq!(haproxy_weights(&[0, 0]), [None, None]);
     }
 
     #[test]
     fn large_weights_are_scaled_proportionally() {
-        assert_eq!(weights(&[65535, 32768, 1]), [256, 128, 1].map(Some));
-        assert_eq!(weights(&[512, 256, 0]), [256, 128, 1].map(Some));
+        assert_eq!(haproxy_weights(&[65535, 32768, 1]), [256, 128, 1].map(Some));
+        assert_eq!(haproxy_weights(&[512, 256, 0]), [256, 128, 1].map(Some));
     }
 
     #[test]

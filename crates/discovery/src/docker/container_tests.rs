@@ -3,15 +3,15 @@ use serde_json::{Value, json};
 use super::*;
 
 /// Converts a container with `labels` and `state` that is attached to the `bridge` network.
-fn container(labels: &Value, state: &Value) -> Option<Result<DiscoveredServer, SkippedItem>> {
-    in_networks(
+fn convert(labels: &Value, state: &Value) -> Option<Result<DiscoveredServer, SkippedItem>> {
+    convert_with_networks(
         labels,
         state,
         &json!({"bridge": {"IPAddress": "192.0.2.7"}}),
     )
 }
 
-fn in_networks(
+fn convert_with_networks(
     labels: &Value,
     state: &Value,
     networks: &Value,
@@ -32,7 +32,7 @@ fn labels_set_port_and_weight() {
     let labels = json!({
         "hafleet.backend": "web", "hafleet.port": "8080", "hafleet.weight": "7", "maintainer": "x",
     });
-    let server = container(&labels, &running()).unwrap().unwrap();
+    let server = convert(&labels, &running()).unwrap().unwrap();
     assert_eq!(server.id, "web-1");
     assert_eq!((server.port, server.weight), (Some(8080), Some(7)));
     assert_eq!(server.addresses[0].ip, IpAddr::from([192, 0, 2, 7]));
@@ -54,7 +54,7 @@ fn container_with_an_invalid_label_is_skipped() {
     ] {
         let mut labels = json!({"hafleet.backend": "web"});
         labels[label] = value.into();
-        let skipped = container(&labels, &running()).unwrap().unwrap_err();
+        let skipped = convert(&labels, &running()).unwrap().unwrap_err();
         assert_eq!(skipped.name, "web-1");
         assert!(
             skipped.reason.contains(expected_in_reason),
@@ -69,20 +69,20 @@ fn only_running_healthy_containers_are_in_service() {
     let labels = || json!({"hafleet.backend": "web"});
     let readiness_for = |health: &str| {
         let state = json!({"Running": true, "Health": {"Status": health}});
-        container(&labels(), &state).unwrap().unwrap().readiness
+        convert(&labels(), &state).unwrap().unwrap().readiness
     };
     assert_eq!(readiness_for("healthy"), Readiness::InService);
     assert_eq!(readiness_for("none"), Readiness::InService);
     assert_eq!(readiness_for("starting"), Readiness::OutOfService);
     assert_eq!(readiness_for("unhealthy"), Readiness::OutOfService);
     let paused = json!({"Running": true, "Paused": true});
-    let reason = container(&labels(), &paused).unwrap().unwrap_err().reason;
+    let reason = convert(&labels(), &paused).unwrap().unwrap_err().reason;
     assert!(reason.contains("paused"));
     for state in [
         json!({"Running": false}),
         json!({"Running": true, "Restarting": true}),
     ] {
-        assert_eq!(container(&labels(), &state), None);
+        assert_eq!(convert(&labels(), &state), None);
     }
 }
 
@@ -94,7 +94,7 @@ fn each_network_except_host_provides_an_address() {
         "a": {"IPAddress": "", "GlobalIPv6Address": "2001:db8::7"},
         "c": {"IPAddress": ""},
     });
-    let server = in_networks(&labels(), &running(), &networks)
+    let server = convert_with_networks(&labels(), &running(), &networks)
         .unwrap()
         .unwrap();
     let ips: Vec<_> = server
@@ -103,6 +103,6 @@ fn each_network_except_host_provides_an_address() {
         .map(|address| address.ip.to_string())
         .collect();
     assert_eq!(ips, ["2001:db8::7", "192.0.2.8"]);
-    let host = in_networks(&labels(), &running(), &json!({"host": {"IPAddress": ""}}));
+    let host = convert_with_networks(&labels(), &running(), &json!({"host": {"IPAddress": ""}}));
     assert!(host.unwrap().unwrap_err().reason.contains("host"));
 }

@@ -80,7 +80,7 @@ impl DockerSource {
             Err(error) => return Some(error),
         };
         let reconnect_at = Instant::now() + MIN_RECONNECT_INTERVAL;
-        let mut events = events(&docker).boxed();
+        let mut events = subscribe_to_events(&docker).boxed();
         loop {
             match self.poll(&docker).await {
                 Ok(response) => sender.send(Ok(response)),
@@ -132,7 +132,7 @@ impl Source for DockerSource {
     }
 }
 
-fn events(docker: &Docker) -> impl Stream<Item = Result<EventMessage, Error>> + use<> {
+fn subscribe_to_events(docker: &Docker) -> impl Stream<Item = Result<EventMessage, Error>> + use<> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     let since = now
         .unwrap_or_default()

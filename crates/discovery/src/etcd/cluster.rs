@@ -59,7 +59,10 @@ impl Cluster {
 
     /// Returns the existing connection, or connects to the next member. `query_timeout` is divided among the members,
     /// so that all of them can be tried within it.
-    pub(super) async fn member(&self, query_timeout: Duration) -> Result<Arc<Member>, SourceError> {
+    pub(super) async fn connected_member(
+        &self,
+        query_timeout: Duration,
+    ) -> Result<Arc<Member>, SourceError> {
         let mut connection = self.connection.lock().await;
         if let Some(member) = connection.member.upgrade() {
             return Ok(member);

@@ -85,7 +85,7 @@ impl PrefixSource {
         sender: &ResponseSender,
         retry: &mut Retry,
     ) -> Result<(), SourceError> {
-        let member = self.cluster.member(self.settings.timeout).await?;
+        let member = self.cluster.connected_member(self.settings.timeout).await?;
         let mut publisher = Publisher::new(sender);
         loop {
             match self.read_and_watch(&member, &mut publisher, retry).await {
@@ -353,7 +353,7 @@ const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
 /// source report an error and back off.
 #[derive(Debug, Clone)]
 struct Retry {
-    members: u32,
+    member_count: u32,
     /// The number of members that have failed in this round.
     failures: u32,
     backoff: Backoff,
@@ -362,7 +362,7 @@ struct Retry {
 impl Retry {
     fn new(members: usize, max_backoff: Duration) -> Self {
         Self {
-            members: u32::try_from(members).unwrap_or(u32::MAX).max(1),
+            member_count: u32::try_from(members).unwrap_or(u32::MAX).max(1),
             failures: 0,
             backoff: Backoff::new(INITIAL_BACKOFF, max_backoff),
         }
@@ -377,7 +377,7 @@ impl Retry {
     /// Records a member's failure. Returns the backoff if that was the round's last member. `jitter` is from 0 to 1.
     fn record_failure(&mut self, jitter: f64) -> Option<Duration> {
         self.failures += 1;
-        if self.failures < self.members {
+        if self.failures < self.member_count {
             return None;
         }
         self.failures = 0;

@@ -47,20 +47,20 @@ pub(super) struct V2Client {
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct V2Response {
-    node: Option<Node>,
+    node: Option<KeyNode>,
     error_code: Option<u32>,
 }
 
 /// A key or a directory in the v2 key tree.
 #[derive(Debug, Deserialize)]
-struct Node {
+struct KeyNode {
     /// Absent for the root directory.
     #[serde(default)]
     key: String,
     /// Absent for directories.
     value: Option<String>,
     #[serde(default)]
-    nodes: Vec<Node>,
+    nodes: Vec<KeyNode>,
 }
 
 impl V2Client {
@@ -111,7 +111,7 @@ impl V2Client {
         match body {
             V2Response {
                 node: Some(node), ..
-            } => node.collect(&mut values),
+            } => node.collect_into(&mut values),
             // A prefix that does not exist has no keys.
             V2Response {
                 error_code: Some(KEY_NOT_FOUND),
@@ -180,13 +180,13 @@ impl V2Client {
     }
 }
 
-impl Node {
-    fn collect(self, values: &mut BTreeMap<Vec<u8>, Vec<u8>>) {
+impl KeyNode {
+    fn collect_into(self, values: &mut BTreeMap<Vec<u8>, Vec<u8>>) {
         if let Some(value) = self.value {
             values.insert(self.key.into_bytes(), value.into_bytes());
         }
         for node in self.nodes {
-            node.collect(values);
+            node.collect_into(values);
         }
     }
 }
@@ -211,7 +211,7 @@ mod tests {
             {"key":"/s/empty","dir":true},{"key":"/s/b","value":""}]}}"#;
         let response: V2Response = serde_json::from_str(text).unwrap();
         let mut values = BTreeMap::new();
-        response.node.unwrap().collect(&mut values);
+        response.node.unwrap().collect_into(&mut values);
         let keys = Keys::new(values, 7);
         let pairs: Vec<_> = keys.under_prefix("/s/").collect();
         assert_eq!(pairs, [(&b"a/port"[..], &b"80"[..]), (b"b", b"")]);

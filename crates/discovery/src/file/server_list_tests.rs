@@ -1,6 +1,6 @@
 use super::*;
 
-fn error(content: &str) -> String {
+fn parse_error(content: &str) -> String {
     parse(content.as_bytes()).unwrap_err().to_string()
 }
 
@@ -25,7 +25,7 @@ fn optional_fields_are_parsed() {
 #[test]
 fn empty_list_is_valid_but_empty_file_is_not() {
     assert_eq!(parse(b"[]").unwrap(), []);
-    assert!(error("").contains("line 1"));
+    assert!(parse_error("").contains("line 1"));
 }
 
 #[test]
@@ -33,7 +33,7 @@ fn every_truncation_is_an_error() {
     let content = r#"[{"address":"192.0.2.7","port":8080},{"address":"192.0.2.8","name":"b"}]"#;
     for end in 0..content.len() {
         assert!(
-            error(&content[..end]).contains("line"),
+            parse_error(&content[..end]).contains("line"),
             "{}",
             &content[..end]
         );
@@ -54,7 +54,7 @@ fn errors_describe_the_problem() {
             "duplicate",
         ),
     ] {
-        let error = error(content);
+        let error = parse_error(content);
         assert!(error.contains(expected_in_error), "{error}");
     }
 }

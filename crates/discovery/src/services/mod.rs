@@ -68,16 +68,16 @@ pub fn parse_keys(
 /// The names, ports and routes that earlier services use, each with the text that identifies the service in errors.
 #[derive(Debug, Default)]
 struct Claims {
-    names: BTreeMap<String, &'static str>,
-    ports: BTreeMap<u16, String>,
-    routes: BTreeMap<(Option<String>, String), String>,
+    kind_by_name: BTreeMap<String, &'static str>,
+    service_by_port: BTreeMap<u16, String>,
+    service_by_domain_and_path: BTreeMap<(Option<String>, String), String>,
 }
 
 impl Claims {
     /// Claims the name and the port or route of `service`, or reports the conflicting service.
     fn claim(&mut self, service: &Service) -> Result<(), String> {
         let name = &service.name;
-        if let Some(kind) = self.names.get(name) {
+        if let Some(kind) = self.kind_by_name.get(name) {
             return Err(format!("{kind} has the same name: rename one of them"));
         }
         let kind = match &service.kind {
@@ -89,25 +89,29 @@ impl Claims {
                 // A trailing slash does not change which paths a prefix matches.
                 let path = path_prefix.as_deref().unwrap_or_default();
                 let path = path.trim_end_matches('/').to_owned();
-                if let Some(other) = self.routes.get(&(domain.clone(), path.clone())) {
+                if let Some(other) = self
+                    .service_by_domain_and_path
+                    .get(&(domain.clone(), path.clone()))
+                {
                     return Err(format!(
                         "service {other:?} has the same `domain` and `url_beg`: change one of them"
                     ));
                 }
-                self.routes.insert((domain.clone(), path), name.clone());
+                self.service_by_domain_and_path
+                    .insert((domain.clone(), path), name.clone());
                 "an HTTP service"
             }
             ServiceKind::Tcp { external_port } => {
-                if let Some(other) = self.ports.get(external_port) {
+                if let Some(other) = self.service_by_port.get(external_port) {
                     return Err(format!(
                         "service {other:?} already uses `external_port` {external_port}: choose another port"
                     ));
                 }
-                self.ports.insert(*external_port, name.clone());
+                self.service_by_port.insert(*external_port, name.clone());
                 "a TCP service"
             }
         };
-        self.names.insert(name.clone(), kind);
+        self.kind_by_name.insert(name.clone(), kind);
         Ok(())
     }
 }

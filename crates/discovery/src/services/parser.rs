@@ -41,8 +41,8 @@ impl<'a> ServiceParser<'a> {
         let name = values::name(raw.name);
         parser.errors.extend(name.err());
         let service = match raw.section {
-            Section::Http => parser.http(certificates),
-            Section::Tcp => parser.tcp(),
+            Section::Http => parser.parse_http(certificates),
+            Section::Tcp => parser.parse_tcp(),
         };
         if !parser.errors.is_empty() {
             return Err(parser.errors.join("; "));
@@ -54,7 +54,7 @@ impl<'a> ServiceParser<'a> {
         })
     }
 
-    fn http(&mut self, certificates: &dyn CertificateStore) -> Service {
+    fn parse_http(&mut self, certificates: &dyn CertificateStore) -> Service {
         let has_route = self.raw.field("domain").is_some() || self.raw.field("url_beg").is_some();
         if !has_route {
             let reason = "neither `domain` nor `url_beg` is set: set at least one";
@@ -63,30 +63,30 @@ impl<'a> ServiceParser<'a> {
         let kind = ServiceKind::Http {
             domain: self.optional_value("domain", values::domain),
             path_prefix: self.optional_value("url_beg", values::path),
-            certificate: self.certificate(certificates),
+            certificate: self.parse_certificate(certificates),
         };
-        self.service("port", values::http_balance, kind)
+        self.parse_common_fields("port", values::http_balance, kind)
     }
 
-    fn tcp(&mut self) -> Service {
+    fn parse_tcp(&mut self) -> Service {
         let kind = ServiceKind::Tcp {
-            external_port: self.port("external_port"),
+            external_port: self.parse_required_port("external_port"),
         };
-        self.service("internal_port", values::tcp_balance, kind)
+        self.parse_common_fields("internal_port", values::tcp_balance, kind)
     }
 
-    fn service(
+    fn parse_common_fields(
         &mut self,
         port_key: &str,
         parse_balance: fn(&str) -> Result<String, String>,
         kind: ServiceKind,
     ) -> Service {
-        let port = self.port(port_key);
+        let port = self.parse_required_port(port_key);
         Service {
             name: self.raw.name.to_owned(),
             port,
             balance: self.optional_value("balance", parse_balance),
-            upstreams: self.upstreams(port),
+            upstreams: self.parse_upstreams(port),
             kind,
         }
     }
@@ -100,7 +100,7 @@ impl<'a> ServiceParser<'a> {
     }
 
     /// Parses a required port. After an error, returns 0 so that parsing can continue.
-    fn port(&mut self, key: &str) -> u16 {
+    fn parse_required_port(&mut self, key: &str) -> u16 {
         if self.raw.field(key).is_none() {
             self.errors
                 .push(format!("`{key}` is missing: set it to a port"));
@@ -108,7 +108,7 @@ impl<'a> ServiceParser<'a> {
         self.optional_value(key, values::port).unwrap_or_default()
     }
 
-    fn certificate(&mut self, certificates: &dyn CertificateStore) -> Option<String> {
+    fn parse_certificate(&mut self, certificates: &dyn CertificateStore) -> Option<String> {
         let cert = self.raw.field("cert")?;
         match resolve_certificate(self.raw.name, cert, certificates) {
             Ok(ServiceCertificate { name, pem, warning }) => {
@@ -127,7 +127,7 @@ impl<'a> ServiceParser<'a> {
 
     /// Returns the sorted, deduplicated upstreams. Invalid upstreams cause warnings. It is an error if all are invalid,
     /// because the service must not fall back to DNS.
-    fn upstreams(&mut self, port: u16) -> Vec<SocketAddr> {
+    fn parse_upstreams(&mut self, port: u16) -> Vec<SocketAddr> {
         let mut upstreams = Vec::new();
         for (key, value) in &self.raw.upstreams {
             match values::upstream(value, port) {

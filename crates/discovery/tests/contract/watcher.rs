@@ -14,7 +14,7 @@ pub(crate) struct SourceWatcher {
     updates: watch::Receiver<Option<SourceUpdate>>,
     stop: CancellationToken,
     task: JoinHandle<()>,
-    tasks_before: usize,
+    task_count_at_start: usize,
     pub(crate) history: Vec<SourceUpdate>,
 }
 
@@ -32,7 +32,7 @@ impl SourceWatcher {
             updates,
             stop,
             task,
-            tasks_before,
+            task_count_at_start: tasks_before,
             history: Vec::new(),
         }
     }
@@ -102,7 +102,7 @@ impl SourceWatcher {
         joined.expect("the source should stop promptly").unwrap();
         // Poll instead of checking once, because the fixture's own short-lived tasks are counted too.
         wait_until("the source's tasks to exit", async || {
-            alive_tasks() <= self.tasks_before
+            alive_tasks() <= self.task_count_at_start
         })
         .await;
     }

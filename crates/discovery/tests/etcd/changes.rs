@@ -9,7 +9,7 @@ use crate::watcher::{SETTINGS, SourceWatcher};
 async fn reports_additions_changes_and_removals() {
     let fixture = EtcdFixture::start().await;
     fixture.add("a", "192.0.2.1:80").await;
-    let mut watcher = SourceWatcher::servers(&fixture);
+    let mut watcher = SourceWatcher::watch_servers(&fixture);
     watcher.wait_for_servers(&["a=192.0.2.1:80"]).await;
     fixture
         .add(
@@ -43,7 +43,7 @@ async fn prefix_without_keys_gives_an_empty_response() {
     fixture
         .put("/hafleet/test/backends/website/x", "192.0.2.9:80")
         .await;
-    let mut watcher = SourceWatcher::servers(&fixture);
+    let mut watcher = SourceWatcher::watch_servers(&fixture);
     let first = watcher.wait_for(|_| true).await;
     assert_eq!(first.result.unwrap().servers, []);
     watcher.stop().await;
@@ -53,7 +53,7 @@ async fn prefix_without_keys_gives_an_empty_response() {
 async fn unchanged_response_is_repeated_once_per_interval() {
     let fixture = EtcdFixture::start().await;
     fixture.add("a", "192.0.2.1:80").await;
-    let mut watcher = SourceWatcher::servers(&fixture);
+    let mut watcher = SourceWatcher::watch_servers(&fixture);
     let mut last = watcher.wait_for_servers(&["a=192.0.2.1:80"]).await;
     for _ in 0..4 {
         let update = watcher.next_after(last.count).await;
@@ -72,7 +72,7 @@ async fn unchanged_response_is_repeated_once_per_interval() {
 async fn rewriting_the_same_value_sends_no_update() {
     let fixture = EtcdFixture::start().await;
     fixture.add("a", "192.0.2.1:80").await;
-    let mut watcher = SourceWatcher::servers(&fixture);
+    let mut watcher = SourceWatcher::watch_servers(&fixture);
     let first = watcher.wait_for_servers(&["a=192.0.2.1:80"]).await;
     for _ in 0..20 {
         fixture.change("a", "192.0.2.1:80").await;
@@ -101,7 +101,7 @@ async fn invalid_values_are_skipped() {
         .put(&format!("{PREFIX}bytes"), vec![0xff, 0, 0xfe])
         .await;
     fixture.add("name", "db.internal:80").await;
-    let mut watcher = SourceWatcher::servers(&fixture);
+    let mut watcher = SourceWatcher::watch_servers(&fixture);
     let update = watcher.wait_for_servers(&["good=192.0.2.1:80"]).await;
     let skipped = update.result.unwrap().skipped;
     let skipped_keys: Vec<_> = skipped.iter().map(|item| item.name.as_str()).collect();
@@ -128,7 +128,7 @@ async fn handles_five_thousand_servers_and_bulk_deletion() {
     });
     fixture.put_all(pairs).await;
     let start = std::time::Instant::now();
-    let mut watcher = SourceWatcher::servers(&fixture);
+    let mut watcher = SourceWatcher::watch_servers(&fixture);
     let update = watcher
         .wait_for(|result| {
             result
@@ -161,7 +161,7 @@ async fn large_prefix_is_read_in_pages() {
     fixture
         .put_all((1..=40).map(|n| (format!("{PREFIX}s{n:02}"), large_value(n))))
         .await;
-    let mut watcher = SourceWatcher::servers(&fixture);
+    let mut watcher = SourceWatcher::watch_servers(&fixture);
     let update = watcher.wait_for(|_| true).await;
     assert_eq!(update.result.unwrap().servers.len(), 40);
     watcher.stop().await;
@@ -170,7 +170,7 @@ async fn large_prefix_is_read_in_pages() {
 #[tokio::test]
 async fn each_of_fifty_consecutive_changes_is_reported() {
     let fixture = EtcdFixture::start().await;
-    let mut watcher = SourceWatcher::servers(&fixture);
+    let mut watcher = SourceWatcher::watch_servers(&fixture);
     watcher.wait_for_servers(&[]).await;
     let mut slowest = Duration::ZERO;
     for port in 1..=50 {

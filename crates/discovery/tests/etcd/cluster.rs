@@ -7,9 +7,9 @@ use crate::watcher::{SETTINGS, SourceWatcher};
 
 #[tokio::test]
 async fn survives_a_leader_crash() {
-    let mut fixture = EtcdFixture::cluster(3).await;
+    let mut fixture = EtcdFixture::start_cluster(3).await;
     fixture.add("a", "192.0.2.1:80").await;
-    let mut watcher = SourceWatcher::servers(&fixture);
+    let mut watcher = SourceWatcher::watch_servers(&fixture);
     watcher.wait_for_servers(&["a=192.0.2.1:80"]).await;
     for server in ["b", "c"] {
         fixture.kill_leader().await;
@@ -26,8 +26,8 @@ async fn survives_a_leader_crash() {
 
 #[tokio::test]
 async fn survives_a_frozen_leader() {
-    let fixture = EtcdFixture::cluster(3).await;
-    let mut watcher = SourceWatcher::servers(&fixture);
+    let fixture = EtcdFixture::start_cluster(3).await;
+    let mut watcher = SourceWatcher::watch_servers(&fixture);
     watcher.wait_for_servers(&[]).await;
     fixture.freeze_leader().await;
     fixture.add("a", "192.0.2.1:80").await;
@@ -38,9 +38,9 @@ async fn survives_a_frozen_leader() {
 
 #[tokio::test]
 async fn loss_of_quorum_is_an_error() {
-    let mut fixture = EtcdFixture::cluster(3).await;
+    let mut fixture = EtcdFixture::start_cluster(3).await;
     fixture.add("a", "192.0.2.1:80").await;
-    let mut watcher = SourceWatcher::servers(&fixture);
+    let mut watcher = SourceWatcher::watch_servers(&fixture);
     watcher.wait_for_servers(&["a=192.0.2.1:80"]).await;
     // Killing two successive leaders leaves one of the three members.
     fixture.kill_leader().await;
@@ -53,7 +53,7 @@ async fn loss_of_quorum_is_an_error() {
 
 #[tokio::test]
 async fn sources_share_one_connection_and_close_it() {
-    let fixture = EtcdFixture::cluster(3).await;
+    let fixture = EtcdFixture::start_cluster(3).await;
     fixture.add("a", "192.0.2.1:80").await;
     let etcd = Etcd::new(fixture.settings());
     let mut watchers: Vec<_> = (0..5)

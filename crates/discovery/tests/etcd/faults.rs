@@ -11,7 +11,7 @@ use crate::watcher::{SETTINGS, SourceWatcher};
 #[tokio::test]
 async fn outage_at_startup_is_an_error_until_etcd_starts() {
     let mut fixture = EtcdFixture::stopped(1);
-    let mut watcher = SourceWatcher::servers(&fixture);
+    let mut watcher = SourceWatcher::watch_servers(&fixture);
     let error = watcher.wait_for_error().await;
     assert!(matches!(error, SourceError::Unreachable { .. }), "{error}");
     fixture.start_all().await;
@@ -25,7 +25,7 @@ async fn outage_at_startup_is_an_error_until_etcd_starts() {
 async fn reports_an_outage_and_resumes_watching() {
     let mut fixture = EtcdFixture::start().await;
     fixture.add("a", "192.0.2.1:80").await;
-    let mut watcher = SourceWatcher::servers(&fixture);
+    let mut watcher = SourceWatcher::watch_servers(&fixture);
     watcher.wait_for_servers(&["a=192.0.2.1:80"]).await;
     fixture.kill_all();
     let error = watcher.wait_for_error().await;
@@ -43,7 +43,7 @@ async fn reports_an_outage_and_resumes_watching() {
 async fn frozen_member_is_an_error_until_it_resumes() {
     let fixture = EtcdFixture::start().await;
     fixture.add("a", "192.0.2.1:80").await;
-    let mut watcher = SourceWatcher::servers(&fixture);
+    let mut watcher = SourceWatcher::watch_servers(&fixture);
     watcher.wait_for_servers(&["a=192.0.2.1:80"]).await;
     fixture.freeze();
     let error = watcher.wait_for_error().await;
@@ -127,7 +127,7 @@ async fn watch_that_lags_behind_compaction_loses_no_changes() {
 #[tokio::test]
 async fn stops_without_leaking_connections_while_etcd_is_frozen() {
     let fixture = EtcdFixture::start().await;
-    let mut watcher = SourceWatcher::servers(&fixture);
+    let mut watcher = SourceWatcher::watch_servers(&fixture);
     watcher.wait_for_servers(&[]).await;
     fixture.freeze();
     watcher.wait_for_error().await;
@@ -139,7 +139,7 @@ async fn stops_without_leaking_connections_while_etcd_is_frozen() {
 #[tokio::test]
 async fn empty_endpoint_list_is_a_configuration_error() {
     let fixture = EtcdFixture::stopped(0);
-    let mut watcher = SourceWatcher::servers(&fixture);
+    let mut watcher = SourceWatcher::watch_servers(&fixture);
     let error = watcher.wait_for_error().await;
     assert!(matches!(error, SourceError::Unconfigured { .. }), "{error}");
     watcher.stop().await;

@@ -72,10 +72,10 @@ impl Member {
 
 impl EtcdFixture {
     pub(crate) async fn start() -> Self {
-        Self::cluster(1).await
+        Self::start_cluster(1).await
     }
 
-    pub(crate) async fn cluster(size: usize) -> Self {
+    pub(crate) async fn start_cluster(size: usize) -> Self {
         let mut fixture = Self::stopped(size);
         fixture.start_all().await;
         fixture
@@ -203,7 +203,7 @@ impl EtcdFixture {
                 self.members[index].process = Some(process);
             }
         }
-        self.client().await;
+        self.wait_for_client().await;
     }
 
     /// Suspends all members. They keep their connections open but do not respond.
@@ -216,18 +216,18 @@ impl EtcdFixture {
     }
 
     pub(crate) async fn kill_leader(&mut self) {
-        let index = self.leader().await;
+        let index = self.leader_index().await;
         self.members[index].kill();
     }
 
     pub(crate) async fn freeze_leader(&self) {
-        let index = self.leader().await;
+        let index = self.leader_index().await;
         self.members[index].signal("STOP");
     }
 
     /// Compacts the history up to the current revision.
     pub(crate) async fn compact(&self) {
-        let mut client = self.client().await;
+        let mut client = self.wait_for_client().await;
         let response = client.get(PREFIX, None).await.unwrap();
         let revision = response.header().unwrap().revision();
         client.compact(revision, None).await.unwrap();
@@ -235,7 +235,7 @@ impl EtcdFixture {
 
     /// Enables authentication, and grants the agent's user read access to `prefix` only.
     pub(crate) async fn enable_auth(&mut self, prefix: &str) {
-        let mut client = self.client().await;
+        let mut client = self.wait_for_client().await;
         client.role_add("reader").await.unwrap();
         let permission = Permission::new(PermissionType::Read, prefix).with_prefix();
         client
@@ -252,7 +252,7 @@ impl EtcdFixture {
 
     /// Sets the agent's password to [`NEW_PASSWORD`] in etcd, but not in its password file.
     pub(crate) async fn change_password(&self) {
-        let mut client = self.client().await;
+        let mut client = self.wait_for_client().await;
         client
             .user_change_password(USERNAME, NEW_PASSWORD)
             .await
@@ -260,13 +260,13 @@ impl EtcdFixture {
     }
 
     pub(crate) async fn put(&self, key: &str, value: impl Into<Vec<u8>>) {
-        let mut client = self.client().await;
+        let mut client = self.wait_for_client().await;
         client.put(key, value, None).await.unwrap();
     }
 
     /// Writes many keys concurrently over one connection, so that etcd can batch its disk syncs.
     pub(crate) async fn put_all(&self, pairs: impl IntoIterator<Item = (String, String)>) {
-        let client = self.client().await;
+        let client = self.wait_for_client().await;
         let put = |(key, value): (String, String)| {
             let mut client = client.clone();
             async move { client.put(key, value, None).await.unwrap() }
@@ -276,13 +276,13 @@ impl EtcdFixture {
     }
 
     pub(crate) async fn delete(&self, key: &str) {
-        let mut client = self.client().await;
+        let mut client = self.wait_for_client().await;
         client.delete(key, None).await.unwrap();
     }
 
     /// Deletes all keys under `prefix` atomically.
     pub(crate) async fn delete_prefix(&self, prefix: &str) {
-        let mut client = self.client().await;
+        let mut client = self.wait_for_client().await;
         let options = DeleteOptions::new().with_prefix();
         client.delete(prefix, Some(options)).await.unwrap();
     }
@@ -323,8 +323,8 @@ impl EtcdFixture {
         established.count()
     }
 
-    async fn leader(&self) -> usize {
-        let mut client = self.client().await;
+    async fn leader_index(&self) -> usize {
+        let mut client = self.wait_for_client().await;
         let leader = client.status().await.unwrap().leader();
         let members = client.member_list().await.unwrap();
         let mut members = members.members().iter();
@@ -336,7 +336,7 @@ impl EtcdFixture {
     }
 
     /// Returns a client for the first running member that responds.
-    async fn client(&self) -> Client {
+    async fn wait_for_client(&self) -> Client {
         let connected = async {
             loop {
                 for member in self

@@ -11,7 +11,7 @@ async fn requires_a_password_and_read_permission() {
     let mut fixture = EtcdFixture::start().await;
     fixture.add("a", "192.0.2.1:80").await;
     fixture.enable_auth(PREFIX).await;
-    let mut watcher = SourceWatcher::servers(&fixture);
+    let mut watcher = SourceWatcher::watch_servers(&fixture);
     watcher.wait_for_servers(&["a=192.0.2.1:80"]).await;
     fixture.add("b", "192.0.2.2:80").await;
     watcher
@@ -38,7 +38,7 @@ async fn new_password_is_read_from_its_file() {
     let mut fixture = EtcdFixture::start().await;
     fixture.enable_auth(PREFIX).await;
     let settings = fixture.settings();
-    let mut watcher = SourceWatcher::servers(&fixture);
+    let mut watcher = SourceWatcher::watch_servers(&fixture);
     watcher.wait_for_servers(&[]).await;
     fixture.change_password().await;
     // Restart etcd, so that the source must log in again.
@@ -60,7 +60,7 @@ async fn new_password_is_read_from_its_file() {
 async fn requires_a_client_certificate_and_a_trusted_ca() {
     let fixture = EtcdFixture::with_tls().await;
     fixture.add("a", "192.0.2.1:80").await;
-    let mut watcher = SourceWatcher::servers(&fixture);
+    let mut watcher = SourceWatcher::watch_servers(&fixture);
     watcher.wait_for_servers(&["a=192.0.2.1:80"]).await;
     fixture.add("b", "192.0.2.2:80").await;
     watcher

@@ -8,7 +8,7 @@ use crate::watcher::SourceWatcher;
 #[tokio::test]
 async fn v2_keys_are_used_until_a_v3_key_exists() {
     let mut fixture = EtcdFixture::with_version2().await;
-    let mut watcher = SourceWatcher::servers(&fixture);
+    let mut watcher = SourceWatcher::watch_servers(&fixture);
     watcher.wait_for_servers(&[]).await;
     let key = |name: &str| format!("{PREFIX}{name}");
     fixture.create_v2_directory(PREFIX.trim_end_matches('/'));
@@ -38,7 +38,7 @@ async fn v2_keys_are_used_until_a_v3_key_exists() {
 async fn v2_keys_stay_ignored_after_v3_keys_are_deleted() {
     let fixture = EtcdFixture::with_version2().await;
     fixture.set_v2(&format!("{PREFIX}old"), "192.0.2.1:80");
-    let mut watcher = SourceWatcher::servers(&fixture);
+    let mut watcher = SourceWatcher::watch_servers(&fixture);
     watcher.wait_for_servers(&["old=192.0.2.1:80"]).await;
     fixture.add("new", "192.0.2.2:80").await;
     watcher.wait_for_servers(&["new=192.0.2.2:80"]).await;

@@ -27,7 +27,7 @@ pub(crate) struct SourceWatcher {
 
 impl SourceWatcher {
     /// Starts a source for the servers under `PREFIX`.
-    pub(crate) fn servers(fixture: &EtcdFixture) -> Self {
+    pub(crate) fn watch_servers(fixture: &EtcdFixture) -> Self {
         let etcd = Etcd::new(fixture.settings());
         Self::spawn(etcd.servers(&fixture.query(PREFIX), SETTINGS))
     }
@@ -65,15 +65,18 @@ impl SourceWatcher {
         self.wait_for(|result| {
             result
                 .as_ref()
-                .is_ok_and(|response| servers(response) == expected)
+                .is_ok_and(|response| format_servers(response) == expected)
         })
         .await
     }
 
     /// Waits for a response that includes this server.
     pub(crate) async fn wait_for_server(&mut self, expected: &str) -> SourceUpdate {
-        let includes_server =
-            |response: &SourceResponse| servers(response).iter().any(|server| server == expected);
+        let includes_server = |response: &SourceResponse| {
+            format_servers(response)
+                .iter()
+                .any(|server| server == expected)
+        };
         self.wait_for(|result| result.as_ref().is_ok_and(includes_server))
             .await
     }
@@ -107,7 +110,7 @@ impl SourceWatcher {
 }
 
 /// Formats the servers of `response` as `name=address:port`, sorted by name.
-pub(crate) fn servers(response: &SourceResponse) -> Vec<String> {
+pub(crate) fn format_servers(response: &SourceResponse) -> Vec<String> {
     let servers = response.servers.iter().map(|server| {
         let port = server.port.unwrap_or_default();
         (

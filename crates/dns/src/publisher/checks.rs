@@ -39,7 +39,7 @@ pub(super) struct CheckReconciler {
     needs_pruning: bool,
     running: Option<CheckTask>,
     backoff: Backoff,
-    not_before: Option<Instant>,
+    retry_at: Option<Instant>,
     error: Option<String>,
 }
 
@@ -69,7 +69,7 @@ impl Default for CheckReconciler {
             needs_pruning: false,
             running: None,
             backoff: Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF),
-            not_before: None,
+            retry_at: None,
             error: None,
         }
     }
@@ -93,7 +93,7 @@ impl CheckReconciler {
     pub(super) fn next_poll_at(&self, now: Instant) -> Option<Instant> {
         match &self.running {
             Some(_) => Some(now + TASK_POLL_INTERVAL),
-            None => self.not_before.filter(|at| *at > now),
+            None => self.retry_at.filter(|at| *at > now),
         }
     }
 
@@ -114,7 +114,7 @@ impl CheckReconciler {
             }
             Ok(Err(error)) => self.record_failure(&error),
             // The task was aborted or panicked, so start it again later.
-            Err(_) => self.not_before = Some(Instant::now() + INITIAL_BACKOFF),
+            Err(_) => self.retry_at = Some(Instant::now() + INITIAL_BACKOFF),
         }
         true
     }
@@ -136,8 +136,8 @@ impl CheckReconciler {
             .or((!is_complete).then_some(INITIAL_BACKOFF));
         if let Some(delay) = delay {
             let retry_at = Instant::now() + delay;
-            self.not_before = Some(
-                self.not_before
+            self.retry_at = Some(
+                self.retry_at
                     .map_or(retry_at, |earlier| earlier.max(retry_at)),
             );
         }
@@ -145,14 +145,14 @@ impl CheckReconciler {
 
     fn record_success(&mut self) {
         self.error = None;
-        self.not_before = None;
+        self.retry_at = None;
         self.backoff.reset();
     }
 
     fn record_failure(&mut self, error: &ProviderError) {
         tracing::warn!(%error, "failed to update health checks");
         self.error = Some(format!("failed to update health checks: {error}"));
-        self.not_before = Some(Instant::now() + self.backoff.next_delay());
+        self.retry_at = Some(Instant::now() + self.backoff.next_delay());
     }
 
     /// Schedules pruning if the records use health checks although the spec no longer has any, which means that an
@@ -180,7 +180,7 @@ impl CheckReconciler {
             self.needs_pruning |= ids.len() < previous_count;
         }
         let now = Instant::now();
-        if self.running.is_some() || self.not_before.is_some_and(|at| now < at) {
+        if self.running.is_some() || self.retry_at.is_some_and(|at| now < at) {
             return;
         }
         let (provider, fleet) = (Arc::clone(provider), fleet.clone());

@@ -38,13 +38,13 @@ pub(super) struct DecisionContext<'a> {
     pub(super) capacity: NameCapacity,
     pub(super) records: &'a [RecordSet],
     /// The fleet's ownership record with the highest term in the zone.
-    pub(super) highest: Option<&'a Ownership>,
+    pub(super) highest_ownership: Option<&'a Ownership>,
     /// The remaining time of another leader's lease on any name of the fleet.
     pub(super) rival_lease: Option<Duration>,
     pub(super) names: &'a BTreeMap<String, NameState>,
     pub(super) released: &'a BTreeSet<String>,
     /// The IDs of the existing health checks, or `None` if they are not known.
-    pub(super) checks: Option<&'a BTreeMap<CheckKey, String>>,
+    pub(super) check_ids: Option<&'a BTreeMap<CheckKey, String>>,
     /// The reason why some health checks are missing.
     pub(super) checks_error: Option<&'a str>,
     pub(super) now: Instant,
@@ -158,7 +158,7 @@ impl DecisionContext<'_> {
             self.capacity,
         );
         let checks = self.usable_checks(published, &current);
-        let wait_reason = self.missing_primary_check(published, &selection, &checks);
+        let wait_reason = self.primary_check_wait_reason(published, &selection, &checks);
         let main_name = crate::record::normalize_name(&published.name);
         let mut serving = node_addresses(&selection.published, nodes);
         // `moving` is the spec's name for VIPs, which are always allowed.
@@ -211,7 +211,7 @@ impl DecisionContext<'_> {
             claimant, nodes, ..
         } = self.input;
         let mut checks = attached_checks(&current.sets, &claimant.fleet, nodes);
-        if let Some(ids) = self.checks {
+        if let Some(ids) = self.check_ids {
             let synced = check_ids_for(&published.name, ids);
             checks.by_node.extend(synced.by_node);
             checks.primaries = synced.primaries.or(checks.primaries);
@@ -221,7 +221,7 @@ impl DecisionContext<'_> {
 
     /// Returns a message if a failover name has to wait, because Route 53 rejects a primary set without a health check
     /// (Amazon Route 53 API Reference, `ResourceRecordSet`, `Failover`).
-    fn missing_primary_check(
+    fn primary_check_wait_reason(
         &self,
         published: &PublishedName,
         selection: &NodeSelection,
@@ -469,7 +469,7 @@ impl DecisionContext<'_> {
             state.unchanged_for(),
             self.input.publication.lease_ttl.duration(),
         );
-        match self.highest {
+        match self.highest_ownership {
             Some(highest) if lease.may_write() && highest.term > claimant.term => {
                 Lease::Superseded {
                     term: highest.term,

@@ -109,14 +109,14 @@ impl Publisher {
     /// Reconciles all zones once. Errors are reported for the affected names and zones, so the round itself never
     /// fails.
     pub async fn run_round(&mut self, input: &PublicationInput) -> RoundReport {
-        let spec_names = self.prepare(input).await;
+        let spec_names = self.sync_zones_with_spec(input).await;
         let all_zones_open = self.are_all_zones_open();
         let no_names = Vec::new();
         let mut rival_lease = None;
         // Without a quorum, another leader's lease in any zone blocks takeovers in all zones (invariant I21).
         if !input.claimant.has_quorum {
             let leases = self.reconcilers.iter_mut().map(|(zone, reconciler)| {
-                reconciler.longest_lease(
+                reconciler.refresh_longest_rival_lease(
                     input,
                     spec_names.get(zone).unwrap_or(&no_names),
                     all_zones_open,
@@ -134,7 +134,10 @@ impl Publisher {
     }
 
     /// Looks up the spec's new zones and drops unused ones. Returns the spec's names, grouped by zone ID.
-    async fn prepare(&mut self, input: &PublicationInput) -> BTreeMap<String, Vec<PublishedName>> {
+    async fn sync_zones_with_spec(
+        &mut self,
+        input: &PublicationInput,
+    ) -> BTreeMap<String, Vec<PublishedName>> {
         let records = &input.publication.records;
         self.budget.set_rate(input.publication.requests_per_second);
         let is_in_spec = |spec_zone: &SpecZone| {

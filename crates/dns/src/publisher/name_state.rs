@@ -69,7 +69,7 @@ pub(super) struct NameState {
     suspended_until: Option<Instant>,
     pub(super) isolation: Isolation,
     /// This leader's last change to the records. The ID is `Some` only while the change's propagation is being polled.
-    change: Option<(Option<ChangeId>, LastChange)>,
+    last_change: Option<(Option<ChangeId>, LastChange)>,
 }
 
 impl NameState {
@@ -85,7 +85,7 @@ impl NameState {
         repairs: Vec::new(),
         suspended_until: None,
         isolation: Isolation::ShareAll,
-        change: None,
+        last_change: None,
     };
 
     /// Records the `ownership` returned by a read that has just finished. Returns whether the read shows that one of
@@ -162,11 +162,11 @@ impl NameState {
             at: SystemTime::now(),
             in_sync_at: None,
         };
-        self.change = Some((id, change));
+        self.last_change = Some((id, change));
     }
 
     pub(super) fn record_status(&mut self, id: &ChangeId, status: ChangeStatus) {
-        if let Some((pending_id, change)) = &mut self.change
+        if let Some((pending_id, change)) = &mut self.last_change
             && pending_id.as_ref() == Some(id)
             && status == ChangeStatus::InSync
         {
@@ -177,7 +177,7 @@ impl NameState {
 
     /// Returns whether the propagation of the change `id` is still being polled.
     pub(super) fn is_polling_change(&self, id: &ChangeId) -> bool {
-        matches!(&self.change, Some((Some(polled_id), _)) if polled_id == id)
+        matches!(&self.last_change, Some((Some(polled_id), _)) if polled_id == id)
     }
 
     /// Records that the provider rejected `sets`, which are not retried before `until`.
@@ -264,7 +264,7 @@ impl NameState {
     }
 
     pub(super) fn last_change(&self) -> Option<LastChange> {
-        self.change.as_ref().map(|(_, change)| *change)
+        self.last_change.as_ref().map(|(_, change)| *change)
     }
 }
 

@@ -39,7 +39,7 @@ impl Publisher {
     /// # Errors
     /// Fails if a zone cannot be read.
     pub async fn plan(&mut self, input: &PublicationInput) -> Result<Vec<NamePlan>, ProviderError> {
-        let spec_names = self.prepare(input).await;
+        let spec_names = self.sync_zones_with_spec(input).await;
         let all_zones_open = self.are_all_zones_open();
         let no_names = Vec::new();
         let mut plans = Vec::new();
@@ -81,7 +81,7 @@ impl Publisher {
         name: &str,
     ) -> Result<(), OperationError> {
         let name = normalize_name(name);
-        let spec_names = self.prepare(input).await;
+        let spec_names = self.sync_zones_with_spec(input).await;
         let mut is_found = false;
         for (zone, reconciler) in &mut self.reconcilers {
             let spec_names = spec_names.get(zone).map(Vec::as_slice).unwrap_or_default();
@@ -112,7 +112,7 @@ impl Publisher {
         input: &PublicationInput,
         names: &[String],
     ) -> Result<Vec<String>, OperationError> {
-        self.prepare(input).await;
+        self.sync_zones_with_spec(input).await;
         let requested: BTreeSet<_> = names.iter().map(|name| normalize_name(name)).collect();
         let mut released = BTreeSet::new();
         for reconciler in self.reconcilers.values_mut() {

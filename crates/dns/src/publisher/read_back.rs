@@ -30,7 +30,7 @@ pub(super) struct LastRead {
 
 impl ZoneReconciler {
     /// Returns the time of the next read-back, or `None` if the periodic read of the whole zone is sufficient.
-    pub(super) fn read_back_due(&self, input: &PublicationInput) -> Option<Instant> {
+    pub(super) fn next_read_back_at(&self, input: &PublicationInput) -> Option<Instant> {
         let last_read = self.last_read.as_ref()?;
         // After a write, read back immediately, unless further writes are pending: those are more urgent.
         if last_read.is_outdated {
@@ -47,7 +47,10 @@ impl ZoneReconciler {
         // budget.
         let records = input.publication.records.iter();
         let zones: BTreeSet<_> = records.map(|record| &record.zone).collect();
-        let requests = self.zone_pages().min(self.name_pages()) * zones.len();
+        let requests = self
+            .requests_to_read_zone()
+            .min(self.requests_to_read_names())
+            * zones.len();
         let requests = u32::try_from(requests).unwrap_or(u32::MAX);
         let requests_per_second = u32::from(input.publication.requests_per_second.max(1));
         Some(since + DEGRADED_INTERVAL.max(Duration::from_secs(2) * requests / requests_per_second))
@@ -55,7 +58,7 @@ impl ZoneReconciler {
 
     /// Reads the fleet's names, or the whole zone if that takes fewer requests.
     pub(super) async fn read_back(&mut self) -> Result<(), ProviderError> {
-        let is_full_read_cheaper = self.zone_pages() <= self.name_pages();
+        let is_full_read_cheaper = self.requests_to_read_zone() <= self.requests_to_read_names();
         let Some(mut records) = self.records.clone().filter(|_| !is_full_read_cheaper) else {
             return self.read().await;
         };
@@ -74,12 +77,12 @@ impl ZoneReconciler {
         Ok(())
     }
 
-    fn zone_pages(&self) -> usize {
+    fn requests_to_read_zone(&self) -> usize {
         self.records.as_ref().map_or(0, Vec::len) / PAGE_SIZE + 1
     }
 
     /// Returns the cost of reading only the fleet's names: each name, its ownership record, and the zone apex.
-    fn name_pages(&self) -> usize {
+    fn requests_to_read_names(&self) -> usize {
         self.names.len() * 2 + 1
     }
 }

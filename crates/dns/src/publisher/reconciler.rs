@@ -39,7 +39,7 @@ pub(super) struct ZoneReconciler {
     /// unknown.
     pub(super) records: Option<Vec<RecordSet>>,
     /// The start of the last full read.
-    read_at: Option<Instant>,
+    full_read_at: Option<Instant>,
     pub(super) last_read: Option<LastRead>,
     /// The time since which at least one member has been unreachable, or `None` if all members are reachable.
     pub(super) degraded_since: Option<Instant>,
@@ -52,7 +52,7 @@ pub(super) struct ZoneReconciler {
     pub(super) pending_changes: PendingChanges,
     pub(super) decisions: Decisions,
     /// The client identities that wrote successfully in this round.
-    pub(super) authorized: BTreeSet<String>,
+    pub(super) authorized_identities: BTreeSet<String>,
     /// Whether changes remain because of a concurrent writer, a rejected batch or the time limit.
     pub(super) is_unfinished: bool,
     pub(super) checks: CheckReconciler,
@@ -64,7 +64,7 @@ impl ZoneReconciler {
         Self {
             clients: ZoneClients::new(provider),
             records: None,
-            read_at: None,
+            full_read_at: None,
             last_read: None,
             degraded_since: None,
             rival_lease: None,
@@ -73,7 +73,7 @@ impl ZoneReconciler {
             retry: RetryState::default(),
             pending_changes: PendingChanges::default(),
             decisions: Decisions::default(),
-            authorized: BTreeSet::new(),
+            authorized_identities: BTreeSet::new(),
             is_unfinished: false,
             checks: CheckReconciler::default(),
             rng,
@@ -103,7 +103,7 @@ impl ZoneReconciler {
     }
 
     /// Reads the zone if that is due, and returns the longest remaining lease of another leader. Writes nothing.
-    pub(super) async fn longest_lease(
+    pub(super) async fn refresh_longest_rival_lease(
         &mut self,
         input: &PublicationInput,
         spec_names: &[PublishedName],
@@ -175,7 +175,7 @@ impl ZoneReconciler {
         spec_names: &[PublishedName],
         all_zones_open: bool,
     ) -> Result<(), ProviderError> {
-        self.authorized.clear();
+        self.authorized_identities.clear();
         let is_degraded = input.nodes.values().any(|node| !node.is_live);
         self.degraded_since = is_degraded.then(|| self.degraded_since.unwrap_or_else(Instant::now));
         self.is_unfinished = false;
@@ -205,7 +205,7 @@ impl ZoneReconciler {
         }
         // Read back after writing, because writes are more urgent.
         if self
-            .read_back_due(input)
+            .next_read_back_at(input)
             .is_some_and(|at| at <= Instant::now())
         {
             self.read_back().await?;
@@ -225,7 +225,7 @@ impl ZoneReconciler {
         let started = Instant::now();
         let records = self.clients.records().await;
         let records = records.inspect_err(|_| self.records = None)?;
-        self.read_at = Some(started);
+        self.full_read_at = Some(started);
         self.record_read(records, started);
         Ok(())
     }
@@ -265,16 +265,16 @@ impl ZoneReconciler {
             zone: self.provider().zone(),
             capacity: self.provider().capacity(),
             records,
-            highest: highest.as_ref(),
+            highest_ownership: highest.as_ref(),
             rival_lease: self.rival_lease,
             names: &self.names,
             released: &self.released,
-            checks: self.checks.ids(),
+            check_ids: self.checks.ids(),
             checks_error: self.checks.error(),
             now: Instant::now(),
         }
         .decide();
-        let read_at = self.read_at.unwrap_or_else(Instant::now);
+        let read_at = self.full_read_at.unwrap_or_else(Instant::now);
         let decided_names: BTreeSet<_> = decisions
             .names
             .iter()
@@ -320,7 +320,7 @@ impl ZoneReconciler {
             let state = self.names.get(&decision.name)?;
             state.lease_expiry(lease_ttl)
         });
-        let read_at = self.read_at?;
+        let read_at = self.full_read_at?;
         let mut expiries = expiries.peekable();
         // Read more often while waiting for a lease, because the wait starts only when a read shows the holder's last
         // write.
@@ -366,7 +366,7 @@ impl ZoneReconciler {
         let deadlines = renewals
             .chain(self.checks.next_poll_at(now))
             .chain(self.next_read_at(input))
-            .chain(self.read_back_due(input))
+            .chain(self.next_read_back_at(input))
             .chain(self.pending_changes.next_poll_at());
         deadlines
             .min()

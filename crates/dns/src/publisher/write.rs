@@ -105,7 +105,8 @@ impl ZoneReconciler {
             }
             let can_continue = match (self.send(provider, &batch).await, batch.as_slice()) {
                 (Ok(()), _) => {
-                    self.authorized.insert(provider.identity().to_owned());
+                    self.authorized_identities
+                        .insert(provider.identity().to_owned());
                     true
                 }
                 (Err(ProviderError::Rejected { reason, .. }), _) => {
@@ -126,7 +127,7 @@ impl ZoneReconciler {
         }
         for (decision, error) in denied {
             // If the client wrote nothing in this round, the denial concerns the whole zone rather than one name.
-            if !self.authorized.contains(provider.identity()) {
+            if !self.authorized_identities.contains(provider.identity()) {
                 return Err(error);
             }
             self.record_rejection(&decision, error.to_string());

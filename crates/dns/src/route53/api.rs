@@ -48,7 +48,7 @@ impl ApiClient {
             .map_err(|error| convert_sdk_error(&format!("{action} for {}", self.zone), &error));
         match result {
             Err(ProviderError::Throttled { .. }) => self.budget.record_throttling(),
-            Err(ProviderError::Denied { .. }) => self.client.reject(),
+            Err(ProviderError::Denied { .. }) => self.client.mark_rejected(),
             _ => {}
         }
         result

@@ -224,7 +224,7 @@ fn publisher() -> Publisher {
     Publisher::new(Arc::new(Providers::new(route53, keys)), budget)
 }
 
-async fn addresses(knot: &Knot) -> Vec<String> {
+async fn www_addresses(knot: &Knot) -> Vec<String> {
     let records = name_server(knot).records().await.unwrap();
     let www = record_set("www.example.com", RecordType::A, &[]).key;
     let existing = records.into_iter().find(|set| set.key == www);
@@ -245,14 +245,14 @@ async fn records_are_published_fenced_and_released() {
         round.names.iter().all(|name| name.held_back.is_empty()),
         "{round:?}"
     );
-    assert_eq!(addresses(&knot).await.len(), 3);
+    assert_eq!(www_addresses(&knot).await.len(), 3);
     let two_up = publication_input(&knot, "n2", 2, [false, true, true]);
     new_leader.run_round(&two_up).await;
     let round = old_leader
         .run_round(&publication_input(&knot, "n1", 1, [true, false, true]))
         .await;
     assert_eq!(round.rival.unwrap().term, Term(2));
-    assert_eq!(addresses(&knot).await, ["192.0.2.2", "192.0.2.3"]);
+    assert_eq!(www_addresses(&knot).await, ["192.0.2.2", "192.0.2.3"]);
 
     // Publishing resumes after an outage of the name server.
     knot.stop();
@@ -261,7 +261,7 @@ async fn records_are_published_fenced_and_released() {
     assert!(round.names[0].held_back.concat().contains("is unreachable"));
     knot.restart();
     let deadline = tokio::time::Instant::now() + Duration::from_secs(60);
-    while addresses(&knot).await != ["192.0.2.2"] {
+    while www_addresses(&knot).await != ["192.0.2.2"] {
         assert!(tokio::time::Instant::now() < deadline, "{round:?}");
         let round = new_leader.run_round(&one_up).await;
         tokio::time::sleep(round.next_round_in.min(Duration::from_millis(200))).await;
@@ -292,9 +292,9 @@ async fn corrected_key_is_used_in_the_next_round() {
         reason.contains("the key updater, or has not authorised it"),
         "{reason}"
     );
-    assert_eq!(addresses(&knot).await, [""; 0]);
+    assert_eq!(www_addresses(&knot).await, [""; 0]);
     publisher.run_round(&input).await;
-    assert_eq!(addresses(&knot).await.len(), 3);
+    assert_eq!(www_addresses(&knot).await.len(), 3);
 }
 
 #[tokio::test]
@@ -318,7 +318,7 @@ async fn each_name_is_written_with_its_own_key() {
         &["192.0.2.1", "192.0.2.2", "192.0.2.3"],
     );
     assert!(records.iter().any(|set| set.key == api.key), "{records:?}");
-    assert_eq!(addresses(&knot).await.len(), 3);
+    assert_eq!(www_addresses(&knot).await.len(), 3);
 
     // A key that the server does not know blocks only the name that uses it. Here it replaces the key `updater`.
     let unknown = UpdateKey::new("unknown", "hmac-sha256", TSIG_SECRET).unwrap();
@@ -330,7 +330,7 @@ async fn each_name_is_written_with_its_own_key() {
     let nodes = publication_input(&knot, "n1", 2, [true, false, true]).nodes;
     input.nodes = nodes;
     let round = successor.run_round(&input).await;
-    assert_eq!(addresses(&knot).await, ["192.0.2.1", "192.0.2.3"]);
+    assert_eq!(www_addresses(&knot).await, ["192.0.2.1", "192.0.2.3"]);
     let mut names = round.names.iter();
     let api = names.find(|name| name.name == "api.example.com").unwrap();
     let reason = api.held_back.concat();

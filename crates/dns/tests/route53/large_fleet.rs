@@ -21,7 +21,7 @@ fn large_fleet_input(routing: Routing) -> PublicationInput {
     input
 }
 
-async fn values(harness: &Harness) -> Vec<String> {
+async fn published_addresses(harness: &Harness) -> Vec<String> {
     let zone = harness.route53().zone("example.com").await.unwrap();
     let records = zone.records().await.unwrap();
     let sets = records.into_iter().filter(|set| set.key.name == NAME);
@@ -42,7 +42,7 @@ async fn fail_node_and_assert_removal(
 ) -> (usize, String) {
     let address = format!("192.0.2.{last_octet}");
     assert!(
-        values(harness).await.contains(&address),
+        published_addresses(harness).await.contains(&address),
         "{address} must be published initially"
     );
     input
@@ -51,7 +51,7 @@ async fn fail_node_and_assert_removal(
     let started = Instant::now();
     let round = publisher.run_round(input).await;
     let elapsed = started.elapsed();
-    let remaining = values(harness).await;
+    let remaining = published_addresses(harness).await;
     assert!(
         !remaining.contains(&address),
         "{address} is still published"

@@ -115,7 +115,7 @@ async fn run(seed: u64, zone: &Arc<Zone>) -> RunStats {
             let client = FaultyClient::new(zone, rng.next_u64());
             let leader = Leader {
                 term,
-                is_last: term == leader_count,
+                has_highest_term: term == leader_count,
                 omits_name: term == leader_count && omits_name(seed),
                 client,
                 rng: StdRng::seed_from_u64(rng.next_u64()),
@@ -139,7 +139,7 @@ async fn run(seed: u64, zone: &Arc<Zone>) -> RunStats {
 
 struct Leader {
     term: u64,
-    is_last: bool,
+    has_highest_term: bool,
     omits_name: bool,
     client: Arc<FaultyClient>,
     rng: StdRng,
@@ -167,7 +167,7 @@ impl Leader {
             }
             self.inject_faults(faults_ended);
             input.claimant.has_quorum = match faults_ended {
-                true => self.is_last,
+                true => self.has_highest_term,
                 false => self.rng.random_range(0..100) < 50,
             };
             let is_up: [bool; 3] = match faults_ended {

@@ -183,7 +183,7 @@ async fn denied_name_does_not_block_other_names() {
     let mut harness = Harness::new();
     let input = publication_input("a", 1);
     harness.round(&input).await;
-    harness.zone.deny("shop.test");
+    harness.zone.deny_writes_to("shop.test");
     let mut without_alias = input.clone();
     without_alias.publication.records[0].aliases.clear();
     let round = harness.round(&with_dead_node(without_alias, "n2")).await;
@@ -197,7 +197,7 @@ async fn denied_name_does_not_block_other_names() {
     assert!(round.zone_errors.is_empty());
     assert!(held_back(&round).contains("AccessDenied: shop.test"));
     for name in ["www.test", "each.test"] {
-        harness.zone.deny(name);
+        harness.zone.deny_writes_to(name);
     }
     let round = harness.round(&with_dead_node(input, "n1")).await;
     assert_eq!(

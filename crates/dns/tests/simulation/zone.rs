@@ -45,7 +45,7 @@ struct State {
 }
 
 impl Zone {
-    pub(crate) fn deny(&self, name: &str) {
+    pub(crate) fn deny_writes_to(&self, name: &str) {
         self.state().denied.insert(name.to_owned());
     }
 
@@ -286,7 +286,7 @@ impl FaultyClient {
         *self.faults.lock().unwrap()
     }
 
-    fn happens(&self, percent: u8) -> bool {
+    fn occurs_with_probability(&self, percent: u8) -> bool {
         self.rng.lock().unwrap().random_range(0..100) < percent
     }
 
@@ -329,7 +329,7 @@ impl Provider for FaultyClient {
     async fn records(&self) -> Result<Vec<RecordSet>, ProviderError> {
         self.calls.lock().unwrap().push("records");
         self.simulate_network().await?;
-        if self.happens(self.faults().throttled_percent) {
+        if self.occurs_with_probability(self.faults().throttled_percent) {
             return Err(throttled("rate exceeded"));
         }
         if self.faults().are_reads_down {
@@ -353,14 +353,14 @@ impl Provider for FaultyClient {
     async fn change(&self, batch: &[Change]) -> Result<ChangeId, ProviderError> {
         self.calls.lock().unwrap().push("change");
         let faults = self.faults();
-        if self.happens(faults.stall_percent) {
+        if self.occurs_with_probability(faults.stall_percent) {
             sleep(self.random_duration(Duration::from_secs(90))).await;
         }
         self.simulate_network().await?;
-        if self.happens(faults.throttled_percent) {
+        if self.occurs_with_probability(faults.throttled_percent) {
             return Err(throttled("rate exceeded"));
         }
-        if self.happens(faults.late_percent) {
+        if self.occurs_with_probability(faults.late_percent) {
             let (zone, batch) = (self.zone.clone(), batch.to_vec());
             let apply_delay = self.random_duration(Duration::from_secs(40));
             tokio::spawn(async move {
@@ -372,7 +372,7 @@ impl Provider for FaultyClient {
             ));
         }
         self.zone.state().submit(batch, faults.busy_period)?;
-        if self.happens(faults.lost_percent) {
+        if self.occurs_with_probability(faults.lost_percent) {
             return Err(unreachable_error("no response"));
         }
         self.simulate_network().await?;

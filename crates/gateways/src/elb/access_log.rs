@@ -66,7 +66,7 @@ impl LogRecord {
     }
 
     /// Extracts the load balancer's name and listener port from the backend name, which has the form `elb-NAME-PORT`.
-    fn balancer(&self) -> Option<(&str, u16)> {
+    fn balancer_name_and_port(&self) -> Option<(&str, u16)> {
         let (name, port) = self.backend.strip_prefix("elb-")?.rsplit_once('-')?;
         Some((name, port.parse().ok()?))
     }
@@ -175,7 +175,7 @@ impl AccessLogs {
         let work = async {
             tokio::join!(
                 inspector.follow_logs(checkpoint, sender),
-                self.write_all(receiver, latest_spec)
+                self.write_batches(receiver, latest_spec)
             )
         };
         tokio::select! {
@@ -184,7 +184,7 @@ impl AccessLogs {
         }
     }
 
-    async fn write_all(
+    async fn write_batches(
         &self,
         mut receiver: mpsc::Receiver<LogEvent>,
         latest_spec: impl Fn() -> Option<Arc<LoadedSpec>>,
@@ -214,7 +214,7 @@ impl AccessLogs {
                 reason = "only one batch is in flight, so a hung disk blocks nothing else"
             )]
             let result = tokio::task::spawn_blocking(move || {
-                append(&text_by_file)?;
+                append_to_files(&text_by_file)?;
                 // No fsync is needed: HAProxy's log buffer does not survive a reboot either.
                 file::open_or_create(&checkpoint_file, file::PRIVATE)?
                     .write_all_at(last_timestamp.as_bytes(), 0)
@@ -232,7 +232,7 @@ impl AccessLogs {
     /// Converts an HAProxy log line to a file path and an entry, if the load balancer has access logging enabled.
     fn convert(&self, line: &str, spec: &LoadedSpec) -> Option<(PathBuf, String)> {
         let record = LogRecord::parse(line)?;
-        let (name, port) = record.balancer()?;
+        let (name, port) = record.balancer_name_and_port()?;
         let mut balancers = spec.spec.load_balancers.iter();
         let balancer = balancers.find(|balancer| balancer.name == name)?;
         let log = balancer.attributes.access_log.as_ref()?;
@@ -265,7 +265,7 @@ impl AccessLogs {
 }
 
 /// Appends lines to their files. Only the owner and group can read the files, because URLs may contain tokens.
-fn append(lines: &BTreeMap<PathBuf, String>) -> io::Result<()> {
+fn append_to_files(lines: &BTreeMap<PathBuf, String>) -> io::Result<()> {
     for (path, text) in lines {
         file::create_dir_all_with_mode(file::parent_directory(path), 0o750)?;
         let mut file = file::append(path, 0o640)?;
@@ -281,9 +281,9 @@ mod tests {
 
     const RECORD: &str = r#"{"backend":"elb-my-shop-80","at":1766311980,"ms":"007","client":"192.0.2.9:4711","server":"192.0.2.1:8080","queue":0,"connect":1,"received":90,"sent":300,"cipher":"-","tls":"-","request":2,"response":1040,"status":200,"method":"GET","uri":"/a?\"b","version":"HTTP/1.1","host":"www.example.com:80","agent":"curl\n"}"#;
 
-    fn entry(line: &str) -> String {
+    fn to_elb_entry(line: &str) -> String {
         let record = LogRecord::parse(line).unwrap();
-        assert_eq!(record.balancer(), Some(("my-shop", 80)));
+        assert_eq!(record.balancer_name_and_port(), Some(("my-shop", 80)));
         let balancer = LoadBalancer {
             name: "my-shop".to_owned(),
             listeners: vec![Listener {
@@ -298,18 +298,18 @@ mod tests {
     #[test]
     fn entries_match_aws_format() {
         assert_eq!(
-            entry(RECORD),
+            to_elb_entry(RECORD),
             r#"2026-12-21T09:53:00.007000Z my-shop 192.0.2.9:4711 192.0.2.1:8080 0.003000 1.040000 0.000000 200 200 90 300 "GET http://www.example.com:80/a?\"b HTTP/1.1" "curl\n" - -"#
         );
         let connect_failed = RECORD.replace("\"connect\":1,", "\"connect\":-1,");
         let connect_failed = connect_failed.replace(":200,", ":503,");
-        let connect_failed = entry(&connect_failed);
+        let connect_failed = to_elb_entry(&connect_failed);
         assert!(
             connect_failed.contains(" - -1 -1 -1 503 0 90 300 "),
             "{connect_failed}"
         );
         let (tcp_fields, _) = RECORD.split_once(",\"request\"").unwrap();
-        let connection = entry(&format!("{tcp_fields}}}"));
+        let connection = to_elb_entry(&format!("{tcp_fields}}}"));
         let expected_suffix = r#" 0.001000 0.000000 0.000000 - - 90 300 "- - - " "-" - -"#;
         assert!(connection.ends_with(expected_suffix), "{connection}");
         assert_eq!(LogRecord::parse("Proxy elb-80 started."), None);

@@ -34,7 +34,7 @@ pub(super) fn configure_health_check(
 ) -> Result<Value, ElbError> {
     let form = form.nested("HealthCheck");
     let check = InstanceCheck {
-        target: form.required("Target")?.to_owned(),
+        target: form.required_text("Target")?.to_owned(),
         interval: form.required_value("Interval")?,
         timeout: form.required_value("Timeout")?,
         unhealthy_threshold: form.required_value("UnhealthyThreshold")?,
@@ -130,7 +130,7 @@ pub(super) fn modify(
         attributes.access_log = Some(log).filter(|_| is_configured);
     }
     for member in form.members("AdditionalAttributes") {
-        let (key, value) = (member.required("Key")?, member.text("Value"));
+        let (key, value) = (member.required_text("Key")?, member.text("Value"));
         if key != DESYNC_MODE {
             let truncated: String = key.chars().take(80).collect();
             let message = format!("There is no attribute {truncated:?}: {DESYNC_MODE} is one");

@@ -35,7 +35,7 @@ pub(super) fn apply_action(
     match action {
         "CreateLoadBalancer" => return create(form, fleet, balancers),
         "DeleteLoadBalancer" => {
-            let name = form.required("LoadBalancerName")?;
+            let name = form.required_text("LoadBalancerName")?;
             balancers.retain(|balancer| balancer.name != name);
             return Ok(json!({}));
         }
@@ -44,7 +44,7 @@ pub(super) fn apply_action(
             let [name] = names.as_slice() else {
                 return Err(ElbError::invalid("LoadBalancerNames is to have one name"));
             };
-            let balancer = find(balancers, name)?;
+            let balancer = find_balancer(balancers, name)?;
             match action {
                 "AddTags" => add_tags(balancer, form)?,
                 _ => remove_tags(balancer, form)?,
@@ -59,7 +59,7 @@ pub(super) fn apply_action(
     handler(
         form,
         fleet,
-        find(balancers, form.required("LoadBalancerName")?)?,
+        find_balancer(balancers, form.required_text("LoadBalancerName")?)?,
     )
 }
 
@@ -133,7 +133,7 @@ fn action_handler(action: &str) -> Option<ActionHandler> {
     })
 }
 
-fn find<'a>(
+fn find_balancer<'a>(
     balancers: &'a mut [LoadBalancer],
     name: &str,
 ) -> Result<&'a mut LoadBalancer, ElbError> {
@@ -165,7 +165,7 @@ fn create(
     fleet: &FleetSnapshot,
     balancers: &mut Vec<LoadBalancer>,
 ) -> Result<Value, ElbError> {
-    let name = form.required("LoadBalancerName")?;
+    let name = form.required_text("LoadBalancerName")?;
     let listeners = parse_listeners(form, fleet)?;
     if listeners.is_empty() {
         return Err(ElbError::invalid(
@@ -239,7 +239,7 @@ fn parse_listener(form: &Form, fleet: &FleetSnapshot) -> Result<Listener, ElbErr
             ElbError::new(400, "UnsupportedProtocol", message)
         })
     };
-    let client_protocol = protocol(form.required("Protocol")?)?;
+    let client_protocol = protocol(form.required_text("Protocol")?)?;
     let certificate = form.text("SSLCertificateId");
     if client_protocol.is_tls() {
         let Some(certificate) = certificate else {
@@ -358,7 +358,7 @@ fn set_certificate(
     fleet: &FleetSnapshot,
     balancer: &mut LoadBalancer,
 ) -> Result<Value, ElbError> {
-    let certificate = form.required("SSLCertificateId")?;
+    let certificate = form.required_text("SSLCertificateId")?;
     let listener = requested_listener(form, balancer)?;
     if !listener.protocol.is_tls() {
         let message = format!(
@@ -374,7 +374,7 @@ fn set_certificate(
 
 fn remove_tags(balancer: &mut LoadBalancer, form: &Form) -> Result<(), ElbError> {
     for member in form.members("Tags") {
-        let key = member.required("Key")?;
+        let key = member.required_text("Key")?;
         balancer.tags.remove(key);
         apply_reserved_tag(balancer, key, "");
     }
@@ -396,7 +396,7 @@ fn apply_reserved_tag(balancer: &mut LoadBalancer, key: &str, value: &str) {
 fn add_tags(balancer: &mut LoadBalancer, form: &Form) -> Result<(), ElbError> {
     let mut seen_keys = Vec::new();
     for member in form.members("Tags") {
-        let key = member.required("Key")?.to_owned();
+        let key = member.required_text("Key")?.to_owned();
         let value = member.text("Value").unwrap_or_default().to_owned();
         if key.chars().count() > 128 || value.chars().count() > 256 {
             return Err(ElbError::invalid(

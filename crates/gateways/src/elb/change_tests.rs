@@ -24,12 +24,15 @@ fn snapshot(text: &str) -> FleetSnapshot {
 }
 
 /// Applies `requests` in order, and returns the resulting load balancers and the last response.
-fn run(fleet: &FleetSnapshot, requests: &[&str]) -> Result<(Vec<LoadBalancer>, Value), ElbError> {
+fn apply_requests(
+    fleet: &FleetSnapshot,
+    requests: &[&str],
+) -> Result<(Vec<LoadBalancer>, Value), ElbError> {
     let mut balancers = fleet.spec().load_balancers.clone();
     let mut response = Value::Null;
     for request in requests {
         let form = Form::parse(request, b"").unwrap();
-        response = apply_action(form.required("Action")?, &form, fleet, &mut balancers)?;
+        response = apply_action(form.required_text("Action")?, &form, fleet, &mut balancers)?;
     }
     Ok((balancers, response))
 }
@@ -129,7 +132,7 @@ const CREATE: &str = "Action=CreateLoadBalancer&LoadBalancerName=shop&Listeners.
 fn create_is_idempotent_and_can_be_described() {
     let fleet = snapshot("version: 1");
     let register = "Action=RegisterInstancesWithLoadBalancer&LoadBalancerName=shop&Instances.member.1.InstanceId=i-0123456789abcdef0";
-    let (balancers, response) = run(&fleet, &[CREATE, CREATE, register]).unwrap();
+    let (balancers, response) = apply_requests(&fleet, &[CREATE, CREATE, register]).unwrap();
     assert_eq!(
         response["Instances"][0]["InstanceId"],
         "i-0123456789abcdef0"
@@ -156,7 +159,8 @@ fn create_is_idempotent_and_can_be_described() {
 #[test]
 fn invalid_requests_return_aws_error_codes() {
     let fleet = snapshot("version: 1");
-    let error_code = |requests: &[&str]| run(&fleet, requests).map(drop).unwrap_err().code;
+    let error_code =
+        |requests: &[&str]| apply_requests(&fleet, requests).map(drop).unwrap_err().code;
     let shop_request = |rest: &str| format!("Action={rest}&LoadBalancerName=shop");
     assert_eq!(
         error_code(&["Action=NoSuchAction&LoadBalancerName=x"]),
@@ -180,7 +184,7 @@ fn invalid_requests_return_aws_error_codes() {
         "{secure}&Listeners.member.1.SSLCertificateId=arn:aws:iam::1:server-certificate/x.pem"
     );
     assert_eq!(error_code(&[&secure]), "CertificateNotFound");
-    run(&fleet, &[&secure.replace("x.pem", "www.pem")]).unwrap();
+    apply_requests(&fleet, &[&secure.replace("x.pem", "www.pem")]).unwrap();
     let register_unknown =
         shop_request("RegisterInstancesWithLoadBalancer&Instances.member.1.InstanceId=web1");
     assert_eq!(error_code(&[CREATE, &register_unknown]), "InvalidInstance");
@@ -197,7 +201,7 @@ fn invalid_requests_return_aws_error_codes() {
 #[test]
 fn edits_contain_only_changed_fields() {
     let fleet = snapshot("version: 1");
-    let (before, _) = run(&fleet, &[CREATE]).unwrap();
+    let (before, _) = apply_requests(&fleet, &[CREATE]).unwrap();
     let modify = "Action=ModifyLoadBalancerAttributes&LoadBalancerName=shop&LoadBalancerAttributes.ConnectionDraining.Enabled=false";
     let mut after = before.clone();
     let form = Form::parse(modify, b"").unwrap();
@@ -228,7 +232,7 @@ fn instances_cannot_target_agent_ports_or_loopback() {
         )
     };
     let rejection = |requests: &[&str]| {
-        let (balancers, _) = run(&fleet, requests).unwrap();
+        let (balancers, _) = apply_requests(&fleet, requests).unwrap();
         let error = check_addresses(&fleet, &addresses, balancers).err();
         error.map(|error| (error.code, error.message))
     };
@@ -306,14 +310,14 @@ fn excluded_instances_and_zones_can_be_restored() {
     let shop_request = |rest: &str| format!("Action={rest}&LoadBalancerName=shop");
     let instance = "Instances.member.1.InstanceId=i-000000a1";
     let deregister = shop_request(&format!("DeregisterInstancesFromLoadBalancer&{instance}"));
-    let (balancers, response) = run(&fleet, &[&deregister]).unwrap();
+    let (balancers, response) = apply_requests(&fleet, &[&deregister]).unwrap();
     assert_eq!(balancers[0].except_instances, ["i-000000a1"]);
     assert_eq!(
         response,
         json!({"Instances": [{"InstanceId": "i-000000a2"}]})
     );
     let register = shop_request(&format!("RegisterInstancesWithLoadBalancer&{instance}"));
-    let (balancers, _) = run(&fleet, &[&deregister, &register]).unwrap();
+    let (balancers, _) = apply_requests(&fleet, &[&deregister, &register]).unwrap();
     assert_eq!(
         balancers,
         fleet.spec().load_balancers,
@@ -326,15 +330,16 @@ fn excluded_instances_and_zones_can_be_restored() {
         ))
     };
     let (disable, enable) = (zone_request("Disable", "a"), zone_request("Enable", "a"));
-    let (balancers, _) = run(&fleet, &[&disable]).unwrap();
+    let (balancers, _) = apply_requests(&fleet, &[&disable]).unwrap();
     assert!(balancers[0].excludes(&endpoint("i-000000a1")));
     // Disabling a zone sets `except_zones`, so the change is rejected while an agent is too old to know that field.
     fleet.outdated_nodes = vec!["lb2".to_owned()];
     let error = check_agent_support(&fleet, &balancers).unwrap_err();
     assert!(error.message.contains("upgrade lb2"), "{error:?}");
-    let (balancers, _) = run(&fleet, &[&disable, &enable]).unwrap();
+    let (balancers, _) = apply_requests(&fleet, &[&disable, &enable]).unwrap();
     assert!(!balancers[0].excludes(&endpoint("i-000000a1")));
     check_agent_support(&fleet, &balancers).unwrap();
-    let last_zone_error = run(&fleet, &[&disable, &zone_request("Disable", "b")]).unwrap_err();
+    let last_zone_error =
+        apply_requests(&fleet, &[&disable, &zone_request("Disable", "b")]).unwrap_err();
     assert_eq!(last_zone_error.code, "InvalidConfigurationRequest");
 }

@@ -55,10 +55,10 @@ pub(super) fn requested_balancer<'k>(
     form: &Form,
     fleet: &'k FleetSnapshot,
 ) -> Result<&'k LoadBalancer, ElbError> {
-    find(fleet, form.required("LoadBalancerName")?)
+    find_balancer(fleet, form.required_text("LoadBalancerName")?)
 }
 
-fn find<'k>(fleet: &'k FleetSnapshot, name: &str) -> Result<&'k LoadBalancer, ElbError> {
+fn find_balancer<'k>(fleet: &'k FleetSnapshot, name: &str) -> Result<&'k LoadBalancer, ElbError> {
     let mut balancers = fleet.spec().load_balancers.iter();
     balancers
         .find(|balancer| balancer.name == name)
@@ -70,7 +70,7 @@ fn describe_balancers(form: &Form, fleet: &FleetSnapshot) -> Result<Value, ElbEr
     if !names.is_empty() {
         let descriptions = names
             .iter()
-            .map(|name| Ok(describe_balancer(fleet, find(fleet, name)?)));
+            .map(|name| Ok(describe_balancer(fleet, find_balancer(fleet, name)?)));
         let descriptions = descriptions.collect::<Result<Vec<_>, ElbError>>()?;
         return Ok(json!({"LoadBalancerDescriptions": descriptions}));
     }
@@ -124,7 +124,7 @@ fn describe_balancer(fleet: &FleetSnapshot, balancer: &LoadBalancer) -> Value {
         let period = period.and_then(|period| period.parse::<u64>().ok());
         json!({"PolicyName": policy.name, "CookieExpirationPeriod": period.filter(|period| *period > 0)})
     });
-    let all_policies = security::policies(balancer);
+    let all_policies = security::effective_policies(balancer);
     let other_policies = all_policies.iter().filter(|policy| {
         ![Policy::APP_COOKIE, Policy::LB_COOKIE].contains(&policy.policy_type.as_str())
     });
@@ -155,7 +155,7 @@ fn describe_balancer(fleet: &FleetSnapshot, balancer: &LoadBalancer) -> Value {
     })
 }
 
-pub(super) fn arn(certificate: &str) -> String {
+pub(super) fn certificate_arn(certificate: &str) -> String {
     format!("arn:aws:iam::000000000000:server-certificate/{certificate}")
 }
 
@@ -166,7 +166,7 @@ fn describe_listener(listener: &Listener) -> Value {
         .as_ref()
         .map(|name| match name.starts_with("arn:") {
             true => name.clone(),
-            false => arn(name),
+            false => certificate_arn(name),
         });
     json!({
         "Protocol": listener.protocol.as_str(),
@@ -179,7 +179,7 @@ fn describe_listener(listener: &Listener) -> Value {
 
 fn describe_policies(form: &Form, fleet: &FleetSnapshot) -> Result<Value, ElbError> {
     let available = match form.text("LoadBalancerName") {
-        Some(name) => security::policies(find(fleet, name)?),
+        Some(name) => security::effective_policies(find_balancer(fleet, name)?),
         None => SECURITY_POLICIES.map(Policy::predefined).into(),
     };
     let names = form.strings("PolicyNames");
@@ -200,7 +200,7 @@ fn describe_tags(form: &Form, fleet: &FleetSnapshot) -> Result<Value, ElbError> 
         return Err(ElbError::invalid(message));
     }
     let descriptions = names.iter().map(|name| {
-        let tags = find(fleet, name)?.tags.iter();
+        let tags = find_balancer(fleet, name)?.tags.iter();
         let tags = tags.map(|(key, value)| json!({"Key": key, "Value": value}));
         Ok(json!({"LoadBalancerName": name, "Tags": tags.collect::<Vec<_>>()}))
     });

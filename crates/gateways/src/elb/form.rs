@@ -26,7 +26,7 @@ impl Form {
         value.filter(|value| !value.is_empty())
     }
 
-    pub(super) fn required(&self, name: &str) -> Result<&str, ElbError> {
+    pub(super) fn required_text(&self, name: &str) -> Result<&str, ElbError> {
         self.text(name)
             .ok_or_else(|| ElbError::invalid(format!("{name} is missing")))
     }
@@ -43,7 +43,7 @@ impl Form {
     }
 
     pub(super) fn required_value<T: FromStr>(&self, name: &str) -> Result<T, ElbError> {
-        self.required(name)?;
+        self.required_text(name)?;
         self.value(name)?
             .ok_or_else(|| ElbError::invalid(format!("{name} is missing")))
     }

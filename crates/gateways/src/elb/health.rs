@@ -120,21 +120,21 @@ impl<'a> ServerStats<'a> {
         }
     }
 
-    fn servers(&self, instance: &str) -> &[(ServerState, u64)] {
+    fn entries_for(&self, instance: &str) -> &[(ServerState, u64)] {
         self.servers.get(instance).map_or(&[], Vec::as_slice)
     }
 
     /// Returns whether an instance being removed still has connections, or is still in service in HAProxy.
-    fn is_busy(&self, instance: &str) -> bool {
-        let mut servers = self.servers(instance).iter();
+    fn is_still_in_use(&self, instance: &str) -> bool {
+        let mut servers = self.entries_for(instance).iter();
         servers.any(|(state, connections)| {
             *connections > 0 || is_serving(*state) || *state == ServerState::Untested
         })
     }
 
     /// Returns the worst state of a registered instance across all nodes and backends.
-    fn state(&self, instance: &str) -> InstanceHealth {
-        let servers = self.servers(instance);
+    fn worst_health(&self, instance: &str) -> InstanceHealth {
+        let servers = self.entries_for(instance);
         let is_reported =
             |state: &ServerState| servers.iter().any(|(reported, _)| reported == state);
         let mut worst_first = ServerState::ALL.into_iter().rev();
@@ -191,7 +191,7 @@ pub(super) async fn describe(
     let mut states = Vec::new();
     for id in requested {
         let is_registered = registered.contains(&id);
-        let is_still_in_use = stats.is_busy(&id);
+        let is_still_in_use = stats.is_still_in_use(&id);
         if !is_registered && !is_still_in_use && !agent.was_registered(&balancer.name, &id) {
             return Err(invalid_instance(&id));
         }
@@ -204,7 +204,7 @@ pub(super) async fn describe(
                 "ELB",
                 "Instance is not currently registered with the LoadBalancer.",
             ),
-            None if !is_excluded(fleet, balancer, &id) => stats.state(&id),
+            None if !is_excluded(fleet, balancer, &id) => stats.worst_health(&id),
             // The remaining cases are instances in a disabled zone or a detached subnet.
             None if is_still_in_use => {
                 InstanceHealth::draining("Disable Availability Zone is currently in progress.")

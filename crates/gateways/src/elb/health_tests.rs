@@ -115,7 +115,7 @@ impl Elb for MockAgent {
 }
 
 /// Returns the state and description of `instances`, or of all registered instances if the list is empty.
-async fn health(agent: &MockAgent, instances: &[&str]) -> Result<Vec<String>, ElbError> {
+async fn describe_health(agent: &MockAgent, instances: &[&str]) -> Result<Vec<String>, ElbError> {
     let members = instances.iter().enumerate();
     let members =
         members.map(|(index, id)| format!("Instances.member.{}.InstanceId={id}&", index + 1));
@@ -152,7 +152,7 @@ async fn registered_instances_use_aws_states_and_descriptions() {
     let not_passed = "OutOfService Instance has not passed the configured HealthyThreshold number of health checks consecutively.";
     let zone_disabled = "OutOfService Instance is in the EC2 Availability Zone for which LoadBalancer is not configured to route traffic to.";
     let zone_draining = "InService Disable Availability Zone is currently in progress.";
-    let states = health(&agent, &[]).await.unwrap();
+    let states = describe_health(&agent, &[]).await.unwrap();
     assert_eq!(
         states,
         [
@@ -166,7 +166,7 @@ async fn registered_instances_use_aws_states_and_descriptions() {
     );
     // EC2 does not list a4, which therefore counts as terminated.
     agent.ec2 = Some(&[("i-000000a2", "stopped"), ("i-000000a3", "running")]);
-    let states = health(&agent, &[]).await.unwrap();
+    let states = describe_health(&agent, &[]).await.unwrap();
     let (stopped, terminated) = (
         "OutOfService Instance is in stopped state.",
         "OutOfService Instance is in terminated state.",
@@ -191,7 +191,7 @@ async fn deregistered_instances_stay_in_service_until_drained() {
         ec2: Some(&[]),
     };
     let deregistered = "OutOfService Instance is not currently registered with the LoadBalancer.";
-    let states = health(&agent, &["i-000000b1", "i-000000b2", "i-000000b3"]).await;
+    let states = describe_health(&agent, &["i-000000b1", "i-000000b2", "i-000000b3"]).await;
     assert_eq!(
         states.unwrap(),
         [
@@ -200,6 +200,6 @@ async fn deregistered_instances_stay_in_service_until_drained() {
             deregistered
         ]
     );
-    let error = health(&agent, &["i-000000c1"]).await.unwrap_err();
+    let error = describe_health(&agent, &["i-000000c1"]).await.unwrap_err();
     assert_eq!(error.code, "InvalidInstance");
 }

@@ -6,7 +6,7 @@ use hafleet_model::spec::load_balancer::certificate_name;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::describe::arn;
+use super::describe::certificate_arn;
 use super::form::Form;
 use super::response::ElbError;
 use super::{Elb, FleetSnapshot};
@@ -21,7 +21,7 @@ pub(super) async fn handle(agent: &dyn Elb, action: &str, form: &Form) -> Result
         return Ok(json!({"ServerCertificateMetadataList": metadata_list, "IsTruncated": false}));
     }
     // Each arm applies `?` to `name` itself, so that an unknown action is reported in preference to a missing name.
-    let name = form.required("ServerCertificateName");
+    let name = form.required_text("ServerCertificateName");
     match action {
         "UploadServerCertificate" => {
             let name = name?;
@@ -30,9 +30,9 @@ pub(super) async fn handle(agent: &dyn Elb, action: &str, form: &Form) -> Result
                 return Err(ElbError::new(409, "EntityAlreadyExists", message));
             }
             let pem_parts = [
-                form.required("CertificateBody")?,
+                form.required_text("CertificateBody")?,
                 form.text("CertificateChain").unwrap_or_default(),
-                form.required("PrivateKey")?,
+                form.required_text("PrivateKey")?,
             ];
             let result = agent.put_certificate(name, pem_parts.join("\n")).await;
             result.map_err(|failure| iam_error(failure, "MalformedCertificate"))?;
@@ -41,7 +41,7 @@ pub(super) async fn handle(agent: &dyn Elb, action: &str, form: &Form) -> Result
         "GetServerCertificate" => {
             let name = name?;
             let pem = agent.certificate(name).ok_or_else(|| not_found(name))?;
-            let mut blocks = certificates(pem.expose());
+            let mut blocks = certificate_blocks(pem.expose());
             let body = blocks.next().unwrap_or_default();
             let chain = blocks.collect::<Vec<_>>().join("\n");
             Ok(json!({"ServerCertificate": {
@@ -75,7 +75,7 @@ fn not_found(name: &str) -> ElbError {
 }
 
 /// Returns the certificate blocks in `pem`, skipping the private key.
-fn certificates(pem: &str) -> impl Iterator<Item = &str> {
+fn certificate_blocks(pem: &str) -> impl Iterator<Item = &str> {
     const END: &str = "-----END CERTIFICATE-----";
     pem.match_indices("-----BEGIN CERTIFICATE-----")
         .filter_map(|(begin, _)| {
@@ -129,7 +129,7 @@ fn metadata(name: &str, uploaded_at: Option<Timestamp>) -> Value {
         "Path": "/",
         "ServerCertificateName": name,
         "ServerCertificateId": format!("ASCA{}", id.to_ascii_uppercase()),
-        "Arn": arn(name),
+        "Arn": certificate_arn(name),
         "UploadDate": uploaded_at.map(|time| time.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()),
     })
 }

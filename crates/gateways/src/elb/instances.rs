@@ -18,7 +18,7 @@ pub(super) fn requested_ids(form: &Form) -> Result<Vec<String>, ElbError> {
     let members = form.members("Instances");
     let ids = members
         .iter()
-        .map(|member| member.required("InstanceId").map(str::to_owned));
+        .map(|member| member.required_text("InstanceId").map(str::to_owned));
     ids.collect()
 }
 

@@ -17,7 +17,7 @@ pub(super) fn create_app_cookie(
     _: &FleetSnapshot,
     balancer: &mut LoadBalancer,
 ) -> Result<Value, ElbError> {
-    let cookie = form.required("CookieName")?;
+    let cookie = form.required_text("CookieName")?;
     add_policy(
         form,
         balancer,
@@ -48,13 +48,13 @@ pub(super) fn create(
     _: &FleetSnapshot,
     balancer: &mut LoadBalancer,
 ) -> Result<Value, ElbError> {
-    let policy_type = form.required("PolicyTypeName")?;
+    let policy_type = form.required_text("PolicyTypeName")?;
     if !policies::is_type(policy_type) {
         return Err(policies::type_not_found(policy_type));
     }
     let members = form.members("PolicyAttributes");
     let attributes = members.iter().map(|member| {
-        let name = member.required("AttributeName")?;
+        let name = member.required_text("AttributeName")?;
         Ok((name, member.text("AttributeValue").unwrap_or_default()))
     });
     let attributes = attributes.collect::<Result<Vec<_>, ElbError>>()?;
@@ -75,7 +75,7 @@ fn add_policy(
         value: value.to_owned(),
     });
     let policy = Policy {
-        name: form.required("PolicyName")?.to_owned(),
+        name: form.required_text("PolicyName")?.to_owned(),
         policy_type: policy_type.to_owned(),
         attributes: attributes.collect(),
     };
@@ -99,7 +99,7 @@ pub(super) fn delete(
     _: &FleetSnapshot,
     balancer: &mut LoadBalancer,
 ) -> Result<Value, ElbError> {
-    let name = form.required("PolicyName")?.to_owned();
+    let name = form.required_text("PolicyName")?.to_owned();
     let listeners = balancer.listeners.iter().map(|listener| &listener.policies);
     let instance_ports = balancer
         .instance_policies
@@ -119,7 +119,10 @@ pub(super) fn delete(
 
 /// Returns the request's `PolicyNames`, or fails if `balancer` has no such policy. A predefined security policy is
 /// added to `balancer` when it is first named.
-fn requested_policies(form: &Form, balancer: &mut LoadBalancer) -> Result<Vec<String>, ElbError> {
+fn resolve_and_add_policies(
+    form: &Form,
+    balancer: &mut LoadBalancer,
+) -> Result<Vec<String>, ElbError> {
     let names = form.strings("PolicyNames");
     for name in &names {
         if SECURITY_POLICIES.contains(&name.as_str()) && balancer.policy(name).is_none() {
@@ -139,7 +142,7 @@ pub(super) fn set_for_listener(
 ) -> Result<Value, ElbError> {
     // Report a missing listener before a missing policy.
     requested_listener(form, balancer)?;
-    let names = requested_policies(form, balancer)?;
+    let names = resolve_and_add_policies(form, balancer)?;
     let sticky_policies = names.iter().filter_map(|name| balancer.policy(name));
     let cookie_policy_types = [Policy::APP_COOKIE, Policy::LB_COOKIE];
     let sticky_policies =
@@ -160,7 +163,7 @@ pub(super) fn set_for_instance_port(
     balancer: &mut LoadBalancer,
 ) -> Result<Value, ElbError> {
     let port = form.required_value("InstancePort")?;
-    let policies = requested_policies(form, balancer)?;
+    let policies = resolve_and_add_policies(form, balancer)?;
     let mut selected = policies.iter().filter_map(|name| balancer.policy(name));
     if selected.any(|policy| policy.policy_type == policies::AUTHENTICATION) {
         let message = "HAProxy cannot compare the public keys of instances; have backends of the spec check certificates (`tls: {ca: …}`)";

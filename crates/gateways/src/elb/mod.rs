@@ -183,7 +183,7 @@ impl FleetSnapshot {
     }
 }
 
-struct Shared {
+struct ListenerState {
     agent: Arc<dyn Elb>,
     gate: Gate,
     body_timeout: Duration,
@@ -191,7 +191,7 @@ struct Shared {
     write_lock: tokio::sync::Mutex<()>,
 }
 
-impl fmt::Debug for Shared {
+impl fmt::Debug for ListenerState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Shared").finish_non_exhaustive()
     }
@@ -205,7 +205,7 @@ pub async fn serve(
     body_timeout: Duration,
     stop: CancellationToken,
 ) {
-    let shared = Arc::new(Shared {
+    let shared = Arc::new(ListenerState {
         agent,
         gate,
         body_timeout,
@@ -216,7 +216,7 @@ pub async fn serve(
 }
 
 async fn handle(
-    State(shared): State<Arc<Shared>>,
+    State(shared): State<Arc<ListenerState>>,
     Extension(peer): Extension<HttpPeer>,
     request: Request,
 ) -> Response<Body> {
@@ -225,7 +225,7 @@ async fn handle(
 }
 
 /// Returns the action and the name of its target, for the audit log and the spec history.
-fn subject(action: &str, form: &Form) -> String {
+fn audit_subject(action: &str, form: &Form) -> String {
     let target_name = form
         .text("LoadBalancerName")
         .or_else(|| form.text("LoadBalancerNames.member.1"))
@@ -235,7 +235,7 @@ fn subject(action: &str, form: &Form) -> String {
     truncated.join(" ").trim().to_owned()
 }
 
-impl Shared {
+impl ListenerState {
     async fn handle(&self, peer: &HttpPeer, request: Request) -> Result<ElbResponse, ElbError> {
         let (head, body) = request.into_parts();
         let body = axum::body::to_bytes(body, MAX_BODY_LEN);
@@ -246,7 +246,7 @@ impl Shared {
             .ok_or_else(|| ElbError::invalid("the body is too long, or did not arrive in time"))?;
         let caller = self.authenticate(peer, &head, &body)?;
         let form = Form::parse(head.uri.query().unwrap_or_default(), &body)?;
-        let action = form.required("Action")?.to_owned();
+        let action = form.required_text("Action")?.to_owned();
         let version = form.text("Version").unwrap_or(VERSION);
         let is_iam = version == iam::VERSION;
         if version != VERSION && !is_iam {
@@ -268,7 +268,7 @@ impl Shared {
         };
         self.gate.authorize(&caller, method)?;
         let audit = AuditContext::default();
-        audit.set_subject(subject(&action, &form));
+        audit.set_subject(audit_subject(&action, &form));
         let dispatch = async {
             Ok(match is_read_only {
                 _ if is_iam => iam::handle(&*self.agent, &action, &form).await,
@@ -352,7 +352,7 @@ impl Shared {
             change::check_agent_support(&fleet, &balancers)?;
             let addresses = self.agent.address_context(&balancers).await;
             instances::check_addresses(&fleet, &addresses, balancers)?;
-            let comment = subject(action, form);
+            let comment = audit_subject(action, form);
             if self.agent.edit(edits, fleet.revision, comment).await? {
                 return Ok(result);
             }

@@ -111,7 +111,7 @@ pub(super) fn default_policy(balancer: &LoadBalancer, listener: &Listener) -> Op
 }
 
 /// Returns the policies of `balancer`, including the default security policy if a listener uses it.
-pub(super) fn policies(balancer: &LoadBalancer) -> Vec<Policy> {
+pub(super) fn effective_policies(balancer: &LoadBalancer) -> Vec<Policy> {
     let mut listeners = balancer.listeners.iter();
     let implicit = listeners.find_map(|listener| default_policy(balancer, listener));
     let implicit = implicit.filter(|name| balancer.policy(name).is_none());

@@ -17,8 +17,8 @@ use jiff::tz::TimeZone;
 use super::response::ElbError;
 
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
-const MAX_SKEW: i64 = 300;
-const MAX_EXPIRY: i64 = 7 * 24 * 3600;
+const MAX_CLOCK_SKEW_SECS: i64 = 300;
+const MAX_PRESIGNED_URL_LIFETIME_SECS: i64 = 7 * 24 * 3600;
 
 /// The unverified signature of a request, with its parameters.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,7 +26,7 @@ pub(super) struct RequestSignature {
     pub(super) access_key_id: String,
     /// The credential scope: `DATE/REGION/SERVICE/aws4_request`.
     scope: String,
-    headers: Vec<String>,
+    signed_headers: Vec<String>,
     signature: Vec<u8>,
     /// The signing time as sent, such as `20261221T095300Z`.
     date: String,
@@ -85,7 +85,7 @@ impl RequestSignature {
         Ok(Self {
             access_key_id: id.to_owned(),
             scope: scope.to_owned(),
-            headers: required_component("SignedHeaders")?
+            signed_headers: required_component("SignedHeaders")?
                 .split(';')
                 .map(str::to_owned)
                 .collect(),
@@ -133,10 +133,14 @@ impl RequestSignature {
         })?;
         let age = now.as_second() - signed_at.timestamp().as_second();
         let (max_age, status, code) = match self.expires {
-            Some(expires) => (expires.clamp(0, MAX_EXPIRY), 400, "RequestExpired"),
-            None => (MAX_SKEW, 403, "SignatureDoesNotMatch"),
+            Some(expires) => (
+                expires.clamp(0, MAX_PRESIGNED_URL_LIFETIME_SECS),
+                400,
+                "RequestExpired",
+            ),
+            None => (MAX_CLOCK_SKEW_SECS, 403, "SignatureDoesNotMatch"),
         };
-        if (-MAX_SKEW..=max_age).contains(&age) {
+        if (-MAX_CLOCK_SKEW_SECS..=max_age).contains(&age) {
             return Ok(());
         }
         let message = format!(
@@ -162,7 +166,7 @@ impl RequestSignature {
             encode(head.uri.path(), UriPart::Path),
             self.canonical_query(head)
         );
-        for name in &self.headers {
+        for name in &self.signed_headers {
             let values = head.headers.get_all(name).iter();
             let values = values.map(|value| String::from_utf8_lossy(value.as_bytes()));
             let values = values.map(|value| value.split_whitespace().collect::<Vec<_>>().join(" "));
@@ -174,7 +178,7 @@ impl RequestSignature {
         }
         canonical_request.push_str(&format!(
             "\n{}\n{}",
-            self.headers.join(";"),
+            self.signed_headers.join(";"),
             sha256_hex(body)
         ));
         let hashed = sha256_hex(canonical_request.as_bytes());
@@ -241,7 +245,7 @@ mod tests {
     /// The secret key from the AWS General Reference, "Examples of the complete Signature Version 4 signing process".
     const SECRET: &str = "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY";
 
-    fn example() -> Parts {
+    fn aws_example_request() -> Parts {
         let authorization = "AWS4-HMAC-SHA256 Credential=AKIDEXAMPLE/20150830/us-east-1/iam/aws4_request, SignedHeaders=content-type;host;x-amz-date, Signature=5d672d79c15b13162d9279b0855cfba6789a8edb4c82c400e06b5924a6f2b5d7";
         let request = http::Request::builder()
             .uri("/?Action=ListUsers&Version=2010-05-08")
@@ -257,7 +261,7 @@ mod tests {
 
     #[test]
     fn aws_example_verifies_only_when_unmodified() {
-        let head = example();
+        let head = aws_example_request();
         let signature = RequestSignature::parse(&head).unwrap();
         assert_eq!(signature.access_key_id, "AKIDEXAMPLE");
         let now: Timestamp = "2015-08-30T12:38:00Z".parse().unwrap();
@@ -270,7 +274,7 @@ mod tests {
         let late: Timestamp = "2015-08-30T12:48:00Z".parse().unwrap();
         let error = signature.verify(SECRET, &head, b"", late).unwrap_err();
         assert!(error.message.contains("12:48:00"), "{}", error.message);
-        let mut tampered = example();
+        let mut tampered = aws_example_request();
         tampered.uri = "/?Action=DeleteUser&Version=2010-05-08".parse().unwrap();
         assert!(signature.verify(SECRET, &tampered, b"", now).is_err());
     }
@@ -280,7 +284,7 @@ mod tests {
         let uri = "/?A.member.10=x&A.member.1=y&A=z&A.member.2=b&A.member.2=a";
         let request = http::Request::builder().uri(uri).body(()).unwrap();
         let head = request.into_parts().0;
-        let signature = RequestSignature::parse(&example()).unwrap();
+        let signature = RequestSignature::parse(&aws_example_request()).unwrap();
         assert_eq!(
             signature.canonical_query(&head),
             "A=z&A.member.1=y&A.member.10=x&A.member.2=a&A.member.2=b"

@@ -25,7 +25,7 @@ const MIN_TOKEN_LEN: usize = 20;
 #[derive(Debug, Clone)]
 pub struct AuthConfig {
     pub tokens: Vec<TokenFiles>,
-    pub local: LoopbackIdentity,
+    pub loopback_identity: LoopbackIdentity,
     /// The loopback callers that may make changes.
     pub users: LocalUsers,
 }
@@ -98,7 +98,9 @@ impl Authenticator {
         if peer.caller.is_some() || headers.contains_key(header::AUTHORIZATION) {
             return Ok(None);
         }
-        let label = peer.uid.and_then(|uid| self.config.users.get(uid));
+        let label = peer
+            .uid
+            .and_then(|uid| self.config.users.label_if_allowed(uid));
         label
             .map(Some)
             .ok_or_else(|| RequestError::local_user_denied(peer.uid))
@@ -111,11 +113,11 @@ impl Authenticator {
         headers: &HeaderMap,
     ) -> Result<Caller, RequestError> {
         if let Some(authorization) = headers.get(header::AUTHORIZATION) {
-            let token = authorization.to_str().ok().and_then(bearer);
+            let token = authorization.to_str().ok().and_then(parse_bearer_token);
             let token = token.ok_or_else(|| {
                 RequestError::unauthenticated("the header Authorization is to be: Bearer TOKEN")
             })?;
-            return self.by_token(peer, token);
+            return self.authenticate_token(peer, token);
         }
         match &peer.caller {
             Some(caller) if matches!(caller.identity.principal, Principal::Node(_)) => {
@@ -124,17 +126,17 @@ impl Authenticator {
                 ))
             }
             Some(caller) => Ok(caller.clone()),
-            None => self.by_loopback(peer, headers),
+            None => self.authenticate_loopback(peer, headers),
         }
     }
 
-    fn by_token(&self, peer: &HttpPeer, token: &str) -> Result<Caller, RequestError> {
+    fn authenticate_token(&self, peer: &HttpPeer, token: &str) -> Result<Caller, RequestError> {
         // Compare digests, so that timing reveals nothing about the token.
         let presented = Digest::of(token.as_bytes());
         for files in &self.config.tokens {
             match read_token(&files.file) {
                 Ok(digest) if digest == presented => {
-                    return self.user_from_file(peer, &files.certificate);
+                    return self.caller_from_certificate_file(peer, &files.certificate);
                 }
                 Ok(_) => {}
                 Err(error) => tracing::warn!(error, "cannot read a file in lb_agent.tokens"),
@@ -143,8 +145,14 @@ impl Authenticator {
         Err(RequestError::unauthenticated("the token is not known here"))
     }
 
-    fn by_loopback(&self, peer: &HttpPeer, headers: &HeaderMap) -> Result<Caller, RequestError> {
-        if self.config.local == LoopbackIdentity::Rejected || !peer.remote.ip().is_loopback() {
+    fn authenticate_loopback(
+        &self,
+        peer: &HttpPeer,
+        headers: &HeaderMap,
+    ) -> Result<Caller, RequestError> {
+        if self.config.loopback_identity == LoopbackIdentity::Rejected
+            || !peer.remote.ip().is_loopback()
+        {
             return Err(RequestError::unauthenticated(
                 "show a token, in the header Authorization: Bearer TOKEN, or the certificate of a person of the fleet",
             ));
@@ -155,8 +163,10 @@ impl Authenticator {
                 "a web page is behind this request, and pages have no business here: call 127.0.0.1 or localhost from a program",
             ));
         }
-        match &self.config.local {
-            LoopbackIdentity::User(certificate) => self.user_from_file(peer, certificate),
+        match &self.config.loopback_identity {
+            LoopbackIdentity::User(certificate) => {
+                self.caller_from_certificate_file(peer, certificate)
+            }
             LoopbackIdentity::Node | LoopbackIdentity::Rejected => Ok(Caller {
                 identity: self.credentials.identity().clone(),
                 remote: peer.remote,
@@ -168,7 +178,11 @@ impl Authenticator {
         }
     }
 
-    fn user_from_file(&self, peer: &HttpPeer, certificate: &Path) -> Result<Caller, RequestError> {
+    fn caller_from_certificate_file(
+        &self,
+        peer: &HttpPeer,
+        certificate: &Path,
+    ) -> Result<Caller, RequestError> {
         let verified = self.credentials.verify_token_owner_file(certificate);
         let (identity, certificate) = verified.map_err(|problem| {
             RequestError::forbidden(format!(
@@ -179,7 +193,7 @@ impl Authenticator {
     }
 }
 
-fn bearer(value: &str) -> Option<&str> {
+fn parse_bearer_token(value: &str) -> Option<&str> {
     let (scheme, token) = value.split_once(' ')?;
     scheme
         .eq_ignore_ascii_case("bearer")

@@ -116,7 +116,10 @@ pub(crate) fn instances(
         ));
     }
     let mut names: Vec<&str> = Vec::new();
-    for name in nodes.iter().flat_map(|node| node.order.iter().copied()) {
+    for name in nodes
+        .iter()
+        .flat_map(|node| node.ordered_server_names.iter().copied())
+    {
         if !names.contains(&name) {
             names.push(name);
         }
@@ -136,7 +139,7 @@ fn format_missing(missing: &Missing) -> String {
 struct ServerReport {
     state: ElbState,
     status: String,
-    check: String,
+    last_check_result: String,
 }
 
 impl ServerReport {
@@ -152,7 +155,7 @@ impl ServerReport {
         Self {
             state: state.into(),
             status: status_text,
-            check: check.join(", "),
+            last_check_result: check.join(", "),
         }
     }
 
@@ -161,12 +164,12 @@ impl ServerReport {
         Self {
             state: ElbState::OutOfService,
             status: "not there".to_owned(),
-            check: String::new(),
+            last_check_result: String::new(),
         }
     }
 
     fn summary(&self) -> String {
-        match self.check.as_str() {
+        match self.last_check_result.as_str() {
             "" => self.status.clone(),
             check => format!("{}: {check}", self.status),
         }
@@ -177,7 +180,7 @@ impl ServerReport {
 struct NodeReport<'a> {
     node_id: &'a str,
     has_backend: bool,
-    order: Vec<&'a str>,
+    ordered_server_names: Vec<&'a str>,
     servers: BTreeMap<&'a str, ServerReport>,
 }
 
@@ -193,7 +196,7 @@ impl<'a> NodeReport<'a> {
         Self {
             node_id: &part.message.node_id,
             has_backend: rows().any(|row| row.kind() == RowKind::Backend),
-            order: servers().map(Row::service).collect(),
+            ordered_server_names: servers().map(Row::service).collect(),
             servers: servers()
                 .map(|row| (row.service(), ServerReport::from_row(row)))
                 .collect(),
@@ -229,7 +232,7 @@ fn merge_reports(name: &str, nodes: &[NodeReport<'_>], state_format: StateFormat
             (report.state, report.status.as_str())
         });
     let description = match (nodes_by_report.as_slice(), state_format) {
-        ([(report, _)], StateFormat::Haproxy) => report.check.clone(),
+        ([(report, _)], StateFormat::Haproxy) => report.last_check_result.clone(),
         ([(report, _)], StateFormat::Elb) => report.summary(),
         (nodes_by_report, _) => {
             let parts = nodes_by_report.iter();

@@ -83,16 +83,16 @@ pub enum Scope {
     ThisNode,
 }
 
-struct Shared {
+struct ListenerState {
     agent: Arc<dyn LbAgent>,
     gate: Gate,
     authenticator: Authenticator,
     settings: Settings,
     body_timeout: Duration,
-    reloads: Semaphore,
+    reload_permits: Semaphore,
 }
 
-impl fmt::Debug for Shared {
+impl fmt::Debug for ListenerState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Shared")
             .field("settings", &self.settings)
@@ -120,13 +120,13 @@ fn router(
     settings: Settings,
     body_timeout: Duration,
 ) -> Router {
-    let shared = Arc::new(Shared {
+    let shared = Arc::new(ListenerState {
         agent,
         authenticator: Authenticator::new(auth_config, gate.credentials()),
         gate,
         settings,
         body_timeout,
-        reloads: Semaphore::new(MAX_RELOADS),
+        reload_permits: Semaphore::new(MAX_RELOADS),
     });
     let reload = || post(reload).fallback(|method: Method| wrong_method(method, "POST"));
     Router::new()
@@ -147,7 +147,7 @@ async fn wrong_method(method: Method, allowed: &'static str) -> JsonResponse {
 }
 
 async fn reload(
-    State(shared): State<Arc<Shared>>,
+    State(shared): State<Arc<ListenerState>>,
     Extension(peer): Extension<HttpPeer>,
     uri: Uri,
     headers: HeaderMap,
@@ -160,18 +160,18 @@ async fn reload(
 }
 
 async fn get_backends(
-    State(shared): State<Arc<Shared>>,
+    State(shared): State<Arc<ListenerState>>,
     Extension(peer): Extension<HttpPeer>,
     uri: Uri,
     headers: HeaderMap,
 ) -> JsonResponse {
-    match shared.backends(&peer, &uri, &headers).await {
+    match shared.list_servers(&peer, &uri, &headers).await {
         Ok(message) => JsonResponse::success(message),
         Err(error) => error.into_json(),
     }
 }
 
-impl Shared {
+impl ListenerState {
     async fn reload(
         &self,
         peer: &HttpPeer,
@@ -188,7 +188,7 @@ impl Shared {
         self.gate.authorize(&caller, method)?;
         let local_user = self.authenticator.authorize_change(peer, headers);
         let local_user = self.audit_rejection(peer, uri, local_user)?;
-        let Ok(_permit) = self.reloads.try_acquire() else {
+        let Ok(_permit) = self.reload_permits.try_acquire() else {
             return Err(RequestError::busy(MAX_RELOADS));
         };
         let posted = PostedConfig {
@@ -215,7 +215,7 @@ impl Shared {
         Ok(self.gate.run_audited(caller, method, &audit, apply).await?)
     }
 
-    async fn backends(
+    async fn list_servers(
         &self,
         peer: &HttpPeer,
         uri: &Uri,

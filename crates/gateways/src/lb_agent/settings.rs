@@ -106,7 +106,7 @@ impl Settings {
     pub fn auth_config(&self) -> AuthConfig {
         AuthConfig {
             tokens: self.tokens.clone(),
-            local: self.loopback_identity(),
+            loopback_identity: self.loopback_identity(),
             users: self.local_users().0,
         }
     }

@@ -34,7 +34,7 @@ impl LocalUsers {
         (users, unresolved)
     }
 
-    pub(super) fn get(&self, uid: u32) -> Option<&str> {
+    pub(super) fn label_if_allowed(&self, uid: u32) -> Option<&str> {
         self.0.get(&uid).map(String::as_str)
     }
 
@@ -73,6 +73,9 @@ mod tests {
         assert_eq!(users.non_root_labels(), ["deploy, uid 1001", "uid 2002"]);
         assert_eq!(unresolved, ["deploi", "nobody", "65534"]);
         assert!(users.contains(0) && !users.contains(OVERFLOW_UID));
-        assert_eq!(LocalUsers::default().get(0), Some("root, uid 0"));
+        assert_eq!(
+            LocalUsers::default().label_if_allowed(0),
+            Some("root, uid 0")
+        );
     }
 }

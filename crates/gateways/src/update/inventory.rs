@@ -123,7 +123,7 @@ async fn query_all_regions(
             let is_missing =
                 |region: &&String| found.iter().all(|instance| instance.region != **region);
             if let Some(region) = previous_regions.iter().find(is_missing) {
-                return Err(region_lost(region, &"ec2:DescribeRegions is denied"));
+                return Err(region_lost_error(region, &"ec2:DescribeRegions is denied"));
             }
             return Ok((Ok(found), Some(warning.to_owned())));
         }
@@ -150,7 +150,7 @@ async fn query_all_regions(
                 found.extend(instances);
             }
             Err(error @ SourceError::Denied { .. }) if previous_regions.contains(&region) => {
-                return Err(region_lost(&region, &error));
+                return Err(region_lost_error(&region, &error));
             }
             Err(error @ SourceError::Denied { .. }) => rejected.push((region, error)),
             Err(error) => return Ok((Err(error), None)),
@@ -222,7 +222,7 @@ fn wildcard_match(name: &str, pattern: &str) -> bool {
     }
 }
 
-fn region_lost(region: &str, cause: &dyn fmt::Display) -> UpdateError {
+fn region_lost_error(region: &str, cause: &dyn fmt::Display) -> UpdateError {
     let message = format!(
         "{region} supplied servers last time and cannot be queried now: {cause}; nothing was changed. \
          Restore access, or name the regions to use with --region"

@@ -1,6 +1,6 @@
 //! `hafleet compat update`: configures a standalone HAProxy from EC2 security groups, without a fleet.
 //!
-//! An update queries EC2 ([`inventory`]), renders a template ([`template`]), validates and writes the file if it
+//! An update queries EC2 ([`inventory`]), renders a template ([`spec_with_template`]), validates and writes the file if it
 //! changed ([`target`]), finds the HAProxy process ([`running`]) and reloads it ([`reload`]). A failure before the
 //! write leaves everything unchanged. Messages in all these modules keep their released wording.
 
@@ -35,7 +35,7 @@ pub struct Settings {
     pub security_groups: Vec<String>,
     /// The regions to query. If empty, the environment's region is used, or else all regions.
     pub regions: Vec<String>,
-    pub config: PathBuf,
+    pub config_file: PathBuf,
     /// The HAProxy binary. Located automatically if unset.
     pub haproxy: Option<PathBuf>,
     /// The PID file of the running HAProxy, which a newly started daemon also writes.
@@ -117,9 +117,9 @@ impl Updater {
         // Detect local problems before querying EC2 or changing anything.
         let binary = Binary::find(settings.haproxy.as_deref()).await;
         let binary = binary.map_err(UpdateError::invalid)?;
-        let target = Target::lock(&settings.config)?;
+        let target = Target::lock(&settings.config_file)?;
 
-        let recorded_regions = target.regions()?;
+        let recorded_regions = target.read_regions()?;
         let previous_regions = recorded_regions.clone().unwrap_or_default();
         let inventory = tokio::time::timeout(
             settings.timeout,
@@ -159,7 +159,7 @@ impl Updater {
             }
         };
         let text = template.render(&inventory, &Sandbox::current_exe(), settings.warn)?;
-        let changed = target.text()?.as_deref() != Some(text.as_str());
+        let changed = target.read_text()?.as_deref() != Some(text.as_str());
         // Warn only when the file changes, because cron mails all output.
         if let Some(warning) = inventory.warning.as_ref().filter(|_| changed) {
             (settings.warn)(warning);

@@ -55,7 +55,7 @@ pub(super) async fn reload(
         }
         RunMode::Service(service) => {
             // Watch the workers of the service's main process, or else all processes that serve `config`.
-            let watch = WorkerWatch::new(|| match service.main {
+            let watch = WorkerWatch::new(|| match service.main_process {
                 Some(main) if !running::workers(main, binary).is_empty() => {
                     running::workers(main, binary)
                 }
@@ -73,7 +73,7 @@ pub(super) async fn reload(
                 }
             });
             match service.reload().await {
-                Ok(()) => watch.wait_for_replacement(service.main).await,
+                Ok(()) => watch.wait_for_replacement(service.main_process).await,
                 Err(message) => Err(message),
             }
         }
@@ -131,9 +131,9 @@ async fn start_daemon(
 
 /// The workers that were serving before a reload by a master process or service manager.
 struct WorkerWatch<F> {
-    find: F,
+    list_workers: F,
     /// Each old worker with its listening sockets.
-    before: Vec<(ProcessId, Vec<ListeningSocket>)>,
+    old_workers: Vec<(ProcessId, Vec<ListeningSocket>)>,
 }
 
 impl<F: Fn() -> Vec<ProcessId>> WorkerWatch<F> {
@@ -141,8 +141,8 @@ impl<F: Fn() -> Vec<ProcessId>> WorkerWatch<F> {
         let listening = |process: ProcessId| (process, process.listeners());
         let old_workers = list_workers().into_iter().map(listening).collect();
         Self {
-            find: list_workers,
-            before: old_workers,
+            list_workers,
+            old_workers,
         }
     }
 
@@ -159,8 +159,11 @@ impl<F: Fn() -> Vec<ProcessId>> WorkerWatch<F> {
         let load_failed_message = "the new process could not load it; HAProxy's log says why, and the one before serves on";
         while Instant::now() < deadline {
             tokio::time::sleep(POLL_INTERVAL).await;
-            let is_old = |process: &ProcessId| self.before.iter().any(|(old, _)| old == process);
-            let current = (self.find)().into_iter().find(|process| !is_old(process));
+            let is_old =
+                |process: &ProcessId| self.old_workers.iter().any(|(old, _)| old == process);
+            let current = (self.list_workers)()
+                .into_iter()
+                .find(|process| !is_old(process));
             new_worker = match (current, new_worker) {
                 (Some(current), Some((tracked, first_seen))) if current == tracked => {
                     Some((tracked, first_seen))
@@ -178,10 +181,10 @@ impl<F: Fn() -> Vec<ProcessId>> WorkerWatch<F> {
             };
             if let Some((process, first_seen)) = new_worker
                 && first_seen.elapsed() >= MIN_WORKER_UPTIME
-                && self.before.iter().all(has_released)
+                && self.old_workers.iter().all(has_released)
             {
                 let pid = process.pid;
-                return Ok(match self.before.is_empty() {
+                return Ok(match self.old_workers.is_empty() {
                     true => ProcessChange::Started { pid },
                     false => ProcessChange::Reloaded { pid },
                 });

@@ -38,7 +38,7 @@ impl RunMode {
     ) -> Result<Self, UpdateError> {
         if let Some(name) = &settings.service {
             let service = Service::by_name(name).await?;
-            if let Some(main) = service.main.and_then(HaproxyProcess::inspect) {
+            if let Some(main) = service.main_process.and_then(HaproxyProcess::inspect) {
                 main.check_uses_config(config, &service.name)?;
             }
             return Ok(Self::Service(service));
@@ -60,7 +60,7 @@ impl RunMode {
             return Ok(Self::Master(first.id));
         }
         if let Some(supervised) = processes.iter().find(|process| process.is_supervised()) {
-            let (pid, parent) = (supervised.id.pid, supervised.parent);
+            let (pid, parent) = (supervised.id.pid, supervised.parent_pid);
             let message = format!(
                 "HAProxy runs as process {pid} in the foreground, and process {parent} ({}) may start another one when it \
                  ends: nothing was changed. Run it as a master (haproxy -W), or name its service with --servicename",
@@ -78,8 +78,8 @@ impl RunMode {
 #[derive(Debug)]
 pub(super) struct HaproxyProcess {
     pub(super) id: ProcessId,
-    parent: u32,
-    session: u32,
+    parent_pid: u32,
+    session_id: u32,
     args: Vec<String>,
 }
 
@@ -95,8 +95,8 @@ impl HaproxyProcess {
         let args = args.iter().map(|arg| arg.to_string_lossy().into_owned());
         Some(Self {
             id,
-            parent,
-            session,
+            parent_pid: parent,
+            session_id: session,
             args: args.collect(),
         })
     }
@@ -113,8 +113,8 @@ impl HaproxyProcess {
     /// daemon, which leads its own session, and a process that a shell has left behind and PID 1 has adopted.
     fn is_supervised(&self) -> bool {
         let is_daemon = self.has_any_flag(&["-D"])
-            || (!self.has_any_flag(&["-db", "-d"]) && self.session == self.id.pid);
-        let is_orphaned = self.parent == 1 && ![1, self.id.pid].contains(&self.session);
+            || (!self.has_any_flag(&["-db", "-d"]) && self.session_id == self.id.pid);
+        let is_orphaned = self.parent_pid == 1 && ![1, self.id.pid].contains(&self.session_id);
         !is_daemon && !is_orphaned
     }
 
@@ -178,7 +178,7 @@ pub(super) fn in_pid_file(
     let pids = text.split_whitespace().filter_map(|pid| pid.parse().ok());
     let processes = pids.filter_map(|pid| haproxy_process(pid, binary));
     let mut processes: Vec<_> = processes
-        .map(|process| haproxy_process(process.parent, binary).unwrap_or(process))
+        .map(|process| haproxy_process(process.parent_pid, binary).unwrap_or(process))
         .collect();
     processes.sort_by_key(|process| process.id);
     processes.dedup_by_key(|process| process.id);
@@ -190,13 +190,13 @@ pub(super) fn with_config(config: &Path, binary: &Path) -> Vec<HaproxyProcess> {
     let is_match = |process: &HaproxyProcess| {
         process.uses_config(config)
             && !process.has_any_flag(&["-c"])
-            && haproxy_process(process.parent, binary).is_none()
+            && haproxy_process(process.parent_pid, binary).is_none()
     };
     all_haproxy_processes(binary).filter(is_match).collect()
 }
 
 pub(super) fn workers(master: ProcessId, binary: &Path) -> Vec<ProcessId> {
-    let workers = all_haproxy_processes(binary).filter(|process| process.parent == master.pid);
+    let workers = all_haproxy_processes(binary).filter(|process| process.parent_pid == master.pid);
     workers.map(|process| process.id).collect()
 }
 

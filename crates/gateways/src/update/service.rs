@@ -17,7 +17,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
 pub(super) struct Service {
     pub(super) name: String,
     /// The service's main process, if the service manager reports one.
-    pub(super) main: Option<ProcessId>,
+    pub(super) main_process: Option<ProcessId>,
     is_systemd: bool,
 }
 
@@ -40,11 +40,11 @@ impl Service {
             }
             return Ok(Self {
                 name: name.to_owned(),
-                main: None,
+                main_process: None,
                 is_systemd: false,
             });
         }
-        let unit = Unit::show(name).await.map_err(|message| {
+        let unit = SystemdUnit::query(name).await.map_err(|message| {
             UpdateError::new(
                 UpdateErrorKind::Failed,
                 format!("{message}; nothing was changed"),
@@ -55,14 +55,14 @@ impl Service {
                 "systemd knows no service {name}; nothing was changed"
             )));
         }
-        if unit.main.is_some() && !unit.can_reload {
+        if unit.main_process.is_some() && !unit.can_reload {
             return Err(rejected(format!(
                 "the service {name} cannot be reloaded (it has no ExecReload); nothing was changed"
             )));
         }
         Ok(Self {
             name: name.to_owned(),
-            main: unit.main,
+            main_process: unit.main_process,
             is_systemd: true,
         })
     }
@@ -76,17 +76,17 @@ impl Service {
         let cgroups = fs::read_to_string(format!("/proc/{}/cgroup", process.pid)).ok()?;
         let mut names = cgroups.lines().filter_map(|line| line.rsplit('/').next());
         let name = names.find(|name| name.ends_with(".service"))?;
-        let unit = Unit::show(name).await.ok()?;
-        (unit.main == Some(process)).then(|| Self {
+        let unit = SystemdUnit::query(name).await.ok()?;
+        (unit.main_process == Some(process)).then(|| Self {
             name: name.to_owned(),
-            main: unit.main,
+            main_process: unit.main_process,
             is_systemd: true,
         })
     }
 
     /// Reloads the service, or starts it if systemd reports that it is not running.
     pub(super) async fn reload(&self) -> Result<(), String> {
-        let action = match self.is_systemd && self.main.is_none() {
+        let action = match self.is_systemd && self.main_process.is_none() {
             true => "start",
             false => "reload",
         };
@@ -98,14 +98,14 @@ impl Service {
     }
 }
 
-struct Unit {
+struct SystemdUnit {
     is_loaded: bool,
     can_reload: bool,
-    main: Option<ProcessId>,
+    main_process: Option<ProcessId>,
 }
 
-impl Unit {
-    async fn show(name: &str) -> Result<Self, String> {
+impl SystemdUnit {
+    async fn query(name: &str) -> Result<Self, String> {
         let args = ["show", "--property=LoadState,CanReload,MainPID", name];
         let text = run("systemctl", &args).await?;
         let property = |name: &str| {
@@ -116,7 +116,7 @@ impl Unit {
         Ok(Self {
             is_loaded: property("LoadState") == Some("loaded"),
             can_reload: property("CanReload") == Some("yes"),
-            main: main.and_then(ProcessId::of),
+            main_process: main.and_then(ProcessId::of),
         })
     }
 }

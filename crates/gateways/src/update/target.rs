@@ -67,7 +67,7 @@ impl Target {
     }
 
     /// Returns the file's contents, or `None` if it does not exist.
-    pub(super) fn text(&self) -> Result<Option<String>, UpdateError> {
+    pub(super) fn read_text(&self) -> Result<Option<String>, UpdateError> {
         match fs::read(&self.path) {
             // A lossy conversion is enough, because the text is only compared with the rendered configuration.
             Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
@@ -134,7 +134,7 @@ impl Target {
     }
 
     /// Returns the regions that supplied the servers in the file, if they were recorded.
-    pub(super) fn regions(&self) -> Result<Option<BTreeSet<String>>, UpdateError> {
+    pub(super) fn read_regions(&self) -> Result<Option<BTreeSet<String>>, UpdateError> {
         let path = self.sibling(".regions");
         match fs::read_to_string(&path) {
             Ok(text) => Ok(Some(text.split_whitespace().map(str::to_owned).collect())),

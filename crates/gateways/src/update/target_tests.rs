@@ -7,10 +7,10 @@ fn replaced_file_is_pending_until_marked_loaded() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("haproxy.cfg");
     let target = Target::lock(&path).unwrap();
-    assert_eq!(target.text().unwrap(), None);
+    assert_eq!(target.read_text().unwrap(), None);
     assert!(target.is_loaded(), "a missing file needs no reload");
     target.replace(target.stage("one\n").unwrap()).unwrap();
-    assert_eq!(target.text().unwrap().as_deref(), Some("one\n"));
+    assert_eq!(target.read_text().unwrap().as_deref(), Some("one\n"));
     assert!(!target.is_loaded());
     drop(target);
     let target = Target::lock(&path).unwrap();

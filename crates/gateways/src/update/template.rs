@@ -11,7 +11,7 @@ use serde::Serialize;
 use super::inventory::Inventory;
 use super::{UpdateError, UpdateErrorKind, mako};
 
-const BUILT_IN: &str = include_str!("default.cfg.j2");
+const BUILT_IN_TEMPLATE: &str = include_str!("default.cfg.j2");
 
 /// A configuration template, with the name used in error messages.
 #[derive(Debug)]
@@ -58,14 +58,14 @@ impl Template {
     pub fn built_in() -> Self {
         Self {
             name: "the template that is built in".to_owned(),
-            text: BUILT_IN.to_owned(),
+            text: BUILT_IN_TEMPLATE.to_owned(),
         }
     }
 
     /// Returns whether this is the built-in template and no instance has the private IPv4 address that it requires.
     pub(super) fn would_have_no_servers(&self, inventory: &Inventory) -> bool {
         let mut instances = inventory.instances.iter();
-        self.text == BUILT_IN && instances.all(|instance| instance.private_ip.is_none())
+        self.text == BUILT_IN_TEMPLATE && instances.all(|instance| instance.private_ip.is_none())
     }
 
     /// Renders the configuration deterministically. A Mako template is first translated to Jinja, the native syntax.
@@ -132,25 +132,25 @@ fn template_instance(instance: &Instance) -> TemplateInstance<'_> {
             .map(|group| group.name.as_str())
             .collect(),
         auto_scaling_group: instance.auto_scaling_group(),
-        tags: tags(instance),
+        tags: safe_tags(instance),
     }
 }
 
 /// Returns the tags that have no control characters, so that permission to tag instances cannot be used to inject
 /// configuration lines.
-fn tags(instance: &Instance) -> BTreeMap<&str, &str> {
-    let tags = instance.tags.iter().filter(is_one_line);
+fn safe_tags(instance: &Instance) -> BTreeMap<&str, &str> {
+    let tags = instance.tags.iter().filter(is_safe_tag);
     tags.map(|(tag, value)| (tag.as_str(), value.as_str()))
         .collect()
 }
 
-fn is_one_line((tag, value): &(&String, &String)) -> bool {
+fn is_safe_tag((tag, value): &(&String, &String)) -> bool {
     !tag.contains(char::is_control) && !value.contains(char::is_control)
 }
 
 fn warn_about_unsafe_tags(instances: &[Instance], warn: fn(&str)) {
     for instance in instances {
-        for (tag, _) in instance.tags.iter().filter(|tag| !is_one_line(tag)) {
+        for (tag, _) in instance.tags.iter().filter(|tag| !is_safe_tag(tag)) {
             warn(&format!(
                 "the tag {tag:?} of {} has control characters and is left out",
                 instance.id

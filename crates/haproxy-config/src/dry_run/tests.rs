@@ -2,7 +2,7 @@
 
 use super::*;
 
-fn run(text: &str) -> DryRun {
+fn dry_run(text: &str) -> DryRun {
     DryRun::new(text, "/c.pem")
 }
 
@@ -33,7 +33,7 @@ backend app
     server a 192.0.2.1:80 check backup id 7 weight 3
     server-template t 2-3 app.example.com:80
 ";
-    let run = run(text);
+    let run = dry_run(text);
     let expected = r#"global
     nbthread 1
     maxconn 1000
@@ -85,7 +85,7 @@ backend app
 #[test]
 fn conditional_section_is_closed_inside_its_block() {
     let text = ".if feature(X)\nfrontend a\n bind :1\n.else\nfrontend b\n .if A\n acl x path /\n .endif\n.endif\n";
-    let text = run(text).text;
+    let text = dry_run(text).text;
     let text = text.split_once("limits\n").unwrap().1;
     // `timeout tarpit` is the last line that a dry run appends to each section.
     let section_ends = text
@@ -107,7 +107,7 @@ fn conditional_section_is_closed_inside_its_block() {
 fn selects_the_socket_by_port_and_address() {
     let text = "frontend a\n bind :80\n bind 192.0.2.1:443\nfrontend b\n bind 192.0.2.2:443\n bind 192.0.2.2:80\n\
                 frontend c\n bind 192.0.2.1:1\n bind 192.0.2.2:1\n";
-    let run = run(text);
+    let run = dry_run(text);
     let socket = |port, to: Option<&str>| {
         let to = to.map(|address| address.parse().unwrap());
         run.socket_for(port, to)

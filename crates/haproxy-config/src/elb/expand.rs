@@ -87,9 +87,11 @@ fn expand(spec: &mut Spec) -> Vec<Diagnostic> {
         .iter()
         .filter(|(_, positions)| !positions.is_empty())
         .map(|(port, positions)| {
-            let backends = positions.iter().map(|position| backend(spec, *position));
+            let backends = positions
+                .iter()
+                .map(|position| build_backend(spec, *position));
             (
-                frontend(spec, *port, positions),
+                build_frontend(spec, *port, positions),
                 backends.collect::<Vec<_>>(),
             )
         })
@@ -150,7 +152,7 @@ fn seconds(seconds: u16) -> TimeSpan {
     TimeSpan::from_secs(u32::from(seconds))
 }
 
-fn frontend(spec: &Spec, port: u16, positions: &[ListenerPosition]) -> Frontend {
+fn build_frontend(spec: &Spec, port: u16, positions: &[ListenerPosition]) -> Frontend {
     let listeners = || positions.iter().map(|position| position.resolve(spec));
     let protocol = listeners()
         .next()
@@ -227,7 +229,7 @@ fn frontend(spec: &Spec, port: u16, positions: &[ListenerPosition]) -> Frontend 
     }
 }
 
-fn backend(spec: &Spec, position: ListenerPosition) -> Backend {
+fn build_backend(spec: &Spec, position: ListenerPosition) -> Backend {
     let (balancer, listener) = position.resolve(spec);
     let protocol = listener.instance_protocol();
     let is_http = listener.protocol.is_http();
@@ -264,7 +266,7 @@ fn backend(spec: &Spec, position: ListenerPosition) -> Backend {
         match Instance::parse(instance) {
             Some(Instance::Ec2(id)) => ec2_ids.push(id.to_owned()),
             Some(Instance::Address(address)) => {
-                servers.push(Arc::new(static_server(instance, address)))
+                servers.push(Arc::new(static_server(instance, address)));
             }
             Some(Instance::Named(name)) => {
                 let mut existing = spec.backends.iter().flat_map(|backend| &backend.servers);

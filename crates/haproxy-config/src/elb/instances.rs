@@ -74,7 +74,7 @@ impl fmt::Display for InstanceAddressError {
 /// Returns the instance host names that nodes must resolve.
 pub fn host_names(spec: &Spec) -> BTreeSet<String> {
     let expanded_spec = expanded(spec);
-    let listeners = listeners(spec);
+    let listeners = listeners_by_backend(spec);
     let backends = expanded_spec.backends.iter();
     let backends = backends.filter(|backend| listeners.contains_key(&backend.name));
     let servers = backends.flat_map(|backend| &backend.servers);
@@ -91,8 +91,11 @@ pub fn invalid_instances(
     if spec.load_balancers.is_empty() || spec.haproxy_cfg.is_some() {
         return Vec::new();
     }
-    let effective = with_all_instances(spec, endpoints, None, &context.agents);
-    let (listeners, backend_addresses) = (listeners(spec), server_addresses(spec, endpoints));
+    let effective = compose_unchecked(spec, endpoints, None, &context.agents);
+    let (listeners, backend_addresses) = (
+        listeners_by_backend(spec),
+        server_addresses(spec, endpoints),
+    );
     let mut instances = Vec::new();
     for backend in &effective.backends {
         let Some((balancer, _)) = listeners.get(&backend.name) else {
@@ -123,19 +126,19 @@ pub fn compose(
     zone: Option<&str>,
     context: &AddressContext,
 ) -> Spec {
-    let mut effective = with_all_instances(spec, endpoints, zone, &context.agents);
+    let mut effective = compose_unchecked(spec, endpoints, zone, &context.agents);
     retain_allowed_instances(spec, endpoints, context, &mut effective);
     effective
 }
 
-fn with_all_instances(
+fn compose_unchecked(
     spec: &Spec,
     endpoints: &Endpoints,
     zone: Option<&str>,
     agents: &AgentPorts,
 ) -> Spec {
     let mut effective = effective_spec(expanded(spec).into_owned(), endpoints, zone, agents);
-    let listeners = listeners(spec);
+    let listeners = listeners_by_backend(spec);
     for backend in &mut effective.backends {
         if let Some((balancer, listener)) = listeners.get(&backend.name) {
             sync_instances(backend, balancer, listener.instance_port, endpoints);
@@ -193,7 +196,10 @@ fn retain_allowed_instances(
     if spec.load_balancers.is_empty() || spec.haproxy_cfg.is_some() {
         return;
     }
-    let (listeners, backend_addresses) = (listeners(spec), server_addresses(spec, endpoints));
+    let (listeners, backend_addresses) = (
+        listeners_by_backend(spec),
+        server_addresses(spec, endpoints),
+    );
     for backend in &mut effective.backends {
         if !listeners.contains_key(&backend.name) {
             continue;
@@ -221,7 +227,7 @@ fn retain_allowed_instances(
 }
 
 /// Returns the listeners, keyed by the name of their backend.
-fn listeners(spec: &Spec) -> BTreeMap<String, (&LoadBalancer, &Listener)> {
+fn listeners_by_backend(spec: &Spec) -> BTreeMap<String, (&LoadBalancer, &Listener)> {
     let balancers = spec.load_balancers.iter();
     let listeners = balancers.flat_map(|balancer| {
         let listeners = balancer.listeners.iter();

@@ -46,7 +46,7 @@ fn most_used_defaults(sections: &[Section<'_>], inherits: &[Option<usize>]) -> O
 pub(super) struct ImportDraft<'t> {
     tls: TlsContext<'t>,
     sections: Vec<Section<'t>>,
-    inherits: Vec<Option<usize>>,
+    defaults_indices: Vec<Option<usize>>,
     /// The index of the *base*: the `defaults` section that becomes the spec's `defaults`.
     base: Option<usize>,
     /// The reason for each section that is kept as raw text, by index.
@@ -63,7 +63,7 @@ impl<'t> ImportDraft<'t> {
             uses_bind_names: lines.any(|(_, line)| line.contains("so_name")),
             tls,
             base: most_used_defaults(&sections, &inherits),
-            inherits,
+            defaults_indices: inherits,
             sections,
             raw_sections: BTreeMap::new(),
         }
@@ -85,10 +85,15 @@ impl<'t> ImportDraft<'t> {
         let extends_base = |(section, defaults_index): (&Section<'_>, &Option<usize>)| {
             section.kind() == "defaults" && defaults_index.is_some() && *defaults_index == base
         };
-        let is_self_contained =
-            |base: usize| self.inherits[base].is_none() && !self.sections[base].has_conditions();
+        let is_self_contained = |base: usize| {
+            self.defaults_indices[base].is_none() && !self.sections[base].has_conditions()
+        };
         self.sections.iter().all(is_balanced)
-            && !self.sections.iter().zip(&self.inherits).any(extends_base)
+            && !self
+                .sections
+                .iter()
+                .zip(&self.defaults_indices)
+                .any(extends_base)
             && base.is_none_or(is_self_contained)
     }
 
@@ -117,7 +122,7 @@ impl<'t> ImportDraft<'t> {
         let (mut raw_groups, mut notes) = (BTreeMap::new(), Vec::new());
         let mut has_raw_servers = false;
         for (index, section) in self.sections.iter().enumerate() {
-            let defaults_index = self.inherits[index];
+            let defaults_index = self.defaults_indices[index];
             let to_note = |message: String| ImportNote {
                 line: section.line + 1,
                 message: format!(
@@ -213,7 +218,7 @@ impl<'t> ImportDraft<'t> {
         if let Some(reason) = self.raw_sections.get(&index) {
             return Err(reason.clone());
         }
-        if self.inherits[index] != self.base {
+        if self.defaults_indices[index] != self.base {
             return Err("it uses a different `defaults` section than most proxies; copy those defaults into \
                  the section to convert it to fields".to_owned());
         }
@@ -255,7 +260,7 @@ impl<'t> ImportDraft<'t> {
             ("server", ["backend", "listen"]),
         ] {
             let proxies = self.sections.iter().enumerate().filter(|(index, section)| {
-                kinds.contains(&section.kind()) && self.inherits[*index] == base
+                kinds.contains(&section.kind()) && self.defaults_indices[*index] == base
             });
             let mut proxies = proxies.map(|(index, _)| index);
             if !base.is_some_and(|base| sets_timeout(base, name))

@@ -42,7 +42,7 @@ pub struct ImportNote {
 /// The node and `global` settings that are needed to convert the TLS options of a `bind` or `server` line.
 #[derive(Debug, Clone, Copy)]
 struct TlsContext<'a> {
-    dir: &'a str,
+    certificate_dir: &'a str,
     /// The default minimum TLS version of binds, or `None` if `global` sets it with options that have no spec field.
     min_version: Option<&'a str>,
 }
@@ -50,11 +50,11 @@ struct TlsContext<'a> {
 impl TlsContext<'_> {
     /// Returns the name by which a spec refers to `file`, which must be directly in the certificate directory.
     fn certificate_name<'f>(&self, file: &'f str) -> Result<&'f str, String> {
-        let relative = file.strip_prefix(self.dir);
+        let relative = file.strip_prefix(self.certificate_dir);
         let name = relative.and_then(|rest| rest.strip_prefix('/'));
         let name = name.filter(|name| !name.is_empty() && !name.contains('/'));
         name.ok_or_else(|| {
-            let dir = self.dir;
+            let dir = self.certificate_dir;
             format!(
                 "{file} is not in the nodes' certificate directory {dir}: upload it with `hafleet \
                  certificate put`, or select your directory with --certificate-dir"
@@ -75,7 +75,7 @@ pub fn import(text: &str, node: &NodeContext, engine: &dyn TemplateEngine) -> Im
         .flatten()
         .collect();
     let tls = TlsContext {
-        dir: node.certificate_dir.trim_end_matches('/'),
+        certificate_dir: node.certificate_dir.trim_end_matches('/'),
         min_version: bind::default_min_version(&default_options),
     };
     let original = NormalizedConfig::parse(text, &tls);
@@ -169,7 +169,7 @@ fn depends_on_server_order(balance: &str) -> bool {
 }
 
 /// Returns whether `words` enable consistent hashing (Configuration Manual, section 4.2, `hash-type`).
-fn is_consistent<W: AsRef<str>>(words: &[W]) -> bool {
+fn enables_consistent_hashing<W: AsRef<str>>(words: &[W]) -> bool {
     let mut words = words.iter().map(AsRef::as_ref);
     words.next() == Some("hash-type") && words.next() == Some("consistent")
 }

@@ -10,7 +10,8 @@ use super::bind::ParsedBind;
 use super::http_check::HttpCheck;
 use super::server::{MILLISECONDS, ParsedServer, parse_duration};
 use super::{
-    SectionName, TlsContext, as_strs, depends_on_server_order, is_consistent, split_literal,
+    SectionName, TlsContext, as_strs, depends_on_server_order, enables_consistent_hashing,
+    split_literal,
 };
 use crate::render::is_blocklist_line;
 use crate::text::{Inheritance, Section, sections};
@@ -34,7 +35,7 @@ struct NormalizedSection {
     servers: Vec<ParsedServer>,
     default_server: Vec<String>,
     check: HttpCheck,
-    rest: Vec<Vec<String>>,
+    other_lines: Vec<Vec<String>>,
 }
 
 impl NormalizedConfig {
@@ -76,7 +77,7 @@ impl NormalizedConfig {
         let empty = NormalizedSection::default();
         let differing = names.into_iter().filter_map(|name| {
             let section_in = |config: &Self| config.0.get(name).unwrap_or(&empty).clone();
-            let setting = section_in(self).difference(&section_in(other))?;
+            let setting = section_in(self).describe_first_difference(&section_in(other))?;
             let reason =
                 format!("converting {setting} to fields would change the behaviour for clients");
             Some((name.clone(), reason))
@@ -111,7 +112,7 @@ impl NormalizedSection {
             ["no", "option", name, ..] => {
                 self.settings.remove(&format!("option {name}"));
             }
-            ["no", "log", ..] => self.rest.retain(|line| line[0] != "log"),
+            ["no", "log", ..] => self.other_lines.retain(|line| line[0] != "log"),
             ["option", name, values @ ..] => self.set(&format!("option {name}"), values.join(" ")),
             [name @ .., duration] if takes_duration(name) => {
                 let duration = parse_duration(duration, MILLISECONDS)
@@ -133,13 +134,13 @@ impl NormalizedSection {
             ["default-server", ..] => self.default_server.extend(words[1..].iter().cloned()),
             ["server", ..] => match ParsedServer::new(&self.default_server, &words[1..]) {
                 Some(server) => self.servers.push(server),
-                None => self.rest.push(words.to_vec()),
+                None => self.other_lines.push(words.to_vec()),
             },
-            _ => self.rest.push(words.to_vec()),
+            _ => self.other_lines.push(words.to_vec()),
         }
     }
 
-    fn difference(&self, other: &Self) -> Option<String> {
+    fn describe_first_difference(&self, other: &Self) -> Option<String> {
         if self == other {
             return None;
         }
@@ -148,8 +149,16 @@ impl NormalizedSection {
         if let Some(name) = names.next() {
             return Some(format!("`{name}`"));
         }
-        let rest = self.rest.iter().filter(|line| !other.rest.contains(line));
-        let mut rest = rest.chain(other.rest.iter().filter(|line| !self.rest.contains(line)));
+        let rest = self
+            .other_lines
+            .iter()
+            .filter(|line| !other.other_lines.contains(line));
+        let mut rest = rest.chain(
+            other
+                .other_lines
+                .iter()
+                .filter(|line| !self.other_lines.contains(line)),
+        );
         Some(match rest.next() {
             Some(line) => format!("`{}`", line.join(" ")),
             None if self.binds != other.binds => "the binds".to_owned(),
@@ -165,7 +174,7 @@ impl NormalizedSection {
 
     fn merge(&mut self, other: Self) {
         self.settings.extend(other.settings);
-        self.rest.extend(other.rest);
+        self.other_lines.extend(other.other_lines);
         self.binds.extend(other.binds);
         self.servers.extend(other.servers);
     }
@@ -234,7 +243,11 @@ impl NormalizedSection {
     /// Divides weights by their greatest common divisor, because only their ratio matters. Consistent hashing is the
     /// exception: there a weight sets the number of points on the ring.
     fn normalize_weights(&mut self) {
-        if self.rest.iter().any(|words| is_consistent(words)) {
+        if self
+            .other_lines
+            .iter()
+            .any(|words| enables_consistent_hashing(words))
+        {
             return;
         }
         fn gcd(a: u64, b: u64) -> u64 {

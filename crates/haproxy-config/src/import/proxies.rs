@@ -7,8 +7,8 @@ use super::http_check;
 use super::raw::RawLines;
 use super::server::{ParsedServer, SECONDS, parse_duration};
 use super::{
-    TlsContext, as_strs, bind, depends_on_server_order, global_defaults, is_consistent,
-    split_literal,
+    TlsContext, as_strs, bind, depends_on_server_order, enables_consistent_hashing,
+    global_defaults, split_literal,
 };
 use crate::render::algorithm;
 use crate::text::Section;
@@ -22,7 +22,7 @@ pub(super) struct InheritedSettings {
     default_server: Vec<String>,
     cookie: Option<String>,
     has_http_check: bool,
-    is_consistent: bool,
+    uses_consistent_hashing: bool,
 }
 
 impl InheritedSettings {
@@ -44,7 +44,7 @@ impl InheritedSettings {
             "default-server" => self.default_server.extend(values.iter().cloned()),
             "cookie" => self.cookie = Some(line.trim().to_owned()),
             "http-check" => self.has_http_check = true,
-            "hash-type" => self.is_consistent = is_consistent(words),
+            "hash-type" => self.uses_consistent_hashing = enables_consistent_hashing(words),
             "option" if values.first().is_some_and(|name| name == "httpchk") => {
                 self.has_http_check = true;
             }
@@ -138,7 +138,7 @@ pub(super) fn convert_frontend(
             format!("{note}; {dropped_names}")
         }));
     }
-    Ok((finish(fields, timeouts, raw), note))
+    Ok((finish_section(fields, timeouts, raw), note))
 }
 
 /// Converts a backend, with a note if its servers stay raw. The error says why the whole section stays raw.
@@ -150,7 +150,7 @@ pub(super) fn convert_backend(
     let mut settings = InheritedSettings {
         default_server: inherited.default_server.clone(),
         mode: inherited.mode.clone(),
-        is_consistent: inherited.is_consistent,
+        uses_consistent_hashing: inherited.uses_consistent_hashing,
         ..InheritedSettings::default()
     };
     let lines = split_lines(section);
@@ -178,7 +178,7 @@ pub(super) fn convert_backend(
     }
     // Convert the servers first, because the result decides which of the other lines become fields.
     let mut server_fields = ServerFields {
-        has_weights: settings.is_consistent,
+        always_write_weights: settings.uses_consistent_hashing,
         check: None,
         cookie: None,
         servers: Vec::new(),
@@ -232,13 +232,13 @@ pub(super) fn convert_backend(
     if has_structured_servers {
         fields.insert("servers".into(), Value::Array(server_fields.servers));
     }
-    Ok((finish(fields, timeouts, raw), note))
+    Ok((finish_section(fields, timeouts, raw), note))
 }
 
 /// The spec fields that are derived from a backend's `server` lines.
 struct ServerFields {
     /// Whether to write weights even if all are equal, because the spec's default weight differs from HAProxy's.
-    has_weights: bool,
+    always_write_weights: bool,
     check: Option<Map<String, Value>>,
     /// `None` if the `cookie` line is kept as raw text.
     cookie: Option<Value>,
@@ -280,7 +280,7 @@ impl ServerFields {
             }
         }
         self.cookie = cookie.and_then(|line| cookie_field(&split_literal(line)));
-        let write_weights = self.has_weights
+        let write_weights = self.always_write_weights
             || first.weight() == 0
             || servers
                 .iter()
@@ -339,7 +339,11 @@ fn set_mode(settings: &InheritedSettings, fields: &mut Map<String, Value>) -> Re
     Ok(())
 }
 
-fn finish(mut fields: Map<String, Value>, timeouts: Map<String, Value>, raw: RawLines) -> Value {
+fn finish_section(
+    mut fields: Map<String, Value>,
+    timeouts: Map<String, Value>,
+    raw: RawLines,
+) -> Value {
     if !timeouts.is_empty() {
         fields.insert("timeouts".into(), Value::Object(timeouts));
     }

@@ -136,7 +136,7 @@ impl ParsedServer {
 
     /// Converts the server to a spec entry, with a `weight` if `has_weight`. The error names an unsupported option.
     pub(super) fn to_spec(&self, has_weight: bool, tls: &TlsContext<'_>) -> Result<Value, String> {
-        const FIELDS: [&str; 20] = [
+        const SUPPORTED_OPTIONS: [&str; 20] = [
             "backup",
             "ca-file",
             "check",
@@ -162,7 +162,9 @@ impl ParsedServer {
             |word: &str| format!("`{word}` of server {} has no spec field", self.name);
         let mut options = self.options.keys().map(String::as_str);
         let unknown = self.other_words.first().map(String::as_str);
-        if let Some(word) = unknown.or_else(|| options.find(|word| !FIELDS.contains(word))) {
+        if let Some(word) =
+            unknown.or_else(|| options.find(|word| !SUPPORTED_OPTIONS.contains(word)))
+        {
             return Err(unsupported_error(word));
         }
         if self.options.contains_key("slowstart") && !self.is_checked() {

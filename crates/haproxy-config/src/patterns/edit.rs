@@ -89,8 +89,8 @@ struct DiffRegions<'t> {
 impl<'t> DiffRegions<'t> {
     fn new(old: &'t str, new: &'t str) -> Self {
         let prefix_len = common_len(
-            old.as_bytes().chunks(CHUNK_SIZE),
-            new.as_bytes().chunks(CHUNK_SIZE),
+            old.as_bytes().chunks(COMPARISON_CHUNK_BYTES),
+            new.as_bytes().chunks(COMPARISON_CHUNK_BYTES),
             |left, right| left.iter().zip(right).take_while(|(a, b)| a == b).count(),
         );
         // Splitting at a newline is always on a UTF-8 boundary.
@@ -99,8 +99,8 @@ impl<'t> DiffRegions<'t> {
         let (prefix, old) = old.split_at(last_newline.map_or(0, |newline| newline + 1));
         let new = new.get(prefix.len()..).unwrap_or_default();
         let suffix_len = common_len(
-            old.as_bytes().rchunks(CHUNK_SIZE),
-            new.as_bytes().rchunks(CHUNK_SIZE),
+            old.as_bytes().rchunks(COMPARISON_CHUNK_BYTES),
+            new.as_bytes().rchunks(COMPARISON_CHUNK_BYTES),
             |left, right| {
                 let both = left.iter().rev().zip(right.iter().rev());
                 both.take_while(|(a, b)| a == b).count()
@@ -122,7 +122,7 @@ impl<'t> DiffRegions<'t> {
     }
 }
 
-const CHUNK_SIZE: usize = 4096;
+const COMPARISON_CHUNK_BYTES: usize = 4096;
 
 /// Returns the number of equal bytes at the start of two chunk sequences. `count_in_chunk` counts them within the first
 /// differing pair.

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::*;
 
 /// Describes the edit from `old` to `new`. `line_prefix`, such as `map(`, sets how the configuration uses the file.
-fn edit(old: &str, new: &str, line_prefix: &str) -> String {
+fn describe_edit(old: &str, new: &str, line_prefix: &str) -> String {
     let edit = PatternEdit::between(
         old,
         &new.into(),
@@ -30,10 +30,10 @@ fn only_differing_entries_are_edited() {
         ("a 1\nb 2\nc 3\nd 4\na 5\n", "replaced entirely"),
     ];
     for (new, expected) in cases {
-        assert_eq!(edit(old, new, "map("), expected, "{new}");
+        assert_eq!(describe_edit(old, new, "map("), expected, "{new}");
     }
     assert_eq!(
-        edit("a 1\nb 2\na 3\n", "a 1\nb 2\n", "map("),
+        describe_edit("a 1\nb 2\na 3\n", "a 1\nb 2\n", "map("),
         "replaced entirely"
     );
 }
@@ -48,7 +48,7 @@ fn ordered_map_keeps_its_order() {
         ("b 2\na 1\nc 3\n", "replaced entirely"),
     ];
     for (new, expected) in cases {
-        assert_eq!(edit(old, new, "map_sub("), expected, "{new}");
+        assert_eq!(describe_edit(old, new, "map_sub("), expected, "{new}");
     }
 }
 
@@ -56,7 +56,7 @@ fn ordered_map_keeps_its_order() {
 fn equivalent_networks_force_a_replacement() {
     let old = "10.0.0.0/8 a\n192.0.2.1 b\n";
     assert_eq!(
-        edit(
+        describe_edit(
             old,
             "192.0.2.1/32 c\n10.0.0.0/8 a\n192.0.2.1 b\n",
             "map_ip("
@@ -64,7 +64,7 @@ fn equivalent_networks_force_a_replacement() {
         "replaced entirely"
     );
     assert_eq!(
-        edit(old, "192.0.2.2 c\n10.0.0.0/8 a\n192.0.2.1 b\n", "map_ip("),
+        describe_edit(old, "192.0.2.2 c\n10.0.0.0/8 a\n192.0.2.1 b\n", "map_ip("),
         "1 entry added"
     );
 }

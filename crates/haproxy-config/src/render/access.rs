@@ -22,13 +22,13 @@ pub(super) fn write_source_rules(
             let denied = maps.add_networks(&format!("deny:{index}"), &access.deny);
             denied
                 .append_condition(
-                    deny_rule(lines, &path, mode, &condition),
+                    start_deny_rule(lines, &path, mode, &condition),
                     ListMembership::In,
                 )
                 .end();
         }
         if let Some(file) = &access.deny_file {
-            let line = deny_rule(lines, &format!("{path}.deny_file"), mode, &condition);
+            let line = start_deny_rule(lines, &format!("{path}.deny_file"), mode, &condition);
             line.literal("{ src -f")
                 .pattern_file(file)
                 .literal("}")
@@ -39,10 +39,10 @@ pub(super) fn write_source_rules(
         let line = match (&access.allow_file, &allowed) {
             (None, None) => continue,
             (Some(file), _) => {
-                let line = deny_rule(lines, &format!("{path}.allow_file"), mode, &condition);
+                let line = start_deny_rule(lines, &format!("{path}.allow_file"), mode, &condition);
                 line.literal("!{ src -f").pattern_file(file).literal("}")
             }
-            (None, Some(_)) => deny_rule(lines, &path, mode, &condition),
+            (None, Some(_)) => start_deny_rule(lines, &path, mode, &condition),
         };
         match allowed {
             Some(allowed) => allowed.append_condition(line, ListMembership::Out).end(),
@@ -51,7 +51,7 @@ pub(super) fn write_source_rules(
     }
 }
 
-fn deny_rule<'l>(
+fn start_deny_rule<'l>(
     lines: &'l mut Lines,
     path: &str,
     mode: Mode,

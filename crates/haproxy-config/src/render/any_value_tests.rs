@@ -37,7 +37,7 @@ fn invalid_value_is_reported_with_its_path() {
     }
 }
 
-fn server(backend: &mut Backend, index: usize) -> &mut Server {
+fn server_mut(backend: &mut Backend, index: usize) -> &mut Server {
     Arc::make_mut(&mut backend.servers[index])
 }
 
@@ -66,11 +66,11 @@ fn set_field(spec: &mut Spec, field: usize, value: &str) {
         15 => backend.name = value(),
         16 => backend.balance = format!("uri {}", value()),
         17 => backend.cookie.as_mut().unwrap().name = value(),
-        18 => server(backend, 0).name = value(),
+        18 => server_mut(backend, 0).name = value(),
         // A leading slash would make it a socket path.
-        19 => server(backend, 2).address = value().replace('/', ""),
-        20 => server(backend, 2).tls.as_mut().unwrap().server_name = Some(value()),
-        21 => server(backend, 2).tls.as_mut().unwrap().ca = Some(value()),
+        19 => server_mut(backend, 2).address = value().replace('/', ""),
+        20 => server_mut(backend, 2).tls.as_mut().unwrap().server_name = Some(value()),
+        21 => server_mut(backend, 2).tls.as_mut().unwrap().ca = Some(value()),
         22 => spec.global.user = Some(value()),
         _ => spec.global.group = Some(value()),
     }
@@ -116,7 +116,7 @@ proptest! {
         let mut previous = render(&spec, None);
         for name in names {
             let mut added = with_servers(&[(name, (1, 1))].into(), 1).backends.remove(0);
-            server(&mut added, 0).backup = name % 4 < backups_per_four;
+            server_mut(&mut added, 0).backup = name % 4 < backups_per_four;
             spec.backends[0].servers.append(&mut added.servers);
             previous = render(&spec, Some(&previous));
             prop_assert_eq!(&previous, &render(&spec, None));

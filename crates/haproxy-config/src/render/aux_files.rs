@@ -69,7 +69,7 @@ impl AuxFile {
         }
     }
 
-    pub(super) fn page(name: &str, status: &str, page: &str) -> Self {
+    pub(super) fn error_page(name: &str, status: &str, page: &str) -> Self {
         Self::new(&format!("{name}.{status}"), ".html", page.to_owned())
     }
 
@@ -96,7 +96,7 @@ pub(super) fn write_error_pages(
 ) {
     for (status, page) in &pages.0 {
         let origin = format!("{path}.error_pages.{status}");
-        let page = AuxFile::page(name, status, page);
+        let page = AuxFile::error_page(name, status, page);
         lines
             .line(&origin, "http-error status")
             .word(status)

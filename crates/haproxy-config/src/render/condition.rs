@@ -1,7 +1,7 @@
 //! Host and path conditions for routes, redirects and other rules.
 //!
 //! Each condition is one string comparison. Hosts are compared with a normalised copy in `txn.hafleet_host`, and path
-//! prefixes with the request's path plus a slash. The route maps ([`super::routes`]) normalise their keys likewise.
+//! prefixes with the request's path plus a slash. The route maps ([`super::route_backends`]) normalise their keys likewise.
 
 use std::net::Ipv6Addr;
 
@@ -12,7 +12,7 @@ use super::lines::{Line, Lines};
 pub(super) struct Condition<'a> {
     host: Option<&'a str>,
     path_prefix: Option<&'a str>,
-    path: Option<&'a str>,
+    exact_path: Option<&'a str>,
 }
 
 impl<'a> Condition<'a> {
@@ -43,7 +43,7 @@ impl<'a> Condition<'a> {
         Self {
             host,
             path_prefix,
-            path: None,
+            exact_path: None,
         }
     }
 
@@ -61,13 +61,13 @@ impl<'a> Condition<'a> {
             lines.report_error(&format!("{spec_path}.path"), message);
         }
         Self {
-            path: request_path,
+            exact_path: request_path,
             ..self
         }
     }
 
     pub(super) fn matches_all(&self) -> bool {
-        self.host.is_none() && self.path_prefix.is_none() && self.path.is_none()
+        self.host.is_none() && self.path_prefix.is_none() && self.exact_path.is_none()
     }
 
     /// Appends the condition to a line that already has its `if`.
@@ -83,7 +83,7 @@ impl<'a> Condition<'a> {
                 .literal("}"),
             None => line,
         };
-        let line = match self.path {
+        let line = match self.exact_path {
             Some(path) => line.literal("{ path -m str --").word(path).literal("}"),
             None => line,
         };

@@ -12,14 +12,14 @@ struct HeaderActions {
     remove: &'static str,
 }
 
-const REQUEST: HeaderActions = HeaderActions {
+const REQUEST_ACTIONS: HeaderActions = HeaderActions {
     set: "http-request set-header",
     add: "http-request add-header",
     remove: "http-request del-header",
 };
 
 /// `http-after-response` also applies to responses that HAProxy generates, such as redirects.
-const RESPONSE: HeaderActions = HeaderActions {
+const RESPONSE_ACTIONS: HeaderActions = HeaderActions {
     set: "http-after-response set-header",
     add: "http-after-response add-header",
     remove: "http-after-response del-header",
@@ -28,7 +28,12 @@ const RESPONSE: HeaderActions = HeaderActions {
 /// Writes the frontend's header rules, except for those in [`super::forwarded`].
 pub(super) fn write_header_rules(lines: &mut Lines, path: &str, frontend: &Frontend) {
     let request_path = format!("{path}.request_headers");
-    write_changes(lines, &request_path, &frontend.request_headers, &REQUEST);
+    write_changes(
+        lines,
+        &request_path,
+        &frontend.request_headers,
+        &REQUEST_ACTIONS,
+    );
     if let Some(hsts) = &frontend.hsts {
         write_hsts(
             lines,
@@ -38,7 +43,12 @@ pub(super) fn write_header_rules(lines: &mut Lines, path: &str, frontend: &Front
         );
     }
     let response_path = format!("{path}.response_headers");
-    write_changes(lines, &response_path, &frontend.response_headers, &RESPONSE);
+    write_changes(
+        lines,
+        &response_path,
+        &frontend.response_headers,
+        &RESPONSE_ACTIONS,
+    );
 }
 
 fn write_changes(lines: &mut Lines, path: &str, headers: &Headers, actions: &HeaderActions) {

@@ -58,7 +58,7 @@ impl Listener {
 /// names, port ranges, variables and other network namespaces. So are binds that may be inactive, in a disabled proxy
 /// or a conditional block. Only HAProxy can validate those.
 pub(super) fn in_text(text: &str) -> Vec<Listener> {
-    let mut listeners: Vec<_> = numbered_listeners(text)
+    let mut listeners: Vec<_> = listeners_with_line_numbers(text)
         .into_iter()
         .map(|(_, listener)| listener)
         .collect();
@@ -70,7 +70,7 @@ pub(super) fn in_text(text: &str) -> Vec<Listener> {
 /// Returns the listeners of `text` by 0-based line number.
 pub fn by_line(text: &str) -> BTreeMap<usize, Vec<Listener>> {
     let mut lines: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    for (line, listener) in numbered_listeners(text) {
+    for (line, listener) in listeners_with_line_numbers(text) {
         lines.entry(line).or_default().push(listener);
     }
     lines
@@ -83,7 +83,7 @@ struct SectionSettings {
     is_disabled: bool,
 }
 
-fn numbered_listeners(text: &str) -> Vec<(usize, Listener)> {
+fn listeners_with_line_numbers(text: &str) -> Vec<(usize, Listener)> {
     let mut listeners = Vec::new();
     let mut inheritance = Inheritance::<SectionSettings>::default();
     for section in sections(text) {

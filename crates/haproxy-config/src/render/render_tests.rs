@@ -20,7 +20,7 @@ pub(super) fn node() -> NodeContext {
     }
 }
 
-fn rendered(text: &str) -> RenderedConfig {
+fn render_yaml(text: &str) -> RenderedConfig {
     let loaded = load(text).unwrap();
     render(&loaded.spec, &node(), &InProcess).unwrap()
 }
@@ -143,9 +143,9 @@ pub(super) fn structure(rendered: &RenderedConfig) -> Vec<(usize, String)> {
 
 #[test]
 fn renders_a_full_spec() {
-    let config = rendered(FULL);
+    let config = render_yaml(FULL);
     assert_eq!(config.body(), FULL_TEXT);
-    assert_eq!(config, rendered(FULL), "rendering is deterministic");
+    assert_eq!(config, render_yaml(FULL), "rendering is deterministic");
     let maps = config.maps().iter();
     let maps: Vec<_> = maps.map(|map| (map.file_name(), map.text())).collect();
     let expected = [
@@ -162,7 +162,7 @@ fn renders_a_full_spec() {
 
 #[test]
 fn lines_map_to_spec_paths() {
-    let config = rendered(FULL);
+    let config = render_yaml(FULL);
     let origin_of = |prefix: &str| {
         let line = config
             .body()
@@ -189,7 +189,7 @@ fn lines_map_to_spec_paths() {
 
 #[test]
 fn exposes_listeners_and_servers() {
-    let config = rendered(FULL);
+    let config = render_yaml(FULL);
     let ports: Vec<_> = config
         .listeners()
         .iter()
@@ -260,9 +260,9 @@ fn backups_keep_their_spec_order() {
             "version: 1\nbackends: [{{name: app, balance: source, servers: [{first}, {{name: web, address: 192.0.2.1, port: 80}}, {second}]}}]\n"
         )
     };
-    let unsorted = rendered(&text(["standby", "sorry"]));
+    let unsorted = render_yaml(&text(["standby", "sorry"]));
     assert_eq!(server_names(unsorted.body()), ["standby", "sorry", "web"]);
-    let sorted = rendered(&text(["sorry", "standby"]));
+    let sorted = render_yaml(&text(["sorry", "standby"]));
     assert_eq!(server_names(sorted.body()), ["sorry", "standby", "web"]);
     assert_eq!(unsorted.reload_signature(), sorted.reload_signature());
 }
@@ -307,7 +307,7 @@ fn hosts_share_one_condition_and_overlong_lines_are_rejected() {
         )
     };
     assert!(
-        rendered(&text(40))
+        render_yaml(&text(40))
             .body()
             .contains("h38.example h39.example }")
     );
@@ -328,7 +328,7 @@ fn hosts_share_one_condition_and_overlong_lines_are_rejected() {
 #[test]
 fn https_redirect_uses_the_tls_port() {
     let host_rewrite = |binds: &str| {
-        let config = rendered(&format!(
+        let config = render_yaml(&format!(
             "version: 1\nfrontends: [{{name: web, binds: [{binds}], redirects: [{{scheme: https}}], default_backend: app}}]\nbackends: [{{name: app}}]\n"
         ));
         let mut lines = config.body().lines();
@@ -361,7 +361,7 @@ fn reload_signature_ignores_only_runtime_changes() {
     };
     let server =
         |weight: u16| format!("{{name: a, address: 192.0.2.1, port: 80, weight: {weight}}}");
-    let original = rendered(&spec_text(&server(1), "balance: roundrobin"));
+    let original = render_yaml(&spec_text(&server(1), "balance: roundrobin"));
     let runtime_changes = [
         server(2),
         "{name: a, address: '2001:db8::9', port: 81, weight: 1}".to_owned(),
@@ -373,7 +373,7 @@ fn reload_signature_ignores_only_runtime_changes() {
         String::new(),
     ];
     for servers in &runtime_changes {
-        let config = rendered(&spec_text(servers, "balance: roundrobin"));
+        let config = render_yaml(&spec_text(servers, "balance: roundrobin"));
         assert_eq!(
             config.reload_signature(),
             original.reload_signature(),
@@ -389,7 +389,7 @@ fn reload_signature_ignores_only_runtime_changes() {
     ];
     for spec in &reload_changes {
         assert_ne!(
-            rendered(spec).reload_signature(),
+            render_yaml(spec).reload_signature(),
             original.reload_signature(),
             "{spec}"
         );
@@ -405,7 +405,7 @@ fn reload_signature_ignores_only_runtime_changes() {
     ];
     for settings in settings_without_dynamic_servers {
         let signature = |servers: &str| {
-            rendered(&spec_text(servers, settings))
+            render_yaml(&spec_text(servers, settings))
                 .reload_signature()
                 .clone()
         };
@@ -419,7 +419,7 @@ fn reload_signature_ignores_only_runtime_changes() {
     let http_check = "health_check: {type: http}";
     for (settings, can_toggle) in [("raw: []", true), ("raw: ['default-server check']", false)] {
         let signature = |settings: &str| {
-            rendered(&spec_text(&server(1), settings))
+            render_yaml(&spec_text(&server(1), settings))
                 .reload_signature()
                 .clone()
         };
@@ -435,7 +435,7 @@ fn reload_signature_ignores_only_runtime_changes() {
     }
 
     let signature_with_weight = |weight| {
-        rendered(&spec_text(&server(weight), "balance: source"))
+        render_yaml(&spec_text(&server(weight), "balance: source"))
             .reload_signature()
             .clone()
     };
@@ -448,13 +448,13 @@ fn reload_signature_ignores_only_runtime_changes() {
 
 #[test]
 fn haproxy_cfg_is_used_verbatim() {
-    let config = rendered("version: 1\nhaproxy_cfg: |\n  frontend f\n    bind :80\n");
+    let config = render_yaml("version: 1\nhaproxy_cfg: |\n  frontend f\n    bind :80\n");
     assert_eq!(config.body(), "frontend f\n  bind :80\n");
     assert_eq!(config.origin(2).as_deref(), Some("haproxy_cfg"));
     assert_eq!(config.listeners().len(), 1);
 }
 
-fn template(text: &str) -> Spec {
+fn spec_with_template(text: &str) -> Spec {
     let mut spec = load(FULL).unwrap().spec;
     spec.template = Some(text.to_owned());
     spec.vars.insert("name".into(), "it's $HOME".into());
@@ -467,7 +467,7 @@ fn template_can_access_node_and_spec() {
                 {% for b in backends %}\nbackend {{ b.name }}\n  {% for s in b.servers | sort(attribute='name') %}\n  \
                 server {{ s.name }} {{ s.address }}:{{ s.port }}\n  {% endfor %}\n{% endfor %}\n\
                 # {{ vars.name | quote }} {{ global.maxconn }} {{ defaults.timeouts.connect }} {{ frontends | length }}\n";
-    let config = render(&template(text), &node(), &InProcess).unwrap();
+    let config = render(&spec_with_template(text), &node(), &InProcess).unwrap();
     assert_eq!(
         config.body(),
         "# shop lb1 192.0.2.10 a /etc/hafleet/certs\nbackend app\n  server a 192.0.2.1:8080\n  server b 2001:db8::2:8080\n  \
@@ -498,7 +498,7 @@ fn template_error_reports_its_line() {
         ("{{ ('a' ~ '\\n') | quote }}", "line 1", "control character"),
     ];
     for (text, line, fragment) in cases {
-        let errors = render_errors(&template(text));
+        let errors = render_errors(&spec_with_template(text));
         assert_eq!(errors.len(), 1, "{text}");
         assert_eq!(errors[0].path, "template");
         let message = &errors[0].message;
@@ -532,7 +532,7 @@ fn duplicate_bind_is_rejected_only_on_the_affected_node() {
 #[test]
 fn maintenance_is_written_as_disabled() {
     use crate::render::AdminState;
-    let original = rendered(FULL);
+    let original = render_yaml(FULL);
     let mut config = original.clone();
     assert!(!config.set_admin("app", "x", AdminState::Maint));
     assert!(config.set_admin("app", "a", AdminState::Maint));
@@ -559,7 +559,7 @@ fn unsupported_option_is_commented_out() {
             "- {name: smtp, mode: tcp, binds: [{port: 25}], default_backend: mail}\n- name: web\n",
         )
         .replace("backends:\n", "backends:\n- {name: mail, mode: tcp}\n");
-    let with_option = rendered(&text);
+    let with_option = render_yaml(&text);
     let mut without_option = with_option.clone();
     without_option.disable_idle_close();
     let lines = with_option

@@ -65,11 +65,11 @@ pub fn find_matching_route(
     routes.iter().position(|route| {
         route.backend == backend
             && route.matches_only_host_and_path()
-            && matches(route, &host, path)
+            && route_matches(route, &host, path)
     })
 }
 
-fn matches(route: &Route, host: &str, path: &str) -> bool {
+fn route_matches(route: &Route, host: &str, path: &str) -> bool {
     let matches_host = match route.host.as_deref().map(normalize_host) {
         None => true,
         Some(HostPattern::Exact(name)) => name == host,

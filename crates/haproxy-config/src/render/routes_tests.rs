@@ -17,7 +17,7 @@ fn route(host: Option<&str>, prefix: Option<&str>, backend: &str) -> Route {
 
 /// Returns the target of the first matching route, which is the behaviour that the spec defines.
 fn first_match(routes: &[Route], host: &str, path: &str) -> Option<String> {
-    let matching = routes.iter().find(|route| matches(route, host, path));
+    let matching = routes.iter().find(|route| route_matches(route, host, path));
     matching.map(|route| strip::target(route).into_owned())
 }
 

@@ -1,6 +1,6 @@
 //! Renders a frontend's `use_backend` rules in spec order.
 //!
-//! Routes that match only on host and path become map lookups ([`super::routes`]), and can be added and removed at
+//! Routes that match only on host and path become map lookups ([`super::route_backends`]), and can be added and removed at
 //! runtime. Other routes become one rule each. Consecutive routes of the same kind form a *run*, and runs are written
 //! in order, so the first matching route wins.
 
@@ -254,7 +254,7 @@ fn append_sni_condition<'l>(line: Line<'l>, fetch: &'static str, name: &str) -> 
 }
 
 /// Writes the three `use_backend` rules: by host name, by wildcard, and for any host. Each rule selects a group of
-/// routes (see [`super::routes`]), and then the longest matching path prefix in that group.
+/// routes (see [`super::route_backends`]), and then the longest matching path prefix in that group.
 fn write_map_lookups(lines: &mut Lines, path: &str, maps: &[RenderedMap; 3], is_stripping: bool) {
     let [paths, wildcards, hosts] = maps.each_ref().map(RenderedMap::file_name);
     let end_lookup = |line: Line<'_>| line.literal("-m found }").end();

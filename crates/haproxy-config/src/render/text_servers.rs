@@ -59,18 +59,18 @@ struct SectionSettings<'t> {
     /// Whether every server-related line was understood.
     is_understood: bool,
     /// Whether the algorithm supports changing weights and servers at runtime.
-    is_weighted: bool,
+    can_set_weight: bool,
     has_cookie: bool,
-    defaults: Vec<&'t str>,
+    default_server_options: Vec<&'t str>,
 }
 
 impl Default for SectionSettings<'_> {
     fn default() -> Self {
         Self {
             is_understood: true,
-            is_weighted: true,
+            can_set_weight: true,
             has_cookie: false,
-            defaults: Vec::new(),
+            default_server_options: Vec::new(),
         }
     }
 }
@@ -95,10 +95,10 @@ pub(super) fn find(text: &str) -> (TextBackends, BTreeSet<usize>) {
         }
         let has_cookie = |server: &TextServer| server.options.contains("cookie ");
         let backend = TextBackend {
-            is_dynamic: settings.is_weighted
+            is_dynamic: settings.can_set_weight
                 && !settings.has_cookie
                 && !servers.iter().any(|line| has_cookie(&line.server)),
-            is_weighted: settings.is_weighted,
+            is_weighted: settings.can_set_weight,
             servers: servers
                 .iter()
                 .map(|line| (line.name.to_owned(), line.server.clone()))
@@ -171,16 +171,17 @@ fn parse_section<'t>(
         match words.as_slice() {
             ["balance", algorithm, ..] => {
                 let algorithm = algorithm.split('(').next().unwrap_or_default();
-                settings.is_weighted = ["roundrobin", "leastconn", "random"].contains(&algorithm);
+                settings.can_set_weight =
+                    ["roundrobin", "leastconn", "random"].contains(&algorithm);
             }
             ["cookie" | "dynamic-cookie-key", ..] => settings.has_cookie = true,
             ["server-template", ..] => settings.is_understood = false,
             ["default-server", options @ ..] => {
                 settings.is_understood &= has_only_literal_words && servers.is_empty();
-                settings.defaults.extend(options);
+                settings.default_server_options.extend(options);
             }
             ["server", name, _, ..] => {
-                let server = Server::parse(&settings.defaults, &words[1..]);
+                let server = Server::parse(&settings.default_server_options, &words[1..]);
                 match server
                     .as_ref()
                     .and_then(to_text_server)

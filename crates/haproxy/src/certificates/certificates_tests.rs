@@ -30,13 +30,13 @@ fn render_spec(certificates: &Certificates, spec: &str) -> RenderedConfig {
     .unwrap()
 }
 
-fn spec(names: &str) -> String {
+fn spec_with_certificates(names: &str) -> String {
     format!(
         "version: 1\nfrontends: [{{name: web, binds: [{{port: 443, tls: {{certificates: [{names}]}}}}], default_backend: app}}]\nbackends: [{{name: app}}]\n"
     )
 }
 
-fn names_used(rendered: &RenderedConfig) -> Vec<&str> {
+fn used_certificate_names(rendered: &RenderedConfig) -> Vec<&str> {
     let used = rendered.certificates().iter();
     used.map(|certificate| certificate.name().as_str())
         .collect()
@@ -52,11 +52,11 @@ fn binds_prefer_fleet_certificates() {
             certificate("www", "two"),
         ])
         .unwrap();
-    let rendered = render_spec(&certificates, &spec("www.pem, other.pem"));
+    let rendered = render_spec(&certificates, &spec_with_certificates("www.pem, other.pem"));
     let dir = data_dir.path().join("certificates");
     let line = format!("crt {}/www.pem crt /certs/other.pem", dir.display());
     assert!(rendered.body().contains(&line), "{}", rendered.body());
-    assert_eq!(names_used(&rendered), ["www.pem"]);
+    assert_eq!(used_certificate_names(&rendered), ["www.pem"]);
 }
 
 #[test]
@@ -65,7 +65,10 @@ fn certificate_dir_that_needs_quoting_is_recognised() {
     let dir_needing_quotes = data_dir.path().join("it's a dir");
     let certificates = Certificates::open(&dir_needing_quotes.join("certificates")).unwrap();
     certificates.store(vec![certificate("a", "one")]).unwrap();
-    assert_eq!(names_used(&render_spec(&certificates, &spec("a"))), ["a"]);
+    assert_eq!(
+        used_certificate_names(&render_spec(&certificates, &spec_with_certificates("a"))),
+        ["a"]
+    );
 }
 
 #[test]
@@ -80,7 +83,7 @@ fn templates_can_refer_to_fleet_certificates() {
         "{}",
         rendered.body()
     );
-    assert_eq!(names_used(&rendered), ["a"]);
+    assert_eq!(used_certificate_names(&rendered), ["a"]);
 }
 
 #[test]
@@ -94,14 +97,14 @@ fn certificate_files_are_private_and_removed_when_unused() {
     let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
     assert_eq!((mode(&dir), mode(&dir.join("a"))), (0o700, 0o600));
 
-    let running = render_spec(&certificates, &spec("a"));
+    let running = render_spec(&certificates, &spec_with_certificates("a"));
     assert!(certificates.store(vec![certificate("b", "two")]).unwrap());
     certificates.sweep(&running);
     assert!(
         dir.join("a").exists(),
         "the running configuration still uses the file"
     );
-    certificates.sweep(&render_spec(&certificates, &spec("x")));
+    certificates.sweep(&render_spec(&certificates, &spec_with_certificates("x")));
     assert!(!dir.join("a").exists() && dir.join("b").exists());
 
     // Opening the store removes temporary files left by an interrupted check.
@@ -132,7 +135,7 @@ fn previous_certificate_dir_is_removed_when_unused() {
     let (previous_dir, dir) = (data_dir.path().join("disk"), data_dir.path().join("memory"));
     let previous_store = Certificates::open(&previous_dir).unwrap();
     previous_store.store(vec![certificate("a", "one")]).unwrap();
-    let running = render_spec(&previous_store, &spec("a"));
+    let running = render_spec(&previous_store, &spec_with_certificates("a"));
 
     let certificates = Certificates::open_replacing(previous_dir.clone(), &dir).unwrap();
     certificates.store(vec![certificate("a", "one")]).unwrap();
@@ -141,6 +144,6 @@ fn previous_certificate_dir_is_removed_when_unused() {
         previous_dir.join("a").exists(),
         "the running configuration still uses the file"
     );
-    certificates.sweep(&render_spec(&certificates, &spec("a")));
+    certificates.sweep(&render_spec(&certificates, &spec_with_certificates("a")));
     assert!(!previous_dir.exists() && dir.join("a").exists());
 }

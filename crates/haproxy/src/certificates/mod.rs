@@ -183,7 +183,7 @@ impl Certificates {
     ///
     /// For each ordered certificate that is neither in the fleet nor in `node_dir`, this writes a placeholder to its
     /// final path. HAProxy can thus load the configuration, and later receives the real certificate without a reload.
-    pub(crate) fn for_orders(
+    pub(crate) fn ensure_placeholders(
         &self,
         orders: &[CertificateOrder],
         node_dir: &str,

@@ -31,7 +31,7 @@ pub(crate) struct Grant {
     /// The variables that the configuration sets.
     config_variables: BTreeMap<String, String>,
     /// The directories in which HAProxy may look up a relative path.
-    bases: Vec<PathBuf>,
+    base_dirs: Vec<PathBuf>,
 }
 
 impl Grant {
@@ -40,7 +40,7 @@ impl Grant {
         let mut grant = Self {
             aux_dir: aux_dir.to_owned(),
             config_variables: [(MAPS_DIR_VAR.to_owned(), aux_dir.display().to_string())].into(),
-            bases: vec![directory.to_owned()],
+            base_dirs: vec![directory.to_owned()],
             ..Self::default()
         };
         for line in rendered.verbatim_lines() {
@@ -52,7 +52,7 @@ impl Grant {
                 .into_iter()
                 .filter(|file| !is_secret(line, file))
             {
-                grant.allow(file.name);
+                grant.allow_unless_secret(file.name);
             }
         }
         grant
@@ -90,12 +90,12 @@ impl Grant {
                     continue;
                 }
                 (FileKind::Certificate, _) => self
-                    .hide(file.name)
+                    .hide_if_exists(file.name)
                     .then(|| throwaway_certificate.to_owned()),
                 (FileKind::CertificateList, _) => {
-                    self.replace_list(file.name, throwaway_certificate)?
+                    self.write_throwaway_crt_list(file.name, throwaway_certificate)?
                 }
-                (_, "tls-ticket-keys") if self.hide(file.name) => {
+                (_, "tls-ticket-keys") if self.hide_if_exists(file.name) => {
                     let keys = self.aux_dir.join("throwaway.keys");
                     // HAProxy requires three keys of 48 bytes each, which is 64 characters in base64.
                     let zero_key = format!("{}\n", "A".repeat(64));
@@ -103,7 +103,7 @@ impl Grant {
                     Some(keys)
                 }
                 (FileKind::Authority, _) if keyword.starts_with("ca-") || keyword == "crl-file" => {
-                    (!self.allow(file.name)).then(|| throwaway_certificate.to_owned())
+                    (!self.allow_unless_secret(file.name)).then(|| throwaway_certificate.to_owned())
                 }
                 _ => None,
             };
@@ -126,7 +126,11 @@ impl Grant {
     }
 
     /// Writes a copy of the `crt-list` file `name` whose entries use `certificate`, and returns the copy's path.
-    fn replace_list(&mut self, name: &str, certificate: &Path) -> io::Result<Option<PathBuf>> {
+    fn write_throwaway_crt_list(
+        &mut self,
+        name: &str,
+        certificate: &Path,
+    ) -> io::Result<Option<PathBuf>> {
         let lists = self.existing_paths(name).into_iter();
         let Some(list) = lists
             .filter_map(|path| fs::read_to_string(path).ok())
@@ -141,9 +145,9 @@ impl Grant {
             // Present the entry's options as a `bind` line, which `named_files` can parse.
             let as_bind = format!("bind : {}", options.replace(['[', ']'], " "));
             for ca_file in named_files(&as_bind) {
-                self.allow(ca_file.name);
+                self.allow_unless_secret(ca_file.name);
             }
-            match !file.is_empty() && !file.starts_with(['#', '@']) && self.hide(file) {
+            match !file.is_empty() && !file.starts_with(['#', '@']) && self.hide_if_exists(file) {
                 true => copy.extend([&certificate.to_string_lossy(), options]),
                 false => copy.push_str(entry),
             }
@@ -169,13 +173,13 @@ impl Grant {
             }
             ["crt-base" | "key-base" | "ca-base", directory]
             | ["default-path", "origin", directory] => {
-                self.bases.push(self.expand(directory).into());
+                self.base_dirs.push(self.expand(directory).into());
             }
-            ["issuers-chain-path", directory] => drop(self.allow(directory)),
+            ["issuers-chain-path", directory] => drop(self.allow_unless_secret(directory)),
             ["lua-prepend-path", pattern, ..] => {
                 let directory = pattern.split('?').next().unwrap_or_default();
                 for directory in self.existing_paths(directory) {
-                    add_modules(&directory, MAX_MODULE_DEPTH, &mut self.files);
+                    add_lua_modules(&directory, MAX_MODULE_DEPTH, &mut self.files);
                 }
             }
             _ => {}
@@ -183,7 +187,7 @@ impl Grant {
     }
 
     /// Grants access to the file or directory `name`. If it contains a private key, hides it instead and returns false.
-    fn allow(&mut self, name: &str) -> bool {
+    fn allow_unless_secret(&mut self, name: &str) -> bool {
         let (secret, public): (Vec<_>, Vec<_>) = self
             .existing_paths(name)
             .into_iter()
@@ -195,7 +199,7 @@ impl Grant {
     }
 
     /// Hides the file, directory or multi-certificate bundle `name`. Returns whether it exists.
-    fn hide(&mut self, name: &str) -> bool {
+    fn hide_if_exists(&mut self, name: &str) -> bool {
         let names = ["", ".key", ".rsa", ".ecdsa"].map(|suffix| format!("{name}{suffix}"));
         let paths: Vec<_> = names
             .iter()
@@ -209,7 +213,7 @@ impl Grant {
     /// Returns the existing paths that `name` can mean, with symbolic links resolved.
     fn existing_paths(&self, name: &str) -> BTreeSet<PathBuf> {
         let name = self.expand(name);
-        let bases = self.bases.iter().filter(|_| !name.is_empty());
+        let bases = self.base_dirs.iter().filter(|_| !name.is_empty());
         bases
             .filter_map(|base| base.join(&name).canonicalize().ok())
             .collect()
@@ -221,7 +225,8 @@ impl Grant {
         let mut expanded = parts.next().unwrap_or_default().to_owned();
         for part in parts {
             let braced = part.strip_prefix('{').and_then(|part| part.split_once('}'));
-            let (name, rest) = braced.unwrap_or_else(|| part.split_at(identifier(part).len()));
+            let (name, rest) =
+                braced.unwrap_or_else(|| part.split_at(leading_identifier(part).len()));
             let (name, default) = name.split_once('-').unwrap_or((name, ""));
             let value = self.config_variables.get(name).cloned();
             let value = value.or_else(|| std::env::var(name).ok());
@@ -253,10 +258,10 @@ fn variables_in(line: &str) -> impl Iterator<Item = &str> {
     let references = ["$", "env(", "defined("].into_iter();
     references
         .flat_map(|prefix| line.split(prefix).skip(1))
-        .map(|rest| identifier(rest.trim_start_matches('{')))
+        .map(|rest| leading_identifier(rest.trim_start_matches('{')))
 }
 
-fn identifier(text: &str) -> &str {
+fn leading_identifier(text: &str) -> &str {
     let rest = text.trim_start_matches(|c: char| c.is_ascii_alphanumeric() || c == '_');
     &text[..text.len() - rest.len()]
 }
@@ -276,7 +281,7 @@ fn has_private_key(path: &Path) -> bool {
         })
 }
 
-fn add_modules(directory: &Path, depth: usize, files: &mut BTreeSet<PathBuf>) {
+fn add_lua_modules(directory: &Path, depth: usize, files: &mut BTreeSet<PathBuf>) {
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         let path = entry.path();
         if path
@@ -285,7 +290,7 @@ fn add_modules(directory: &Path, depth: usize, files: &mut BTreeSet<PathBuf>) {
         {
             files.extend(path.canonicalize());
         } else if depth > 0 {
-            add_modules(&path, depth - 1, files);
+            add_lua_modules(&path, depth - 1, files);
         }
     }
 }

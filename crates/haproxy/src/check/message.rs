@@ -53,7 +53,7 @@ pub(crate) fn parse_diagnostics(
     let lines: Vec<_> = rendered.body().lines().collect();
     kept.into_iter()
         .map(|(severity, message)| {
-            let diagnostic = locate(&message, &file, rendered, &lines);
+            let diagnostic = to_diagnostic(&message, &file, rendered, &lines);
             (
                 severity,
                 locate_in_spec_file(&diagnostic.message, rendered).unwrap_or(diagnostic),
@@ -110,7 +110,7 @@ fn without_pid(rest: &str) -> &str {
 
 /// Converts the message `text` into a diagnostic. The spec path comes from the message's line number in `file`, or else
 /// from the section that the message names. `lines` are the lines of the body of `rendered`.
-fn locate(text: &str, file: &str, rendered: &RenderedConfig, lines: &[&str]) -> Diagnostic {
+fn to_diagnostic(text: &str, file: &str, rendered: &RenderedConfig, lines: &[&str]) -> Diagnostic {
     let marker = format!("[{file}:");
     let located = text.split_once(&marker).and_then(|(before, rest)| {
         let (line, after) = rest.split_once(']')?;

@@ -83,7 +83,7 @@ pub(super) type ResponseHead = (u16, HeaderMap);
 pub(super) struct Clients {
     pub(super) sockets: Vec<PathBuf>,
     trust: ExternalTrust,
-    waiting: Mutex<HashMap<u16, oneshot::Sender<LogEntry>>>,
+    pending_by_port: Mutex<HashMap<u16, oneshot::Sender<LogEntry>>>,
     is_ready: tokio::sync::watch::Sender<bool>,
 }
 
@@ -92,7 +92,7 @@ impl Clients {
         Self {
             sockets,
             trust,
-            waiting: Mutex::default(),
+            pending_by_port: Mutex::default(),
             is_ready: tokio::sync::watch::Sender::new(false),
         }
     }
@@ -104,7 +104,7 @@ impl Clients {
             if line == READY_LINE {
                 self.is_ready.send_replace(true);
             } else if let Some((port, entry)) = LogEntry::parse(&line)
-                && let Some(sender) = self.waiting.lock().remove(&port)
+                && let Some(sender) = self.pending_by_port.lock().remove(&port)
             {
                 // The receiver is gone if the client has timed out.
                 let _ = sender.send(entry);
@@ -134,7 +134,7 @@ impl Clients {
         source_port: u16,
     ) -> Result<(Option<ResponseHead>, Option<LogEntry>), String> {
         let (sender, receiver) = oneshot::channel();
-        self.waiting.lock().insert(source_port, sender);
+        self.pending_by_port.lock().insert(source_port, sender);
         let response = timeout(
             RESPONSE_TIMEOUT,
             self.exchange(test, target, socket_index, destination, source_port),

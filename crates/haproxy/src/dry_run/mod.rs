@@ -128,7 +128,7 @@ impl Checker<'_> {
         let clients = Clients::new(sockets, trust);
         let tracer = RouteTracer {
             input,
-            run: &dry_run,
+            dry_run: &dry_run,
             lines: rendered.body().lines().collect(),
         };
         // Send all requests. If HAProxy exits first, its standard error explains why.
@@ -226,7 +226,7 @@ impl LogEntry {
 /// Sends requests and maps their log entries to the spec's rules.
 struct RouteTracer<'a> {
     input: DryRunInput<'a>,
-    run: &'a DryRun,
+    dry_run: &'a DryRun,
     /// The lines of the rendered configuration.
     lines: Vec<&'a str>,
 }
@@ -240,11 +240,11 @@ impl RouteTracer<'_> {
     ) -> Result<RouteTrace, String> {
         let target = test.target()?;
         let destination = test.to.or_else(|| target.host.parse().ok());
-        let socket_index = self.run.socket_for(target.port, destination)?;
+        let socket_index = self.dry_run.socket_for(target.port, destination)?;
         let (response, entry) = clients
             .send(test, &target, socket_index, destination, source_port)
             .await?;
-        let bind = self.run.binds.get(socket_index);
+        let bind = self.dry_run.binds.get(socket_index);
         let frontend = bind.map(|bind| bind.frontend.as_str());
         let entry = entry.unwrap_or_else(|| LogEntry::unlogged(frontend.unwrap_or_default()));
         Ok(self.build_trace(test, &target, response, entry))
@@ -277,23 +277,23 @@ impl RouteTracer<'_> {
         let mut rules = Vec::new();
         if let Some(backend) = &backend {
             let line = match backend_rule_line {
-                0 => self.run.default_backend_line(&frontend),
+                0 => self.dry_run.default_backend_line(&frontend),
                 line => Some(line),
             };
             let rule = line.and_then(|line| self.rule_at(line));
             // A `use_backend %[…]` expression may name no existing backend, so `default_backend` may have decided too.
             let is_dynamic = |rule: &Diagnostic| rule.message.contains("use_backend %[");
             let default_rule = rule.as_ref().filter(|rule| is_dynamic(rule));
-            let default_rule =
-                default_rule.and_then(|_| self.rule_at(self.run.default_backend_line(&frontend)?));
-            rules.extend(rule.map(|rule| self.with_route(rule, backend, test, target)));
+            let default_rule = default_rule
+                .and_then(|_| self.rule_at(self.dry_run.default_backend_line(&frontend)?));
+            rules.extend(rule.map(|rule| self.narrow_to_route(rule, backend, test, target)));
             rules.extend(default_rule);
         }
         if is_local_response && other_rule_line > 0 {
             rules.extend(self.rule_at(other_rule_line));
         }
         let proxies = [frontend.as_str(), backend.as_deref().unwrap_or_default()];
-        let differences = self.run.differences(proxies);
+        let differences = self.dry_run.differences(proxies);
         let differences: Vec<(Diagnostic, DryRunDifference)> = differences
             .filter_map(|(line, difference)| Some((self.rule_at(line)?, difference)))
             .collect();
@@ -316,7 +316,7 @@ impl RouteTracer<'_> {
     }
 
     /// If `rule` is a frontend's map lookup, which implements many routes, narrows it to the route that matched.
-    fn with_route(
+    fn narrow_to_route(
         &self,
         rule: Diagnostic,
         backend: &str,

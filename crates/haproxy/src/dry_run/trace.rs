@@ -90,7 +90,7 @@ impl RouteTrace {
             match self.header(name) {
                 Some(actual) if actual == value => {}
                 Some(actual) => {
-                    unmet_expectations.push(format!("{name}: {value} (actual: {actual:?})"))
+                    unmet_expectations.push(format!("{name}: {value} (actual: {actual:?})"));
                 }
                 None => unmet_expectations.push(format!("{name}: {value}")),
             }

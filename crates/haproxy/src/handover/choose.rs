@@ -77,7 +77,7 @@ pub(crate) fn choose(
         match obstacles.obstacle(strategy) {
             Some(obstacle) => reasons.push(format!("not {strategy} ({obstacle})")),
             None => {
-                let reason = describe(strategy, obstacles);
+                let reason = describe_effect(strategy, obstacles);
                 reasons.insert(0, reason);
                 return Ok(select(strategy, reasons.join("; ")));
             }
@@ -86,7 +86,7 @@ pub(crate) fn choose(
     Ok(select(Strategy::None, reasons.join("; ")))
 }
 
-fn describe(strategy: Strategy, obstacles: &HandoverObstacles) -> String {
+fn describe_effect(strategy: Strategy, obstacles: &HandoverObstacles) -> String {
     match (strategy, &obstacles.migrate) {
         (Strategy::PassFds, None) => {
             "the running HAProxy passes its listening sockets, and the kernel moves pending \

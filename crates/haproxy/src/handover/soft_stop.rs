@@ -43,12 +43,12 @@ pub(crate) async fn close_sockets(
             pid: old.pid,
             source,
         })?;
-    let is_closed = !was_running || closed_within(old, &sockets, timeout).await;
+    let is_closed = !was_running || wait_until_closed(old, &sockets, timeout).await;
     open_result?;
     Ok(is_closed)
 }
 
-async fn closed_within(old: ProcessId, sockets: &[ListeningSocket], timeout: Duration) -> bool {
+async fn wait_until_closed(old: ProcessId, sockets: &[ListeningSocket], timeout: Duration) -> bool {
     let closed = async {
         let mut poll = tokio::time::interval(Duration::from_millis(1));
         while still_open(old, sockets) {

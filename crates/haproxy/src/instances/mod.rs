@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use hafleet_kit::file;
 
-use crate::process::{ProcessId, all, listening_in_namespace};
+use crate::process::{ProcessId, all_processes, listening_in_namespace};
 use crate::runtime::{RuntimeSocket, SocketLocator, first_responsive, is_local_address};
 
 pub use namespaces::{ContainerConfig, SocketDirProblem};
@@ -61,13 +61,13 @@ pub struct HaproxyInstance {
 pub struct Executable {
     /// The path from which HAProxy would next be started. It may name a newer file.
     pub path: PathBuf,
-    running: File,
+    open_file: File,
 }
 
 impl Executable {
     /// Returns a path that executes the open file. It is valid as long as `self` lives.
     pub fn fd_path(&self) -> PathBuf {
-        let (own_pid, fd) = (std::process::id(), self.running.as_raw_fd());
+        let (own_pid, fd) = (std::process::id(), self.open_file.as_raw_fd());
         PathBuf::from(format!("/proc/{own_pid}/fd/{fd}"))
     }
 }
@@ -90,7 +90,9 @@ pub enum ExecutableError {
 impl HaproxyInstance {
     /// Returns all instances on this machine that hafleet is permitted to inspect, including those in containers.
     pub fn find() -> Vec<Self> {
-        let haproxies: Vec<_> = all().filter(|process| is_haproxy(*process)).collect();
+        let haproxies: Vec<_> = all_processes()
+            .filter(|process| is_haproxy(*process))
+            .collect();
         let is_child = |process: &ProcessId| {
             let parent = process.parent();
             parent.is_some_and(|parent| haproxies.iter().any(|other| other.pid == parent))
@@ -180,14 +182,14 @@ impl HaproxyInstance {
         let running = File::open(format!("/proc/{}/exe", self.worker.pid)).map_err(inaccessible)?;
         let executable = Executable {
             path: PathBuf::new(),
-            running,
+            open_file: running,
         };
         let target = fs::read_link(executable.fd_path()).map_err(inaccessible)?;
         // The kernel appends this suffix if an upgrade has replaced the file.
         let bytes = target.as_os_str().as_bytes();
         let bytes = bytes.strip_suffix(b" (deleted)").unwrap_or(bytes);
         let path = PathBuf::from(OsStr::from_bytes(bytes));
-        let metadata = executable.running.metadata().map_err(inaccessible)?;
+        let metadata = executable.open_file.metadata().map_err(inaccessible)?;
         // Look for a path that a non-root user could modify: the open file, or else a component of its path.
         let writable = match file::is_writable_only_by_root(&metadata) {
             true if path.exists() => file::find_writable_by_non_root(&path),

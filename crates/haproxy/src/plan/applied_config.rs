@@ -170,7 +170,7 @@ impl AppliedConfig {
         self.admin.get(&target.to_string()).copied()
     }
 
-    pub(crate) fn admin(&self, server: &RenderedServer) -> AdminState {
+    pub(crate) fn requested_admin_state(&self, server: &RenderedServer) -> AdminState {
         if self.admin.is_empty() {
             return AdminState::Ready;
         }

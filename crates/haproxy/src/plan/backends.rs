@@ -128,7 +128,7 @@ fn contains_name(text: &str, name: &str) -> bool {
 
 /// Returns whether `backend` has to be added to the process, or the reason why a reload is required. Records drift in
 /// `builder` if the backend was removed outside hafleet.
-pub(super) fn is_missing(
+pub(super) fn detect_missing(
     builder: &mut PlanBuilder,
     running: &RuntimeState,
     applied: &AppliedConfig,

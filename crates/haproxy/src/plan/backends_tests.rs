@@ -19,14 +19,15 @@ fn rendered(backends: &[&str], routes: &str) -> RenderedConfig {
     render_on(&spec, &node(), platform, &Sandbox::none()).unwrap()
 }
 
-const A: &str = "name: a, servers: [{name: one, address: 192.0.2.1, port: 80}]";
-const NEW: &str = "name: new, servers: [{name: one, address: 192.0.2.2, port: 80, maxconn: 5}]";
+const BACKEND_A: &str = "name: a, servers: [{name: one, address: 192.0.2.1, port: 80}]";
+const BACKEND_NEW: &str =
+    "name: new, servers: [{name: one, address: 192.0.2.2, port: 80, maxconn: 5}]";
 
 #[test]
 fn backend_is_added_before_and_removed_after_its_route() {
     let (without_new, with_new) = (
-        rendered(&[A], ""),
-        rendered(&[NEW, A], "{host: n.com, backend: new}, "),
+        rendered(&[BACKEND_A], ""),
+        rendered(&[BACKEND_NEW, BACKEND_A], "{host: n.com, backend: new}, "),
     );
     let map_ids = with_new.maps().iter().zip(1..);
     let map_ids = map_ids.map(|(map, id)| (map.name.clone(), id)).collect();
@@ -55,7 +56,7 @@ fn backend_is_added_before_and_removed_after_its_route() {
 
 #[test]
 fn reload_reason_includes_a_hint() {
-    let applied = AppliedConfig::new(&rendered(&[A], ""));
+    let applied = AppliedConfig::new(&rendered(&[BACKEND_A], ""));
     let reason_for = |backends: &[&str], version| {
         let desired = rendered(backends, "");
         reload_reason(&applied, &desired, version).unwrap_or_default()
@@ -65,8 +66,8 @@ fn reload_reason_includes_a_hint() {
     let with_unix_server = "name: local, servers: [{name: one, address: /run/app.sock}]";
     // The added backend, the HAProxy version, and the start of the reload reason, or "" if no reload is needed.
     let cases = [
-        (NEW, DYNAMIC_BACKENDS_SINCE, ""),
-        (NEW, Version::new(3, 2, 0), ""),
+        (BACKEND_NEW, DYNAMIC_BACKENDS_SINCE, ""),
+        (BACKEND_NEW, Version::new(3, 2, 0), ""),
         (
             with_raw_lines,
             DYNAMIC_BACKENDS_SINCE,
@@ -89,7 +90,7 @@ fn reload_reason_includes_a_hint() {
         ),
     ];
     for (backend, version, expected) in cases {
-        let reason = reason_for(&[A, backend], version);
+        let reason = reason_for(&[BACKEND_A, backend], version);
         assert!(
             reason.starts_with(expected) && reason.is_empty() == expected.is_empty(),
             "{reason}"

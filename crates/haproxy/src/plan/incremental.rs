@@ -44,7 +44,9 @@ pub(crate) fn plan_incrementally(
         .collect();
     for desired_backend in desired.backends() {
         match old_backends.remove(&*desired_backend.name) {
-            Some(previous_backend) => compare(&mut builder, previous_backend, desired_backend)?,
+            Some(previous_backend) => {
+                compare_backend(&mut builder, previous_backend, desired_backend)?;
+            }
             None => backends::add(&mut builder, desired_backend).ok()?,
         }
     }
@@ -75,12 +77,12 @@ pub(crate) fn plan_incrementally(
         previous.spec_files(),
         desired,
     );
-    Some(builder.ordered().ok()?.into_plan(is_unchanged))
+    Some(builder.sorted_and_validated().ok()?.into_plan(is_unchanged))
 }
 
 /// Adds the steps for the servers of one backend by walking both server lists, which are sorted by name. Returns `None`
 /// if a full plan is needed.
-fn compare(
+fn compare_backend(
     builder: &mut PlanBuilder,
     previous: &RenderedBackend,
     desired: &RenderedBackend,

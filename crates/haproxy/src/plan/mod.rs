@@ -211,7 +211,7 @@ impl PlanBuilder {
 
     /// Moves removals to the end, so that replacements exist first. Returns a reload reason if a step cannot be
     /// expressed as a Runtime API command.
-    fn ordered(mut self) -> Result<Self, String> {
+    fn sorted_and_validated(mut self) -> Result<Self, String> {
         self.steps.sort_by_key(|step| match step {
             Step::RemoveServer(_) => 2,
             Step::RemoveBackend(_) | Step::RemoveCertificate { .. } => 1,
@@ -303,7 +303,7 @@ fn collect_steps(
         desired,
     );
     certificates::compare(&mut builder, running, applied, desired)?;
-    builder.ordered()
+    builder.sorted_and_validated()
 }
 
 /// Summarizes `steps` for the plan's reason.

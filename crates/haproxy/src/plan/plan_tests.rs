@@ -391,7 +391,7 @@ fn other_changes_reload_with_a_reason() {
 }
 
 /// Renders a configuration with the fleet certificate `pem`, whose fingerprint is `sha1`.
-fn with_certificate(pem: &str, sha1: &str) -> RenderedConfig {
+fn rendered_with_certificate(pem: &str, sha1: &str) -> RenderedConfig {
     use crate::certificates::{FleetCertificate, InstalledCertificates};
     use hafleet_model::secrets::{CertificateName, Confidential};
     let certificate = FleetCertificate {
@@ -417,7 +417,7 @@ fn with_certificate(pem: &str, sha1: &str) -> RenderedConfig {
 
 /// Returns the state of a process that serves the fingerprint `sha1`: `None` if not queried, `Some(None)` if not
 /// loaded.
-fn serving(previous: &RenderedConfig, sha1: Option<Option<&str>>) -> RuntimeState {
+fn running_with_certificate(previous: &RenderedConfig, sha1: Option<Option<&str>>) -> RuntimeState {
     let served = sha1.map(|sha1| ("/data/www".to_owned(), sha1.map(str::to_owned)));
     RuntimeState {
         certificates: served.into_iter().collect(),
@@ -427,34 +427,40 @@ fn serving(previous: &RenderedConfig, sha1: Option<Option<&str>>) -> RuntimeStat
 
 #[test]
 fn loaded_certificate_is_replaced_at_runtime() {
-    let previous = with_certificate("one", "aa");
-    let same = plan(Some(&serving(&previous, Some(Some("AA")))), &previous);
+    let previous = rendered_with_certificate("one", "aa");
+    let same = plan(
+        Some(&running_with_certificate(&previous, Some(Some("AA")))),
+        &previous,
+    );
     assert_eq!(same.change, ApplyMethod::Nothing, "{same:?}");
     // A description, the desired configuration, and the fingerprint that HAProxy reports.
     let cases = [
         (
             "new certificate",
-            with_certificate("two", "bb"),
+            rendered_with_certificate("two", "bb"),
             Some(Some("AA")),
         ),
         (
             "new chain",
-            with_certificate("one with a new chain", "aa"),
+            rendered_with_certificate("one with a new chain", "aa"),
             Some(Some("AA")),
         ),
         ("replaced manually", previous.clone(), Some(Some("CC"))),
         (
             "fingerprint not queried",
-            with_certificate("two", "bb"),
+            rendered_with_certificate("two", "bb"),
             None,
         ),
     ];
     for (case, desired, served) in cases {
-        let result = plan(Some(&serving(&previous, served)), &desired);
+        let result = plan(Some(&running_with_certificate(&previous, served)), &desired);
         assert_eq!(result.change, ApplyMethod::Runtime, "{case}: {result:?}");
         assert_eq!(result.steps[0].to_string(), "replace certificate www");
     }
-    let unloaded = plan(Some(&serving(&previous, Some(None))), &previous);
+    let unloaded = plan(
+        Some(&running_with_certificate(&previous, Some(None))),
+        &previous,
+    );
     assert_eq!(unloaded.change, ApplyMethod::Reload, "{unloaded:?}");
 }
 

@@ -14,7 +14,7 @@ pub(super) fn compare(
 ) -> Result<(), String> {
     let is_unchanged = desired.digest() == applied.digest;
     for backend in desired.backends() {
-        if backends::is_missing(builder, running, applied, backend)? {
+        if backends::detect_missing(builder, running, applied, backend)? {
             backends::add(builder, backend)?;
             continue;
         }
@@ -33,7 +33,7 @@ pub(super) fn compare(
                     let history = ServerHistory {
                         is_unchanged,
                         is_in_slow_start: running.slow_starts.contains(server),
-                        admin: applied.admin(server),
+                        admin: applied.requested_admin_state(server),
                     };
                     compare_server(builder, server, state, history);
                     checks.compare(builder, server, state)?;

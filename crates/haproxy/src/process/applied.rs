@@ -8,7 +8,7 @@ use std::sync::Arc;
 use hafleet_model::{Digest, Revision};
 use serde::{Deserialize, Serialize};
 
-use super::{ListeningSocket, ProcessId, all};
+use super::{ListeningSocket, ProcessId, all_processes};
 use crate::binary::Version;
 use crate::files::{self, FileError, Files};
 use crate::plan::AppliedConfig;
@@ -92,7 +92,7 @@ pub(crate) fn write_applied(files: &Files, state: &AppliedState) -> Result<(), F
 /// died before recording it. Processes in containers are excluded, even if their paths are the same.
 pub(crate) fn find_managed(files: &Files) -> Vec<ManagedProcess> {
     let config = files.config();
-    let mut processes: Vec<_> = all()
+    let mut processes: Vec<_> = all_processes()
         .filter_map(|process| {
             let (process_config, pid_file) = agent_start_paths(process)?;
             if process_config != config || !shares_pid_namespace(process) {

@@ -142,7 +142,7 @@ impl ProcessId {
     }
 }
 
-pub(crate) fn all() -> impl Iterator<Item = ProcessId> {
+pub(crate) fn all_processes() -> impl Iterator<Item = ProcessId> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let ids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
     ids.filter_map(ProcessId::of)

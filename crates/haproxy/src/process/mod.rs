@@ -16,7 +16,7 @@ pub(crate) use applied::{
     shares_pid_namespace, write_applied,
 };
 pub use identity::ProcessId;
-pub(crate) use identity::{adopt_daemons, all, reap_daemons};
+pub(crate) use identity::{adopt_daemons, all_processes, reap_daemons};
 pub use proc_net::ListeningSocket;
 pub(crate) use proc_net::{
     client_connection_counts, first_closed, foreign_listeners, holds_socket, listening,

@@ -250,7 +250,7 @@ pub(crate) fn find_by_config(
         });
         uses_config && (include_containers || shares_pid_namespace(*process))
     };
-    super::all().filter(is_match).collect()
+    super::all_processes().filter(is_match).collect()
 }
 
 /// Returns the device and inode of `path`.

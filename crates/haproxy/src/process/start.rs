@@ -128,7 +128,7 @@ fn process_of_pid_file(pid_file: &Path) -> Option<ProcessId> {
     let text = std::fs::read_to_string(pid_file).ok()?;
     match text.lines().next() {
         Some(line) => ProcessId::of(line.trim().parse().ok()?).filter(names_pid_file),
-        None => super::all().find(names_pid_file),
+        None => super::all_processes().find(names_pid_file),
     }
 }
 

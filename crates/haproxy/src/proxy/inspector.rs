@@ -182,7 +182,8 @@ impl Inspector {
     /// Returns diagnostics for the parts of the spec that cannot be rendered.
     pub fn render(&self, mut spec: Spec) -> Result<RenderedConfig, RenderError> {
         let certificates = &self.shared.certificates;
-        let installed = certificates.for_orders(&spec.certificates, &self.node().certificate_dir);
+        let installed =
+            certificates.ensure_placeholders(&spec.certificates, &self.node().certificate_dir);
         if let Some(binary) = &self.shared.binary {
             drop_unsupported_settings(&mut spec, binary.version);
         }

@@ -66,7 +66,7 @@ impl Inspector {
                     socket: current.socket,
                     active: self.watch_active(),
                     // Only the first process can have lines that were already delivered.
-                    last: std::mem::take(&mut last_timestamp),
+                    last_timestamp: std::mem::take(&mut last_timestamp),
                     lines: lines.clone(),
                 };
                 followers.spawn(follower.follow());
@@ -85,7 +85,7 @@ struct LogFollower {
     socket: PathBuf,
     active: watch::Receiver<Option<ActiveProcess>>,
     /// The timestamp of the last line delivered.
-    last: String,
+    last_timestamp: String,
     lines: mpsc::Sender<LogEvent>,
 }
 
@@ -110,7 +110,7 @@ impl LogFollower {
         let mut is_idle = false;
         // HAProxy first replays lines that may already have been delivered. Timestamps are compared only during the
         // replay, because threads log out of order and the clock can be set back.
-        let mut is_replaying = !self.last.is_empty();
+        let mut is_replaying = !self.last_timestamp.is_empty();
         loop {
             tokio::select! {
                 read = stream.read_until(b'\n', &mut buffer) => {
@@ -121,11 +121,11 @@ impl LogFollower {
                     buffer.clear();
                     is_idle = false;
                     let Some(logged) = logged else { continue };
-                    is_replaying &= logged.timestamp <= self.last;
+                    is_replaying &= logged.timestamp <= self.last_timestamp;
                     if is_replaying {
                         continue;
                     }
-                    self.last.clone_from(&logged.timestamp);
+                    self.last_timestamp.clone_from(&logged.timestamp);
                     if self.lines.send(logged).await.is_err() {
                         return Ok(());
                     }
@@ -133,7 +133,7 @@ impl LogFollower {
                 _ = idle_checks.tick() => {
                     is_replaying = false;
                     // An old process cannot exit while this connection is open, so disconnect after a quiet interval.
-                    if is_idle && self.is_done() {
+                    if is_idle && self.is_replaced_and_drained() {
                         return Ok(());
                     }
                     is_idle = true;
@@ -142,7 +142,7 @@ impl LogFollower {
         }
     }
 
-    fn is_done(&self) -> bool {
+    fn is_replaced_and_drained(&self) -> bool {
         let active = self.active.borrow().as_ref().map(|active| active.process);
         active != Some(self.process)
             && client_connection_counts(&[self.process])
@@ -169,7 +169,7 @@ mod tests {
             process: ProcessId::of(std::process::id()).unwrap(),
             socket,
             active: watch::channel(None).1,
-            last: last_timestamp.to_owned(),
+            last_timestamp: last_timestamp.to_owned(),
             lines,
         };
         let serve = async {

@@ -52,7 +52,9 @@ use crate::check::CheckError;
 use crate::files::{self, FileError};
 use crate::handover;
 use crate::instances::{is_haproxy, is_master};
-use crate::process::{ProcessId, adopt_daemons, agent_start_paths, all, holds_socket, peer_socket};
+use crate::process::{
+    ProcessId, adopt_daemons, agent_start_paths, all_processes, holds_socket, peer_socket,
+};
 use crate::render::{RenderError, RenderedConfig};
 
 pub use crate::handover::{FirewallChoice, HandoverChoice};
@@ -420,7 +422,7 @@ impl Inspector {
     fn all_haproxy_processes(&self) -> Vec<ProcessId> {
         let is_any_haproxy =
             |process: &ProcessId| is_haproxy(*process) || agent_start_paths(*process).is_some();
-        let mut processes: Vec<_> = all().filter(is_any_haproxy).collect();
+        let mut processes: Vec<_> = all_processes().filter(is_any_haproxy).collect();
         if self.settings().process.is_service() {
             // The service's binary may have any name.
             processes.extend(self.service_processes());

@@ -28,7 +28,7 @@ struct RetiredProcess {
     generation: u64,
     process: ProcessId,
     stopped_at: Instant,
-    limit: Option<Duration>,
+    hard_stop_after: Option<Duration>,
 }
 
 /// The old processes, oldest first.
@@ -47,7 +47,7 @@ impl OldProcesses {
             generation,
             process,
             stopped_at: Instant::now(),
-            limit,
+            hard_stop_after: limit,
         });
         self.processes
             .sort_by_key(|old| (old.generation, old.process));
@@ -68,7 +68,7 @@ impl OldProcesses {
     pub(super) fn reap(&mut self) {
         self.processes.retain(|old| is_running_or_reap(old.process));
         for old in &self.processes {
-            let Some(signal) = overdue_signal(old.stopped_at.elapsed(), old.limit) else {
+            let Some(signal) = overdue_signal(old.stopped_at.elapsed(), old.hard_stop_after) else {
                 continue;
             };
             let pid = old.process.pid;

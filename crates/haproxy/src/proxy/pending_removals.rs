@@ -43,7 +43,7 @@ impl PendingRemovals {
                     let shutdown = ["shutdown", "sessions", "server", &target.to_string()];
                     session.execute(&command(&shutdown)?).await?;
                 }
-                if delete(session, &target).await? {
+                if try_delete_server(session, &target).await? {
                     self.since.remove(&target);
                 } else {
                     busy.push(target);
@@ -67,7 +67,10 @@ impl PendingRemovals {
 }
 
 /// Deletes a server. Returns `false` if it still has active or idle connections.
-async fn delete(session: &mut Session, target: &ServerRef) -> Result<bool, RuntimeError> {
+async fn try_delete_server(
+    session: &mut Session,
+    target: &ServerRef,
+) -> Result<bool, RuntimeError> {
     let del_server = command(&["del", "server", &target.to_string()])?;
     match session.execute(&del_server).await {
         Ok(()) => Ok(true),

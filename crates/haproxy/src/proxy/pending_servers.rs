@@ -61,7 +61,7 @@ impl PendingServers {
 
     /// Returns the pending servers of `backend` that have passed a check according to the statistics `servers`. Stops
     /// tracking those servers, and also any that have settled or no longer exist.
-    fn update(&mut self, backend: &str, servers: &Statistics) -> Vec<ServerRef> {
+    fn take_passed(&mut self, backend: &str, servers: &Statistics) -> Vec<ServerRef> {
         let mut passed = Vec::new();
         self.0.retain(|target, _| {
             if target.backend() != backend {
@@ -214,7 +214,7 @@ impl Proxy {
             };
             for target in self
                 .pending_servers
-                .update(&name, &parse_statistics(&servers, &command)?)
+                .take_passed(&name, &parse_statistics(&servers, &command)?)
             {
                 for command in commands(&Step::MarkUp { target })? {
                     socket.execute(&command).await?;
@@ -250,16 +250,19 @@ mod tests {
         let mut pending = PendingServers::default();
         pending.track([new_server.clone()]);
         for status in ["DOWN", "DRAIN"] {
-            assert_eq!(pending.update("app", &stats_with_status(status)), []);
+            assert_eq!(pending.take_passed("app", &stats_with_status(status)), []);
         }
         assert_eq!(
-            pending.update("app", &stats_with_status("DOWN 1/3")),
+            pending.take_passed("app", &stats_with_status("DOWN 1/3")),
             std::slice::from_ref(&new_server)
         );
-        assert_eq!(pending.update("app", &stats_with_status("DOWN 1/3")), []);
+        assert_eq!(
+            pending.take_passed("app", &stats_with_status("DOWN 1/3")),
+            []
+        );
         for status in ["UP", "MAINT"] {
             pending.track([new_server.clone()]);
-            assert_eq!(pending.update("app", &stats_with_status(status)), []);
+            assert_eq!(pending.take_passed("app", &stats_with_status(status)), []);
             assert!(pending.0.is_empty(), "{status}");
         }
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::patterns::command;
+use super::patterns::reject_if_invalid;
 use super::{Command, RuntimeError, RuntimeSocket};
 
 impl RuntimeSocket {
@@ -27,7 +27,7 @@ impl RuntimeSocket {
         }
         for name in &backends {
             // The reply can include messages about other backends, so it does not show whether this deletion succeeded.
-            let delete = command(Command::new(&["del", "backend", name]))?;
+            let delete = reject_if_invalid(Command::new(&["del", "backend", name]))?;
             self.query(&delete).await?;
         }
         let existing = self.backends().await?;

@@ -29,7 +29,7 @@ impl RuntimeSocket {
         let mut session = self.session().await?;
         let mut served = Vec::new();
         for file in loaded_files(&reply) {
-            let Ok(command) = command(&["show", "ssl", "cert", file]) else {
+            let Ok(command) = build_command(&["show", "ssl", "cert", file]) else {
                 continue;
             };
             let reply = session.query(&command).await?;
@@ -58,7 +58,7 @@ impl RuntimeSocket {
         }
         let mut session = self.session().await?;
         for path in paths {
-            if let Ok(command) = command(&["show", "ssl", "cert", path]) {
+            if let Ok(command) = build_command(&["show", "ssl", "cert", path]) {
                 let reply = session.query(&command).await?;
                 fingerprints.insert((*path).to_owned(), field_value(&reply, "SHA1 FingerPrint:"));
             }
@@ -88,8 +88,8 @@ impl RuntimeSocket {
         path: &str,
         pem: &Confidential,
     ) -> Result<(), RuntimeError> {
-        let set = command(&["set", "ssl", "cert", path])?;
-        let commit = command(&["commit", "ssl", "cert", path])?;
+        let set = build_command(&["set", "ssl", "cert", path])?;
+        let commit = build_command(&["commit", "ssl", "cert", path])?;
         let result = match self
             .query_with_payload(&set, Some(pem.expose().trim_end()))
             .await
@@ -102,7 +102,7 @@ impl RuntimeSocket {
         };
         if result.is_err() {
             // An open transaction would block the next one. The abort fails harmlessly if there is none.
-            let abort = command(&["abort", "ssl", "cert", path])?;
+            let abort = build_command(&["abort", "ssl", "cert", path])?;
             let _ = self.query(&abort).await;
         }
         result
@@ -121,7 +121,7 @@ impl RuntimeSocket {
         &self,
         list: &str,
     ) -> Result<Option<Vec<String>>, RuntimeError> {
-        let Ok(show) = command(&["show", "ssl", "crt-list", list]) else {
+        let Ok(show) = build_command(&["show", "ssl", "crt-list", list]) else {
             return Ok(None);
         };
         Ok(Some(listed_paths(&self.query(&show).await?)))
@@ -135,9 +135,10 @@ impl RuntimeSocket {
         pem: &Confidential,
     ) -> Result<(), RuntimeError> {
         // The certificate may already exist for another list. If it could not be created, the next command fails.
-        self.query(&command(&["new", "ssl", "cert", path])?).await?;
+        self.query(&build_command(&["new", "ssl", "cert", path])?)
+            .await?;
         self.replace_certificate(path, pem).await?;
-        let add = command(&["add", "ssl", "crt-list", list, path])?;
+        let add = build_command(&["add", "ssl", "crt-list", list, path])?;
         self.execute_expecting(&add, "Success!").await
     }
 
@@ -147,11 +148,11 @@ impl RuntimeSocket {
         list: &str,
         path: &str,
     ) -> Result<(), RuntimeError> {
-        let remove = command(&["del", "ssl", "crt-list", list, path])?;
+        let remove = build_command(&["del", "ssl", "crt-list", list, path])?;
         self.execute_expecting(&remove, "deleted in crtlist")
             .await?;
         // Ignore the reply: HAProxy does not unload a certificate that another bind still uses.
-        let unload = command(&["del", "ssl", "cert", path])?;
+        let unload = build_command(&["del", "ssl", "cert", path])?;
         self.query(&unload).await.map(drop)
     }
 
@@ -207,7 +208,7 @@ fn listed_paths(reply: &str) -> Vec<String> {
     words.map(str::to_owned).collect()
 }
 
-fn command(args: &[&str]) -> Result<Command, RuntimeError> {
+fn build_command(args: &[&str]) -> Result<Command, RuntimeError> {
     Command::new(args).map_err(|error: CommandError| RuntimeError::Rejected {
         command: args[..args.len().min(3)].join(" "),
         message: error.to_string(),

@@ -31,13 +31,13 @@ impl RuntimeSocket {
     /// # Errors
     /// Fails if the query fails or the reply is malformed.
     pub async fn map(&self, id: u32) -> Result<Vec<MapEntry>, RuntimeError> {
-        let command = command(&["show", "map", &format!("#{id}")])?;
+        let command = build_command(&["show", "map", &format!("#{id}")])?;
         let reply = self.query(&command).await?;
         parse_entries(&reply).map_err(malformed(&command))
     }
 }
 
-fn command(args: &[&str]) -> Result<Command, RuntimeError> {
+fn build_command(args: &[&str]) -> Result<Command, RuntimeError> {
     Command::new(args).map_err(|error| RuntimeError::Rejected {
         command: args[0].to_owned(),
         message: error.to_string(),

@@ -97,7 +97,7 @@ impl RuntimeSocket {
         entries: Vec<Entry<'_>>,
     ) -> Result<(), RuntimeError> {
         let PatternRef { kind, id } = patterns;
-        let prepare = command(Command::new(&["prepare", kind, id]))?;
+        let prepare = reject_if_invalid(Command::new(&["prepare", kind, id]))?;
         let reply = self.query(&prepare).await?;
         let version = reply
             .trim()
@@ -111,7 +111,7 @@ impl RuntimeSocket {
         };
         // Activate the new version, or discard it if an entry could not be added.
         let verb = if added.is_ok() { "commit" } else { "clear" };
-        let finish = command(Command::new(&[verb, kind, &version, id]))?;
+        let finish = reject_if_invalid(Command::new(&[verb, kind, &version, id]))?;
         let finished = self.execute(&finish).await;
         added.and(finished)
     }
@@ -171,7 +171,7 @@ impl PatternRef {
             let commands = patterns.map(|(pattern, _)| Command::with_values(&args, &[pattern]));
             return into_batches(commands);
         }
-        let add = command(Command::new(&args))?;
+        let add = reject_if_invalid(Command::new(&args))?;
         let mut batches: Vec<CommandBatch> = Vec::new();
         for (key, value) in entries {
             let line = format!("{key} {value}");
@@ -199,7 +199,7 @@ pub(super) fn into_batches(
 ) -> Result<Vec<CommandBatch>, RuntimeError> {
     let (mut batches, mut batch, mut length) = (Vec::new(), Vec::new(), 0);
     for next in commands {
-        let next = command(next)?;
+        let next = reject_if_invalid(next)?;
         if length + next.len() > MAX_BATCH_BYTES && !batch.is_empty() {
             batches.push(CommandBatch::from_commands(&batch));
             (batch, length) = (Vec::new(), 0);
@@ -213,7 +213,9 @@ pub(super) fn into_batches(
     Ok(batches)
 }
 
-pub(super) fn command(result: Result<Command, CommandError>) -> Result<Command, RuntimeError> {
+pub(super) fn reject_if_invalid(
+    result: Result<Command, CommandError>,
+) -> Result<Command, RuntimeError> {
     result.map_err(|error| rejected(error.to_string()))
 }
 

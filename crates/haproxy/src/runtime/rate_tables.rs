@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
 
-use super::patterns::{command, into_batches};
+use super::patterns::{into_batches, reject_if_invalid};
 use super::{Command, RuntimeError, RuntimeSocket, malformed};
 
 /// Request counts by client address. As in HAProxy, IPv4 addresses are IPv4-mapped: `::ffff:192.0.2.7`.
@@ -44,7 +44,7 @@ impl RuntimeSocket {
             "gt",
             &threshold,
         ];
-        let command = command(Command::new(&args))?;
+        let command = reject_if_invalid(Command::new(&args))?;
         let reply = self.query(&command).await?;
         parse(&reply).map(keep_busiest).map_err(malformed(&command))
     }

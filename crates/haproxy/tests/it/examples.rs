@@ -147,7 +147,7 @@ fn curl_summary(arguments: &str) -> String {
     format!("{} {location}{}", response.status, response.body)
 }
 
-const CDN: &str = "--interface 198.51.100.7 -H X-Forwarded-For:";
+const FROM_CDN_FORWARDED_FOR: &str = "--interface 198.51.100.7 -H X-Forwarded-For:";
 
 /// Returns the `curl` arguments for the example `name`, each with a fragment of the expected response.
 fn test_requests(name: &str) -> Vec<(String, &'static str)> {
@@ -234,7 +234,9 @@ fn test_requests(name: &str) -> Vec<(String, &'static str)> {
         .map(|(arguments, expected)| ((*arguments).to_owned(), *expected));
     let mut requests: Vec<_> = cases.collect();
     if name == "shop" {
-        let via_cdn = |path: &str| format!("{CDN}203.0.113.9 https://shop.example.com{path}");
+        let via_cdn = |path: &str| {
+            format!("{FROM_CDN_FORWARDED_FOR}203.0.113.9 https://shop.example.com{path}")
+        };
         // The example allows five logins per client and period.
         requests.extend((0..5).map(|_| (via_cdn("/login"), "200 shop")));
         requests.push((via_cdn("/login"), "429"));

@@ -17,7 +17,7 @@ use crate::root_ca::{IssueRequest, RootCa};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-fn lb3() -> Holder {
+fn lb3_holder() -> Holder {
     Holder::from(&node("lb3"))
 }
 
@@ -37,7 +37,9 @@ fn issue_details(shop: &RootCa, request: &IssueRequest, now: SystemTime) -> Cert
 fn holder_revocation_applies_only_before_the_cutoff() {
     let shop = root_ca("shop");
     let now = SystemTime::now();
-    let crl = shop.revoke(None, &revoke_holder(lb3()), now).unwrap();
+    let crl = shop
+        .revoke(None, &revoke_holder(lb3_holder()), now)
+        .unwrap();
     let local = issue(&shop, node("lb1"));
     assert!(local.add_crl(crl.as_bytes()).unwrap());
     let revocations = local.revocations();
@@ -63,7 +65,7 @@ fn holder_revocation_applies_only_before_the_cutoff() {
         now + 6 * MINUTE
     )));
     // A CA that knows the cutoff starts the validity period there, so its new certificate is valid immediately.
-    let cutoff = revocations.revoked_before(&lb3());
+    let cutoff = revocations.revoked_before(&lb3_holder());
     assert!(cutoff.is_some());
     let reissued = IssueRequest {
         revoked_before: cutoff,
@@ -143,7 +145,7 @@ fn crls_accumulate_in_any_order() {
     // Two admins revoke independently, which gives two CRLs with number 1. The third CRL extends only the first.
     let (first, second) = (
         sign(&[], &revoke_serial(0)),
-        sign(&[], &revoke_holder(lb3())),
+        sign(&[], &revoke_holder(lb3_holder())),
     );
     assert_eq!((first.number(), second.number()), (1, 1));
     let third = sign(std::slice::from_ref(&first), &revoke_serial(1));
@@ -158,14 +160,14 @@ fn crls_accumulate_in_any_order() {
     let revocations = local.revocations();
     assert_eq!(revocations.lists().count(), 2);
     assert_eq!(revocations.numbers().into_values().collect::<Vec<_>>(), [2]);
-    assert!(revocations.revoked_before(&lb3()).is_some());
+    assert!(revocations.revoked_before(&lb3_holder()).is_some());
 
     // A CRL that contains all entries supersedes the others.
     let merged = sign(&[third, second], &RevokeRequest::default());
     assert_eq!((merged.number(), merged.revoked().len()), (3, 2));
     assert!(local.add_crl(merged.der()).unwrap());
     assert_eq!(local.revocations().lists().count(), 1);
-    assert!(local.revocations().revoked_before(&lb3()).is_some());
+    assert!(local.revocations().revoked_before(&lb3_holder()).is_some());
 }
 
 #[test]
@@ -191,7 +193,7 @@ fn standard_verifier_ignores_private_extensions() {
         [issue(&shop, node("lb3")), issue(&shop, node("lb1"))];
     let request = RevokeRequest {
         serials: vec![revoked_by_serial.certificate_details().serial],
-        holders: vec![lb3(), Holder::from(&node("lb1"))],
+        holders: vec![lb3_holder(), Holder::from(&node("lb1"))],
     };
     let crl = shop.revoke(None, &request, SystemTime::now()).unwrap();
     let crl = CertificateRevocationListDer::from_pem_slice(crl.as_bytes()).unwrap();

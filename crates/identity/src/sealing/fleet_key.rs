@@ -20,8 +20,8 @@ use super::{NodeKey, Recipient, SealingError};
 
 hafleet_model::serde_as_text!(KeyId);
 
-const LEN: usize = 32;
-const ID_LEN: usize = 16;
+const KEY_BYTES: usize = 32;
+const ID_HEX_DIGITS: usize = 16;
 
 /// The ID of a fleet key: a digest prefix that reveals nothing about the key.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -38,7 +38,7 @@ impl FromStr for KeyId {
 
     fn from_str(text: &str) -> Result<Self, SealingError> {
         let is_hexadecimal = |c: char| matches!(c, '0'..='9' | 'a'..='f');
-        if text.len() != ID_LEN || !text.chars().all(is_hexadecimal) {
+        if text.len() != ID_HEX_DIGITS || !text.chars().all(is_hexadecimal) {
             return Err(SealingError::Malformed {
                 what: "the fleet key ID",
                 reason: "expected 16 hexadecimal digits",
@@ -50,7 +50,7 @@ impl FromStr for KeyId {
 
 /// An AES-256-GCM key that the nodes of a fleet share. It is zeroed on drop.
 #[derive(Clone)]
-pub struct FleetKey(Zeroizing<[u8; LEN]>);
+pub struct FleetKey(Zeroizing<[u8; KEY_BYTES]>);
 
 impl fmt::Debug for FleetKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -64,7 +64,7 @@ impl FleetKey {
     /// # Errors
     /// Fails if the system random number generator fails.
     pub fn generate() -> Result<Self, SealingError> {
-        let mut key = Zeroizing::new([0; LEN]);
+        let mut key = Zeroizing::new([0; KEY_BYTES]);
         rand::fill(key.as_mut_slice())
             .map_err(|_| SealingError::Failed("the system random number generator failed"))?;
         Ok(Self(key))
@@ -74,7 +74,7 @@ impl FleetKey {
         let input = [b"hafleet fleet key\0".as_slice(), self.0.as_slice()].concat();
         let hashed = digest(&SHA256, &Zeroizing::new(input));
         let digits = HEXLOWER.encode(hashed.as_ref());
-        KeyId(digits.chars().take(ID_LEN).collect())
+        KeyId(digits.chars().take(ID_HEX_DIGITS).collect())
     }
 
     /// Encrypts this key so that only `recipient` can decrypt it.
@@ -197,10 +197,10 @@ impl SealedKey {
         let Ok(opened) = opened.map(Zeroizing::new) else {
             return Err(undecryptable);
         };
-        if opened.len() != LEN {
+        if opened.len() != KEY_BYTES {
             return Err(undecryptable);
         }
-        let mut key = Zeroizing::new([0; LEN]);
+        let mut key = Zeroizing::new([0; KEY_BYTES]);
         key.copy_from_slice(&opened);
         Ok(FleetKey(key))
     }

@@ -17,15 +17,15 @@ use zeroize::Zeroizing;
 use super::SealingError;
 
 const FILE_PREFIX: &str = "hafleet-node-key-1 ";
-const LEN: usize = 32;
+const KEY_BYTES: usize = 32;
 
 /// The public key of a [`NodeKey`], displayed as base64.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Recipient([u8; LEN]);
+pub struct Recipient([u8; KEY_BYTES]);
 
 impl Recipient {
     /// Returns the 32 bytes of the X25519 public key, in the encoding of RFC 7748.
-    pub fn as_bytes(&self) -> &[u8; LEN] {
+    pub fn as_bytes(&self) -> &[u8; KEY_BYTES] {
         &self.0
     }
 }
@@ -54,7 +54,7 @@ impl FromStr for Recipient {
 
 /// A node's key pair. The private key never leaves the machine, and only the agent's user can read its file.
 pub struct NodeKey {
-    secret: Zeroizing<[u8; LEN]>,
+    secret: Zeroizing<[u8; KEY_BYTES]>,
     recipient: Recipient,
 }
 
@@ -75,7 +75,7 @@ impl NodeKey {
         let failed = |_| SealingError::Failed("cannot generate a key pair");
         let key = PrivateKey::generate(&X25519).map_err(failed)?;
         let seed: Curve25519SeedBin<'_> = key.as_be_bytes().map_err(failed)?;
-        let mut secret = Zeroizing::new([0; LEN]);
+        let mut secret = Zeroizing::new([0; KEY_BYTES]);
         secret.copy_from_slice(seed.as_ref());
         Self::from_secret(secret).ok_or(SealingError::Failed("cannot generate a key pair"))
     }
@@ -90,7 +90,7 @@ impl NodeKey {
             source,
         };
         match fs::read_to_string(path) {
-            Ok(text) => Self::parse_file(path, &Zeroizing::new(text)),
+            Ok(text) => Self::check_permissions_and_parse(path, &Zeroizing::new(text)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let key = Self::generate()?;
                 let text = format!("{FILE_PREFIX}{}\n", STANDARD.encode(key.secret.as_slice()));
@@ -102,7 +102,7 @@ impl NodeKey {
         }
     }
 
-    fn parse_file(path: &Path, text: &str) -> Result<Self, SealingError> {
+    fn check_permissions_and_parse(path: &Path, text: &str) -> Result<Self, SealingError> {
         let path = || path.to_owned();
         let metadata = fs::metadata(path()).map_err(|source| SealingError::File {
             path: path(),
@@ -123,15 +123,15 @@ impl NodeKey {
             .ok_or_else(|| invalid_key("missing prefix"))?;
         let bytes = STANDARD.decode(encoded).map(Zeroizing::new);
         let bytes = bytes.map_err(|_| invalid_key("invalid base64"))?;
-        let mut secret = Zeroizing::new([0; LEN]);
-        if bytes.len() != LEN {
+        let mut secret = Zeroizing::new([0; KEY_BYTES]);
+        if bytes.len() != KEY_BYTES {
             return Err(invalid_key("expected 32 bytes"));
         }
         secret.copy_from_slice(&bytes);
         Self::from_secret(secret).ok_or_else(|| invalid_key("not an X25519 key"))
     }
 
-    fn from_secret(secret: Zeroizing<[u8; LEN]>) -> Option<Self> {
+    fn from_secret(secret: Zeroizing<[u8; KEY_BYTES]>) -> Option<Self> {
         let private = PrivateKey::from_private_key(&X25519, secret.as_slice()).ok()?;
         let public = private.compute_public_key().ok()?;
         let recipient = Recipient(public.as_ref().try_into().ok()?);

@@ -20,7 +20,7 @@ fn recipients(keys: &[(&str, &NodeKey)]) -> Recipients {
     keys.iter().map(entry).collect()
 }
 
-fn keyring(directory: &std::path::Path) -> Keyring {
+fn open_keyring(directory: &std::path::Path) -> Keyring {
     let node_key = NodeKey::load_or_create(&directory.join("node.key")).unwrap();
     Keyring::open(node_key, fleet(), directory.join("fleet-keys.json")).unwrap()
 }
@@ -98,10 +98,10 @@ fn encryption_is_randomised() {
 fn keyring_persists_across_restarts() {
     let directory = tempfile::tempdir().unwrap();
     let key = FleetKey::generate().unwrap();
-    let mut ring = keyring(directory.path());
+    let mut ring = open_keyring(directory.path());
     assert!(ring.insert(key.clone()).unwrap());
     assert!(!ring.insert(key.clone()).unwrap());
-    let reopened = keyring(directory.path());
+    let reopened = open_keyring(directory.path());
     assert_eq!(reopened.recipient(), ring.recipient());
     assert_eq!(reopened.get(&key.id()).unwrap().id(), key.id());
     for file in ["node.key", "fleet-keys.json"] {
@@ -111,14 +111,14 @@ fn keyring_persists_across_restarts() {
 
     // With a new node key, the keyring opens empty instead of failing.
     fs::remove_file(directory.path().join("node.key")).unwrap();
-    let rekeyed = keyring(directory.path());
+    let rekeyed = open_keyring(directory.path());
     assert!(rekeyed.get(&key.id()).is_none());
 }
 
 #[test]
 fn fleet_key_can_be_shared_with_a_new_node() {
     let (first, second) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (mut first, mut second) = (keyring(first.path()), keyring(second.path()));
+    let (mut first, mut second) = (open_keyring(first.path()), open_keyring(second.path()));
     let key = FleetKey::generate().unwrap();
     first.insert(key.clone()).unwrap();
     let sealed_key = first.share(&key.id(), &second.recipient()).unwrap();

@@ -53,7 +53,7 @@ fn tcp(name: &str, external_port: u16) -> Service {
     }
 }
 
-fn routes(spec: &Spec, frontend_index: usize) -> Vec<&str> {
+fn route_backends(spec: &Spec, frontend_index: usize) -> Vec<&str> {
     let routes = spec.frontends[frontend_index].routes.iter();
     routes.map(|route| route.backend.as_str()).collect()
 }
@@ -81,7 +81,7 @@ fn service_routes_follow_static_routes_by_specificity() {
         "b-path",
         "a-any",
     ];
-    assert_eq!(routes(&merged, WEB_FRONTEND), expected);
+    assert_eq!(route_backends(&merged, WEB_FRONTEND), expected);
     let strip_prefix_flags: Vec<_> = merged.frontends[WEB_FRONTEND]
         .routes
         .iter()
@@ -102,8 +102,11 @@ fn service_with_certificate_is_added_to_tls_frontend() {
         add_services(&mut merged, &[http("plain", Some("p.test"), None), secured]),
         []
     );
-    assert_eq!(routes(&merged, WEB_FRONTEND), ["app", "plain", "shop"]);
-    assert_eq!(routes(&merged, TLS_FRONTEND), ["shop"]);
+    assert_eq!(
+        route_backends(&merged, WEB_FRONTEND),
+        ["app", "plain", "shop"]
+    );
+    assert_eq!(route_backends(&merged, TLS_FRONTEND), ["shop"]);
     let tls = merged.frontends[TLS_FRONTEND].binds[0]
         .tls
         .as_ref()

@@ -73,7 +73,7 @@ impl NetworkList {
                     continue;
                 }
             };
-            if has_stray_prefix(line) {
+            if has_truncated_prefix(line) {
                 list.report(|| {
                     format!("line {number} is skipped, because its prefix is far too short for its address")
                 });
@@ -229,7 +229,7 @@ pub fn parse_networks(text: &str) -> Result<Vec<Network>, ParseValueError> {
 
 /// Returns whether `line` starts with a very short prefix that has host bits set, such as `198.51.100.9/4`. That is
 /// probably a truncated `/24`, and would match a 16th of all addresses.
-fn has_stray_prefix(line: &str) -> bool {
+fn has_truncated_prefix(line: &str) -> bool {
     let word = line.trim().split([' ', '\t', '#', ';']).next();
     let network = word.and_then(|word| word.parse::<IpNet>().ok());
     network.is_some_and(|network| {

@@ -80,7 +80,7 @@ impl Budget {
     }
 
     /// Charges `count` steps, and periodically checks the deadline.
-    pub(super) fn step(&mut self, count: usize) -> Result<(), EvalError> {
+    pub(super) fn charge_steps(&mut self, count: usize) -> Result<(), EvalError> {
         let remaining = self.steps.checked_sub(count as u64);
         let remaining = remaining.ok_or_else(|| {
             EvalError::BudgetExceeded(
@@ -104,7 +104,7 @@ impl Budget {
 
     /// Charges for an allocation of `bytes`, which counts until [`Budget::restore`] is called.
     pub(super) fn allocate(&mut self, bytes: usize) -> Result<(), EvalError> {
-        self.read(bytes)?;
+        self.charge_read(bytes)?;
         let remaining = self.bytes.checked_sub(bytes as u64);
         self.bytes = remaining.ok_or_else(|| {
             EvalError::BudgetExceeded(
@@ -124,14 +124,14 @@ impl Budget {
         self.bytes = bytes;
     }
 
-    pub(super) fn read(&mut self, bytes: usize) -> Result<(), EvalError> {
-        self.step(usize::try_from(bytes as u64 / BYTES_PER_STEP).unwrap_or(usize::MAX))
+    pub(super) fn charge_read(&mut self, bytes: usize) -> Result<(), EvalError> {
+        self.charge_steps(usize::try_from(bytes as u64 / BYTES_PER_STEP).unwrap_or(usize::MAX))
     }
 
     /// Charges for reading `value` if it is a string. Other scalars are free.
-    pub(super) fn read_string(&mut self, value: &Value) -> Result<(), EvalError> {
+    pub(super) fn charge_string_read(&mut self, value: &Value) -> Result<(), EvalError> {
         match value {
-            Value::String(text) => self.read(text.len()),
+            Value::String(text) => self.charge_read(text.len()),
             _ => Ok(()),
         }
     }

@@ -15,7 +15,7 @@ pub(super) struct Dependencies {
     /// The kinds of rows to fetch. Unlike `lists`, this includes servers that are used only through their backend.
     kinds: BTreeSet<RowKind>,
     columns: Columns,
-    info: Columns,
+    info_fields: Columns,
     /// Whether the expression uses a backend's `servers` list.
     pub(super) nested_servers: bool,
     /// The row lists of a load balancer that the expression uses, such as `lb.servers`.
@@ -47,9 +47,9 @@ impl Dependencies {
                 _ => {}
             },
             Type::Info => {
-                self.info.insert(name);
+                self.info_fields.insert(name);
                 if let Some(alias) = info::alias(name) {
-                    self.info.insert(alias);
+                    self.info_fields.insert(alias);
                 }
             }
             Type::Row(RowKind::Backend) if name == "servers" => {
@@ -80,7 +80,7 @@ impl Dependencies {
     pub(super) fn add_all_fields(&mut self, ty: &Type) {
         for record in ty.records() {
             match record {
-                Type::Info => self.info = Columns::All,
+                Type::Info => self.info_fields = Columns::All,
                 Type::Row(kind) => {
                     self.columns = Columns::All;
                     if kind == RowKind::Backend {
@@ -90,7 +90,7 @@ impl Dependencies {
                 }
                 Type::Lb => {
                     self.counters = true;
-                    self.info = Columns::All;
+                    self.info_fields = Columns::All;
                     self.columns = Columns::All;
                     for kind in [RowKind::Frontend, RowKind::Backend, RowKind::Server] {
                         self.add_list(kind);
@@ -130,7 +130,7 @@ impl Dependencies {
         PartRequest {
             counters: self.counters,
             table: (!table.kinds.is_empty()).then_some(table),
-            info: self.info.clone(),
+            info: self.info_fields.clone(),
             ..PartRequest::default()
         }
     }

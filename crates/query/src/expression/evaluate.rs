@@ -72,7 +72,7 @@ impl<'a> Evaluator<'a> {
     }
 
     pub(super) fn eval(&mut self, expression: &'a IdedExpr) -> EvalResult {
-        self.budget.step(1)?;
+        self.budget.charge_steps(1)?;
         let bytes = self.budget.remaining_bytes();
         let value = self.eval_node(expression);
         // A scalar result or an error keeps no intermediate allocation alive.
@@ -151,7 +151,7 @@ impl<'a> Evaluator<'a> {
                 return Err(EvalError::failed("unsupported expression"));
             };
             let (key, value) = (self.eval(&entry.key)?, self.eval(&entry.value)?);
-            self.budget.read_string(&key)?;
+            self.budget.charge_string_read(&key)?;
             let key: Key = key
                 .try_into()
                 .map_err(|_| EvalError::failed(TYPE_MISMATCH))?;
@@ -249,7 +249,7 @@ impl<'a> Evaluator<'a> {
         // then, an element's error is kept pending; afterwards it is irrelevant.
         let mut pending_error = None;
         for element in elements {
-            self.budget.step(1)?;
+            self.budget.charge_steps(1)?;
             // Save the accumulator, because evaluating the condition moves it out of the scope.
             let accumulator = self.scope[slot].1.clone();
             let should_continue = self.eval_bool(&comprehension.loop_cond)?;

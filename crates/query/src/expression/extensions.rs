@@ -25,7 +25,7 @@ pub(super) fn call(
     budget: &mut Budget,
 ) -> Result<Value, EvalError> {
     for argument in arguments {
-        budget.read_string(argument)?;
+        budget.charge_string_read(argument)?;
     }
     match (function, arguments) {
         (Function::Sum, [Value::List(values)]) => sum(values, budget),
@@ -86,7 +86,7 @@ pub(super) fn call(
             |_| Vec::new(),
         ),
         (Function::Connections, []) => {
-            budget.step(gathered.parts.len())?;
+            budget.charge_steps(gathered.parts.len())?;
             let current = gathered.parts.iter().filter_map(Part::connections);
             let sum = current.fold(0, u64::saturating_add);
             Ok(Value::Int(i64::try_from(sum).unwrap_or(i64::MAX)))
@@ -103,7 +103,7 @@ fn run_check(
     budget: &mut Budget,
     count_servers: impl Fn(&crate::Statistics) -> Vec<Tally>,
 ) -> Result<Value, EvalError> {
-    budget.step(
+    budget.charge_steps(
         gathered.row_count() * CHECK_STEPS_PER_ROW + gathered.parts.len() * CHECK_STEPS_PER_PART,
     )?;
     let with_tallies = |part: &Part| Part {
@@ -150,7 +150,7 @@ fn flatten(lists: &[Value], budget: &mut Budget) -> Result<Value, EvalError> {
 }
 
 fn sum(values: &[Value], budget: &mut Budget) -> Result<Value, EvalError> {
-    budget.step(values.len())?;
+    budget.charge_steps(values.len())?;
     let mut total = Value::Int(0);
     for (index, value) in values.iter().enumerate() {
         total = match (&total, value) {
@@ -178,7 +178,7 @@ fn min_or_max(
     };
     let mut best = first;
     for value in rest {
-        budget.step(1)?;
+        budget.charge_steps(1)?;
         let order = operators::compare(value, best, budget)?;
         let is_better = match function {
             Function::Min => order.is_lt(),

@@ -102,7 +102,7 @@ impl Expression {
         if source.trim().is_empty() {
             return Err(ExpressionError::at(source, 0, "the expression is empty"));
         }
-        with_large_stack(|| compile(source))
+        with_large_stack(|| parse_and_check(source))
             .unwrap_or_else(|message| Err(ExpressionError::at(source, 0, message)))
     }
 
@@ -151,7 +151,7 @@ pub struct Evaluation {
     pub missing: Vec<Missing>,
 }
 
-fn compile(source: &str) -> Result<Expression, ExpressionError> {
+fn parse_and_check(source: &str) -> Result<Expression, ExpressionError> {
     let parser = Parser::new()
         .enable_ident_escape_syntax(true)
         .enable_optional_syntax(false)

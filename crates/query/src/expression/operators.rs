@@ -32,7 +32,7 @@ pub(super) fn call(
 
 fn unary(name: &str, value: Value, budget: &mut Budget) -> Result<Value, EvalError> {
     let int_value = |count: usize| Value::Int(i64::try_from(count).unwrap_or(i64::MAX));
-    budget.read_string(&value)?;
+    budget.charge_string_read(&value)?;
     let result = match (name, &value) {
         (op::LOGICAL_NOT, Value::Bool(value)) => Some(Value::Bool(!value)),
         (op::NEGATE, Value::Int(number)) => number.checked_neg().map(Value::Int),
@@ -117,7 +117,7 @@ fn binary(name: &str, left: Value, right: Value, budget: &mut Budget) -> Result<
         }
         (op::IN, needle, Value::Map(map)) => lookup(map, needle, budget)?.is_some(),
         (_, Value::String(text), Value::String(part)) => {
-            budget.read(text.len() + part.len())?;
+            budget.charge_read(text.len() + part.len())?;
             match name {
                 "contains" => text.contains(part.as_str()),
                 "startsWith" => text.starts_with(part.as_str()),
@@ -162,7 +162,7 @@ pub(super) fn compare(
     budget: &mut Budget,
 ) -> Result<std::cmp::Ordering, EvalError> {
     if let (Value::String(left), Value::String(right)) = (left, right) {
-        budget.read(left.len().min(right.len()))?;
+        budget.charge_read(left.len().min(right.len()))?;
     }
     let order = left.partial_cmp(right);
     order.ok_or_else(|| EvalError::failed(TYPE_MISMATCH))
@@ -170,7 +170,7 @@ pub(super) fn compare(
 
 /// Compares two values deeply. A shared value is charged once per occurrence.
 fn equal(left: &Value, right: &Value, budget: &mut Budget) -> Result<bool, EvalError> {
-    budget.step(1)?;
+    budget.charge_steps(1)?;
     match (left, right) {
         (Value::List(left), Value::List(right)) => {
             if left.len() != right.len() {
@@ -199,7 +199,7 @@ fn equal(left: &Value, right: &Value, budget: &mut Budget) -> Result<bool, EvalE
             Ok(true)
         }
         (Value::String(left), Value::String(right)) => {
-            budget.read(left.len().min(right.len()))?;
+            budget.charge_read(left.len().min(right.len()))?;
             Ok(left == right)
         }
         _ => Ok(left == right),
@@ -234,7 +234,7 @@ fn lookup<'a>(
     key: &Value,
     budget: &mut Budget,
 ) -> Result<Option<&'a Value>, EvalError> {
-    budget.read_string(key)?;
+    budget.charge_string_read(key)?;
     let Some(normalized) = normalize_integer(key) else {
         return Ok(None);
     };

@@ -49,7 +49,7 @@ fn lb_record(part: &Part, dependencies: &Dependencies) -> Value {
         ("apply_error", &node.apply_error),
     ];
     for (name, value) in strings {
-        put(&mut fields, name, text(value));
+        put(&mut fields, name, string_value(value));
     }
     put(&mut fields, "leader", Value::Bool(node.leader));
     put(&mut fields, "drained", Value::Bool(node.drained));
@@ -58,7 +58,11 @@ fn lb_record(part: &Part, dependencies: &Dependencies) -> Value {
         "old_processes",
         Value::Int(node.old_processes.into()),
     );
-    put(&mut fields, "old_connections", count(node.old_connections));
+    put(
+        &mut fields,
+        "old_connections",
+        int_value(node.old_connections),
+    );
     let counters = [
         ("connections", part.connections()),
         ("request_rate", node.request_rate),
@@ -66,7 +70,7 @@ fn lb_record(part: &Part, dependencies: &Dependencies) -> Value {
     ];
     for (name, counter) in counters {
         if let Some(counter) = counter {
-            put(&mut fields, name, count(counter));
+            put(&mut fields, name, int_value(counter));
         }
     }
     put(&mut fields, "age", Value::Float(part.age.as_secs_f64()));
@@ -74,11 +78,11 @@ fn lb_record(part: &Part, dependencies: &Dependencies) -> Value {
         let is_number = info::is_number(name);
         with_alias(name, info::alias(name), parse_value(value, is_number))
     });
-    put(&mut fields, "info", map(info_fields.collect()));
+    put(&mut fields, "info", map_value(info_fields.collect()));
     if let Some(stats) = &part.table {
         insert_row_lists(&mut fields, stats, dependencies);
     }
-    map(fields)
+    map_value(fields)
 }
 
 fn insert_row_lists(fields: &mut Fields, stats: &Statistics, dependencies: &Dependencies) {
@@ -97,7 +101,7 @@ fn insert_row_lists(fields: &mut Fields, stats: &Statistics, dependencies: &Depe
         .filter(|(_, kind)| dependencies.lists.contains(kind))
     {
         let values = match kind {
-            RowKind::Server => list(servers.iter().map(|(_, server)| server.clone())),
+            RowKind::Server => list_value(servers.iter().map(|(_, server)| server.clone())),
             RowKind::Backend => {
                 let mut by_backend: HashMap<&str, Vec<Value>> = HashMap::new();
                 if dependencies.nested_servers {
@@ -105,24 +109,24 @@ fn insert_row_lists(fields: &mut Fields, stats: &Statistics, dependencies: &Depe
                         by_backend.entry(backend).or_default().push(server.clone());
                     }
                 }
-                list(stats.rows_of_kind(kind).map(|row| {
+                list_value(stats.rows_of_kind(kind).map(|row| {
                     let mut fields = row_fields(row, row.proxy());
                     if dependencies.nested_servers {
                         let servers = by_backend.remove(row.proxy()).unwrap_or_default();
                         put(&mut fields, "servers", Value::List(Arc::new(servers)));
                     }
-                    map(fields)
+                    map_value(fields)
                 }))
             }
-            RowKind::Frontend => list(
+            RowKind::Frontend => list_value(
                 stats
                     .rows_of_kind(kind)
-                    .map(|row| map(row_fields(row, row.proxy()))),
+                    .map(|row| map_value(row_fields(row, row.proxy()))),
             ),
-            RowKind::Listener => list(stats.rows_of_kind(kind).map(|row| {
+            RowKind::Listener => list_value(stats.rows_of_kind(kind).map(|row| {
                 let mut fields = row_fields(row, row.service());
-                put(&mut fields, "frontend", text(row.proxy()));
-                map(fields)
+                put(&mut fields, "frontend", string_value(row.proxy()));
+                map_value(fields)
             })),
         };
         put(fields, name, values);
@@ -131,13 +135,17 @@ fn insert_row_lists(fields: &mut Fields, stats: &Statistics, dependencies: &Depe
 
 fn server_record(row: Row<'_>) -> Value {
     let mut fields = row_fields(row, row.service());
-    put(&mut fields, "backend", text(row.proxy()));
+    put(&mut fields, "backend", string_value(row.proxy()));
     if row.field("status").is_some() {
-        put(&mut fields, "state", text(ServerState::from_row(row).key()));
+        put(
+            &mut fields,
+            "state",
+            string_value(ServerState::from_row(row).key()),
+        );
     }
     let is_backup = row.number("bck").is_some_and(|count| count > 0);
     put(&mut fields, "backup", Value::Bool(is_backup));
-    map(fields)
+    map_value(fields)
 }
 
 fn row_fields(row: Row<'_>, name: &str) -> Fields {
@@ -146,7 +154,7 @@ fn row_fields(row: Row<'_>, name: &str) -> Fields {
         with_alias(name, columns::alias(name), parse_value(value, is_number))
     });
     let mut fields: Fields = fields.collect();
-    put(&mut fields, "name", text(name));
+    put(&mut fields, "name", string_value(name));
     fields
 }
 
@@ -164,15 +172,15 @@ fn parse_value(value: &str, is_number: Option<bool>) -> Value {
         (Some(true), Err(_)) if !value.is_empty() && value.bytes().all(|b| b.is_ascii_digit()) => {
             Value::Int(i64::MAX)
         }
-        _ => text(value),
+        _ => string_value(value),
     }
 }
 
-fn count(value: u64) -> Value {
+fn int_value(value: u64) -> Value {
     Value::Int(i64::try_from(value).unwrap_or(i64::MAX))
 }
 
-fn text(value: &str) -> Value {
+fn string_value(value: &str) -> Value {
     Value::String(Arc::new(value.to_owned()))
 }
 
@@ -184,12 +192,12 @@ fn put(fields: &mut Fields, name: &str, value: Value) {
     fields.insert(key(name), value);
 }
 
-fn map(fields: Fields) -> Value {
+fn map_value(fields: Fields) -> Value {
     Value::Map(Map {
         map: Arc::new(fields),
     })
 }
 
-fn list(values: impl Iterator<Item = Value>) -> Value {
+fn list_value(values: impl Iterator<Item = Value>) -> Value {
     Value::List(Arc::new(values.collect()))
 }

@@ -245,7 +245,7 @@ fn renamed_fields_work_under_both_names() {
     for name in ["TotalSplicdedBytesOut", "TotalSplicedBytesOut"] {
         let mut gathered = gather(&expression, &["lb1"]);
         let info = ProcessInfo::parse(&format!("{name}: 21\nBootTime_ms: 94\n"));
-        let lines = info.lines(&expression.part_request().info);
+        let lines = info.to_text(&expression.part_request().info);
         assert_eq!(lines, format!("{name}: 21\n"));
         gathered.parts[0].info = ProcessInfo::parse(&lines);
         assert_eq!(

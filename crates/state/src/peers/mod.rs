@@ -17,7 +17,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 /// The timeout for publishing discovery results, and for fetching a peer's DNS or blocklist status.
-const PUBLISH_TIMEOUT: Duration = Duration::from_secs(5);
+const SHORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for exchanging rate limit counters with the leader.
 const COUNTS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for a request that a peer handles locally.
@@ -150,7 +150,7 @@ impl Peer {
         let message = v1::PublishFoundRequest { said: Some(report) };
         let response = self
             .admin
-            .publish_found(request_with_timeout(message, PUBLISH_TIMEOUT))
+            .publish_found(request_with_timeout(message, SHORT_TIMEOUT))
             .await;
         response
             .map(|_| ())
@@ -201,7 +201,7 @@ impl Peer {
 
     /// Fetches the DNS status of the peer, which must be the leader.
     pub async fn dns_status(mut self) -> Result<v1::ListDnsResponse, Status> {
-        let request = request_with_timeout(v1::ListDnsRequest {}, PUBLISH_TIMEOUT);
+        let request = request_with_timeout(v1::ListDnsRequest {}, SHORT_TIMEOUT);
         Ok(self.admin.list_dns(request).await?.into_inner())
     }
 
@@ -218,7 +218,7 @@ impl Peer {
         let mut peer = Self::new(cluster, node).map_err(|failure| failure.to_string())?;
         let response = peer
             .admin
-            .list_blocks(request_with_timeout(message, PUBLISH_TIMEOUT))
+            .list_blocks(request_with_timeout(message, SHORT_TIMEOUT))
             .await;
         let response = response.map_err(|status| match status.code() {
             tonic::Code::Unimplemented => {

@@ -124,7 +124,7 @@ fn main() {
     assert!(size.is_ok_and(|status| status.success()));
 }
 
-fn run_all(fleet: &RestoredFleet, commands: &[&[&str]]) -> Vec<RecordedCommand> {
+fn record_commands(fleet: &RestoredFleet, commands: &[&[&str]]) -> Vec<RecordedCommand> {
     let run = |arguments: &&[&str]| {
         fleet.record_command(
             &arguments
@@ -144,18 +144,24 @@ fn record_extended(release: &Release) {
     let fleet = RestoredFleet::start(release, Timestamp::now());
     release.write_json(
         "stored.json",
-        &run_all(&fleet, &EXTENDED_SAME_VALUE_COMMANDS),
+        &record_commands(&fleet, &EXTENDED_SAME_VALUE_COMMANDS),
     );
     release.write_json(
         "answers.json",
-        &run_all(&fleet, &EXTENDED_SAME_SHAPE_COMMANDS),
+        &record_commands(&fleet, &EXTENDED_SAME_SHAPE_COMMANDS),
     );
 }
 
 fn record_responses(release: &Release) {
     let fleet = RestoredFleet::start(release, Timestamp::now());
-    release.write_json("stored.json", &run_all(&fleet, &SAME_VALUE_COMMANDS));
-    release.write_json("answers.json", &run_all(&fleet, &SAME_SHAPE_COMMANDS));
+    release.write_json(
+        "stored.json",
+        &record_commands(&fleet, &SAME_VALUE_COMMANDS),
+    );
+    release.write_json(
+        "answers.json",
+        &record_commands(&fleet, &SAME_SHAPE_COMMANDS),
+    );
     // Requests to the emulated lb-agent API, as (method, path, body).
     let requests = [
         ("GET", "/getBackends", ""),

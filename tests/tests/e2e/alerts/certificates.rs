@@ -16,7 +16,7 @@ const PORT: u16 = 8443;
 pub(crate) const CERTIFICATES: &[Scenario] = &[
     // The served certificate has expired.
     scenario("certificate-ends", |fixture| {
-        let certificate = certificate(fixture.fleet);
+        let certificate = load_or_generate_certificate(fixture.fleet);
         upload(
             fixture,
             &certificate,
@@ -36,8 +36,8 @@ pub(crate) const CERTIFICATES: &[Scenario] = &[
 ];
 
 /// Uploads a certificate and returns a spec that serves it.
-pub(crate) fn spec(fleet: &Fleet) -> String {
-    let certificate = certificate(fleet);
+pub(crate) fn upload_and_build_spec(fleet: &Fleet) -> String {
+    let certificate = load_or_generate_certificate(fleet);
     upload_as(
         &fleet.client(),
         &certificate,
@@ -54,7 +54,7 @@ pub(crate) fn spec(fleet: &Fleet) -> String {
     )
 }
 
-pub(crate) fn certificate(fleet: &Fleet) -> TestCertificate {
+pub(crate) fn load_or_generate_certificate(fleet: &Fleet) -> TestCertificate {
     let directory = fleet.scratch().directory("served-certificate");
     TestCertificate::load_or_generate(directory, "www.example.com", "ec:prime256v1")
 }
@@ -90,7 +90,7 @@ fn verified_request_fails(fixture: &Fixture<'_>, host: &str) -> bool {
     let address = fixture.fleet.node(1).address();
     let mut curl = Command::new("curl");
     curl.args(["-s", "-o", "/dev/null", "--max-time", "5", "--cacert"]);
-    curl.arg(certificate(fixture.fleet).path("chain.pem"));
+    curl.arg(load_or_generate_certificate(fixture.fleet).path("chain.pem"));
     curl.arg("--resolve")
         .arg(format!("{host}:{PORT}:{address}"));
     curl.arg(format!("https://{host}:{PORT}/"));

@@ -93,12 +93,12 @@ pub(crate) fn tsig_key_config(settings: &AgentSettings) -> String {
 pub(crate) fn start_dns(fleet: &Fleet) -> (Knot, String) {
     let address = fleet.outside_address();
     let knot = fleet.outside().run(|| Knot::start_at(address, [].into()));
-    let record = record(&knot, "www.example.com", "fleet");
+    let record = record_yaml(&knot, "www.example.com", "fleet");
     let spec = format!("{}dns:\n  records:\n{record}", fleet.spec("first"));
     (knot, spec)
 }
 
-fn record(knot: &Knot, name: &str, key: &str) -> String {
+fn record_yaml(knot: &Knot, name: &str, key: &str) -> String {
     let server = knot.address();
     format!(
         "  - {{zone: example.com, name: {name}, ttl: 5s, provider: {{rfc2136: {{server: \"{server}\", key: {key}}}}}}}\n"
@@ -124,7 +124,9 @@ const DNS_REPORT_TIMEOUT: Duration = Duration::from_secs(25);
 
 pub(crate) const DNS: &[Scenario] = &[
     scenario("dns-unpublished", |fixture| {
-        let extra_record = with_knot(fixture, |knot| record(knot, "api.example.com", "stranger"));
+        let extra_record = with_knot(fixture, |knot| {
+            record_yaml(knot, "api.example.com", "stranger")
+        });
         fixture.apply(&format!("{}{extra_record}", fixture.spec));
         Box::new(|| drop(fixture.apply(&fixture.spec)))
     })

@@ -316,7 +316,7 @@ impl<'f> Fixture<'f> {
         let mut extra_config = self.extra_config.borrow_mut();
         extra_config.entry(number).or_default().push(config.clone());
         drop(extra_config);
-        self.restart(number);
+        self.restart_with_extra_config(number);
         Box::new(move || {
             let mut extra_config = self.extra_config.borrow_mut();
             extra_config
@@ -324,11 +324,11 @@ impl<'f> Fixture<'f> {
                 .or_default()
                 .retain(|part| *part != config);
             drop(extra_config);
-            self.restart(number);
+            self.restart_with_extra_config(number);
         })
     }
 
-    fn restart(&self, number: usize) {
+    fn restart_with_extra_config(&self, number: usize) {
         let node = self.fleet.node(number);
         let mut settings = node.settings().clone();
         let extra_sections = self.extra_config.borrow().get(&number).cloned();

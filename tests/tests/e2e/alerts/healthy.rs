@@ -56,7 +56,7 @@ fn healthy_fleet_fires_no_alerts() {
     load.stop_expecting_no_errors();
 
     // Replace a follower with an empty machine that has the same node ID.
-    let replaced = fleet.node(fleet.follower());
+    let replaced = fleet.node(fleet.wait_follower());
     replaced.terminate_agent();
     for haproxy in replaced.haproxy_processes() {
         haproxy.kill();

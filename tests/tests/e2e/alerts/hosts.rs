@@ -34,10 +34,10 @@ fn set_clock(fixture: &Fixture<'_>, seconds: i64, weight_command: &str) {
 /// These scenarios must run separately, because two full disks cause a different problem than one.
 pub(crate) const FULL_DISKS: &[Scenario] = &[
     scenario("disk-fails", |fixture| {
-        fill_disks(fixture, &[fixture.fleet.follower()])
+        fill_disks(fixture, &[fixture.fleet.wait_follower()])
     }),
     scenario("cannot-lead", |fixture| {
-        let two_nodes = [fixture.fleet.wait_leader(), fixture.fleet.follower()];
+        let two_nodes = [fixture.fleet.wait_leader(), fixture.fleet.wait_follower()];
         let undo = fill_disks(fixture, &two_nodes);
         Box::new(move || {
             undo();

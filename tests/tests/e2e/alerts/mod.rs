@@ -113,7 +113,7 @@ fn server_and_spec_problems() {
 #[ignore = "needs root"]
 fn certificate_problems() {
     let fleet = monitored_fleet().start();
-    let fixture = Fixture::start(&fleet, certificates::spec(&fleet), &[8101]);
+    let fixture = Fixture::start(&fleet, certificates::upload_and_build_spec(&fleet), &[8101]);
     fixture.verify(certificates::CERTIFICATES);
 }
 

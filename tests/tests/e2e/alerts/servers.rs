@@ -9,7 +9,7 @@ use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::server_list::ServerListFile;
 use hafleet_tests::wait_for;
 
-use super::certificates::certificate;
+use super::certificates::load_or_generate_certificate;
 use super::fixture::{Fixture, Scenario, Undo, scenario};
 
 /// The backends of [`spec`] and their server ports. Each backend has its own frontend, on ports 8080 to 8084 in this
@@ -128,8 +128,8 @@ pub(crate) const SPEC_CHANGES: &[Scenario] = &[
     }),
     scenario("spec-refused", |fixture| {
         // A spec that refers to a local certificate file fails on the node that lacks the file.
-        let certificate = certificate(fixture.fleet).pem();
-        let node_without_certificate = fixture.fleet.follower();
+        let certificate = load_or_generate_certificate(fixture.fleet).pem();
+        let node_without_certificate = fixture.fleet.wait_follower();
         let others = fixture.fleet.node_numbers().into_iter();
         for number in others.filter(|number| *number != node_without_certificate) {
             let home = &fixture.fleet.node(number).settings().home;

@@ -21,7 +21,7 @@ fn path_str(path: &Path) -> &str {
 }
 
 /// Runs `hafleet pki` as an admin, with the root CA of `fleet`.
-fn pki(fleet: &Fleet, args: &[&str]) -> hafleet_tests::CommandOutput {
+fn run_pki(fleet: &Fleet, args: &[&str]) -> hafleet_tests::CommandOutput {
     let ca_directory = fleet.ca().directory();
     let args = [&["pki"], args, &["--authority", path_str(&ca_directory)]].concat();
     fleet.client().run(&args)
@@ -33,7 +33,7 @@ fn find_node(client: &CliClient<'_>, id: &str) -> Option<v1::NodeStatus> {
 }
 
 /// Returns the certificate that the agent of node `number` reports as in use.
-fn certificate_of(fleet: &Fleet, number: usize) -> v1::NodeCertificate {
+fn wait_for_certificate(fleet: &Fleet, number: usize) -> v1::NodeCertificate {
     let id = fleet.node(number).id().to_owned();
     wait_for("the agent reports its certificate", FLEET_TIMEOUT, || {
         let node = find_node(&fleet.client_for(number), &id);
@@ -62,17 +62,17 @@ fn certificates_are_renewed_without_a_restart() {
     let agents_before: Vec<_> = agents().collect();
     let numbers = fleet.node_numbers().into_iter();
     let old_serials: Vec<_> = numbers
-        .map(|number| certificate_of(&fleet, number).serial)
+        .map(|number| wait_for_certificate(&fleet, number).serial)
         .collect();
     for number in fleet.node_numbers() {
         let identity = fleet.node(number).settings().identity_dir.clone();
-        pki(&fleet, &["renew", path_str(&identity)]).expect_code(0);
+        run_pki(&fleet, &["renew", path_str(&identity)]).expect_code(0);
     }
     for (number, old_serial) in fleet.node_numbers().into_iter().zip(&old_serials) {
         wait_until("a renewed certificate is in use", FLEET_TIMEOUT, || {
-            certificate_of(&fleet, number).serial != *old_serial
+            wait_for_certificate(&fleet, number).serial != *old_serial
         });
-        let expires_soon = certificate_of(&fleet, number).ending;
+        let expires_soon = wait_for_certificate(&fleet, number).ending;
         assert!(!expires_soon);
     }
     // Revoke the old serials. This would lock out any node that still used one, even on an open connection.
@@ -80,7 +80,7 @@ fn certificates_are_renewed_without_a_restart() {
         .iter()
         .flat_map(|serial| ["--serial", serial])
         .collect();
-    pki(
+    run_pki(
         &fleet,
         &[&["revoke", "--publish"], &serial_args[..]].concat(),
     )
@@ -98,19 +98,19 @@ fn certificates_are_renewed_without_a_restart() {
 
     // Given another node's certificate file, the agent keeps its valid certificate and reports the error.
     let identity = fleet.node(1).settings().identity_dir.clone();
-    let valid_serial = certificate_of(&fleet, 1).serial;
+    let valid_serial = wait_for_certificate(&fleet, 1).serial;
     let own_certificate = fs::read(identity.join("cert.pem")).expect("a certificate");
     let other = fleet.node(2).settings().identity_dir.join("cert.pem");
     fs::copy(other, identity.join("cert.pem")).expect("the file is copied");
     wait_until("the wrong certificate is reported", FLEET_TIMEOUT, || {
-        certificate_of(&fleet, 1).error.contains("cert.pem")
+        wait_for_certificate(&fleet, 1).error.contains("cert.pem")
     });
-    assert_eq!(certificate_of(&fleet, 1).serial, valid_serial);
+    assert_eq!(wait_for_certificate(&fleet, 1).serial, valid_serial);
     let status = fleet.client().run(&["status"]).expect_code(0);
     assert!(status.stdout.contains("n1: certificate: "), "{status}");
     fs::write(identity.join("cert.pem"), own_certificate).expect("the certificate is restored");
     wait_until("the certificate error clears", FLEET_TIMEOUT, || {
-        certificate_of(&fleet, 1).error.is_empty()
+        wait_for_certificate(&fleet, 1).error.is_empty()
     });
     fleet.wait_formed();
 }
@@ -131,7 +131,7 @@ fn expired_certificate_is_rejected_and_logged_on_both_sides() {
         "8s",
         "--out",
     ];
-    pki(&fleet, &[&args[..], &[path_str(&short_lived)]].concat()).expect_code(0);
+    run_pki(&fleet, &[&args[..], &[path_str(&short_lived)]].concat()).expect_code(0);
     let identity = fleet.node(2).settings().identity_dir.clone();
     for file in ["key.pem", "cert.pem"] {
         fs::copy(short_lived.join(file), identity.join(file)).expect("the file is copied");
@@ -140,7 +140,7 @@ fn expired_certificate_is_rejected_and_logged_on_both_sides() {
         "the certificate is reported as expiring",
         FLEET_TIMEOUT,
         || {
-            let certificate = certificate_of(&fleet, 2);
+            let certificate = wait_for_certificate(&fleet, 2);
             if certificate.ending {
                 Ok(certificate)
             } else {
@@ -169,7 +169,7 @@ fn expired_certificate_is_rejected_and_logged_on_both_sides() {
     fleet.node(1).wait_logged("expired or is not valid yet");
     fleet.node(1).wait_logged("hafleet pki renew");
     // After a renewal the node reconnects without a restart.
-    pki(&fleet, &["renew", path_str(&identity)]).expect_code(0);
+    run_pki(&fleet, &["renew", path_str(&identity)]).expect_code(0);
     fleet.wait_formed();
 }
 
@@ -180,8 +180,8 @@ fn revoked_nodes_and_users_stay_locked_out() {
     fleet.ca().issue_user("eve", "operator");
     let status_as_eve = |numbers: &[usize]| fleet.client_as("eve", numbers).run(&["status"]);
     status_as_eve(&[1]).expect_code(0);
-    pki(&fleet, &["revoke", "--node", "n9"]).expect_failure(EXIT_INVALID, &["n9"]);
-    pki(
+    run_pki(&fleet, &["revoke", "--node", "n9"]).expect_failure(EXIT_INVALID, &["n9"]);
+    run_pki(
         &fleet,
         &["revoke", "--node", "n3", "--person", "eve", "--publish"],
     )
@@ -225,7 +225,7 @@ fn revoked_nodes_and_users_stay_locked_out() {
     };
     let repeated = publish(&list).expect_code(0);
     assert!(repeated.stdout.contains("already"), "{repeated}");
-    pki(&fleet, &["revoke", "--serial", "0a1b"]).expect_code(0);
+    run_pki(&fleet, &["revoke", "--serial", "0a1b"]).expect_code(0);
     let args = ["pki", "publish-revocations", path_str(&list)];
     let exit_code =
         Terminal::run_with_confirmation(&fleet.client(), &args, "cannot be undone: ", ANSWER_NO);

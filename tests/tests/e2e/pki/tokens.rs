@@ -13,7 +13,7 @@ use hafleet_tests::raw_peer::RawPeer;
 use hafleet_tests::{CliClient, Fleet, wait_until};
 use tonic::Code;
 
-use super::{certificate_of, path_str, pki, wait_dead};
+use super::{path_str, run_pki, wait_dead, wait_for_certificate};
 
 const EXIT_FAILED: i32 = 1;
 const EXIT_INVALID: i32 = 2;
@@ -128,7 +128,7 @@ fn node_joins_with_a_token_and_renews_automatically() {
     // n2's intermediate CA expires soon, and so does the certificate that it issued. n1's CA issues a long-lived
     // replacement. The field `ending` means that a certificate expires soon.
     wait_until("the expiring certificate is renewed", FLEET_TIMEOUT, || {
-        let certificate = certificate_of(&fleet, 4);
+        let certificate = wait_for_certificate(&fleet, 4);
         certificate.serial != first_serial && !certificate.ending && certificate.error.is_empty()
     });
     assert_ne!(
@@ -196,11 +196,12 @@ fn revoke_and_readmit_node_4(fleet: &Fleet, identity: &Path) {
         fs::read_to_string(ca_directory.join("issued.jsonl")).expect("the ledger is readable");
     fs::write(
         ca_directory.join("issued.jsonl"),
-        without_lines(&ledger, "/n4\""),
+        without_lines_containing(&ledger, "/n4\""),
     )
     .expect("the ledger is written");
-    pki(fleet, &["revoke", "--node", "n4"]).expect_failure(EXIT_INVALID, &["node n4", "--publish"]);
-    pki(fleet, &["revoke", "--node", "n4", "--publish"]).expect_code(0);
+    run_pki(fleet, &["revoke", "--node", "n4"])
+        .expect_failure(EXIT_INVALID, &["node n4", "--publish"]);
+    run_pki(fleet, &["revoke", "--node", "n4", "--publish"]).expect_code(0);
     wait_dead(fleet, &[1, 2, 3], 4);
     fleet
         .node(4)
@@ -223,7 +224,7 @@ fn revoke_and_readmit_node_4(fleet: &Fleet, identity: &Path) {
         "--out",
         path_str(&reissued),
     ];
-    pki(fleet, &args).expect_code(0);
+    run_pki(fleet, &args).expect_code(0);
     assert!(reissued.join("revocations.pem").exists());
     for file in ["key.pem", "cert.pem"] {
         fs::copy(reissued.join(file), identity.join(file)).expect("the file is copied");
@@ -231,7 +232,7 @@ fn revoke_and_readmit_node_4(fleet: &Fleet, identity: &Path) {
     fleet.wait_formed();
 }
 
-fn without_lines(text: &str, needle: &str) -> String {
+fn without_lines_containing(text: &str, needle: &str) -> String {
     let lines = text.lines().filter(|line| !line.contains(needle));
     lines.map(|line| format!("{line}\n")).collect()
 }

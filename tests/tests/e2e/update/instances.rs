@@ -6,7 +6,7 @@ use std::process::Command;
 
 use hafleet_tests::aws::{ACCESS_KEY_ID, AwsFault, REGION};
 
-use super::{EXIT_INVALID, EXIT_REJECTED, UpdateFixture, WEB_GROUP_ARGS, listen};
+use super::{EXIT_INVALID, EXIT_REJECTED, UpdateFixture, WEB_GROUP_ARGS, bind_free_port};
 
 /// Returns an update command with no AWS credentials in its environment.
 fn command_without_credentials(fixture: &UpdateFixture, arguments: &[&str]) -> Command {
@@ -82,14 +82,14 @@ fn queries_all_regions_by_default() {
         fixture.run(command)
     };
     update(&[]).expect_code(0);
-    fixture.expect_served(&[&local_instance, &remote_instance]);
+    fixture.assert_serves_instances(&[&local_instance, &remote_instance]);
     update(&["--region", REGION]).expect_code(0);
-    fixture.expect_served(&[&local_instance]);
+    fixture.assert_serves_instances(&[&local_instance]);
     // A region that the account's organization has disabled is skipped.
     fixture.cloud.proxy().set_fault(AwsFault::AsiaDenied);
     let result = update(&[]).expect_code(0);
     assert!(result.stderr.contains("ap-south-1"), "{result}");
-    fixture.expect_served(&[&local_instance, &remote_instance]);
+    fixture.assert_serves_instances(&[&local_instance, &remote_instance]);
     fixture.cloud.clear_fault();
     update(&["--region", REGION]).expect_code(0);
 
@@ -97,7 +97,7 @@ fn queries_all_regions_by_default() {
     // machine is not an instance, so the command fails.
     fixture.cloud.proxy().set_fault(AwsFault::RegionsDenied);
     update(&[]).expect_failure(EXIT_INVALID, &["AWS_REGION"]);
-    fixture.expect_served(&[&local_instance]);
+    fixture.assert_serves_instances(&[&local_instance]);
 }
 
 #[test]
@@ -121,12 +121,12 @@ fn region_that_supplied_servers_is_never_skipped() {
             EXIT_REJECTED,
             &["ap-south-1", "nothing was changed", "--region"],
         );
-        fixture.expect_served(&[&local_instance, &remote_instance]);
+        fixture.assert_serves_instances(&[&local_instance, &remote_instance]);
     }
     // After an update with `--region`, `ap-south-1` supplies no servers any more, so later updates may skip it.
     update(&["--region", REGION]).expect_code(0);
     update(&[]).expect_code(0);
-    fixture.expect_served(&[&local_instance]);
+    fixture.assert_serves_instances(&[&local_instance]);
 }
 
 /// Starts a mock of the instance metadata and container credential endpoints, which matches requests by path suffix.
@@ -140,7 +140,7 @@ fn start_metadata_server() -> SocketAddr {
         ("/security-credentials/", "hafleet".to_owned()),
         ("/hafleet", credentials),
     ];
-    let listener = listen();
+    let listener = bind_free_port();
     let address = listener.local_addr().unwrap();
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
@@ -242,9 +242,9 @@ fn standby_instances_are_excluded_on_request() {
             .call_count("DescribeAutoScalingGroups"),
         0
     );
-    fixture.expect_served(&[&blue[0], &blue[1]]);
+    fixture.assert_serves_instances(&[&blue[0], &blue[1]]);
     fixture
         .update(&["--security-group", "blue", "--leave-out-standby"])
         .expect_code(0);
-    fixture.expect_served(&[&blue[1]]);
+    fixture.assert_serves_instances(&[&blue[1]]);
 }

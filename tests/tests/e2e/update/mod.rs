@@ -137,7 +137,7 @@ frontend web
         request_ids(stream)
     }
 
-    fn expect_served(&self, ids: &[&str]) {
+    fn assert_serves_instances(&self, ids: &[&str]) {
         assert_eq!(self.served_ids().unwrap(), sorted(ids));
     }
 
@@ -158,7 +158,7 @@ fn sorted<'i>(ids: &[&'i str]) -> Vec<&'i str> {
     ids
 }
 
-fn listen() -> TcpListener {
+fn bind_free_port() -> TcpListener {
     TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap()
 }
 
@@ -193,7 +193,7 @@ fn reloads_haproxy_only_when_instances_change() {
     let (fixture, web_group, instance) = UpdateFixture::with_instance();
     let first = fixture.update(&WEB_GROUP_ARGS).expect_code(0);
     assert!(first.stdout.contains("HAProxy started"), "{first}");
-    fixture.expect_served(&[&instance]);
+    fixture.assert_serves_instances(&[&instance]);
     let (pid, inode) = (
         fixture.pid().unwrap(),
         fs::metadata(fixture.path("haproxy.cfg")).unwrap().ino(),
@@ -210,7 +210,7 @@ fn reloads_haproxy_only_when_instances_change() {
     let second_instance = fixture.cloud.launch_instance(&web_group, &[]);
     let changed = fixture.update(&WEB_GROUP_ARGS).expect_code(0);
     assert!(changed.stdout.contains("HAProxy reloaded"), "{changed}");
-    fixture.expect_served(&[&instance, &second_instance]);
+    fixture.assert_serves_instances(&[&instance, &second_instance]);
     assert_ne!(fixture.pid(), Some(pid));
     wait_until("the old process exits", WAIT_TIMEOUT, || {
         Process::find(pid).is_none()
@@ -228,7 +228,7 @@ fn failed_update_changes_nothing() {
     let (before, pid) = (fixture.config(), fixture.pid());
     let expect_unchanged = || {
         assert_eq!((fixture.config(), fixture.pid()), (before.clone(), pid));
-        fixture.expect_served(&[&instance]);
+        fixture.assert_serves_instances(&[&instance]);
     };
 
     fixture.cloud.launch_instance(&web_group, &[]);
@@ -292,7 +292,7 @@ fn failed_update_changes_nothing() {
     fixture
         .update(&[&empty_group[..], &["--allow-empty"]].concat())
         .expect_code(0);
-    fixture.expect_served(&[]);
+    fixture.assert_serves_instances(&[]);
 }
 
 #[test]
@@ -332,7 +332,7 @@ backend servers
             _ => Err(result),
         }
     });
-    fixture.expect_served(&[&instance]);
+    fixture.assert_serves_instances(&[&instance]);
     let server = format!(
         "server {instance} {}:80",
         fixture.cloud.private_ip(&instance)
@@ -388,5 +388,5 @@ fn interval_mode_survives_faults_and_exits_on_sigterm() {
         }
     });
     assert_eq!(status.code(), Some(0));
-    fixture.expect_served(&[&instance, &second_instance]);
+    fixture.assert_serves_instances(&[&instance, &second_instance]);
 }

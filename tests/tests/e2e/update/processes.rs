@@ -18,7 +18,8 @@ use hafleet_tests::{wait_for, wait_until};
 use rustix::process::Signal;
 
 use super::{
-    EXIT_FAILED, EXIT_REJECTED, UpdateFixture, WAIT_TIMEOUT, WEB_GROUP_ARGS, listen, request_ids,
+    EXIT_FAILED, EXIT_REJECTED, UpdateFixture, WAIT_TIMEOUT, WEB_GROUP_ARGS, bind_free_port,
+    request_ids,
 };
 
 const FILE_UID: u32 = 61_990;
@@ -30,7 +31,7 @@ fn failed_reload_is_retried() {
     let bind = |address| format!("bind {address}");
     // During a reload (`-sf`) the old process releases its sockets, and cannot rebind Unix sockets if the reload fails.
     // Use TCP.
-    let address = listen().local_addr().unwrap();
+    let address = bind_free_port().local_addr().unwrap();
     let expect_served = || {
         let stream = TcpStream::connect(address).unwrap();
         stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
@@ -41,7 +42,7 @@ fn failed_reload_is_retried() {
     expect_served();
     let pid = fixture.pid();
 
-    let port_holder = listen();
+    let port_holder = bind_free_port();
     let occupied_address = port_holder.local_addr().unwrap();
     fixture.write_template(&[&bind(address), &bind(occupied_address)]);
     for _ in 0..2 {
@@ -134,7 +135,7 @@ fn master_is_reloaded_and_foreground_process_is_left_alone() {
         let result = fixture.update(&WEB_GROUP_ARGS).expect_code(0);
         assert!(result.stdout.contains("HAProxy reloaded"), "{result}");
         if let Some(added) = &added {
-            fixture.expect_served(&[&instance, &second_instance, added]);
+            fixture.assert_serves_instances(&[&instance, &second_instance, added]);
         }
         assert_eq!(
             fixture.pid(),
@@ -145,8 +146,8 @@ fn master_is_reloaded_and_foreground_process_is_left_alone() {
         fixture.write_template(&["http-response set-header changed yes"]);
     }
     // A new worker that cannot bind retries for a while, and the old worker pauses in the meantime.
-    let address = listen().local_addr().unwrap();
-    let port_holder = listen();
+    let address = bind_free_port().local_addr().unwrap();
+    let port_holder = bind_free_port();
     let [bind, occupied_bind] =
         [address, port_holder.local_addr().unwrap()].map(|address| format!("bind {address}"));
     fixture.write_template(&[&bind]);
@@ -191,7 +192,7 @@ fn preserves_ownership_and_bind_mounts() {
     };
     let second_instance = fixture.cloud.launch_instance(&web, &[]);
     fixture.update(&WEB_GROUP_ARGS).expect_code(0);
-    fixture.expect_served(&[&instance, &second_instance]);
+    fixture.assert_serves_instances(&[&instance, &second_instance]);
     assert_eq!(owner(), (FILE_UID, FILE_GID));
 
     // A bind-mounted file, as in a container, cannot be replaced by a rename.
@@ -210,7 +211,7 @@ fn preserves_ownership_and_bind_mounts() {
         .arg(update.get_program())
         .args(update.get_args());
     fixture.run(command).expect_code(0);
-    fixture.expect_served(&[&instance, &second_instance, &third_instance]);
+    fixture.assert_serves_instances(&[&instance, &second_instance, &third_instance]);
     assert_eq!(
         (owner(), fs::metadata(&config).unwrap().ino()),
         ((FILE_UID, FILE_GID), inode)

@@ -88,11 +88,11 @@ fn incident_problems(snapshot: &HealthSnapshot<'_>, outliers: &[Outlier<'_>]) ->
     });
     let problems = proxies.into_iter();
     problems
-        .map(|(proxy, incidents)| describe(snapshot, proxy, &incidents))
+        .map(|(proxy, incidents)| incident_problem(snapshot, proxy, &incidents))
         .collect()
 }
 
-fn describe(
+fn incident_problem(
     snapshot: &HealthSnapshot<'_>,
     Proxy { is_frontend, name }: Proxy<'_>,
     incidents: &[Incident<'_>],
@@ -201,7 +201,7 @@ fn find_outliers<'a>(snapshot: &'a HealthSnapshot<'_>) -> Vec<Outlier<'a>> {
             let id = &member.report.id;
             let peers = reports.iter().filter(|(peer, _)| peer.report.id != *id);
             let peers: Vec<_> = peers.copied().collect();
-            let Some(outlier) = compare(member, stats, &peers) else {
+            let Some(outlier) = compare_with_peers(member, stats, &peers) else {
                 continue;
             };
             let worst_failure_count = outliers.get(id).map(|worst| worst.stats.failed);
@@ -215,7 +215,7 @@ fn find_outliers<'a>(snapshot: &'a HealthSnapshot<'_>) -> Vec<Outlier<'a>> {
     outliers.into_values().collect()
 }
 
-fn compare<'a>(
+fn compare_with_peers<'a>(
     member: &'a Member,
     stats: &'a BackendPerformance,
     peers: &[(&Member, &BackendPerformance)],

@@ -122,7 +122,7 @@ mod tests {
         datagrams
     }
 
-    fn up(name: &str) -> (Key, u64) {
+    fn server_up_gauge(name: &str) -> (Key, u64) {
         let server = Subject::Server {
             backend: "app".into(),
             name: name.into(),
@@ -133,7 +133,7 @@ mod tests {
     #[test]
     fn subject_is_encoded_in_name_or_tags() {
         let batch = MetricBatch {
-            gauges: [up("web1.example.com")].into(),
+            gauges: [server_up_gauge("web1.example.com")].into(),
             counters: [((Subject::Frontend("web".into()), "sessions"), 40)].into(),
         };
         assert_eq!(
@@ -153,7 +153,7 @@ mod tests {
 
     #[test]
     fn large_batch_is_split_into_datagrams() {
-        let gauges = (100..300).map(|number| up(&format!("server{number}")));
+        let gauges = (100..300).map(|number| server_up_gauge(&format!("server{number}")));
         let batch = MetricBatch {
             gauges: gauges.collect(),
             ..MetricBatch::default()

@@ -32,7 +32,7 @@ pub(super) struct CounterTracker {
     started_at: Instant,
     /// The node's client traffic totals at the end of the previous interval.
     clients: statistics::TrafficTotals,
-    totals: BTreeMap<u64, BTreeMap<Key, u64>>,
+    previous_by_pid: BTreeMap<u64, BTreeMap<Key, u64>>,
 }
 
 /// The gauges that are summed over processes, as `(metric name, show stat column)`. `COUNTERS` has the same layout.
@@ -53,7 +53,7 @@ impl CounterTracker {
         Self {
             started_at: Instant::now(),
             clients: statistics::TrafficTotals::default(),
-            totals: BTreeMap::new(),
+            previous_by_pid: BTreeMap::new(),
         }
     }
 
@@ -71,7 +71,7 @@ impl CounterTracker {
         for output in old {
             self.add_process(output, &mut pids, &mut batch);
         }
-        self.totals.retain(|pid, _| pids.contains(pid));
+        self.previous_by_pid.retain(|pid, _| pids.contains(pid));
         let key = |name| (Subject::Process, name);
         let connections = key("current_connections");
         batch.gauges.insert(connections, clients.connections);
@@ -100,8 +100,9 @@ impl CounterTracker {
         let is_first_occurrence = pids.insert(pid);
         let uptime = Duration::from_secs(info.number("Uptime_sec").unwrap_or_default());
         // If the process predates this agent, the previous agent has already sent its counts.
-        let was_reported = !self.totals.contains_key(&pid) && uptime > self.started_at.elapsed();
-        let previous = self.totals.entry(pid).or_default();
+        let was_reported =
+            !self.previous_by_pid.contains_key(&pid) && uptime > self.started_at.elapsed();
+        let previous = self.previous_by_pid.entry(pid).or_default();
         let mut add_counter = |subject: &Subject, name, total: u64| {
             let key = (subject.clone(), name);
             let last = previous.insert(key.clone(), total).unwrap_or_default();
@@ -218,7 +219,7 @@ mod tests {
         assert_eq!(after_reload.gauges[&(server, "up")], 1);
         let after_old_exited = round(process_output(8, 0, 6), &[]);
         assert_eq!(sessions(&after_old_exited), Some(1));
-        assert_eq!(tracker.totals.len(), 1);
+        assert_eq!(tracker.previous_by_pid.len(), 1);
     }
 
     #[test]

@@ -59,10 +59,10 @@ impl StatsdLoop {
         Some(lines::datagrams(&self.config, node, &batch))
     }
 
-    async fn send(&self, datagrams: &[String]) -> Result<(), String> {
+    async fn send_to_all_receivers(&self, datagrams: &[String]) -> Result<(), String> {
         let mut errors = Vec::new();
         for receiver in &self.config.receivers {
-            let result = timeout(SEND_TIMEOUT, send(receiver, datagrams)).await;
+            let result = timeout(SEND_TIMEOUT, send_to_receiver(receiver, datagrams)).await;
             let result = result.unwrap_or_else(|_| Err("timed out".to_owned()));
             if let Err(error) = result {
                 errors.push(format!("{receiver}: {error}"));
@@ -75,7 +75,7 @@ impl StatsdLoop {
     }
 }
 
-async fn send(receiver: &str, datagrams: &[String]) -> Result<(), String> {
+async fn send_to_receiver(receiver: &str, datagrams: &[String]) -> Result<(), String> {
     let to_message = |error: std::io::Error| error.to_string();
     let address = lookup_host(receiver).await.map_err(to_message)?.next();
     let address = address.ok_or("the host name resolves to no address")?;
@@ -98,7 +98,7 @@ impl Reconcile for StatsdLoop {
         let Some(datagrams) = self.collect().await else {
             return Outcome::Idle("HAProxy statistics are unavailable");
         };
-        let result = self.send(&datagrams).await;
+        let result = self.send_to_all_receivers(&datagrams).await;
         let error = result.as_ref().err().cloned();
         self.local
             .fleet

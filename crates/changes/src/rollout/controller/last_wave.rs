@@ -57,7 +57,7 @@ impl LastWave {
 
     /// Polls the monitored HAProxy processes, and returns the first reason to roll back `revision`.
     async fn check_processes(&mut self, rollouts: &Rollouts, revision: Revision) -> Option<String> {
-        let (request, nodes) = (poll::process_only(), self.processes.keys());
+        let (request, nodes) = (poll::pid_request(), self.processes.keys());
         let responses =
             join_all(nodes.map(|node| rollouts.statistics.query(node, &request, poll::TIMEOUT)))
                 .await;
@@ -87,7 +87,7 @@ impl LastWave {
 }
 
 impl RolloutController {
-    pub(super) async fn watch_last_wave(&mut self) -> Result<(), Failure> {
+    pub(super) async fn poll_last_wave(&mut self) -> Result<(), Failure> {
         let (rollouts, author) = (&self.rollouts, self.author());
         let promoted = rollouts.fleet.promoted_rollout();
         let Some((rollout, revision)) =

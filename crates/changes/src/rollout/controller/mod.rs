@@ -52,9 +52,9 @@ struct Wave {
     rollout: Arc<Rollout>,
     poller: Poller,
     started_at: Instant,
-    canary: Canary,
+    analysis: Canary,
     /// A decision that has not been stored yet.
-    action: Option<CanaryAction>,
+    pending_action: Option<CanaryAction>,
     /// The reason why the next wave has not started. May be empty.
     wait_reason: String,
 }
@@ -63,7 +63,7 @@ struct Wave {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum RollbackCause {
     Candidate,
-    Leader,
+    LeaderFailure,
 }
 
 impl RolloutController {
@@ -85,24 +85,28 @@ impl RolloutController {
     async fn poll_wave(&mut self) -> Result<(), Failure> {
         let Some(rollout) = self.current_canary() else {
             (self.wave, self.unassigned_since) = (None, None);
-            return self.watch_last_wave().await;
+            return self.poll_last_wave().await;
         };
         self.last_wave = None;
         let mut wave = match self.wave.take() {
             Some(wave) if wave.is_same_wave(&rollout) => wave.with_stored_rollout(rollout),
-            _ if rollout.nodes.is_empty() => return self.wait_for_nodes(&rollout).await,
+            _ if rollout.nodes.is_empty() => {
+                return self.recover_unassigned_rollout(&rollout).await;
+            }
             _ => {
                 self.extend_deadline(&rollout).await?;
                 self.start_wave(rollout).await
             }
         };
         self.unassigned_since = None;
-        let observations = wave.poller.run(&self.rollouts, &wave.rollout).await;
-        if wave.action.is_none() {
-            wave.action = wave.canary.observe(wave.started_at.elapsed(), observations);
+        let observations = wave.poller.poll(&self.rollouts, &wave.rollout).await;
+        if wave.pending_action.is_none() {
+            wave.pending_action = wave
+                .analysis
+                .observe(wave.started_at.elapsed(), observations);
         }
-        let (rollout, action) = (Arc::clone(&wave.rollout), wave.action.clone());
-        self.next_poll = Some(Instant::now() + wave.interval());
+        let (rollout, action) = (Arc::clone(&wave.rollout), wave.pending_action.clone());
+        self.next_poll = Some(Instant::now() + wave.next_poll_delay());
         self.wave = Some(wave);
         match action {
             None => return self.conclude(&rollout).await,
@@ -122,7 +126,7 @@ impl RolloutController {
         }
         // The action has been stored. If the write had failed, the action would have stayed pending for the next round.
         if let Some(wave) = &mut self.wave {
-            wave.action = None;
+            wave.pending_action = None;
         }
         Ok(())
     }
@@ -138,7 +142,7 @@ impl RolloutController {
         let rollouts = &self.rollouts;
         let candidate = rollouts.fleet.rollout().map(|(_, candidate)| candidate);
         let scope = Arc::new(rollouts.scope_of(&candidate.unwrap_or_default()));
-        let mut baselines = rollouts.baselines(&rollout.nodes).await;
+        let mut baselines = rollouts.fetch_baselines(&rollout.nodes).await;
         let coverage = scope.coverage(&baselines);
         let mut canaries = Vec::from_iter(rollout.nodes.iter().cloned());
         canaries.sort_by_key(|node| std::cmp::Reverse(coverage.get(node)));
@@ -146,18 +150,18 @@ impl RolloutController {
         let poller = Poller::new(&self.view.borrow(), &canaries, &drained);
         baselines.retain(|node, _| poller.canaries.contains(node));
         Wave {
-            canary: Canary::new(scope, verdict::rules(&rollout), baselines),
+            analysis: Canary::new(scope, verdict::analysis_rules(&rollout), baselines),
             rollout,
             poller,
             started_at: Instant::now(),
-            action: None,
+            pending_action: None,
             wait_reason: String::new(),
         }
     }
 
     /// Restarts or rolls back a rollout that has listed no nodes for too long. The list is empty while new discovery
     /// sources are polled and while a wave is suspended. If the leader fails at such a time, the list stays empty.
-    async fn wait_for_nodes(&mut self, rollout: &Arc<Rollout>) -> Result<(), Failure> {
+    async fn recover_unassigned_rollout(&mut self, rollout: &Arc<Rollout>) -> Result<(), Failure> {
         let since = *self.unassigned_since.get_or_insert_with(Instant::now);
         if since.elapsed() < UNASSIGNED_TIMEOUT {
             self.next_poll = Some(since + UNASSIGNED_TIMEOUT);
@@ -167,7 +171,8 @@ impl RolloutController {
             return self.advance(rollout, None).await;
         }
         let reason = "the leader stopped while no load balancer ran it";
-        self.roll_back(rollout, reason, RollbackCause::Leader).await
+        self.roll_back(rollout, reason, RollbackCause::LeaderFailure)
+            .await
     }
 
     async fn set_nodes(
@@ -184,7 +189,7 @@ impl RolloutController {
                 rollout.renew(now_ms());
             }
         };
-        self.write(expected, comment, change).await
+        self.update_overrides(expected, comment, change).await
     }
 
     async fn roll_back(
@@ -204,11 +209,11 @@ impl RolloutController {
                 rollback_record.does_harm = cause == RollbackCause::Candidate;
             }
         };
-        self.write(expected, reason, change).await
+        self.update_overrides(expected, reason, change).await
     }
 
     /// Applies `change` to the overrides, unless the `expected` rollout has been replaced.
-    async fn write(
+    async fn update_overrides(
         &self,
         expected: &Rollout,
         comment: &str,
@@ -247,7 +252,7 @@ impl RolloutController {
             candidate_digest: wave.rollout.given,
             nodes: wave.rollout.nodes.clone(),
             progress: wave.progress(),
-            next_ms: wave.next_ms(),
+            next_wave_at_ms: wave.next_wave_at_ms(),
             wait_reason: wave.wait_reason.clone(),
         });
         self.rollouts.status.send_replace(status);
@@ -256,12 +261,12 @@ impl RolloutController {
 
 impl Wave {
     fn progress(&self) -> CanaryProgress {
-        self.canary.progress(self.started_at.elapsed())
+        self.analysis.progress(self.started_at.elapsed())
     }
 
     /// Returns whether `stored` is still the rollout of this wave. Its deadline may have changed.
     fn is_same_wave(&self, stored: &Rollout) -> bool {
-        let is_suspended = self.progress().suspension.is_some() && self.action.is_none();
+        let is_suspended = self.progress().suspension.is_some() && self.pending_action.is_none();
         // If a suspended rollout has nodes again, it has been restarted.
         is_same_canary(stored, &self.rollout) && (!is_suspended || stored.nodes.is_empty())
     }
@@ -289,7 +294,7 @@ impl LeaderTask for RolloutController {
         // Wake up as soon as all canaries run the candidate, because the analysis starts with the next poll.
         let wave = self.wave.as_ref();
         let has_started = |view: &Arc<View>| {
-            wave.is_some_and(|wave| wave.poller.has_started(view, &wave.rollout))
+            wave.is_some_and(|wave| wave.poller.all_just_started_candidate(view, &wave.rollout))
         };
         tokio::select! {
             () = watch_for(&mut self.view, has_started) => {}

@@ -69,7 +69,7 @@ impl Poller {
     }
 
     /// Returns whether the last canary has started running `rollout` since the previous poll.
-    pub(super) fn has_started(&self, view: &View, rollout: &Rollout) -> bool {
+    pub(super) fn all_just_started_candidate(&self, view: &View, rollout: &Rollout) -> bool {
         !self.all_ran_candidate && self.all_run_candidate(view, rollout)
     }
 
@@ -77,7 +77,7 @@ impl Poller {
         (self.canaries.iter()).all(|node| runs_candidate(view.member(node), rollout))
     }
 
-    pub(super) async fn run(
+    pub(super) async fn poll(
         &mut self,
         rollouts: &Rollouts,
         rollout: &Rollout,
@@ -88,7 +88,7 @@ impl Poller {
                 columns: Columns::Some(Sample::columns().map(str::to_owned).collect()),
                 proxies: None,
             }),
-            ..process_only()
+            ..pid_request()
         };
         // Read the view first: a node that switches during the poll may respond with the counters of the old spec.
         let view = rollouts.fleet.view();
@@ -102,7 +102,7 @@ impl Poller {
         let has_many_rows = tables.map(Statistics::len).any(|rows| rows > MANY_ROWS);
         let observations = nodes().zip(responses).map(|(node, response)| {
             let member = view.member(node);
-            let observation = match rejection(member, rollout) {
+            let observation = match rejection_error(member, rollout) {
                 Some(error) => Observation::Rejected(error),
                 None => observation(response, member, runs_candidate(member, rollout)),
             };
@@ -118,7 +118,7 @@ impl Poller {
     }
 }
 
-pub(super) fn process_only() -> PartRequest {
+pub(super) fn pid_request() -> PartRequest {
     PartRequest {
         info: Columns::Some(["Pid".to_owned()].into()),
         ..PartRequest::default()
@@ -154,7 +154,7 @@ fn runs_candidate(member: Option<&Member>, rollout: &Rollout) -> bool {
 }
 
 /// Returns the error with which the node's HAProxy rejects the candidate.
-fn rejection(member: Option<&Member>, rollout: &Rollout) -> Option<String> {
+fn rejection_error(member: Option<&Member>, rollout: &Rollout) -> Option<String> {
     let report = &member?.report;
     let canary = report
         .tries

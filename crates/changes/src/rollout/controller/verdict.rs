@@ -19,7 +19,7 @@ use crate::rollout::waves::Advance;
 /// The minimum analysis time of a manual canary, which has no plan to specify one.
 const MANUAL_SETTLE: Duration = Duration::from_secs(60);
 
-pub(super) fn rules(rollout: &Rollout) -> AnalysisRules {
+pub(super) fn analysis_rules(rollout: &Rollout) -> AnalysisRules {
     let default_plan = RolloutPlan::new(RolloutRules::default());
     let plan = rollout.plan.as_ref().unwrap_or(&default_plan);
     let settle = match rollout.plan {
@@ -78,7 +78,7 @@ impl RolloutController {
                 "there are new critical problems: {}",
                 new_problems.join(", ")
             );
-            if progress.elapsed < rules(rollout).timeout {
+            if progress.elapsed < analysis_rules(rollout).timeout {
                 wave.wait_reason = reason;
                 return Ok(());
             }
@@ -158,7 +158,7 @@ impl RolloutController {
 
 impl Wave {
     /// Returns the time until the next wave can begin, if that is known.
-    fn remaining(&self) -> Option<Duration> {
+    fn time_until_next_wave(&self) -> Option<Duration> {
         let plan = self.rollout.plan.as_ref()?;
         if plan.paused.is_some() {
             return None;
@@ -167,14 +167,16 @@ impl Wave {
     }
 
     /// Returns the earliest start of the next wave, in Unix milliseconds.
-    pub(super) fn next_ms(&self) -> Option<i64> {
-        let remaining = i64::try_from(self.remaining()?.as_millis()).ok()?;
+    pub(super) fn next_wave_at_ms(&self) -> Option<i64> {
+        let remaining = i64::try_from(self.time_until_next_wave()?.as_millis()).ok()?;
         Some(now_ms().saturating_add(remaining))
     }
 
     /// Returns the time until the next poll, shortened so that a poll coincides with the end of `settle`.
-    pub(super) fn interval(&self) -> Duration {
-        let remaining = self.remaining().filter(|remaining| !remaining.is_zero());
+    pub(super) fn next_poll_delay(&self) -> Duration {
+        let remaining = self
+            .time_until_next_wave()
+            .filter(|remaining| !remaining.is_zero());
         remaining.map_or(self.poller.interval, |remaining| {
             remaining.min(self.poller.interval)
         })

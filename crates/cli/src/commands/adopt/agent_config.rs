@@ -27,7 +27,10 @@ const OBSOLETE_KEYS: [&str; 8] = [
 ];
 
 /// Updates the `[haproxy]` section of the agent configuration `text`, preserving all other content and formatting.
-pub(super) fn with_haproxy(text: &str, inspection: &Inspection) -> Result<String, Failure> {
+pub(super) fn update_haproxy_section(
+    text: &str,
+    inspection: &Inspection,
+) -> Result<String, Failure> {
     let mut document: DocumentMut = text.parse().map_err(Failure::invalid)?;
     let haproxy = document
         .entry("haproxy")
@@ -41,8 +44,8 @@ pub(super) fn with_haproxy(text: &str, inspection: &Inspection) -> Result<String
         haproxy.remove(key);
     }
     let path_value = |path: &Path| value(path.display().to_string());
-    haproxy.insert("process", value(inspection.process.as_str()));
-    match &inspection.process {
+    haproxy.insert("process", value(inspection.process_mode.as_str()));
+    match &inspection.process_mode {
         ProcessMode::Systemd { unit } => drop(haproxy.insert("unit", value(unit))),
         ProcessMode::Sysvinit { script } => drop(haproxy.insert("script", path_value(script))),
         _ => {}
@@ -50,7 +53,7 @@ pub(super) fn with_haproxy(text: &str, inspection: &Inspection) -> Result<String
     if let Some(first_file) = inspection.files.first() {
         haproxy.insert("config_file", path_value(first_file));
     }
-    if let Some(socket) = &inspection.serving.master_socket {
+    if let Some(socket) = &inspection.instance.master_socket {
         haproxy.insert("master_socket", path_value(socket));
     }
     if let Some(binary) = &inspection.binary {

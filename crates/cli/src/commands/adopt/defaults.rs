@@ -22,7 +22,9 @@ pub(super) fn add_reload_directives(
             continue;
         }
         let section = lines.iter().skip(index + 1);
-        let section: Vec<_> = section.take_while(|line| !is_header(line)).collect();
+        let section: Vec<_> = section
+            .take_while(|line| !is_section_header(line))
+            .collect();
         // An empty `wanted_value` matches any value. The negated form, `no option ...`, also counts as a setting.
         let has_directive = |wanted_keyword: &str, wanted_value: &str| {
             section.iter().any(|line| {
@@ -59,7 +61,7 @@ pub(super) fn add_reload_directives(
     (updated, added)
 }
 
-fn is_header(line: &str) -> bool {
+fn is_section_header(line: &str) -> bool {
     let first = line.split_whitespace().next();
     first.is_some_and(is_section_keyword)
 }

@@ -76,7 +76,7 @@ pub(super) fn import_files(configs: &BTreeMap<String, LocalConfig>) -> MergeInpu
         .into_iter()
         .filter(|(_, (kind, _))| kind.is_allowed_in_spec())
     {
-        let variants = match variants(configs, name, &nodes) {
+        let variants = match group_by_content(configs, name, &nodes) {
             Ok(variants) => variants,
             Err(reason) => {
                 remarks.push(format!("{name} is not copied into the spec: {reason}."));
@@ -114,7 +114,7 @@ impl Variant<'_> {
 ///
 /// # Errors
 /// Returns the reason if any node's version cannot be copied into a spec.
-fn variants<'a>(
+fn group_by_content<'a>(
     configs: &'a BTreeMap<String, LocalConfig>,
     name: &str,
     nodes: &[&str],

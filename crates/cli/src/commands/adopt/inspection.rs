@@ -29,11 +29,11 @@ const ROOT_UID: u32 = 0;
 
 /// The result of inspecting an HAProxy for adoption.
 pub(super) struct Inspection {
-    pub(super) serving: HaproxyInstance,
+    pub(super) instance: HaproxyInstance,
     /// The display name, such as `haproxy.service`.
     pub(super) name: String,
     /// The content of all configuration `files`, joined into one text.
-    pub(super) file: SpecFile,
+    pub(super) joined_config: SpecFile,
     pub(super) files: Vec<PathBuf>,
     /// The configuration with the lines in `added` inserted.
     pub(super) text: String,
@@ -43,7 +43,7 @@ pub(super) struct Inspection {
     /// The HAProxy binary, if it differs from the one that the agent would find by default.
     pub(super) binary: Option<PathBuf>,
     /// The method of reloading HAProxy.
-    pub(super) process: ProcessMode,
+    pub(super) process_mode: ProcessMode,
     pub(super) files_dir: FilesDir,
     /// The problems that prevent adoption, each with its remedy.
     pub(super) blockers: Vec<String>,
@@ -104,7 +104,7 @@ impl Inspection {
         let Binaries {
             running,
             installed,
-            program,
+            executable_path: program,
         } = find_binaries(&serving, socket.as_ref()).await?;
         if installed.version != running {
             remarks.push(match serving.container {
@@ -155,12 +155,12 @@ impl Inspection {
             version: running.to_string(),
             files_dir,
             binary: program.filter(|program| default_binary.as_ref() != Some(program)),
-            serving,
-            file,
+            instance: serving,
+            joined_config: file,
             files,
             text,
             added,
-            process,
+            process_mode: process,
             blockers,
             remarks,
             stats_page_states: match (socket, &servers) {
@@ -180,7 +180,7 @@ impl Inspection {
         format!(
             "{} is running{}: HAProxy {} with {}",
             self.name,
-            format_ports(&self.serving),
+            format_ports(&self.instance),
             self.version,
             join_with_and(&names)
         )
@@ -207,12 +207,12 @@ impl Inspection {
                         let message = self.with_original_line(&diagnostic.message);
                         let relocated =
                             hafleet_model::spec::Diagnostic::new(diagnostic.path.clone(), message);
-                        self.file.format_diagnostic(&relocated)
+                        self.joined_config.format_diagnostic(&relocated)
                     })
                     .collect();
                 let errors = errors.join("\n    ");
                 // With a master process, the working directory is known, so relative paths cannot be the cause.
-                let remedy = match !self.serving.has_master && errors.contains("failed to open") {
+                let remedy = match !self.instance.has_master && errors.contains("failed to open") {
                     true => "\n    Relative paths cannot be resolved here; use absolute paths",
                     false => "",
                 };
@@ -262,7 +262,7 @@ fn has_directives(path: &Path) -> bool {
 struct Binaries {
     running: Version,
     installed: Binary,
-    program: Option<PathBuf>,
+    executable_path: Option<PathBuf>,
 }
 
 async fn find_binaries(
@@ -290,7 +290,7 @@ async fn find_binaries(
         return Ok(Binaries {
             running: running.unwrap_or(installed.version),
             installed,
-            program: None,
+            executable_path: None,
         });
     }
     let program = instance.executable().map_err(|error| to_failure(&error))?;
@@ -301,6 +301,6 @@ async fn find_binaries(
     Ok(Binaries {
         running,
         installed: installed.map_err(|error| to_failure(&error))?,
-        program,
+        executable_path: program,
     })
 }

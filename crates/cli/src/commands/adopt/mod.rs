@@ -105,7 +105,7 @@ async fn adopt(args: &AdoptArgs, config: &Config, printer: Printer) -> Result<()
     let mut inspection = Inspection::run(args).await?;
     let old_agent_toml =
         std::fs::read_to_string(&args.config).with_context(|| args.config.display().to_string())?;
-    let new_agent_toml = agent_config::with_haproxy(&old_agent_toml, &inspection)?;
+    let new_agent_toml = agent_config::update_haproxy_section(&old_agent_toml, &inspection)?;
     let new_config = agent_config::parse(&args.config, &new_agent_toml)?;
     let rendered = inspection.validate(&new_config).await?;
     if is_unmanaged_agent_running(config) {
@@ -123,10 +123,10 @@ async fn adopt(args: &AdoptArgs, config: &Config, printer: Printer) -> Result<()
     let mut report = AdoptionReport {
         name: inspection.name.clone(),
         version: inspection.version.clone(),
-        ports: inspection.serving.ports().into_iter().collect(),
+        ports: inspection.instance.ports().into_iter().collect(),
         files: inspection.files.clone(),
         kept: Vec::new(),
-        pid: inspection.serving.worker.pid,
+        pid: inspection.instance.worker.pid,
         remarks: inspection.remarks.clone(),
         changed: false,
     };
@@ -264,7 +264,7 @@ fn format_plan(inspection: &Inspection, rendered: &str) -> String {
         .map(|path| record::backup_name(path))
         .collect();
     let original = inspection
-        .file
+        .joined_config
         .load()
         .ok()
         .and_then(|loaded| loaded.spec.haproxy_cfg);
@@ -316,12 +316,12 @@ async fn verify_recovery(inspection: &Inspection) -> String {
     let deadline = tokio::time::Instant::now() + RECOVERY_TIMEOUT;
     let (mut missing_ports, mut unchanged) = (Vec::new(), None);
     while tokio::time::Instant::now() < deadline {
-        let current = inspection.serving.rediscover();
+        let current = inspection.instance.rediscover();
         let ports = current
             .as_ref()
             .map(HaproxyInstance::ports)
             .unwrap_or_default();
-        let previous_ports = inspection.serving.ports();
+        let previous_ports = inspection.instance.ports();
         missing_ports = previous_ports
             .difference(&ports)
             .map(u16::to_string)
@@ -345,7 +345,7 @@ async fn verify_recovery(inspection: &Inspection) -> String {
     let ports = match missing_ports.is_empty() {
         true => format!(
             "HAProxy is still running{}",
-            format_ports(&inspection.serving)
+            format_ports(&inspection.instance)
         ),
         false => format!(
             "HAProxy no longer listens on {}",

@@ -43,7 +43,7 @@ impl ServerStates {
         config_text: &str,
     ) -> Option<Self> {
         for stats_page in haproxy.stats_pages(config_text) {
-            let stats_page = csv_page(stats_page);
+            let stats_page = csv_stats_url(stats_page);
             let https_trust = HttpsTrust::new(None);
             let response = tokio::time::timeout(
                 STATS_PAGE_TIMEOUT,
@@ -97,7 +97,7 @@ impl ServerStates {
     }
 }
 
-fn csv_page(page: StatisticsPage) -> StatsPageUrl {
+fn csv_stats_url(page: StatisticsPage) -> StatsPageUrl {
     StatsPageUrl {
         is_tls: false,
         host: page.address.ip().to_string(),

@@ -22,7 +22,7 @@ use crate::print::{self, Printer, note, plain};
 const USER_PREFIX: &str = "person/";
 
 pub(super) async fn list(target: &Target, printer: Printer) -> Result<(), Failure> {
-    let record = fetch(&mut Client::connect(target).await?).await?;
+    let record = fetch_admissions(&mut Client::connect(target).await?).await?;
     for missing in &record.missing {
         note(&format!("warning: the list may be incomplete: {missing}"));
     }
@@ -32,7 +32,9 @@ pub(super) async fn list(target: &Target, printer: Printer) -> Result<(), Failur
     })
 }
 
-pub(super) async fn fetch(client: &mut Client) -> Result<v1::ListAdmissionsResponse, Failure> {
+pub(super) async fn fetch_admissions(
+    client: &mut Client,
+) -> Result<v1::ListAdmissionsResponse, Failure> {
     let request = client.request(v1::ListAdmissionsRequest {});
     match client.admin.list_admissions(request).await {
         Err(status) if status.code() == Code::Unimplemented => Err(Failure::new(
@@ -74,7 +76,7 @@ struct UnknownUser {
 
 impl RevocationReport {
     /// Cancels the join tokens of `users`, who have just been revoked, and lists the users and nodes that they admitted.
-    pub(super) async fn collect(client: &mut Client, users: &[UserName]) -> Self {
+    pub(super) async fn cancel_tokens_and_collect(client: &mut Client, users: &[UserName]) -> Self {
         let mut report = Self::default();
         if users.is_empty() {
             return report;
@@ -82,7 +84,7 @@ impl RevocationReport {
         if let Err(failure) = report.cancel_tokens(client, users).await {
             report.missing.push(format!("join tokens: {failure}"));
         }
-        match fetch(client).await {
+        match fetch_admissions(client).await {
             Ok(record) => {
                 let known = user_names(&record.admissions);
                 let names = users.iter().map(UserName::as_str);
@@ -129,7 +131,7 @@ impl RevocationReport {
     }
 
     /// Clears the list of unknown users, for when their names were already verified or the admin used `--force`.
-    pub(super) fn with_known_users(mut self) -> Self {
+    pub(super) fn without_unknown_users(mut self) -> Self {
         self.unknown.clear();
         self
     }

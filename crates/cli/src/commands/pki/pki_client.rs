@@ -69,13 +69,16 @@ impl PkiClient {
 
     /// Returns the agents' records of issued certificates, or an empty list if they cannot be fetched.
     pub(super) async fn admissions(&mut self) -> Vec<v1::Admission> {
-        let record = admissions::fetch(&mut self.client).await;
+        let record = admissions::fetch_admissions(&mut self.client).await;
         record.unwrap_or_default().admissions
     }
 
     /// Cancels the unused join tokens of the revoked `users`, and reports whom they admitted.
-    pub(super) async fn report(&mut self, users: &[UserName]) -> RevocationReport {
-        RevocationReport::collect(&mut self.client, users).await
+    pub(super) async fn cancel_tokens_and_report(
+        &mut self,
+        users: &[UserName],
+    ) -> RevocationReport {
+        RevocationReport::cancel_tokens_and_collect(&mut self.client, users).await
     }
 
     /// Returns whether `node` advertises an address for join requests, which indicates that it has an intermediate CA.

@@ -85,7 +85,7 @@ pub(super) async fn renew(
 }
 
 fn read_certificate_details(files: &IdentityFiles) -> Result<CertificateDetails, Failure> {
-    certificate::parse_pem(&read(&files.certificate)?)
+    certificate::parse_pem(&read_file(&files.certificate)?)
         .map_err(|error| Failure::invalid(format_args!("{}: {error}", files.certificate.display())))
 }
 
@@ -112,7 +112,7 @@ pub(super) fn renew_with_root_ca(
         ..request
     };
     let issued = root_ca.issue(&request).map_err(Failure::invalid)?;
-    let ca_pem = read(&files.ca)?;
+    let ca_pem = read_file(&files.ca)?;
     let pem = [&ca_pem, &issued.certificate_pem, &issued.key_pem];
     let new = Credentials::from_pem(pem.map(String::as_bytes), files, SystemTime::now())
         .map_err(Failure::invalid)?
@@ -123,7 +123,7 @@ pub(super) fn renew_with_root_ca(
     Ok(new)
 }
 
-fn read(path: &Path) -> Result<String, Failure> {
+fn read_file(path: &Path) -> Result<String, Failure> {
     std::fs::read_to_string(path)
         .map_err(|error| Failure::invalid(format_args!("{}: {error}", path.display())))
 }

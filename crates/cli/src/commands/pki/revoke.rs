@@ -134,7 +134,10 @@ async fn revoke_in_fleet(
     args.consent.confirm(impact, printer)?;
     let (published, summary) =
         merge_and_publish(root_ca, directory, &local_crls, &request, &mut fleet).await?;
-    let report = fleet.report(&args.person).await.with_known_users();
+    let report = fleet
+        .cancel_tokens_and_report(&args.person)
+        .await
+        .without_unknown_users();
     if replaces_intermediate {
         intermediate_ca::replace(root_ca, directory, &mut fleet, target).await?;
     }

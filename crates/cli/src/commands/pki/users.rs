@@ -87,7 +87,7 @@ pub(super) async fn revoke(
     for name in other_users {
         last_response = revoke_one(&mut client, name).await?;
     }
-    let report = RevocationReport::collect(&mut client, &args.person).await;
+    let report = RevocationReport::cancel_tokens_and_collect(&mut client, &args.person).await;
     if let Some(name) = caller_names.first() {
         match revoke_one(&mut client, name).await {
             Ok(response) => last_response = response,

@@ -158,7 +158,7 @@ fn is_socket(path: &Path) -> bool {
 
 /// Parses `[USER:PASSWORD@]HOST[:PORT][/PATH]`, the part of an HTTP URL after the scheme.
 fn parse_page_url(url: &str, is_tls: bool) -> Result<StatsPageUrl, SourceError> {
-    let search_start = host_offset(url);
+    let search_start = path_search_start(url);
     let (authority, path) = match url[search_start..].find('/') {
         Some(index) => url.split_at(search_start + index),
         None => (url, "/"),
@@ -205,7 +205,7 @@ fn parse_page_url(url: &str, is_tls: bool) -> Result<StatsPageUrl, SourceError> 
 ///
 /// Users often do not percent-encode passwords, so a password may contain `/`. The text before the first `/` then looks
 /// like `HOST:PORT` with an invalid port, and the search must start after the last `@`.
-fn host_offset(url: &str) -> usize {
+fn path_search_start(url: &str) -> usize {
     let before_slash = url.split('/').next().unwrap_or_default();
     let port = before_slash.rsplit_once(':').map(|(_, port)| port);
     let is_address = port.is_none_or(|port| port.parse::<u16>().is_ok());

@@ -77,7 +77,7 @@ impl Journal {
             let message = format!("another roll of {backend} is running on this machine");
             Failure::new(Exit::Refused, message)
         })?;
-        let previous = read(&directory.join(FILE))?;
+        let previous = read(&directory.join(JOURNAL_FILE))?;
         let record = match (previous, mode) {
             (Some(previous), ResumeMode::New) => {
                 return Err(incomplete_roll_error(backend, &previous));
@@ -113,7 +113,7 @@ impl Journal {
     pub(super) fn update(&mut self, change: impl FnOnce(&mut Record)) -> Result<(), Failure> {
         change(&mut self.record);
         let text = serde_json::to_vec_pretty(&self.record).map_err(anyhow::Error::from)?;
-        let path = self.directory.join(FILE);
+        let path = self.directory.join(JOURNAL_FILE);
         file::write(&path, &text, file::PRIVATE).map_err(io_failure(&path))
     }
 
@@ -123,7 +123,7 @@ impl Journal {
     }
 }
 
-const FILE: &str = "roll.json";
+const JOURNAL_FILE: &str = "roll.json";
 
 fn incomplete_roll_error(backend: &str, previous: &Record) -> Failure {
     let out = match previous.out.as_slice() {
@@ -239,7 +239,7 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         fs::create_dir(home.path().join("app")).unwrap();
         for text in ["", "{}", "[1"] {
-            fs::write(home.path().join("app").join(FILE), text).unwrap();
+            fs::write(home.path().join("app").join(JOURNAL_FILE), text).unwrap();
             let message = open(home.path(), ResumeMode::Resume)
                 .unwrap_err()
                 .to_string();

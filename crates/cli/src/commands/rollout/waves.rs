@@ -170,7 +170,7 @@ async fn follow(
                     .as_ref()
                     .is_err_and(|failure| failure.exit == Exit::Failed)
                 {
-                    super::await_recovery(client, started).await;
+                    super::wait_for_rollback_or_warn(client, started).await;
                 }
                 let analysis = analysis?;
                 write_watcher::wait_for_latest_revision(

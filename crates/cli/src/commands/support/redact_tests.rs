@@ -125,7 +125,7 @@ const NON_SECRET_MAPS: [&str; 3] = ["tags", "filters", "additional"];
 #[test]
 fn every_free_form_map_is_classified() {
     /// Adds to `maps` the name of each field or type under `schema` that accepts arbitrary keys.
-    fn walk(name: &str, schema: &Value, maps: &mut BTreeSet<String>) {
+    fn find_free_form_maps(name: &str, schema: &Value, maps: &mut BTreeSet<String>) {
         match schema {
             Value::Object(fields) => {
                 let additional = fields.get("additionalProperties");
@@ -137,17 +137,19 @@ fn every_free_form_map_is_classified() {
                     match value.as_object().filter(|_| has_named_schemas) {
                         Some(schemas) => schemas
                             .iter()
-                            .for_each(|(name, schema)| walk(name, schema, maps)),
-                        None => walk(name, value, maps),
+                            .for_each(|(name, schema)| find_free_form_maps(name, schema, maps)),
+                        None => find_free_form_maps(name, value, maps),
                     }
                 }
             }
-            Value::Array(items) => items.iter().for_each(|item| walk(name, item, maps)),
+            Value::Array(items) => items
+                .iter()
+                .for_each(|item| find_free_form_maps(name, item, maps)),
             _ => {}
         }
     }
     let mut maps = BTreeSet::new();
-    walk("", &Spec::json_schema(), &mut maps);
+    find_free_form_maps("", &Spec::json_schema(), &mut maps);
     // The schema lists the type of `error_pages` separately from the field.
     let is_classified = |name: &String| {
         let name = name.as_str();

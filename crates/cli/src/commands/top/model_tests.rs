@@ -50,7 +50,7 @@ fn assert_shows(model: &Model, expected: &[&str]) {
     }
 }
 
-fn names(model: &Model) -> Vec<String> {
+fn row_names(model: &Model) -> Vec<String> {
     let rows = model.rows();
     rows.iter().map(|row| row.subject.to_string()).collect()
 }
@@ -80,24 +80,24 @@ fn views_show_snapshot_data() {
 #[test]
 fn rows_can_be_sorted_and_filtered() {
     let mut model = loaded_model();
-    assert_eq!(names(&model), ["app/s1", "app/s2"]);
+    assert_eq!(row_names(&model), ["app/s1", "app/s2"]);
     press(&mut model, "o");
-    assert_eq!(names(&model), ["app/s2", "app/s1"]);
+    assert_eq!(row_names(&model), ["app/s2", "app/s1"]);
     press(&mut model, "o");
     press(&mut model, "sss");
     assert_eq!(model.view.columns()[model.sort_column()].title, "queue");
-    assert_eq!(names(&model), ["app/s2", "app/s1"]);
+    assert_eq!(row_names(&model), ["app/s2", "app/s1"]);
     // Type a filter, correcting a typo with Backspace. Matching ignores case.
     press(&mut model, "/DOXX\x08\x08wn\n");
     assert_eq!(
-        (names(&model), &*model.filter),
+        (row_names(&model), &*model.filter),
         (vec!["app/s2".to_owned()], "DOwn")
     );
     press(&mut model, "\x1b");
-    assert_eq!(names(&model).len(), 2);
+    assert_eq!(row_names(&model).len(), 2);
     // Letters are not shortcuts while a filter is being typed.
     assert_eq!(press(&mut model, "/q"), Effect::None);
-    assert!(names(&model).is_empty());
+    assert!(row_names(&model).is_empty());
     assert_shows(&model, &["/q"]);
 }
 

@@ -75,7 +75,7 @@ impl From<Overview> for Snapshot {
             }
             for view in std::mem::take(&mut node.servers) {
                 let key = (view.backend.clone(), view.name.clone());
-                add_server(servers.entry(key).or_default(), view);
+                merge_server_view(servers.entry(key).or_default(), view);
             }
             nodes.push(Node {
                 id: node.id,
@@ -103,7 +103,7 @@ impl From<Overview> for Snapshot {
     }
 }
 
-fn add_server(server: &mut Server, view: ServerView) {
+fn merge_server_view(server: &mut Server, view: ServerView) {
     server.backend = view.backend;
     server.name = view.name;
     server.backup = view.backup;
@@ -136,7 +136,7 @@ pub(super) mod tests {
 
     use super::*;
 
-    fn server(name: &str, status: &str, traffic: Traffic) -> ServerView {
+    fn server_view(name: &str, status: &str, traffic: Traffic) -> ServerView {
         ServerView {
             backend: "app".to_owned(),
             name: name.to_owned(),
@@ -174,7 +174,7 @@ pub(super) mod tests {
                 },
             }],
             servers: vec![
-                server(
+                server_view(
                     "s1",
                     "UP",
                     Traffic {
@@ -184,7 +184,7 @@ pub(super) mod tests {
                         errors: 1,
                     },
                 ),
-                server(
+                server_view(
                     "s2",
                     s2_status,
                     Traffic {

@@ -41,14 +41,14 @@ pub(crate) async fn run(
     let updater = Updater::new(Settings {
         security_groups: args.security_group.clone(),
         regions: args.region.clone(),
-        config: output.unwrap_or(Path::new(DEFAULT_OUTPUT)).to_owned(),
+        config_file: output.unwrap_or(Path::new(DEFAULT_OUTPUT)).to_owned(),
         haproxy: args.haproxy.clone(),
         pid_file: args.pid.clone(),
         service: args.servicename.clone(),
         allow_empty: args.allow_empty,
         delay: Duration::from_secs(args.delay.into()),
         ec2: connect_ec2(Ec2Settings {
-            key: static_key(args),
+            key: static_key_with_warning(args),
             lifecycle: args.leave_out_standby,
             ..Ec2Settings::default()
         }),
@@ -87,7 +87,7 @@ async fn update_once(args: &UpdateArgs, updater: &Updater) -> Result<Outcome, Fa
 }
 
 /// Returns the access key from the command line, if any, and warns that it is exposed.
-fn static_key(args: &UpdateArgs) -> Option<StaticKey> {
+fn static_key_with_warning(args: &UpdateArgs) -> Option<StaticKey> {
     let (id, secret) = args.access_key.clone().zip(args.secret_key.clone())?;
     note(
         "hafleet: all local users can see the secret key on the command line; use an instance role \

@@ -12,7 +12,7 @@ use jiff::Timestamp;
 
 use super::maintenance::MaintenanceQueue;
 use super::term_state::TermState;
-use crate::conditions::with_reasons;
+use crate::conditions::condition_messages;
 
 /// The status of all certificates in the spec.
 pub(super) struct Statuses<'a> {
@@ -48,7 +48,7 @@ impl<'a> Statuses<'a> {
                 .map(|(order, status)| (order.name(), status.message.as_str()))
                 .collect()
         };
-        with_reasons([
+        condition_messages([
             (
                 NodeCondition::Uncertified,
                 &with_problem(OrderProblem::Missing)[..],

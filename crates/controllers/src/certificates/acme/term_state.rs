@@ -109,7 +109,7 @@ impl TermState {
                     self.scheduler.record(result, now);
                 }
                 Finished::Maintenance(job, result) => {
-                    self.maintenance.record_result(&job, result, now)
+                    self.maintenance.record_result(&job, result, now);
                 }
                 Finished::ZoneSweep => {}
             }
@@ -122,7 +122,7 @@ impl TermState {
             match task {
                 Task::Connect(ca) => self.spawn_connect(ca, account.clone()),
                 Task::Preflight { name, order } => {
-                    self.spawn_preflight(name, &order, spec, account)
+                    self.spawn_preflight(name, &order, spec, account);
                 }
                 Task::Order(task) => self.spawn_order(task, spec),
                 Task::RenewalInfo { name, ca, pem } => {

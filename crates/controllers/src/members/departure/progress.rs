@@ -282,7 +282,7 @@ mod tests {
     }
 
     /// Returns an in-sync DNS name that publishes `nodes` with a TTL of [`TTL`].
-    fn name(nodes: &[&str]) -> v1::DnsName {
+    fn dns_name(nodes: &[&str]) -> v1::DnsName {
         v1::DnsName {
             zone: "Z1".into(),
             name: "www.example.com".into(),
@@ -299,7 +299,7 @@ mod tests {
         }
     }
 
-    fn list(names: Vec<v1::DnsName>) -> v1::ListDnsResponse {
+    fn dns_status(names: Vec<v1::DnsName>) -> v1::ListDnsResponse {
         v1::ListDnsResponse {
             names,
             ..v1::ListDnsResponse::default()
@@ -309,38 +309,38 @@ mod tests {
     #[test]
     fn may_stop_after_removal_propagates_and_ttl_expires() {
         let (mut departure, start) = (departure(), Instant::now());
-        departure.observe_dns(&list(vec![name(&["lb1", "lb2"])]), start);
+        departure.observe_dns(&dns_status(vec![dns_name(&["lb1", "lb2"])]), start);
         assert!(departure.summary().contains("is in DNS: www.example.com"));
         let propagating = v1::DnsName {
             in_sync_at: None,
-            ..name(&["lb2"])
+            ..dns_name(&["lb2"])
         };
-        departure.observe_dns(&list(vec![propagating]), start);
+        departure.observe_dns(&dns_status(vec![propagating]), start);
         assert!(
             departure.summary().contains("is propagating"),
             "{departure:?}"
         );
-        departure.observe_dns(&list(vec![name(&["lb2"])]), start);
+        departure.observe_dns(&dns_status(vec![dns_name(&["lb2"])]), start);
         assert!(departure.summary().contains("cache it for up to 30 s"));
         // A later change to the name, such as the removal of another node, does not restart the TTL wait.
         let changed = v1::DnsName {
             in_sync_at: None,
-            ..name(&[])
+            ..dns_name(&[])
         };
-        departure.observe_dns(&list(vec![changed]), start + TTL - EPSILON);
+        departure.observe_dns(&dns_status(vec![changed]), start + TTL - EPSILON);
         assert!(!departure.may_stop(), "{departure:?}");
-        departure.observe_dns(&list(vec![name(&[])]), start + TTL);
+        departure.observe_dns(&dns_status(vec![dns_name(&[])]), start + TTL);
         assert!(departure.may_stop(), "{departure:?}");
         // Publishing the node again does restart it.
-        departure.observe_dns(&list(vec![name(&["lb1"])]), start + TTL);
-        departure.observe_dns(&list(vec![name(&[])]), start + TTL);
+        departure.observe_dns(&dns_status(vec![dns_name(&["lb1"])]), start + TTL);
+        departure.observe_dns(&dns_status(vec![dns_name(&[])]), start + TTL);
         assert!(!departure.may_stop(), "{departure:?}");
     }
 
     #[test]
     fn waits_for_floating_ips_to_move() {
         let (mut departure, now) = (departure(), Instant::now());
-        departure.observe_dns(&list(Vec::new()), now);
+        departure.observe_dns(&dns_status(Vec::new()), now);
         let held_by = |node: &str| {
             let holder = v1::AddressHolder {
                 node_id: node.into(),
@@ -366,10 +366,10 @@ mod tests {
     fn change_by_previous_leader_waits_for_assumed_propagation() {
         let (mut departure, start) = (departure(), Instant::now());
         let unchanged = || {
-            list(vec![v1::DnsName {
+            dns_status(vec![v1::DnsName {
                 changed_at: None,
                 in_sync_at: None,
-                ..name(&["lb2"])
+                ..dns_name(&["lb2"])
             }])
         };
         departure.observe_dns(&unchanged(), start);
@@ -385,14 +385,14 @@ mod tests {
     #[test]
     fn waits_for_longest_ttl_and_ignores_aliases() {
         let (mut departure, start) = (departure(), Instant::now());
-        let mut longer = name(&[]);
+        let mut longer = dns_name(&[]);
         longer.name = "api.example.com".into();
         longer.published[0].ttl = 40;
-        let mut alias = name(&[]);
+        let mut alias = dns_name(&[]);
         alias.name = "example.com".into();
         alias.published[0].alias = "www.example.com".into();
         alias.in_sync_at = None;
-        let names = list(vec![name(&[]), longer, alias]);
+        let names = dns_status(vec![dns_name(&[]), longer, alias]);
         departure.observe_dns(&names, start);
         assert!(departure.summary().contains("40 s"), "{departure:?}");
         departure.observe_dns(&names, start + Duration::from_secs(40));
@@ -406,14 +406,14 @@ mod tests {
             published: Vec::new(),
             changed_at: None,
             held_back: vec!["no credentials".into()],
-            ..name(&[])
+            ..dns_name(&[])
         };
-        departure.observe_dns(&list(vec![unread]), start);
+        departure.observe_dns(&dns_status(vec![unread]), start);
         assert!(
             departure.summary().contains("no credentials"),
             "{departure:?}"
         );
-        let mut in_service = list(vec![name(&[])]);
+        let mut in_service = dns_status(vec![dns_name(&[])]);
         in_service.nodes.push(v1::DnsNode {
             id: "lb1".into(),
             standing: v1::dns_node::Standing::InService.into(),
@@ -427,7 +427,7 @@ mod tests {
     #[test]
     fn without_dns_waits_for_connections_of_all_processes() {
         let mut departure = departure();
-        departure.observe_dns(&list(Vec::new()), Instant::now());
+        departure.observe_dns(&dns_status(Vec::new()), Instant::now());
         assert!(departure.may_stop(), "{departure:?}");
         departure.observe_node(&v1::NodeDetail {
             current_connections: Some(1),

@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use super::plan::{Ec2Snapshot, Move, Node};
 use super::read::read_snapshot;
-use crate::conditions::{ConditionReporter, with_reasons};
+use crate::conditions::{ConditionReporter, condition_messages};
 use crate::dns::listeners::Listeners;
 use crate::dns::service_state::{ServiceState, drained_nodes};
 use crate::fitness::Fitness;
@@ -51,7 +51,7 @@ pub struct ElasticIpController {
     spec: watch::Receiver<Option<Arc<Document>>>,
     overrides: watch::Receiver<Option<Arc<Document>>>,
     /// The state of the nodes in the last round.
-    observed: ServiceState,
+    service_state: ServiceState,
     term_state: Option<TermState>,
     conditions: ConditionReporter,
     /// The term in which the DNS controller holds all its leases, which shows that no other leader is active.
@@ -68,7 +68,7 @@ struct TermState {
     lease_ttl: Duration,
     listeners: Listeners,
     snapshot: Ec2Snapshot,
-    read_at: Option<Instant>,
+    snapshot_read_at: Option<Instant>,
     /// Delays moves while another leader may still be moving the same addresses.
     fence: Fence<Association>,
     last_move_error: Option<SourceError>,
@@ -114,7 +114,7 @@ impl ElasticIpController {
             view: cluster.view(),
             spec: cluster.document(DocumentKind::Spec),
             overrides: cluster.document(DocumentKind::Overrides),
-            observed: ServiceState::default(),
+            service_state: ServiceState::default(),
             term_state: None,
             conditions: ConditionReporter::new(&cluster, CONDITIONS),
             leases_held,
@@ -125,7 +125,7 @@ impl ElasticIpController {
     }
 
     /// Takes or creates the state for `term`, and updates it for the newest spec.
-    fn prepare(&mut self, term: Term) -> Result<TermState, String> {
+    fn take_term_state(&mut self, term: Term) -> Result<TermState, String> {
         let term_state = self
             .term_state
             .take()
@@ -147,7 +147,7 @@ impl ElasticIpController {
             term_state.listeners = Listeners::from_spec(&self.renderer, &document)?;
         }
         term_state.spec = Some(document.revision_id());
-        term_state.read_at = None;
+        term_state.snapshot_read_at = None;
         Ok(term_state)
     }
 
@@ -174,7 +174,7 @@ impl ElasticIpController {
         let nodes: BTreeMap<_, _> = nodes.collect();
 
         let is_refresh_due = term_state
-            .read_at
+            .snapshot_read_at
             .is_none_or(|at| at.elapsed() >= REFRESH_INTERVAL);
         let mut error = None;
         // Never move an address based on a cached snapshot.
@@ -185,7 +185,7 @@ impl ElasticIpController {
             {
                 Ok(snapshot) => {
                     term_state.snapshot = snapshot;
-                    term_state.read_at = Some(Instant::now());
+                    term_state.snapshot_read_at = Some(Instant::now());
                 }
                 Err(read_error) => error = Some(read_error),
             }
@@ -277,7 +277,7 @@ impl ElasticIpController {
         for (planned, outcome) in moves.iter().zip(outcomes) {
             let Move { address, node, .. } = planned;
             is_settled = false;
-            term_state.read_at = None;
+            term_state.snapshot_read_at = None;
             match outcome {
                 MoveOutcome::Associated(association) => {
                     if let Some(cached) = term_state.snapshot.addresses.get_mut(&address.id) {
@@ -398,13 +398,13 @@ impl ElasticIpController {
                 .snapshot
                 .obstacles(nodes, &term_state.allocation_ids),
         };
-        self.conditions.update(&with_reasons([
+        self.conditions.update(&condition_messages([
             (NodeCondition::Stranded, &stranded[..]),
             (NodeCondition::Immovable, &obstacles[..]),
         ]));
 
         // Report which node holds each address, if that is known from a snapshot or an earlier round.
-        if term_state.read_at.is_none() && term_state.placements.is_empty() {
+        if term_state.snapshot_read_at.is_none() && term_state.placements.is_empty() {
             return;
         }
         let placements = term_state.snapshot.addresses.values().map(|address| {
@@ -458,7 +458,7 @@ impl LeaderTask for ElasticIpController {
 
     async fn changed(&mut self) {
         let drained = drained_nodes(&self.renderer.fleet.overrides);
-        let observed = &self.observed;
+        let observed = &self.service_state;
         let has_changed = |view: &Arc<View>| ServiceState::from_view(view, &drained) != *observed;
         tokio::select! {
             () = watch_for(&mut self.view, has_changed) => {}
@@ -470,7 +470,7 @@ impl LeaderTask for ElasticIpController {
 
     fn observe(&mut self, view: &View) {
         self.overrides.mark_unchanged();
-        self.observed =
+        self.service_state =
             ServiceState::from_view(view, &drained_nodes(&self.renderer.fleet.overrides));
     }
 
@@ -482,7 +482,7 @@ impl LeaderTask for ElasticIpController {
     }
 
     async fn lead(&mut self, term: Term, view: &View) -> Outcome {
-        let mut term_state = match self.prepare(term) {
+        let mut term_state = match self.take_term_state(term) {
             Ok(term_state) => term_state,
             Err(error) => return Outcome::Failed(error),
         };
@@ -500,7 +500,7 @@ impl LeaderTask for ElasticIpController {
             return Outcome::Idle("the spec has no Elastic IPs");
         }
         let outcome = self
-            .run_round(&mut term_state, view, &self.observed.clone())
+            .run_round(&mut term_state, view, &self.service_state.clone())
             .await;
         self.term_state = Some(term_state);
         outcome

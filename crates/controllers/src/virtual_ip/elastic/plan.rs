@@ -94,7 +94,7 @@ impl Ec2Snapshot {
     }
 
     /// Returns the planner's input: each node's eligibility and capacity, and the holder of each allocation ID.
-    fn hosts(
+    fn planner_input(
         &self,
         nodes: &Nodes,
     ) -> (
@@ -128,7 +128,7 @@ impl Ec2Snapshot {
     /// Returns the moves that put all addresses on nodes in service. A move whose target is still occupied is left for
     /// a later round.
     pub(super) fn moves(&self, nodes: &Nodes) -> Vec<Move> {
-        let (hosts, holders) = self.hosts(nodes);
+        let (hosts, holders) = self.planner_input(nodes);
         let mut used_targets = BTreeSet::new();
         let rankings = floating_ip::plan(&hosts, &holders).into_iter();
         let moves = rankings.filter_map(|(id, ranking)| {

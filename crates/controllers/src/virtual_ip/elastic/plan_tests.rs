@@ -28,7 +28,7 @@ fn node(name: &str, status: PublicationState) -> (NodeId, Node) {
 }
 
 /// Returns a node's primary private address and `secondary_count` secondary addresses.
-fn addresses(name: &str, secondary_count: u8) -> Vec<PrivateAddress> {
+fn private_addresses(name: &str, secondary_count: u8) -> Vec<PrivateAddress> {
     let addresses = (0..=secondary_count).map(|number| PrivateAddress {
         region: "eu-west-1".into(),
         instance: format!("i-{name}"),
@@ -44,7 +44,7 @@ fn addresses(name: &str, secondary_count: u8) -> Vec<PrivateAddress> {
 fn snapshot_with(holders: &[Option<&str>], secondary_count: u8) -> Ec2Snapshot {
     let mut targets: Vec<_> = ["lb1", "lb2", "lb3"]
         .into_iter()
-        .flat_map(|name| addresses(name, secondary_count))
+        .flat_map(|name| private_addresses(name, secondary_count))
         .collect();
     let mut addresses = BTreeMap::new();
     for (number, (holder, id)) in (1..).zip(holders.iter().zip('a'..)) {

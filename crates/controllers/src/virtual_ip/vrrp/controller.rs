@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::files::{VrrpFiles, read_address_map, write_if_changed};
-use super::keepalived::{UNRANKED_ADJUSTMENT, VrrpInstance, rank_priority, render_configuration};
+use super::keepalived::{UNRANKED_ADJUSTMENT, VrrpInstance, rank_adjustment, render_configuration};
 use crate::virtual_ip::status::holders_of;
 
 /// The interval bounds the delay before a VIP move is reported.
@@ -57,7 +57,7 @@ pub struct VrrpController {
     is_idle: bool,
     /// The time since which the supervisor has been seen running.
     supervised_since: Option<Instant>,
-    remote: BTreeMap<IpAddr, RemoteVip>,
+    remote_vips: BTreeMap<IpAddr, RemoteVip>,
     held: BTreeMap<IpAddr, VipOwnership>,
 }
 
@@ -75,7 +75,7 @@ impl VrrpController {
             started_ms: now_ms(),
             is_idle: false,
             supervised_since: None,
-            remote: BTreeMap::new(),
+            remote_vips: BTreeMap::new(),
         }
     }
 
@@ -110,7 +110,7 @@ impl VrrpController {
         let drained: BTreeSet<_> = drained.into_keys().collect();
         let hosts = candidate_hosts(&view, &drained);
         self.held = self.held_vips(&vips, &hosts);
-        self.report(&vips);
+        self.update_report(&vips);
         self.update_ranks(&vips, &view, &hosts, drained.contains(&self.fleet.node))
             .map_err(|error| format!("cannot write the VRRP priorities: {error}"))
     }
@@ -159,7 +159,7 @@ impl VrrpController {
             let since_ms = since_ms.unwrap_or(now_ms);
             let recorded = recorded.filter(|recorded| recorded.since_ms == since_ms);
             let is_cause_final = now_ms.saturating_sub(since_ms) > CAUSE_SETTLE_MS;
-            let cause = match (recorded, self.remote.get(&vip.address)) {
+            let cause = match (recorded, self.remote_vips.get(&vip.address)) {
                 (Some(recorded), _) if is_cause_final => recorded.cause.clone(),
                 (recorded, Some(remote)) => move_cause(remote, hosts, recorded),
                 (Some(recorded), None) => recorded.cause.clone(),
@@ -173,7 +173,7 @@ impl VrrpController {
     }
 
     /// Gossips the VIPs that this node holds or can hold, under the released name `moving`.
-    fn report(&self, vips: &[VrrpInstance]) {
+    fn update_report(&self, vips: &[VrrpInstance]) {
         let is_stable = self
             .supervised_since
             .is_some_and(|at| at.elapsed() >= MIN_UPTIME_FOR_REBALANCE);
@@ -232,7 +232,7 @@ impl VrrpController {
                     holder: holder.clone(),
                     planned: planned.and_then(|ranking| ranking.cause.clone()),
                 };
-                self.remote.insert(vip.address, remote);
+                self.remote_vips.insert(vip.address, remote);
             }
             // Rebalancing waits until every VIP has exactly one holder.
             let applies_now = |ranking: &&FailoverOrder| {
@@ -251,7 +251,7 @@ impl VrrpController {
             };
             write_if_changed(
                 &self.files.rank_file(vip.address),
-                rank_priority(rank, is_drained),
+                rank_adjustment(rank, is_drained),
             )?;
         }
         Ok(())

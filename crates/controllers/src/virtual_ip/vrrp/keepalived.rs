@@ -28,7 +28,7 @@ pub(super) struct VrrpInstance {
 /// Returns the priority adjustment, as file content, for the node's `rank` in a VIP's failover order. Rank 0 is first.
 ///
 /// The top ranks have distinct values, because nodes with equal priority would all claim the VIP when its holder fails.
-pub(super) fn rank_priority(rank: Option<usize>, is_drained: bool) -> &'static str {
+pub(super) fn rank_adjustment(rank: Option<usize>, is_drained: bool) -> &'static str {
     match rank {
         _ if is_drained => "-50\n",
         Some(0) => "40\n",
@@ -102,9 +102,9 @@ mod tests {
         let number = |text: &str| text.trim().parse::<i32>().unwrap();
         let base = i32::from(BASE_PRIORITY);
         let adjustments =
-            [Some(0), Some(3), Some(4), None].map(|rank| number(rank_priority(rank, false)));
+            [Some(0), Some(3), Some(4), None].map(|rank| number(rank_adjustment(rank, false)));
         assert_eq!(adjustments, [40, 10, 0, 0]);
-        let drained = number(rank_priority(Some(0), true));
+        let drained = number(rank_adjustment(Some(0), true));
         assert!(base + drained >= 1);
         assert!(base + adjustments[0] + number(HEALTHY_ADJUSTMENT) <= 254);
         assert!(base + drained + number(HEALTHY_ADJUSTMENT) > base + adjustments[0]);

@@ -21,7 +21,7 @@ async fn fixture() -> DnsFixture {
     DnsFixture::start().await.unwrap()
 }
 
-fn watch_a_records(fixture: &DnsFixture) -> SourceWatcher {
+fn watch_ipv4_records(fixture: &DnsFixture) -> SourceWatcher {
     SourceWatcher::spawn(Box::new(fixture.source_for(NAME, DnsRecord::A, SETTINGS)))
 }
 
@@ -33,7 +33,7 @@ fn addresses(count: u8) -> Vec<RData> {
 #[tokio::test]
 async fn missing_records_are_an_empty_response_but_failures_are_errors() {
     let fixture = fixture().await;
-    let mut watcher = watch_a_records(&fixture);
+    let mut watcher = watch_ipv4_records(&fixture);
     assert_eq!(watcher.next().await.result, Ok(SourceResponse::default()));
     // The name now exists but has no A record: NODATA instead of NXDOMAIN.
     fixture.set_records(
@@ -72,7 +72,7 @@ async fn missing_records_are_an_empty_response_but_failures_are_errors() {
 #[tokio::test]
 async fn flapping_records_never_cause_a_partial_response() {
     let fixture = fixture().await;
-    let mut watcher = watch_a_records(&fixture);
+    let mut watcher = watch_ipv4_records(&fixture);
     for _ in 0..3 {
         fixture.set_records(NAME, TTL_SECS, addresses(20));
         watcher
@@ -104,7 +104,7 @@ async fn slow_name_server_is_an_error_only_after_the_timeout() {
     let fixture = fixture().await;
     fixture.set_records(NAME, TTL_SECS, addresses(3));
     fixture.set_mode(ServerMode::Slow(SETTINGS.interval / 5));
-    let mut watcher = watch_a_records(&fixture);
+    let mut watcher = watch_ipv4_records(&fixture);
     assert_eq!(server_count(&watcher.next().await), Some(3));
     fixture.set_mode(ServerMode::Slow(EXCESSIVE_DELAY));
     let error = watcher.wait_for_error().await;

@@ -13,7 +13,7 @@ use crate::fixture::{Fixture, SETTINGS};
 use crate::fixtures::FileFixture;
 use crate::watcher::{SourceWatcher, has_servers};
 
-async fn fixture(server_count: u8) -> FileFixture {
+async fn fixture_with_servers(server_count: u8) -> FileFixture {
     let mut fixture = FileFixture::start().await.unwrap();
     for number in 1..=server_count {
         fixture.add(number).await;
@@ -28,7 +28,7 @@ fn watch_events(fixture: &FileFixture) -> SourceWatcher {
 
 #[tokio::test]
 async fn invalid_file_is_an_error_until_it_is_replaced() {
-    let fixture = fixture(2).await;
+    let fixture = fixture_with_servers(2).await;
     let mut watcher = watch_events(&fixture);
     watcher.wait_for_servers::<FileFixture>(&[1, 2]).await;
     for garbage in ["", "[\n{\"address\": ", "\u{0}\u{0}", "null", "[1]"] {
@@ -44,7 +44,7 @@ async fn invalid_file_is_an_error_until_it_is_replaced() {
 
 #[tokio::test]
 async fn partial_write_never_causes_a_partial_response() {
-    let mut fixture = fixture(30).await;
+    let mut fixture = fixture_with_servers(30).await;
     let mut watcher = watch_events(&fixture);
     let all_numbers: Vec<_> = (1..=30).collect();
     watcher.wait_for_servers::<FileFixture>(&all_numbers).await;
@@ -71,7 +71,7 @@ async fn partial_write_never_causes_a_partial_response() {
 
 #[tokio::test]
 async fn detects_a_swapped_symlink() {
-    let (old, new) = (fixture(1).await, fixture(2).await);
+    let (old, new) = (fixture_with_servers(1).await, fixture_with_servers(2).await);
     let temp_dir = TempDir::new().unwrap();
     let path_to = |name| temp_dir.path().join(name);
     symlink(old.directory(), path_to("current")).unwrap();
@@ -87,7 +87,7 @@ async fn detects_a_swapped_symlink() {
 
 #[tokio::test]
 async fn missing_file_is_an_error_until_it_is_created() {
-    let mut fixture = fixture(1).await;
+    let mut fixture = fixture_with_servers(1).await;
     fixture.start_outage().await;
     let mut watcher = watch_events(&fixture);
     let error = watcher.wait_for_error().await;
@@ -99,7 +99,7 @@ async fn missing_file_is_an_error_until_it_is_created() {
 
 #[tokio::test]
 async fn oversized_special_and_relative_files_are_errors() {
-    let fixture = fixture(1).await;
+    let fixture = fixture_with_servers(1).await;
     let large = fixture.directory().join("large");
     File::create(&large).unwrap().set_len(MAX_SIZE + 1).unwrap();
     let pipe = fixture.directory().join("pipe");

@@ -41,7 +41,7 @@ impl Recorder for MemoryRecorder {
 /// An agent that accepts every configuration that does not contain `bad`.
 #[derive(Default)]
 struct MockAgent {
-    configured: Mutex<Vec<PostedConfig>>,
+    accepted_configs: Mutex<Vec<PostedConfig>>,
     /// Each node's ID and statistics rows, without the header that `server_stats` adds. The first is the local node.
     stats_by_node: Vec<(&'static str, &'static str)>,
     missing: Vec<Missing>,
@@ -57,7 +57,7 @@ impl LbAgent for MockAgent {
             };
             return Err(Failure::InvalidSpec(Diagnostics(vec![diagnostic])));
         }
-        let mut configured = self.configured.lock().unwrap();
+        let mut configured = self.accepted_configs.lock().unwrap();
         configured.push(posted);
         Ok(Some(Revision::new(Term(3), 17)))
     }
@@ -124,14 +124,14 @@ impl Fixture {
         }
     }
 
-    fn certificate(&self, role: Role) -> String {
+    fn issue_certificate(&self, role: Role) -> String {
         let name = UserName::new(format!("a-{role}")).unwrap();
         let request = IssueRequest::new(Principal::User { name, role });
         let issued = self.root_ca.issue_at(&request, SystemTime::now());
         issued.unwrap().certificate_pem
     }
 
-    fn file(&self, name: &str, text: &str) -> PathBuf {
+    fn write_private_file(&self, name: &str, text: &str) -> PathBuf {
         let path = self.files.path().join(name);
         std::fs::write(&path, text).unwrap();
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
@@ -140,10 +140,10 @@ impl Fixture {
 
     /// Returns a configuration in which loopback callers act as a user with `role`.
     fn loopback_auth(&self, role: Role) -> AuthConfig {
-        let certificate = self.file("local.pem", &self.certificate(role));
+        let certificate = self.write_private_file("local.pem", &self.issue_certificate(role));
         AuthConfig {
             tokens: Vec::new(),
-            local: LoopbackIdentity::User(certificate),
+            loopback_identity: LoopbackIdentity::User(certificate),
             users: LocalUsers::default(),
         }
     }
@@ -151,12 +151,12 @@ impl Fixture {
     /// Returns a configuration in which [`TOKEN`] represents a user with `role`.
     fn token_auth(&self, role: Role) -> AuthConfig {
         let token = TokenFiles {
-            file: self.file("token", &format!("{TOKEN}\n")),
-            certificate: self.file("token.pem", &self.certificate(role)),
+            file: self.write_private_file("token", &format!("{TOKEN}\n")),
+            certificate: self.write_private_file("token.pem", &self.issue_certificate(role)),
         };
         AuthConfig {
             tokens: vec![token],
-            local: LoopbackIdentity::Rejected,
+            loopback_identity: LoopbackIdentity::Rejected,
             users: LocalUsers::default(),
         }
     }
@@ -176,7 +176,7 @@ impl Fixture {
         request: Request<Body>,
     ) -> (StatusCode, serde_json::Value) {
         let peer = HttpPeer {
-            remote: remote(),
+            remote: client_address(),
             caller,
             uid: self.uid,
         };
@@ -190,8 +190,8 @@ impl Fixture {
         (status, serde_json::from_slice(&body.unwrap()).unwrap())
     }
 
-    fn configured(&self) -> Vec<PostedConfig> {
-        self.agent.configured.lock().unwrap().clone()
+    fn accepted_configs(&self) -> Vec<PostedConfig> {
+        self.agent.accepted_configs.lock().unwrap().clone()
     }
 
     /// Returns the caller, method and outcome of each audit record.
@@ -208,7 +208,7 @@ impl Fixture {
     }
 }
 
-fn remote() -> SocketAddr {
+fn client_address() -> SocketAddr {
     "127.0.0.1:4242".parse().unwrap()
 }
 
@@ -216,14 +216,14 @@ fn post(path: &str, body: impl Into<Body>) -> Request<Body> {
     Request::post(path).body(body.into()).unwrap()
 }
 
-fn with_token(token: &str) -> Request<Body> {
+fn reload_with_token(token: &str) -> Request<Body> {
     Request::post("/reload")
         .header("authorization", format!("Bearer {token}"))
         .body("global\n".into())
         .unwrap()
 }
 
-fn up_to_date() -> serde_json::Value {
+fn reload_success_body() -> serde_json::Value {
     serde_json::json!({"success": true, "message": "Haproxy up to date"})
 }
 
@@ -233,14 +233,14 @@ async fn loopback_caller_acts_as_configured_user() {
     for path in ["/reloadHaproxy", "/reload"] {
         let auth_config = fixture.loopback_auth(Role::Admin);
         let response = fixture.send(auth_config, post(path, "global\n")).await;
-        assert_eq!(response, (StatusCode::OK, up_to_date()));
+        assert_eq!(response, (StatusCode::OK, reload_success_body()));
     }
     let expected = ["/reloadHaproxy", "/reload"].map(|path| PostedConfig {
         configuration: "global\n".to_owned(),
         author: "a-admin (admin)".to_owned(),
         comment: format!("POST {path} from 127.0.0.1:4242 by root, uid 0"),
     });
-    assert_eq!(fixture.configured(), expected);
+    assert_eq!(fixture.accepted_configs(), expected);
     // Both paths are audited under the same method name.
     let record = (
         "a-admin (admin)".into(),
@@ -304,7 +304,7 @@ async fn invalid_body_is_rejected_with_reason() {
         );
         assert_eq!(response["success"], false);
     }
-    assert_eq!(fixture.configured(), []);
+    assert_eq!(fixture.accepted_configs(), []);
     let body = form_request("global\n  maxconn 5\n").unwrap();
     assert_eq!(
         fixture
@@ -330,11 +330,11 @@ async fn incomplete_body_times_out() {
 async fn token_has_role_of_its_user() {
     let fixture = Fixture::new(MockAgent::default());
     let response = fixture
-        .send(fixture.token_auth(Role::Admin), with_token(TOKEN))
+        .send(fixture.token_auth(Role::Admin), reload_with_token(TOKEN))
         .await;
-    assert_eq!(response, (StatusCode::OK, up_to_date()));
+    assert_eq!(response, (StatusCode::OK, reload_success_body()));
     let (status, response) = fixture
-        .send(fixture.token_auth(Role::Operator), with_token(TOKEN))
+        .send(fixture.token_auth(Role::Operator), reload_with_token(TOKEN))
         .await;
     let error = response["error"].as_str().unwrap();
     assert!(
@@ -357,14 +357,14 @@ async fn token_has_role_of_its_user() {
 
     let wrong = "0123456789abcdef0123456789abcdeF";
     for request in [
-        with_token(wrong),
-        with_token(""),
+        reload_with_token(wrong),
+        reload_with_token(""),
         post("/reload", "global\n"),
     ] {
         let (status, response) = fixture.send(fixture.token_auth(Role::Admin), request).await;
         assert_eq!(status, StatusCode::UNAUTHORIZED, "{response}");
     }
-    let configured = fixture.configured();
+    let configured = fixture.accepted_configs();
     assert_eq!(configured.len(), 1);
     assert_eq!(configured[0].comment, "POST /reload from 127.0.0.1:4242");
     let denied = fixture
@@ -386,11 +386,13 @@ async fn token_with_invalid_certificate_is_rejected() {
         role: Role::Admin,
     });
     let issued = foreign_ca.issue_at(&mallory, SystemTime::now()).unwrap();
-    fixture.file("token.pem", &issued.certificate_pem);
-    let (status, response) = fixture.send(auth_config.clone(), with_token(TOKEN)).await;
+    fixture.write_private_file("token.pem", &issued.certificate_pem);
+    let (status, response) = fixture
+        .send(auth_config.clone(), reload_with_token(TOKEN))
+        .await;
     assert_eq!(status, StatusCode::FORBIDDEN, "{response}");
     std::fs::remove_file(fixture.files.path().join("token.pem")).unwrap();
-    let (status, response) = fixture.send(auth_config, with_token(TOKEN)).await;
+    let (status, response) = fixture.send(auth_config, reload_with_token(TOKEN)).await;
     assert_eq!(status, StatusCode::FORBIDDEN, "{response}");
 }
 
@@ -399,7 +401,7 @@ async fn user_cert_is_accepted_and_node_cert_is_rejected() {
     let fixture = Fixture::new(MockAgent::default());
     let auth_config = || AuthConfig {
         tokens: Vec::new(),
-        local: LoopbackIdentity::Rejected,
+        loopback_identity: LoopbackIdentity::Rejected,
         users: LocalUsers::default(),
     };
     let caller = |principal: Principal| {
@@ -414,7 +416,7 @@ async fn user_cert_is_accepted_and_node_cert_is_rejected() {
                 principal,
             },
             addresses: Vec::new(),
-            remote: remote(),
+            remote: client_address(),
             certificate: Arc::new(certificate),
             via: None,
         })
@@ -440,7 +442,7 @@ async fn node_identity_can_only_change_local_config() {
     let mut fixture = Fixture::new(MockAgent::default());
     let auth_config = || AuthConfig {
         tokens: Vec::new(),
-        local: LoopbackIdentity::Node,
+        loopback_identity: LoopbackIdentity::Node,
         users: LocalUsers::default(),
     };
     let (status, response) = fixture
@@ -452,7 +454,7 @@ async fn node_identity_can_only_change_local_config() {
         .send(auth_config(), post("/reload", "global\n"))
         .await;
     assert_eq!(status, StatusCode::OK);
-    assert_eq!(fixture.configured()[0].author, "node lb1");
+    assert_eq!(fixture.accepted_configs()[0].author, "node lb1");
 }
 
 #[tokio::test]
@@ -496,12 +498,12 @@ async fn only_root_and_listed_users_can_reload_without_token() {
             StatusCode::OK
         );
     }
-    assert_eq!(fixture.configured(), []);
+    assert_eq!(fixture.accepted_configs(), []);
     fixture.uid = Some(1001);
     let response = fixture
         .send(auth_config(&fixture), post("/reload", "global\n"))
         .await;
-    assert_eq!(response, (StatusCode::OK, up_to_date()));
+    assert_eq!(response, (StatusCode::OK, reload_success_body()));
     let audit = fixture.audit.0.lock().unwrap();
     let audited_users: Vec<_> = audit.iter().map(|record| record.user.as_str()).collect();
     // The three rejected requests are recorded without a local user.

@@ -7,7 +7,11 @@ const ALL_UP: &str =
     "app,BACKEND,1,UP,2,,\napp,i-1,2,UP,1,Layer7 check passed,OK\napp,web,2,no check,1,,\n";
 
 /// Posts to `path` as a viewer, with `prefix` as the `only_prefix` setting.
-async fn backends(agent: MockAgent, prefix: &str, path: &str) -> (StatusCode, serde_json::Value) {
+async fn get_backends_as_viewer(
+    agent: MockAgent,
+    prefix: &str,
+    path: &str,
+) -> (StatusCode, serde_json::Value) {
     backends_with_format(StateFormat::Haproxy, agent, prefix, path).await
 }
 
@@ -50,7 +54,8 @@ async fn every_haproxy_status_maps_to_elb_state() {
             stats_by_node: agent.stats_by_node.clone(),
             ..MockAgent::default()
         };
-        let (_, haproxy_response) = backends(haproxy_format_agent, "", "/getBackends").await;
+        let (_, haproxy_response) =
+            get_backends_as_viewer(haproxy_format_agent, "", "/getBackends").await;
         let haproxy_state = haproxy_response["message"][0]["state"].as_str().unwrap();
         assert!(haproxy_state.starts_with(status), "{haproxy_response}");
         let (_, response) = backends_with_format(StateFormat::Elb, agent, "", "/getBackends").await;
@@ -70,7 +75,7 @@ async fn response_matches_lb_agent_format_and_order() {
         stats_by_node: vec![("n1", ALL_UP)],
         ..MockAgent::default()
     };
-    let (status, response) = backends(agent(), "", "/getBackends").await;
+    let (status, response) = get_backends_as_viewer(agent(), "", "/getBackends").await;
     let first = serde_json::json!({
         "instance_id": "i-1", "state": "UP", "description": "Layer7 check passed, OK",
     });
@@ -79,7 +84,7 @@ async fn response_matches_lb_agent_format_and_order() {
     });
     let expected = serde_json::json!({"success": true, "message": [first, second]});
     assert_eq!((status, response), (StatusCode::OK, expected));
-    let (_, response) = backends(agent(), "i-", "/getBackends").await;
+    let (_, response) = get_backends_as_viewer(agent(), "i-", "/getBackends").await;
     assert_eq!(response["message"], serde_json::json!([first]));
 }
 
@@ -90,7 +95,7 @@ async fn server_is_up_only_if_all_nodes_agree() {
         stats_by_node: vec![("n1", ALL_UP), ("n2", down), ("n3", ALL_UP)],
         ..MockAgent::default()
     };
-    let (status, response) = backends(agent, "", "/getBackends?scope=fleet").await;
+    let (status, response) = get_backends_as_viewer(agent, "", "/getBackends?scope=fleet").await;
     assert_eq!(status, StatusCode::OK);
     let server = |id: &str, state: &str, description: &str| serde_json::json!({"instance_id": id, "state": state, "description": description});
     let first = server(
@@ -105,7 +110,7 @@ async fn server_is_up_only_if_all_nodes_agree() {
         stats_by_node: vec![("n1", ALL_UP), ("n2", ALL_UP)],
         ..MockAgent::default()
     };
-    let (_, response) = backends(agent, "", "/getBackends?scope=fleet").await;
+    let (_, response) = get_backends_as_viewer(agent, "", "/getBackends?scope=fleet").await;
     let first = &response["message"][0];
     assert_eq!(first["state"], "UP");
     assert_eq!(first["description"], "Layer7 check passed, OK");
@@ -122,7 +127,7 @@ async fn missing_node_or_backend_is_an_error() {
         missing: vec![missing],
         ..MockAgent::default()
     };
-    let (status, response) = backends(agent, "", "/getBackends?scope=fleet").await;
+    let (status, response) = get_backends_as_viewer(agent, "", "/getBackends?scope=fleet").await;
     let error = response["error"].as_str().unwrap();
     assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
     assert!(error.contains("n2: it did not answer"), "{response}");
@@ -131,7 +136,7 @@ async fn missing_node_or_backend_is_an_error() {
         stats_by_node: vec![("n1", "other,BACKEND,1,UP,1,,\n")],
         ..MockAgent::default()
     };
-    let (status, response) = backends(agent, "", "/getBackends").await;
+    let (status, response) = get_backends_as_viewer(agent, "", "/getBackends").await;
     let error = response["error"].as_str().unwrap();
     assert!(
         status == StatusCode::NOT_FOUND && error.contains("\"app\""),

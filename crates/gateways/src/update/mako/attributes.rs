@@ -3,11 +3,11 @@
 use super::expression::{Expr, ValueType};
 
 /// An attribute's name in Mako templates, its name in hafleet's template engine, and its type.
-type Field = (&'static str, &'static str, ValueType);
+type AttributeMapping = (&'static str, &'static str, ValueType);
 
 /// The attributes of an instance (`boto.ec2.instance.Instance`). EC2 DNS names map to IP addresses, so that HAProxy
 /// need not resolve them.
-const INSTANCE_ATTRIBUTES: [Field; 14] = [
+const INSTANCE_ATTRIBUTES: [AttributeMapping; 14] = [
     ("id", "id", ValueType::Text),
     ("private_dns_name", "private_ip", ValueType::Text),
     ("private_ip_address", "private_ip", ValueType::Text),
@@ -38,7 +38,7 @@ const LOOP_ATTRIBUTES: [(&str, &str); 6] = [
     ("odd", "(loop.index0 % 2 == 1)"),
 ];
 
-pub(super) fn attribute(base: &Expr, name: &str) -> Result<Expr, String> {
+pub(super) fn translate_attribute_access(base: &Expr, name: &str) -> Result<Expr, String> {
     let Expr { text, kind } = base;
     match kind {
         ValueType::Instance => {

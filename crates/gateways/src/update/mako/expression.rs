@@ -200,17 +200,17 @@ impl Parser<'_> {
 
     fn comparison(&mut self) -> Result<Expr, String> {
         let left = self.sum()?;
-        let Some(operator) = self.comparator() else {
+        let Some(operator) = self.eat_comparison_operator() else {
             return Ok(left);
         };
         let right = self.sum()?;
-        if self.comparator().is_some() {
+        if self.eat_comparison_operator().is_some() {
             return Err("compare two values at a time, and join that with `and`".to_owned());
         }
         Ok(binary(&left, operator, &right))
     }
 
-    fn comparator(&mut self) -> Option<&'static str> {
+    fn eat_comparison_operator(&mut self) -> Option<&'static str> {
         for punct in ["==", "!=", "<=", ">=", "<", ">"] {
             if self.eat_punct(punct) {
                 return Some(punct);
@@ -289,7 +289,7 @@ impl Parser<'_> {
         if !self.eat_punct("(") {
             return Ok(self.unary()?.text);
         }
-        Ok(comma_separated(&self.list(")")?))
+        Ok(comma_separated(&self.expression_list(")")?))
     }
 
     fn unary(&mut self) -> Result<Expr, String> {
@@ -308,10 +308,10 @@ impl Parser<'_> {
                     return Err("a name is missing after the dot".to_owned());
                 };
                 expr = if self.eat_punct("(") {
-                    let arguments = self.list(")")?;
-                    method(&expr, &name, &arguments)?
+                    let arguments = self.expression_list(")")?;
+                    translate_method_call(&expr, &name, &arguments)?
                 } else {
-                    attributes::attribute(&expr, &name)?
+                    attributes::translate_attribute_access(&expr, &name)?
                 };
             } else if self.eat_punct("[") {
                 let index = self.expression()?;
@@ -319,14 +319,14 @@ impl Parser<'_> {
                     return Err("parts of lists and texts ([a:b]) are not known here: use `% if loop.index < …:`".to_owned());
                 }
                 self.expect("]")?;
-                expr = self.indexed(&expr, &index)?;
+                expr = self.translate_subscript(&expr, &index)?;
             } else {
                 return Ok(expr);
             }
         }
     }
 
-    fn indexed(&self, base: &Expr, index: &Expr) -> Result<Expr, String> {
+    fn translate_subscript(&self, base: &Expr, index: &Expr) -> Result<Expr, String> {
         let kind = match base.kind {
             ValueType::Groups => {
                 self.check_group(&index.text)?;
@@ -376,21 +376,21 @@ impl Parser<'_> {
                 Ok(Expr::new(format!("({})", expr.text), expr.kind))
             }
             Some(Token::Punct("[")) => {
-                let items = self.list("]")?;
+                let items = self.expression_list("]")?;
                 Ok(Expr::new(format!("[{}]", comma_separated(&items)), ValueType::Other))
             }
             Some(Token::Punct("{")) => Err(
                 "dictionaries are not known here: write `% if … elif …`, or give the instances a tag"
                     .to_owned(),
             ),
-            Some(Token::Name(name)) if self.eat_punct("(") => self.function(&name),
-            Some(Token::Name(name)) => self.name(&name),
+            Some(Token::Name(name)) if self.eat_punct("(") => self.function_call(&name),
+            Some(Token::Name(name)) => self.translate_name(&name),
             Some(Token::Punct(punct)) => Err(format!("a value is expected before {punct}")),
             None => Err("a value is missing at the end".to_owned()),
         }
     }
 
-    fn name(&self, name: &str) -> Result<Expr, String> {
+    fn translate_name(&self, name: &str) -> Result<Expr, String> {
         let constant = match name {
             "None" => Some("none"),
             "True" => Some("true"),
@@ -419,8 +419,8 @@ impl Parser<'_> {
         }
     }
 
-    fn function(&mut self, name: &str) -> Result<Expr, String> {
-        let arguments = self.list(")")?;
+    fn function_call(&mut self, name: &str) -> Result<Expr, String> {
+        let arguments = self.expression_list(")")?;
         let as_jinja_filter = |filter: &str, kind| match arguments.as_slice() {
             [argument] => Ok(Expr::new(format!("({} | {filter})", argument.text), kind)),
             _ => Err(format!("{name}() takes one value here")),
@@ -453,7 +453,7 @@ impl Parser<'_> {
     }
 
     /// Parses comma-separated expressions up to and including the delimiter `end`.
-    fn list(&mut self, end: &str) -> Result<Vec<Expr>, String> {
+    fn expression_list(&mut self, end: &str) -> Result<Vec<Expr>, String> {
         let mut items = Vec::new();
         while !self.eat_punct(end) {
             if self.tokens.get(self.position + 1) == Some(&Token::Punct("=")) {
@@ -483,7 +483,7 @@ fn comma_separated(exprs: &[Expr]) -> String {
     texts.join(", ")
 }
 
-fn method(base: &Expr, name: &str, arguments: &[Expr]) -> Result<Expr, String> {
+fn translate_method_call(base: &Expr, name: &str, arguments: &[Expr]) -> Result<Expr, String> {
     let text = &base.text;
     let is_mapping = matches!(
         base.kind,

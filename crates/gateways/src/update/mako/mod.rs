@@ -62,18 +62,18 @@ pub(super) fn is_mako(text: &str) -> bool {
 pub(super) fn translate(text: &str, groups: &[&str]) -> Result<String, TranslateError> {
     let text = text.replace("\r\n", "\n");
     let mut translator = Translator {
-        rest: &text,
+        remaining_input: &text,
         line: 1,
         groups,
         output: String::with_capacity(text.len() * 2),
-        blocks: Vec::new(),
+        open_blocks: Vec::new(),
         variables: Vec::new(),
     };
     translator.run().map_err(|message| TranslateError {
         line: translator.line,
         message,
     })?;
-    match translator.blocks.last() {
+    match translator.open_blocks.last() {
         None => Ok(translator.output),
         Some(open) => Err(TranslateError {
             line: open.line,
@@ -89,16 +89,16 @@ pub(super) fn translate(text: &str, groups: &[&str]) -> Result<String, Translate
 struct Block {
     keyword: &'static str,
     line: usize,
-    outer_variables: usize,
+    outer_variable_count: usize,
 }
 
 struct Translator<'a> {
-    rest: &'a str,
+    remaining_input: &'a str,
     /// The line number at which the remaining input starts.
     line: usize,
     groups: &'a [&'a str],
     output: String,
-    blocks: Vec<Block>,
+    open_blocks: Vec<Block>,
     variables: Vec<(String, ValueType)>,
 }
 
@@ -108,16 +108,16 @@ const DELIMITERS: [&str; 4] = ["${", "<%", "</%", "\\\n"];
 impl<'a> Translator<'a> {
     fn run(&mut self) -> Result<(), String> {
         let mut is_line_start = true;
-        while !self.rest.is_empty() {
-            if is_line_start && self.control_line()? {
+        while !self.remaining_input.is_empty() {
+            if is_line_start && self.consume_control_line()? {
                 continue;
             }
             is_line_start = false;
-            let rest = self.rest;
+            let rest = self.remaining_input;
             if let Some(inner) = rest.strip_prefix("${") {
-                self.substitution(inner)?;
+                self.translate_substitution(inner)?;
             } else if rest.starts_with("<%") || rest.starts_with("</%") {
-                self.tag()?;
+                self.translate_tag()?;
             } else if rest.starts_with("\\\n") {
                 // The engine trims the newline after a block tag, so an empty block joins the two lines.
                 self.output.push_str("{%+ if true %}{% endif %}\n");
@@ -141,9 +141,9 @@ impl<'a> Translator<'a> {
     }
 
     fn advance(&mut self, bytes: usize) {
-        let (read, rest) = self.rest.split_at(bytes);
+        let (read, rest) = self.remaining_input.split_at(bytes);
         self.line += read.matches('\n').count();
-        self.rest = rest;
+        self.remaining_input = rest;
     }
 
     /// Emits literal text. Escapes the engine's delimiters, and a final `{`, which could merge with the next tag.
@@ -159,15 +159,15 @@ impl<'a> Translator<'a> {
 
     /// Translates a control line (`%`) or comment line (`##`) with its continuations. Returns whether it consumed a
     /// line.
-    fn control_line(&mut self) -> Result<bool, String> {
-        let trimmed = self.rest.trim_start_matches([' ', '\t']);
+    fn consume_control_line(&mut self) -> Result<bool, String> {
+        let trimmed = self.remaining_input.trim_start_matches([' ', '\t']);
         // `%%` is an escaped percent sign, and the rest of the line is ordinary text.
         if let Some(more) = trimmed.strip_prefix("%%") {
-            let indent = self.rest.len() - trimmed.len();
-            let indent = &self.rest[..indent];
+            let indent = self.remaining_input.len() - trimmed.len();
+            let indent = &self.remaining_input[..indent];
             self.output.push_str(indent);
             self.output.push('%');
-            self.advance(self.rest.len() - more.len());
+            self.advance(self.remaining_input.len() - more.len());
             return Ok(false);
         }
         let is_comment = trimmed.starts_with("##");
@@ -194,14 +194,14 @@ impl<'a> Translator<'a> {
             .push_str(&"\n".repeat(newlines.saturating_sub(1)));
         self.output.push_str(" %}");
         self.output.push_str(&"\n".repeat(newlines.min(1)));
-        self.advance(self.rest.len() - inner.len() + length);
+        self.advance(self.remaining_input.len() - inner.len() + length);
         Ok(true)
     }
 
     fn scope(&self) -> Scope<'_> {
         Scope {
             variables: &self.variables,
-            is_in_loop: self.blocks.iter().any(|block| block.keyword == "for"),
+            is_in_loop: self.open_blocks.iter().any(|block| block.keyword == "for"),
             groups: self.groups,
         }
     }
@@ -247,23 +247,23 @@ impl<'a> Translator<'a> {
     }
 
     fn begin_block(&mut self, keyword: &'static str) {
-        self.blocks.push(Block {
+        self.open_blocks.push(Block {
             keyword,
             line: self.line,
-            outer_variables: self.variables.len(),
+            outer_variable_count: self.variables.len(),
         });
     }
 
     fn end_block(&mut self) {
-        if let Some(block) = self.blocks.pop()
+        if let Some(block) = self.open_blocks.pop()
             && block.keyword == "for"
         {
-            self.variables.truncate(block.outer_variables);
+            self.variables.truncate(block.outer_variable_count);
         }
     }
 
     fn expect_open(&self, expected: &str, keyword: &str) -> Result<(), String> {
-        match self.blocks.last() {
+        match self.open_blocks.last() {
             Some(block) if block.keyword == expected => Ok(()),
             Some(block) => Err(format!(
                 "`% {keyword}` stands within `% {}` of line {}, which has not ended",
@@ -348,7 +348,7 @@ impl<'a> Translator<'a> {
     }
 
     /// Translates `${…}`. `inner` is the input after `${`.
-    fn substitution(&mut self, inner: &'a str) -> Result<(), String> {
+    fn translate_substitution(&mut self, inner: &'a str) -> Result<(), String> {
         let (tokens, terminator, mut length) = lexer::tokenize(inner, &["|", "}"])?;
         let Expr { mut text, .. } = expression::parse(&tokens, &self.scope())?;
         match terminator {
@@ -379,8 +379,8 @@ impl<'a> Translator<'a> {
     }
 
     /// Translates `<%doc>`, `<%text>` or `<% name = value %>`, and rejects all other tags.
-    fn tag(&mut self) -> Result<(), String> {
-        let rest = self.rest;
+    fn translate_tag(&mut self) -> Result<(), String> {
+        let rest = self.remaining_input;
         for (begin, end) in [("<%doc>", "</%doc>"), ("<%text>", "</%text>")] {
             let Some(inner) = rest.strip_prefix(begin) else {
                 continue;
@@ -434,11 +434,11 @@ impl<'a> Translator<'a> {
             return Err(unsupported());
         };
         let enclosing_loop = self
-            .blocks
+            .open_blocks
             .iter()
             .rev()
             .find(|block| block.keyword == "for");
-        let outer_variables = enclosing_loop.map_or(0, |block| block.outer_variables);
+        let outer_variables = enclosing_loop.map_or(0, |block| block.outer_variable_count);
         if self.variables[..outer_variables]
             .iter()
             .any(|(variable, _)| variable == name)

@@ -137,7 +137,7 @@ pub enum FirewallError {
 
 /// Returns the node's chain name. It fits iptables' limit of 28 characters and differs between nodes on one machine.
 pub(crate) fn chain_name(node: &NodeId) -> String {
-    format!("HAFLEET-{}", &fingerprint(node)[..12])
+    format!("HAFLEET-{}", &node_id_hash(node)[..12])
 }
 
 /// Derives the first NFQUEUE number to try from the hash in `chain`, in a range that other programs rarely use.
@@ -147,7 +147,7 @@ pub(crate) fn first_queue(chain: &str) -> u16 {
     QUEUE_RANGE_START + number.unwrap_or(0)
 }
 
-fn fingerprint(node: &NodeId) -> String {
+fn node_id_hash(node: &NodeId) -> String {
     Digest::of(node.as_str().as_bytes()).to_string()
 }
 

@@ -26,7 +26,7 @@ struct Family {
     program: &'static str,
     /// Distinguishes the IPv4 and IPv6 lists, which share a directory.
     suffix: &'static str,
-    unspecified: &'static str,
+    zero_address: &'static str,
 }
 
 fn both_families(programs: [&'static str; 2]) -> [Family; 2] {
@@ -35,12 +35,12 @@ fn both_families(programs: [&'static str; 2]) -> [Family; 2] {
         Family {
             program: ipv4,
             suffix: "-4",
-            unspecified: "0.0.0.0",
+            zero_address: "0.0.0.0",
         },
         Family {
             program: ipv6,
             suffix: "-6",
-            unspecified: "::",
+            zero_address: "::",
         },
     ]
 }
@@ -102,7 +102,7 @@ impl RecentRules {
 
     /// Makes the rules match for at most [`ARM_TTL`].
     pub(super) fn arm(&self) -> Result<(), FirewallError> {
-        self.write_lists(|family| format!("+{}\n", family.unspecified))
+        self.write_lists(|family| format!("+{}\n", family.zero_address))
     }
 
     pub(super) fn disarm(&self) -> Result<(), FirewallError> {
@@ -162,7 +162,7 @@ impl Family {
             rule.push_str(&format!(" -d {address}"));
         }
         // With an all-zero mask, the single list entry matches every packet.
-        let mask = self.unspecified;
+        let mask = self.zero_address;
         rule.push_str(&format!(
             " -m recent --name {list} --rcheck --seconds {seconds} --rdest --mask {mask}"
         ));

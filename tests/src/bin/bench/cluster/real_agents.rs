@@ -73,7 +73,7 @@ fn choose_victim(fleet: &Fleet, round: u32) -> usize {
     if round.is_multiple_of(4) {
         fleet.wait_leader()
     } else {
-        fleet.follower()
+        fleet.wait_follower()
     }
 }
 

@@ -32,7 +32,7 @@ pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
 /// Returns the latency of each round. At most two containers run concurrently: the round's own, and a permanent one from round 0.
 fn run_rounds(rounds: u32) -> Result<Vec<Duration>, String> {
     let mut fleet = Fleet::builder().start();
-    let docker_node = fleet.follower();
+    let docker_node = fleet.wait_follower();
     let docker = Docker::start(fleet.node(docker_node).namespace())?;
     let section = format!("[docker]\nendpoint = {:?}", docker.endpoint());
     fleet

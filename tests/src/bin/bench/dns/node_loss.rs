@@ -47,7 +47,7 @@ pub(super) fn quorum_loss(nodes: u8, round_count: u32) -> Vec<Measurement> {
         dns.wait_published(&fleet.node_numbers());
         let after_term = 0;
         dns.wait_owner(&[fleet.wait_leader()], after_term);
-        let survivor = fleet.follower();
+        let survivor = fleet.wait_follower();
         let (lost, started) = (fleet.all_except(&[survivor]), Instant::now());
         lost.iter().for_each(|node| fleet.unplug(*node));
         dns.wait_published(&[survivor]);
