@@ -22,7 +22,7 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Returns whether certificate `number` is one of the tenth that can never be issued.
 fn is_broken(number: usize) -> bool {
-    number % 10 == 0
+    number.is_multiple_of(10)
 }
 
 /// Returns the name in certificate `number`. The broken names have no address, point to another site, or pass the

@@ -1,6 +1,6 @@
 //! Warnings about ACME certificates that are valid in a spec, but whose orders are likely to fail.
 
-use super::{CertificateOrder, Challenge, Diagnostic, Spec, is_in_zone};
+use super::{CertificateOrder, Challenge, Diagnostic, Spec, WritableZone, is_in_zone};
 
 /// The Let's Encrypt profiles that allow fewer names than its default profile, and their limit.
 const SMALL_PROFILES: [&str; 2] = ["tlsserver", "shortlived"];
@@ -56,7 +56,7 @@ fn names_without_zone(path: &str, spec: &Spec, order: &CertificateOrder) -> Vec<
     if order.challenge() != Challenge::Dns || order.zone.is_some() || has_zone_id {
         return Vec::new();
     }
-    let apexes: Vec<_> = zones.iter().filter_map(|zone| zone.name()).collect();
+    let apexes: Vec<_> = zones.iter().filter_map(WritableZone::name).collect();
     let names = order.names.iter().enumerate();
     let outside = names.filter(|(_, name)| !apexes.iter().any(|apex| is_in_zone(name, apex)));
     let warnings = outside.map(|(index, name)| {

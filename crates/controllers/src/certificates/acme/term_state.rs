@@ -18,7 +18,7 @@ use crate::certificates::writer::CertificateWriter;
 
 /// The result of a background task.
 pub(super) enum Finished {
-    Connect(Arc<Ca>, Result<CaClient, AcmeError>),
+    Connect(Arc<Ca>, Box<Result<CaClient, AcmeError>>),
     Scheduled(TaskResult),
     Maintenance(MaintenanceJob, Result<(), AcmeError>),
     ZoneSweep,
@@ -85,6 +85,7 @@ impl TermState {
         for finished in std::mem::take(&mut self.finished) {
             match finished {
                 Finished::Connect(ca, client) => {
+                    let client = *client;
                     let result = client
                         .as_ref()
                         .map(CaClient::registration)
@@ -154,7 +155,7 @@ impl TermState {
             if let Err(error) = &client {
                 tracing::warn!(directory = ca.settings.directory, %error, "cannot connect to the ACME CA");
             }
-            Finished::Connect(ca, client)
+            Finished::Connect(ca, Box::new(client))
         });
     }
 

@@ -286,7 +286,7 @@ impl ChallengeZones {
         };
         let writers = match zone.provider {
             DnsProvider::Route53 => Arc::clone(&self.route53_writers),
-            _ => Arc::new(Semaphore::new(MAX_CONCURRENT_WRITERS)),
+            DnsProvider::Rfc2136(_) => Arc::new(Semaphore::new(MAX_CONCURRENT_WRITERS)),
         };
         Ok(Arc::new(OpenZone {
             apex,
