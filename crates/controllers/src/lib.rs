@@ -3,7 +3,7 @@
 //! A controller consists of a control loop (`controller`), RPC handlers (`rpc`) and status reporting. Most loops run
 //! only on the leader. The `hafleet-agent` crate starts the loops and routes RPCs to the handlers.
 //!
-//! The features are [`blocklist`], [`certificate_blocks`], [`discovery`], [`dns`], [`members`], [`overrides`],
+//! The features are [`blocklist`], [`certificates`], [`discovery`], [`dns`], [`members`], [`overrides`],
 //! [`rate_limits`] and [`virtual_ip`]. Their leader tasks share these modules:
 //!
 //! - [`task_handle`]: the channel from RPC handlers to a task.
