@@ -1,11 +1,12 @@
-//! Computes the fleet's endpoints from the responses of all sources. This module does no I/O and reads no clock.
+//! Computes the fleet's endpoints from the responses of all *sources*, such as EC2 or DNS. A [`Query`] identifies a
+//! source, and a [`SourceBinding`] assigns it to a backend. This module does no I/O and reads no clock.
 //!
 //! The rules apply in this order:
 //!
 //! 1. A failed source is treated as if it had repeated its last response.
 //! 2. A backend is left unchanged until each of its sources has responded once, even if its sources were replaced.
 //! 3. New servers are accepted immediately, unless their [address is forbidden](crate::address_policy).
-//! 4. Removals must pass the [guard](crate::guard).
+//! 4. The [guard](crate::guard) defers suspicious removals until several polls agree or an operator approves them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,8 +24,8 @@ use crate::query::Query;
 use crate::response::SkippedItem;
 use crate::states::{SourceState, SourceStates};
 
-/// The name under which the list of [etcd services](crate::build_grpc_services) is treated like a backend, so that the removal of
-/// services is guarded like that of servers. It is also the source name of the servers that a service lists.
+/// A pseudo-backend whose items are the [etcd services](crate::build_grpc_services) (backends that are defined in
+/// etcd), so that their removal is guarded too. It is also the source name of the servers that a service lists.
 pub const SERVICES: &str = "services";
 
 /// A container's source name is this prefix followed by the ID of its node.
@@ -74,7 +75,6 @@ struct BackendGuard {
     update_counts: BTreeMap<Query, u64>,
 }
 
-/// The combined result of a backend's sources.
 enum DesiredServers {
     Ready(Vec<Endpoint>),
     /// The names of the sources that have not responded yet.
@@ -269,25 +269,25 @@ impl BackendGuard {
         desired: &BTreeSet<String>,
         now: Instant,
     ) -> crate::guard::GuardDecision<String> {
-        let mut is_poll = true;
+        let mut counts_as_poll = true;
         for query in queries {
             let SourceProgress { count, has_failed } = source_progress(states, query);
             if has_failed {
                 self.removals.reset_polls();
-                is_poll = false;
+                counts_as_poll = false;
             }
-            is_poll &= self
+            counts_as_poll &= self
                 .update_counts
                 .get(*query)
                 .is_none_or(|last_count| count > *last_count);
         }
-        if is_poll {
+        if counts_as_poll {
             let counts = queries
                 .iter()
                 .map(|query| ((*query).clone(), source_progress(states, query).count));
             self.update_counts = counts.collect();
         }
-        self.removals.check(current, desired, is_poll, now)
+        self.removals.check(current, desired, counts_as_poll, now)
     }
 }
 

@@ -14,9 +14,8 @@ use super::problems::{
     truncate_text,
 };
 
-/// How long before a node certificate expires a missing intermediate CA is reported.
+/// A missing intermediate CA is reported once a node certificate expires within this time.
 const MISSING_CA_NOTICE_MS: i64 = 90 * 24 * HOUR_MS;
-/// The maximum number of certificates that one problem names.
 const MAX_LISTED_CERTIFICATES: usize = 50;
 
 /// Makes the problems about failing ACME orders name all affected certificates. The leader's gossip has room for only
@@ -33,7 +32,8 @@ pub(super) fn name_failing_certificates(problems: &mut [Problem], progress: &Acm
             .iter()
             .filter(|(_, order)| order.problem == Some(kind));
         let names = abridged(affected.map(|(name, _)| name), MAX_LISTED_CERTIFICATES);
-        // A leader before 0.4.0 stores no progress.
+        // The sentence ends with its subject, that one name. `names` is empty under a leader before 0.4.0: it stores no
+        // progress.
         if let Some(summary) = problem.sentence.strip_suffix(&problem.subject)
             && !names.is_empty()
         {
@@ -64,8 +64,8 @@ impl HealthSnapshot<'_> {
                     expiring.entry((&certificate.name, management, certificate.not_after_ms));
                 nodes.or_default().push(member.report.id.to_string());
             }
-            for gap in &served.nameless {
-                let nodes = uncovered.entry((&gap.frontend, &gap.hosts));
+            for uncovered_hosts in &served.nameless {
+                let nodes = uncovered.entry((&uncovered_hosts.frontend, &uncovered_hosts.hosts));
                 nodes.or_default().push(member.report.id.to_string());
             }
         }
@@ -162,6 +162,7 @@ impl HealthSnapshot<'_> {
         let remaining = members.filter_map(|member| {
             let certificate = member.report.certificate.as_ref()?;
             let remaining_ms = certificate.not_after_ms.saturating_sub(self.now_ms);
+            // `node_certificate_problems` already reports the certificates that are about to expire.
             (!certificate.is_expiring(self.now_ms)).then_some(remaining_ms)
         });
         let remaining_ms = remaining

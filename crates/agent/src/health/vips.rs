@@ -23,10 +23,10 @@ pub(super) fn detect_problems(snapshot: &HealthSnapshot<'_>) -> Vec<Problem> {
             Some((member.report.id.to_string(), holding.since_ms))
         });
         let held_since: Vec<_> = held_since.collect();
-        let overlap_start_ms = held_since.iter().map(|(_, since)| *since).max();
+        let newest_holder_since_ms = held_since.iter().map(|(_, since)| *since).max();
         let nodes: Vec<_> = held_since.into_iter().map(|(id, _)| id).collect();
         let subject = address.to_string();
-        match (nodes.as_slice(), overlap_start_ms) {
+        match (nodes.as_slice(), newest_holder_since_ms) {
             ([_, _, ..], Some(since)) if snapshot.now_ms.saturating_sub(since) > MAX_OVERLAP_MS => {
                 problems.push(Problem {
                     subject,
@@ -57,7 +57,8 @@ fn unassigned_vip_problem(snapshot: &HealthSnapshot<'_>, address: IpAddr) -> Pro
         let holding = member.report.moving.get(&address);
         !member.liveness.is_live() && matches!(holding, Some(Some(_)))
     };
-    let is_candidate = |member: &Member| {
+    let could_hold_vip = |member: &Member| {
+        // While keepalived is not running, this condition's text lists the VIPs that the node could otherwise hold.
         let vips_without_keepalived = member.report.troubles.get(&NodeCondition::Keepalived);
         member.report.moving.contains_key(&address)
             || vips_without_keepalived
@@ -72,7 +73,7 @@ fn unassigned_vip_problem(snapshot: &HealthSnapshot<'_>, address: IpAddr) -> Pro
                 check_service,
             )
         }
-        None if snapshot.live_balancers().any(is_candidate) => (
+        None if snapshot.live_balancers().any(could_hold_vip) => (
             "keepalived has not assigned it to any node".to_owned(),
             check_service,
         ),

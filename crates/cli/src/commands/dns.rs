@@ -1,6 +1,6 @@
-//! `hafleet dns`: lists, previews, adopts and releases the DNS records that point to the fleet. In the API, `wanted`
-//! means the desired records, `held_back` the reasons for deferring a change, `holder` the owner of a name, and
-//! `standing` the status of a check or node.
+//! `hafleet dns`: lists and previews the fleet's DNS records, *adopts* (takes over) names that already have records,
+//! and *releases* (stops publishing) names. In the API, `wanted` means the desired records, `held_back` the reasons for
+//! deferring a change, `holder` the owner of a name, and `standing` the status of a check or node.
 
 use hafleet_api::v1;
 use hafleet_query::{Answer, Datum, Standing};
@@ -57,7 +57,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Adds to the result of `check dns` whether the records that the leader last read from the provider were as desired.
+/// Extends `result`, the outcome of `check dns`, with how many names had the desired records at the leader's last read.
 pub(super) async fn add_last_read(client: &mut Client, result: &mut Answer) {
     let request = client.request(v1::ListDnsRequest {});
     let names = match into_message(client.admin.list_dns(request).await) {
@@ -81,10 +81,10 @@ pub(super) async fn add_last_read(client: &mut Client, result: &mut Answer) {
         return;
     };
     let now = Timestamp::now();
-    let in_sync_count = names
+    let in_sync_names = names
         .iter()
         .filter(|name| name.read_at.is_some() && records_match(&name.wanted, &name.published));
-    let in_sync_count = in_sync_count.count();
+    let in_sync_count = in_sync_names.count();
     let read_summary = format!(
         "{in_sync_count} of {} names had the desired records when read {}",
         names.len(),

@@ -91,8 +91,8 @@ impl ReferencedFiles {
             match read_importable(&file) {
                 Ok(content) => {
                     let parent_name = file.path.parent().and_then(Path::file_name);
-                    let qualifier = parent_name.unwrap_or_default().to_string_lossy();
-                    let name = imported.add(&file.path, file.kind, &content, &qualifier);
+                    let parent_dir_name = parent_name.unwrap_or_default().to_string_lossy();
+                    let name = imported.add(&file.path, file.kind, &content, &parent_dir_name);
                     let entry = file_entry(&content, &file.path, &working_dir);
                     referenced.files.insert(name.clone(), entry);
                     referenced.names.insert(file.name, name);

@@ -1,4 +1,4 @@
-//! The in-memory copy of one document's stored state.
+//! The in-memory copy of one document's stored state. A `stamp` is a revision ID.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +13,6 @@ use crate::history::History;
 use crate::storage::Storage;
 use crate::store::{Conflict, StoreChange, StoreError};
 
-/// The cached history, newest revision and conflicts of one document kind.
 #[derive(Debug)]
 pub(super) struct DocumentCache {
     pub(super) kind: DocumentKind,
@@ -31,7 +30,8 @@ pub(super) struct DocumentCache {
 }
 
 impl DocumentCache {
-    /// Updates [`Self::missing`] after `change`. `None` stands for a failed change, which may have reached the disk.
+    /// Removes from [`Self::missing`] the revisions that `change` stored (`put`) or deleted (`trimmed`). `None` stands
+    /// for a failed change, which may have reached the disk.
     pub(super) fn update_missing(&self, change: Option<&StoreChange>) {
         let mut missing = self.missing.lock();
         let simple_change =

@@ -1,4 +1,4 @@
-//! RPC handlers for DNS records. All of them run on the leader.
+//! The leader's DNS RPCs. `adopt` takes over a name that already has records, and `release` stops publishing names.
 
 use std::time::Duration;
 

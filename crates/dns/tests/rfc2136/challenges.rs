@@ -36,6 +36,7 @@ async fn challenge_zone(server: &SharedServer, fleet: &str) -> ChallengeZone {
         ca_fingerprints: vec!["a1".to_owned()],
     };
     let zones = SingleZone(server.clone());
+    // `SingleZone` ignores the provider argument, so this opens the RFC 2136 server.
     let opened = ChallengeZone::open(&zones, &DnsProvider::Route53, "example.com", owner).await;
     opened.unwrap()
 }

@@ -160,7 +160,7 @@ async fn denial_wrong_zone_and_outage_are_distinguished() {
     );
 }
 
-/// Returns the input of `leader` for `www.example.com` and its alias. `up` says which of the nodes n1 to n3 are up.
+/// Returns what `leader` should publish: `www.example.com` and its alias. `up` says which of the nodes n1 to n3 are up.
 fn publication_input(knot: &Knot, leader: &str, term: u64, up: [bool; 3]) -> PublicationInput {
     let node = |last_octet: u8, is_up: bool| NodeObservation {
         addresses: [(NodeAddress::Public, [192, 0, 2, last_octet].into())].into(),
@@ -218,7 +218,7 @@ fn publication_input(knot: &Knot, leader: &str, term: u64, up: [bool; 3]) -> Pub
 fn publisher() -> Publisher {
     let budget = Budget::new(1000);
     let route53 = Route53::new(Route53Settings::default(), budget.clone());
-    // Knot allows the key `updater` to update the zone, but not to transfer (read) it.
+    // The key `updater` may update the zone but not transfer (read) it, so it works only if another key reads the zone.
     let updater = UpdateKey::new("updater", "hmac-sha256", TSIG_SECRET).unwrap();
     let keys = BTreeMap::from([("fleet".to_owned(), key()), ("updater".to_owned(), updater)]);
     Publisher::new(Arc::new(Providers::new(route53, keys)), budget)
@@ -302,22 +302,22 @@ async fn each_name_is_written_with_its_own_key() {
     let knot = Knot::start();
     let mut publisher = publisher();
     let mut input = publication_input(&knot, "n1", 1, [true; 3]);
-    let mut api = with_key(input.clone(), "updater")
+    let mut api_record = with_key(input.clone(), "updater")
         .publication
         .records
         .remove(0);
-    api.name = "api.example.com".into();
-    api.aliases.clear();
-    input.publication.records.push(api);
+    api_record.name = "api.example.com".into();
+    api_record.aliases.clear();
+    input.publication.records.push(api_record);
     let round = publisher.run_round(&input).await;
     assert!(round.zone_errors.is_empty(), "{round:?}");
     let records = name_server(&knot).records().await.unwrap();
-    let api = record_set(
+    let api_set = record_set(
         "api.example.com",
         RecordType::A,
         &["192.0.2.1", "192.0.2.2", "192.0.2.3"],
     );
-    assert!(records.iter().any(|set| set.key == api.key), "{records:?}");
+    assert!(records.iter().any(|set| set.key == api_set.key), "{records:?}");
     assert_eq!(www_addresses(&knot).await.len(), 3);
 
     // A key that the server does not know blocks only the name that uses it. Here it replaces the key `updater`.
@@ -332,7 +332,7 @@ async fn each_name_is_written_with_its_own_key() {
     let round = successor.run_round(&input).await;
     assert_eq!(www_addresses(&knot).await, ["192.0.2.1", "192.0.2.3"]);
     let mut names = round.names.iter();
-    let api = names.find(|name| name.name == "api.example.com").unwrap();
-    let reason = api.held_back.concat();
+    let api_status = names.find(|name| name.name == "api.example.com").unwrap();
+    let reason = api_status.held_back.concat();
     assert!(reason.contains("does not know the key unknown"), "{reason}");
 }

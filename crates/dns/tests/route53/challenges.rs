@@ -13,9 +13,10 @@ use hafleet_model::spec::DnsProvider;
 
 use crate::harness::{Harness, a_record, wait_for};
 
-fn challenges(name: &str, digests: &[char]) -> ChallengeDigests {
-    let digests = digests.iter().map(|digest| digest.to_string().repeat(43));
-    [(record_name(name), digests.collect())].into()
+/// Returns the challenges for `name`. Each digest is one of `fill_chars`, repeated to the digest length of 43.
+fn challenges(name: &str, fill_chars: &[char]) -> ChallengeDigests {
+    let fill_chars = fill_chars.iter().map(|fill| fill.to_string().repeat(43));
+    [(record_name(name), fill_chars.collect())].into()
 }
 
 #[tokio::test]
@@ -49,24 +50,24 @@ async fn challenges_are_written_and_removed_in_a_paginated_zone() {
         challenges("www.example.com", &['a', 'b']),
         challenges("shop.example.com", &['c']),
     );
-    // Write two orders concurrently.
-    let (written, other) = tokio::join!(zone.put(&www), zone.put(&shop));
-    other.unwrap();
-    let written = written.unwrap();
+    let (www_written, shop_written) = tokio::join!(zone.put(&www), zone.put(&shop));
+    shop_written.unwrap();
+    let www_written = www_written.unwrap();
     wait_for("propagation to all name servers", async || {
-        zone.is_ready(&written).await.then_some(())
+        zone.is_ready(&www_written).await.then_some(())
     })
     .await;
     let records = provider.records().await.unwrap();
     let mut formatted = records.iter().map(|set| format!("{set:?}"));
     assert!(formatted.any(|set| set.contains("of another") && set.contains(&"b".repeat(43))));
-    let shadowing = zone.put(&challenges("x.shop.example.com", &['d'])).await;
+    let under_wildcard = zone.put(&challenges("x.shop.example.com", &['d'])).await;
     assert!(matches!(
-        shadowing,
+        under_wildcard,
         Err(ChallengeError::ShadowsWildcard { .. })
     ));
 
     zone.remove(&www).await.unwrap();
+    // The sweep cleans the one name that still has a challenge, `shop.example.com`.
     assert_eq!(zone.sweep(&Default::default()).await, Ok(1));
     assert_eq!(provider.records().await.unwrap(), before);
 }

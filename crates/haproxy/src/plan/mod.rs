@@ -228,10 +228,10 @@ impl PlanBuilder {
     fn into_plan(self, is_unchanged: bool) -> Plan {
         let adds_or_removes_server =
             |step: &&Step| matches!(step, Step::AddServer { .. } | Step::RemoveServer(_));
-        let servers = self.steps.iter().filter(adds_or_removes_server).count();
-        if servers > MAX_RUNTIME_SERVER_CHANGES {
+        let changed_server_count = self.steps.iter().filter(adds_or_removes_server).count();
+        if changed_server_count > MAX_RUNTIME_SERVER_CHANGES {
             let reason =
-                format!("{servers} servers are added or removed, which is faster with a reload");
+                format!("{changed_server_count} servers are added or removed, which is faster with a reload");
             return Plan {
                 drift: self.drift,
                 ..Plan::without_steps(ApplyMethod::Reload, reason)
@@ -270,8 +270,8 @@ pub fn plan(running: Option<&RuntimeState>, desired: &RenderedConfig) -> Plan {
         return Plan::without_steps(ApplyMethod::Reload, "the running configuration is unknown");
     };
     let is_unchanged = desired.digest() == applied.digest;
-    // An older agent may have computed a different reload signature for the same text, so equal digests take
-    // precedence.
+    // `reload_reason` compares fingerprints of the settings that need a reload. An older agent may have computed
+    // another fingerprint for the same text, so skip the comparison if the text is unchanged.
     if !is_unchanged
         && let Some(reason) = backends::reload_reason(applied, desired, running.version)
     {
@@ -306,7 +306,6 @@ fn collect_steps(
     builder.sorted_and_validated()
 }
 
-/// Summarizes `steps` for the plan's reason.
 fn summarize(steps: &[Step], is_drift: bool) -> String {
     let mut distinct_subjects: Vec<_> = steps.iter().map(Step::subject).collect();
     distinct_subjects.sort_unstable();

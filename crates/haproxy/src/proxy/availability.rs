@@ -14,8 +14,8 @@ use crate::process::{ProcessId, find_managed, foreign_listeners};
 use crate::render::{CertificateList, Listener, MAPS_DIR_VAR, Prelude, RenderedConfig};
 
 impl Inspector {
-    /// Returns the processes that the agent or the service has started. The active process is included even if it was
-    /// started from another directory.
+    /// Returns the HAProxy processes that the agent started or, if an external service manager runs HAProxy, that
+    /// service's. The active process is included even if it was started from another directory.
     pub(super) fn managed_processes(&self) -> Vec<ProcessId> {
         if self.settings().process.is_service() {
             return self.service_processes();
@@ -50,7 +50,7 @@ impl Inspector {
     }
 
     /// Returns the listeners of `desired` that are not in `existing` and whose port another program uses, each with a
-    /// message naming that program.
+    /// message naming that program. Returns none if HAProxy runs in another network namespace.
     pub(super) fn conflicting_listeners(
         &self,
         desired: &[Listener],
@@ -107,14 +107,14 @@ impl Inspector {
     }
 
     /// Returns whether everything that `current` omitted at startup is still unavailable.
-    pub(super) fn omissions_persist(&self, current: &ActiveProcess) -> bool {
+    pub(super) fn omissions_persist(&self, active_process: &ActiveProcess) -> bool {
         let Ok(Some(text)) = self.files().read_config() else {
             return false;
         };
         let unavailable = self.unavailable_binds(&text).messages();
         // Each message is `BIND: REASON`. Compare only the bind, because the reason contains a PID that may change.
         let bind_of = |message: &str| message.split_once(": ").map(|(bind, _)| bind.to_owned());
-        let mut omitted = current.omitted.iter();
+        let mut omitted = active_process.omitted.iter();
         omitted.all(|recorded| {
             unavailable
                 .iter()

@@ -1,4 +1,5 @@
-//! The `up` check: whether a backend has enough servers up. A [`Standing`] is a Nagios status, such as OK or WARNING.
+//! The `up` check: whether a backend has enough servers up. A [`Standing`] is a Nagios status, such as OK or WARNING. A
+//! [`Tally`] counts the backend's *active* (non-backup) and backup servers on one load balancer, by state.
 
 use super::{backend_verdicts, count_standing, from_verdicts, pluralize};
 use crate::answer::{Answer, Datum, Standing};
@@ -32,18 +33,18 @@ pub(super) fn answer(gathered: &GatheredParts, check: &UpCheck) -> Answer {
         (critical, ..) => format!("{backend} is not up on {critical} of {total} load balancers"),
     };
     let least_up = gathered.tallies().map(Tally::up).min().unwrap_or_default();
-    let max_total = gathered
+    let most_servers_on_a_node = gathered
         .tallies()
         .map(Tally::total)
         .max()
         .unwrap_or_default();
     let threshold = |minimum: Option<LeastServers>| {
-        minimum.map(|minimum| i64::from(minimum.resolve(max_total)))
+        minimum.map(|minimum| i64::from(minimum.resolve(most_servers_on_a_node)))
     };
     let least_up_metric = Datum {
         warn: threshold(check.warn_below),
         crit: threshold(check.crit_below),
-        max: Some(i64::from(max_total)),
+        max: Some(i64::from(most_servers_on_a_node)),
         ..Datum::count("least_up", least_up)
     };
     from_verdicts(verdicts, summary, vec![least_up_metric])

@@ -145,7 +145,8 @@ impl Group {
             Self::Reach => reach::measure(scale),
             Self::Addresses => {
                 let mut results = addresses::measure(scale, &arguments.part);
-                // The `addresses` group also contains the leader failover benchmarks.
+                // This group also has the leader failover benchmarks. They run if `--part` is empty or a substring of
+                // "leader".
                 if "leader".contains(&*arguments.part) {
                     results.extend(leader::measure(scale, arguments.alarms));
                 }

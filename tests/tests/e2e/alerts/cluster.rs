@@ -70,7 +70,7 @@ fn write_conflicting_specs<'s>(fixture: &'s Fixture<'_>) -> Undo<'s> {
 /// Scenarios for a fleet whose reloads are delayed by `reload_min_interval`.
 pub(crate) const LAGGING_NODE: &[Scenario] = &[scenario("node-behind", |fixture| {
     fixture.apply(&fixture.spec.replace("first", "second"));
-    // The lag is reported only after a minute.
+    // The lag is reported only after a minute, so skip 100 s.
     let undo = advance_clocks(fixture, 100);
     Box::new(|| {
         undo();

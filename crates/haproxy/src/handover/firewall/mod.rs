@@ -1,4 +1,4 @@
-//! Temporary firewall rules that drop or queue SYNs to the sockets being handed over.
+//! Temporary firewall rules that drop or queue SYNs during a *handover*, the switch from the old to the new HAProxy.
 //!
 //! Invariant I7: an agent that dies or hangs at any point never leaves a rule that blocks traffic. A rule matches only
 //! while it is *armed*, that is, while an entry in a kernel list is younger than [`ARM_TTL`], and the kernel expires
@@ -105,7 +105,6 @@ pub(crate) enum Target {
     Queue(u16),
 }
 
-/// A failure to install, arm or disarm firewall rules.
 #[derive(Debug, thiserror::Error)]
 pub enum FirewallError {
     #[error("{program} could not be run")]
@@ -155,6 +154,7 @@ fn node_id_hash(node: &NodeId) -> String {
 /// armed.
 #[derive(Debug, Clone)]
 pub(crate) enum Firewall {
+    /// iptables rules, which are armed through its `recent` module.
     Recent(RecentRules),
     Nft(NftTable),
 }

@@ -1,5 +1,6 @@
-//! The iptables firewall. Rules match only while a list of the `recent` module has a fresh entry
-//! (iptables-extensions(8)). *Arming* adds that entry with a write to `/proc/net/xt_recent`, which takes microseconds.
+//! The iptables rules that drop or queue SYNs during a reload. They match only while a list of the `recent` module has
+//! a fresh entry (iptables-extensions(8)). *Arming* adds it by writing to `/proc/net/xt_recent`, which takes
+//! microseconds.
 
 use std::collections::BTreeSet;
 use std::io::Write as _;
@@ -13,7 +14,6 @@ use super::{ARM_TTL, FirewallError, Target, run_command};
 /// How long iptables waits for the xtables lock if another program holds it.
 const LOCK_WAIT_SECS: &str = "3";
 
-/// The installed IPv4 and IPv6 rules.
 #[derive(Debug, Clone)]
 pub(crate) struct RecentRules {
     chain: String,
@@ -46,7 +46,7 @@ fn both_families(programs: [&'static str; 2]) -> [Family; 2] {
 }
 
 impl RecentRules {
-    /// Installs unarmed rules for `sockets` in `chain`.
+    /// Replaces any leftover `chain` with unarmed rules for `sockets`. `programs` are the commands for IPv4 and IPv6.
     pub(super) async fn install(
         programs: [&'static str; 2],
         chain: &str,
@@ -54,7 +54,8 @@ impl RecentRules {
         sockets: &[SocketAddr],
     ) -> Result<Self, FirewallError> {
         if !Self::remove(programs, chain).await {
-            // `remove` does not report why it failed. This call fails for the same reason, with iptables' own message.
+            // `remove` does not report why it failed. Creating the chain fails for the same reason, with iptables'
+            // message.
             let [ipv4, _] = both_families(programs);
             ipv4.run(&["-N", chain]).await?;
         }
