@@ -44,7 +44,8 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// Connects to the first reachable endpoint, and renews the caller's certificate if it is due.
+    /// Connects to the first reachable endpoint. Renews the caller's certificate if due, unless its access is
+    /// temporary.
     pub(crate) async fn connect(target: &Target) -> Result<Self, Failure> {
         // Report a missing endpoint before a missing identity.
         endpoints(target)?;
@@ -117,7 +118,6 @@ impl Client {
     }
 }
 
-/// Extracts the message from a gRPC response, or converts its status to a [`Failure`].
 pub(crate) fn into_message<T>(result: Result<tonic::Response<T>, Status>) -> Result<T, Failure> {
     result
         .map(tonic::Response::into_inner)

@@ -47,7 +47,8 @@ impl ListFile {
     }
 }
 
-/// Builds a [`LockoutGuard`] from the current members and spec.
+/// Builds a [`LockoutGuard`], which finds *dangerous* entries: those that would lock out all clients, a node or a
+/// proxy.
 type MakeGuard = dyn Fn() -> LockoutGuard + Send + Sync;
 
 /// The last accepted version of each address list. Clones share the same state.
@@ -81,7 +82,6 @@ struct TrackedList {
     read_by_old_agent: Option<Digest>,
     /// The file's fingerprint at the last read, or the error from that attempt.
     last_read: Option<Result<FileFingerprint, String>>,
-    /// Whether `text` has been written to disk.
     is_persisted: bool,
     /// Whether an operator has approved the file even though it has shrunk.
     is_approved: bool,
@@ -287,33 +287,33 @@ impl TrackedList {
     fn convert_deny_list(&mut self, content: &str, guard: &LockoutGuard) -> Result<String, String> {
         let Some(previous) = self.text.clone() else {
             // A list that was just added to the spec is applied in full, as the spec's own lists are.
-            let list = NetworkList::parse(content);
-            self.line_errors = guard.warning(&list.text).or_else(|| list.problems());
-            return Ok(list.text);
+            let parsed = NetworkList::parse(content);
+            self.line_errors = guard.warning(&parsed.text).or_else(|| parsed.problems());
+            return Ok(parsed.text);
         };
-        let list = match self.is_forced {
+        let parsed = match self.is_forced {
             true => NetworkList::parse(content),
             false => guard.parse_deny_list(content, &previous),
         };
-        if self.keep_old_agent_conversion(content, &previous, &list) {
+        if self.keep_old_agent_conversion(content, &previous, &parsed) {
             self.line_errors = Some(
                 "its ranges and netmasks are ignored as before 0.4.0, until the file changes or you reload with --force-lists".to_owned(),
             );
             return Ok(previous.as_ref().to_owned());
         }
         let previous_count = NetworkList::leading_networks(&previous).count();
-        if let Some(objection) = list
+        if let Some(shrink_warning) = parsed
             .shrink_warning(previous_count)
             .filter(|_| !self.is_approved)
         {
-            return Err(objection);
+            return Err(shrink_warning);
         }
-        self.line_errors = list.problems();
-        Ok(list.text)
+        self.line_errors = parsed.problems();
+        Ok(parsed.text)
     }
 
-    /// Returns whether to keep `previous`, the conversion of `content` by agent 0.3.0, because `parsed` would deny other clients. An
-    /// upgrade must not change who is denied, so this holds until the file changes or an operator forces it.
+    /// Returns whether to keep `previous` because an agent before 0.4.0 converted it from this `content`, and `parsed`
+    /// differs. An upgrade must not change who is denied, so `previous` stays until the file changes or is forced.
     fn keep_old_agent_conversion(
         &mut self,
         content: &str,
@@ -333,7 +333,8 @@ impl TrackedList {
     }
 }
 
-/// Returns the lists that `spec` references by absolute path, or none if the spec is a template.
+/// Returns the lists that `spec` references by absolute path, or none if a Jinja `template` generates the
+/// configuration.
 fn referenced_lists(spec: &Spec) -> BTreeSet<ListFile> {
     let frontends = spec.frontends.iter().filter(|_| spec.template.is_none());
     let rules = frontends.flat_map(|frontend| &frontend.access);

@@ -94,10 +94,10 @@ fn count_and_remember(view: &View, overrides: &OverridesCache, last_count: &Atom
     current
 }
 
-/// Counts the load balancers in service, always including this one.
+/// Counts the live, undrained members, and always this node. Removed nodes and witnesses (no HAProxy) do not count.
 ///
-/// Without a leader, the view is unreliable, so the `previous` count is returned. If there is none (`NO_COUNT`),
-/// all members and unreached seeds count: an agent that has just started must not claim the whole limit.
+/// Without a leader, the view is unreliable, so the `previous` count is returned. If there is none (`NO_COUNT`), all
+/// non-witness members and unreached seeds count: an agent that has just started must not claim the whole limit.
 fn count_in_service(view: &View, is_drained: impl Fn(&NodeId) -> bool, previous: u32) -> u32 {
     let members = view
         .members

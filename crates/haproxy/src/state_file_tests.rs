@@ -1,4 +1,4 @@
-//! Tests for carrying server state across reloads.
+//! Tests for carrying server state across reloads. A `reply` is the old process's output of `show servers state`.
 use hafleet_model::spec::load;
 
 use super::*;
@@ -12,7 +12,7 @@ fn rendered(backends: &str) -> RenderedConfig {
 }
 
 const SPEC: &str = "- {name: app, health_check: {type: http, path: /h}, servers: [{name: a, address: 192.0.2.1, port: 80}]}\n";
-/// `app/a`: after the address come `srv_op_state` (0, down), the admin state, two weights (7) and the age (99 s).
+/// The state of `app/a`. After the address: `srv_op_state` (0, down), the admin state, two weights (7), the age (99 s).
 const ROW: &str = "3 app 1 a 192.0.2.1 0 0 7 7 99 8 2 0 6 0 0 0 - 80 - 0 0 - - 0";
 
 /// Returns the state file for a reload from the backends `before` to `after`, given the old process's `reply`.
@@ -146,26 +146,26 @@ fn host_name_gets_its_current_address() {
 #[test]
 fn new_server_starts_down_if_another_is_up() {
     let second_server = ", {name: b, address: 192.0.2.2, port: 81}]";
-    let both = rendered(&SPEC.replacen(']', second_server, 1));
+    let with_two_servers = rendered(&SPEC.replacen(']', second_server, 1));
     let up_row = ROW.replace(".1 0 0 7 7", ".1 2 0 7 7");
-    let rows = |row: &str| {
+    let pending_rows = |row: &str| {
         let state = format!("{EMPTY}{row}\n");
-        pending_server_rows(&state, &state, &both)
+        pending_server_rows(&state, &state, &with_two_servers)
     };
     let pending_row = "3 app 0 b 192.0.2.2 0 0 100 100 0 1 0 0 6 0 0 0 - 81 - 0 0 - - 0\n";
     assert_eq!(
-        rows(&up_row),
+        pending_rows(&up_row),
         (pending_row.to_owned(), vec![ServerRef::new("app", "b")])
     );
     assert_eq!(
-        rows(ROW),
+        pending_rows(ROW),
         (String::new(), Vec::new()),
         "the existing server is down"
     );
     let nothing = (String::new(), Vec::new());
-    assert_eq!(pending_server_rows("", "", &both), nothing);
+    assert_eq!(pending_server_rows("", "", &with_two_servers), nothing);
     assert_eq!(
-        pending_server_rows(EMPTY, EMPTY, &both),
+        pending_server_rows(EMPTY, EMPTY, &with_two_servers),
         nothing,
         "all servers are new"
     );

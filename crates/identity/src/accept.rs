@@ -244,11 +244,11 @@ pub(crate) fn peer_caller(
     let Some(certificate) = chain.first() else {
         return Ok(None);
     };
-    let holder = certificate::parse_identity(certificate).map_err(|error| {
+    let parse_result = certificate::parse_identity(certificate).map_err(|error| {
         let reason = error.to_string();
         HandshakeError::Rejected(TlsRejection::Unusable { reason })
     });
-    let (identity, addresses) = holder?;
+    let (identity, addresses) = parse_result?;
     Ok(Some(Caller {
         identity,
         remote,
@@ -294,14 +294,14 @@ impl Incoming {
                     rejections.warn(remote.ip(), rejection);
                 }
                 let (stream, caller) = handshake?;
-                let permit = permit.authenticate(&caller.identity);
+                let permit_result = permit.authenticate(&caller.identity);
                 let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
                 let revocation_guard = live_credentials.guard(chain);
                 // Only the preface needs a deadline. After it, HTTP/2 enforces its own timeouts.
                 Ok(PeerStream::new(stream, caller)
                     .with_guard(Some(revocation_guard))
                     .with_read_deadline(PREFACE_TIMEOUT, PREFACE_LEN)
-                    .with_permit(permit.map_err(HandshakeError::OverLimit)?))
+                    .with_permit(permit_result.map_err(HandshakeError::OverLimit)?))
             }
         })
     }

@@ -88,9 +88,10 @@ async fn one_address_cannot_exhaust_the_join_port() {
 
 #[tokio::test]
 async fn presented_ca_must_have_signed_the_server_certificate() {
-    // The root CA certificate is public, so an impostor can include it in its chain.
+    // The real root CA certificate is public, so an impostor can present it beside the CA that signed its own
+    // certificate.
     let (shop, impostor_ca) = (root_ca("shop"), root_ca("shop"));
-    let forged = issue(&impostor_ca, node("lb1"));
+    let impostor = issue(&impostor_ca, node("lb1"));
     let both_cas = format!(
         "{}{}",
         impostor_ca.certificate_pem(),
@@ -102,8 +103,8 @@ async fn presented_ca_must_have_signed_the_server_certificate() {
     let pem = [both_cas.as_str(), &issued.certificate_pem, &issued.key_pem].map(str::as_bytes);
     let files = crate::IdentityFiles::from_directory("test".as_ref());
     let with_both_cas = Credentials::from_pem(pem, &files, std::time::SystemTime::now()).unwrap();
-    forged.replace(&with_both_cas).unwrap();
-    let (address, task) = serve(&forged).await;
+    impostor.replace(&with_both_cas).unwrap();
+    let (address, task) = serve(&impostor).await;
     let result = join_channel(&token_for("shop", &shop, address), &address.to_string()).await;
     assert!(
         matches!(

@@ -33,7 +33,7 @@ struct PeerState {
 
 #[derive(Debug, Default)]
 pub(crate) struct MergeOutcome {
-    /// Whether anything other than heartbeat counters changed.
+    /// Whether anything other than heartbeat counters changed. A peer's first counted heartbeat does: it becomes alive.
     pub(crate) has_changes: bool,
     /// A generation of the local node that is newer than the running one.
     pub(crate) newer_generation: Option<u64>,
@@ -137,8 +137,8 @@ impl Gossip {
         let mut previous_node = None;
         // The map is sorted by node and then by generation, oldest first.
         for peer in self.peers.values() {
-            let is_oldest = previous_node.replace(peer.entry.node) != Some(peer.entry.node);
-            if !injector.accepts_generation(is_oldest) {
+            let is_oldest_generation = previous_node.replace(peer.entry.node) != Some(peer.entry.node);
+            if !injector.accepts_generation(is_oldest_generation) {
                 continue;
             }
             state.add(GossipNode {

@@ -8,6 +8,7 @@ use hafleet_tests::client::CliClient;
 use hafleet_tests::scratch::ScratchDir;
 use hafleet_tests::{CommandOutput, Namespace, wait_for};
 
+// The exit statuses of a Nagios plugin.
 const OK: i32 = 0;
 const WARNING: i32 = 1;
 const CRITICAL: i32 = 2;

@@ -4,7 +4,7 @@
 //! - [`intermediate_ca`]: finds the fleet's intermediate CA, with which each node renews its own certificate.
 //! - [`revocations`]: stores certificate revocation lists (CRLs) and exchanges them with peers.
 //! - [`tokens`], [`joins`] and [`join_listener`]: issue certificates to new nodes that present a join token.
-//! - [`admissions`]: records_yaml which users and nodes were issued certificates.
+//! - [`admissions`]: records which users and nodes were issued certificates.
 //! - [`rpc`] and [`users`]: the RPC handlers.
 //! - [`security`]: this node's part of `hafleet check security`.
 

@@ -36,26 +36,26 @@ pub async fn check(
         without_tests,
         this_node_only,
     } = request.into_inner();
-    let resolved = changes
+    let with_files = changes
         .validator
         .files
         .resolve_proposal(&spec, files, permit.as_ref())
         .await?;
-    let mut candidate = changes.local.renderer.read(&resolved.text, origin)?;
-    candidate.enforces_tests = !without_tests;
+    let mut rendered_spec = changes.local.renderer.read(&with_files.text, origin)?;
+    rendered_spec.enforces_tests = !without_tests;
     let report = match this_node_only {
         true => {
             changes
                 .validator
-                .check_with_haproxy(&candidate, &resolved.text)
+                .check_with_haproxy(&rendered_spec, &with_files.text)
                 .await?
         }
         false => {
-            candidate.check_features(changes.validator.features)?;
-            changes.fleet.require_for_spec(&resolved.text)?;
+            rendered_spec.check_features(changes.validator.features)?;
+            changes.fleet.require_for_spec(&with_files.text)?;
             changes
                 .validator
-                .check_all_versions(&candidate, &resolved.text, origin, permit)
+                .check_all_versions(&rendered_spec, &with_files.text, origin, permit)
                 .await?
         }
     };
@@ -83,13 +83,13 @@ pub async fn render(
     validate_node_id(&request.get_ref().node_id)?;
     let permit = changes.permits.acquire_for_validation(caller).await?;
     let request = request.into_inner();
-    let candidate = match request.spec.as_str() {
+    let rendered_spec = match request.spec.as_str() {
         "" => changes
             .local
             .renderer
             .read(changes.fleet.revision(None)?.body(), SpecOrigin::Stored)?,
         spec => {
-            let resolved = changes
+            let with_files = changes
                 .validator
                 .files
                 .resolve_proposal(spec, request.files, permit.as_ref())
@@ -97,7 +97,7 @@ pub async fn render(
             changes
                 .local
                 .renderer
-                .read(&resolved.text, SpecOrigin::Proposed(permission))?
+                .read(&with_files.text, SpecOrigin::Proposed(permission))?
         }
     };
     Ok(Response::new(v1::RenderSpecResponse {
@@ -106,7 +106,7 @@ pub async fn render(
             .local
             .renderer
             .inspector
-            .preview(candidate.rendered()),
+            .preview(rendered_spec.rendered()),
     }))
 }
 
@@ -285,6 +285,7 @@ pub async fn files(
     let contents = contents.filter_map(|(name, file)| Some((name, file.text()?)));
     let selected = contents.filter(|(file_name, _)| name.is_empty() || **file_name == name);
     let files = selected.map(|(file_name, content)| {
+        // A `Kept` entry is a reference to content that is stored outside the spec text. Inline files have none.
         let reference = match entries.get(file_name) {
             Some(SpecFile::Kept(stored)) => stored.clone(),
             _ => KeptFile::default(),

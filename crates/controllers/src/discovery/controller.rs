@@ -1,7 +1,7 @@
-//! The leader task that polls the discovery sources and writes the endpoints document.
+//! The leader task that polls the discovery sources, which run in an [`Engine`], and writes the endpoints document.
 //!
 //! Only the leader runs sources. A new leader starts from the existing document, and keeps the servers of each source
-//! until that source responds.
+//! until that source responds. Removals of servers that look implausible are *held* until a user approves them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -58,7 +58,7 @@ pub struct DiscoveryController {
     conditions: ConditionReporter,
 }
 
-/// A user's approval of deferred server removals. The reply is sent once the endpoints have been written.
+/// A user's approval of held server removals. The reply is sent once the endpoints have been written.
 struct PendingApproval {
     removed: Vec<String>,
     reply: oneshot::Sender<Result<Approval, ApprovalError>>,
@@ -115,6 +115,7 @@ impl DiscoveryController {
         };
         for request in self.handle.take_requests() {
             match request {
+                // A node reports the containers of its Docker engine.
                 DiscoveryRequest::Publish { node, result } => {
                     term_state.publish(node, result);
                 }
@@ -160,12 +161,12 @@ impl DiscoveryController {
             }
         });
         let written = Box::pin(written).await?;
-        let newest = || Some(writer.fleet.endpoints.document()?.header().clone());
+        let stored_header = || Some(writer.fleet.endpoints.document()?.header().clone());
         // A certificate that was not stored fails the round, although the endpoints were written.
         certificate_error
             .lock()
             .take()
-            .map_or_else(|| Ok(written.or_else(newest)), Err)
+            .map_or_else(|| Ok(written.or_else(stored_header)), Err)
     }
 
     /// Computes the next endpoints from `current`, and publishes the status of the sources.
@@ -203,11 +204,11 @@ impl DiscoveryController {
         let Some(spec) = self.fleet.specs.newest() else {
             return Vec::new();
         };
-        let known = self.certificates.renderer.resolver.known();
+        let address_context = self.certificates.renderer.resolver.known();
         invalid_instances(
             &spec.spec,
             &self.fleet.endpoints.newest().readable.endpoints,
-            &known,
+            &address_context,
         )
     }
 
@@ -303,7 +304,6 @@ impl MembershipSnapshot {
 }
 
 struct CertificateStoreError {
-    /// The certificates that were not stored.
     missing: BTreeSet<CertificateName>,
     message: String,
 }

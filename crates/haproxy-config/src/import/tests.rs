@@ -1,4 +1,4 @@
-//! Tests of which parts of a `haproxy.cfg` become spec fields, and which are kept as raw text.
+//! Tests of which parts of a `haproxy.cfg` become spec fields, and which are kept as raw text and reported in `notes`.
 
 use proptest::prelude::*;
 

@@ -232,7 +232,7 @@ pub fn render_with(
     Ok(rendered)
 }
 
-/// Renders the body from `haproxy_cfg` or the template, or else from the spec's structured (YAML) sections.
+/// Renders the body from the spec's `haproxy_cfg` text or Jinja `template`, or else from its structured sections.
 fn render_text(
     spec: &Spec,
     node: &NodeContext,
@@ -242,9 +242,9 @@ fn render_text(
     previous: Option<&RenderedConfig>,
 ) -> Result<(RenderedConfig, FileRegistry), RenderError> {
     let mut file_registry = FileRegistry::for_spec(spec);
-    let mut render_verbatim = |origin: &str, text: &str| {
-        reject_nul(origin, text)?;
-        let rendered = RenderedConfig::from_text(&file_registry.resolve(text), origin);
+    let mut render_verbatim = |spec_path: &str, text: &str| {
+        reject_nul(spec_path, text)?;
+        let rendered = RenderedConfig::from_text(&file_registry.resolve(text), spec_path);
         Ok((rendered, std::mem::take(&mut file_registry)))
     };
     if let Some(text) = &spec.haproxy_cfg {
@@ -298,9 +298,10 @@ fn render_text(
     let previous = previous
         .into_iter()
         .flat_map(|previous| previous.backends.iter());
-    let previous: BTreeMap<_, _> = previous
+    let previous_backends: BTreeMap<_, _> = previous
         .map(|previous| (previous.name.as_str(), previous))
         .collect();
+    // HAProxy's `agent-check` (unrelated to hafleet's agent) lets a server set its own weight and state.
     let has_agent_check = |raw: &[String]| raw.iter().any(|line| line.contains("agent-"));
     let has_default_agent_check = has_agent_check(&spec.defaults.raw);
     let default_lines = spec.defaults.raw.iter().flat_map(|text| text.lines());
@@ -316,7 +317,7 @@ fn render_text(
             strip_lengths: &strip_lengths,
             routed_backends: &routed_backends,
             ca_files: &ca_files,
-            previous: previous.get(backend.name.as_str()).copied(),
+            previous: previous_backends.get(backend.name.as_str()).copied(),
         };
         let path = format!("backends[{index}]");
         backends.push(backend::write_backend(
@@ -348,7 +349,7 @@ fn render_text(
     Ok((rendered, file_registry))
 }
 
-/// Returns a digest that covers the body, the maps and the spec files.
+/// Returns a digest that covers the body, the map files and the entries of the spec's `files`.
 fn digest(body: &str, maps: &[RenderedMap], spec_files: &[RenderedSpecFile]) -> Digest {
     let mut input = Cow::Borrowed(body);
     for map in maps {

@@ -1,5 +1,6 @@
 //! Adopts the HAProxy process that a previous agent left running. That agent *recorded* the process and its
-//! configuration in the *applied state* (`applied.json`), but may have died between a change and its record.
+//! configuration in the *applied state* (`applied.json`), but may have died between a change and its record. Here, a
+//! *generation* numbers the HAProxy processes started from one directory, not the runs of an agent.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -77,13 +78,13 @@ impl ActiveProcess {
     }
 }
 
-/// The processes and state recovered when the agent starts.
 #[derive(Debug)]
 pub(super) struct Adopted {
     pub(super) current: Option<ActiveProcess>,
     pub(super) old: OldProcesses,
     /// The highest generation ever started from this directory.
     pub(super) generation: u64,
+    /// Whether any configuration was ever applied on this node.
     pub(super) was_applied: bool,
     pub(super) manual_states: BTreeMap<String, AdminState>,
     /// Whether the previous agent died during an apply. That apply may have changed some server states.
@@ -208,8 +209,8 @@ async fn is_still_active(state: &AppliedState, files: &Files, managed: &[Managed
     }
 }
 
-/// Loads the recorded state of an HAProxy that a service manages. The current PID is determined later through the
-/// runtime socket.
+/// Loads the recorded state of an HAProxy that a service manager, such as systemd, runs. The current PID is determined
+/// later through the runtime socket.
 pub(super) fn adopt_service(files: &Files) -> Result<Adopted, FileError> {
     let recorded = match read_applied(files)? {
         AppliedStateFile::Applied(state) => Some(state),
@@ -275,8 +276,8 @@ pub(super) fn recover_config_file(files: &Files) -> Result<(), FileError> {
     }
 }
 
-/// Restores the backup of the configuration file if `state` records the backup rather than the current file, and
-/// returns whether it did. That is the case if an agent died after writing a configuration and before activating it.
+/// Restores the backup of the configuration file if only the backup has the digest in `state`, and returns whether it
+/// did. This happens if an agent died after writing a configuration and before activating it.
 fn restore_recorded_config(files: &Files, state: &AppliedState) -> Result<bool, FileError> {
     let is_recorded = |text: Option<String>| {
         text.is_some_and(|text| Digest::of(text.as_bytes()) == state.file_digest)

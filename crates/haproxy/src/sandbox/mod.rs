@@ -40,7 +40,7 @@ const SUBCOMMAND: &str = "sandboxed";
 const EXIT_SETUP_FAILED: u8 = 125;
 /// The line that a dry-run child prints once its sockets are bound, before it executes HAProxy.
 pub(crate) const READY_LINE: &str = "hafleet listens";
-/// The limits of `haproxy -c`. HAProxy needs 72 MB for 10,000 servers, and about 6 s for a backend with 20,000 servers.
+/// The limits of `haproxy -c`, in bytes and CPU seconds. 10,000 servers need 72 MB; 20,000 in one backend, about 6 s.
 pub(crate) const CHECK_LIMITS: ResourceLimits = ResourceLimits {
     memory: 1 << 30,
     time: 30,

@@ -76,8 +76,8 @@ pub(super) enum FilterError {
     Apply(#[from] seccompiler::Error),
 }
 
-/// Installs the filter for this process and the programs that it executes. If `serves_clients`, the process may still
-/// send on connections that it accepts.
+/// Installs the filter for this process and the programs that it executes. If `serves_clients`, as in a dry run (a
+/// routing test with real requests), the process may still send on connections that it accepts.
 pub(super) fn confine(serves_clients: bool) -> Result<(), FilterError> {
     for filter in build_filters(serves_clients)? {
         apply_filter(&filter)?;
@@ -149,8 +149,8 @@ fn masked_rule(argument: u8, mask: u64, value: u64) -> Result<SeccompRule, Backe
     SeccompRule::new(vec![condition])
 }
 
-fn compile(rules: BTreeMap<i64, Vec<SeccompRule>>, error: i32) -> Result<BpfProgram, BackendError> {
-    let deny = SeccompAction::Errno(error.unsigned_abs());
+fn compile(rules: BTreeMap<i64, Vec<SeccompRule>>, errno: i32) -> Result<BpfProgram, BackendError> {
+    let deny = SeccompAction::Errno(errno.unsigned_abs());
     let architecture = std::env::consts::ARCH.try_into()?;
     SeccompFilter::new(rules, SeccompAction::Allow, deny, architecture)?.try_into()
 }

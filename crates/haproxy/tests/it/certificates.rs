@@ -1,4 +1,6 @@
-//! Fleet certificates in a real HAProxy: which certificate is served, and whether a change needs a reload.
+//! Certificates in a real HAProxy: which one is served, and whether a change needs a reload. A *fleet certificate* is
+//! replicated in the fleet's secrets. The agent writes it to `certificates/`, whereas a node's own files are in
+//! `certs/`.
 
 use std::net::SocketAddr;
 use std::process::Command;
@@ -175,10 +177,10 @@ fn bind_certificates_change_at_runtime_where_supported() {
         // Remove a certificate manually while no agent runs. After two reloads, the third process is active.
         drop(proxy);
         let socket = RuntimeSocket::new(home.path().join("run/haproxy-3.sock"));
-        let lists = RuntimeCommand::new(&["show", "ssl", "crt-list"]).unwrap();
-        let list = socket.query(&lists).await.unwrap();
+        let show_crt_lists = RuntimeCommand::new(&["show", "ssl", "crt-list"]).unwrap();
+        let crt_list_name = socket.query(&show_crt_lists).await.unwrap();
         let file = home.path().join("certificates/c").display().to_string();
-        let remove = RuntimeCommand::new(&["del", "ssl", "crt-list", list.trim(), &file]).unwrap();
+        let remove = RuntimeCommand::new(&["del", "ssl", "crt-list", crt_list_name.trim(), &file]).unwrap();
         socket.query(&remove).await.unwrap();
         assert_eq!(served().await, ["b.test", "b.test"]);
         let mut proxy = home.open().await;

@@ -1,4 +1,5 @@
-//! Starts nodes and applies the plan's faults and client requests.
+//! Starts nodes and applies the plan's faults and client requests. Each started process gets a unique *epoch* number,
+//! so that events scheduled for it cannot affect a later process.
 
 use super::{Event, HANDOVER_DELAY, RESTART_DELAY, StepResult, TICK, World};
 use crate::disk::DiskFaults;
@@ -8,7 +9,7 @@ use crate::node::{NodeProcess, ProcessConfig, WriteMode};
 use crate::plan::{Action, LastNode, NetworkQuality};
 
 impl World<'_> {
-    /// Starts the process of `node`, unless it is already running or is not due to join yet.
+    /// Starts the process of `node`, unless it is already running, or is the plan's last node and due to join later.
     pub(super) fn start(&mut self, node: usize) -> StepResult {
         if self.machines[node].process.is_some() {
             return Ok(());
@@ -102,7 +103,7 @@ impl World<'_> {
         self.log(|| format!("-- {action}"));
         self.network.apply(action);
         match action {
-            // The network has already applied these.
+            // `network.apply` has handled these above.
             Action::Partition { .. }
             | Action::Heal
             | Action::SetNetworkQuality(_)
@@ -117,16 +118,16 @@ impl World<'_> {
                 kind,
                 is_forced,
             } => {
-                let to = self.forwarding_target(*node);
+                let target = self.forwarding_target(*node);
                 // A write is lost if the leader is unreachable or unresponsive.
-                if to != *node && !self.network.is_connected(*node, to) {
+                if target != *node && !self.network.is_connected(*node, target) {
                     return Ok(());
                 }
                 self.last_write_id += 1;
                 let id = self.last_write_id;
-                self.log(|| format!("write {id} goes to n{to}"));
+                self.log(|| format!("write {id} goes to n{target}"));
                 self.checker.record_write_start(id);
-                if !self.is_responsive(to) {
+                if !self.is_responsive(target) {
                     return Ok(());
                 }
                 let body = format!("body {id}");
@@ -134,23 +135,23 @@ impl World<'_> {
                     true => WriteMode::Forced,
                     false => WriteMode::Normal,
                 };
-                return self.step(to, |process| {
+                return self.step(target, |process| {
                     process.begin_write(id, *kind, body, mode);
                 });
             }
             Action::Rollout { node, command } => {
-                let to = self.forwarding_target(*node);
-                let is_reachable = to == *node || self.network.is_connected(*node, to);
-                if !is_reachable || !self.is_responsive(to) {
+                let target = self.forwarding_target(*node);
+                let is_reachable = target == *node || self.network.is_connected(*node, target);
+                if !is_reachable || !self.is_responsive(target) {
                     return Ok(());
                 }
                 self.last_write_id += 1;
                 let (id, now) = (self.last_write_id, self.now());
                 self.checker.record_write_start(id);
-                if let Some(process) = self.machines[to].process.as_mut() {
+                if let Some(process) = self.machines[target].process.as_mut() {
                     self.checker.rollouts.record_command(id, command, process);
                 }
-                return self.step(to, |process| process.execute_command(id, command, now));
+                return self.step(target, |process| process.execute_command(id, command, now));
             }
             Action::PowerLoss {
                 node,

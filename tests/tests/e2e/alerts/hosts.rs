@@ -6,6 +6,7 @@ use rustix::process::Signal;
 
 use super::fixture::{Fixture, Scenario, Undo, scenario};
 
+/// In seconds.
 const HOUR: i64 = 3_600;
 
 pub(crate) const HAPROXY_AND_CLOCK: &[Scenario] = &[

@@ -49,7 +49,8 @@ pub(super) async fn issue(
     let issued = signing_request.with_certificate(response.certificate_pem);
     let details = certificate::parse_pem(&issued.certificate_pem).map_err(anyhow::Error::from)?;
     if args.expires_in.is_some() && !details.is_temporary {
-        // The agent issued a renewable certificate instead. It is unusable, because its key is never saved.
+        // The agent issued a certificate that its holder could renew forever. Nobody can use it: its key is never
+        // saved.
         return Err(Failure::new(
             Exit::Refused,
             "this agent is older than 0.4.0 and ignores --expires-in, so nothing was saved: upgrade it, or use another --endpoint",
@@ -98,23 +99,23 @@ pub(super) async fn revoke(
             },
         }
     }
-    let (unknown, known): (Vec<_>, Vec<_>) = args
+    let (unrecorded_users, recorded_users): (Vec<_>, Vec<_>) = args
         .person
         .iter()
         .map(ToString::to_string)
         .partition(|name| report.is_unknown(name));
     report.warn_about_unknown_users();
     let mut lines = Vec::new();
-    if !known.is_empty() {
+    if !recorded_users.is_empty() {
         lines.push(format!(
             "all certificates of {} are revoked",
-            known.join(", ")
+            recorded_users.join(", ")
         ));
     }
-    if !unknown.is_empty() {
+    if !unrecorded_users.is_empty() {
         lines.push(format!(
             "added {} to the revocation list",
-            unknown.join(", ")
+            unrecorded_users.join(", ")
         ));
     }
     report.print(&last_response, &lines.join("\n"), printer)

@@ -1,5 +1,5 @@
 //! `hafleet check` and `hafleet query`: evaluates checks and CEL expressions across all load balancers, through a
-//! fleet's agents or from the statistics of standalone HAProxies.
+//! fleet's agents or from the statistics of standalone HAProxies. A [`Standing`] is a Nagios status, such as WARNING.
 
 pub(crate) mod args;
 mod netrc;
@@ -242,11 +242,11 @@ impl WaitState {
         }
     }
 
-    fn describe(&self, successes: u32) -> String {
+    fn describe(&self, required_successes: u32) -> String {
         match (&self.unknown_reason, self.consecutive_successes) {
             (Some(reason), _) => format!("unknown: {reason}"),
             (None, 0) => "not true yet".to_owned(),
-            (None, count) => format!("{count} of {successes} consecutive checks were true"),
+            (None, count) => format!("{count} of {required_successes} consecutive checks were true"),
         }
     }
 }
@@ -307,12 +307,12 @@ async fn poll_expression(
     args: &DataSourceArgs,
     target: &Target,
 ) -> Result<Evaluation, Failure> {
-    let mut connection = match cached_querier.take() {
-        Some(connection) => connection,
+    let mut querier = match cached_querier.take() {
+        Some(querier) => querier,
         None => Querier::new(args, target).await?,
     };
-    let evaluation = connection.evaluate(expression).await?;
-    *cached_querier = Some(connection);
+    let evaluation = querier.evaluate(expression).await?;
+    *cached_querier = Some(querier);
     Ok(evaluation)
 }
 
