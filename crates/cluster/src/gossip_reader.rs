@@ -15,7 +15,8 @@ use crate::roster::{GossipNode, GossipState};
 
 /// A caching reader of chitchat's state.
 ///
-/// In a large fleet most gossip messages carry only heartbeats, so each node's facts are parsed once per version.
+/// In a large fleet most messages carry only heartbeats, so a node's gossiped state ([`Facts`]) is parsed once per
+/// version.
 #[derive(Debug)]
 pub(crate) struct GossipReader {
     heartbeats: HeartbeatMonitor,

@@ -1,4 +1,4 @@
-//! Computes the desired record sets of a published name from the selected nodes. Performs no I/O.
+//! Computes the desired record sets of a DNS name that resolves to the fleet's nodes. Performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -189,7 +189,7 @@ impl RecordSetBuilder<'_> {
                 .copied()
         });
         let values: BTreeSet<_> = addresses
-            // `moving` is the spec's name for VIPs.
+            // `moving` holds the fleet's virtual IPs, if this name publishes them.
             .chain(self.published.moving.iter().copied())
             .filter(matches_type)
             .map(|address| address.to_string())

@@ -1,4 +1,4 @@
-//! The frontends and backends that a change can affect.
+//! The *proxies* (HAProxy frontends and backends) that a spec change can affect.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,15 +18,16 @@ pub struct Scope {
     pub(crate) changed: BTreeSet<ProxyId>,
     /// Other proxies whose regressions fail the change, such as the backends of a changed frontend.
     pub(crate) watched: BTreeSet<ProxyId>,
-    /// Frontends whose `bind` lines changed. Only these can lose connections without counting them.
+    /// Frontends whose `bind` lines changed. Only these can lose clients before HAProxy counts their connections.
     pub(crate) rebound: BTreeSet<ProxyId>,
-    /// Removed proxies for which a proxy of the same kind was added, perhaps under a new name. Their traffic must not
-    /// vanish.
+    /// Removed proxies that may only have been renamed: the change removes a frontend and adds one, or does so with a
+    /// backend. Their traffic must not vanish.
     pub(crate) replaced: BTreeSet<ProxyId>,
     /// Proxies that are new or have a new route. They may take over the traffic of others.
     pub(crate) gainers: BTreeSet<ProxyId>,
-    /// Proxies that were removed or lost a route. Gainers inherit their baseline.
+    /// Proxies that were removed or lost a route. Their traffic before the change is the baseline for `gainers`.
     pub(crate) donors: BTreeSet<ProxyId>,
+    /// For each backend, the modified frontends that route to it before or after the change.
     pub(crate) frontends_by_backend: BTreeMap<Arc<str>, BTreeSet<Arc<str>>>,
 }
 
@@ -39,7 +40,7 @@ impl Scope {
         }
     }
 
-    /// Compares two specs whose `load_balancers` are expanded.
+    /// Compares two specs. Their `load_balancers` must already be expanded into frontends and backends.
     pub fn between(before: &Spec, after: &Spec) -> Self {
         let (old, new) = (Outline::from_spec(before), Outline::from_spec(after));
         let differs = |proxy: &&ProxyId| old.proxies.get(*proxy) != new.proxies.get(*proxy);
@@ -114,7 +115,8 @@ impl Scope {
         self.is_global || self.changed.contains(proxy) || self.watched.contains(proxy)
     }
 
-    /// Returns the names with which `--accept` excuses lost traffic at `proxy`: its own, then those of its changed frontends.
+    /// Returns the names that a user can pass to `--accept` to allow a loss of traffic at `proxy`. These are the
+    /// proxy's name and, for a backend, the names of its modified frontends.
     pub(crate) fn accepting_names<'a>(
         &'a self,
         proxy: &'a ProxyId,
@@ -158,7 +160,7 @@ impl<'a> Definition<'a> {
 #[derive(Default)]
 struct Outline<'a> {
     proxies: BTreeMap<ProxyId, Definition<'a>>,
-    /// The frontends that have each route, by backend and condition.
+    /// The names of the frontends that have each route. The key is the route's backend and its condition.
     routes: BTreeMap<(&'a str, String), Vec<&'a str>>,
     /// The lines of the sections that are not proxies.
     shared: Vec<Vec<&'a str>>,

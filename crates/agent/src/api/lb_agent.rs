@@ -1,5 +1,6 @@
-//! Connects the lb-agent gateway ([`hafleet_gateways::lb_agent`]) to this agent. A client posts a whole haproxy.cfg,
-//! which becomes the fleet's spec or only this node's local configuration, depending on the configured [`Scope`].
+//! Connects [`hafleet_gateways::lb_agent`], which emulates the HTTP API of the lb-agent tool, to this agent. A client
+//! posts a whole haproxy.cfg. Depending on the [`Scope`], it becomes the fleet's spec or only this node's
+//! configuration.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -181,8 +182,8 @@ impl LbAgentAdapter {
         self.wait_until_applied(revision).await.map(|()| revision)
     }
 
-    /// Writes `configuration` as the fleet's spec, keeping the current DNS records and rollout settings. The change
-    /// skips the staged rollout, because lb-agent clients wait for it to take effect.
+    /// Writes `configuration` as the fleet's spec, keeping the current [`Spec::preserved_sections`], such as DNS
+    /// records. The change skips the staged rollout, because lb-agent clients wait for it to take effect.
     async fn write_spec(
         &self,
         configuration: &str,

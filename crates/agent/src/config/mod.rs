@@ -207,18 +207,18 @@ impl Config {
             .map_or(MEMBER_RETENTION, TimeSpan::duration)
     }
 
-    /// Returns the advertised address of the join listener.
+    /// Returns the advertised address of the `[issuer]` listener, which issues certificates to joining nodes.
     pub fn issuer_address(&self) -> SocketAddr {
         SocketAddr::new(self.address, self.issuer.port)
     }
 
-    /// Returns the listen address of the join listener.
+    /// Returns the listen address of the `[issuer]` listener.
     pub fn issuer_listen(&self) -> SocketAddr {
         SocketAddr::new(self.listen, self.issuer.port)
     }
 
-    /// Returns the addresses to publish in DNS, or none for a witness. HAProxy's address is the default for `ipv6` if
-    /// it is an IPv6 address, and for `public` and `private` otherwise.
+    /// Returns the addresses to publish in DNS, or none for a witness. An unconfigured kind defaults to HAProxy's
+    /// address if the IP version matches: IPv6 for `ipv6`, and IPv4 for `public` and `private`.
     pub fn addresses(&self) -> BTreeMap<NodeAddress, ValueSource<IpAddr>> {
         let haproxy_address = self.haproxy.address;
         let configured = [

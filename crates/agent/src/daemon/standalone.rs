@@ -28,7 +28,7 @@ const RETRY_DELAY_FACTOR: u32 = 10;
 
 /// The local HAProxy, before the agent has joined its fleet.
 pub(crate) struct Standalone {
-    /// `None` on a witness.
+    /// `None` on a *witness*, which is a node that runs no HAProxy.
     pub(crate) proxy: Option<Proxy>,
     pub(crate) inspector: Inspector,
     /// The last logged HAProxy error, kept to avoid logging it repeatedly.
@@ -81,6 +81,7 @@ impl Standalone {
         config: &Config,
         stop: &CancellationToken,
     ) -> Result<Option<AgentResources>, AgentError> {
+        // The marker is a file that records why, and since when, the agent is in standalone mode.
         let mut marker: Option<StandaloneMarker> = None;
         while !stop.is_cancelled() {
             let attempt_start = Instant::now();
@@ -144,7 +145,6 @@ impl Standalone {
                 self.last_error = None;
                 log_restart(&restart);
             }
-            // Nothing was restored in this call.
             Ok(None) => {}
             Err(error) => {
                 let error = with_causes(&error);

@@ -55,7 +55,7 @@ fn member(number: u8) -> Member {
     }
 }
 
-/// Returns the view of three healthy nodes, lb1 to lb3, and the header of their spec 4.32, which was written 150 s ago.
+/// Returns a view of healthy nodes lb1 to lb3, and the header of their spec: revision 4.32, written 150 s ago.
 fn fleet() -> (View, Header) {
     let leader = NodeId::new("lb1").unwrap();
     let view = View {
@@ -388,9 +388,9 @@ fn rollback_is_reported_for_a_day_or_until_next_spec() {
 #[test]
 fn paused_rollout_warns_after_an_hour() {
     let (view, spec) = fleet();
-    let first_problem = |paused_ms: i64| {
+    let find_first_problem = |paused_ms: i64| {
         let mut patch = rollout::SpecPatch::between("a", "b");
-        // `of` is the digest of the patched spec. `makes` and `given` are the digest of the candidate.
+        // A patch applies to the spec with the digest `of`. `makes` and `given` are the candidate's digest.
         patch.of = spec.stamp.digest;
         let mut rollout = Rollout {
             given: patch.makes,
@@ -418,7 +418,7 @@ fn paused_rollout_warns_after_an_hour() {
             .first()
             .map(|problem| (problem.id.clone(), problem.cause.clone()))
     };
-    let first_problem = |paused_ms| first_problem(paused_ms).unwrap();
+    let first_problem = |paused_ms| find_first_problem(paused_ms).unwrap();
     assert_eq!(first_problem(HOUR_MS - 1).0, "rollout");
     let expected = ("rollout-waits".to_owned(), "bob paused it".to_owned());
     assert_eq!(first_problem(HOUR_MS + 1), expected);

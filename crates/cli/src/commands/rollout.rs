@@ -177,7 +177,7 @@ pub(crate) async fn run(
 /// Starts a manual canary with the spec in `file`, and waits until the canaries run it.
 pub(crate) async fn start(
     mut client: Client,
-    (file, files): (&SpecFile, HashMap<String, String>),
+    (file, attached_files): (&SpecFile, HashMap<String, String>),
     expected_revision: String,
     args: &ApplyArgs,
     printer: Printer,
@@ -185,7 +185,7 @@ pub(crate) async fn start(
     let (canary, write) = (&args.trial, &args.write);
     let request = client.request(v1::StartRolloutRequest {
         spec: file.text.clone(),
-        files,
+        files: attached_files,
         node_ids: canary.nodes.iter().map(ToString::to_string).collect(),
         lasting: canary.lasting.map(to_proto_duration),
         expected_revision,
@@ -213,6 +213,7 @@ async fn fetch_rollout(client: &mut Client) -> Result<v1::GetRolloutResponse, Fa
     into_message(client.admin.get_rollout(request).await)
 }
 
+/// Like [`fetch_rollout`], but returns an empty response if the agent predates rollouts.
 async fn fetch_rollout_if_supported(
     client: &mut Client,
 ) -> Result<v1::GetRolloutResponse, Failure> {
@@ -227,8 +228,7 @@ fn brief_request() -> v1::GetRolloutRequest {
     }
 }
 
-/// Converts the error of an agent that predates rollouts into an empty response. Other errors are returned, because a
-/// rollout may be in progress.
+/// Converts an `Unimplemented` error to an empty response. Other errors are kept, as a rollout may be in progress.
 fn or_no_rollout(
     result: Result<tonic::Response<v1::GetRolloutResponse>, Status>,
 ) -> Result<v1::GetRolloutResponse, Failure> {
@@ -315,13 +315,13 @@ async fn follow_canary(
                 (response.rollout.as_ref()).filter(|rollout| rollout.digest == started.digest)
             else {
                 // The canary is no longer in progress: it was rolled back, promoted or replaced.
-                let since = started
+                let started_at = started
                     .provenance
                     .as_ref()
                     .and_then(|provenance| provenance.since);
                 let message =
                     "the canary has ended; `hafleet spec history` shows whether it was promoted";
-                let failure = rollback_error(&response, &started.digest, since);
+                let failure = rollback_error(&response, &started.digest, started_at);
                 drop(progress);
                 if failure.is_some() {
                     wait_for_rollback_or_warn(client, started).await;
@@ -375,14 +375,15 @@ fn is_before(time: Option<Timestamp>, other: Option<Timestamp>) -> bool {
     key(time) < key(other)
 }
 
-/// Returns an error if the rollout with `digest`, which started at `since`, is recorded as rolled back.
+/// Returns an error if the rollout with `digest` was rolled back. A record from before `started_at` is an earlier
+/// attempt's.
 fn rollback_error(
     response: &v1::GetRolloutResponse,
     digest: &str,
-    since: Option<Timestamp>,
+    started_at: Option<Timestamp>,
 ) -> Option<Failure> {
     let last = response.taken_back.as_ref();
-    let last = last.filter(|last| last.digest == digest && !is_before(last.at, since))?;
+    let last = last.filter(|last| last.digest == digest && !is_before(last.at, started_at))?;
     let reason = print::sanitize_line(&last.reason);
     Some(Failure::new(Exit::Failed, format!("rolled back: {reason}")))
 }
@@ -432,7 +433,7 @@ fn format_rollout(response: &v1::GetRolloutResponse) -> String {
         .analysis
         .iter()
         .map(|analysis| verdict::describe(analysis) + "\n");
-    let comparison: String = comparison.into_iter().chain(analysis).collect();
+    let traffic_report: String = comparison.into_iter().chain(analysis).collect();
     let headline = format!(
         "started by {} at {}{comment}",
         provenance.author,
@@ -449,7 +450,7 @@ fn format_rollout(response: &v1::GetRolloutResponse) -> String {
             (false, None) => String::new(),
         };
         return format!(
-            "{headline}\n{}{next_step}\n\n{table}\n{comparison}\n{}\n\
+            "{headline}\n{}{next_step}\n\n{table}\n{traffic_report}\n{}\n\
              to advance now: hafleet rollout promote\nto roll back: hafleet rollout abort",
             waves::summary(rollout, None),
             response.diff
@@ -457,7 +458,7 @@ fn format_rollout(response: &v1::GetRolloutResponse) -> String {
     }
     // A rollout without waves is a manual canary.
     format!(
-        "{headline}\nexpires at {}\n\n{table}\n{comparison}\n{}\n\
+        "{headline}\nexpires at {}\n\n{table}\n{traffic_report}\n{}\n\
          to promote: hafleet rollout promote\nto roll back: hafleet rollout abort",
         format_timestamp(provenance.until.as_ref()),
         response.diff

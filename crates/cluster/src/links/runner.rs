@@ -1,4 +1,5 @@
-//! The task behind one link, which connects, exchanges gossip and reconnects.
+//! The task behind one *link*, a persistent outgoing connection to a peer. It connects, exchanges gossip and
+//! reconnects.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -151,7 +152,7 @@ impl LinkRunner {
             let mut incoming = client.gossip_both_ways(stream).await?.into_inner();
             let inbox = links.inbox.get().zip(peer);
             let Some((inbox, peer)) = inbox else {
-                // Without an inbox or a peer ID, the frames can only be discarded.
+                // Without an inbox (the queue for received gossip) or a peer ID, the frames can only be discarded.
                 while incoming.message().await?.is_some() {}
                 return Ok(());
             };

@@ -1,4 +1,5 @@
-//! Tests of the succession state machine.
+//! Tests of *succession*: a node asks its peers whether they reach a leader, and stands for election if a quorum does
+//! not.
 
 use std::collections::BTreeMap;
 
@@ -87,7 +88,8 @@ fn leaderless_quorum_elects_the_candidate() {
         succession.on_promise(&id("d"), PROMISED),
         SuccessionAction::Finish(SuccessionOutcome::Elected(Term(5)))
     );
-    // Node `a` has promised term 5 to itself, so it rejects a rival's request (the `heads` RPC) with a higher term.
+    // Node `a` has promised term 5 to itself. It rejects a rival's request for that term (the `heads` RPC), and
+    // responds with the term that the rival must exceed.
     let rival = handlers::heads(&documents, &id("b"), Term(5));
     assert!(
         matches!(rival, Err(HandlerError::LaterTerm(Term(6)))),

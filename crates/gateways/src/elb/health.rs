@@ -42,7 +42,6 @@ impl InstanceHealth {
         Self::new("OutOfService", reason, description)
     }
 
-    /// Returns the state of an instance that has not been confirmed healthy yet.
     fn registering() -> Self {
         Self::out_of_service("ELB", "Instance registration is still in progress.")
     }
@@ -82,7 +81,8 @@ impl InstanceHealth {
     }
 }
 
-/// The server statistics of one load balancer, gathered from all nodes.
+/// The server statistics of one emulated ELB load balancer. Each of its instances is an HAProxy server of the same
+/// name.
 struct ServerStats<'a> {
     /// The state and connection count of each server, with one entry per node and backend.
     servers: BTreeMap<&'a str, Vec<(ServerState, u64)>>,
@@ -216,7 +216,8 @@ pub(super) async fn describe(
         };
         states.push((id, state));
     }
-    // EC2 may have a more specific reason for an instance being out of service.
+    // Ask EC2 for a more specific reason. Below, `ec2_state` is `None` for an instance that was not queried, and
+    // `Some(None)` for one that EC2 does not list.
     let unhealthy = states.iter().filter(|(id, state)| {
         state.state == "OutOfService"
             && registered.contains(id)

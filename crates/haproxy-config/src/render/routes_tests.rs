@@ -21,7 +21,7 @@ fn first_match(routes: &[Route], host: &str, path: &str) -> Option<String> {
     matching.map(|route| strip::target(route).into_owned())
 }
 
-/// Returns the target that HAProxy would find in the maps.
+/// Returns the target that HAProxy would find. The host maps yield a *group*, which prefixes the key in the path map.
 fn map_lookup(tables: &Tables, host: &str, path: &str) -> Option<String> {
     let longest_prefix_match = |group: &str| {
         let key = format!("{group}{path}/");

@@ -1,10 +1,10 @@
-//! Finds the servers in a template or `haproxy_cfg` that can be added, removed or updated through the Runtime API, like
-//! the servers that a spec lists under `servers`.
+//! Finds the `server` lines in user-written HAProxy text (the spec's `template` or `haproxy_cfg`) that the Runtime API
+//! can add, remove or update, as it does for the servers that a spec lists under `servers`.
 //!
-//! A proxy qualifies only if hafleet knows every option of all its servers. Otherwise any change to its text needs a
-//! reload. A server that is added at runtime inherits neither `default-server` nor the health check options that
-//! HAProxy infers from other options, so both are made explicit (Configuration Manual, section 5.2, `check`; Management
-//! Guide, section 9.3, `add server`).
+//! A proxy (a `backend` or `listen` section) qualifies only if hafleet knows every option of all its servers. Otherwise
+//! any change to its text needs a reload. A server that is added at runtime inherits neither `default-server` nor the
+//! health check options that HAProxy infers from other options, so both are made explicit (Configuration Manual,
+//! section 5.2, `check`; Management Guide, section 9.3, `add server`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -130,19 +130,19 @@ fn server_templates(text: &str) -> Vec<(&str, &str)> {
 }
 
 /// Removes the `server-template` slots without an address from `show stat` output, because they are placeholders rather
-/// than servers (Configuration Manual, section 4.2). `text` provides the configuration, and is called only if needed.
-pub fn without_empty_slots(statistics: String, text: impl FnOnce() -> String) -> String {
+/// than servers (Configuration Manual, section 4.2). `read_config` is called only if needed.
+pub fn without_empty_slots(statistics: String, read_config: impl FnOnce() -> String) -> String {
     const NO_ADDRESS: &str = ",MAINT (resolution),";
     if !statistics.contains(NO_ADDRESS) {
         return statistics;
     }
-    let text = text();
-    let slots = server_templates(&text);
+    let text = read_config();
+    let templates = server_templates(&text);
     let is_empty_slot = |line: &str| {
         let mut columns = line.split(',');
         let (proxy, server) = (columns.next(), columns.next().unwrap_or_default());
-        let mut slots = slots.iter().filter(|(name, _)| proxy == Some(name));
-        let is_slot = slots.any(|(_, prefix)| {
+        let mut proxy_templates = templates.iter().filter(|(name, _)| proxy == Some(name));
+        let is_slot = proxy_templates.any(|(_, prefix)| {
             let number = server.strip_prefix(prefix);
             number.is_some_and(|number| number.bytes().all(|digit| digit.is_ascii_digit()))
         });
@@ -177,6 +177,7 @@ fn parse_section<'t>(
             ["cookie" | "dynamic-cookie-key", ..] => settings.has_cookie = true,
             ["server-template", ..] => settings.is_understood = false,
             ["default-server", options @ ..] => {
+                // A `default-server` line that follows a `server` line is not supported.
                 settings.is_understood &= has_only_literal_words && servers.is_empty();
                 settings.default_server_options.extend(options);
             }

@@ -20,7 +20,7 @@ use crate::runtime::AdminState;
 /// The configuration last applied to a process, as persisted in `applied.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppliedConfig {
-    /// The digest of the body and the maps.
+    /// The digest of the rendered configuration, including its maps.
     pub digest: Digest,
     /// The parts of the configuration that only a reload can change.
     #[serde(rename = "skeleton")]
@@ -150,13 +150,14 @@ impl AppliedConfig {
         line_in(&self.text) == line_in(desired.text_backends())
     }
 
-    /// Returns whether each raw server of `desired` has the same options as some applied server of the same backend.
+    /// Returns whether HAProxy has already accepted the options of every raw server in `desired`. Options count as
+    /// accepted if an applied server of the same backend has them.
     pub(crate) fn has_accepted_options_of(&self, desired: &RenderedConfig) -> bool {
         desired.text_backends().iter().all(|(name, backend)| {
-            let accepted = self.text.get(name).map(|accepted| &accepted.servers);
+            let applied_servers = self.text.get(name).map(|applied_servers| &applied_servers.servers);
             backend.servers.values().all(|server| {
-                let mut accepted = accepted.into_iter().flat_map(BTreeMap::values);
-                accepted.any(|accepted| accepted.options == server.options)
+                let mut candidates = applied_servers.into_iter().flat_map(BTreeMap::values);
+                candidates.any(|accepted| accepted.options == server.options)
             })
         })
     }

@@ -139,10 +139,8 @@ pub enum ServiceError {
         /// The first 4 KiB of the command's standard error, on one line.
         stderr: String,
     },
-    /// There is no master process to signal.
     #[error("HAProxy runs without a master (`haproxy -W`), which is required for reloads")]
     NoMaster,
-    /// The external supervisor has not started HAProxy.
     #[error("HAProxy is not running, and its supervisor did not start it within {} s", waited.as_secs())]
     NotStarted { waited: Duration },
     /// The command succeeded, but no process loaded the new configuration.

@@ -19,7 +19,6 @@ use crate::runtime::{PatternRef, RuntimeError, RuntimeSocket};
 /// A failure to apply the blocklist.
 #[derive(Debug, thiserror::Error)]
 pub enum BlockError {
-    /// The configuration has no rule that consults the blocklist.
     #[error(
         "the configuration has no rule that rejects blocked clients; add `{}` to your frontends, before other rules",
         crate::render::BLOCKLIST_DENY_RULES[0]
@@ -175,6 +174,7 @@ impl Blocker {
         let Some(current) = self.0.live_process() else {
             return Ok(None);
         };
+        // Each frontend counts its rejections in a stick table with the frontend's name, keyed by CIDR.
         let tables = {
             let applied = self.0.shared.last_applied.lock();
             let applied = applied.as_ref();

@@ -22,9 +22,10 @@ const EFFECT_TIMEOUT: Duration = Duration::from_secs(1);
 const EFFECT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Proxy {
-    /// Executes a plan that needs no reload. Returns that plan, or a reload plan if a step failed.
+    /// Executes a plan that needs no reload, and returns it. If a step fails, returns a reload plan instead. If HAProxy
+    /// is not running, returns a start plan.
     ///
-    /// The file is written before the commands are sent. If the agent dies in between, the file does not match the
+    /// `haproxy.cfg` is written before the commands are sent. If the agent dies in between, the file does not match the
     /// applied state, and the next agent restores the previous file.
     pub(super) async fn apply_at_runtime(
         &mut self,
@@ -105,14 +106,14 @@ impl Proxy {
         }
         let socket = RuntimeSocket::new(&current.socket);
         let mut session = socket.session().await?;
-        let pending_servers =
+        let awaiting_first_check =
             pending_servers::servers_to_hold(&mut session, steps, &self.pending_removals).await?;
         let (mut removed_servers, mut removed_backends) = (Vec::new(), BTreeSet::new());
         let maps_root = self.inspector.files().maps_root();
         for step in steps {
             if let Step::SetState { target, state } = step
                 && *state == AdminState::Ready
-                && pending_servers.contains(target)
+                && awaiting_first_check.contains(target)
             {
                 pending_servers::hold_back(&mut session, target).await?;
             }
@@ -123,7 +124,7 @@ impl Proxy {
                 _ => {}
             }
         }
-        self.pending_servers.track(pending_servers);
+        self.pending_servers.track(awaiting_first_check);
         let drain_timeout = |target: &ServerRef| rendered.drain_timeout(target.backend());
         self.pending_removals
             .remove(&mut session, removed_servers, drain_timeout)
@@ -192,9 +193,9 @@ fn updated_config(current: &ActiveProcess, rendered: &RenderedConfig) -> Arc<App
 
 /// Returns whether `rendered` is known to be valid, which saves a runtime change the cost of `haproxy -c`.
 ///
-/// That is the case if it differs from the running configuration only in values that the Runtime API validates
-/// individually, and in servers whose health check and *form* HAProxy has already accepted in the same or an equivalent
-/// backend. The form of a server consists of the options that cannot change at runtime.
+/// Only two kinds of difference from the running configuration are allowed. One is a value that the Runtime API itself
+/// validates. The other is a server whose health check and *form* (the options that cannot change at runtime) HAProxy
+/// has already accepted in the same or an equivalent backend.
 pub(super) fn is_known_valid(current: &ActiveProcess, rendered: &RenderedConfig) -> bool {
     let Some(applied) = &current.applied else {
         return false;
@@ -207,7 +208,7 @@ pub(super) fn is_known_valid(current: &ActiveProcess, rendered: &RenderedConfig)
     };
     let attached_files_are_valid = || {
         rendered.spec_files().iter().all(|file| {
-            // `given` has the digests of the attached files. Files without a `usage` can change only by a reload.
+            // `given` has the applied files' digests. `usage` is `None` for a file that only a reload can change.
             let is_unchanged = applied.given.get(file.name()) == Some(&file.digest());
             file.usage().is_none() || file.is_known_valid() || is_unchanged
         })

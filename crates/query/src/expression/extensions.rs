@@ -1,4 +1,4 @@
-//! The implementation of the functions that hafleet adds to CEL.
+//! The functions that hafleet adds to CEL. They read *parts*: each load balancer contributes one part to a query.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use super::budget::{Budget, EvalError};
 use super::functions::Function;
 use super::operators;
 
-/// The cost of running a built-in check, in steps per statistics row and per load balancer.
+/// The cost of a built-in check in [`Budget`] steps, per statistics row and per part.
 const CHECK_STEPS_PER_ROW: usize = 8;
 const CHECK_STEPS_PER_PART: usize = 64;
 
@@ -154,6 +154,7 @@ fn sum(values: &[Value], budget: &mut Budget) -> Result<Value, EvalError> {
     let mut total = Value::Int(0);
     for (index, value) in values.iter().enumerate() {
         total = match (&total, value) {
+            // The first element determines the type of the sum.
             (_, first @ (Value::Float(_) | Value::UInt(_))) if index == 0 => first.clone(),
             (Value::Int(left), Value::Int(right)) => Value::Int(left.saturating_add(*right)),
             (Value::UInt(left), Value::UInt(right)) => Value::UInt(left.saturating_add(*right)),

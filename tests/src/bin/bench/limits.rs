@@ -16,22 +16,22 @@ use crate::measurement::{Measurement, progress};
 const ITEMS: usize = 3_000;
 const RUNS: usize = 5;
 
-/// Measures the lists whose paths contain `part`.
-pub(crate) fn measure(part: &str) -> Vec<Measurement> {
+/// Measures the lists whose paths contain `path_filter`. Linear growth gives a ratio of 10, and 15 is the limit.
+pub(crate) fn measure(path_filter: &str) -> Vec<Measurement> {
     let (schema, scratch) = (Schema::of_spec(), ScratchDir::new());
     let startup_time = time_to_reject(&scratch, json!({"version": 1}));
     let mut lists = schema.lists();
-    lists.retain(|path| path.contains(part));
+    lists.retain(|path| path.contains(path_filter));
     let total = u32::try_from(lists.len()).expect("the spec has few lists");
     let results = lists.iter().zip(1..).map(|(path, done)| {
-        let [short, long] = [ITEMS, 10 * ITEMS].map(|items| {
+        let [short_ms, long_ms] = [ITEMS, 10 * ITEMS].map(|items| {
             let time = time_to_reject(&scratch, schema.spec_with(path, items));
             time.saturating_sub(startup_time).as_secs_f64() * 1e3
         });
         progress("lists", done, total, path);
         let name = format!("rejecting ten times the items: {path}");
-        Measurement::must_be_below(&name, long / short, "times", 15.0)
-            .with_note(format!("{short:.1} ms, {long:.1} ms"))
+        Measurement::must_be_below(&name, long_ms / short_ms, "times", 15.0)
+            .with_note(format!("{short_ms:.1} ms, {long_ms:.1} ms"))
     });
     results.collect()
 }

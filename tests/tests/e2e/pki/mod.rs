@@ -89,6 +89,7 @@ fn certificates_are_renewed_without_a_restart() {
         let status = fleet.client().status();
         status.is_ok_and(|status| {
             let mut nodes = status.nodes.iter();
+            // Each node must hold exactly one list, with CRL number 1.
             nodes.all(|node| node.revocations.values().eq([&1]))
         })
     });
