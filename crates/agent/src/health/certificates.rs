@@ -32,8 +32,8 @@ pub(super) fn name_failing_certificates(problems: &mut [Problem], progress: &Acm
             .iter()
             .filter(|(_, order)| order.problem == Some(kind));
         let names = abridged(affected.map(|(name, _)| name), MAX_LISTED_CERTIFICATES);
-        // The sentence ends with its subject, that one name. `names` is empty under a leader before 0.4.0: it stores no
-        // progress.
+        // The sentence ends with the one gossiped name, `subject`. Replace that name with `names`, unless `names` is
+        // empty because a leader before 0.4.0 stores no progress.
         if let Some(summary) = problem.sentence.strip_suffix(&problem.subject)
             && !names.is_empty()
         {

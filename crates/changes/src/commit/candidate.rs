@@ -35,8 +35,8 @@ pub(crate) struct CanaryEnding {
 
 impl SpecWriter {
     /// Applies `edits` to the candidate, before the edited spec `next` replaces the fleet's spec `current`. The
-    /// rollout's `changes` then hold two candidates, as patches to `current` and `next`. Each canary switches when it
-    /// receives `next`.
+    /// rollout's `changes` then hold two candidates, as patches to `current` and `next`. Each canary switches to the
+    /// edited candidate when it receives `next`.
     pub(crate) async fn edit_candidate(
         &self,
         current: &Document,

@@ -15,8 +15,8 @@ use crate::harness::{Harness, a_record, wait_for};
 
 /// Returns the challenges for `name`. Each digest is one of `fill_chars`, repeated to the digest length of 43.
 fn challenges(name: &str, fill_chars: &[char]) -> ChallengeDigests {
-    let fill_chars = fill_chars.iter().map(|fill| fill.to_string().repeat(43));
-    [(record_name(name), fill_chars.collect())].into()
+    let digests = fill_chars.iter().map(|fill| fill.to_string().repeat(43));
+    [(record_name(name), digests.collect())].into()
 }
 
 #[tokio::test]

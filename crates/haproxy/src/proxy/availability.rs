@@ -106,7 +106,7 @@ impl Inspector {
         add_binds(unavailable, text, &conflicts);
     }
 
-    /// Returns whether everything that `current` omitted at startup is still unavailable.
+    /// Returns whether everything that `active_process` omitted at startup is still unavailable.
     pub(super) fn omissions_persist(&self, active_process: &ActiveProcess) -> bool {
         let Ok(Some(text)) = self.files().read_config() else {
             return false;

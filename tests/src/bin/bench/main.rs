@@ -145,8 +145,7 @@ impl Group {
             Self::Reach => reach::measure(scale),
             Self::Addresses => {
                 let mut results = addresses::measure(scale, &arguments.part);
-                // This group also has the leader failover benchmarks. They run if `--part` is empty or a substring of
-                // "leader".
+                // The leader failover benchmarks are the part "leader" of this group. An empty `--part` matches too.
                 if "leader".contains(&*arguments.part) {
                     results.extend(leader::measure(scale, arguments.alarms));
                 }

@@ -1,6 +1,5 @@
 //! The iptables rules that drop or queue SYNs during a reload. They match only while a list of the `recent` module has
-//! a fresh entry (iptables-extensions(8)). *Arming* adds it by writing to `/proc/net/xt_recent`, which takes
-//! microseconds.
+//! a fresh entry (iptables-extensions(8)). *Arming* adds it in microseconds, by writing to `/proc/net/xt_recent`.
 
 use std::collections::BTreeSet;
 use std::io::Write as _;
@@ -54,8 +53,7 @@ impl RecentRules {
         sockets: &[SocketAddr],
     ) -> Result<Self, FirewallError> {
         if !Self::remove(programs, chain).await {
-            // `remove` does not report why it failed. Creating the chain fails for the same reason, with iptables'
-            // message.
+            // `remove` does not report why it failed. Creating the chain fails likewise, with iptables' own message.
             let [ipv4, _] = both_families(programs);
             ipv4.run(&["-N", chain]).await?;
         }
