@@ -154,7 +154,7 @@ impl AppliedConfig {
     /// accepted if an applied server of the same backend has them.
     pub(crate) fn has_accepted_options_of(&self, desired: &RenderedConfig) -> bool {
         desired.text_backends().iter().all(|(name, backend)| {
-            let applied_servers = self.text.get(name).map(|applied_servers| &applied_servers.servers);
+            let applied_servers = self.text.get(name).map(|applied| &applied.servers);
             backend.servers.values().all(|server| {
                 let mut candidates = applied_servers.into_iter().flat_map(BTreeMap::values);
                 candidates.any(|accepted| accepted.options == server.options)
