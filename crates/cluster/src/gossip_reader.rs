@@ -15,8 +15,7 @@ use crate::roster::{GossipNode, GossipState};
 
 /// A caching reader of chitchat's state.
 ///
-/// In a large fleet most messages carry only heartbeats, so a node's gossiped state ([`Facts`]) is parsed once per
-/// version.
+/// In a large fleet most messages are only heartbeats, so each node's state ([`Facts`]) is parsed once per version.
 #[derive(Debug)]
 pub(crate) struct GossipReader {
     heartbeats: HeartbeatMonitor,

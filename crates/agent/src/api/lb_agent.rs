@@ -1,6 +1,5 @@
-//! Connects [`hafleet_gateways::lb_agent`], which emulates the HTTP API of the lb-agent tool, to this agent. A client
-//! posts a whole haproxy.cfg. Depending on the [`Scope`], it becomes the fleet's spec or only this node's
-//! configuration.
+//! Connects [`hafleet_gateways::lb_agent`], an emulation of the lb-agent tool, to this agent. A client posts a whole
+//! haproxy.cfg. Depending on the [`Scope`], it becomes the fleet's spec or only this node's configuration.
 
 use std::sync::Arc;
 use std::time::Duration;

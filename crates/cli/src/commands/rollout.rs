@@ -375,8 +375,7 @@ fn is_before(time: Option<Timestamp>, other: Option<Timestamp>) -> bool {
     key(time) < key(other)
 }
 
-/// Returns an error if the rollout with `digest` was rolled back. A record from before `started_at` is an earlier
-/// attempt's.
+/// Returns an error if the rollout with `digest` has been rolled back since `started_at`.
 fn rollback_error(
     response: &v1::GetRolloutResponse,
     digest: &str,

@@ -1,5 +1,4 @@
-//! The task behind one *link*, a persistent outgoing connection to a peer. It connects, exchanges gossip and
-//! reconnects.
+//! The task behind one *link* (a persistent connection to a peer). It connects, exchanges gossip and reconnects.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,5 +1,4 @@
-//! Tests of *succession*: a node asks its peers whether they reach a leader, and stands for election if a quorum does
-//! not.
+//! Tests of *succession*: a node polls its peers, and stands for election if a quorum cannot reach a leader.
 
 use std::collections::BTreeMap;
 

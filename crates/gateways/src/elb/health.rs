@@ -81,8 +81,7 @@ impl InstanceHealth {
     }
 }
 
-/// The server statistics of one emulated ELB load balancer. Each of its instances is an HAProxy server of the same
-/// name.
+/// The server statistics of one emulated ELB, from all nodes. Each instance is an HAProxy server of the same name.
 struct ServerStats<'a> {
     /// The state and connection count of each server, with one entry per node and backend.
     servers: BTreeMap<&'a str, Vec<(ServerState, u64)>>,
