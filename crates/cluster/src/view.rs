@@ -3,7 +3,8 @@
 //! Gossip declares a node dead only after a long silence. A connection gives faster evidence: a refused connection
 //! proves that the process has exited, and an open one proves that it is running. This module performs no I/O.
 //!
-//! A node is *new* until it founds a fleet together with most of its seeds, or a leader *admits* it as a member.
+//! A node's *seeds* are the peer addresses in its `agent.toml`. A node is *new* until it founds a fleet together with
+//! most of its seeds, or a leader *admits* it as a member.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -249,12 +250,12 @@ impl View {
         self.local_member()?.report.origin
     }
 
-    /// Returns whether `member` belongs to another fleet than this node, whose documents carry `local_fleet_id`.
+    /// Returns whether `member` belongs to a different fleet. `local_fleet_id` is the ID in this node's documents.
     ///
-    /// The hard case is that only `member` has an ID. A fleet gets its ID at its first unforced write, and nodes learn
-    /// it one by one, so this node may simply be late. The member is then foreign only if some node without an ID has a
-    /// spec, and the nodes without an ID are a majority. If the most common ID is not the member's, the nodes with that
-    /// ID count towards this majority.
+    /// If only `member` has an ID, this node may simply not have learned it yet: a fleet gets its ID at its first
+    /// unforced write, and nodes learn it one by one. The member is then foreign only if a majority *opposes* it and
+    /// some live node without an ID has a spec. All live nodes without an ID oppose it. The live nodes with the most
+    /// common ID also oppose it, unless that is the member's ID.
     pub(crate) fn is_foreign(&self, local_fleet_id: Option<FleetId>, member: &Member) -> bool {
         let member_fleet_id = member.report.origin;
         if local_fleet_id.is_some() || member_fleet_id.is_none() {
@@ -263,13 +264,13 @@ impl View {
         let live = || self.counted().filter(|other| other.liveness.is_live());
         let members_with = |fleet_id| live().filter(move |other| other.report.origin == fleet_id);
         let fleet_ids: BTreeSet<_> = live().filter_map(|other| other.report.origin).collect();
-        let counted_ids = fleet_ids
+        let count_per_id = fleet_ids
             .into_iter()
             .map(|fleet_id| (members_with(Some(fleet_id)).count(), fleet_id));
-        let rival = counted_ids
+        let rival_count_and_id = count_per_id
             .max()
             .filter(|(_, fleet_id)| Some(*fleet_id) != member_fleet_id);
-        let opposing_count = members_with(None).count() + rival.map_or(0, |(count, _)| count);
+        let opposing_count = members_with(None).count() + rival_count_and_id.map_or(0, |(count, _)| count);
         let has_spec = |other: &Member| other.report.held.contains_key(&DocumentKind::Spec);
         opposing_count * 2 > self.known_count() && members_with(None).any(has_spec)
     }

@@ -2,8 +2,8 @@
 //!
 //! The root CA signs an intermediate CA with a path length of 0, so it cannot sign further CAs. A *fleet-wide*
 //! intermediate CA certifies nodes and users, like the root CA (see `crate::trust`). A *per-node* one certifies only
-//! nodes: every handshake rejects a user certificate that it signed. The subject distinguishes the two kinds. In
-//! subjects and file names, `issuer` is the released name of an intermediate CA.
+//! nodes: every handshake rejects a user certificate that it signed. The subject distinguishes the two kinds. For
+//! compatibility, subjects and file names call an intermediate CA an `issuer`.
 
 use std::path::Path;
 use std::time::{Duration, SystemTime};
@@ -36,7 +36,7 @@ use crate::root_ca::{
 pub const NODE_CA_VALIDITY: Duration = Duration::from_secs(90 * 24 * 3600);
 pub const INTERMEDIATE_CA_FILE: &str = "issuer.pem";
 pub const INTERMEDIATE_CA_KEY_FILE: &str = "issuer-key.pem";
-/// The lifetime of a fleet-wide intermediate CA. It outlasts the root CA, so it never needs renewal.
+/// The lifetime of a fleet-wide intermediate CA. It starts later than the root CA's, so the CA never needs renewal.
 const FLEET_CA_VALIDITY: Duration = ROOT_CA_VALIDITY;
 /// The separator between the fleet name and the CA's own name in its subject.
 const SUBJECT_SEPARATOR: &str = " issuer ";
@@ -296,6 +296,7 @@ impl IntermediateCa {
         };
         csr_params.params = leaf_params(&self.fleet, &request, now)?;
         let certificate = csr_params.signed_by(&self.signer()?)?;
+        // A renewal records when its holder got the first certificate, so that renewing cannot evade a revocation.
         let certificate = to_pem_with_held_since(&certificate, &request, &self.key)?;
         Ok(format!("{certificate}{}", self.certificate_pem))
     }

@@ -179,7 +179,7 @@ impl Vault {
     fn recipients(&self, view: &View) -> Recipients {
         let members = view.members.iter();
         let connected = members.filter(|member| member.link == Some(LinkState::Connected));
-        let members = connected.filter_map(|member| {
+        let peer_keys = connected.filter_map(|member| {
             let key = member.report.sealing_key.as_ref()?;
             match key.parse() {
                 Ok(recipient) => Some((member.report.id.clone(), recipient)),
@@ -189,7 +189,7 @@ impl Vault {
                 }
             }
         });
-        let mut recipients: Recipients = members.collect();
+        let mut recipients: Recipients = peer_keys.collect();
         recipients.insert(self.shared.node.clone(), self.recipient());
         recipients
     }
@@ -216,8 +216,8 @@ impl Vault {
 impl KeyProvider for Vault {
     fn share(&self, id: &str, recipient: &str) -> Option<String> {
         let (id, recipient) = (id.parse().ok()?, recipient.parse().ok()?);
-        let shared = self.shared.keyring.lock().share(&id, &recipient);
-        Some(shared.ok()?.to_string())
+        let sealed_key = self.shared.keyring.lock().share(&id, &recipient);
+        Some(sealed_key.ok()?.to_string())
     }
 }
 

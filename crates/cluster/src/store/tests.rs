@@ -1,4 +1,5 @@
-//! Tests of the store's durability, corruption detection and recovery from disk errors.
+//! Tests of the store's durability, corruption detection and recovery from disk errors. In a [`Header`], `stamp` is the
+//! revision ID, `origin` is the fleet ID, and `kept` lists the digests of the attachments.
 
 use std::fs;
 

@@ -1,4 +1,4 @@
-//! Paginated reads of all keys under a prefix at one revision.
+//! Paginated reads of all keys under a prefix at one etcd revision. A [`Member`] is one server of the etcd cluster.
 
 use std::collections::BTreeMap;
 

@@ -195,7 +195,7 @@ fn encode_path(key: &str) -> String {
     utf8_percent_encode(key, PATH_ENCODE_SET).to_string()
 }
 
-/// Returns how long a watch may be idle before all keys are reread.
+/// Returns how long a watch may be idle before all keys are reread: `interval`, less up to 10% of jitter.
 pub(super) fn refresh_delay(interval: Duration) -> Duration {
     interval.mul_f64(rand::random_range(0.9..1.0))
 }

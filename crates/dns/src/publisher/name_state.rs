@@ -13,7 +13,7 @@ use crate::record::RecordSet;
 const MAX_REJECTIONS_PER_NAME: usize = 8;
 
 const REPAIR_WINDOW: Duration = Duration::from_secs(3600);
-/// This many repairs within `REPAIR_WINDOW` indicate that another program manages the same records.
+/// This many *repairs* (reverts of external changes) in `REPAIR_WINDOW` mean that another program manages the records.
 const CONTESTED_REPAIR_COUNT: usize = 3;
 
 /// Which changes to a name may share a batch with other names. One invalid change fails a whole batch, so each
@@ -35,6 +35,7 @@ impl Isolation {
     }
 }
 
+/// A write that replaces the ownership record `base` with `next`.
 #[derive(Debug, Clone)]
 struct UnconfirmedWrite {
     base: Option<Ownership>,
@@ -58,7 +59,7 @@ pub(super) struct NameState {
     confirmed_at: Option<Instant>,
     /// The ownership from this leader's last applied write, and the time at which it was sent.
     last_write: Option<(Ownership, Instant)>,
-    /// Writes that were sent but whose outcome is unknown. Each replaces the expected ownership record with the next.
+    /// Writes that were sent but whose outcome is unknown.
     unconfirmed_writes: Vec<UnconfirmedWrite>,
     /// The record sets after this leader's last write.
     written_sets: Option<Vec<RecordSet>>,
@@ -122,8 +123,8 @@ impl NameState {
 
     /// Records an applied write.
     ///
-    /// `next` is `None` if the name was released. `sets` are the resulting record sets, or `None` if the write changed
-    /// only the ownership record and left undesired sets in place.
+    /// `next` is `None` if the write *released* the name by deleting its ownership record. `sets` are the resulting
+    /// record sets, or `None` if the write changed only the ownership record and left undesired sets in place.
     pub(super) fn record_write(
         &mut self,
         next: Option<Ownership>,
@@ -240,7 +241,7 @@ impl NameState {
         }
     }
 
-    /// Returns the earliest time at which a read can show that the lease has expired.
+    /// Returns when a read can first show that the last writer's lease has expired, after `lease_ttl` without a change.
     pub(super) fn lease_expiry(&self, lease_ttl: Duration) -> Option<Instant> {
         self.observed_since.map(|since| since + lease_ttl)
     }

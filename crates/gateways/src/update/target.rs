@@ -1,9 +1,9 @@
-//! The *target*, which is the configuration file that an update writes, and two state files beside it.
+//! The *target*, which is the configuration file that `hafleet compat update` writes, and two state files beside it.
 //!
 //! The marker `haproxy.cfg.not-loaded` exists from just before the target is replaced until HAProxy has loaded it.
 //! After a crash or a failed reload, the marker tells the next update that a reload is still pending.
 //!
-//! `haproxy.cfg.regions` lists the regions that supplied the servers, once an update has queried all regions.
+//! `haproxy.cfg.regions` lists the AWS regions that supplied the servers, once an update has queried all regions.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};

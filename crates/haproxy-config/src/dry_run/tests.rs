@@ -1,4 +1,5 @@
-//! Tests of how a configuration is rewritten for a dry run.
+//! Tests of how a configuration is rewritten for a *dry run*, in which HAProxy routes requests without a network. The
+//! added `hafleet_*_by` variables record the line number of the rule that decided a request.
 
 use super::*;
 

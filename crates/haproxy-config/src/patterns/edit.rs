@@ -1,4 +1,4 @@
-//! Computes the Runtime API update between two versions of a pattern file.
+//! Computes the Runtime API update between two versions of a *pattern file*: an HAProxy map or ACL list.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt;
@@ -60,13 +60,13 @@ impl PatternEdit {
     pub fn between(old: &str, new: &Arc<str>, usage: PatternUsage) -> Option<Self> {
         let regions = DiffRegions::new(old, new);
         let parse = |text| entries(text, usage.has_values);
-        let (before, after): (Vec<_>, Vec<_>) =
+        let (old_entries, new_entries): (Vec<_>, Vec<_>) =
             (parse(regions.old).collect(), parse(regions.new).collect());
-        if before == after {
+        if old_entries == new_entries {
             return None;
         }
         let is_at_end = parse(regions.suffix).next().is_none();
-        let diff = EntryDiff::compute(&before, &after, usage, is_at_end);
+        let diff = EntryDiff::compute(&old_entries, &new_entries, usage, is_at_end);
         if diff.as_ref().is_some_and(|changes| changes.len() == 0) {
             return None;
         }
@@ -93,9 +93,9 @@ impl<'t> DiffRegions<'t> {
             new.as_bytes().chunks(COMPARISON_CHUNK_BYTES),
             |left, right| left.iter().zip(right).take_while(|(a, b)| a == b).count(),
         );
-        // Splitting at a newline is always on a UTF-8 boundary.
-        let prefix = old.as_bytes().get(..prefix_len).unwrap_or_default();
-        let last_newline = prefix.iter().rposition(|byte| *byte == b'\n');
+        // Shrink the common prefix, and then the common suffix, to whole lines. This also splits on UTF-8 boundaries.
+        let prefix_bytes = old.as_bytes().get(..prefix_len).unwrap_or_default();
+        let last_newline = prefix_bytes.iter().rposition(|byte| *byte == b'\n');
         let (prefix, old) = old.split_at(last_newline.map_or(0, |newline| newline + 1));
         let new = new.get(prefix.len()..).unwrap_or_default();
         let suffix_len = common_len(
@@ -106,11 +106,11 @@ impl<'t> DiffRegions<'t> {
                 both.take_while(|(a, b)| a == b).count()
             },
         );
-        let suffix = old
+        let suffix_bytes = old
             .as_bytes()
             .get(old.len() - suffix_len..)
             .unwrap_or_default();
-        let first_newline = suffix.iter().position(|byte| *byte == b'\n');
+        let first_newline = suffix_bytes.iter().position(|byte| *byte == b'\n');
         let whole_lines_len = first_newline.map_or(0, |newline| suffix_len - newline - 1);
         let (old, suffix) = old.split_at(old.len() - whole_lines_len);
         Self {

@@ -1,8 +1,6 @@
-//! Finds the HAProxy instances that run on this machine, however they were started, and collects what is needed to adopt
-//! one.
+//! Finds the HAProxy instances on this machine, however they were started, so that an agent can take one over.
 //!
-//! Discovery neither queries nor changes them. Their command lines, namespaces and listening sockets come from the
-//! kernel.
+//! The search neither queries nor changes them: their command lines, namespaces and sockets come from the kernel.
 
 mod namespaces;
 mod stats_pages;
@@ -130,8 +128,8 @@ impl HaproxyInstance {
         let (files, directories) = config_files_and_dirs(process, &arguments);
         let config_dir = files.first().and_then(|path| path.parent());
         // A process with its own mount and PID namespaces is in a container.
-        let container = config_dir.filter(|_| !process.shares("mnt") && !process.shares("pid"));
-        let container = container.map(|directory| ContainerConfig {
+        let container_config_dir = config_dir.filter(|_| !process.shares("mnt") && !process.shares("pid"));
+        let container = container_config_dir.map(|directory| ContainerConfig {
             directory: directory.to_owned(),
             mounted_from: process.mounted_from(directory),
         });
@@ -190,7 +188,8 @@ impl HaproxyInstance {
         let bytes = bytes.strip_suffix(b" (deleted)").unwrap_or(bytes);
         let path = PathBuf::from(OsStr::from_bytes(bytes));
         let metadata = executable.open_file.metadata().map_err(inaccessible)?;
-        // Look for a path that a non-root user could modify: the open file, or else a component of its path.
+        // Check whether a non-root user could modify the open file, or its path (only its directory, if it was
+        // deleted).
         let writable = match file::is_writable_only_by_root(&metadata) {
             true if path.exists() => file::find_writable_by_non_root(&path),
             true => file::find_writable_by_non_root(file::parent_directory(&path)),

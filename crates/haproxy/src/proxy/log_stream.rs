@@ -164,7 +164,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let socket = directory.path().join("s");
         let listener = UnixListener::bind(&socket).unwrap();
-        let (lines, mut logged) = mpsc::channel(10);
+        let (lines, mut receiver) = mpsc::channel(10);
         let mut follower = LogFollower {
             process: ProcessId::of(std::process::id()).unwrap(),
             socket,
@@ -184,8 +184,8 @@ mod tests {
         assert_eq!(result.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
         drop(follower);
         let mut received = Vec::new();
-        while let Some(logged) = logged.recv().await {
-            received.push(logged.line);
+        while let Some(event) = receiver.recv().await {
+            received.push(event.line);
         }
         received
     }

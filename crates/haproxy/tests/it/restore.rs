@@ -38,8 +38,8 @@ pub(crate) async fn simulate_reboot(proxy: Proxy, pid: u32, lost_dir: &Path) {
     let _ = std::fs::remove_dir_all(lost_dir);
 }
 
-async fn admin_state(home: &Home, generation: u64, server: &str) -> AdminState {
-    let socket = RuntimeSocket::new(home.path().join(format!("run/haproxy-{generation}.sock")));
+async fn admin_state(home: &Home, socket_number: u64, server: &str) -> AdminState {
+    let socket = RuntimeSocket::new(home.path().join(format!("run/haproxy-{socket_number}.sock")));
     let states = socket.servers_state().await.unwrap();
     states.get("app", server).unwrap().admin()
 }

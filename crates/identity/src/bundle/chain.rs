@@ -14,6 +14,7 @@ pub(super) struct OrderedChain<'c> {
     pub(super) redundant: Vec<&'c Certificate>,
 }
 
+/// A certificate that is not placed yet. `links` has the names and key IDs that connect it to its issuer.
 struct Candidate<'c> {
     certificate: &'c Certificate,
     links: ChainLinks,
@@ -47,7 +48,7 @@ pub(super) fn order<'c>(
     } = remaining.remove(index);
 
     let mut chain = Vec::new();
-    let mut cas = Vec::new();
+    let mut related_cas = Vec::new();
     // Follow the issuers upwards. Prefer the latest expiry, then the earliest in the input.
     loop {
         let signers = (0..remaining.len()).filter(|index| {
@@ -61,19 +62,19 @@ pub(super) fn order<'c>(
         };
         let signer = remaining.remove(index);
         chain.push(signer.certificate);
-        cas.push(signer.links.clone());
+        related_cas.push(signer.links.clone());
         links = signer.links;
     }
 
     // Set aside other certificates of the chain's CAs, and their issuers. Anything left after that is unrelated.
     let mut redundant = Vec::new();
     while let Some(index) = remaining.iter().position(|other| {
-        cas.iter()
+        related_cas.iter()
             .any(|ca| other.links.is_same_ca(ca) || is_signer(&other.links, ca))
     }) {
-        let duplicate = remaining.remove(index);
-        redundant.push(duplicate.certificate);
-        cas.push(duplicate.links);
+        let alternative = remaining.remove(index);
+        redundant.push(alternative.certificate);
+        related_cas.push(alternative.links);
     }
     if remaining.is_empty() {
         return Ok(OrderedChain {

@@ -1,4 +1,4 @@
-//! Requests a staged rollout for `apply`, queues behind other rollouts, and follows its progress.
+//! Requests a *staged* rollout (one with waves) for `apply`, queues behind other rollouts, and follows its progress.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use crate::options::WriteArgs;
 use crate::print::{self, Printer};
 use crate::progress::Progress;
 
-/// The time that the leader has to record that another spec has replaced a rollout.
+/// How long to wait for the leader to record a rollout's outcome. The record is late if another spec replaced it.
 const OUTCOME_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Options of `apply` for fleets with `rollout`.
@@ -90,10 +90,10 @@ pub(crate) async fn apply_queued(
             }
             tokio::time::sleep(POLL_INTERVAL).await;
             let response = fetch_rollout(client).await;
-            if response.is_ok_and(|current| {
-                current
+            if response.is_ok_and(|response| {
+                response
                     .rollout
-                    .is_none_or(|current| current.waves.is_empty())
+                    .is_none_or(|rollout| rollout.waves.is_empty())
             }) {
                 break;
             }
@@ -125,6 +125,7 @@ pub(crate) async fn finish(
 struct RolloutPhase {
     wave: u32,
     is_paused: bool,
+    /// Whether the canaries have returned to the current spec after a suspected regression, until a retry.
     is_suspended: bool,
     has_wait_reason: bool,
 }
@@ -155,7 +156,7 @@ async fn follow(
         .provenance
         .as_ref()
         .and_then(|provenance| provenance.since);
-    let mut line = "the rollout has started".to_owned();
+    let mut last_line = "the rollout has started".to_owned();
     let mut last_phase: Option<RolloutPhase> = None;
     while Instant::now() < deadline {
         // Ignore errors and poll again, because a leader election may be in progress.
@@ -165,14 +166,14 @@ async fn follow(
             else {
                 // The rollout has ended. `Exit::Failed` means that it was rolled back.
                 drop(progress);
-                let analysis = wait_for_outcome(client, &started.digest, since).await;
-                if analysis
+                let outcome = wait_for_outcome(client, &started.digest, since).await;
+                if outcome
                     .as_ref()
                     .is_err_and(|failure| failure.exit == Exit::Failed)
                 {
                     super::wait_for_rollback_or_warn(client, started).await;
                 }
-                let analysis = analysis?;
+                let analysis = outcome?;
                 write_watcher::wait_for_latest_revision(
                     client,
                     deadline.saturating_duration_since(Instant::now()),
@@ -191,7 +192,7 @@ async fn follow(
             let analysis = response.analysis.unwrap_or_default();
             // With `--require-pass`, an inconclusive wave pauses the rollout until a user decides, so stop waiting.
             if write.require_pass && rollout.paused && analysis.verdict() == Verdict::Inconclusive {
-                line = summary(rollout, None);
+                last_line = summary(rollout, None);
                 last_phase = Some(RolloutPhase::new(rollout, None));
                 break;
             }
@@ -199,13 +200,13 @@ async fn follow(
             let phase = Some(RolloutPhase::new(rollout, response.comparison.as_ref()));
             // Start a new line for each wave. Without a terminal, print only when the phase changes.
             if last_phase.is_some_and(|last| last.wave != rollout.wave) {
-                progress.finish(&line);
+                progress.finish(&last_line);
                 progress = Progress::start(new_line.clone());
             } else if write.wait.is_some() && (print::stderr_is_terminal() || last_phase != phase) {
                 progress.set_message(new_line.clone());
             }
             last_phase = phase;
-            line = new_line;
+            last_line = new_line;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -213,7 +214,7 @@ async fn follow(
         true => "continue with `hafleet rollout resume`, or roll back with `hafleet rollout abort`",
         false => "the rollout continues; follow it with `hafleet rollout`",
     };
-    Err(Failure::new(Exit::Unreachable, format!("{line}\n{advice}")))
+    Err(Failure::new(Exit::Unreachable, format!("{last_line}\n{advice}")))
 }
 
 /// Returns the verdict of the finished rollout with `digest`. Records from before its start time, `since`, are ignored.

@@ -120,16 +120,17 @@ fn traffic() -> impl FnMut(f64, usize, &mut StdRng) -> Option<Request> {
                 })
             }));
         }
-        // Each scanner and backend takes a part of the range that is as wide as its rate. A draw beyond all parts sends nothing.
+        // A node has `SLOTS_PER_SECOND` chances per second to get a request. Its scanner and each backend own a part of
+        // that range, as wide as their rate. A draw beyond all parts sends nothing.
         let mut drawn = rng.random_range(0.0..f64::from(SLOTS_PER_SECOND));
-        let mut hits = |rate: f64| {
+        let mut is_drawn = |rate: f64| {
             drawn -= rate;
             drawn < 0.0
         };
-        let (host, path) = match scanners[node - 1].filter(|scanner| hits(scanner.rate)) {
+        let (host, path) = match scanners[node - 1].filter(|scanner| is_drawn(scanner.rate)) {
             Some(scanner) => (scanner.host, scanner.path),
             None => {
-                let host = backends.iter().position(|backend| hits(backend.rate))?;
+                let host = backends.iter().position(|backend| is_drawn(backend.rate))?;
                 match rng.random::<f64>() {
                     drawn if drawn < backends[host].error_ratio => (host, "/broken"),
                     drawn if drawn > 0.98 => (host, "/missing"),
