@@ -44,8 +44,7 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// Connects to the first reachable endpoint. Renews the caller's certificate if due, unless its access is
-    /// temporary.
+    /// Connects to the first reachable endpoint. Renews the caller's certificate if due, unless it is temporary.
     pub(crate) async fn connect(target: &Target) -> Result<Self, Failure> {
         // Report a missing endpoint before a missing identity.
         endpoints(target)?;

@@ -47,8 +47,7 @@ impl ListFile {
     }
 }
 
-/// Builds a [`LockoutGuard`], which finds *dangerous* entries: those that would lock out all clients, a node or a
-/// proxy.
+/// Builds a [`LockoutGuard`], which finds *dangerous* entries: they lock out all clients, a node or a trusted proxy.
 type MakeGuard = dyn Fn() -> LockoutGuard + Send + Sync;
 
 /// The last accepted version of each address list. Clones share the same state.
@@ -333,8 +332,7 @@ impl TrackedList {
     }
 }
 
-/// Returns the lists that `spec` references by absolute path, or none if a Jinja `template` generates the
-/// configuration.
+/// Returns the lists that `spec` references by absolute path, or none if the spec has a Jinja `template`.
 fn referenced_lists(spec: &Spec) -> BTreeSet<ListFile> {
     let frontends = spec.frontends.iter().filter(|_| spec.template.is_none());
     let rules = frontends.flat_map(|frontend| &frontend.access);

@@ -88,8 +88,7 @@ async fn one_address_cannot_exhaust_the_join_port() {
 
 #[tokio::test]
 async fn presented_ca_must_have_signed_the_server_certificate() {
-    // The real root CA certificate is public, so an impostor can present it beside the CA that signed its own
-    // certificate.
+    // The real root CA certificate is public, so an impostor can include it in its chain, beside its own CA.
     let (shop, impostor_ca) = (root_ca("shop"), root_ca("shop"));
     let impostor = issue(&impostor_ca, node("lb1"));
     let both_cas = format!(

@@ -12,9 +12,8 @@ use crate::process::{ListeningSocket, ProcessId, listening, max_rtt, still_open}
 
 /// Sends SIGUSR1 to `old` and returns whether it closed its listening sockets within `timeout`.
 ///
-/// A `window` is a set of firewall rules that block SYNs while it is open. If given, it is opened first, and handshakes
-/// in progress get at least `settle` to complete. It is **left open** until [`Window::close`], for at most
-/// `max_window`.
+/// A `window` is a set of firewall rules that block SYNs while open. If given, it is opened first, and handshakes in
+/// progress get at least `settle` to complete. It is **left open** until [`Window::close`], for at most `max_window`.
 ///
 /// # Errors
 /// Fails if the process cannot be signalled or the window cannot be opened. In the latter case the process is still

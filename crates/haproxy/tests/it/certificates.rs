@@ -1,6 +1,5 @@
 //! Certificates in a real HAProxy: which one is served, and whether a change needs a reload. A *fleet certificate* is
-//! replicated in the fleet's secrets. The agent writes it to `certificates/`, whereas a node's own files are in
-//! `certs/`.
+//! replicated in the fleet's secrets and written to `certificates/`. A node's own files are in `certs/`.
 
 use std::net::SocketAddr;
 use std::process::Command;

@@ -49,8 +49,7 @@ pub(super) async fn issue(
     let issued = signing_request.with_certificate(response.certificate_pem);
     let details = certificate::parse_pem(&issued.certificate_pem).map_err(anyhow::Error::from)?;
     if args.expires_in.is_some() && !details.is_temporary {
-        // The agent issued a certificate that its holder could renew forever. Nobody can use it: its key is never
-        // saved.
+        // The certificate could be renewed past the requested expiry. It is unusable, because its key is never saved.
         return Err(Failure::new(
             Exit::Refused,
             "this agent is older than 0.4.0 and ignores --expires-in, so nothing was saved: upgrade it, or use another --endpoint",

@@ -1,5 +1,4 @@
-//! Verifies that draining and then removing a server loses no requests. A *helper* process applies the changes to
-//! HAProxy.
+//! Verifies that draining and then removing a server loses no requests. A *helper* process drives HAProxy.
 //!
 //! The benchmark fills a slow server with requests, then drains and removes the server while they are in flight. Those
 //! requests must complete on that server, and all later requests must reach the remaining server.
