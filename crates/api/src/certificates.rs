@@ -20,7 +20,7 @@ impl fmt::Debug for v1::PutCertificateRequest {
 }
 
 impl fmt::Debug for v1::PutIssuerRequest {
-    /// Omits the private key.
+    /// Omits the private key of the fleet's intermediate CA.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("PutIssuerRequest")
             .field("certificate_pem", &self.certificate_pem)
@@ -31,7 +31,7 @@ impl fmt::Debug for v1::PutIssuerRequest {
 }
 
 impl fmt::Debug for v1::PutCertificateIssuerRequest {
-    /// Omits the HMAC key and the account key.
+    /// Omits the HMAC key and the account key for the ACME CA.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("PutCertificateIssuerRequest")
             .field("directory", &self.directory)

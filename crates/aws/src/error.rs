@@ -121,7 +121,7 @@ impl SourceError {
         }
     }
 
-    /// Classifies an error response by its AWS error `code`, which may be empty, and its HTTP `status`.
+    /// Classifies an error response by its AWS `code` (or "") and HTTP `status`. Unknown codes mean an invalid request.
     pub fn from_response(what: String, code: &str, status: u16, reason: String) -> Self {
         if THROTTLING_CODES.contains(&code) || status == 429 {
             Self::Throttled { what, reason }
@@ -130,7 +130,7 @@ impl SourceError {
         } else if status >= 500 {
             Self::ServerError { what, reason }
         } else if code.is_empty() {
-            // Every real AWS error has a code. Any code not matched above means an invalid request.
+            // Every real AWS error has a code, so this response is not from AWS.
             Self::Malformed { what, reason }
         } else {
             Self::Unconfigured { what, reason }

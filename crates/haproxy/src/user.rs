@@ -61,7 +61,6 @@ pub(crate) enum RunAs<'a> {
     Root(String),
 }
 
-/// The user of the active HAProxy process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProcessUser {
     pub uid: u32,
@@ -70,8 +69,9 @@ pub struct ProcessUser {
 }
 
 impl PrivilegeDrop {
-    /// Determines whether an HAProxy started in `mode` can drop privileges. A service is assumed to be started by root
-    /// if HAProxy runs as root or its current configuration specifies a user.
+    /// Determines whether an HAProxy started in `mode` can drop privileges. HAProxy is a *service* if something other
+    /// than the agent starts it. A service is assumed to be started by root if it runs as root or its current
+    /// configuration specifies a user.
     pub(crate) fn detect(mode: &ProcessMode, files: &Files) -> Self {
         if !mode.is_service() {
             return Self::for_child_process();

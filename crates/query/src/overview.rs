@@ -79,13 +79,13 @@ impl Traffic {
 
     /// Parses the [`COLUMNS`] cells of a backend or server.
     fn from_cells(kind: RowKind, cells: &[String]) -> Option<Self> {
-        let number = column_lookup(cells)?;
-        let value = |column| number(column).unwrap_or_default();
+        let number_in_column = column_lookup(cells)?;
+        let value = |column| number_in_column(column).unwrap_or_default();
         Some(Self {
             sessions: value("scur"),
             queue: value("qcur"),
             rate: value("rate"),
-            errors: statistics::count_errors(kind, &number),
+            errors: statistics::count_errors(kind, &number_in_column),
         })
     }
 }
@@ -95,6 +95,7 @@ const COLUMNS: [&str; 7] = [
     "scur", "qcur", "rate", "req_rate", "hrsp_5xx", "econ", "eresp",
 ];
 
+// The number of cells in a row between its kind and its `COLUMNS`, such as the name and status.
 const BACKEND_LEADING_CELLS: usize = 2;
 const SERVER_LEADING_CELLS: usize = 9;
 
@@ -113,8 +114,8 @@ impl Overview {
     /// # Errors
     /// Fails only if a column has been renamed, which would be a bug.
     pub fn query() -> Result<Expression, ExpressionError> {
-        let absent_counters = "'', '', ''";
-        Self::query_with(absent_counters)
+        let absent_node_totals = "'', '', ''";
+        Self::query_with(absent_node_totals)
     }
 
     /// Like [`Self::query`], but includes the requests and errors of old processes that are draining or have exited.

@@ -1,6 +1,7 @@
 //! Analyses one change on one node, and combines several nodes' analyses into a verdict. A proxy is compared with its
-//! *references*: its own earlier counts, and its counts on *peers*, the nodes that still run the old spec.
-//! [`Scope`] defines gainers and donors, and [`crate::metric`] defines evidence and scores.
+//! *references*: its own earlier counts, and its counts on *peers*, the nodes that still run the old spec. A *gainer*
+//! is a proxy that is new or gained a route, and a *donor* was removed or lost one. Each interval yields *evidence* per
+//! metric, which is positive if the metric looks worse. A *score* sums that evidence (see [`crate::metric`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,6 +27,7 @@ const SUSPICION_SECONDS: f64 = 20.0;
 const RELOAD_SECONDS: f64 = 3.0;
 /// Multiplies [`Metric::slack`] for [`Scope::watched`] proxies, which are many and easily disturbed by one client.
 const WATCHED_SLACK: f64 = 4.0;
+// `latency_evidence` explains the next four limits.
 const TOLERATED_LATENCY_FACTOR: f64 = 3.0;
 const TOLERATED_EXTRA_SECONDS: f64 = 0.25;
 const TOLERATED_EXTRA_REQUESTS: f64 = 3.0;
@@ -62,6 +64,7 @@ pub struct AnalysisRules {
 }
 
 impl AnalysisRules {
+    /// Returns the longest wait for a verdict while a score is suspicious, in seconds.
     pub(crate) fn deadline(&self) -> f64 {
         let minimum = self.min_duration.as_secs_f64() + SUSPICION_SECONDS;
         self.timeout.as_secs_f64().max(minimum)
@@ -224,17 +227,17 @@ impl Analysis {
         if ratio.all == 0 {
             return 0.0;
         }
-        let (mut odds, mut has_reference) = (0.0_f64, false);
+        let (mut highest_odds, mut has_reference) = (0.0_f64, false);
         for reference in references.iter().map(|counts| metric.ratio(counts)) {
             if reference.all >= MIN_REFERENCE_REQUESTS && reference.fraction() >= 0.9 {
                 // The metric cannot get worse, for example at a backend that only returns 404.
                 return f64::NEG_INFINITY;
             }
-            odds = odds.max(reference.odds());
+            highest_odds = highest_odds.max(reference.odds());
             has_reference |= reference.all >= MIN_REFERENCE_REQUESTS;
         }
         if !has_reference {
-            odds = odds.max(metric.prior());
+            highest_odds = highest_odds.max(metric.prior());
         }
         let factor = match metric {
             Metric::Errors | Metric::Connects => f64::from(self.rules.stop_at.errors.0),
@@ -245,7 +248,7 @@ impl Analysis {
             true => metric.slack(),
             false => metric.slack() * WATCHED_SLACK,
         };
-        ratio.evidence(factor * odds + slack)
+        ratio.evidence(factor * highest_odds + slack)
     }
 
     /// Returns how many requests the frontends (or else the backends) may have taken over from other proxies.
@@ -257,7 +260,7 @@ impl Analysis {
             if self.scope.gainers.contains(proxy) {
                 served
             } else if self.scope.is_global {
-                // A map or a template may send traffic anywhere, so a clear surge counts.
+                // A map or template may send traffic anywhere, so count requests above twice the usual rate plus noise.
                 let usual = self.baseline.get(proxy).rate;
                 (served - 2.0 * (usual + usual.sqrt()) * interval.seconds).max(0.0)
             } else {
@@ -267,7 +270,7 @@ impl Analysis {
         gains.sum()
     }
 
-    /// Returns the evidence that `proxy` serves 1/16 of its usual traffic, rather than the tolerated half or more.
+    /// Returns the evidence that `proxy` serves only 1/16 of its usual traffic. Half of the usual traffic is tolerated.
     /// `taken_over` requests count as served, because they may just have moved to another proxy.
     fn traffic_evidence(
         &self,
@@ -282,7 +285,7 @@ impl Analysis {
             true if self.totals.seconds < RELOAD_SECONDS => return 0.0,
             true if !self.scope.rebound.contains(proxy) => return 0.0,
             true => baseline.min_rate * seconds,
-            // Use the lower estimate: the share survives a drop in all traffic, and the rate another backend's burst.
+            // Take the lower estimate: the share allows for a drop in all traffic, the rate for a burst elsewhere.
             false => (baseline.min_share * frontend_requests as f64).min(baseline.rate * seconds),
         };
         if expected <= 0.0 || self.is_traffic_loss_accepted(proxy) {
@@ -313,12 +316,13 @@ impl Analysis {
         let Some(usual) = usual.filter(|_| seconds > 0.0) else {
             return 0.0;
         };
+        // The baseline's rate is a lower bound, so that a drop in traffic does not shrink the tolerance.
         let rate = (counts.requests as f64 / seconds).max(self.baseline.get(proxy).rate);
         let tolerated_seconds = TOLERATED_LATENCY_FACTOR * usual + TOLERATED_EXTRA_SECONDS;
-        let tolerated = TOLERATED_EXTRA_REQUESTS + rate * tolerated_seconds;
+        let tolerated_in_progress = TOLERATED_EXTRA_REQUESTS + rate * tolerated_seconds;
         let in_progress = counts.busy_ms as f64 / 1000.0 / seconds;
         // Successive samples count the same slow requests, so they weigh less than other evidence.
-        poisson_evidence(in_progress, tolerated, 2.0 * tolerated)
+        poisson_evidence(in_progress, tolerated_in_progress, 2.0 * tolerated_in_progress)
             .min(MAX_LATENCY_EVIDENCE_PER_SECOND * seconds)
     }
 
@@ -327,7 +331,7 @@ impl Analysis {
         names.any(|name| self.rules.accepted.contains(name))
     }
 
-    /// Returns the suspicious metrics in reporting order. `nodes` is the number of nodes that are analysed in parallel.
+    /// Returns the suspicious metrics, sorted by metric and proxy. `nodes` is the number of nodes under analysis.
     pub(crate) fn suspects(&self, nodes: usize) -> Vec<Suspect> {
         let covered = self
             .totals
@@ -344,7 +348,7 @@ impl Analysis {
                 true => self.scope.changed.len(),
                 false => covered_count.max(1),
             };
-            // About one false alarm in a thousand, shared among all proxies and the four metrics that usually have data.
+            // Chance reaches score x once in e^x. Allow 1 false alarm in 1,000, over all proxies and 4 usual metrics.
             let threshold = (4_000.0 * (proxy_count * nodes) as f64).ln();
             Suspect {
                 proxy: proxy.clone(),
@@ -365,7 +369,7 @@ impl Analysis {
             .any(|test| test.score.0 >= SUSPICIOUS_SCORE / 2.0)
     }
 
-    /// Describes `test`, and any backend that lost its traffic at the same time, whose route is the likely cause.
+    /// Describes `test`. Also names a backend that lost all its traffic, because its route is the likely cause.
     fn describe_with_cause(&self, proxy: &ProxyId, metric: Metric, test: &MetricTest) -> String {
         let starved = self.tests.iter().filter(|((metric, other), test)| {
             let is_candidate = *metric == Metric::Traffic && !other.is_frontend && other != proxy;
@@ -441,7 +445,7 @@ fn response_seconds(counts: &Counts) -> f64 {
     counts.busy_ms as f64 / 1000.0 / counts.requests.max(1) as f64
 }
 
-/// Decides between passed and inconclusive for the analyses of all nodes that have a change, after `seconds` without an alarm.
+/// Returns a passed, inconclusive or pending result for all nodes that have run a change for `seconds` with no alarm.
 pub(crate) fn assess(analyses: &[&Analysis], rules: &AnalysisRules, seconds: f64) -> Assessment {
     let first = analyses.first();
     let Some(first) = first.filter(|_| seconds >= rules.min_duration.as_secs_f64()) else {

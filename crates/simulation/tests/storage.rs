@@ -98,8 +98,8 @@ fn change_moves_revisions_between_history_and_conflicts() {
         let body = storage.body(KIND, second.revision_id()).unwrap();
         assert_eq!(body.as_deref(), Some("two"));
 
-        // A conflict that turns out to be an ancestor returns to the history. An ancestor that was never stored is
-        // recorded by its ID only.
+        // `between` lists ancestors that enter the history. A listed conflict returns to the history, and a revision
+        // that was never stored is recorded by its ID only.
         let unknown = document(1, 3, "unseen");
         let change = StoreChange {
             between: vec![second.revision_id(), unknown.revision_id()],
@@ -113,7 +113,7 @@ fn change_moves_revisions_between_history_and_conflicts() {
             .map(|record| record.header.is_some())
             .collect();
         assert_eq!(has_header, [true, true, false, true]);
-        // A revision that is already in the history keeps its header, because a failed change may have been persisted.
+        // Listing a revision that is already stored keeps its header. This can happen if a failed change was persisted.
         let repeated = StoreChange {
             between: vec![first.revision_id()],
             ..StoreChange::default()

@@ -22,7 +22,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(30);
 pub enum RepairAction {
     /// Perform this fetch, then call [`RepairState::on_fetch_finished`].
     Fetch(RevisionFetch),
-    /// Wait until the view changes or the duration elapses.
+    /// Wait until the view changes or the duration, if any, elapses.
     Wait(Option<Duration>),
 }
 
@@ -80,7 +80,6 @@ fn error_rank(failure: &RepairError) -> u8 {
     }
 }
 
-/// The repair progress of one document.
 #[derive(Debug)]
 pub struct RepairState {
     kind: DocumentKind,
@@ -113,6 +112,7 @@ impl RepairState {
         }
     }
 
+    /// Returns the next action: catch up if a peer has a needed revision, and otherwise backfill.
     pub fn next(&mut self, view: &View, documents: &Documents, now: Instant) -> RepairAction {
         let retry_at = self.retry_at;
         let Some((revision_id, holders)) = self.find_target(view, documents) else {
@@ -139,8 +139,8 @@ impl RepairState {
         RepairAction::Fetch(self.new_fetch(revision_id, holders, is_backfill))
     }
 
-    /// Returns the highest revision on a peer that is newer than this node's newest revision (its head) or diverges
-    /// from it, together with the peers that have that revision.
+    /// Returns the highest revision that this node needs, and the peers that have it. A revision is needed if it is
+    /// newer than this node's newest revision (its head), or conflicts with the head and is not listed as a conflict.
     fn find_target(&self, view: &View, documents: &Documents) -> Option<(RevisionId, Vec<NodeId>)> {
         let kind = self.kind;
         let local_head = documents

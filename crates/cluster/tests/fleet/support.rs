@@ -98,7 +98,6 @@ impl Node {
             .unwrap()
     }
 
-    /// Attempts a spec write that must fail, and returns the error.
     pub(crate) async fn expect_write_error(&self) -> WriteError {
         let result = self.cluster.write(spec_request("x", Expect::Any)).await;
         result.unwrap_err()

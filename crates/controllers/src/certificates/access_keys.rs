@@ -1,4 +1,5 @@
-//! RPC handlers for the access keys of the ELB-compatible API. Responses never include a key's secret.
+//! RPC handlers for the access keys of the ELB-compatible API. Each key stores the certificate of its *owner*, the user
+//! on whose behalf it acts. Key IDs share the type `CertificateName`. Responses never include a key's secret.
 
 use hafleet_api::call::{RpcResult, WriteIntent, required, split_write_request};
 use hafleet_api::{Failure, v1};

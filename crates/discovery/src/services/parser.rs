@@ -1,4 +1,5 @@
-//! Parses and validates the keys of one service.
+//! Parses and validates the etcd keys of one *service*: a backend with its route or port, and its servers
+//! (*upstreams*).
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -126,7 +127,7 @@ impl<'a> ServiceParser<'a> {
     }
 
     /// Returns the sorted, deduplicated upstreams. Invalid upstreams cause warnings. It is an error if all are invalid,
-    /// because the service must not fall back to DNS.
+    /// because a service without upstreams would resolve its name in DNS instead.
     fn parse_upstreams(&mut self, port: u16) -> Vec<SocketAddr> {
         let mut upstreams = Vec::new();
         for (key, value) in &self.raw.upstreams {
@@ -177,12 +178,12 @@ fn resolve_certificate(
     cert: &str,
     certificates: &dyn CertificateStore,
 ) -> Result<ServiceCertificate, String> {
-    let name = |text: &str| CertificateName::new(text).map_err(|error| error.to_string());
+    let parse_name = |text: &str| CertificateName::new(text).map_err(|error| error.to_string());
     if !cert.contains("-----BEGIN ") {
-        return existing_certificate(name(cert)?, certificates);
+        return existing_certificate(parse_name(cert)?, certificates);
     }
     // Service names may contain a colon, but certificate names may not.
-    let name = name(&format!("etcd-{}.pem", service.replace(':', "@")))?;
+    let name = parse_name(&format!("etcd-{}.pem", service.replace(':', "@")))?;
     match certificates.validate(&Confidential::new(cert)) {
         Ok(pem) => Ok(ServiceCertificate {
             name,

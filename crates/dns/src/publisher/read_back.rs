@@ -1,5 +1,6 @@
-//! A *read-back* reads the fleet's names from the provider again, after a write or while a member is unreachable.
-//! Status output shows the result of that read, rather than what the leader believes it wrote.
+//! The *fleet's names* are the DNS names that it publishes. A *read-back* reads them from the provider again, after a
+//! write or while a member is unreachable. Status output shows the result of that read, rather than what the leader
+//! believes it wrote.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
@@ -40,9 +41,9 @@ impl ZoneReconciler {
                 last_read.at
             });
         }
-        // A member is unreachable. Wait a full interval even at first, so that the read does not delay removing that
-        // member.
-        let since = self.degraded_since?.max(last_read.at);
+        // `degraded_since` is set while a member is unreachable. Even the first read waits a full interval, so that it
+        // does not delay removing that member from DNS.
+        let interval_start = self.degraded_since?.max(last_read.at);
         // Wait twice as long as the rate limit requires, so that read-backs of all zones use at most half of the
         // budget.
         let records = input.publication.records.iter();
@@ -53,7 +54,7 @@ impl ZoneReconciler {
             * zones.len();
         let requests = u32::try_from(requests).unwrap_or(u32::MAX);
         let requests_per_second = u32::from(input.publication.requests_per_second.max(1));
-        Some(since + DEGRADED_INTERVAL.max(Duration::from_secs(2) * requests / requests_per_second))
+        Some(interval_start + DEGRADED_INTERVAL.max(Duration::from_secs(2) * requests / requests_per_second))
     }
 
     /// Reads the fleet's names, or the whole zone if that takes fewer requests.

@@ -73,13 +73,13 @@ fn expand(spec: &mut Spec) -> Vec<Diagnostic> {
                 balancer_index,
                 listener_index,
             };
-            let others = ports.entry(listener.port).or_default();
-            match position.port_conflict(spec, others) {
+            let listeners_on_port = ports.entry(listener.port).or_default();
+            match position.port_conflict(spec, listeners_on_port) {
                 Some(conflict) => diagnostics.push(Diagnostic::new(
                     format!("{}.port", position.path()),
                     conflict,
                 )),
-                None => others.push(position),
+                None => listeners_on_port.push(position),
             }
         }
     }
@@ -166,7 +166,7 @@ fn build_frontend(spec: &Spec, port: u16, positions: &[ListenerPosition]) -> Fro
         let mut seen = BTreeSet::new();
         let names = names
             .map(certificate_name)
-            .filter(|name| seen.insert(*name));
+            .filter(|dns_name| seen.insert(*dns_name));
         BindTls {
             certificates: names.map(str::to_owned).collect(),
             alpn: None,
@@ -182,8 +182,8 @@ fn build_frontend(spec: &Spec, port: u16, positions: &[ListenerPosition]) -> Fro
     let mut routes = Vec::new();
     if positions.len() > 1 {
         for (balancer, listener) in listeners() {
-            let name = balancer.dns_name(spec);
-            let hosts = balancer.hosts.iter().cloned().chain(name);
+            let dns_name = balancer.dns_name(spec);
+            let hosts = balancer.hosts.iter().cloned().chain(dns_name);
             routes.extend(hosts.map(|host| Route {
                 host: Some(host),
                 backend: backend_name((balancer, listener)),
@@ -269,8 +269,8 @@ fn build_backend(spec: &Spec, position: ListenerPosition) -> Backend {
                 servers.push(Arc::new(static_server(instance, address)));
             }
             Some(Instance::Named(name)) => {
-                let mut existing = spec.backends.iter().flat_map(|backend| &backend.servers);
-                let existing = existing.find(|existing| existing.name == name);
+                let mut spec_servers = spec.backends.iter().flat_map(|backend| &backend.servers);
+                let existing = spec_servers.find(|existing| existing.name == name);
                 servers.extend(
                     existing.map(|existing| Arc::new(static_server(name, &existing.address))),
                 );
@@ -343,7 +343,7 @@ fn build_backend(spec: &Spec, position: ListenerPosition) -> Backend {
             fall: check.unhealthy_threshold,
             slow_start: None,
             port: Some(port).filter(|port| *port != listener.instance_port),
-            // By default a check uses TLS if the server does and the ports are equal. Set `tls` only to override this.
+            // By default, a check uses TLS if the server does and the check uses its port. `tls` overrides that.
             tls: (protocol.is_tls() != (tls.is_some() && port == listener.instance_port))
                 .then_some(protocol.is_tls()),
         }),

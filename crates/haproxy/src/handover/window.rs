@@ -10,7 +10,6 @@ use tokio::task::JoinHandle;
 use super::firewall::{Firewall, FirewallChoice, FirewallError, Target, first_queue};
 use super::queue::SynQueue;
 
-/// How often the rules are re-armed while the window is open.
 const REARM_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long a packet may take from matching a rule to reaching the queue.
@@ -72,7 +71,7 @@ impl Window {
         let queue = self.queue.clone();
         self.rearm_task = Some(tokio::spawn(async move {
             let keep_open = async {
-                let drain = async {
+                let discard_notifications = async {
                     match &queue {
                         Some(queue) => queue.drain_forever().await,
                         None => std::future::pending().await,
@@ -84,7 +83,7 @@ impl Window {
                         let _ = firewall.arm().await;
                     }
                 };
-                tokio::join!(drain, rearm);
+                tokio::join!(discard_notifications, rearm);
             };
             let _ = tokio::time::timeout(max_duration, keep_open).await;
         }));

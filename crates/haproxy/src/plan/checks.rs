@@ -1,4 +1,4 @@
-//! Plans enabling and disabling health checks, and reverts drift in their settings.
+//! Plans enabling and disabling health checks. Also reverts *drift*: changes made to them outside the agent.
 
 use super::{AppliedConfig, PlanBuilder, ServerRef, Step};
 use crate::render::{RenderedBackend, RenderedServer};

@@ -43,11 +43,11 @@ pub(super) fn listening_sockets(
     .into()
 }
 
-/// Checks once that `process` responds on `socket` and that `sockets` are still listening.
+/// Checks once that `process` responds on its runtime `socket`, and that the `listening` sockets are still open.
 pub(super) async fn check_serving(
     process: ProcessId,
     socket: &Path,
-    sockets: &[ListeningSocket],
+    listening: &[ListeningSocket],
 ) -> Result<Info, VerifyError> {
     let pid = process.pid;
     if !process.is_alive() {
@@ -61,13 +61,14 @@ pub(super) async fn check_serving(
             found: info.pid,
         });
     }
-    match first_closed(sockets) {
+    match first_closed(listening) {
         Some(ListeningSocket { address, .. }) => Err(VerifyError::ListenerClosed { pid, address }),
         None => Ok(info),
     }
 }
 
-/// Polls until `process` responds on `socket`, and returns the last error if `timeout` expires.
+/// Polls until `process` responds on `socket`, and calls `before_retry` between attempts. Fails immediately if the
+/// process exits, and with the last error if `timeout` expires.
 pub(super) async fn wait_until_serving(
     process: ProcessId,
     socket: &Path,

@@ -1,5 +1,6 @@
 //! Drives the leader's write protocol: collect each peer's newest revisions (*heads*), append locally, and push to
-//! peers. `kind_index` is an index into [`KINDS`].
+//! peers. `kind_index` is an index into [`KINDS`]. Some inputs pass through the `injector`, which returns them
+//! unchanged unless the run injects a deliberate bug (see [`crate::flaw`]).
 
 use std::sync::Arc;
 
@@ -138,10 +139,10 @@ impl NodeProcess {
                 if targets.is_empty() {
                     self.on_heads_collected(kind_index);
                 }
-                for (to, id) in targets {
+                for (peer_index, id) in targets {
                     let request = Request::Heads { term };
                     self.call_peer(
-                        to,
+                        peer_index,
                         request,
                         PUSH_TIMEOUT,
                         PendingCall::Heads {
@@ -156,13 +157,13 @@ impl NodeProcess {
                 let no_holder_step = active.write.on_fetched(Err(RepairError::NoHolder));
                 self.writes[kind_index] = Some(active);
                 match target {
-                    Some(to) => {
+                    Some(peer_index) => {
                         let request = Request::Fetch {
                             kind,
                             revision_id: None,
                         };
                         let pending = PendingCall::FetchForWrite { kind_index };
-                        self.call_peer(to, request, PUSH_TIMEOUT, pending);
+                        self.call_peer(peer_index, request, PUSH_TIMEOUT, pending);
                     }
                     None => self.advance_write(kind_index, no_holder_step),
                 }
@@ -220,9 +221,9 @@ impl NodeProcess {
         active.pending_replies = targets.len();
         active.pushed = Some((Arc::clone(&document), view));
         self.writes[kind_index] = Some(active);
-        for (to, id) in targets {
+        for (peer_index, id) in targets {
             let push = Push::new(Arc::clone(&ancestry));
-            self.push(kind_index, to, id, term, &document, push);
+            self.push(kind_index, peer_index, id, term, &document, push);
         }
         self.finish_if_done(kind_index);
     }
@@ -230,7 +231,7 @@ impl NodeProcess {
     fn push(
         &mut self,
         kind_index: usize,
-        to: usize,
+        peer_index: usize,
         peer: NodeId,
         term: Term,
         document: &Arc<Document>,
@@ -250,7 +251,7 @@ impl NodeProcess {
             peer,
             push,
         };
-        self.call_peer(to, request, PUSH_TIMEOUT, pending);
+        self.call_peer(peer_index, request, PUSH_TIMEOUT, pending);
     }
 
     pub(super) fn on_push_reply(
@@ -272,9 +273,9 @@ impl NodeProcess {
         let mut later_term = None;
         match (status, target, &active.pushed) {
             (PushStatus::Stored, _, _) => active.stored_by.push(peer),
-            (PushStatus::Retry, Some(to), Some((document, _))) => {
+            (PushStatus::Retry, Some(peer_index), Some((document, _))) => {
                 let (term, document) = (active.write.term(), Arc::clone(document));
-                self.push(kind_index, to, peer, term, &document, push);
+                self.push(kind_index, peer_index, peer, term, &document, push);
                 return;
             }
             (PushStatus::NotStored { later_term: later }, _, _) => later_term = later,

@@ -41,8 +41,8 @@ pub(crate) const CONFIGURATION: &[Scenario] = &[
     scenario("traces-not-sent", |fixture| {
         let config = "[traces]\notlp = \"http://127.0.0.1:4317\"\n";
         let undo = fixture.add_agent_config(3, config.to_owned());
-        // Apply a change, so that the agent has a trace to export. "first" is only the marker that the spec adds to
-        // responses, so replacing it is harmless.
+        // Apply a change, so that the agent has a trace to export. The spec adds the marker "first" to each response,
+        // and the change only replaces that marker.
         fixture.apply(&fixture.spec.replace("first", "traced"));
         undo
     }),

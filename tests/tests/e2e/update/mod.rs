@@ -28,7 +28,6 @@ const EXIT_UNAVAILABLE: i32 = 4;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The arguments that select the instances of the security group `web`.
 const WEB_GROUP_ARGS: [&str; 2] = ["--security-group", "web"];
 
 /// A mock cloud and the files of a cron setup: a template, a haproxy.cfg and a PID file. Dropping it kills the HAProxy

@@ -33,15 +33,16 @@ pub(super) struct LastWave {
 }
 
 impl LastWave {
-    /// Starts monitoring the nodes of `view` whose HAProxy is healthy before it receives the spec of `rollout`.
+    /// Starts monitoring the live nodes that run the candidate or follow the fleet's spec. A node that already fails to
+    /// apply another revision is left out, unless it runs the candidate.
     pub(super) fn new(view: &View, rollout: &Rollout, conclusion: Option<Conclusion>) -> Self {
         let is_healthy = |member: &&Member| {
             let report = &member.report;
             let runs_fleet_spec = !report.is_witness && report.own_configuration.is_none();
-            let has_failed = matches!(report.apply, ApplyState::Failed { revision, .. }
+            let fails_on_other_revision = matches!(report.apply, ApplyState::Failed { revision, .. }
                 if Some(revision) != rollout.promoted());
             let runs_candidate = report.tries.is_some_and(|canary| canary.runs);
-            (runs_fleet_spec && !has_failed) || runs_candidate
+            (runs_fleet_spec && !fails_on_other_revision) || runs_candidate
         };
         let nodes = view.live().filter(is_healthy);
         Self {
@@ -101,9 +102,9 @@ impl RolloutController {
         let new_wave = || LastWave::new(&self.view.borrow(), &rollout, None);
         let wave = self.last_wave.get_or_insert_with(new_wave);
         self.next_poll = Some(Instant::now() + poll::INTERVAL);
-        let stored = rollouts.fleet.overrides.unexpired().rollout;
+        let stored_rollout = rollouts.fleet.overrides.unexpired().rollout;
         // The candidate has been written as the spec, but the overrides do not record the promotion yet.
-        if stored.is_some_and(|stored| stored.promoted().is_none()) {
+        if stored_rollout.is_some_and(|stored| stored.promoted().is_none()) {
             let verify = |stored: &Rollout| match stored.has_same_candidate(&rollout) {
                 true => Ok(()),
                 false => Err(Failure::NoRollout),
@@ -133,10 +134,10 @@ impl RolloutController {
                 (elapsed >= settle + GRACE_PERIOD).then(|| Conclusion::inconclusive(reason))
             }
         };
-        let failed = conclusion
+        let failed_conclusion = conclusion
             .as_ref()
             .filter(|conclusion| conclusion.verdict == Verdict::Failed);
-        let failure = failure.or_else(|| failed.map(|conclusion| conclusion.reason.clone()));
+        let failure = failure.or_else(|| failed_conclusion.map(|conclusion| conclusion.reason.clone()));
         wave.failure = wave.failure.take().or(failure);
         let ending = match (&wave.failure, conclusion) {
             (Some(reason), _) => {

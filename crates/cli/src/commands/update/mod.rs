@@ -18,7 +18,6 @@ use super::read_text;
 use crate::failure::{Exit, Failure};
 use crate::print::{Printer, line, note};
 
-/// The output file if `--output` is not given.
 const DEFAULT_OUTPUT: &str = "haproxy.cfg";
 
 /// Runs one update, or repeats it at an interval until a signal arrives.
