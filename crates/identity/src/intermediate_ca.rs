@@ -36,7 +36,7 @@ use crate::root_ca::{
 pub const NODE_CA_VALIDITY: Duration = Duration::from_secs(90 * 24 * 3600);
 pub const INTERMEDIATE_CA_FILE: &str = "issuer.pem";
 pub const INTERMEDIATE_CA_KEY_FILE: &str = "issuer-key.pem";
-/// The lifetime of a fleet-wide intermediate CA. It starts later than the root CA's, so the CA never needs renewal.
+/// The lifetime of a fleet-wide intermediate CA. Issued after the root CA, it outlasts it and never needs renewal.
 const FLEET_CA_VALIDITY: Duration = ROOT_CA_VALIDITY;
 /// The separator between the fleet name and the CA's own name in its subject.
 const SUBJECT_SEPARATOR: &str = " issuer ";

@@ -188,8 +188,7 @@ impl HaproxyInstance {
         let bytes = bytes.strip_suffix(b" (deleted)").unwrap_or(bytes);
         let path = PathBuf::from(OsStr::from_bytes(bytes));
         let metadata = executable.open_file.metadata().map_err(inaccessible)?;
-        // Check whether a non-root user could modify the open file, or its path (only its directory, if it was
-        // deleted).
+        // Check whether a non-root user could modify the open file or its path (its directory, if it was deleted).
         let writable = match file::is_writable_only_by_root(&metadata) {
             true if path.exists() => file::find_writable_by_non_root(&path),
             true => file::find_writable_by_non_root(file::parent_directory(&path)),
