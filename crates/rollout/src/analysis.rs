@@ -348,7 +348,7 @@ impl Analysis {
                 true => self.scope.changed.len(),
                 false => covered_count.max(1),
             };
-            // Chance reaches score x once in e^x. Allow 1 false alarm in 1,000, over all proxies and 4 usual metrics.
+            // About one false alarm in a thousand, shared among all proxies and the four metrics that usually have data.
             let threshold = (4_000.0 * (proxy_count * nodes) as f64).ln();
             Suspect {
                 proxy: proxy.clone(),

@@ -113,7 +113,7 @@ fn change_moves_revisions_between_history_and_conflicts() {
             .map(|record| record.header.is_some())
             .collect();
         assert_eq!(has_header, [true, true, false, true]);
-        // Listing a revision that is already stored keeps its header. This can happen if a failed change was persisted.
+        // A listed revision may be stored already, because a failed change may have been persisted. It keeps its header.
         let repeated = StoreChange {
             between: vec![first.revision_id()],
             ..StoreChange::default()

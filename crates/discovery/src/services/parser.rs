@@ -1,5 +1,4 @@
-//! Parses and validates the etcd keys of one *service*: a backend with its route or port, and its servers
-//! (*upstreams*).
+//! Parses and validates the etcd keys of one *service*: a backend with its route or port and its *upstream* servers.
 
 use std::fmt;
 use std::net::SocketAddr;

@@ -166,7 +166,7 @@ fn build_frontend(spec: &Spec, port: u16, positions: &[ListenerPosition]) -> Fro
         let mut seen = BTreeSet::new();
         let names = names
             .map(certificate_name)
-            .filter(|dns_name| seen.insert(*dns_name));
+            .filter(|name| seen.insert(*name));
         BindTls {
             certificates: names.map(str::to_owned).collect(),
             alpn: None,
