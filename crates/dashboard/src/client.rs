@@ -20,9 +20,10 @@ use crate::session::{Connection, Connector};
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a node may take to report its metrics before it is shown as unreachable.
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a snapshot is cached, regardless of the number of open pages.
+/// The minimum time for which a snapshot is cached, regardless of the number of open pages.
 const SNAPSHOT_TTL: Duration = Duration::from_secs(3);
-/// Additional cache time per server on each node, because large fleets are expensive to query: 50 nodes of 200 servers give 10 s in all.
+/// Additional cache time per server and node, because large fleets are expensive to query. 50 nodes with 200 servers
+/// each add 7.5 s.
 const SNAPSHOT_TTL_PER_SERVER: Duration = Duration::from_micros(750);
 
 const ACTIVITY_TTL: Duration = Duration::from_secs(5);
@@ -104,6 +105,7 @@ impl FleetClient {
         }
     }
 
+    /// Returns why the user has lost access, such as a revoked certificate, or `None` if the user still has access.
     pub(crate) fn denial_reason(&self) -> Option<String> {
         self.connector.denial_reason()
     }

@@ -49,13 +49,14 @@ struct Suggestion {
     help: String,
 }
 
-/// Handles `POST /spec/fits`. Returns the suggestions panel (element ID `fits`) for the text in the field `before`.
+/// Handles `POST /spec/fits`. The form field `before` has the text before the cursor. The JSON response pairs the
+/// element ID of the suggestions panel, `fits`, with the panel's new HTML.
 pub(crate) async fn list(Extension(session): Extension<Arc<Session>>, body: Bytes) -> Response {
     let fields = Fields::parse(&body);
-    let get = |mut admin: v1::admin_client::AdminClient<_>| async move {
+    let get_schema = |mut admin: v1::admin_client::AdminClient<_>| async move {
         admin.get_spec_schema(v1::GetSpecSchemaRequest {}).await
     };
-    let schema = session.fleet.call(get).await.ok();
+    let schema = session.fleet.call(get_schema).await.ok();
     let schema = schema.and_then(|response| serde_json::from_str(&response.json_schema).ok());
     let Some(schema) = schema else {
         return StatusCode::BAD_GATEWAY.into_response();
@@ -160,8 +161,8 @@ fn find_cursor(node: &Value, path: &mut Vec<PathSegment>) -> Option<CursorContex
 }
 
 impl CursorContext {
-    fn suggestions(&self, schema: &Value) -> Vec<Suggestion> {
-        let mut schemas = alternatives(schema, schema);
+    fn suggestions(&self, root_schema: &Value) -> Vec<Suggestion> {
+        let mut schemas = alternatives(root_schema, root_schema);
         for segment in &self.path {
             let next = schemas.into_iter().filter_map(|subschema| match segment {
                 PathSegment::Item => subschema.get("items"),
@@ -173,14 +174,14 @@ impl CursorContext {
                 }
             });
             schemas = next
-                .flat_map(|subschema| alternatives(schema, subschema))
+                .flat_map(|subschema| alternatives(root_schema, subschema))
                 .collect();
         }
         let candidates = schemas
             .into_iter()
             .flat_map(|subschema| match self.is_value {
                 true => value_suggestions(subschema),
-                false => field_suggestions(schema, subschema),
+                false => field_suggestions(root_schema, subschema),
             });
         let is_applicable = |suggestion: &Suggestion| {
             let name = suggestion.text.trim_end_matches([' ', ':']);
@@ -192,24 +193,24 @@ impl CursorContext {
 }
 
 /// Returns `subschema` together with its `$ref` target and its `anyOf`, `oneOf` and `allOf` branches, recursively.
-fn alternatives<'a>(schema: &'a Value, subschema: &'a Value) -> Vec<&'a Value> {
+fn alternatives<'a>(root_schema: &'a Value, subschema: &'a Value) -> Vec<&'a Value> {
     let referenced = subschema.get("$ref").and_then(Value::as_str);
-    let referenced = referenced.and_then(|path| schema.pointer(path.strip_prefix('#')?));
+    let referenced = referenced.and_then(|path| root_schema.pointer(path.strip_prefix('#')?));
     let branches = ["anyOf", "oneOf", "allOf"].into_iter();
     let branches = branches
         .filter_map(|kind| subschema.get(kind)?.as_array())
         .flatten();
     let others = referenced.into_iter().chain(branches);
     let mut all = vec![subschema];
-    all.extend(others.flat_map(|other| alternatives(schema, other)));
+    all.extend(others.flat_map(|other| alternatives(root_schema, other)));
     all
 }
 
-fn field_suggestions(schema: &Value, subschema: &Value) -> Vec<Suggestion> {
+fn field_suggestions(root_schema: &Value, subschema: &Value) -> Vec<Suggestion> {
     let fields = subschema.get("properties").and_then(Value::as_object);
     let fields = fields.into_iter().flatten();
     let suggestions = fields.map(|(name, field)| {
-        let branches = alternatives(schema, field);
+        let branches = alternatives(root_schema, field);
         let is_nested =
             |branch: &&Value| branch.get("properties").is_some() || branch.get("items").is_some();
         // A nested value starts on the next line, so no space follows its colon.

@@ -50,7 +50,8 @@ impl LockoutGuard {
         }
     }
 
-    /// Returns why `network` should not be blocked at the request of a user who connects from `callers`.
+    /// Returns why `network` should not be blocked, if there is a reason. `callers` are the requesting user's
+    /// addresses.
     pub fn objection_to_block(&self, network: Network, callers: &[IpAddr]) -> Option<String> {
         let caller = callers
             .iter()
@@ -62,8 +63,8 @@ impl LockoutGuard {
 
     /// Parses the deny list `text`, and skips dangerous entries unless the `previous` version of the list has them too.
     pub fn parse_deny_list(&self, text: &str, previous: &str) -> NetworkList {
-        // `leading_networks` reads the address or CIDR at the start of each line. The previous list is parsed only if
-        // an entry is dangerous.
+        // The previous list is parsed only if an entry is dangerous. `leading_networks` reads the CIDR that starts each
+        // line.
         let previous: LazyCell<BTreeSet<_>, _> =
             LazyCell::new(|| NetworkList::leading_networks(previous).collect());
         NetworkList::parse_guarded(text, |network| {

@@ -1,6 +1,5 @@
 //! The RPC handlers for reloads and for a node's *local configuration*, which the node runs instead of the fleet's
-//! spec.
-//! The API's released name for a local configuration is "own configuration".
+//! spec. The API calls it the node's "own configuration".
 
 use std::time::Duration;
 
@@ -17,7 +16,8 @@ use crate::local_node::LocalNode;
 /// The time allowed for a reload, including the wait after the previous one. Clients wait for 30 s.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(24);
 
-/// Forces a reload of HAProxy. This also accepts address lists that a safety check has held back for having shrunk.
+/// Forces a reload of HAProxy. This also accepts address list files that were held back because they had shrunk and,
+/// with `force_lists`, deny list entries that were skipped as lockouts.
 pub async fn reload(
     local: &LocalNode,
     request: Request<v1::ReloadNodeRequest>,

@@ -78,7 +78,8 @@ fn common_prefix_len(left: impl Iterator<Item = char>, right: impl Iterator<Item
 /// A rollout in progress: a candidate spec, the nodes that run it, and its deadline.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rollout {
-    /// The patches that produce the candidate. After an edit, there is one each for the old and the new spec text.
+    /// The patches that produce the candidate: one at first, or two after an edit to the spec (see
+    /// [`Self::with_edit`]).
     pub changes: Vec<SpecPatch>,
     /// The digest of the candidate as submitted. It identifies the rollout even after edits have changed the candidate.
     pub given: Digest,
@@ -110,7 +111,7 @@ pub struct RolloutPlan {
     /// The spec revision that the candidate became. Once set, there are no canaries, and the revision is only monitored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub promoted: Option<Revision>,
-    /// The verdict of the current wave if it has caused a pause, or of the wave that led to the promotion.
+    /// The conclusion of the wave that caused the pause or led to the promotion.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub conclusion: Option<Conclusion>,
 }
@@ -185,12 +186,12 @@ impl RolloutPlan {
 
     /// Returns how long the rollout remains active if the leader does not renew it.
     fn ttl(&self) -> Duration {
-        let min_analysis = self.rules.settle;
-        let max_analysis = min_analysis.max(self.rules.patience);
+        let min_analysis_time = self.rules.settle;
+        let max_analysis_time = min_analysis_time.max(self.rules.patience);
         match self.paused {
             Some(_) => PAUSE_TIMEOUT,
-            None if self.promoted.is_some() => min_analysis.duration() + DEADLINE_MARGIN,
-            None => max_analysis.duration() + DEADLINE_MARGIN,
+            None if self.promoted.is_some() => min_analysis_time.duration() + DEADLINE_MARGIN,
+            None => max_analysis_time.duration() + DEADLINE_MARGIN,
         }
     }
 }
@@ -204,7 +205,7 @@ impl Rollout {
         }
     }
 
-    /// Returns whether the deadline is too close for the analysis of a wave that starts at `now_ms`.
+    /// Returns whether a renewal at `now_ms` would extend the deadline by more than half of `DEADLINE_MARGIN`.
     pub fn needs_renewal(&self, now_ms: i64) -> bool {
         let mut renewed = self.clone();
         renewed.renew(now_ms);
@@ -226,12 +227,12 @@ impl Rollout {
         self.changes.iter().any(|patch| patch.makes == digest)
     }
 
-    /// Returns whether both rollouts were started with the same candidate.
     pub fn has_same_candidate(&self, other: &Self) -> bool {
         self.given == other.given
     }
 
-    /// Returns whether this automatic rollout's candidate was promoted to the spec revision `id`.
+    /// Returns whether this automatic rollout's candidate was promoted to the spec revision `id`. Until the plan
+    /// records the promotion, the digests are compared instead.
     pub fn is_promoted_to(&self, id: RevisionId) -> bool {
         let Some(plan) = &self.plan else {
             return false;
@@ -298,6 +299,7 @@ pub struct RollbackRecord {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DesiredConfig<'a> {
+    /// The node's *local configuration*, which it runs instead of the fleet's spec.
     Local,
     /// The candidate that this patch produces from the spec.
     Candidate(&'a SpecPatch),

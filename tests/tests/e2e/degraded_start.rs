@@ -30,7 +30,7 @@ fn power_off(fleet: &Fleet) {
     }
 }
 
-/// Starts the agent of [`NODE`], and asserts that the spec with `marker` is served within [`MAX_TIME_TO_SERVE`].
+/// Starts the agent of [`NODE`], and asserts that it serves `fleet.spec(marker)` within [`MAX_TIME_TO_SERVE`].
 fn boot_and_expect_served(fleet: &Fleet, marker: &str) {
     let started = Instant::now();
     fleet.node(NODE).start_agent();
@@ -119,8 +119,7 @@ fn node_boots_degraded_and_joins_once_the_fault_is_fixed() {
     fleet.wait_served("second");
 }
 
-/// Waits until the problem `port-taken` is reported with a cause that contains `cause`, or, for `None`, until it
-/// clears.
+/// Waits until the problem `port-taken` is reported with `cause`. If `cause` is `None`, waits until it clears.
 fn wait_port_problem(fleet: &Fleet, cause: Option<&str>) {
     wait_for(
         "the port problem is in the expected state",
@@ -320,13 +319,13 @@ fn start_logging_to(fleet: &Fleet, namespace: &Namespace, stderr: Stdio) -> std:
 fn unwritable_log_neither_kills_nor_blocks_the_agent() {
     let fleet = Fleet::builder().nodes(1).prepare();
     let namespace = fleet.node(1).namespace();
-    let full = File::options().write(true).open("/dev/full");
-    let (closed_reader, writer) = std::io::pipe().expect("pipe should be created");
+    let full_device = File::options().write(true).open("/dev/full");
+    let (closed_reader, closed_pipe_writer) = std::io::pipe().expect("pipe should be created");
     drop(closed_reader);
     let (mut idle_reader, blocked_writer) = std::io::pipe().expect("pipe should be created");
     let sinks = [
-        ("full-disk", Stdio::from(full.expect("/dev/full exists"))),
-        ("closed-pipe", Stdio::from(writer)),
+        ("full-disk", Stdio::from(full_device.expect("/dev/full exists"))),
+        ("closed-pipe", Stdio::from(closed_pipe_writer)),
         ("unread-pipe", Stdio::from(blocked_writer)),
     ];
     for (marker, sink) in sinks {

@@ -1,4 +1,5 @@
-//! Its nodes listen on 127.0.0.11 and up. `Demo::assert_serves` identifies a node by the last octet of its address.
+//! `hafleet demo` serves traffic, prints how to use it, exits on request and cleans up. Its nodes listen on 127.0.0.11
+//! and up, and `Demo::assert_serves` identifies a node by the last octet of its address.
 
 use std::fs;
 use std::process::Command;
@@ -35,7 +36,7 @@ fn demo_serves_and_exits_after_its_duration() {
     // The dashboard link signs the browser in and redirects to the overview.
     let link = output
         .split_whitespace()
-        .find(|expected| expected.contains("/enter/"));
+        .find(|word| word.contains("/enter/"));
     let mut curl = Command::new("curl");
     curl.args(["-s", "-L", "-c", "-", link.unwrap_or_default()]);
     let page = demo.namespace().output(&mut curl);

@@ -1,4 +1,4 @@
-//! Replaces all machines one by one (invariant I13). Each new node's seeds leave later, yet no write may be rejected.
+//! Replaces all machines one by one (invariant I13). Writes must succeed even after a node's seeds have all left.
 
 use hafleet_api::v1::node_status::Liveness;
 use hafleet_tests::agent::PORT;

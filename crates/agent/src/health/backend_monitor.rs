@@ -1,7 +1,6 @@
-//! Polls the local HAProxy for *degraded* backends, in which some or all servers are down, and gossips them.
-//!
-//! Each poll reads the backend rows of HAProxy's statistics. It reads server rows only for backends with fewer serving
-//! servers than expected, because dumping all servers delays client requests.
+//! Server rows of the statistics are read only for backends with an unexpected number of serving servers, because
+//! dumping all servers delays client requests. The frontend and backend rows also feed the traffic history and rollout
+//! analysis.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,8 +25,8 @@ const FAST_POLL_DURATION: Duration = Duration::from_secs(20);
 const FAST_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// With more degraded backends than this, all servers are fetched in one query.
 const MAX_PER_BACKEND_QUERIES: usize = 8;
-/// With many degraded backends, the servers of unchanged backends are fetched only once in this many polls. They are
-/// still fetched, because the same server counts can hide a different set of failed servers.
+/// With many degraded backends, the servers of those whose fingerprint is unchanged are fetched only once in this many
+/// polls. They are still fetched, because the same server counts can hide a different set of failed servers.
 const POLLS_PER_FULL_REFRESH: u32 = 3;
 const MAX_REPORTED_BACKENDS: usize = 8;
 const NO_SERVERS_CAUSE: &str = "The backend has no servers";
@@ -48,7 +47,7 @@ pub(crate) struct BackendMonitor {
     traffic: TrafficTracker,
 }
 
-/// The state of a backend when its servers were last fetched.
+/// The last known state of a backend. `fingerprint` is the result of [`backend_fingerprint`].
 struct BackendSnapshot {
     fingerprint: [String; 4],
     failure: Option<DegradedBackend>,
@@ -61,7 +60,8 @@ struct BackendSnapshot {
 struct FailureStarts(BTreeMap<String, DegradedBackend>);
 
 impl FailureStarts {
-    /// Records `failure`. It keeps the previous start time if the backend, or one of the same servers, is still down.
+    /// Records `failure`. It inherits the previous start time if the backend is still entirely down, or is still partly
+    /// down with a failed server in common.
     fn record_and_backdate(&mut self, failure: &mut DegradedBackend) {
         if let Some(previous) = self.0.get(&failure.backend) {
             let mut down = previous.down.iter();
@@ -144,10 +144,10 @@ impl BackendMonitor {
             true => Some(self.fetch_stats(RowKind::Server.mask()).await?),
             false => None,
         };
-        let mut pages = Vec::from_iter(all_servers);
-        if pages.is_empty() {
+        let mut server_stats = Vec::from_iter(all_servers);
+        if server_stats.is_empty() {
             for row in &to_refresh {
-                pages.push(
+                server_stats.push(
                     self.inspector
                         .server_stats(row.number(PROXY_ID_COLUMN)?)
                         .await
@@ -155,7 +155,7 @@ impl BackendMonitor {
                 );
             }
         }
-        let servers = group_by_backend(&pages);
+        let servers = group_by_backend(&server_stats);
         for row in to_refresh {
             let backend_servers = servers.get(row.proxy()).map_or(&[][..], Vec::as_slice);
             self.record_backend(row, backend_servers);
@@ -192,7 +192,8 @@ impl BackendMonitor {
         self.backends.insert(backend.proxy().to_owned(), snapshot);
     }
 
-    /// Returns whether the expected number of servers is serving, so that server rows need not be fetched.
+    /// Returns whether as many servers are serving as the spec expects or, failing a count from the spec, as the
+    /// snapshot's `full_capacity`. If so, the server rows need not be fetched.
     fn is_at_full_capacity(&self, backend: Row<'_>) -> bool {
         let expected = self.inspector.expected_servers(backend.proxy());
         let expected = expected.filter(|expected| *expected > 0).or_else(|| {
@@ -236,11 +237,11 @@ fn serving_count(backend: Row<'_>) -> u64 {
 }
 
 /// Groups server rows by backend in one pass, because an outage can affect thousands of backends.
-fn group_by_backend(pages: &[Statistics]) -> BTreeMap<&str, Vec<Row<'_>>> {
+fn group_by_backend(server_stats: &[Statistics]) -> BTreeMap<&str, Vec<Row<'_>>> {
     let mut servers = BTreeMap::<_, Vec<_>>::new();
-    for row in pages
+    for row in server_stats
         .iter()
-        .flat_map(|page| page.rows_of_kind(RowKind::Server))
+        .flat_map(|statistics| statistics.rows_of_kind(RowKind::Server))
     {
         servers.entry(row.proxy()).or_default().push(row);
     }
@@ -293,16 +294,16 @@ fn backend_failure(
     if (is_empty && !needs_servers) || (serving > 0 && down.is_empty()) {
         return None;
     }
-    let enabled_servers = |backups: bool| {
+    let enabled_servers = |want_backups: bool| {
         let tier = servers
             .iter()
-            .filter(move |(row, _)| is_backup(*row) == backups);
+            .filter(move |(row, _)| is_backup(*row) == want_backups);
         tier.filter(|(_, state)| is_serving(*state) || is_down(*state))
     };
-    let active_servers = || enabled_servers(false);
-    // `up` counts the active servers that are up or, if there are none, the backup servers that are up.
-    let is_active_up = active_servers().any(|(_, state)| is_serving(*state));
-    let up = enabled_servers(!is_active_up).filter(|(_, state)| is_serving(*state));
+    let primary_servers = || enabled_servers(false);
+    // `up` counts the primary servers that are up or, if there are none, the backup servers that are up.
+    let is_primary_up = primary_servers().any(|(_, state)| is_serving(*state));
+    let up = enabled_servers(!is_primary_up).filter(|(_, state)| is_serving(*state));
     let state_age_s = |row: Row<'_>| row.number("lastchg").unwrap_or_default();
     let failing_for_s = match serving {
         0 => state_age_s(backend),
@@ -319,7 +320,7 @@ fn backend_failure(
         backend: backend.proxy().to_owned(),
         is_down: serving == 0,
         up: saturating_u32(up.count()),
-        wanted: saturating_u32(active_servers().count()),
+        wanted: saturating_u32(primary_servers().count()),
         cause: match down.first() {
             Some((row, _)) => last_check_result(*row),
             None if is_empty => NO_SERVERS_CAUSE.to_owned(),
@@ -400,17 +401,17 @@ mod tests {
         well,BACKEND,UP,1,1,0,0,7,,,6,1,\n\
         none,BACKEND,UP,0,0,0,0,7,,,7,1,\n";
 
-    fn servers<'p>(page: &'p Statistics, name: &str) -> Vec<Row<'p>> {
-        let mut all = group_by_backend(std::slice::from_ref(page));
+    fn servers<'p>(statistics: &'p Statistics, name: &str) -> Vec<Row<'p>> {
+        let mut all = group_by_backend(std::slice::from_ref(statistics));
         all.remove(name).unwrap_or_default()
     }
 
     /// Returns the failure of a backend in `STATS_CSV` at Unix time 100 s. `lastchg` is the failure's age in seconds.
     fn failure_of(name: &str) -> Option<DegradedBackend> {
-        let page = Statistics::parse(STATS_CSV).unwrap();
+        let statistics = Statistics::parse(STATS_CSV).unwrap();
         backend_failure(
-            page.backend(name).unwrap(),
-            &servers(&page, name),
+            statistics.backend(name).unwrap(),
+            &servers(&statistics, name),
             false,
             100_000,
         )
@@ -470,8 +471,8 @@ mod tests {
 
     #[test]
     fn empty_backend_is_down() {
-        let page = Statistics::parse(STATS_CSV).unwrap();
-        let failure = backend_failure(page.backend("none").unwrap(), &[], true, 100_000).unwrap();
+        let statistics = Statistics::parse(STATS_CSV).unwrap();
+        let failure = backend_failure(statistics.backend("none").unwrap(), &[], true, 100_000).unwrap();
         assert_eq!((failure.is_down, failure.up, failure.wanted), (true, 0, 0));
         assert_eq!(failure.cause, NO_SERVERS_CAUSE);
     }

@@ -87,7 +87,7 @@ impl EtcdCredentials {
         user.map(|(name, password)| (name.as_str(), password))
     }
 
-    /// Builds the TLS configuration for v2 requests, which do not use the etcd client.
+    /// Builds the TLS configuration for etcd's v2 HTTP API, which the `etcd_client` crate does not support.
     pub(super) fn tls_config(&self) -> Result<ClientConfig, String> {
         let mut roots = RootCertStore::empty();
         let ca = self.ca.as_ref().map_or("", |ca| ca.expose());

@@ -1,4 +1,5 @@
-//! In a fleet of 120 nodes, one round removes a dead node even while Route 53 rejects other changes.
+//! In a fleet of 120 nodes, one pass (*round*) of the publisher removes a dead node, even if other changes are
+//! rejected.
 
 use std::time::{Duration, Instant};
 

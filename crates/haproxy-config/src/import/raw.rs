@@ -16,7 +16,8 @@ impl RawLines {
         self.lines.push(line);
     }
 
-    /// Keeps a line of the original, after its buffered comments. Comments are buffered, and blank lines are dropped.
+    /// Keeps a line of the original. A directive is appended after the buffered comments, a comment is buffered, and a
+    /// blank line is dropped.
     pub(super) fn keep(&mut self, line: &str) {
         let line = line.trim();
         match line.chars().next() {

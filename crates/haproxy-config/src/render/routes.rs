@@ -88,8 +88,8 @@ struct Rule<'a> {
     target: Cow<'a, str>,
 }
 
-/// Compiles consecutive `routes` into the path, wildcard and host maps of `frontend`. A frontend can have several such
-/// runs of routes, and `run_index` keeps their map names apart. Returns `None` if the maps would be too large.
+/// Compiles a *run* of consecutive `routes` into the path, wildcard and host maps of `frontend`. A frontend can have
+/// several runs, and `run_index` keeps their map names apart. Returns `None` if the maps would be too large.
 pub(super) fn build_maps(
     frontend: &str,
     run_index: usize,
@@ -184,6 +184,7 @@ fn compile(routes: &[Route], max_entries: usize) -> Option<Tables> {
         append_group_table(
             &rules,
             &candidates,
+            // Shorter wildcards belong to the group too, because only the longest matching wildcard is looked up.
             |rule| rule.host.is_some(),
             &group,
             &mut tables.paths,
@@ -213,6 +214,7 @@ fn append_group_table(
     entries: &mut Vec<(String, String)>,
 ) {
     let mut included: Vec<&Rule<'_>> = Vec::new();
+    // Go backwards, so that `included` holds only rules that come later in the spec.
     for rule in candidates.iter().rev().map(|index| &rules[*index]) {
         let overlaps = |other: &&Rule<'_>| {
             rule.prefix.starts_with(&other.prefix) || other.prefix.starts_with(&rule.prefix)

@@ -1,6 +1,6 @@
-//! Plans the addition and removal of backends at runtime, and explains why other changes require a reload.
-//!
 //! A backend can be added at runtime if the process has loaded its template ([`RenderedBackend::template`]).
+//! `applied.kinds` lists the loaded templates. A *reload signature* is the part of a configuration that only a reload
+//! can change.
 
 use std::collections::BTreeSet;
 
@@ -75,9 +75,9 @@ fn reload_hint(
     }
     let backends = desired.backends().iter();
     let mut added = backends.filter(|backend| !old_names.contains(&*backend.name));
-    let static_backend = added.find(|backend| !can_add_at_runtime(applied, backend))?;
-    let name = &static_backend.name;
-    Some(match &static_backend.template {
+    let backend_needing_reload = added.find(|backend| !can_add_at_runtime(applied, backend))?;
+    let name = &backend_needing_reload.name;
+    Some(match &backend_needing_reload.template {
         None => format!(
             "{name} could be added without a reload if it had no raw lines and used balance \
              roundrobin, leastconn or random"
@@ -126,8 +126,8 @@ fn contains_name(text: &str, name: &str) -> bool {
     })
 }
 
-/// Returns whether `backend` has to be added to the process, or the reason why a reload is required. Records drift in
-/// `builder` if the backend was removed outside hafleet.
+/// Returns whether `backend` has to be added to the process, or the reason why a reload is required. If it was applied
+/// earlier but is missing, it was removed outside hafleet, which is recorded in `builder.drift`.
 pub(super) fn detect_missing(
     builder: &mut PlanBuilder,
     running: &RuntimeState,

@@ -122,8 +122,8 @@ impl ProcessId {
         super::listening(self).unwrap_or_default()
     }
 
-    /// Returns whether the process still holds any of `sockets`, even if it has paused them while another process tries
-    /// to bind.
+    /// Returns whether the process still has any of `sockets` open. Sockets that HAProxy has paused for a reload count
+    /// as open.
     pub fn holds(self, sockets: &[ListeningSocket]) -> bool {
         super::still_open(self, sockets)
     }

@@ -12,9 +12,9 @@ use crate::web::{curl, serve, spawn_app};
 
 const WEB: &str = "http://127.0.0.1:8080";
 
-/// Waits until `server` (`backend/name`) has `status`. `generation` starts at 1 and increases with each reload.
-async fn wait_for_status(home: &Home, generation: u64, server: &str, status: &str) {
-    let socket = home.path().join(format!("run/haproxy-{generation}.sock"));
+/// Waits until `server` (`backend/name`) has `status` in the HAProxy process `process_number`, which counts from 1.
+async fn wait_for_status(home: &Home, process_number: u64, server: &str, status: &str) {
+    let socket = home.path().join(format!("run/haproxy-{process_number}.sock"));
     let socket = RuntimeSocket::new(socket);
     let (backend, name) = server.split_once('/').unwrap();
     wait_until(&format!("{server} is {status}"), async || {
@@ -77,7 +77,7 @@ backends:
 fn unix_socket_server_error_page_and_unchecked_backup_work() {
     sandboxed(async || {
         let (home, mut proxy) = Home::with_proxy().await;
-        let quoted_path = home.path().join("it's app.sock");
+        let path_with_quote = home.path().join("it's app.sock");
         let socket_path = home.path().join("app.sock");
         let listener = UnixListener::bind(&socket_path).unwrap();
         tokio::spawn(async move {
@@ -89,7 +89,7 @@ fn unix_socket_server_error_page_and_unchecked_backup_work() {
         assert!(
             hafleet_model::spec::load(&format!(
                 "version: 1\nbackends: [{{name: a, servers: [{{name: a, address: \"{}\"}}]}}]",
-                quoted_path.display()
+                path_with_quote.display()
             ))
             .is_err()
         );

@@ -1,4 +1,5 @@
-//! Reports the progress of a roll, with one text line, JSON line or YAML document per event.
+//! Prints the progress of `hafleet backend roll`, which drains each server of a backend and runs a command for it.
+//! Each event is one text line, JSON line or YAML document.
 
 use serde::Serialize;
 

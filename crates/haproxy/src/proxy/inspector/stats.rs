@@ -24,7 +24,8 @@ pub struct RawStats {
 }
 
 impl Inspector {
-    /// Returns the current client traffic of all processes.
+    /// Returns the current client traffic of the active process, and of old processes that still have clients after a
+    /// reload.
     ///
     /// After the first call, old processes are polled until their last client disconnects, which keeps each one alive
     /// up to a second longer.
@@ -89,8 +90,8 @@ impl Inspector {
         }
     }
 
-    /// Returns the server statistics of one backend, or `None` if HAProxy is not running. `backend_id` is the numeric
-    /// ID in the `iid` column of `show stat`.
+    /// Returns the server statistics of one backend, without unused `server-template` slots, or `None` if HAProxy is
+    /// not running. `backend_id` is the numeric ID in the `iid` column of `show stat`.
     ///
     /// # Errors
     /// Fails if HAProxy is running but does not respond.
