@@ -100,8 +100,8 @@ pub struct Facts {
     /// The nodes that recently became unreachable from this node, with their generations. Peers treat this only as a
     /// hint to check for themselves.
     pub gone: BTreeMap<NodeId, u64>,
-    /// The new nodes that this node admits to the fleet, if it is an established leader with a quorum. A new node
-    /// becomes established (a confirmed member) when it sees its ID here.
+    /// The joining nodes that this node confirms as members. Only a leader that is itself confirmed and has a quorum
+    /// lists any. A joining node counts itself as confirmed when it sees its ID here.
     pub admitted: BTreeSet<NodeId>,
     /// The node that should take over, if this node is a leader that is shutting down.
     pub successor: Option<NodeId>,
@@ -406,7 +406,7 @@ fn shorten_traffic_failures(failures: &mut TrafficFailures) -> bool {
     failures.failing.pop().is_some() || failures.unanswered.pop().is_some()
 }
 
-/// Drops the last alarm, or else shortens the longest text. The first alarm stays, because it may fail the change.
+/// Drops the last alarm, or else shortens the longest text. The first alarm stays, because the verdict may rest on it.
 fn shorten_analysis(analysis: &mut ChangeReport) -> bool {
     if analysis.alarms.len() > 1 {
         return analysis.alarms.pop().is_some();

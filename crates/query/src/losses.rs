@@ -7,7 +7,8 @@ use serde_json::{Value, json};
 
 use crate::Expression;
 
-/// Builds a query for each load balancer's serving servers in the backends of `removed`, unless `removed` is empty.
+/// Builds a query that lists, per load balancer, the serving servers of the backends that `removed` affects. Returns
+/// `None` if `removed` is empty.
 pub fn serving_servers_query(removed: &[ServerPath]) -> Option<Expression> {
     if removed.is_empty() {
         return None;
@@ -31,13 +32,13 @@ pub fn last_servers(removed: &[ServerPath], answer: Value) -> Vec<String> {
         .collect()
 }
 
-/// Returns the backends that have no serving server other than `removed` on at least one load balancer.
+/// Returns the backends in which `removed` includes every serving server, on at least one load balancer.
 fn emptied_backends<'s>(
     removed: &[ServerPath],
-    serving: &'s [Vec<ServerPath>],
+    serving_per_lb: &'s [Vec<ServerPath>],
 ) -> BTreeSet<&'s str> {
     let removed: BTreeSet<_> = removed.iter().collect();
-    let emptied = serving.iter().flat_map(|serving| {
+    let emptied = serving_per_lb.iter().flat_map(|serving| {
         let (lost, remaining): (Vec<_>, Vec<_>) =
             serving.iter().partition(|server| removed.contains(server));
         let [lost, remaining] = [lost, remaining].map(|servers| {

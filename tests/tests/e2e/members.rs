@@ -443,7 +443,7 @@ fn node_is_removed_only_when_ec2_confirms_termination() {
             ("HAFLEET_AGENT_INSTANCE", "imds".to_owned()),
         ];
         let environment: BTreeMap<_, _> = environment
-            .map(|(dead_id, value)| (dead_id.to_owned(), value))
+            .map(|(name, value)| (name.to_owned(), value))
             .into();
         fleet.node_mut(number).settings_mut().environment = environment;
         fleet.node(number).start_agent();

@@ -31,14 +31,14 @@ pub(crate) struct StoredToken {
     pub(crate) expires_at_ms: i64,
     pub(crate) author: String,
     pub(crate) used_by: Option<NodeId>,
-    /// The latest revocation cutoff (the time before which all of a holder's certificates are revoked) that was known
-    /// when the token was created. A later cutoff for the joining node invalidates the token.
+    /// The latest revocation cutoff that was known when the token was created. A *cutoff* revokes all certificates that
+    /// a node or user obtained before it. A later cutoff for the joining node invalidates the token.
     #[serde(default)]
     pub(crate) revoked_up_to_ms: i64,
     /// The serial number of the author's certificate. Empty in tokens that were created before 0.4.0.
     #[serde(default)]
     pub(crate) author_serial: String,
-    /// The start of the author's chain of certificate renewals, which is compared with the author's revocation cutoff.
+    /// When the author obtained the certificate, ignoring later renewals. It is compared with the author's cutoff.
     #[serde(default)]
     pub(crate) author_held_since_ms: i64,
 }

@@ -56,7 +56,8 @@ impl WriteWatcher {
     }
 
     /// Waits until every live node has applied the write, and then watches the health checks of the changed backends.
-    /// Finally waits for the traffic analysis, if the leader runs one automatically or `write` needs its verdict.
+    /// Finally waits for the traffic analysis, if the leader *guards* the revision (analyses it unasked, and rolls it
+    /// back on failure) or if `write` needs a verdict.
     pub(crate) async fn watch(
         &self,
         client: &mut Client,

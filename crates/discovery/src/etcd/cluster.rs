@@ -1,6 +1,5 @@
 //! The connection to an etcd cluster, which all sources that use the cluster share. A *member* is one etcd server. If
-//! the
-//! connected member fails, the connection moves to the next member.
+//! the connected member fails, the connection moves to the next member.
 
 use std::collections::BTreeSet;
 use std::future::Future;

@@ -1,9 +1,9 @@
 //! The [`Publisher`], which reconciles all zones of a spec in rounds.
 //!
-//! A round reads each zone if necessary, decides what to change (see `decide`), writes fenced batches and records the
-//! results. The caller runs a round whenever the state of a node changes, and at the latest after
-//! [`RoundReport::next_round_in`]. Rounds are cancel-safe: the next round reads the zone to learn the outcome of an
-//! interrupted write.
+//! A round reads each zone if necessary, decides what to change (see `decide`), writes the changes in compare-and-swap
+//! batches (see `fence`) and records the results. The caller runs a round whenever the state of a node changes, and at
+//! the latest after [`RoundReport::next_round_in`]. Rounds are cancel-safe: the next round reads the zone to learn the
+//! outcome of an interrupted write. A zone is *open* once the lookup of its ID has succeeded.
 
 mod checks;
 mod clients;
@@ -38,7 +38,8 @@ use retry::RetryState;
 pub use operations::OperationError;
 pub use status::{LastChange, NamePlan, NameStatus, Rival, RoundReport};
 
-/// The input of one round. Build it immediately before the round, because a stale claimant may no longer be the leader.
+/// The input of one round. Build it just before the round: `claimant`, this node as leader, may be replaced at any
+/// time.
 #[derive(Debug, Clone)]
 pub struct PublicationInput {
     pub claimant: Claimant,
@@ -113,19 +114,20 @@ impl Publisher {
         let all_zones_open = self.are_all_zones_open();
         let no_names = Vec::new();
         let mut rival_lease = None;
-        // Without a quorum, another leader's lease in any zone blocks takeovers in all zones (invariant I21).
+        // A leader holds a lease on each name that it last wrote. Without a quorum, another leader's lease in any zone
+        // stops this node from taking over names in all zones (invariant I21).
         if !input.claimant.has_quorum {
-            let leases = self.reconcilers.iter_mut().map(|(zone, reconciler)| {
+            let leases = self.reconcilers.iter_mut().map(|(zone_id, reconciler)| {
                 reconciler.refresh_longest_rival_lease(
                     input,
-                    spec_names.get(zone).unwrap_or(&no_names),
+                    spec_names.get(zone_id).unwrap_or(&no_names),
                     all_zones_open,
                 )
             });
             rival_lease = join_all(leases).await.into_iter().flatten().max();
         }
-        let reconciliations = self.reconcilers.iter_mut().map(|(zone, reconciler)| {
-            let spec_names = spec_names.get(zone).unwrap_or(&no_names);
+        let reconciliations = self.reconcilers.iter_mut().map(|(zone_id, reconciler)| {
+            let spec_names = spec_names.get(zone_id).unwrap_or(&no_names);
             reconciler.rival_lease = rival_lease;
             reconciler.run_round(input, spec_names, all_zones_open)
         });
@@ -164,9 +166,9 @@ impl Publisher {
             self.open_zone(index).await;
         }
         // A zone that was removed from the spec is kept only until the fleet's names in it are released.
-        self.reconcilers.retain(|zone, reconciler| {
+        self.reconcilers.retain(|zone_id, reconciler| {
             let mut entries = self.spec_zones.iter();
-            entries.any(|entry| entry.zone_id.as_ref() == Some(zone))
+            entries.any(|entry| entry.zone_id.as_ref() == Some(zone_id))
                 || (reconciler.has_owned_names(input) && !reconciler.is_deleted())
         });
         for reconciler in self.reconcilers.values_mut() {
@@ -179,8 +181,8 @@ impl Publisher {
                 .spec_zones
                 .iter()
                 .find(|entry| entry.spec_zone == spec_zone);
-            if let Some(zone) = entry.and_then(|entry| entry.zone_id.clone()) {
-                spec_names.entry(zone).or_default().push(record.clone());
+            if let Some(zone_id) = entry.and_then(|entry| entry.zone_id.clone()) {
+                spec_names.entry(zone_id).or_default().push(record.clone());
             }
         }
         spec_names
@@ -196,7 +198,7 @@ impl Publisher {
         let reconciler = entry
             .zone_id
             .as_ref()
-            .and_then(|zone| self.reconcilers.get(zone));
+            .and_then(|zone_id| self.reconcilers.get(zone_id));
         let is_stale = reconciler.is_some_and(|reconciler| {
             reconciler.is_deleted() && !reconciler.retry.is_backing_off(now)
         });
@@ -210,14 +212,14 @@ impl Publisher {
             // The ID is unchanged, so the existing reconciler still applies.
             Ok(provider) if entry.zone_id.as_deref() == Some(provider.zone()) => {}
             Ok(provider) => {
-                let zone = provider.zone().to_owned();
-                entry.zone_id = Some(zone.clone());
+                let zone_id = provider.zone().to_owned();
+                entry.zone_id = Some(zone_id.clone());
                 entry.retry.reset();
                 let spec_zone = entry.spec_zone.clone();
                 let seed = self.rng.next_u64();
                 let new_reconciler =
                     || ZoneReconciler::new(Arc::clone(&provider), StdRng::seed_from_u64(seed));
-                let reconciler = self.reconcilers.entry(zone).or_insert_with(new_reconciler);
+                let reconciler = self.reconcilers.entry(zone_id).or_insert_with(new_reconciler);
                 if reconciler.clients.register(spec_zone, provider) {
                     // The new client may have permissions that the others lack, so retry immediately.
                     reconciler.retry.reset();

@@ -1,4 +1,5 @@
-//! Health checks are created and deleted in the background, without delaying record changes.
+//! The DNS provider's health checks are created and deleted in the background, without delaying record changes.
+//! `publication_input("a", 1)` has leader `a` in term 1, and the healthy nodes `n1` to `n3`.
 
 use std::sync::Arc;
 use std::time::Duration;

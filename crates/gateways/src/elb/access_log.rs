@@ -48,8 +48,9 @@ struct LogRecord {
 /// The fields that only HTTP requests have.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 struct HttpFields {
-    /// The time to receive the request headers. `response` is the time until the server's response headers arrived.
+    /// The time to receive the request headers.
     request: i64,
+    /// The time until the server's response headers arrived.
     response: i64,
     status: i64,
     method: String,
@@ -265,8 +266,8 @@ impl AccessLogs {
 }
 
 /// Appends lines to their files. Only the owner and group can read the files, because URLs may contain tokens.
-fn append_to_files(lines: &BTreeMap<PathBuf, String>) -> io::Result<()> {
-    for (path, text) in lines {
+fn append_to_files(text_by_file: &BTreeMap<PathBuf, String>) -> io::Result<()> {
+    for (path, text) in text_by_file {
         file::create_dir_all_with_mode(file::parent_directory(path), 0o750)?;
         let mut file = file::append(path, 0o640)?;
         file.write_all(text.as_bytes())?;

@@ -268,7 +268,7 @@ fn instances_cannot_target_agent_ports_or_loopback() {
         );
         assert!(message.contains(instance), "{message}");
     }
-    // A server that a spec backend already lists is allowed, by name or by address.
+    // A loopback server is allowed if a spec backend already lists it. So is any ordinary remote address.
     for instance in ["web1", "127.0.0.21", "192.0.2.7"] {
         assert_eq!(
             rejection(&[&create_with_instance_port("9000"), &register(instance)]),

@@ -17,8 +17,8 @@ pub struct RouteTrace {
     /// The selected backend, or `None` if HAProxy responds before it selects one.
     pub backend: Option<String>,
     pub outcome: RouteOutcome,
-    /// The rules that decided the route, in order. Each `Diagnostic` is only a location: the rule's spec path and, if
-    /// the path alone is ambiguous, the rule's text as its message.
+    /// The rules that decided the route, in order. A `Diagnostic` here is not an error: it holds the rule's spec path,
+    /// and its message is the rule's text if the path alone is ambiguous.
     pub rules: Vec<Diagnostic>,
     /// Rules on this route that behave differently in a dry run than in production.
     pub differences: Vec<(Diagnostic, DryRunDifference)>,

@@ -86,8 +86,8 @@ fn check_backup_order(applied: &AppliedConfig, desired: &RenderedBackend) -> Res
     }
 }
 
-/// Applies an override to a raw server, or reverts it once it is lifted. The server's other runtime state is left
-/// alone.
+/// Applies an override to a server from a verbatim `server` line, or reverts the override once it is lifted. The
+/// server's other runtime state is left alone.
 fn compare_raw_override(
     builder: &mut PlanBuilder,
     running: &RuntimeState,

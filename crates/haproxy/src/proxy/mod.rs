@@ -91,6 +91,7 @@ const HOST_SCAN_TTL: Duration = Duration::from_secs(10);
 struct HostScan {
     scanned_at: Instant,
     process: Option<ProcessId>,
+    /// A description of the next reload's handover: how the listening sockets will pass to the new process.
     handover: String,
 }
 
@@ -111,7 +112,7 @@ pub struct Proxy {
     /// Whether the process is known to match the applied configuration. False after a reload, until the next apply.
     is_in_sync: bool,
     drift: Vec<String>,
-    /// Whether manual server states have been imported since the agent started ([`Proxy::sync_manual_states`]).
+    /// Whether server states that users set directly in HAProxy have been imported ([`Proxy::sync_manual_states`]).
     has_taken_over: bool,
     /// Whether the previous agent died during an apply.
     was_interrupted: bool,
@@ -326,8 +327,8 @@ impl Proxy {
         }
     }
 
-    /// Stops stray processes and returns a description of the next reload's handover. Both require a scan of the whole
-    /// host, so the scan is repeated only periodically or when the active process changes.
+    /// Stops processes whose start an agent never completed, and describes the next reload's handover. Both require a
+    /// scan of the whole host, so the scan is repeated only periodically or when the active process changes.
     async fn scan_host(&mut self) -> String {
         let process = self.process();
         let is_recent =

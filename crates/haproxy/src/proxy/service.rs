@@ -1,8 +1,8 @@
-//! Reloads an HAProxy that a service manages. The agent validates and writes the configuration, triggers the reload,
-//! and confirms the outcome with the new process.
+//! Reloads an HAProxy that a service manager, such as systemd, runs. The agent validates and writes the configuration,
+//! triggers the reload, and confirms the outcome with the new process.
 //!
-//! Each generation has its own runtime socket, so a process that responds there runs the new configuration. This is the
-//! only reliable signal, because a reload by SIGUSR2 appears successful to the sender even if it fails in the master.
+//! Each configuration has its own runtime socket, so a process that responds there has loaded it. This is the only
+//! reliable signal, because a reload by SIGUSR2 appears successful to the sender even if it fails in the master.
 
 use hafleet_kit::file;
 use hafleet_model::with_causes;
@@ -40,7 +40,8 @@ pub(super) enum ServiceAction {
 }
 
 impl Proxy {
-    /// Starts or reloads the service with the new configuration. Returns a description of the handover.
+    /// Starts or reloads the service with the new configuration. Returns a description of the *handover*: the way in
+    /// which the listening sockets passed from the old process to the new one.
     pub(super) async fn replace_by_service(
         &mut self,
         next: &NextProcess<'_>,
@@ -110,7 +111,8 @@ impl Proxy {
         )))
     }
 
-    /// Holds or drops SYN packets during the service's reload, if the strategy requires it.
+    /// Opens the *window* in which a firewall holds or drops SYN packets, if the handover needs one. Then waits for TCP
+    /// handshakes in progress to complete.
     async fn open_window(
         &self,
         prepared: &mut PreparedHandover,

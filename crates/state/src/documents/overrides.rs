@@ -94,8 +94,8 @@ impl OverridesCache {
                 return Ok(None);
             };
             if author.force {
-                // Drop the rollout: the other side of the partition may have rolled it back, and this write would
-                // restore it when the partition heals.
+                // A forced write has no quorum, so drop the rollout. The other side of a partition may have rolled it
+                // back, and this write would restore it when the partition heals.
                 update.overrides.drop_rollout();
             }
             update.overrides.check_count().map_err(UpdateError::from)?;
@@ -112,7 +112,7 @@ impl OverridesCache {
         self.update(author, |current| ready(draft(current))).await
     }
 
-    /// Returns whether the newest revision is committed, which is required before the next membership change.
+    /// Returns whether a quorum has committed the newest revision, which is required before the next membership change.
     ///
     /// If the revision could still lose a conflict, the leader rewrites it as `author` to commit it.
     pub async fn ensure_committed(&self, author: &str) -> bool {
@@ -130,10 +130,10 @@ impl OverridesCache {
         let now_ms = now_ms();
         // This node is the leader, so its own clock is the reference.
         self.sync_clock(now_ms);
-        let ahead_ms = now_ms.saturating_sub(self.newest().clock.now_ms());
-        match ahead_ms.saturating_abs() {
+        let ahead_of_writer_ms = now_ms.saturating_sub(self.newest().clock.now_ms());
+        match ahead_of_writer_ms.saturating_abs() {
             ..=SKEW_TOLERANCE_MS => stored,
-            _ => stored.with_clock_offset(ahead_ms),
+            _ => stored.with_clock_offset(ahead_of_writer_ms),
         }
     }
 }

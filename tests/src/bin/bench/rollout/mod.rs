@@ -41,10 +41,10 @@ struct Topology {
     is_active_passive: bool,
 }
 
-/// Runs the parts whose names contain any comma-separated item of `part`. `scale` maps a full round count to the count
-/// for this run.
-pub(crate) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Measurement> {
-    let is_selected = |name: &str| part.split(',').any(|part| name.contains(part));
+/// Runs the parts whose names contain any comma-separated item of `filter`. `scale` maps a full round count to the
+/// count for this run.
+pub(crate) fn measure(scale: impl Fn(u32) -> u32, filter: &str) -> Vec<Measurement> {
+    let is_selected = |name: &str| filter.split(',').any(|part| name.contains(part));
     let (bad_runs, good_runs, replays) = (scale(3 * BAD.len() as u32), scale(10), scale(4_000));
     let recording_length = Duration::from_secs(scale(1_800).max(400).into());
     let mut results = std::thread::scope(|scope| {
@@ -110,12 +110,12 @@ struct BadRun {
     lost_elsewhere: u64,
 }
 
-fn measure_bad_changes(runs: u32) -> Vec<Measurement> {
+fn measure_bad_changes(run_count: u32) -> Vec<Measurement> {
     let runs = on_each_topology(|shop, clients, topology| {
         let markers = MarkerRecorder::start(&shop.fleet);
         sleep_for(Duration::from_secs(5));
         let runs =
-            (0..runs as usize).map(|run| run_bad_change(shop, &clients, &markers, run, topology));
+            (0..run_count as usize).map(|run| run_bad_change(shop, &clients, &markers, run, topology));
         runs.collect()
     });
     let missed = runs.iter().filter(|run| !run.was_rolled_back);
@@ -196,12 +196,13 @@ fn run_bad_change(
         sleep_for(WARM_UP);
         clients.take_losses();
     }
-    let first_run = |number: usize| markers.first_run(number, &marker);
-    let exposures = fleet.node_numbers().into_iter().filter_map(first_run);
+    // Each spec returns its marker in a header, which reveals the period during which a node ran it.
+    let active_period = |number: usize| markers.first_run(number, &marker);
+    let exposures = fleet.node_numbers().into_iter().filter_map(active_period);
     let exposure = exposures.map(|(start, end)| end - start).max();
     let elsewhere = losses
         .iter()
-        .filter(|((number, _), _)| first_run(*number).is_none());
+        .filter(|((number, _), _)| active_period(*number).is_none());
     let result = BadRun {
         name: format!("{name} on {} nodes", TOPOLOGIES[topology].nodes),
         impact,
@@ -228,12 +229,12 @@ struct GoodRun {
     lost: u64,
 }
 
-fn measure_good_changes(runs: u32) -> Vec<Measurement> {
+fn measure_good_changes(run_count: u32) -> Vec<Measurement> {
     let runs = on_each_topology(|shop, clients, topology| {
         let mut clients = Some(clients);
         let run = |run: u32| {
             // The last change is applied to an idle fleet.
-            if clients.take_if(|_| run + 1 == runs).is_some() {
+            if clients.take_if(|_| run + 1 == run_count).is_some() {
                 sleep_for(WARM_UP);
             }
             let (name, edit) = GOOD[(run as usize + 2 * topology) % GOOD.len()];
@@ -263,7 +264,7 @@ fn measure_good_changes(runs: u32) -> Vec<Measurement> {
                 lost: losses.values().sum(),
             }
         };
-        (0..runs).map(run).collect()
+        (0..run_count).map(run).collect()
     });
     let failed = runs.iter().filter(|run| !run.was_promoted);
     let failed: Vec<_> = failed.map(|run| run.name).collect();
