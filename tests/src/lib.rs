@@ -20,8 +20,8 @@
 //!
 //! # Traffic and specs
 //!
-//! - [`build_backend`], [`request`], [`load`], [`keep_alive`]: HTTP servers, single requests and load generators.
-//! - [`load_or_generate_certificate`]: TLS certificates for frontends.
+//! - [`backend`], [`request`], [`load`], [`keep_alive`]: HTTP servers, single requests and load generators.
+//! - [`certificate`]: TLS certificates for frontends.
 //! - [`spec`], [`day`]: basic specs, and a day's worth of realistic spec changes.
 //!
 //! # Fault injection
@@ -33,7 +33,7 @@
 //!
 //! # External services
 //!
-//! - [`server_list`], [`etcd`], [`docker_command`]: service discovery sources.
+//! - [`server_list`], [`etcd`], [`docker`]: service discovery sources.
 //! - [`knot`]: a DNS server that accepts dynamic updates.
 //! - [`pebble`], [`acme`]: a real ACME CA; a mock CA, and a fleet that uses it.
 //! - [`aws`]: mocks of EC2, Auto Scaling, STS and Route 53, with fault injection.
