@@ -22,8 +22,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The minimum time for which a snapshot is cached, regardless of the number of open pages.
 const SNAPSHOT_TTL: Duration = Duration::from_secs(3);
-/// Additional cache time per server and node, because large fleets are expensive to query. 50 nodes with 200 servers
-/// each add 7.5 s.
+/// Extra cache time per server and node, because large fleets are expensive to query: 7.5 s for 50 nodes of 200 servers.
 const SNAPSHOT_TTL_PER_SERVER: Duration = Duration::from_micros(750);
 
 const ACTIVITY_TTL: Duration = Duration::from_secs(5);

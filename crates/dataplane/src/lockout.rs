@@ -50,8 +50,7 @@ impl LockoutGuard {
         }
     }
 
-    /// Returns why `network` should not be blocked, if there is a reason. `callers` are the requesting user's
-    /// addresses.
+    /// Returns the reason not to block `network`, if any. `callers` are the addresses of the requesting user.
     pub fn objection_to_block(&self, network: Network, callers: &[IpAddr]) -> Option<String> {
         let caller = callers
             .iter()
@@ -63,8 +62,7 @@ impl LockoutGuard {
 
     /// Parses the deny list `text`, and skips dangerous entries unless the `previous` version of the list has them too.
     pub fn parse_deny_list(&self, text: &str, previous: &str) -> NetworkList {
-        // The previous list is parsed only if an entry is dangerous. `leading_networks` reads the CIDR that starts each
-        // line.
+        // The previous list is parsed only if an entry is dangerous. Each line starts with an address or CIDR.
         let previous: LazyCell<BTreeSet<_>, _> =
             LazyCell::new(|| NetworkList::leading_networks(previous).collect());
         NetworkList::parse_guarded(text, |network| {

@@ -78,8 +78,7 @@ fn common_prefix_len(left: impl Iterator<Item = char>, right: impl Iterator<Item
 /// A rollout in progress: a candidate spec, the nodes that run it, and its deadline.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rollout {
-    /// The patches that produce the candidate: one at first, or two after an edit to the spec (see
-    /// [`Self::with_edit`]).
+    /// The patches that produce the candidate: one at first, and up to two after [`Self::with_edit`].
     pub changes: Vec<SpecPatch>,
     /// The digest of the candidate as submitted. It identifies the rollout even after edits have changed the candidate.
     pub given: Digest,
@@ -227,6 +226,7 @@ impl Rollout {
         self.changes.iter().any(|patch| patch.makes == digest)
     }
 
+    /// Returns whether both rollouts were started with the same candidate.
     pub fn has_same_candidate(&self, other: &Self) -> bool {
         self.given == other.given
     }
@@ -289,7 +289,6 @@ pub struct RollbackRecord {
     /// Whether the fleet rolled back automatically because of a regression.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub does_harm: bool,
-    /// Whether a user aborted the rollout.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_aborted: bool,
     /// The author and comment of the rollout.

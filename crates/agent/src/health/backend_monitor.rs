@@ -1,6 +1,7 @@
-//! Server rows of the statistics are read only for backends with an unexpected number of serving servers, because
-//! dumping all servers delays client requests. The frontend and backend rows also feed the traffic history and rollout
-//! analysis.
+//! Polls the local HAProxy for *degraded* backends, in which some or all servers are down, and gossips them.
+//!
+//! Each poll reads the frontend and backend rows of the statistics, which also feed the traffic analysis. Dumping all
+//! servers delays client requests, so server rows are read only for backends with an unexpected number of servers up.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,5 +1,4 @@
-//! In a fleet of 120 nodes, one pass (*round*) of the publisher removes a dead node, even if other changes are
-//! rejected.
+//! With 120 nodes, one *round* (a pass of the publisher) removes a dead node even while Route 53 rejects other changes.
 
 use std::time::{Duration, Instant};
 

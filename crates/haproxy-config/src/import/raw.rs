@@ -16,8 +16,7 @@ impl RawLines {
         self.lines.push(line);
     }
 
-    /// Keeps a line of the original. A directive is appended after the buffered comments, a comment is buffered, and a
-    /// blank line is dropped.
+    /// Takes a line of the original: buffers a comment, drops a blank line, or appends a directive after its comments.
     pub(super) fn keep(&mut self, line: &str) {
         let line = line.trim();
         match line.chars().next() {

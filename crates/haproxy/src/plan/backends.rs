@@ -1,6 +1,7 @@
-//! A backend can be added at runtime if the process has loaded its template ([`RenderedBackend::template`]).
-//! `applied.kinds` lists the loaded templates. A *reload signature* is the part of a configuration that only a reload
-//! can change.
+//! Plans the addition and removal of backends at runtime, and explains why other changes require a reload.
+//!
+//! A backend can be added at runtime if its template ([`RenderedBackend::template`]) is among those that the process has
+//! loaded (`applied.kinds`). A *reload signature* is the part of a configuration that only a reload can change.
 
 use std::collections::BTreeSet;
 

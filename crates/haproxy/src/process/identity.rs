@@ -122,8 +122,7 @@ impl ProcessId {
         super::listening(self).unwrap_or_default()
     }
 
-    /// Returns whether the process still has any of `sockets` open. Sockets that HAProxy has paused for a reload count
-    /// as open.
+    /// Returns whether the process still has any of `sockets` open, even if it has paused them for a reload.
     pub fn holds(self, sockets: &[ListeningSocket]) -> bool {
         super::still_open(self, sockets)
     }

@@ -1,5 +1,4 @@
-//! Prints the progress of `hafleet backend roll`, which drains each server of a backend and runs a command for it.
-//! Each event is one text line, JSON line or YAML document.
+//! Reports the progress of `hafleet backend roll` (a *roll*), with one text line, JSON line or YAML document per event.
 
 use serde::Serialize;
 

@@ -24,8 +24,7 @@ pub struct RawStats {
 }
 
 impl Inspector {
-    /// Returns the current client traffic of the active process, and of old processes that still have clients after a
-    /// reload.
+    /// Returns the current client traffic of the active process and of the *old* processes, which reloads replaced.
     ///
     /// After the first call, old processes are polled until their last client disconnects, which keeps each one alive
     /// up to a second longer.
