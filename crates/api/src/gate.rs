@@ -33,7 +33,6 @@ pub struct Gate {
 }
 
 impl Gate {
-    /// Creates a gate that verifies certificates with `credentials`, and writes audit records to `recorder`.
     pub fn new(credentials: Arc<Credentials>, recorder: Arc<dyn Recorder>) -> Self {
         Self {
             credentials,
@@ -314,7 +313,8 @@ where
             if is_forwarded && let Ok(response) = &mut response {
                 audit.write_to_headers(response.headers_mut());
             }
-            // A method with an optional spec is audited only if the caller sent a spec, which sets the subject.
+            // Some methods accept an optional spec. They are audited only if the caller sent one, which sets the
+            // subject.
             let record =
                 record.filter(|_| method.is_audited() || !audit.0.lock().subject.is_empty());
             if let (Some(mut record), Ok(response)) = (record, &response) {

@@ -148,7 +148,6 @@ struct FailedLinkFixture {
     membership: Membership,
     documents: Arc<Documents>,
     inputs: MembershipInputs,
-    /// The node's clock, which the test sets.
     elapsed_ms: Arc<AtomicU64>,
 }
 
@@ -200,7 +199,7 @@ fn leader_is_kept_if_only_this_node_is_refused() {
     let reachable = || SuccessionOutcome::LeaderReachable(id("a"));
     assert!(membership.refresh(&inputs).should_start_succession);
     assert!(!membership.on_succession_finished(reachable()).is_zero());
-    // The peer's first response is not trusted, because the peer may not have noticed the leader's exit yet.
+    // A peer reports that the leader is reachable. This is ignored at first, as the peer may not have noticed an exit.
     assert_eq!(membership.reachable_leader().unwrap(), None);
     // After more than `succession_stagger` (250 ms), the same response outweighs the refused connection.
     elapsed_ms.store(1_300, Ordering::Relaxed);

@@ -24,11 +24,11 @@ struct Bucket {
     shared_set: Option<&'static str>,
 }
 
-/// Removes the nodes that exceed `capacity` from `selection` and returns them.
-///
-/// The nodes in `previous`, which are already in DNS, have priority over new nodes. Drained nodes come last.
+/// Removes the nodes that exceed `capacity` from `selection` and returns them. The nodes in `previous`, which are
+/// already in DNS, have priority over new nodes. Draining nodes come last, and count only with weighted routing, in
+/// which they keep their record sets.
 pub fn enforce_capacity(
-    published: &PublishedName,
+    published_name: &PublishedName,
     nodes: &BTreeMap<NodeId, NodeObservation>,
     previous: &BTreeSet<NodeId>,
     selection: &mut NodeSelection,
@@ -39,14 +39,14 @@ pub fn enforce_capacity(
         .iter()
         .cloned()
         .partition(|id| previous.contains(id));
-    let draining: Vec<_> = match published.routing {
+    let draining: Vec<_> = match published_name.routing {
         Routing::Weighted => selection.draining.iter().cloned().collect(),
         _ => Vec::new(),
     };
     let mut used: BTreeMap<Bucket, usize> = BTreeMap::new();
     let mut excluded = Vec::new();
     for id in already_published.into_iter().chain(new).chain(draining) {
-        let required = required_capacity(published, nodes, &id);
+        let required = required_capacity(published_name, nodes, &id);
         let limit = |bucket: &Bucket| match bucket.shared_set {
             Some(_) => capacity.max_values,
             None => capacity.max_sets,
@@ -69,18 +69,18 @@ pub fn enforce_capacity(
 
 /// Returns how much of each bucket a node uses: one unit per address in a shared set, or one unit for its own set.
 fn required_capacity(
-    published: &PublishedName,
+    published_name: &PublishedName,
     nodes: &BTreeMap<NodeId, NodeObservation>,
     id: &NodeId,
 ) -> BTreeMap<Bucket, usize> {
-    let shared_set = match &published.routing {
+    let shared_set = match &published_name.routing {
         Routing::Simple => Some("all"),
         Routing::Failover { primary } if primary.contains(id) => Some("primary"),
         Routing::Failover { .. } => Some("secondary"),
         Routing::Multivalue | Routing::Weighted => None,
     };
     let node_addresses = nodes.get(id).map(|node| &node.addresses);
-    let address_kinds = published.addresses.iter();
+    let address_kinds = published_name.addresses.iter();
     let addresses: BTreeSet<_> = address_kinds
         .filter_map(|kind| node_addresses?.get(kind))
         .copied()

@@ -1,8 +1,9 @@
-//! Clock skew detection.
+//! Detects clock skew, and maintains the *expiry clocks*, against which the entries of the overrides and the blocklist
+//! expire (see `documents::writer_clock`).
 //!
 //! Agents never order events by wall clocks. Skew is still reported, because it affects certificate expiry and log
-//! correlation, and because AWS and DNS servers reject requests that are minutes off. The leader's clock also
-//! determines the age of a document that arrived late ([`crate::documents_at_term_4::writer_clock`]).
+//! correlation, and because AWS and DNS servers reject requests that are minutes off. An expiry clock also needs the
+//! leader's time, to determine the age of a document that arrived late.
 //!
 //! Agents of all versions send a `Date` header (RFC 9110, section 6.6.1), so any response from the leader gives its
 //! time to the second.
@@ -29,8 +30,8 @@ use crate::fleet::Fleet;
 use crate::reconcile::{Activation, Outcome, Reconcile, Schedule, watch_for};
 use crate::time::now_ms;
 
-/// The loop's schedule. Clocks drift slowly and are rarely set. Each round also saves the expiry clocks, so a killed
-/// agent loses at most one interval of the time that has elapsed for expiring entries.
+/// The loop's schedule. Clocks drift slowly and are rarely set. Each round also saves the expiry clocks, so if the
+/// agent is killed, they fall behind by at most one interval.
 pub const SCHEDULE: Schedule = Schedule::every_ms(30_000).backoff_ms(1_000, 30_000);
 
 /// The maximum latency of a response that is still accurate enough to compare clocks.
@@ -55,7 +56,7 @@ pub struct ClockLoop {
 }
 
 impl ClockLoop {
-    /// Creates the loop, which saves the clocks of expiring documents in `data_dir`.
+    /// Creates the loop, which saves the expiry clocks in `data_dir`.
     pub fn new(fleet: Fleet, data_dir: PathBuf) -> Self {
         Self {
             view: fleet.cluster.view(),
@@ -79,7 +80,6 @@ impl ClockLoop {
         Ok(now_ms().saturating_sub(leader_ms))
     }
 
-    /// Persists the clocks of the documents with expiring entries.
     fn save_clocks(&self) -> std::io::Result<()> {
         self.fleet.overrides.save_clock(&self.data_dir)?;
         self.fleet.blocks.save_clock(&self.data_dir)
@@ -212,7 +212,8 @@ pub fn skews(view: &View) -> BTreeMap<NodeId, i64> {
     skewed.collect()
 }
 
-/// Returns the median. For an even count, returns the value closest to zero between the two middle values.
+/// Returns the median. For an even count, returns the number between the two middle values that is closest to zero, so
+/// that the leader's clock (offset 0) wins a tie.
 fn median(mut values: Vec<i64>) -> i64 {
     values.sort_unstable();
     let value_at = |index: usize| values.get(index).copied().unwrap_or_default();

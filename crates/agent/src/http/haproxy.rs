@@ -39,9 +39,9 @@ pub(super) async fn write_metrics(
             || (*kind == RowKind::Server && requests_aggregates(filter))
     };
     let kinds = KINDS.into_iter().filter(is_needed);
-    let mask = kinds.map(RowKind::mask).sum();
+    let row_kind_mask = kinds.map(RowKind::mask).sum();
     let output = match inspector
-        .raw_stats(mask, filter.has_scope(Scope::Global))
+        .raw_stats(row_kind_mask, filter.has_scope(Scope::Global))
         .await
     {
         Ok(Some(output)) => output,
@@ -71,13 +71,13 @@ fn requests_aggregates(filter: &ScrapeFilter) -> bool {
 }
 
 fn write_process(exposition: &mut Exposition, info: &ProcessInfo) {
-    for (name, metric, kind) in PROCESS {
-        if let Some(value) = info.number(name) {
+    for (field_name, metric, metric_type) in PROCESS {
+        if let Some(value) = info.number(field_name) {
             exposition
                 .family(
                     metric,
-                    *kind,
-                    &format!("The {name} field of HAProxy's `show info`."),
+                    *metric_type,
+                    &format!("The {field_name} field of HAProxy's `show info`."),
                 )
                 .sample(&[], value);
         }
@@ -159,7 +159,7 @@ fn write_rows(exposition: &mut Exposition, statistics: &Statistics, filter: &Scr
     }
 }
 
-/// Writes the metrics of `rows`, which are all of kind `KINDS[kind_index]`.
+/// Writes the metrics of `rows`, all of kind `KINDS[kind_index]`. The index also selects each column's metric name.
 fn write_row_kind(
     exposition: &mut Exposition,
     statistics: &Statistics,
@@ -205,7 +205,7 @@ fn write_extra_counters(
     kind: RowKind,
     rows: &[LabeledRow<'_>],
 ) {
-    let kind = match kind {
+    let kind_name = match kind {
         RowKind::Frontend => "frontend",
         RowKind::Backend => "backend",
         RowKind::Server => "server",
@@ -227,7 +227,7 @@ fn write_extra_counters(
         let module = name.split('_').next().unwrap_or_default();
         let help = format!("The {name} column of HAProxy's `show stat`.");
         exposition.family(
-            &format!("haproxy_{kind}_{name}"),
+            &format!("haproxy_{kind_name}_{name}"),
             MetricType::Unknown,
             &help,
         );
@@ -332,11 +332,11 @@ fn write_aggregates(exposition: &mut Exposition, statistics: &Statistics) {
             exposition.family(metric, Gauge, help);
             for (backend, servers) in &backends {
                 for state in states {
-                    let number = servers
+                    let server_count = servers
                         .iter()
                         .filter(|server| has_state(server, state))
                         .count();
-                    exposition.sample(&[("proxy", backend), ("state", state)], number);
+                    exposition.sample(&[("proxy", backend), ("state", state)], server_count);
                 }
             }
         };

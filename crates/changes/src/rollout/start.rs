@@ -22,7 +22,7 @@ use crate::rollout_store::{canary_ended_message, expect_spec};
 /// The time that a candidate's new discovery sources have to respond before its canary starts.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The parameters of a rollout that is about to start. A manual canary has no plan.
+/// The parameters of a rollout that is about to start. `plan` is `None` if a user runs the canary manually.
 pub(crate) struct NewRollout {
     pub(crate) nodes: BTreeSet<NodeId>,
     pub(crate) plan: Option<RolloutPlan>,
@@ -60,10 +60,10 @@ impl Rollouts {
             .await?;
         let (files, mut warnings) = (validated.files, validated.warnings);
         if let Ok(candidate) = self.fleet.specs.read_text(spec) {
-            let accepted = new_rollout.plan.as_ref().map(|plan| plan.accept.clone());
+            let accepted_by_plan = new_rollout.plan.as_ref().map(|plan| plan.accept.clone());
             warnings.extend(
                 self.validator
-                    .canary_warnings(&candidate.spec, &accepted.unwrap_or_default()),
+                    .canary_warnings(&candidate.spec, &accepted_by_plan.unwrap_or_default()),
             );
         }
         let patch = block_in_place(|| SpecPatch::between(base.body(), spec));
@@ -153,6 +153,7 @@ impl Rollouts {
         let (Ok(before), Ok(after)) = (specs.read(base), specs.read_text(spec)) else {
             return Vec::new();
         };
+        // Include the backends that the spec's emulated ELB load balancers generate.
         let (before, after) = (elb::expanded(&before.spec), elb::expanded(&after.spec));
         let is_polled = |name: &str| {
             let mut backends = before.backends.iter();
@@ -193,7 +194,8 @@ impl Rollouts {
     }
 }
 
-/// Returns the reason why `member` cannot be a canary, if any.
+/// Returns the reason why `member` cannot be a canary, if any. A local configuration (`own_configuration`) rules it
+/// out, unless `tries` is also set: a node that is already a canary reports both.
 pub(crate) fn ineligibility(member: &Member) -> Option<Failure> {
     let report = &member.report;
     let id = &report.id;

@@ -63,7 +63,7 @@ impl PendingWrite {
     /// already collected promises.
     ///
     /// # Errors
-    /// Fails if the request is too large, this node is not the leader, or there is no quorum.
+    /// Fails if the request is too large, this node is not the leader, or the write needs a quorum and there is none.
     pub fn begin(
         local_id: &NodeId,
         request: WriteRequest,
@@ -73,6 +73,7 @@ impl PendingWrite {
     ) -> Result<(Self, WriteStep), WriteError> {
         check_size(&request)?;
         let term = leader_term(view)?;
+        // An observed document (the endpoints) needs no quorum, because lost content is rediscovered.
         let skips_quorum = request.force || request.kind.is_observed();
         if !skips_quorum && !view.has_quorum() {
             return Err(no_quorum_error(view, now_ms));
@@ -199,19 +200,19 @@ impl PendingWrite {
                 self.build_revision(newest, fleet_id)
             })
         };
-        // Check again, because this node may have made a promise to another leader since its view was refreshed.
+        // Promise the term on this node too. That fails if it has promised another leader since the view was taken.
         match documents.with_promise((&self.local_id, self.term), append)? {
             Ok(appended) => appended,
-            Err(later) => {
+            Err(later_term) => {
                 // If this node remains the leader, it will claim a term above this one.
-                documents.raise_term(later)?;
+                documents.raise_term(later_term)?;
                 Err(WriteError::Superseded)
             }
         }
     }
 
-    /// Returns whether this write may generate the fleet ID. Only unforced spec writes may: a later leader fetches the
-    /// newest spec from a quorum before it writes one, and so finds the ID and does not generate a second one.
+    /// Returns whether this write may generate the fleet ID. Only unforced spec writes may. A later leader fetches the
+    /// newest spec from a quorum before writing, so it finds this ID instead of generating a second one.
     fn can_generate_fleet_id(&self) -> bool {
         let is_spec = self.kind() == DocumentKind::Spec;
         is_spec && !self.request.force && self.view.can_generate_fleet_id()
@@ -271,7 +272,7 @@ impl PendingWrite {
         }
     }
 
-    /// Persists the written spec's fleet ID as this node's own, once a quorum has stored that spec.
+    /// Persists the written spec's fleet ID as this node's own, if it has none and a quorum stored the unforced write.
     ///
     /// # Errors
     /// Fails if the store cannot be written. The next spec write retries.
@@ -353,7 +354,6 @@ impl Push {
         }
     }
 
-    /// Returns the ancestry to send with the next attempt.
     pub fn ancestry(&self) -> &[RevisionId] {
         match self.sends_full_ancestry {
             true => &self.ancestry,

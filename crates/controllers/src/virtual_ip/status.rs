@@ -1,4 +1,4 @@
-//! The nodes that hold each floating IP.
+//! Reports the nodes that hold each floating IP, which is a VIP or an Elastic IP.
 
 use std::net::IpAddr;
 
@@ -25,9 +25,9 @@ pub fn floating_ip_statuses(fleet: &Fleet, view: &View) -> Vec<v1::AddressStatus
             holders: holders.collect(),
         }
     });
-    let leader = view.leadership.leader.as_ref();
+    let leader_id = view.leadership.leader.as_ref();
     let mut members = view.members.iter();
-    let leader = members.find(|member| Some(&member.report.id) == leader);
+    let leader = members.find(|member| Some(&member.report.id) == leader_id);
     let elastic_ips = leader
         .into_iter()
         .flat_map(|leader| &leader.report.elastic_ips);
@@ -45,7 +45,7 @@ pub fn floating_ip_statuses(fleet: &Fleet, view: &View) -> Vec<v1::AddressStatus
     vips.chain(elastic_ips).collect()
 }
 
-/// Returns the live nodes that report holding the VIP `address`. `moving` is the released name of a report's VIPs.
+/// Returns the live nodes that report holding the VIP `address`. A report lists the node's VIPs in its `moving` field.
 pub fn holders_of(view: &View, address: IpAddr) -> impl Iterator<Item = &Member> {
     let holds_address =
         move |member: &&Member| matches!(member.report.moving.get(&address), Some(Some(_)));

@@ -1,4 +1,5 @@
-//! Converts `frontend` and `backend` sections to spec fields. Lines without a field "stay raw": they go into `raw`.
+//! Converts `frontend` and `backend` sections to spec fields. A line that no field can express "stays raw": it is
+//! copied into the section's `raw` list. *Structured* servers are those that become entries of the `servers` field.
 
 use hafleet_model::spec::Backend;
 use serde_json::{Map, Value, json};
@@ -13,7 +14,8 @@ use super::{
 use crate::render::algorithm;
 use crate::text::Section;
 
-/// The inheritable settings that affect how a proxy is converted.
+/// The settings that affect how a proxy is converted. They come from a `defaults` section or from the proxy's own
+/// lines.
 #[derive(Debug, Clone, Default)]
 pub(super) struct InheritedSettings {
     /// `None` means HAProxy's default, `tcp`.
@@ -64,7 +66,8 @@ fn split_lines<'t>(section: &Section<'t>) -> Vec<(&'t str, Vec<String>)> {
         .collect()
 }
 
-/// Converts a frontend, with a note if binds stay raw or lose names. The error says why the whole section stays raw.
+/// Converts a frontend. The note reports binds that stay raw or lose their names. An error is the reason why the whole
+/// section stays raw.
 pub(super) fn convert_frontend(
     section: &Section<'_>,
     inherited: &InheritedSettings,
@@ -141,7 +144,7 @@ pub(super) fn convert_frontend(
     Ok((finish_section(fields, timeouts, raw), note))
 }
 
-/// Converts a backend, with a note if its servers stay raw. The error says why the whole section stays raw.
+/// Converts a backend. The note reports servers that stay raw. An error is the reason why the whole section stays raw.
 pub(super) fn convert_backend(
     section: &Section<'_>,
     inherited: &InheritedSettings,
@@ -196,6 +199,7 @@ pub(super) fn convert_backend(
         fields.insert("balance".into(), json!(balance));
     }
     let (mut raw, mut timeouts) = (RawLines::default(), Map::new());
+    // If an inherited `cookie` line could not become a field, copy it into this backend's raw lines.
     if settings.cookie.is_none() && server_fields.cookie.is_none() && has_structured_servers {
         inherited.cookie.iter().for_each(|line| raw.keep(line));
     }
@@ -299,7 +303,7 @@ fn cookie_field(words: &[String]) -> Option<Value> {
         return None;
     };
     let mut fields = Map::from_iter([("name".to_owned(), json!(name))]);
-    let mut missing_options = vec!["insert", "indirect", "nocache"];
+    let mut unseen_required_options = vec!["insert", "indirect", "nocache"];
     let mut is_httponly = false;
     let mut options = options.iter().map(String::as_str);
     while let Some(word) = options.next() {
@@ -313,15 +317,15 @@ fn cookie_field(words: &[String]) -> Option<Value> {
                 fields.insert(word.into(), json!(duration));
             }
             word => {
-                let index = missing_options.iter().position(|option| *option == word)?;
-                missing_options.remove(index);
+                let index = unseen_required_options.iter().position(|option| *option == word)?;
+                unseen_required_options.remove(index);
             }
         }
     }
     if !is_httponly {
         fields.insert("httponly".into(), json!(false));
     }
-    missing_options.is_empty().then_some(Value::Object(fields))
+    unseen_required_options.is_empty().then_some(Value::Object(fields))
 }
 
 fn name_field(section: &Section<'_>) -> Map<String, Value> {

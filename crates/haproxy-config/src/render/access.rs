@@ -1,5 +1,5 @@
-//! Access control for frontends: CIDR allow and deny lists, basic authentication, and rate limits. A `path` parameter
-//! is the location in the spec, such as `frontends[0]`, that errors are reported at.
+//! Access control for frontends: CIDR allow and deny lists, basic authentication, and rate limits. Errors are reported
+//! at `path`, a location in the spec such as `frontends[0]`. CIDR lists and limits go into HAProxy map files (`maps`).
 
 use hafleet_model::spec::{Access, Frontend, Mode, RateKey, RateLimit, RateScope, TimeSpan};
 
@@ -241,8 +241,9 @@ fn write_rate_limit(
         let exempt = maps.add_networks(&format!("uncounted:{index}"), &limit.except_networks);
         exempt.append_condition(line, ListMembership::Out).end();
     }
-    // The deny rule first sets `hafleet_others` to the other nodes' count (fleet-wide limits only) and `hafleet_most`
-    // to the requests left for this node, in `-m found` conditions. It then compares the client's rate with that.
+    // The deny rule sets two variables, as side effects of `-m found` conditions. `hafleet_others` is the other nodes'
+    // request count (fleet-wide limits only), and `hafleet_most` is the limit minus that count. The last condition
+    // compares the client's rate with `hafleet_most`.
     let line = lines.line(path, "http-request deny deny_status 429 if");
     let (line, converters) = match SharedRateLimit::for_limit(frontend, index, limit) {
         Some(shared) => {
@@ -255,8 +256,8 @@ fn write_rate_limit(
         }
         None => (line, ",set-var(txn.hafleet_most)"),
     };
-    let key = format!("limit:{index}");
-    maps.append_number(line.literal("{"), &key, limit.requests, converters)
+    let map_key = format!("limit:{index}");
+    maps.append_number(line.literal("{"), &map_key, limit.requests, converters)
         .literal("-m found }")
         .literal(counter.over_limit_condition)
         .end();

@@ -46,11 +46,12 @@ pub use stats::RawStats;
 /// How long a successful validation makes it unnecessary to validate the same configuration again.
 const VALIDATION_TTL: Duration = Duration::from_secs(5);
 
-/// A shared handle for inspecting one HAProxy. It is cheap to clone and keeps the directory locked, but never changes
-/// the configuration.
+/// A shared handle for inspecting one HAProxy. It is cheap to clone and never changes the configuration. While it
+/// exists, it holds the lock on the directory of HAProxy's files.
 #[derive(Debug, Clone)]
 pub struct Inspector {
     pub(super) shared: Arc<Shared>,
+    /// The active process, which is the HAProxy process that accepts new connections.
     current: watch::Receiver<Option<ActiveProcess>>,
 }
 
@@ -73,6 +74,7 @@ pub(super) struct Shared {
     manual_states: ManualStates,
     old_stats: OldStats,
     rejected_files: RejectedFiles,
+    /// The counts of rejections by the blocklist, accumulated across reloads.
     pub(super) blocked: Mutex<BlockTally>,
     last_validation: Mutex<Option<Validation>>,
     last_render: Mutex<Option<Arc<CachedRender>>>,
@@ -228,7 +230,7 @@ impl Inspector {
         })
     }
 
-    /// Returns the servers that were out of service when the agent took over HAProxy and that keep their state.
+    /// Returns the states of servers that an operator drained or disabled before the agent took over HAProxy.
     pub fn manual_states(&self) -> &ManualStates {
         &self.shared.manual_states
     }
@@ -305,7 +307,7 @@ impl Inspector {
             PathBuf::from(&self.shared.settings.node.certificate_dir),
             self.shared.certificates.dir().to_owned(),
         ];
-        // Validation binds no sockets, so any generation will do.
+        // The socket's name contains a process number. Validation binds no sockets, so any number will do.
         (self.shared.files.socket(0), certificates)
     }
 
@@ -326,8 +328,9 @@ impl Inspector {
         })
     }
 
-    /// Returns the directories and environment with which the service starts HAProxy, if `rendered` may depend on them.
-    /// Variables that belong to the service manager or to HAProxy itself are excluded.
+    /// Returns the directories and environment with which an external service manager starts HAProxy. They are empty if
+    /// the agent starts HAProxy, or if `rendered` has no raw lines, which alone can depend on them. Variables that
+    /// belong to the service manager or to HAProxy itself are excluded.
     fn service_environment(&self, rendered: &RenderedConfig) -> StartContext {
         if !self.settings().process.is_service() || !rendered.has_verbatim() {
             return StartContext::default();
@@ -372,27 +375,25 @@ impl Inspector {
         }
     }
 
-    /// Returns the warnings of the last validation if `rendered` is known to be valid, or `None` if it has to be
-    /// validated.
+    /// Returns the warnings of the last validation if `rendered` needs no new one, and `None` otherwise.
     ///
-    /// In addition to the conditions of `is_known_valid`, every server must have an IP address, because only a
-    /// validation shows whether a host name resolves.
+    /// It needs none if it differs from the running configuration only in ways that HAProxy is certain to accept
+    /// (`is_known_valid`), and every server has an IP address. Only a validation shows whether a host name resolves.
     pub fn cached_warnings(&self, rendered: &RenderedConfig) -> Option<Vec<Diagnostic>> {
         let current = self.live_process()?;
         let has_addresses = || rendered.servers().all(|server| server.address.is_some());
-        let is_accepted = is_known_valid(&current, rendered) && has_addresses();
+        let needs_no_validation = is_known_valid(&current, rendered) && has_addresses();
         let validation = self.shared.last_validation.lock();
         let warnings = validation
             .as_ref()
             .map(|validation| validation.warnings.clone());
-        warnings.filter(|_| is_accepted)
+        warnings.filter(|_| needs_no_validation)
     }
 
     pub(super) fn rejected_files(&self) -> &RejectedFiles {
         &self.shared.rejected_files
     }
 
-    /// Returns the sandbox for template expansion and validation.
     pub fn sandbox(&self) -> &Sandbox {
         &self.shared.settings.sandbox
     }
@@ -489,6 +490,7 @@ impl Inspector {
         let Some(binary) = &self.shared.binary else {
             return Ok(plan::plan(None, rendered));
         };
+        // HAProxy may have started without unavailable parts of its configuration. Reload once any part is available.
         if !current.omitted.is_empty() && !self.omissions_persist(&current) {
             let reason = format!("HAProxy was started without {}", current.omitted.join("; "));
             return Ok(Plan::without_steps(ApplyMethod::Reload, reason));

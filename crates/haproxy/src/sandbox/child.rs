@@ -53,6 +53,7 @@ fn handle_request() -> Result<(), Error> {
             confine_without_file_access()?;
             write_response(&expand(template))
         }
+        // A probe, which reports the layers that this machine supports.
         SandboxRequest::Try => write_response(&confine_without_file_access()?),
     }
 }
@@ -68,13 +69,13 @@ fn confine(
     privileges::set_limits(limits)?;
     privileges::drop_privileges()?;
     // If Landlock is unavailable for any reason, the other layers still apply.
-    let files = filesystem::confine(read_access).unwrap_or(false);
+    let restricts_files = filesystem::confine(read_access).unwrap_or(false);
     let seccomp_result = seccomp::confine(serves_clients);
-    let calls = seccomp_result.is_ok();
+    let filters_calls = seccomp_result.is_ok();
     if requires_seccomp {
         seccomp_result?;
     }
-    Ok(SandboxLayers { files, calls })
+    Ok(SandboxLayers { files: restricts_files, calls: filters_calls })
 }
 
 fn confine_without_file_access() -> Result<SandboxLayers, Error> {
@@ -106,7 +107,8 @@ fn exec_check(check: &CheckRequest) -> Result<(), Error> {
     Err(exec_error(check, &error))
 }
 
-/// Binds the sockets, which the sandboxed HAProxy may not do, and executes HAProxy. Returns only on failure.
+/// Binds the listening sockets, which the sandboxed HAProxy may not do, and executes HAProxy for a dry run of the
+/// routing tests. Returns only on failure.
 fn exec_dry_run(dry_run: &DryRunRequest) -> Result<(), Error> {
     rustix::stdio::dup2_stdin(File::open("/dev/null")?)?;
     let check = &dry_run.checking;

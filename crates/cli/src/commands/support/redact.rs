@@ -113,8 +113,8 @@ const SECRET_KEYWORDS: [&str; 14] = [
     "str",
 ];
 
-/// The phrases after which HAProxy's error messages quote rejected input. A rejected spec is never stored, so its
-/// secrets are unknown, and the whole rest of the line is redacted.
+/// The phrases after which HAProxy's error messages quote rejected input. A rejected spec is never stored, so the
+/// [`Redactor`] cannot know its secrets. The rest of such a line is therefore redacted.
 const QUOTED_INPUT_MARKERS: [&str; 9] = [
     "unmatched quote",
     "(in the line `",
@@ -221,8 +221,8 @@ impl Redactor {
         lines.collect::<Vec<_>>().join("\n")
     }
 
-    /// Redacts one line. In a template, a line may continue an expression from the previous line, so an unknown first
-    /// token is redacted too.
+    /// Redacts one line of HAProxy configuration. In a template, a line may continue an expression from the previous
+    /// line, so an unknown first token is redacted too.
     fn redact_line(&mut self, line: &str, is_template: bool) -> String {
         let tokens = split(line);
         let Some(first) = tokens.first().map(String::as_str) else {

@@ -28,10 +28,10 @@ pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
         .iter()
         .flat_map(|name| initial_records(name, &owner))
         .collect();
-    let nodes = observations(Some(NODES));
+    let nodes_after_failure = observations(Some(NODES));
     let run_round = || {
         let started = Instant::now();
-        let batches = plan_batches(&names, &owner, &nodes, &zone);
+        let batches = plan_batches(&names, &owner, &nodes_after_failure, &zone);
         let elapsed = started.elapsed();
         let changes: usize = batches
             .iter()
@@ -46,24 +46,24 @@ pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
         elapsed
     };
     let durations: Vec<_> = (0..rounds).map(|_| run_round()).collect();
-    let max = format!(
+    let note = format!(
         "{rounds} rounds, max {:.2} ms",
         percentile_ms(&durations, 100)
     );
     let name = format!("plan for {NODES} nodes in {NAMES} names, p99");
     vec![
-        Measurement::must_be_below(&name, percentile_ms(&durations, 99), "ms", 10.0).with_note(max),
+        Measurement::must_be_below(&name, percentile_ms(&durations, 99), "ms", 10.0).with_note(note),
     ]
 }
 
-/// Computes the change batches that update `zone` for `nodes`. Each change also replaces the name's ownership record, as a fence.
+/// Computes the change batches that update `zone` for `nodes`. They also replace each ownership record (invariant I9).
 fn plan_batches(
     names: &[PublishedName],
     owner: &Ownership,
     nodes: &BTreeMap<NodeId, NodeObservation>,
     zone: &[RecordSet],
 ) -> Vec<Vec<NameChanges>> {
-    let highest = plan::highest_ownership(|record| record.fleet == owner.fleet, zone)
+    let highest_ownership = plan::highest_ownership(|record| record.fleet == owner.fleet, zone)
         .expect("the fleet owns names");
     let published = nodes.keys().cloned().collect();
     let mut changes = Vec::new();
@@ -75,8 +75,8 @@ fn plan_batches(
             let difference = plan::diff_records(&name, &current, &sets, &owner.fleet);
             let difference = difference.expect("the name has no foreign records");
             let nonce = 1;
-            let next = highest.successor(owner.term, &owner.leader, nonce);
-            changes.push(plan::with_fence(&name, &current, difference, &next));
+            let next_ownership = highest_ownership.successor(owner.term, &owner.leader, nonce);
+            changes.push(plan::with_fence(&name, &current, difference, &next_ownership));
         }
     }
     assert_eq!(
