@@ -7,8 +7,7 @@ use serde_json::{Value, json};
 
 use crate::Expression;
 
-/// Builds a query that lists, per load balancer, the serving servers of the backends that `removed` affects. Returns
-/// `None` if `removed` is empty.
+/// Builds a query for the serving servers of each affected backend, per load balancer. `None` if `removed` is empty.
 pub fn serving_servers_query(removed: &[ServerPath]) -> Option<Expression> {
     if removed.is_empty() {
         return None;

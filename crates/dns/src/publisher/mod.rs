@@ -38,8 +38,7 @@ use retry::RetryState;
 pub use operations::OperationError;
 pub use status::{LastChange, NamePlan, NameStatus, Rival, RoundReport};
 
-/// The input of one round. Build it just before the round: `claimant`, this node as leader, may be replaced at any
-/// time.
+/// The input of one round. Build it just before the round: `claimant`, this node as leader, can become outdated.
 #[derive(Debug, Clone)]
 pub struct PublicationInput {
     pub claimant: Claimant,

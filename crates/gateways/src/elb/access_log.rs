@@ -157,7 +157,6 @@ pub struct AccessLogs {
     pub directory: PathBuf,
     /// The fleet name, which replaces the AWS region in paths.
     pub fleet: String,
-    /// This node's ID, used in file names.
     pub node: String,
     /// This node's client-facing address, used in file names.
     pub address: IpAddr,

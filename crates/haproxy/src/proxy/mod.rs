@@ -112,7 +112,7 @@ pub struct Proxy {
     /// Whether the process is known to match the applied configuration. False after a reload, until the next apply.
     is_in_sync: bool,
     drift: Vec<String>,
-    /// Whether server states that users set directly in HAProxy have been imported ([`Proxy::sync_manual_states`]).
+    /// Whether this agent run has imported the server states set directly in HAProxy ([`Proxy::sync_manual_states`]).
     has_taken_over: bool,
     /// Whether the previous agent died during an apply.
     was_interrupted: bool,

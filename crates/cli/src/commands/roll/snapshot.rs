@@ -1,4 +1,4 @@
-//! A snapshot of a backend's servers on all load balancers, for a *roll* (a rolling restart of them). Performs no I/O.
+//! A snapshot of a backend's servers on all load balancers, for a *roll* (a rolling server restart). Performs no I/O.
 
 use std::collections::BTreeMap;
 

@@ -114,8 +114,8 @@ fn measure_bad_changes(run_count: u32) -> Vec<Measurement> {
     let runs = on_each_topology(|shop, clients, topology| {
         let markers = MarkerRecorder::start(&shop.fleet);
         sleep_for(Duration::from_secs(5));
-        let runs =
-            (0..run_count as usize).map(|run| run_bad_change(shop, &clients, &markers, run, topology));
+        let runs = (0..run_count as usize)
+            .map(|run| run_bad_change(shop, &clients, &markers, run, topology));
         runs.collect()
     });
     let missed = runs.iter().filter(|run| !run.was_rolled_back);
