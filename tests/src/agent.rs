@@ -78,7 +78,6 @@ impl AgentSettings {
         fs::write(self.config_path(), text).expect("agent.toml should be writable");
     }
 
-    /// Returns the directory of the store and other persistent state.
     pub fn data_dir(&self) -> PathBuf {
         self.home.join("data")
     }

@@ -94,7 +94,6 @@ const LEADER_BLOCKS: HandledBy = leader("hafleet blocks");
 const LEADER_ROLLOUT: HandledBy = leader("hafleet rollout");
 const LEADER_DNS: HandledBy = leader("hafleet dns");
 
-/// The name, access rule and handling node of each method of a service.
 type Methods = &'static [(&'static str, AccessRule, HandledBy)];
 
 /// The access table, by service. Calls to unlisted methods are rejected. A test compares it with the proto files.
@@ -275,7 +274,8 @@ const SPEC_EVALUATING_METHODS: [&str; 2] = ["CheckSpec", "PlanSpec"];
 const OPTIONAL_SPEC_METHODS: [&str; 2] = ["GetRoute", "RenderSpec"];
 
 impl Method {
-    /// Returns whether an allowed call is audited only if the caller sent a spec, which sets the audit subject.
+    /// Returns whether an allowed call is audited only if the caller sent a spec. The handler signals this by setting
+    /// the audit record's *subject*, the item that the call acts on.
     pub fn is_audited_if_subject_set(self) -> bool {
         OPTIONAL_SPEC_METHODS.contains(&self.name)
     }

@@ -1,7 +1,8 @@
 //! Persistent outgoing connections to peers, called *links*, one per address.
 //!
 //! Each link carries gossip and shares its channel with all other RPCs to the peer. Links also detect a process exit
-//! immediately: the stream closes, and the reconnection is refused. See `peer_set` for the links of a large fleet.
+//! immediately: the stream closes, and the reconnection is refused. A small fleet is a full mesh. In a large fleet,
+//! most nodes link only to a few, mainly their *neighbours* (see `peer_set`).
 
 mod runner;
 
@@ -36,8 +37,7 @@ use runner::LinkRunner;
 const QUEUE_LEN: usize = 16;
 /// The reconnection delay after the first failure. It doubles with each further failure.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
-/// How long the first connection attempt may run before the peer counts as unreachable. The attempt itself times out
-/// later.
+/// How long the first connection attempt may run before the peer counts as unreachable, although the attempt continues.
 const UNREACHABLE_AFTER: Duration = Duration::from_millis(1500);
 /// The initial delay between *introductions*: gossip sent to a connected peer that is not in the gossip state yet.
 const INITIAL_INTRODUCTION_BACKOFF: Duration = Duration::from_millis(200);
@@ -90,9 +90,9 @@ struct LinkTable {
     peers: PeerSet,
     /// The addresses of all peers, for lazy connections in a fleet that is too large for a full mesh.
     directory: HashMap<NodeId, SocketAddr>,
-    /// The peers marked for a *push*: their next gossip frame bypasses the sampling in `LinkTable::destination`.
+    /// The peers marked for a *push*: their next gossip frame is always sent, even if a large fleet drops most frames.
     pushes: HashSet<SocketAddr>,
-    /// The peers that gossip with this node but have no outgoing link.
+    /// The peers that gossip with this node, but to which this node has no link.
     unlinked_peers: HashSet<SocketAddr>,
     /// The *reverse streams*: response streams on which this node gossips over connections that its peers opened.
     reverse_streams: HashMap<SocketAddr, ReverseSender>,
@@ -111,7 +111,6 @@ struct Link {
     stop: CancellationToken,
 }
 
-/// The retry state of the introductions to a peer that the gossip library does not know yet.
 #[derive(Debug, Clone, Copy)]
 struct Introduction {
     due: Instant,
@@ -331,7 +330,7 @@ impl Links {
         table.directory = directory;
     }
 
-    /// Returns the peers that gossiped with this node without an outgoing link since the last call.
+    /// Returns the peers that have gossiped with this node since the last call, but to which this node had no link.
     pub(crate) fn take_unlinked_peers(&self) -> HashSet<SocketAddr> {
         std::mem::take(&mut self.table.lock().unlinked_peers)
     }
@@ -356,7 +355,7 @@ impl Links {
         };
         let (old_state, old_peer) = (link.status.state.clone(), link.status.peer.clone());
         change(&mut link.status);
-        // A repeated identical failure does not need to wake the driver.
+        // Notify only on a real change, so that a repeated identical failure wakes no task.
         let has_changed = old_state != link.status.state || old_peer != link.status.peer;
         drop(table);
         if has_changed {

@@ -5,12 +5,13 @@ use super::*;
 const FORCE: bool = true;
 const NO_FORCE: bool = false;
 
-/// Writes a list of `networks` addresses. Its mtime is older than `SETTLE_TIME`, so that it is read, and differs for each size.
-fn write(path: &Path, networks: u8) {
-    let lines = (0..networks).map(|last| format!("192.0.2.{last}\n"));
+/// Writes a list of `count` addresses. Its mtime differs for each count, and is old enough for the file to count as
+/// fully written.
+fn write(path: &Path, count: u8) {
+    let lines = (0..count).map(|last| format!("192.0.2.{last}\n"));
     fs::write(path, lines.collect::<String>()).unwrap();
     let file = fs::File::options().write(true).open(path).unwrap();
-    let mtime = SystemTime::now() - Duration::from_secs(60 + u64::from(networks));
+    let mtime = SystemTime::now() - Duration::from_secs(60 + u64::from(count));
     file.set_modified(mtime).unwrap();
 }
 

@@ -109,11 +109,11 @@ pub trait Provider: Send + Sync + 'static {
     /// Fails if the zone cannot be read completely.
     async fn records(&self) -> Result<Vec<RecordSet>, ProviderError>;
 
-    /// Reads the record sets at `names` and at the zone apex, and at least one set below each name that has
-    /// descendants. The result may contain other sets too.
+    /// Reads the record sets at `names` and at the zone apex. If one of `names` has subdomains, also reads at least one
+    /// of their sets. The result may contain other sets too.
     ///
     /// # Errors
-    /// See [`records_yaml`](Self::records).
+    /// See [`records`](Self::records).
     async fn records_at(&self, _names: &BTreeSet<String>) -> Result<ZoneExcerpt, ProviderError> {
         let sets = self.records().await?;
         Ok(ZoneExcerpt {

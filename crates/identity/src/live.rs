@@ -1,5 +1,8 @@
 //! The mutable state behind [`crate::Credentials`], which all of its listeners and connections share. It is *live* in
 //! that a renewal or a new certificate revocation list (CRL) takes effect without a restart.
+//!
+//! The root CA signs two kinds of intermediate CA. A *fleet-wide* CA certifies nodes and users, a *per-node* CA only
+//! nodes.
 
 use std::collections::{BTreeMap, HashMap};
 use std::pin::Pin;
@@ -31,8 +34,8 @@ use crate::verify::{TlsRejection, to_tls_error};
 #[derive(Debug)]
 pub(crate) struct KeyMaterial {
     pub(crate) details: CertificateDetails,
-    /// `root_cas` in the form that rustls uses for verification.
     pub(crate) root_cas: Vec<CertificateDer<'static>>,
+    /// `root_cas` in the form that rustls uses for verification.
     pub(crate) roots: Arc<RootCertStore>,
     /// The local certificate chain and its private key.
     pub(crate) certified: Arc<CertifiedKey>,
@@ -130,7 +133,8 @@ impl LiveCredentials {
         true
     }
 
-    /// Revokes the certificates of removed `nodes`. Each time is a cutoff, as defined in [`crate::revocation`].
+    /// Revokes the certificates of removed `nodes` that were already valid before the node's timestamp, and their
+    /// renewals.
     pub(crate) fn set_removed_nodes(&self, nodes: BTreeMap<NodeId, Timestamp>) {
         {
             let mut state = self.state.write();
@@ -149,8 +153,8 @@ impl LiveCredentials {
     /// Registers a connection and returns its guard. The guard closes the connection when a certificate in the peer's
     /// `chain` is revoked, or when the fleet-wide intermediate CA that signed such a certificate is revoked.
     ///
-    /// A user's connection also closes when the certificate expires. A node's connection stays open, because it
-    /// outlives many renewals, and closing it would turn a failed renewal into the loss of the quorum.
+    /// A user's connection also closes when the certificate expires. A node's connection does not, because nodes stay
+    /// connected across many renewals, and a failed renewal would otherwise cost the fleet its quorum.
     pub(crate) fn guard(&self, chain: &[CertificateDer<'_>]) -> RevocationGuard {
         let mut guard = self
             .connections

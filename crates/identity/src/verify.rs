@@ -3,9 +3,9 @@
 //! Both sides check, in this order, that the peer's certificate:
 //!
 //! 1. chains to a trusted CA, is currently valid and has the right key usage;
-//! 2. has a SPIFFE ID that names this fleet;
+//! 2. has a SPIFFE ID (a `spiffe://` URI that identifies the holder) that names this fleet;
 //! 3. is not revoked;
-//! 4. is not a user certificate from a per-node intermediate CA.
+//! 4. is not a user certificate signed by a *per-node* intermediate CA, a kind of CA that may certify only nodes.
 //!
 //! A client also requires the server to be a node, or one specific node. Host names are not checked, because a load
 //! balancer's address can change while its identity does not.
@@ -59,8 +59,8 @@ pub enum TlsRejection {
     UserFromNodeCa { found: Principal },
     #[error("no certificate was presented")]
     Missing,
-    /// The peer rejected the local certificate for a reason that has no specific TLS alert: it names another fleet or
-    /// has no identity.
+    /// The peer rejected the local certificate with a generic TLS alert. This happens if the certificate names another
+    /// fleet or has no identity.
     #[error("the certificate was not accepted; it probably belongs to another fleet")]
     NotAccepted,
     /// A TLS failure that is unrelated to certificates.

@@ -160,7 +160,8 @@ impl AgingFleet {
         self.run(machine, &format!("hafleet {args}"))
     }
 
-    /// Sets the clocks to `day`, and touches a file to trigger the certificate check that otherwise runs every minute.
+    /// Sets the clocks to `day`. Touches a file in each identity directory, so that the agents check their certificates
+    /// now instead of within a minute.
     fn advance_to(&mut self, day: i64) {
         self.day = day;
         let seconds = self.start_offset + day * SECONDS_PER_DAY;

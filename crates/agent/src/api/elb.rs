@@ -28,8 +28,7 @@ use crate::ports::Port;
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 const EC2_TIMEOUT: Duration = Duration::from_secs(5);
-/// The maximum number of earlier specs that are parsed to find a previously registered instance. Specs that do not
-/// mention the instance are cheap to skip and do not count.
+/// The maximum number of earlier specs that `was_registered` parses. It parses only those that mention the instance.
 const MAX_EARLIER_SPECS: usize = 100;
 
 /// Serves the ELB listener until `stop` is cancelled. Without a listener it only waits, as a task must not exit early.
@@ -68,6 +67,7 @@ struct ElbAdapter {
 #[async_trait]
 impl Elb for ElbAdapter {
     fn access_key(&self, id: &str) -> Option<AccessKey> {
+        // Access key IDs share the name type of certificates, because both are stored in the secrets document.
         let id = CertificateName::new(id).ok()?;
         self.api
             .fleet

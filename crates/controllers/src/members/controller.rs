@@ -132,9 +132,10 @@ impl LeaderTask for MembersController {
     }
 
     async fn lead(&mut self, _: Term, _: &View) -> Outcome {
-        // Fetch the view again, because the one passed in may predate a change that `observe` has marked as seen.
+        // Fetch the view again. `observe` may have consumed the notification of a change that the passed-in view lacks.
         let view = self.fleet.view();
         if view.lacks_admitted_members() {
+            // Most members are live, but too many of them are new nodes that the fleet has not admitted yet.
             return self.recover_quorum().await;
         }
         if !view.has_quorum() {

@@ -27,9 +27,9 @@ pub(super) async fn panel(
         from_revision: target.revision.clone(),
         to_revision: latest.revision.clone(),
     };
-    let diff =
+    let call_diff =
         |mut admin: v1::admin_client::AdminClient<_>| async move { admin.diff_spec(request).await };
-    let diff = context.session.fleet.call(diff).await?;
+    let diff = context.session.fleet.call(call_diff).await?;
     let form = match context.has_role(Role::Admin) && target.revision != latest.revision {
         true => {
             let lost = find_losses(context.session, latest, earlier.spec).await;

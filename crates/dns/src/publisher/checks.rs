@@ -1,5 +1,5 @@
-//! Reconciles the health checks of a zone in a background task. Record changes are urgent, so they never wait for
-//! health check requests, which have a low rate limit.
+//! Reconciles the DNS provider's health checks for a zone in a background task. Record changes are urgent, so they
+//! never wait for health check requests, which have a low rate limit.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -131,6 +131,7 @@ impl CheckReconciler {
             Some(error) => self.record_failure(error),
             None => self.record_success(),
         }
+        // If checks are still missing, retry when both the rate limit and any error backoff allow it.
         let delay = result
             .retry_after
             .or((!is_complete).then_some(INITIAL_BACKOFF));
@@ -138,7 +139,7 @@ impl CheckReconciler {
             let retry_at = Instant::now() + delay;
             self.retry_at = Some(
                 self.retry_at
-                    .map_or(retry_at, |earlier| earlier.max(retry_at)),
+                    .map_or(retry_at, |backoff_until| backoff_until.max(retry_at)),
             );
         }
     }
@@ -155,8 +156,9 @@ impl CheckReconciler {
         self.retry_at = Some(Instant::now() + self.backoff.next_delay());
     }
 
-    /// Schedules pruning if the records use health checks although the spec no longer has any, which means that an
-    /// earlier leader created them. Call this before writing, because the write removes the references to those checks.
+    /// Schedules pruning of checks that an earlier leader created: the records use health checks, but this leader
+    /// desires none and has synced none. Call this before writing the records, because the write removes their
+    /// references to the checks.
     pub(super) fn detect_inherited_checks(&mut self, decisions: &Decisions) {
         let has_no_checks = decisions.checks.is_empty() && self.ids.is_none();
         if has_no_checks && any_uses_checks(&decisions.names) {
@@ -227,7 +229,7 @@ fn any_uses_checks(decisions: &[Decision]) -> bool {
     })
 }
 
-/// Returns whether this leader controls all names and no change is pending.
+/// Returns whether every DNS name is held by this leader or has no owner, and no change is pending.
 fn are_settled(decisions: &[Decision]) -> bool {
     decisions.iter().all(|decision| {
         matches!(decision.lease, Lease::Held | Lease::Free) && decision.action == Action::Skip

@@ -1,5 +1,5 @@
-//! Preflight checks for adoption. They add *blockers*, which prevent the adoption and include a remedy, and *remarks*,
-//! which are shown before the confirmation prompt.
+//! Preflight checks for *adoption*, in which hafleet takes over a running HAProxy. They add *blockers*, which prevent
+//! the adoption and include a remedy, and *remarks*, which are shown before the confirmation prompt.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -21,8 +21,7 @@ const INIT_SCRIPT: &str = "/etc/init.d/haproxy";
 const CONFIG_DAEMONS: [&str; 3] = ["dataplaneapi", "confd", "consul-template"];
 /// Configuration management tools, which identify themselves in a file's header comment.
 const CONFIG_MANAGERS: [&str; 4] = ["Puppet", "Ansible", "Salt", "Chef"];
-/// The tolerance when comparing a file's modification time with a process's start time, both of which have limited
-/// resolution.
+/// The tolerance for comparing a file's modification time with a process's start time. Both are imprecise.
 const TIMESTAMP_TOLERANCE: Duration = Duration::from_millis(50);
 
 /// Determines how to reload HAProxy, and adds a blocker if it cannot be reloaded.

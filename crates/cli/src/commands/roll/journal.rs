@@ -1,4 +1,5 @@
-//! Persists the progress of a roll so that it can be resumed. The journal is `rolls/FLEET/BACKEND/roll.json` in
+//! Persists the progress of a *roll*, which runs a command for each server of a backend while that server is out of
+//! service. The journal allows an interrupted roll to be resumed. It is `rolls/FLEET/BACKEND/roll.json` in
 //! `$XDG_STATE_HOME/hafleet`, or in `~/.local/state/hafleet`.
 
 use std::fs::{self, File};
@@ -16,15 +17,14 @@ use crate::failure::{Exit, Failure};
 
 const VERSION: u32 = 1;
 
-/// The contents of the journal file.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Record {
     version: u32,
     /// The start time of the roll.
     pub(super) begun: String,
     pub(super) plan: Plan,
-    /// The servers to roll. The list is fixed at the start, so that a replacement server that the command creates is
-    /// not rolled too. Empty in the journals of earlier versions.
+    /// The servers to roll, or empty in journals of earlier versions. The list is fixed at the start, so that servers
+    /// that the user's command creates as replacements are not rolled too.
     #[serde(default)]
     pub(super) servers: Vec<String>,
     pub(super) done: Vec<String>,
@@ -40,9 +40,10 @@ pub(super) struct Journal {
     pub(super) record: Record,
 }
 
-/// The action to take if an incomplete roll exists.
+/// The way in which a new invocation treats an earlier, incomplete roll.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ResumeMode {
+    /// Start a roll, and fail if an incomplete roll exists.
     New,
     Resume,
     /// Start over, keeping only the list of servers that are still out of service.
