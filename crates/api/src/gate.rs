@@ -313,8 +313,7 @@ where
             if is_forwarded && let Ok(response) = &mut response {
                 audit.write_to_headers(response.headers_mut());
             }
-            // Some methods accept an optional spec. They are audited only if the caller sent one, which sets the
-            // subject.
+            // Methods with an optional spec are audited only if the caller sent one, which sets the subject.
             let record =
                 record.filter(|_| method.is_audited() || !audit.0.lock().subject.is_empty());
             if let (Some(mut record), Ok(response)) = (record, &response) {

@@ -191,8 +191,7 @@ async fn single_node_commits_immediately_and_abort_restores_previous_spec() {
 async fn controller_rolls_back_a_candidate_that_haproxy_rejects() {
     let (_node, changes) = start_leader().await;
     let (fleet, rollout) = (&changes.fleet, start_canary(&changes).await);
-    // Gossip what a canary reports when its HAProxy rejects the candidate: `tries` is the node's canary state, and
-    // `own_configuration` carries the error.
+    // Gossip that HAProxy rejected the candidate: `tries` is the canary state, and `own_configuration` has the error.
     fleet.cluster.update_report(|report| {
         report.tries = Some(CanaryState {
             spec: rollout.given,

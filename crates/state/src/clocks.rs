@@ -212,8 +212,7 @@ pub fn skews(view: &View) -> BTreeMap<NodeId, i64> {
     skewed.collect()
 }
 
-/// Returns the median. For an even count, returns the number between the two middle values that is closest to zero, so
-/// that the leader's clock (offset 0) wins a tie.
+/// Returns the median. For an even count, returns the number nearest zero (the leader's clock) between the middle two.
 fn median(mut values: Vec<i64>) -> i64 {
     values.sort_unstable();
     let value_at = |index: usize| values.get(index).copied().unwrap_or_default();

@@ -14,8 +14,7 @@ use super::{
 use crate::render::algorithm;
 use crate::text::Section;
 
-/// The settings that affect how a proxy is converted. They come from a `defaults` section or from the proxy's own
-/// lines.
+/// The settings that affect a proxy's conversion, from a `defaults` section or from the proxy's own lines.
 #[derive(Debug, Clone, Default)]
 pub(super) struct InheritedSettings {
     /// `None` means HAProxy's default, `tcp`.
@@ -66,8 +65,7 @@ fn split_lines<'t>(section: &Section<'t>) -> Vec<(&'t str, Vec<String>)> {
         .collect()
 }
 
-/// Converts a frontend. The note reports binds that stay raw or lose their names. An error is the reason why the whole
-/// section stays raw.
+/// Converts a frontend. The note reports binds that stay raw or lose names. An error says why the section stays raw.
 pub(super) fn convert_frontend(
     section: &Section<'_>,
     inherited: &InheritedSettings,

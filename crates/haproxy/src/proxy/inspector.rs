@@ -307,7 +307,7 @@ impl Inspector {
             PathBuf::from(&self.shared.settings.node.certificate_dir),
             self.shared.certificates.dir().to_owned(),
         ];
-        // The socket's name contains a process number. Validation binds no sockets, so any number will do.
+        // Socket paths are numbered, one per HAProxy process. Validation binds no sockets, so any number will do.
         (self.shared.files.socket(0), certificates)
     }
 

@@ -107,8 +107,7 @@ fn exec_check(check: &CheckRequest) -> Result<(), Error> {
     Err(exec_error(check, &error))
 }
 
-/// Binds the listening sockets, which the sandboxed HAProxy may not do, and executes HAProxy for a dry run of the
-/// routing tests. Returns only on failure.
+/// Binds the sockets, which the sandbox forbids, and executes HAProxy for the routing tests. Returns only on failure.
 fn exec_dry_run(dry_run: &DryRunRequest) -> Result<(), Error> {
     rustix::stdio::dup2_stdin(File::open("/dev/null")?)?;
     let check = &dry_run.checking;
