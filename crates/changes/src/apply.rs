@@ -108,7 +108,7 @@ impl Changes {
 
     /// Parses and validates a proposal, and then commits it or starts its rollout.
     ///
-    /// [`SpecWriter::commit`] writes up to three documents. Their order matters, because the leader may fail midway:
+    /// [`SpecWriter::commit`] makes up to four writes. Their order matters, because the leader may fail midway:
     ///
     /// 1. **Overrides.** If the change is an edit, the edited candidate is stored beside the old candidate, so that
     ///    canaries never miss an edit (invariant I19). Otherwise, a stale candidate that would become active again
