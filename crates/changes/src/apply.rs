@@ -31,7 +31,6 @@ pub struct Changes {
     pub(crate) local: LocalNode,
     pub(crate) validator: Validator,
     pub(crate) writer: Arc<SpecWriter>,
-    /// The transitions and the status of rollouts.
     pub rollouts: Rollouts,
     /// Limits concurrent validations for callers who may not apply specs.
     pub permits: Permits,
@@ -51,7 +50,6 @@ pub(crate) struct Proposal {
 }
 
 pub(crate) enum Applied {
-    /// The spec was committed as the fleet's spec.
     Committed(Box<WriteResult>),
     /// The spec is the candidate of a rollout.
     Staged(Box<v1::WriteSpecResponse>),

@@ -188,7 +188,6 @@ impl Session {
         }
     }
 
-    /// Returns the [`override_version`] of each of `servers`.
     async fn server_override_versions(
         &self,
         backend: &str,

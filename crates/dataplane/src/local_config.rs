@@ -45,7 +45,7 @@ impl LocalConfig {
     pub fn document(&self) -> Option<Document> {
         let header = Header {
             kind: DocumentKind::Spec,
-            // `stamp` is the wire name of the revision ID, and `origin` of the fleet ID.
+            // Wire names: `stamp` is the revision ID, `origin` the fleet ID, and `kept` the attachments.
             stamp: RevisionId {
                 revision: Revision::LOCAL,
                 digest: self.digest(),

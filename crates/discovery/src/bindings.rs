@@ -1,5 +1,5 @@
 //! Determines which queries a spec needs, and which backend uses each query. Backends come from the spec or from
-//! [services](crate::build_grpc_services), which are defined in etcd. A service's *upstreams* are the servers that it lists there.
+//! [services](crate::services), which are defined in etcd. A service's *upstreams* are the servers that it lists there.
 
 use std::collections::BTreeSet;
 

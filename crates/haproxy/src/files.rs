@@ -1,5 +1,6 @@
-//! The on-disk files of an HAProxy instance: the current and previous configuration and the applied state. All are
-//! replaced atomically. A *service* is an HAProxy that a service manager, such as systemd, starts instead of the agent.
+//! The on-disk files of an HAProxy instance: the current and previous configuration, and the *applied state*, which is
+//! the agent's record of what HAProxy runs. All are replaced atomically. A *service* is an HAProxy that a service
+//! manager, such as systemd, starts instead of the agent.
 
 use std::fs::{self, File};
 use std::io;
@@ -23,7 +24,6 @@ const GENERATION_DIGITS: usize = 8;
 /// for files that [`write`] has not yet renamed into place.
 const TEMPORARY_PREFIXES: [&str; 2] = ["candidate-", ".tmp"];
 
-/// A failure to access a file or to use a directory.
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
     /// A file operation failed. This may be transient, for example if the disk is full.
@@ -173,7 +173,6 @@ impl Files {
             .ok()
     }
 
-    /// Returns the runtime socket of the process of `generation`.
     pub(crate) fn socket(&self, generation: u64) -> PathBuf {
         self.runtime_dir.join(format!("haproxy-{generation}.sock"))
     }

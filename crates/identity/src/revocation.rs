@@ -150,7 +150,7 @@ impl RevocationList {
         })
     }
 
-    /// Keeps only the user entries. A fleet-wide intermediate CA cannot revoke nodes, CAs or serial numbers.
+    /// Keeps only the user entries, for a CRL signed by an intermediate CA, which may not revoke anything else.
     pub(crate) fn retain_users(mut self) -> Self {
         self.revoked.clear();
         self.holders

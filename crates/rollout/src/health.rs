@@ -1,5 +1,6 @@
-//! Continuous checks of one proxy, whose results `hafleet status` reports. A [`Detector`] opens an [`Incident`] when
-//! more requests fail than usual, and [`Reachability`] tracks connection failures and response times.
+//! Continuous checks of one proxy (a frontend or backend), whose results `hafleet status` reports. [`Reachability`]
+//! tracks connection failures and response times. A [`Detector`] keeps a [`Score`], which rises while more requests
+//! fail than usual and otherwise falls towards zero. A high score opens an [`Incident`].
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -15,11 +16,11 @@ const WINDOW: Duration = Duration::from_secs(60);
 /// The window grows up to this length if [`WINDOW`] holds fewer than [`WINDOW_REQUESTS`] requests.
 const LONG_WINDOW: Duration = Duration::from_secs(300);
 const WINDOW_REQUESTS: u64 = 50;
-/// The score that opens an incident. It takes five seconds or more, so a restarting server does not reach it.
+/// The score that opens an incident. Reaching it takes five seconds or more, so a server restart opens none.
 const INCIDENT_SCORE: f64 = 15.0;
 /// Both counts of the usual failure ratio are halved above this many requests, so that old traffic weighs less.
 const MAX_USUAL_REQUESTS: u64 = 50_000;
-/// An incident closes once its failure rate predicts this many failures, and under a quarter of them have occurred.
+/// Recovery is evaluated on the newest requests: enough to expect this many failures at the incident's failure rate.
 const RECOVERY_FAILURES: f64 = 12.0;
 
 /// Connection failures are *steady* if this many intervals have some, spread over at least [`STEADY_TIME`]. Health
@@ -104,8 +105,8 @@ impl Detector {
         // Drop old intervals. Outside an incident, they become part of the usual failure ratio.
         while let Some(&oldest) = self.window.front() {
             let age = interval.end.saturating_sub(oldest.end);
-            let is_needed = self.total().all - oldest.requests.all < WINDOW_REQUESTS;
-            if age <= WINDOW || (age <= LONG_WINDOW && is_needed) {
+            let is_needed_for_min_requests = self.total().all - oldest.requests.all < WINDOW_REQUESTS;
+            if age <= WINDOW || (age <= LONG_WINDOW && is_needed_for_min_requests) {
                 break;
             }
             self.window.pop_front();
@@ -120,19 +121,20 @@ impl Detector {
     }
 
     fn detect(&mut self, ratio: Ratio, seconds: f64, policy: DetectorPolicy) {
-        let prior = Metric::Errors.prior();
+        let default_odds = Metric::Errors.prior();
         let knows_usual_ratio = self.usual.all >= WINDOW_REQUESTS;
-        let odds = if policy.is_frontend {
+        let baseline_odds = if policy.is_frontend {
             self.usual.odds()
         } else if policy.counts_responses && !knows_usual_ratio {
-            prior
+            default_odds
         } else {
             // A high failure ratio never becomes normal, however long it lasts.
-            self.usual.odds().min(prior)
+            self.usual.odds().min(default_odds)
         };
-        let evidence = ratio.evidence(DEFAULT_FACTOR * odds + Metric::Errors.slack());
+        let evidence = ratio.evidence(DEFAULT_FACTOR * baseline_odds + Metric::Errors.slack());
         self.score.add(evidence, seconds);
-        // Scanners send requests that match no route, so these count only after a change.
+        // A frontend's failures are requests that match no route. Scanners send those too, so they count only after a
+        // change, and only if the usual ratio is known.
         if policy.is_frontend && (policy.change.is_none() || !knows_usual_ratio) {
             self.score = Score::default();
         }
@@ -160,16 +162,16 @@ impl Detector {
     /// Closes `incident` if failures are under a quarter of its rate or near the usual rate, or else updates it.
     fn update_incident(&mut self, mut incident: Incident, policy: DetectorPolicy) {
         let rate = incident.requests.fraction();
-        let mut latest = Ratio::default();
+        let mut newest_requests = Ratio::default();
         let has_enough_requests = self.window.iter().rev().any(|entry| {
-            latest += entry.requests;
-            latest.all as f64 * rate >= RECOVERY_FAILURES
+            newest_requests += entry.requests;
+            newest_requests.all as f64 * rate >= RECOVERY_FAILURES
         });
         let (total, usual) = (
             self.total(),
             self.usual.fraction().min(PRIOR_ERROR_FRACTION),
         );
-        let has_recovered = (has_enough_requests && latest.fraction() < rate / 4.0)
+        let has_recovered = (has_enough_requests && newest_requests.fraction() < rate / 4.0)
             || (total.all >= WINDOW_REQUESTS && total.fraction() <= 1.5 * usual);
         // Without requests, a backend's state is unknown. A frontend's missing route, however, is still missing.
         if has_recovered || (self.window.is_empty() && !policy.is_frontend) {
@@ -182,7 +184,7 @@ impl Detector {
             .back()
             .is_some_and(|newest| newest.requests.failed > 0)
         {
-            // After a restart of the agent, the window needs time to fill again.
+            // After an agent restart the window starts empty, so keep the stored counts until it has enough data.
             if total.failed >= incident.requests.failed.min(WINDOW_REQUESTS)
                 || self.is_window_nearly_full()
             {

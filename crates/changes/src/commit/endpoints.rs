@@ -1,6 +1,6 @@
-//! A discovery source has no servers until it is first polled, and the backend must not be empty in the meantime. The
-//! old servers are therefore copied into the endpoints (the document of discovered servers) before the new spec is
-//! written. The copies are removed once all sources have responded.
+//! Keeps a backend's static servers in service when a new spec replaces them with discovery sources, which have no
+//! servers until they are first polled. The old servers are copied into the endpoints (the document of discovered
+//! servers) before the new spec is written. The copies are removed once all sources have responded.
 
 use std::collections::BTreeSet;
 use std::future::ready;

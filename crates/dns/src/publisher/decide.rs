@@ -1,6 +1,8 @@
-//! Decides what to do with each name in a zone. Performs no I/O and takes the time as an input.
+//! Decides what to do with each name in a DNS zone. Performs no I/O and takes the time as an input.
 //!
-//! To *release* a name is to delete its records and its ownership record. *Drift* is a change made outside hafleet.
+//! A name's *ownership record* is a TXT record that identifies the last leader to write the name. That leader holds a
+//! *lease* on the name, and renews it by rewriting the record. To *release* a name is to delete its records and its
+//! ownership record. *Drift* is a change made outside hafleet.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -39,9 +41,10 @@ pub(super) struct DecisionContext<'a> {
     pub(super) records: &'a [RecordSet],
     /// The fleet's ownership record with the highest term in the zone.
     pub(super) highest_ownership: Option<&'a Ownership>,
-    /// The remaining time of another leader's lease on any name of the fleet.
+    /// The remaining time of another leader's lease on any name of the fleet. Set only if this leader has no quorum.
     pub(super) rival_lease: Option<Duration>,
     pub(super) names: &'a BTreeMap<String, NameState>,
+    /// The names that an operator has released. They are not published, even if they are in the spec.
     pub(super) released: &'a BTreeSet<String>,
     /// The IDs of the existing health checks, or `None` if they are not known.
     pub(super) check_ids: Option<&'a BTreeMap<CheckKey, String>>,
@@ -189,9 +192,9 @@ impl DecisionContext<'_> {
                     .held_back
                     .extend(self.capacity_message(published, &excluded));
                 if decision.lease.may_write() {
-                    let checks =
+                    let required_checks =
                         desired_checks(published, nodes, &selection, &self.input.tls_ports);
-                    decisions.checks.extend(checks);
+                    decisions.checks.extend(required_checks);
                     decision
                         .held_back
                         .extend(self.missing_check_messages(published, &selection));
@@ -212,9 +215,9 @@ impl DecisionContext<'_> {
         } = self.input;
         let mut checks = attached_checks(&current.sets, &claimant.fleet, nodes);
         if let Some(ids) = self.check_ids {
-            let synced = check_ids_for(&published.name, ids);
-            checks.by_node.extend(synced.by_node);
-            checks.primaries = synced.primaries.or(checks.primaries);
+            let existing_checks = check_ids_for(&published.name, ids);
+            checks.by_node.extend(existing_checks.by_node);
+            checks.primaries = existing_checks.primaries.or(checks.primaries);
         }
         checks
     }
@@ -230,8 +233,8 @@ impl DecisionContext<'_> {
         let Routing::Failover { primary } = &published.routing else {
             return None;
         };
-        let mut primary = primary.iter();
-        let has_primary = primary.any(|id| selection.published.contains(id));
+        let mut primary_nodes = primary.iter();
+        let has_primary = primary_nodes.any(|id| selection.published.contains(id));
         (has_primary && checks.primaries.is_none()).then(|| {
             "waiting for the primary nodes' health check, which Route 53 requires".to_owned()
         })
@@ -252,7 +255,6 @@ impl DecisionContext<'_> {
         })
     }
 
-    /// Returns messages that explain missing health checks.
     fn missing_check_messages(
         &self,
         published: &PublishedName,

@@ -1,5 +1,6 @@
 //! The operator commands `hafleet dns plan` (preview the changes), `dns adopt` (take over a name that already has
-//! records) and `dns release` (delete a name's records and give up its ownership).
+//! records) and `dns release` (delete a name's records and give up its ownership). The fleet owns a name if the name's
+//! TXT *ownership record* says so. A *round* is one pass of the publisher's control loop.
 
 use std::collections::BTreeSet;
 
@@ -25,7 +26,6 @@ pub enum OperationError {
     #[error("{name}: {reason}")]
     NotOwner {
         name: String,
-        /// A message that identifies the holder.
         reason: String,
     },
     /// The request to the provider failed. If the response was lost, the change may still have been applied.
@@ -133,7 +133,8 @@ fn has_name(spec_name: &PublishedName, name: &str) -> bool {
 }
 
 impl ZoneReconciler {
-    /// Returns the spec zone from the last decision for `name`, which selects the client to use.
+    /// Returns the zone as the spec specified it in the last decision for `name`. It selects the provider client to
+    /// use.
     fn spec_zone_of(&self, name: &str) -> Option<SpecZone> {
         let mut decisions = self.decisions.names.iter();
         decisions
@@ -177,8 +178,8 @@ impl ZoneReconciler {
             ownership: Some(new_ownership.clone()),
             ..current.clone()
         };
-        // Compute the diffs only for their errors: the first detects an invalid ownership record, the second foreign
-        // sets.
+        // Compute the diffs only for their errors. The first fails if the ownership record is invalid, and the second
+        // if the name has records that hafleet never modifies.
         if current.ownership_record.is_some() {
             plan::diff_records(name, &current, &[], &input.claimant.fleet)?;
         }

@@ -59,15 +59,15 @@ impl PendingServers {
         .collect()
     }
 
-    /// Returns the pending servers of `backend` that have passed a check according to the statistics `servers`. Stops
-    /// tracking those servers, and also any that have settled or no longer exist.
-    fn take_passed(&mut self, backend: &str, servers: &Statistics) -> Vec<ServerRef> {
+    /// Returns the pending servers of `backend` that have passed a check according to `server_stats`. Stops tracking
+    /// those servers, and also any that are already up, in maintenance or deleted.
+    fn take_passed(&mut self, backend: &str, server_stats: &Statistics) -> Vec<ServerRef> {
         let mut passed = Vec::new();
         self.0.retain(|target, _| {
             if target.backend() != backend {
                 return true;
             }
-            let mut rows = servers.rows_of_kind(RowKind::Server);
+            let mut rows = server_stats.rows_of_kind(RowKind::Server);
             let row = rows.find(|row| ServerRef::new(row.proxy(), row.service()) == *target);
             match row.map(CheckProgress::from_row) {
                 Some(CheckProgress::Pending) => true,
@@ -139,11 +139,11 @@ pub(super) async fn servers_to_hold(
     let backend_stats = parse_statistics(&session.query(&command).await?, &command)?;
     // `act` and `bck` count the usable active and backup servers.
     let keeps_serving = |backend: &str| {
-        let active_count = backend_stats.backend(backend).map_or(0, |row| {
+        let usable_count = backend_stats.backend(backend).map_or(0, |row| {
             let count = |column| row.number(column).unwrap_or_default();
             count("act") + count("bck")
         });
-        active_count > leaving_counts.get(backend).copied().unwrap_or_default()
+        usable_count > leaving_counts.get(backend).copied().unwrap_or_default()
     };
     let to_hold = added_with_check
         .into_iter()
@@ -151,7 +151,6 @@ pub(super) async fn servers_to_hold(
     Ok(to_hold.cloned().collect())
 }
 
-/// Returns the server that `step` takes out of service, if any.
 fn server_taken_out_of_service(step: &Step) -> Option<&ServerRef> {
     match step {
         Step::RemoveServer(target) | Step::SetWeight { target, weight: 0 } => Some(target),

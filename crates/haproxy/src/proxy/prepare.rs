@@ -1,5 +1,6 @@
-//! Prepares a handover without affecting traffic: determines which strategies are available, chooses one, enables
-//! socket migration in the kernel, and installs inactive firewall rules.
+//! Prepares a *handover*, which moves traffic from the old HAProxy process to the new one during a reload. Without
+//! affecting traffic, it chooses a strategy, enables socket migration in the kernel, and installs inactive firewall
+//! rules.
 //!
 //! An *obstacle* is the reason why a strategy cannot be used. The *window* is the period in which the rules are active
 //! and hold or drop new connections. A *marker file* lists the firewalls with such rules, for cleanup after a crash.
@@ -48,6 +49,7 @@ impl Inspector {
             hold_syn: firewall_obstacle.clone(),
             drop_syn: firewall_obstacle,
         };
+        // If a service manager such as systemd starts HAProxy, it also performs the reload, so other obstacles apply.
         if !settings.process.is_service() {
             return obstacles;
         }

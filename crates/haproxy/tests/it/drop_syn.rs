@@ -94,7 +94,7 @@ fn drop_syn_loses_no_connections() {
 fn settle_time_longer_than_window_is_rejected() {
     sandboxed_as_root(async || {
         let home = Home::new();
-        // The settle time (`Settings::settle`) must end before the armed rules expire after 2 s.
+        // The rules stay armed for the settle time, so it must be shorter than the 2 s after which they expire.
         let error = Proxy::open(with_drop_syn(home.settings(), Duration::from_secs(2)))
             .await
             .unwrap_err();

@@ -1,5 +1,6 @@
 //! A simulated agent process. It drives the production state machines, tracks their pending calls, and emits an
-//! [`Effect`] for every action on the outside world.
+//! [`Effect`] for every action on the outside world. A *refresh* is one pass of its main loop. In a *succession*, a
+//! node asks a quorum to let it replace an unreachable leader immediately.
 
 pub(crate) mod canary;
 mod catch_up;
@@ -85,6 +86,7 @@ pub(crate) enum Effect {
 /// The operation that is waiting for a reply. `kind_index` is an index into [`KINDS`].
 #[derive(Debug)]
 enum PendingCall {
+    /// A leader's request, before a write, for a peer's promise and its newest revisions (*heads*).
     Heads {
         kind_index: usize,
         peer: NodeId,
@@ -106,7 +108,7 @@ enum PendingCall {
     Cloud,
     /// A request for a promise, to confirm the leader's term.
     Vote(NodeId),
-    /// A request of the succession (leader takeover) attempt with this number.
+    /// A request of the succession attempt with this number.
     Succession {
         attempt: u64,
         peer: NodeId,
@@ -156,7 +158,7 @@ pub(crate) struct NodeProcess {
     succession_attempts: u64,
     /// The term won in the last succession, until the next refresh consumes it.
     elected_term: Option<Term>,
-    /// Whether the node rejects connections from the revoked node.
+    /// Whether the node has the revocation list, and so rejects connections from the simulation's one revoked node.
     pub(crate) has_revocation_list: bool,
     calls: BTreeMap<u64, PendingCall>,
     next_call: u64,
@@ -361,6 +363,7 @@ impl NodeProcess {
         self.view = Arc::new(view);
     }
 
+    /// Returns whether this node is not yet a confirmed member of the fleet.
     pub(crate) fn is_unadmitted(&self) -> bool {
         self.view
             .local_member()
@@ -482,7 +485,6 @@ impl NodeProcess {
         }
     }
 
-    /// Handles a peer's request and sends the reply.
     pub(crate) fn on_request(&mut self, from: usize, call: u64, request: Request) {
         let Some(caller) = node_id(from) else {
             return;

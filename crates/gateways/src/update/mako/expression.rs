@@ -1,5 +1,6 @@
-//! A recursive-descent parser that translates a subset of Python expressions to the template engine's Jinja syntax.
-//! Anything else is rejected, and no Python is ever executed. Error messages keep their released wording.
+//! A recursive-descent parser that translates the Python expressions in a haproxy-autoscale Mako template to the
+//! template engine's Jinja syntax. Such a template lists EC2 instances by security group. Only a subset of Python is
+//! accepted, and none is ever executed. Error messages keep their released wording.
 
 use super::attributes;
 use super::lexer::Token;
@@ -152,13 +153,13 @@ impl Parser<'_> {
             if !self.eat_keyword("else") {
                 return Err("an `if` within an expression needs an `else`".to_owned());
             }
-            let other = self.expression()?;
-            let kind = if value.kind == other.kind {
+            let else_value = self.expression()?;
+            let kind = if value.kind == else_value.kind {
                 value.kind
             } else {
                 ValueType::Other
             };
-            let text = format!("({} if {} else {})", value.text, condition.text, other.text);
+            let text = format!("({} if {} else {})", value.text, condition.text, else_value.text);
             Expr::new(text, kind)
         } else {
             value
