@@ -5,8 +5,7 @@ use super::*;
 const FORCE: bool = true;
 const NO_FORCE: bool = false;
 
-/// Writes a list of `count` addresses. Its mtime differs for each count, and is old enough for the file to count as
-/// fully written.
+/// Writes a list of `count` addresses. Its mtime differs for each count, and is old enough for the file to be read.
 fn write(path: &Path, count: u8) {
     let lines = (0..count).map(|last| format!("192.0.2.{last}\n"));
     fs::write(path, lines.collect::<String>()).unwrap();

@@ -1,8 +1,7 @@
 //! The mutable state behind [`crate::Credentials`], which all of its listeners and connections share. It is *live* in
 //! that a renewal or a new certificate revocation list (CRL) takes effect without a restart.
 //!
-//! The root CA signs two kinds of intermediate CA. A *fleet-wide* CA certifies nodes and users, a *per-node* CA only
-//! nodes.
+//! A *fleet-wide* intermediate CA certifies nodes and users. A *per-node* intermediate CA certifies only nodes.
 
 use std::collections::{BTreeMap, HashMap};
 use std::pin::Pin;
@@ -133,8 +132,7 @@ impl LiveCredentials {
         true
     }
 
-    /// Revokes the certificates of removed `nodes` that were already valid before the node's timestamp, and their
-    /// renewals.
+    /// Revokes each removed node's certificates that were valid before its timestamp in `nodes`, and their renewals.
     pub(crate) fn set_removed_nodes(&self, nodes: BTreeMap<NodeId, Timestamp>) {
         {
             let mut state = self.state.write();

@@ -1,8 +1,8 @@
 //! `hafleet node show|follow-fleet|reload`: inspects and controls individual load balancers.
 //!
 //! A node's *local configuration* replaces the fleet's spec on that node only. The API calls it `own_configuration`, or
-//! `given_up` once discarded. On a canary, `own_configuration` is the rollout's candidate spec, which cannot be
-//! discarded here. The field `tries` identifies canaries: it is the candidate's digest, and is empty on other nodes.
+//! `given_up` once discarded. A canary also sets `own_configuration`, but has nothing to discard. The field `tries`
+//! identifies canaries: it is the digest of the candidate spec, and is empty on other nodes.
 
 use std::time::Duration;
 
