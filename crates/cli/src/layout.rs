@@ -47,12 +47,12 @@ pub(crate) fn table(
         let available = usize::from(width) + 1;
         let unwrapped_width: usize = column_widths(char_count)
             .iter()
-            .map(|column| column + 2)
+            .map(|content_width| content_width + 2)
             .sum();
         let longest_word_widths =
             column_widths(|text| text.split(' ').map(char_count).max().unwrap_or_default());
         let min_width: usize = longest_word_widths.iter().sum();
-        // Select the widest padding with which each column still fits its longest word.
+        // Select the widest padding with which each column fits its longest word. The default is 2 spaces per column.
         let (left_padding, right_padding) = match available {
             available if unwrapped_width <= available => return render_trimmed(&table),
             available if min_width + 2 * longest_word_widths.len() <= available => (1, 1),
@@ -61,11 +61,11 @@ pub(crate) fn table(
         };
         table.set_content_arrangement(ContentArrangement::Dynamic);
         table.set_width(width.saturating_add(1));
-        for (column, word_width) in table.column_iter_mut().zip(longest_word_widths) {
-            let min_width = word_width + usize::from(left_padding + right_padding);
-            let min_width = u16::try_from(min_width).unwrap_or(u16::MAX);
-            column.set_padding((left_padding, right_padding));
-            column.set_constraint(ColumnConstraint::LowerBoundary(Columns::Fixed(min_width)));
+        for (content_width, word_width) in table.column_iter_mut().zip(longest_word_widths) {
+            let column_min_width = word_width + usize::from(left_padding + right_padding);
+            let column_min_width = u16::try_from(column_min_width).unwrap_or(u16::MAX);
+            content_width.set_padding((left_padding, right_padding));
+            content_width.set_constraint(ColumnConstraint::LowerBoundary(Columns::Fixed(column_min_width)));
         }
     }
     render_trimmed(&table)

@@ -1,6 +1,7 @@
 //! Computes batches of changes from a zone's current and desired records. Performs no I/O.
 //!
-//! The *fence* is the pair of changes that replaces a name's ownership record (see [`crate::fence`]).
+//! Each published name has a TXT *ownership record* at `_hafleet.<name>`, with `*` spelled `wildcard`. The *fence* is
+//! the pair of changes that deletes that record and creates its successor (see [`crate::fence`]).
 
 use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,7 +16,7 @@ use crate::record::{RecordData, RecordKey, RecordSet, RecordType, RoutingPolicy,
 /// The records that currently exist for one name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CurrentRecords {
-    /// The TXT set at the name of the ownership record.
+    /// The TXT record set that should hold the ownership record.
     pub ownership_record: Option<RecordSet>,
     /// The parsed `ownership_record`, or `None` if it is missing or was not written by hafleet.
     pub ownership: Option<Ownership>,
@@ -34,7 +35,6 @@ pub struct AllowedAddresses {
     pub draining: BTreeSet<String>,
 }
 
-/// The reason why a name cannot be written.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
     #[error(
@@ -332,7 +332,7 @@ pub fn release_changes(
 /// and the names that are too large for any batch.
 pub fn pack_batches<T: Borrow<NameChanges>>(
     names: Vec<T>,
-    max_changes: usize,
+    max_records: usize,
     max_characters: usize,
 ) -> (Vec<Vec<T>>, Vec<T>) {
     let (mut batches, mut too_large): (Vec<Vec<T>>, Vec<T>) = Default::default();
@@ -340,11 +340,11 @@ pub fn pack_batches<T: Borrow<NameChanges>>(
     let (mut batch_records, mut batch_characters) = (usize::MAX, usize::MAX);
     for name in names {
         let (name_records, name_characters) = batch_cost(&name.borrow().changes);
-        if name_records > max_changes || name_characters > max_characters {
+        if name_records > max_records || name_characters > max_characters {
             too_large.push(name);
             continue;
         }
-        let fits = batch_records.saturating_add(name_records) <= max_changes
+        let fits = batch_records.saturating_add(name_records) <= max_records
             && batch_characters.saturating_add(name_characters) <= max_characters;
         match batches.last_mut().filter(|_| fits) {
             Some(batch) => {
@@ -363,13 +363,13 @@ pub fn pack_batches<T: Borrow<NameChanges>>(
 
 /// Truncates `changes` to fit in one batch with the fence, keeping at least one change. The changes must be independent
 /// of each other.
-pub fn truncate_to_batch(changes: &mut Vec<Change>, max_changes: usize, max_characters: usize) {
+pub fn truncate_to_batch(changes: &mut Vec<Change>, max_records: usize, max_characters: usize) {
     // The records and characters reserved for replacing the ownership record.
     const FENCE_RECORDS: usize = 2;
     const FENCE_CHARACTERS: usize = 1024;
     while changes.len() > 1 {
         let (records, characters) = batch_cost(changes);
-        if records + FENCE_RECORDS <= max_changes && characters + FENCE_CHARACTERS <= max_characters
+        if records + FENCE_RECORDS <= max_records && characters + FENCE_CHARACTERS <= max_characters
         {
             break;
         }

@@ -1,7 +1,8 @@
 //! The fleet's root CA, which is stored in a directory and issues certificates.
 //!
 //! Keys are ECDSA P-256 (RFC 5480), which every TLS stack supports. A node certificate is valid for both server and
-//! client authentication, a user certificate only for client authentication.
+//! client authentication, a user certificate only for client authentication. A certificate's *holder* is that node or
+//! user. Revoking a holder sets a *cutoff* time, and revokes the holder's certificates that start before it.
 
 use std::io;
 use std::net::IpAddr;
@@ -91,7 +92,6 @@ pub enum CaError {
     Extend(#[from] extension::AddExtensionError),
 }
 
-/// The contents of a certificate to issue.
 #[derive(Debug, Clone)]
 pub struct IssueRequest {
     pub principal: Principal,
@@ -104,7 +104,7 @@ pub struct IssueRequest {
     /// The time before which the holder's certificates are revoked ([`crate::Revocations::revoked_before`]), if any.
     /// The new certificate's validity starts no earlier than this cutoff, so that it is not revoked too.
     pub revoked_before: Option<Timestamp>,
-    /// For a renewal, the start of the holder's chain of renewals ([`CertificateDetails::held_since`]).
+    /// For a renewal, the start of the first certificate in the chain of renewals ([`CertificateDetails::held_since`]).
     pub held_since: Option<Timestamp>,
     /// Whether the certificate must never be renewed. Applies only to users.
     pub is_temporary: bool,
@@ -450,9 +450,9 @@ pub(crate) fn to_pem_with_held_since(
     };
     let write = |writer: DERWriter<'_>| extension::write_time(since, writer);
     let kind = match request.principal {
-        // Go clients such as Prometheus must parse a server's certificate, but reject the older OID's large arc.
+        // Go clients such as Prometheus parse server certificates, and reject the large arc in `HeldSince`'s OID.
         Principal::Node(_) => Extension::PortableHeldSince,
-        // Agents of 0.3.0 read only the older OID. Without it, a renewal could undo a user's revocation there.
+        // Agents of 0.3.0 read only this older OID. Without it, they could accept a revoked user's renewal.
         Principal::User { .. } => Extension::HeldSince,
     };
     let der = extension::add(certificate.der(), kind, write, signer)?;

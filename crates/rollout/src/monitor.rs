@@ -1,4 +1,6 @@
-//! Monitors a node's own traffic: records the baseline, analyses new revisions, and detects incidents.
+//! Monitors a node's own traffic. The *baseline* summarises the history of its normal traffic. After each new revision,
+//! an *analysis* compares the traffic with the baseline, and raises an *alarm* for each metric that is clearly worse.
+//! An *incident* is a period in which a proxy (frontend or backend) fails more requests than usual.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,11 +25,13 @@ use crate::scope::Scope;
 const MIN_ANALYSIS_DURATION: Duration = Duration::from_secs(10);
 const ANALYSIS_TIMEOUT: Duration = Duration::from_secs(30);
 const MIN_IDLE_ANALYSIS_DURATION: Duration = Duration::from_secs(3);
-/// No retry can confirm an alarm here, so the change is blamed only for alarms that begin this soon after it.
+/// An alarm is attributed to a revision only if it begins this soon after it. Unlike a canary, a revision cannot be
+/// retried to confirm the alarm.
 const ONSET_SECONDS: f64 = 5.0;
 /// An incident that begins within this time after a change of its proxy is attributed to the change.
 const ATTRIBUTION_WINDOW: Duration = Duration::from_secs(60);
-/// Traffic stays out of the history for this long after a canary has ended, or after an alarm that a rollback may follow.
+/// How long traffic is omitted from the history after a canary has ended, and after an alarm, which may cause a
+/// rollback.
 const HISTORY_GAP_AFTER_CANARY: Duration = Duration::from_secs(2);
 const HISTORY_GAP_AFTER_ALARM: Duration = Duration::from_secs(60);
 /// The most entries of each kind that fit into gossip.
@@ -64,7 +68,8 @@ pub struct Monitor {
 }
 
 impl Monitor {
-    /// Restores the incidents of an earlier run of the agent. Otherwise their failures would be learned as usual.
+    /// Restores the incidents of an earlier run of the agent, so that their failures do not become the usual failure
+    /// ratio.
     pub fn restore(&mut self, saved: &[SavedIncident]) {
         for (proxy, usual, incident) in saved {
             let health = self.proxies.entry(proxy.clone()).or_default();
@@ -76,12 +81,11 @@ impl Monitor {
         }
     }
 
-    /// Returns the open incidents, for [`Monitor::restore`].
     pub fn incidents(&self) -> Vec<SavedIncident> {
         let incidents = self.proxies.iter().filter_map(|(proxy, health)| {
-            // Unanswered requests are 5xx responses too. One outage is one incident.
-            let both = [&health.errors, &health.unanswered].into_iter();
-            let open = both
+            // Unanswered requests also count as 5xx responses (`errors`), so report only one incident per proxy.
+            let detectors = [&health.errors, &health.unanswered].into_iter();
+            let open = detectors
                 .filter_map(|detector| Some((proxy.clone(), detector.usual, detector.incident?)));
             open.max_by_key(|(.., incident)| {
                 // Prefer unanswered requests unless 5xx responses are twice as frequent. The 1e6 makes an integer key.
@@ -111,9 +115,9 @@ impl Monitor {
             .proxies
             .iter()
             .filter(|(proxy, _)| proxy.is_frontend);
-        let load = frontends.map(|(_, proxy)| proxy.rate).sum::<f64>();
+        let request_rate = frontends.map(|(_, proxy)| proxy.rate).sum::<f64>();
         let rules = AnalysisRules {
-            min_duration: if load > 0.0 {
+            min_duration: if request_rate > 0.0 {
                 MIN_ANALYSIS_DURATION
             } else {
                 MIN_IDLE_ANALYSIS_DURATION
@@ -126,11 +130,12 @@ impl Monitor {
             Conclusion::inconclusive("no load balancer analysed this revision".to_owned());
         let report = ChangeReport {
             revision,
-            load: scope.as_ref().map_or(0, |_| load.ceil() as u64),
+            load: scope.as_ref().map_or(0, |_| request_rate.ceil() as u64),
             conclusion: scope.is_none().then_some(skipped),
             alarms: Vec::new(),
         };
         let scope = Arc::new(scope.unwrap_or_default());
+        // A new revision ends any gap in the history.
         self.record_from = self.record_from.min(now);
         self.change = Some(ChangeAnalysis {
             started_at: now,
@@ -262,7 +267,7 @@ impl ChangeAnalysis {
     }
 
     fn observe(&mut self, now: Duration, interval: &Interval) {
-        // The first interval mixes both revisions, unless a reload has reset the counters.
+        // Skip the first interval, which mixes both revisions, unless a reload has reset the counters (`is_partial`).
         if std::mem::replace(&mut self.is_past_first_interval, true) || interval.is_partial {
             self.analysis.observe(interval, &[]);
         }
@@ -281,7 +286,8 @@ impl ChangeAnalysis {
 
     fn to_traffic_alarm(&self, alarm: &Suspect) -> TrafficAlarm {
         let names = self.analysis.scope.accepting_names(&alarm.proxy);
-        // Only lost traffic can also be accepted through a frontend's name. The list must stay short for gossip.
+        // `--accept` takes the proxy's name or, for lost traffic, also a frontend's name. Keep the list short for
+        // gossip.
         let max_names = if alarm.metric == Metric::Traffic {
             4
         } else {
@@ -298,7 +304,8 @@ impl ChangeAnalysis {
     }
 }
 
-/// Merges the nodes' analyses of `revision`. `reports` has an entry for every node that runs the fleet's spec and can analyse it.
+/// Merges the nodes' analyses of `revision`. `reports` has an entry for every node that runs the fleet's spec and can
+/// analyse it. `accepted` has the names passed to `--accept`, whose alarms cannot fail the revision.
 pub fn combine(
     revision: Revision,
     reports: &[(&NodeId, Option<&ChangeReport>)],

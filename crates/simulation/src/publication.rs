@@ -121,8 +121,8 @@ impl Publication {
             return DnsDecision::NoChange;
         };
         // If nothing has changed, write only to renew the lease.
-        let age = unchanged_for.max(Duration::from_millis(now - self.last_write_at));
-        if changes.is_empty() && self.is_held && age < renewal_interval(LEASE) {
+        let time_since_renewal = unchanged_for.max(Duration::from_millis(now - self.last_write_at));
+        if changes.is_empty() && self.is_held && time_since_renewal < renewal_interval(LEASE) {
             return DnsDecision::NoChange;
         }
         self.last_write_at = now;
@@ -141,8 +141,8 @@ impl Publication {
     }
 }
 
-/// Returns the term that this leader must learn because a rival leader owns the name. Only a higher term breaks a tie
-/// between two leaders of the same term, so the leader that writes second also moves to a higher term.
+/// Returns the term that this leader must learn if a rival leader owns the name. If both have the same term, this
+/// leader learns the next term, because only a higher term breaks the tie.
 fn superseding_term(lease: &Lease, local_term: Term) -> Option<Term> {
     match lease {
         Lease::Superseded { term, .. } => Some(*term),

@@ -116,7 +116,7 @@ impl QueryApi {
         options: QueryOptions,
     ) -> GatheredParts {
         let view = self.fleet.view();
-        // A witness has no statistics, but it can have security problems.
+        // A witness (a node without HAProxy) has no statistics, but it can have security problems.
         let with_witnesses = request.problems;
         let members = || queried_members(&view, with_witnesses);
         let parts = members().map(|member| self.fetch_part(member, request, options.node_timeout));
@@ -301,9 +301,8 @@ impl QueryApi {
         });
         let mut expiries: Vec<_> = served.collect();
         let node_certificate = self.credentials.certificate_details();
-        // The node renews its own certificate until the intermediate CA expires, so the CA's validity period is
-        // reported. The node certificate's own period is reported only if its renewal is overdue or there is no such
-        // CA.
+        // Report the intermediate CA's validity period, because the node renews its certificate until that CA expires.
+        // If the renewal is overdue or there is no such CA, report the node certificate's own period.
         let is_renewal_on_schedule = Timestamp::now() < node_certificate.renewable_from();
         let ca = self
             .status
@@ -341,7 +340,8 @@ fn missing_node(node: &NodeId, reason: String) -> Missing {
     }
 }
 
-/// Returns a result with the newest revisions and no parts. Seeds not yet contacted are listed as missing.
+/// Returns a result with the newest revisions that live nodes store (`held`), and no parts. Seeds not yet contacted are
+/// listed as missing.
 fn result_without_parts(view: &View) -> GatheredParts {
     let newest_revision_of = |kind| {
         let live = view.live();
@@ -372,7 +372,7 @@ fn part_from_report(view: &View, member: &Member) -> v1::NodePart {
             .unwrap_or_default()
     };
     let stored_spec = report.held.get(&DocumentKind::Spec);
-    // `tries` is set on a canary, which reports the candidate spec as its `own_configuration` (local configuration).
+    // A canary (`tries` is set) reports its candidate in `own_configuration`, the field for a node-local configuration.
     let apply_error = match (&report.own_configuration, &report.apply) {
         (Some(local_config), _) if report.tries.is_some() => {
             local_config.error.clone().unwrap_or_default()

@@ -1,7 +1,8 @@
 //! Stores certificate revocation lists (CRLs) across restarts, and fetches newer ones from peers.
 //!
 //! No leader is involved. A CRL is authenticated by its CA's signature and CRLs are cumulative, so any node can accept
-//! them from any other, even during a network partition. An `authority` is the ID of the CA that signed a CRL.
+//! them from any other, even during a network partition. An `authority` is the ID of the CA that signed a CRL. If
+//! copies of one CA sign different CRLs, a node keeps several CRLs of that CA.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -140,12 +141,12 @@ impl RevocationStore {
     /// crash loses nothing: by then, the CRL that it overwrites either has its own file or is covered by the other
     /// CRLs.
     fn persist(&self, authority: &CaId, lists: &[Arc<RevocationList>]) -> Result<(), AddCrlError> {
-        let path = |name: String| self.directory.join(name);
+        let path_of = |name: String| self.directory.join(name);
         let mut current_paths = Vec::new();
         for (index, list) in lists.iter().enumerate().rev() {
             let digest = Digest::of(list.der()).to_string();
             let digest = digest.get(..DIGEST_PREFIX_LEN).unwrap_or_default();
-            let path = path(match index {
+            let path = path_of(match index {
                 0 => format!("{authority}{CRL_SUFFIX}"),
                 _ => format!("{authority}-{digest}{CRL_SUFFIX}"),
             });
@@ -213,7 +214,6 @@ impl RevocationStore {
         out_of_sync.map(|peer| &peer.report.id)
     }
 
-    /// Returns the number of each CA's newest CRL.
     pub(crate) fn numbers(&self) -> BTreeMap<String, u64> {
         self.credentials.revocations().numbers()
     }
@@ -265,13 +265,13 @@ impl RevocationLoop {
 
     /// Fetches the CRLs of all trusted CAs from `node`. Returns whether that succeeded in time.
     async fn fetch_all(&self, node: &NodeId) -> bool {
-        let fetch_all = async {
+        let fetches = async {
             for authority in self.store.credentials.ca_ids() {
                 self.fetch(node, authority.as_str()).await?;
             }
             Ok::<_, String>(())
         };
-        let result = tokio::time::timeout(STARTUP_FETCH_TIMEOUT, fetch_all).await;
+        let result = tokio::time::timeout(STARTUP_FETCH_TIMEOUT, fetches).await;
         matches!(result, Ok(Ok(())))
     }
 

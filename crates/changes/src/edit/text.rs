@@ -60,7 +60,8 @@ impl SpecText {
         Ok(())
     }
 
-    /// Appends `item` to the list `name` of `parent`, which has `item_count` items, in the style of the last item.
+    /// Appends `item` to the list `name` of `parent`, in the style of the last item. `item_count` is the length of the
+    /// whole list, including `skipped_items`.
     pub(super) fn append(
         &mut self,
         parent: &Route<'_>,
@@ -72,11 +73,11 @@ impl SpecText {
             return Ok(());
         }
         // Create the list if it is missing. Otherwise try block style first, and then flow style.
-        let list = parent.with_key(name);
+        let list_route = parent.with_key(name);
         let document = self.parse()?;
         let is_top_level = parent.is_empty() && !self.text.trim_start().starts_with('{');
         if is_top_level
-            && !document.query_exists(&list)
+            && !document.query_exists(&list_route)
             && let Value::Object(fields) = item
         {
             // Create a top-level list in block style.
@@ -85,19 +86,19 @@ impl SpecText {
             self.text = format!("{before}\n{name}:\n  - {fields}\n");
             return Ok(());
         }
-        if !document.query_exists(&list) {
+        if !document.query_exists(&list_route) {
             return self.set(parent, name, &Value::Array(vec![item.clone()]));
         }
         let Some(last_index) = (item_count - self.skipped_items).checked_sub(1) else {
             // The list is empty, so there is no item whose style could be copied.
             let value = to_yaml(&Value::Array(vec![item.clone()]))?;
-            return self.patch(list, Op::Replace(value));
+            return self.patch(list_route, Op::Replace(value));
         };
-        if let Some(text) = insert_after(&document, &list.with_key(last_index), item) {
+        if let Some(text) = insert_after(&document, &list_route.with_key(last_index), item) {
             self.text = text;
             return Ok(());
         }
-        let Some((start, end)) = flow_span(&document, &list) else {
+        let Some((start, end)) = flow_span(&document, &list_route) else {
             return Err(unsupported_syntax("a flow-style list spans several lines"));
         };
         self.edit_flow_list((start, end), |items| items.push(item.clone()))
@@ -130,25 +131,25 @@ impl SpecText {
         if self.is_json {
             return Ok(());
         }
-        let list = parent.with_key(name);
+        let list_route = parent.with_key(name);
         // An empty `load_balancers` list is omitted; other lists become `[]`.
         if becomes_empty && name == LoadBalancer::LIST {
-            return self.patch(list, Op::Remove);
+            return self.patch(list_route, Op::Remove);
         }
-        if let Some((start, end)) = flow_span(&self.parse()?, &list) {
+        if let Some((start, end)) = flow_span(&self.parse()?, &list_route) {
             let index = index - self.skipped_items;
             return self.edit_flow_list((start, end), |items| drop(items.remove(index)));
         }
         if becomes_empty {
-            return self.patch(list, Op::Replace(to_yaml(&Value::Array(Vec::new()))?));
+            return self.patch(list_route, Op::Replace(to_yaml(&Value::Array(Vec::new()))?));
         }
-        self.patch(list.with_key(index - self.skipped_items), Op::Remove)
+        self.patch(list_route.with_key(index - self.skipped_items), Op::Remove)
     }
 
-    /// Sets the key `name` of the mapping at `item` to `value`, or removes the key if `value` is null.
+    /// Sets the key `name` of the mapping at `mapping_route` to `value`, or removes the key if `value` is null.
     pub(super) fn set(
         &mut self,
-        item: &Route<'_>,
+        mapping_route: &Route<'_>,
         name: &str,
         value: &Value,
     ) -> Result<(), Failure> {
@@ -156,7 +157,7 @@ impl SpecText {
             return Ok(());
         }
         let document = self.parse()?;
-        if let Some((start, end)) = flow_span(&document, item) {
+        if let Some((start, end)) = flow_span(&document, mapping_route) {
             let mapping_text = self.text.get(start..end).unwrap_or_default();
             let Value::Object(mut fields) = parse_fragment(mapping_text)? else {
                 return Err(unsupported_syntax("expected a mapping"));
@@ -169,7 +170,7 @@ impl SpecText {
                 .replace_range(start..end, &format_flow(&Value::Object(fields)));
             return Ok(());
         }
-        let route = item.with_keys([Component::Key(name.to_owned().into())]);
+        let route = mapping_route.with_keys([Component::Key(name.to_owned().into())]);
         let exists = document.query_exists(&route);
         match (exists, value.is_null()) {
             (false, true) => Ok(()),
@@ -190,7 +191,7 @@ impl SpecText {
             }
             (false, false) => {
                 // Add the key on a new line at the end of the mapping.
-                let feature = document.query_exact(item).ok().flatten();
+                let feature = document.query_exact(mapping_route).ok().flatten();
                 let feature = feature.ok_or_else(|| unsupported_syntax("a mapping is empty"))?;
                 let (start, end) = feature.location.byte_span;
                 let source = document.source();

@@ -77,10 +77,8 @@ impl Writer {
         }
     }
 
-    /// If a later term has superseded `term`, waits for the election and returns whether this node has won it.
-    ///
-    /// Peers keep their promises to a candidate even if it loses the election, and then reject the leader's next write.
-    /// That write has stored nothing, so it can be repeated once the leader has claimed a higher term.
+    /// A peer keeps its promise even to a node that then loses the election, so it rejects the current leader's next
+    /// write. That write has stored nothing, so the leader can repeat it after claiming a higher term.
     async fn wait_for_reelection(&self, term: Term, deadline: tokio::time::Instant) -> bool {
         let is_superseded = self
             .documents
@@ -181,7 +179,7 @@ impl Writer {
         if self
             .documents
             .newest(kind)
-            .map(|head_holders| head_holders.revision_id())
+            .map(|newest| newest.revision_id())
             == Some(revision_id)
         {
             head_holders.insert(self.local_id.clone());
@@ -190,11 +188,11 @@ impl Writer {
         let acknowledged = acknowledged
             .get(&kind)
             .filter(|last_write| last_write.revision_id == revision_id);
-        let nodes = acknowledged
+        let acknowledging_nodes = acknowledged
             .iter()
             .flat_map(|last_write| &last_write.stored_by);
-        let nodes = nodes.filter(|id| view.member(id).is_some()).cloned();
-        replication_status(&view, &nodes.collect(), &head_holders)
+        let acknowledging_nodes = acknowledging_nodes.filter(|id| view.member(id).is_some()).cloned();
+        replication_status(&view, &acknowledging_nodes.collect(), &head_holders)
     }
 
     fn view(&self) -> Arc<View> {

@@ -1,4 +1,5 @@
-//! The control loop of one zone: read, decide and write, with the state that persists between rounds.
+//! The control loop of one DNS zone. Each *round* reads the zone, decides and writes. A name's *ownership record*
+//! identifies the leader that wrote it last, and renewing that record extends the leader's *lease* on the name.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -43,7 +44,7 @@ pub(super) struct ZoneReconciler {
     pub(super) last_read: Option<LastRead>,
     /// The time since which at least one member has been unreachable, or `None` if all members are reachable.
     pub(super) degraded_since: Option<Instant>,
-    /// The remaining time of another leader's lease on any of the fleet's names, in any zone, while this leader has no quorum.
+    /// The time left on another leader's longest lease in any of the fleet's zones. Set only without a quorum.
     pub(super) rival_lease: Option<Duration>,
     pub(super) names: BTreeMap<String, NameState>,
     /// Names that an operator released. They are not published again until they are adopted.
@@ -51,7 +52,7 @@ pub(super) struct ZoneReconciler {
     pub(super) retry: RetryState,
     pub(super) pending_changes: PendingChanges,
     pub(super) decisions: Decisions,
-    /// The client identities that wrote successfully in this round.
+    /// The provider identities (credentials) whose writes succeeded in this round.
     pub(super) authorized_identities: BTreeSet<String>,
     /// Whether changes remain because of a concurrent writer, a rejected batch or the time limit.
     pub(super) is_unfinished: bool,
@@ -85,12 +86,12 @@ impl ZoneReconciler {
         &mut self,
         input: &PublicationInput,
         spec_names: &[PublishedName],
-        all_zones_open: bool,
+        all_zones_looked_up: bool,
     ) {
         if self.retry.is_backing_off(Instant::now()) {
             return;
         }
-        match self.reconcile(input, spec_names, all_zones_open).await {
+        match self.reconcile(input, spec_names, all_zones_looked_up).await {
             Ok(()) => {
                 self.retry.reset();
                 let provider = Arc::clone(self.provider());
@@ -107,7 +108,7 @@ impl ZoneReconciler {
         &mut self,
         input: &PublicationInput,
         spec_names: &[PublishedName],
-        all_zones_open: bool,
+        all_zones_looked_up: bool,
     ) -> Option<Duration> {
         if !self.retry.is_backing_off(Instant::now())
             && self.is_read_due(input)
@@ -115,9 +116,9 @@ impl ZoneReconciler {
         {
             self.back_off(&error);
         }
-        // Clear the previous result first, because `decide` would report it as a lease on every acquirable name.
+        // Clear the previous result first. Otherwise `decide` would treat every acquirable name as still leased.
         self.rival_lease = None;
-        self.decide(input, spec_names, all_zones_open);
+        self.decide(input, spec_names, all_zones_looked_up);
         let leases = self
             .decisions
             .names
@@ -146,7 +147,7 @@ impl ZoneReconciler {
             .decisions
             .names
             .iter()
-            .filter_map(|name| name.current.ownership.as_ref());
+            .filter_map(|decision| decision.current.ownership.as_ref());
         owners.any(|ownership| input.claimant.owns(ownership))
     }
 
@@ -160,7 +161,6 @@ impl ZoneReconciler {
         self.retry.record_failure(error, jitter);
     }
 
-    /// Returns a random number from 0 to 1.
     pub(super) fn jitter(&mut self) -> f64 {
         self.rng.random_range(0.0..1.0)
     }
@@ -173,7 +173,7 @@ impl ZoneReconciler {
         &mut self,
         input: &PublicationInput,
         spec_names: &[PublishedName],
-        all_zones_open: bool,
+        all_zones_looked_up: bool,
     ) -> Result<(), ProviderError> {
         self.authorized_identities.clear();
         let is_degraded = input.nodes.values().any(|node| !node.is_live);
@@ -183,14 +183,14 @@ impl ZoneReconciler {
         if is_read_due {
             self.read().await?;
         }
-        self.decide(input, spec_names, all_zones_open);
+        self.decide(input, spec_names, all_zones_looked_up);
         // The cached ownership record of another writer may be stale, so read the zone before replacing that record.
         if !is_read_due && self.depends_on_other_writer() {
             self.read().await?;
-            self.decide(input, spec_names, all_zones_open);
+            self.decide(input, spec_names, all_zones_looked_up);
         }
         if self.checks.collect_result() {
-            self.decide(input, spec_names, all_zones_open);
+            self.decide(input, spec_names, all_zones_looked_up);
         }
         self.checks.detect_inherited_checks(&self.decisions);
         for _ in 0..MAX_PASSES {
@@ -201,15 +201,15 @@ impl ZoneReconciler {
             }
             self.write(input, pending).await?;
             // Decide again, so that the status is current and changes that waited for removals can follow.
-            self.decide(input, spec_names, all_zones_open);
+            self.decide(input, spec_names, all_zones_looked_up);
         }
-        // Read back after writing, because writes are more urgent.
+        // Read back (re-read the names for status output) last, because writes are more urgent.
         if self
             .next_read_back_at(input)
             .is_some_and(|at| at <= Instant::now())
         {
             self.read_back().await?;
-            self.decide(input, spec_names, all_zones_open);
+            self.decide(input, spec_names, all_zones_looked_up);
             let mut decisions = self.decisions.names.iter();
             self.is_unfinished |= decisions.any(|decision| decision.action != Action::Skip);
         }
@@ -252,20 +252,20 @@ impl ZoneReconciler {
         &mut self,
         input: &PublicationInput,
         spec_names: &[PublishedName],
-        all_zones_open: bool,
+        all_zones_looked_up: bool,
     ) {
         let Some(records) = &self.records else {
             return;
         };
-        let highest = plan::highest_ownership(|ownership| input.claimant.owns(ownership), records);
+        let highest_term_ownership = plan::highest_ownership(|ownership| input.claimant.owns(ownership), records);
         let mut decisions = DecisionContext {
             input,
             spec_names,
-            all_zones_open,
+            all_zones_open: all_zones_looked_up,
             zone: self.provider().zone(),
             capacity: self.provider().capacity(),
             records,
-            highest_ownership: highest.as_ref(),
+            highest_ownership: highest_term_ownership.as_ref(),
             rival_lease: self.rival_lease,
             names: &self.names,
             released: &self.released,
@@ -352,7 +352,7 @@ impl ZoneReconciler {
         if self.is_unfinished {
             return now + MIN_ROUND_DELAY;
         }
-        let renewal = renewal_interval(input.publication.lease_ttl.duration());
+        let renew_after = renewal_interval(input.publication.lease_ttl.duration());
         let held_names = self
             .decisions
             .names
@@ -362,7 +362,7 @@ impl ZoneReconciler {
         let write_times = held_names
             .filter(|state| !state.are_ownership_writes_suspended(now))
             .filter_map(NameState::last_write_at);
-        let renewals = write_times.map(|written_at| written_at + renewal);
+        let renewals = write_times.map(|written_at| written_at + renew_after);
         let deadlines = renewals
             .chain(self.checks.next_poll_at(now))
             .chain(self.next_read_at(input))
@@ -412,32 +412,32 @@ impl PendingChanges {
         names: &mut BTreeMap<String, NameState>,
     ) {
         // Stop tracking changes that later changes to the same names have superseded.
-        self.pending.retain(|pending| {
+        self.pending.retain(|change| {
             names
                 .values()
-                .any(|state| state.is_polling_change(&pending.id))
+                .any(|state| state.is_polling_change(&change.id))
         });
         let now = Instant::now();
-        for pending in self
+        for change in self
             .pending
             .iter_mut()
-            .filter(|pending| pending.next_poll_at <= now)
+            .filter(|change| change.next_poll_at <= now)
         {
-            let result = provider.status(&pending.id).await;
-            pending.polls += 1;
-            pending.next_poll_at = Instant::now()
-                + Backoff::new(INITIAL_POLL_DELAY, MAX_POLL_DELAY).delay(pending.polls);
+            let result = provider.status(&change.id).await;
+            change.polls += 1;
+            change.next_poll_at = Instant::now()
+                + Backoff::new(INITIAL_POLL_DELAY, MAX_POLL_DELAY).delay(change.polls);
             if let Ok(status) = result {
                 for state in names.values_mut() {
-                    state.record_status(&pending.id, status);
+                    state.record_status(&change.id, status);
                 }
                 if status == ChangeStatus::InSync {
                     // Reaching `MAX_POLLS` makes the `retain` call below drop the change.
-                    pending.polls = MAX_POLLS;
+                    change.polls = MAX_POLLS;
                 }
             }
         }
-        self.pending.retain(|pending| pending.polls < MAX_POLLS);
+        self.pending.retain(|change| change.polls < MAX_POLLS);
     }
 
     pub(super) fn next_poll_at(&self) -> Option<Instant> {

@@ -77,7 +77,7 @@ impl ParsedBind {
     }
 }
 
-/// Returns the options without `name NAME`, and the name. It only labels statistics, and has no spec field.
+/// Returns the options without `name NAME`, and the name. The name only labels statistics, and has no spec field.
 pub(super) fn split_name(options: &[String]) -> (Vec<String>, Option<String>) {
     let index = options.iter().position(|word| word == "name");
     let mut options = options.to_vec();
@@ -86,7 +86,8 @@ pub(super) fn split_name(options: &[String]) -> (Vec<String>, Option<String>) {
     (options, name)
 }
 
-/// Parses one address of a bind. hafleet renders a dual-stack socket as two sockets, which clients cannot distinguish.
+/// Parses one address of a bind, or returns `None` if the spec cannot express it. hafleet renders a dual-stack socket
+/// as two sockets, which clients cannot distinguish.
 fn parse_address(text: &str, is_v4v6: bool, is_v6only: bool) -> Option<(ListenAddress, u16)> {
     // An address with a protocol prefix is kept as written.
     let (address, port) = text::parse_socket_address(text).filter(|_| !text.contains('@'))?;

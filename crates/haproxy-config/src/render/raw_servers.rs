@@ -22,7 +22,7 @@ pub struct RawServer {
     pub admin_override: Option<AdminState>,
     /// The state that the line itself sets.
     pub configured_state: AdminState,
-    /// The 0-based line number in the body.
+    /// The 0-based line number in the rendered configuration (the *body*).
     line: usize,
     /// The original line, without any override.
     text: String,

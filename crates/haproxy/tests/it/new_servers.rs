@@ -10,7 +10,7 @@ use crate::harness::{Home, apply, sandboxed, wait_until};
 use crate::health::socket;
 use crate::web::{served_by, spawn_app};
 
-/// Ten successful checks (`rise`) would outlast the tests' timeout, so they pass only if a new server needs just one.
+/// Ten successful checks (`rise`) would outlast the timeout, so the tests pass only if a new server needs just one.
 const CHECK: &str = "{type: tcp, interval: 4s, rise: 10}";
 
 fn web() -> SocketAddr {

@@ -1,4 +1,5 @@
-//! The fleet as this node sees it: its documents and its members. A header's `stamp` is its revision ID.
+//! The fleet as this node sees it: its documents and its members. In a document's [`Header`], `stamp` is the revision
+//! ID.
 
 mod capabilities;
 mod members;

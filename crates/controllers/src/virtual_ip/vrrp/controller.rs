@@ -26,12 +26,11 @@ use crate::virtual_ip::status::holders_of;
 
 /// The interval bounds the delay before a VIP move is reported.
 pub const SCHEDULE: Schedule = Schedule::every_ms(500).backoff_ms(1_000, 10_000);
-/// VIPs are not rebalanced to a node until its supervisor (`hafleet agent vrrp`) has run this long without crashing.
+/// VIPs are rebalanced to a node only after keepalived's *supervisor* (`hafleet agent vrrp`) has run there this long.
 const MIN_UPTIME_FOR_REBALANCE: Duration = Duration::from_secs(10);
 /// For this long after a VIP has moved, newer gossip may still correct the recorded cause.
 const CAUSE_SETTLE_MS: i64 = 10_000;
 
-/// The polling interval while the spec has no VIPs.
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The VIPs that this node cannot take over because no supervisor runs, comma-separated for the node's conditions.
@@ -83,20 +82,21 @@ impl VrrpController {
     fn sync_vips(&mut self, desired: &[(IpAddr, u8)]) -> Result<(), String> {
         let view = Arc::clone(&self.view.borrow_and_update());
         let networks = Networks::read();
-        let vips = desired.iter().filter_map(|(address, id)| {
+        let vips = desired.iter().filter_map(|(address, router_id)| {
             let interface = networks.interface(*address)?.to_owned();
-            let (address, id) = (*address, *id);
+            let (address, router_id) = (*address, *router_id);
             // Skip an address that belongs to a node's machine, because keepalived would remove it from the interface.
             address_owner(&view, address)
                 .is_none()
                 .then_some(VrrpInstance {
                     address,
-                    id,
+                    id: router_id,
                     interface,
                 })
         });
         let vips: Vec<_> = vips.collect();
         let write_result = self.write_configuration(&vips);
+        // A running supervisor holds a lock on the directory.
         let is_supervised = !vips.is_empty() && is_in_use(self.files.directory());
         self.supervised_since =
             is_supervised.then(|| self.supervised_since.unwrap_or_else(Instant::now));
@@ -128,9 +128,9 @@ impl VrrpController {
             } else {
                 file::create_dir_all(self.files.directory())?;
                 for vip in vips {
-                    let file = self.files.rank_file(vip.address);
-                    if !file.exists() {
-                        write_if_changed(&file, UNRANKED_ADJUSTMENT)?;
+                    let rank_path = self.files.rank_file(vip.address);
+                    if !rank_path.exists() {
+                        write_if_changed(&rank_path, UNRANKED_ADJUSTMENT)?;
                     }
                 }
                 let text = render_configuration(&self.files, vips).map_err(io::Error::other)?;
@@ -172,7 +172,7 @@ impl VrrpController {
         held.collect()
     }
 
-    /// Gossips the VIPs that this node holds or can hold, under the released name `moving`.
+    /// Gossips the VIPs that this node holds or can hold (the report's `moving` field), and saves the causes of moves.
     fn update_report(&self, vips: &[VrrpInstance]) {
         let is_stable = self
             .supervised_since
@@ -226,11 +226,11 @@ impl VrrpController {
             let ranking = plan.get(&vip.address);
             let holder = holders.get(&vip.address);
             if let Some(holder) = holder.filter(|holder| **holder != self.fleet.node) {
-                let planned =
+                let move_to_this_node =
                     ranking.filter(|ranking| ranking.nodes.first() == Some(&self.fleet.node));
                 let remote = RemoteVip {
                     holder: holder.clone(),
-                    planned: planned.and_then(|ranking| ranking.cause.clone()),
+                    planned: move_to_this_node.and_then(|ranking| ranking.cause.clone()),
                 };
                 self.remote_vips.insert(vip.address, remote);
             }

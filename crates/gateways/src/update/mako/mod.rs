@@ -2,8 +2,10 @@
 //!
 //! No Python is executed: [`lexer`] and [`expression`] parse the small subset that templates use, and the translation
 //! runs in the sandboxed engine. Unsupported syntax is rejected with a line number and a suggestion; these messages
-//! keep their released wording. Input that produces no output becomes an empty `{% if true %}` block, which preserves
-//! line numbers for the engine's errors. A `+` in a tag stops the engine from trimming whitespace on that side.
+//! keep their released wording.
+//!
+//! Input that produces no output becomes an empty `{% if true %}` block, which preserves line numbers for the engine's
+//! errors. A `+` in a tag stops the engine from trimming whitespace on that side.
 
 mod attributes;
 mod expression;
@@ -25,8 +27,8 @@ const CONTROL_KEYWORDS: [&str; 12] = [
     "endwith",
 ];
 
-/// Returns whether `text` is a Mako template. Neither native templates nor HAProxy configurations have control lines
-/// such as `% for`, or `${…}` around anything but an environment variable.
+/// Returns whether `text` is a Mako template rather than a native (Jinja) template or an HAProxy configuration. Only
+/// Mako has control lines such as `% for`, `<%` tags, or `${…}` around anything but an environment variable.
 pub(super) fn is_mako(text: &str) -> bool {
     let is_control = |line: &str| {
         let rest = line.trim_start().strip_prefix('%');
@@ -85,10 +87,10 @@ pub(super) fn translate(text: &str, groups: &[&str]) -> Result<String, Translate
     }
 }
 
-/// An open `for` or `if` block.
 struct Block {
     keyword: &'static str,
     line: usize,
+    /// The number of variables defined before the block. Later ones go out of scope at the end of a `for` block.
     outer_variable_count: usize,
 }
 
@@ -162,12 +164,12 @@ impl<'a> Translator<'a> {
     fn consume_control_line(&mut self) -> Result<bool, String> {
         let trimmed = self.remaining_input.trim_start_matches([' ', '\t']);
         // `%%` is an escaped percent sign, and the rest of the line is ordinary text.
-        if let Some(more) = trimmed.strip_prefix("%%") {
-            let indent = self.remaining_input.len() - trimmed.len();
-            let indent = &self.remaining_input[..indent];
+        if let Some(after_percent) = trimmed.strip_prefix("%%") {
+            let indent_len = self.remaining_input.len() - trimmed.len();
+            let indent = &self.remaining_input[..indent_len];
             self.output.push_str(indent);
             self.output.push('%');
-            self.advance(self.remaining_input.len() - more.len());
+            self.advance(self.remaining_input.len() - after_percent.len());
             return Ok(false);
         }
         let is_comment = trimmed.starts_with("##");
@@ -438,8 +440,8 @@ impl<'a> Translator<'a> {
             .iter()
             .rev()
             .find(|block| block.keyword == "for");
-        let outer_variables = enclosing_loop.map_or(0, |block| block.outer_variable_count);
-        if self.variables[..outer_variables]
+        let outer_variable_count = enclosing_loop.map_or(0, |block| block.outer_variable_count);
+        if self.variables[..outer_variable_count]
             .iter()
             .any(|(variable, _)| variable == name)
         {

@@ -9,10 +9,10 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use crate::measurement::{Measurement, log_results};
 use in_process::{Limits, Rounds};
 
-/// Runs the parts whose names contain `part`. `scale` maps a full round count to the count for this run.
-pub(crate) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Measurement> {
+/// Runs the benchmarks whose names contain `name_filter`. `scale` maps a full round count to the count for this run.
+pub(crate) fn measure(scale: impl Fn(u32) -> u32, name_filter: &str) -> Vec<Measurement> {
     let run_if_selected =
-        |name: &str, measure: &dyn Fn(&mut Vec<Measurement>)| match name.contains(part) {
+        |name: &str, measure: &dyn Fn(&mut Vec<Measurement>)| match name.contains(name_filter) {
             true => run_part(name, measure),
             false => Vec::new(),
         };
@@ -21,14 +21,14 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Measurement
         failures: scale(full.failures),
         idle_s: scale(full.idle_s).max(5),
     };
-    let limits_with_write_s = |stored_s| Limits {
+    let limits_with_stored_s = |stored_s| Limits {
         stored_s,
         killed_s: 2.0,
         lost_s: 8.0,
     };
-    let run_in_process = |size, rounds: Rounds, limits| {
-        run_if_selected(&format!("{size} nodes in one process"), &|results| {
-            in_process::measure(size, scaled(rounds), limits, results);
+    let run_in_process = |node_count, rounds: Rounds, limits| {
+        run_if_selected(&format!("{node_count} nodes in one process"), &|results| {
+            in_process::measure(node_count, scaled(rounds), limits, results);
         })
     };
     [
@@ -39,7 +39,7 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Measurement
                 failures: 4,
                 idle_s: 10,
             },
-            Some(limits_with_write_s(0.3)),
+            Some(limits_with_stored_s(0.3)),
         ),
         run_in_process(
             10,
@@ -57,7 +57,7 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Measurement
                 failures: 4,
                 idle_s: 15,
             },
-            Some(limits_with_write_s(1.0)),
+            Some(limits_with_stored_s(1.0)),
         ),
         run_in_process(
             200,
@@ -66,7 +66,7 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Measurement
                 failures: 4,
                 idle_s: 20,
             },
-            Some(limits_with_write_s(3.0)),
+            Some(limits_with_stored_s(3.0)),
         ),
         run_in_process(
             500,
@@ -79,7 +79,7 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Measurement
         ),
         run_if_selected("3 agents", &|results| {
             let (writes, failures) = (scale(15), scale(4));
-            real_agents::measure(writes, failures, limits_with_write_s(0.3), results);
+            real_agents::measure(writes, failures, limits_with_stored_s(0.3), results);
         }),
         run_if_selected("a flood of bad connections", &|results| {
             results.extend(log_results(flood::measure(scale(12))));
@@ -88,7 +88,7 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Measurement
     .concat()
 }
 
-/// Runs one part and returns its results. A panic becomes a failed result, so that the other parts still run.
+/// Runs one benchmark and returns its results. A panic becomes a failed result, so that the others still run.
 fn run_part(label: &str, measure: impl FnOnce(&mut Vec<Measurement>)) -> Vec<Measurement> {
     eprintln!("{label}");
     let mut results = Vec::new();
