@@ -20,7 +20,8 @@ use crate::view::{LinkState, PeerObservation};
 /// How often a live member's last-seen time is persisted.
 const LAST_SEEN_PERSIST_INTERVAL: Duration = Duration::from_secs(600);
 
-/// The value of `Roster::refusal_precedence`, in gossip intervals. Gossip detects a failure in about five.
+/// For how many gossip intervals a peer that refuses connections counts as dead. Gossip detects a failure in about
+/// five.
 const REFUSAL_PRECEDENCE_INTERVALS: u32 = 10;
 
 #[derive(Debug, Default)]
@@ -51,7 +52,7 @@ impl GossipState {
         }
     }
 
-    /// Returns the live and eligible node that claims the highest term.
+    /// Returns the node that claims the highest term, among the live nodes that do not report being unfit to lead.
     pub(crate) fn leader(&self) -> Option<(&NodeId, Term)> {
         let alive = self.nodes.iter().filter(|(_, node)| node.is_alive);
         let eligible = alive.filter(|(_, node)| node.facts.report.unfit.is_none());
@@ -78,6 +79,7 @@ impl GossipNode {
 pub(crate) struct Roster {
     storage: Arc<dyn Storage>,
     clock: Clock,
+    /// How long a removed node stays stored after it was last seen.
     member_retention: Duration,
     /// How long a peer whose port refuses connections counts as dead, even though gossip still reports it as alive.
     refusal_precedence: Duration,
@@ -123,7 +125,6 @@ impl Roster {
         self.is_established
     }
 
-    /// Marks this node as established, durably.
     pub(crate) fn establish(&mut self) -> Result<(), StoreError> {
         self.storage.establish()?;
         self.is_established = true;
@@ -154,11 +155,11 @@ impl Roster {
         removed: &BTreeSet<NodeId>,
         now: Instant,
     ) -> BTreeMap<NodeId, PeerObservation> {
-        let stored = self
+        let absent_from_gossip = self
             .stored_members
             .iter()
             .filter(|(id, _)| !gossip_state.nodes.contains_key(*id));
-        let stored = stored.map(move |(id, member)| {
+        let stored = absent_from_gossip.map(move |(id, member)| {
             let link = link_state_for(id, links.get(&member.report.address), now);
             let observation = PeerObservation {
                 report: Arc::new(member.report.clone()),

@@ -28,6 +28,7 @@ pub(crate) async fn offload<T: Send + 'static>(
 ///
 /// Every method may block on an fsync, and fails if the storage cannot be read or written.
 pub trait Storage: Debug + Send + Sync + 'static {
+    /// Returns a name for error messages, such as the file's path.
     fn name(&self) -> String;
 
     /// Binds the storage to `node` and returns the generation of this run: `now_ms` or the previous generation plus
@@ -40,7 +41,6 @@ pub trait Storage: Debug + Send + Sync + 'static {
     /// Returns whether this node is established: it has been part of a quorum, and so is a confirmed member of a fleet.
     fn is_established(&self) -> Result<bool, StoreError>;
 
-    /// Marks this node as established.
     fn establish(&self) -> Result<(), StoreError>;
 
     fn highest_term(&self) -> Result<Term, StoreError>;
@@ -61,7 +61,7 @@ pub trait Storage: Debug + Send + Sync + 'static {
     /// Returns the history of `kind`, oldest first.
     fn history(&self, kind: DocumentKind) -> Result<Vec<HistoryRecord>, StoreError>;
 
-    /// Returns the body of a revision in the history or the conflicts.
+    /// Returns the body (the document's text) of a revision in the history or the conflicts.
     fn body(
         &self,
         kind: DocumentKind,
@@ -71,7 +71,7 @@ pub trait Storage: Debug + Send + Sync + 'static {
     /// Returns the length in bytes of each stored body of `kind`, including conflicts.
     fn body_lengths(&self, kind: DocumentKind) -> Result<BTreeMap<RevisionId, usize>, StoreError>;
 
-    /// Returns the content of an attached file. The default implementation stores no files.
+    /// Returns the content of a file that a spec refers to. The default implementation stores no files.
     fn attachment(&self, _digest: Digest) -> Result<Option<String>, StoreError> {
         Ok(None)
     }

@@ -53,7 +53,7 @@ impl ApplyMetrics {
         self.0.lock().by_step.clone()
     }
 
-    /// Counts external changes that the agent reverted.
+    /// Counts *drift*: external changes to HAProxy that the agent reverted.
     pub(crate) fn record_drift(&self, drift: usize) {
         let mut counts = self.0.lock();
         counts.reverted_changes = counts.reverted_changes.saturating_add(drift as u64);

@@ -186,7 +186,7 @@ impl FlawInjector {
         is_oldest || !self.injects(Flaw::OldestRunBelieved)
     }
 
-    /// Returns `facts` as the other nodes receive them.
+    /// Returns the `facts` that a node gossips, as the other nodes receive them.
     pub(crate) fn facts(self, facts: &Arc<Facts>) -> Arc<Facts> {
         let mut facts = Arc::clone(facts);
         if self.injects(Flaw::ClaimsNotHeard) {
@@ -216,6 +216,7 @@ impl FlawInjector {
     }
 
     /// Returns the spec digest, time and node ID from which a node decides whether it runs the candidate of `rollout`.
+    /// A flaw fakes one of them so that its check passes: the candidate's base spec, time 0, or a canary's ID.
     pub(crate) fn canary_inputs(
         self,
         rollout: &Rollout,

@@ -82,7 +82,8 @@ fn uid_and_capabilities(pid: u32) -> (u32, u64) {
     (field("Uid:").parse().expect("a numeric UID"), mask)
 }
 
-/// Starts the agent, applies two specs that serve port 80, and returns the handover methods of the successful reloads.
+/// Starts the agent and applies two specs that serve port 80. Returns each successful reload's *handover*: the method
+/// by which the new HAProxy process took over the port.
 fn serve_and_reload(fleet: &Fleet) -> String {
     fleet.node(1).start_agent();
     fleet.wait_formed();

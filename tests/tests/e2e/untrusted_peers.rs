@@ -98,7 +98,7 @@ fn assert_client_certificate_is_required(fleet: &Fleet) {
 #[test]
 #[ignore = "needs root"]
 fn agent_of_another_root_ca_is_rejected() {
-    let (mut fleet, first) = Fleet::start_serving();
+    let (mut fleet, first_revision) = Fleet::start_serving();
     let foreign_ca = TestCa::create("shop", fleet.scratch().directory("foreign"));
     fleet.kill_agent(3);
     let identity = foreign_ca.issue_node("n3", fleet.node(3).address());
@@ -108,12 +108,12 @@ fn agent_of_another_root_ca_is_rejected() {
     fleet.node(3).start_agent();
 
     fleet.node(3).wait_logged("another CA");
-    let second = fleet.apply(1, &fleet.spec("second"));
-    fleet.wait_applied(&[1, 2], &second);
+    let second_revision = fleet.apply(1, &fleet.spec("second"));
+    fleet.wait_applied(&[1, 2], &second_revision);
     fleet.wait_served_by(&[1, 2], "second");
     let log = fleet.node(3).log_tail(usize::MAX);
     // Match the field name too, because a bare revision such as 1.1 also occurs in timestamps (51.146).
-    for revision in [first, second] {
+    for revision in [first_revision, second_revision] {
         let applied = format!("revision={revision}");
         assert!(!log.contains(&applied), "{log}");
     }

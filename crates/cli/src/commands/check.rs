@@ -62,18 +62,18 @@ pub(crate) async fn validate(
 ) -> Result<(), Failure> {
     let file = &SpecFile::read(files)?;
     let mut loaded = file.load()?;
-    // Without `--endpoint` the fleet's current spec is unknown (`None`), so nothing in it is exempt from the checks.
+    // The proposal checks exempt whatever the fleet's current spec already has. Locally, that spec is unknown (`None`).
     let report = if target.endpoint.is_empty() {
         spec::check_proposal(&loaded, SpecPermission::Apply, None)
             .and_then(|()| crate::FEATURES.check(&loaded))
             .map_err(|diagnostics| file.failure(&diagnostics))?;
         file.inline_files(&mut loaded)?;
-        let mut local = validate_locally(file, &loaded).await?;
-        local.warnings.extend(with_locations(
+        let mut local_report = validate_locally(file, &loaded).await?;
+        local_report.warnings.extend(with_locations(
             &loaded,
             spec::certificate_warnings(&loaded.spec),
         ));
-        match local {
+        match local_report {
             // Without a local HAProxy, the local agent, if any, can forward the spec to a node that has one.
             local if local.skip_reason == Some(NOT_INSTALLED) => {
                 match Client::connect(target).await {
@@ -86,7 +86,7 @@ pub(crate) async fn validate(
     } else {
         validate_on_fleet(file, &loaded, Client::connect(target).await?).await?
     };
-    let tests = match report.tests {
+    let tests_clause = match report.tests {
         0 => String::new(),
         1 => "; 1 routing test passed".to_owned(),
         count => format!("; {count} routing tests passed"),
@@ -98,10 +98,10 @@ pub(crate) async fn validate(
             .map(|warning| format!("{} (warning)\n", file.format_diagnostic(warning)));
         let (warnings, name) = (warnings.collect::<String>(), &file.name);
         match report.skip_reason {
-            None => format!("{warnings}{name}: valid, checked by {}{tests}", report.checked_by),
+            None => format!("{warnings}{name}: valid, checked by {}{tests_clause}", report.checked_by),
             Some(reason) => {
                 let message = format!(
-                    "{name}: the fields are valid{tests}. HAProxy has not validated the spec, \
+                    "{name}: the fields are valid{tests_clause}. HAProxy has not validated the spec, \
                      because {reason}. To validate it on the fleet: `hafleet spec validate --endpoint \
                      HOST {name}`"
                 );

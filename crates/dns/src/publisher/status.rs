@@ -1,4 +1,4 @@
-//! The report that a round produces: the status of each name, zone errors and competing leaders.
+//! The report of a *round* (one run of the DNS publisher): the status of each name, zone errors and competing leaders.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
@@ -53,7 +53,7 @@ pub struct NameStatus {
     pub nodes: BTreeSet<NodeId>,
     /// This leader's last change to the records.
     pub last_change: Option<LastChange>,
-    /// The ownership record, which identifies the lease holder and its term.
+    /// The name's ownership record, a TXT record that identifies the leader with the lease to write it, and its term.
     pub holder: Option<Ownership>,
     /// The reasons why changes are held back. If empty, the records are as desired or will be after the next write.
     pub held_back: Vec<String>,
@@ -121,7 +121,7 @@ impl Publisher {
                 .filter(|record| {
                     !read_statuses
                         .iter()
-                        .any(|name| name.name == normalize_name(&record.name))
+                        .any(|status| status.name == normalize_name(&record.name))
                 })
                 .map(|record| unread_status(zone_id, record));
             let statuses = read_statuses

@@ -1,9 +1,9 @@
 //! Sends batches of DNS changes, and finds the name that causes a batch to be rejected.
 //!
 //! Every change is fenced: its batch also swaps the name's ownership record, and fails if another leader wrote first.
-//! Names share batches until the provider rejects one. That batch's names are then *isolated*: their node removals are
-//! sent first in one batch, and each remaining change in a batch of its own. The reconciler plans again from the
-//! current records after a rejection, so the rejected batch need not be stored.
+//! Names share batches until the provider rejects one. That batch's names are then *isolated*: their *removals*
+//! (changes that only unpublish nodes) go first in one batch, and each other change in a batch of its own. The
+//! reconciler plans again from the current records after a rejection, so the rejected batch need not be stored.
 
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
@@ -36,7 +36,7 @@ const ISOLATED_WRITES_TIME_LIMIT: Duration = Duration::from_secs(1);
 struct Attempt {
     decision: Decision,
     changes: NameChanges,
-    /// The ownership after the write, or `None` if the name is released.
+    /// The ownership after the write, or `None` if the name is released, which deletes its records.
     next: Option<Ownership>,
 }
 
@@ -304,6 +304,7 @@ impl ZoneReconciler {
         let (max_changes, max_characters) = (provider.max_changes(), provider.max_characters());
         let mut attempts = Vec::new();
         for mut decision in decisions {
+            // Removals are independent of each other, so those that do not fit in one batch can wait.
             if let Action::Write {
                 changes,
                 is_removal: true,

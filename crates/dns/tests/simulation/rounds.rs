@@ -2,7 +2,8 @@
 //! term)` has the nodes n1 to n3 (192.0.2.1 to .3) and the names `www.test`, `shop.test` and `each.test`.
 //!
 //! The call log has `records` for a read of the zone, `change` for a write, and `status` for a poll of a change's
-//! propagation. A *foreign* record set is one that another program created.
+//! propagation. A *foreign* record set is one that another program created. Each name has an ownership record with its
+//! leader's lease and a `sequence` that counts writes. *Releasing* a name deletes all its records.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -54,8 +54,8 @@ impl RenderedBackend {
         u64::try_from(serving.count()).unwrap_or(u64::MAX)
     }
 
-    /// Returns whether both backends accept the same server options. No other backend setting affects whether HAProxy
-    /// accepts a server.
+    /// Returns whether this backend is dynamic and has the same server settings as `other`, apart from its name. No
+    /// other backend setting affects whether HAProxy accepts a server.
     pub fn accepts_same_servers(&self, other: &Self) -> bool {
         let settings = ServerSettings {
             backend: Arc::clone(&other.server_settings.backend),
@@ -120,7 +120,7 @@ pub(super) fn write_backend(
         .end();
     }
     global_defaults::write_timeouts(lines, path, &backend.timeouts);
-    // Error page files are named after their owner. A common name lets backends with equal pages share a template.
+    // Error page files are named after their owner. With one owner for all backends, equal pages can share a template.
     let page_owner = match context.platform.supports_dynamic_backends {
         true => "backends",
         false => &backend.name,
@@ -258,13 +258,13 @@ fn write_servers(
         };
         // Both lists are sorted by name, so cached servers before this one no longer exist.
         while previous.next_if(is_before).is_some() {}
-        let entry = match previous.next_if(|cached| cached.source == *source) {
+        let server = match previous.next_if(|cached| cached.source == *source) {
             Some(cached) => Arc::clone(cached),
             None => {
                 let preceding_server = rendered.last().map(Arc::as_ref);
                 let path = origin(index).to_string();
                 let id = hash_ids.get(index).copied();
-                let entry = render_server(
+                let server = render_server(
                     lines,
                     &path,
                     (source, id),
@@ -272,28 +272,28 @@ fn write_servers(
                     context.node,
                     preceding_server,
                 );
-                Arc::new(entry)
+                Arc::new(server)
             }
         };
-        lines.add_server_to_signature(&entry.line);
+        lines.add_server_to_signature(&server.line);
         if source.backup {
-            backups.push((index, Arc::clone(&entry)));
+            backups.push((index, Arc::clone(&server)));
         }
-        rendered.push(entry);
+        rendered.push(server);
     }
     // The lines are written in a second pass, because backups are reordered.
     backups.sort_by_key(|(index, _)| *index);
-    let mut next_backups = backups.iter().map(|(index, entry)| (index, entry));
-    for (slot, id) in order.iter().zip(&rendered).zip(1..) {
-        // Fill each backup's slot with the next backup in spec order.
-        let (_, server_in_slot) = slot;
-        let (index, entry) = match !backups.is_empty() && server_in_slot.source.backup {
-            true => next_backups.next().unwrap_or(slot),
-            false => slot,
+    let mut next_backups = backups.iter().map(|(index, server)| (index, server));
+    for (index_and_server, id) in order.iter().zip(&rendered).zip(1..) {
+        // A backup's position in name order is filled with the next backup in spec order.
+        let (_, server_by_name) = index_and_server;
+        let (index, server) = match !backups.is_empty() && server_by_name.source.backup {
+            true => next_backups.next().unwrap_or(index_and_server),
+            false => index_and_server,
         };
-        lines.server(origin(*index), &entry.line, has_explicit_ids.then_some(id));
+        lines.server(origin(*index), &server.line, has_explicit_ids.then_some(id));
     }
-    let names = backups.iter().map(|(_, entry)| Arc::clone(&entry.name));
+    let names = backups.iter().map(|(_, server)| Arc::clone(&server.name));
     let names = names.collect();
     (rendered, names)
 }
@@ -320,9 +320,8 @@ pub(super) fn has_cookie(backend: &Backend) -> bool {
     backend.cookie.is_some() || lines.any(|line| line.trim_start().starts_with("cookie "))
 }
 
-/// Returns whether health checks can be enabled and disabled at runtime. This requires that only structured servers are
-/// checked, and only structured fields configure the checks. Lines such as `option httpchk` have no effect on unchecked
-/// servers.
+/// Returns whether health checks can be enabled and disabled at runtime. This requires that no raw line or agent check
+/// adds or configures checks. Lines such as `option httpchk` have no effect on unchecked servers.
 fn can_toggle_checks(backend: &Backend, context: BackendContext<'_>) -> bool {
     !has_raw_servers(backend) && !context.has_agent_check && !context.has_default_server
 }
@@ -375,6 +374,7 @@ fn health_check_digest(check: &HealthCheck) -> Digest {
     Digest::of(text.as_bytes())
 }
 
+/// Writes the health check. If `can_toggle`, its lines are left out of the *signature*, whose changes force a reload.
 fn write_health_check(lines: &mut Lines, path: &str, check: &HealthCheck, can_toggle: bool) {
     let end_line = |line: Line<'_>| {
         if can_toggle {

@@ -1,6 +1,6 @@
 //! Renders a frontend's `use_backend` rules in spec order.
 //!
-//! Routes that match only on host and path become map lookups ([`super::route_backends`]), and can be added and removed at
+//! Routes that match only on host and path become map lookups ([`super::routes`]), and can be added and removed at
 //! runtime. Other routes become one rule each. Consecutive routes of the same kind form a *run*, and runs are written
 //! in order, so the first matching route wins.
 
@@ -39,17 +39,17 @@ pub(super) fn write_routes(
 
     let sni_fetches = SniFetches::for_frontend(frontend);
     sni_fetches.write_hello_wait(lines, &path, frontend);
-    let (mut first, mut map_run_count) = (0, 0);
+    let (mut first_index, mut map_run_count) = (0, 0);
     for routes in frontend
         .routes
         .chunk_by(|a, b| a.matches_only_host_and_path() == b.matches_only_host_and_path())
     {
         let run = RouteRun {
             path: &path,
-            first,
+            first: first_index,
             routes,
         };
-        first += routes.len();
+        first_index += routes.len();
         let can_use_maps =
             routes.iter().all(Route::matches_only_host_and_path) && frontend.mode == Mode::Http;
         let maps = match can_use_maps {
@@ -254,7 +254,8 @@ fn append_sni_condition<'l>(line: Line<'l>, fetch: &'static str, name: &str) -> 
 }
 
 /// Writes the three `use_backend` rules: by host name, by wildcard, and for any host. Each rule selects a group of
-/// routes (see [`super::route_backends`]), and then the longest matching path prefix in that group.
+/// routes (see [`super::routes`]), and then the longest matching path prefix in that group. If `is_stripping`, a map
+/// value can have a prefix length after the backend's name, as in `api/4`.
 fn write_map_lookups(lines: &mut Lines, path: &str, maps: &[RenderedMap; 3], is_stripping: bool) {
     let [paths, wildcards, hosts] = maps.each_ref().map(RenderedMap::file_name);
     let end_lookup = |line: Line<'_>| line.literal("-m found }").end();

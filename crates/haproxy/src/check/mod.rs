@@ -1,8 +1,8 @@
 //! Validates a configuration with `haproxy -c`, and maps HAProxy's messages back to spec paths.
 //!
-//! HAProxy reads, loads and runs the files that a configuration names even during a check, so `invocation` runs it in a
-//! [`crate::sandbox`]. The sandbox has no network, so the agent resolves `hostnames` instead. For users who may not
-//! apply a spec, `grant` limits what HAProxy can read, and `redact` removes file contents from its messages.
+//! HAProxy reads, loads and runs the files that a configuration names even during a check, so it runs in a
+//! [`crate::sandbox`]. The sandbox has no network, so the agent resolves hostnames instead. For users who may not apply
+//! a spec, a `Grant` limits what HAProxy can read, and file contents are redacted from its messages.
 
 mod grant;
 mod hostnames;
@@ -69,7 +69,7 @@ pub enum CheckError {
     Tool(#[from] ToolError),
 }
 
-/// Everything needed to run HAProxy on a candidate configuration.
+/// Everything needed to run HAProxy on a configuration that is not applied yet, here called the *candidate*.
 #[derive(Debug, Clone, Copy)]
 pub struct Checker<'a> {
     pub binary: &'a Binary,
@@ -200,7 +200,7 @@ impl Checker<'_> {
         let all_resolved = resolver.resolve_servers(&output.stderr).await;
         let failure = output.failure();
         let stderr = match failure.is_none() && !all_resolved {
-            // `-dr` made HAProxy ignore unresolved servers. Rerun without it to learn whether they are tolerated.
+            // The first run ignored unresolved servers (`-dr`). Rerun without that flag to see if HAProxy accepts them.
             true => invocation.run(REPORT_UNRESOLVED).await?.stderr,
             false => output.stderr,
         };

@@ -1,4 +1,4 @@
-//! An NFQUEUE that holds SYNs until the agent accepts them (`linux/netfilter/nfnetlink_queue.h`).
+//! An NFQUEUE that holds SYNs during a reload, until the agent accepts them (`linux/netfilter/nfnetlink_queue.h`).
 //!
 //! The packets stay in the kernel. The agent reads their notifications only to keep the socket from filling up, and
 //! accepts all packets with one batch verdict. If the agent exits, the kernel drops the held packets (clients

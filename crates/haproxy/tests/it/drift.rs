@@ -1,5 +1,5 @@
-//! Limits and checks changed through the Runtime API are detected, reported and repaired. Server states that operators
-//! set through hafleet are not drift.
+//! Limits and checks changed directly through the Runtime API are *drift*, which is detected, reported and repaired.
+//! Server states that operators set through hafleet are not drift.
 
 use hafleet_haproxy::runtime::{AdminState, Command};
 use hafleet_haproxy::{Proxy, RuntimeSocket};
@@ -9,9 +9,9 @@ use rustix::process::Signal;
 use crate::harness::{Home, apply, is_running, kill, render_spec, revision, sandboxed, wait_until};
 use crate::web::{served_by, spawn_app};
 
-/// Returns the runtime socket of the `generation`th HAProxy process started in `home`.
-fn socket(home: &Home, generation: u64) -> RuntimeSocket {
-    RuntimeSocket::new(home.path().join(format!("run/haproxy-{generation}.sock")))
+/// Returns the runtime socket of an HAProxy process in `home`. Processes are numbered from 1 in start order.
+fn socket(home: &Home, process_number: u64) -> RuntimeSocket {
+    RuntimeSocket::new(home.path().join(format!("run/haproxy-{process_number}.sock")))
 }
 
 async fn run_command(socket: &RuntimeSocket, command: &str) {
@@ -114,8 +114,8 @@ fn admin_states_survive_restarts_and_are_not_drift() {
     sandboxed(async || {
         let (home, mut proxy) = Home::with_proxy().await;
         let app_port = spawn_app("a").await.port();
-        let admin_state = async |generation: u64, backend: &str, server: &str| {
-            let states = socket(&home, generation).servers_state().await.unwrap();
+        let admin_state = async |process_number: u64, backend: &str, server: &str| {
+            let states = socket(&home, process_number).servers_state().await.unwrap();
             states.get(backend, server).unwrap().admin()
         };
         let first = apply(&mut proxy, &spec(app_port), 1).await;

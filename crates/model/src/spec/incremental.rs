@@ -29,8 +29,8 @@ pub fn load_incremental(text: &str, previous: &LoadedSpec) -> Result<LoadedSpec,
     }
 }
 
-/// Returns the line indices of the servers with the indices `servers` in the backend at `backend_index`, excluding
-/// comments above them. Returns `None` unless both lists are in block style.
+/// Returns the line indices that the range `servers` of one backend's servers occupies, excluding comments above them.
+/// Returns `None` unless the `backends` and `servers` lists are both in block style.
 pub fn server_line_range(
     text: &str,
     backend_index: usize,
@@ -117,7 +117,7 @@ fn with_changed_servers(text: &str, previous: &LoadedSpec) -> Option<(Spec, usiz
         indent = indent_of(old.get(start)?);
     }
     if start == old.len() - suffix_len {
-        // For a pure insertion, include the preceding server to determine the position.
+        // A pure insertion has no old lines. Include the preceding server, which locates the insertion in the list.
         let is_item_start = |line_index: &usize| {
             old.get(*line_index)
                 .is_some_and(|line| is_item(line) && indent_of(line) == indent)
@@ -137,20 +137,20 @@ fn with_changed_servers(text: &str, previous: &LoadedSpec) -> Option<(Spec, usiz
         .map_or(0, |last| last + 1);
 
     // Parse both versions, and replace the servers only if the old lines match the previous spec.
-    let list = ServerList::containing(&old, start, indent)?;
+    let server_list = ServerList::containing(&old, start, indent)?;
     let (old_servers, _) = parse_servers(
         old.get(start..old.len() - suffix_len + continuation_lines)?,
         indent,
     )?;
-    let (new_servers, value_count) = parse_servers(
+    let (new_servers, added_values) = parse_servers(
         new.get(start..new.len() - suffix_len + continuation_lines)?,
         indent,
     )?;
-    let old_range = list.server_index..list.server_index + old_servers.len();
-    let new_range = list.server_index..list.server_index + new_servers.len();
+    let old_range = server_list.server_index..server_list.server_index + old_servers.len();
+    let new_range = server_list.server_index..server_list.server_index + new_servers.len();
     let mut spec = previous.spec.clone();
-    let backend_servers = &mut spec.backends.get_mut(list.backend)?.servers;
-    if backend_servers.len() != list.length
+    let backend_servers = &mut spec.backends.get_mut(server_list.backend)?.servers;
+    if backend_servers.len() != server_list.length
         || backend_servers.get(old_range.clone())? != old_servers
     {
         return None;
@@ -160,7 +160,7 @@ fn with_changed_servers(text: &str, previous: &LoadedSpec) -> Option<(Spec, usiz
     if backend_servers.is_empty() || !validate::servers_are_valid(backend_servers, new_range) {
         return None;
     }
-    let value_count = previous.value_count + value_count;
+    let value_count = previous.value_count + added_values;
     (value_count <= MAX_SPEC_VALUES).then_some((spec, value_count))
 }
 
@@ -298,9 +298,9 @@ impl ServerList {
             let line = lines.get(*line_index).copied().unwrap_or_default();
             is_item(line) && indent_of(line) < indent_of(key)
         })?;
-        let (backend_index, key_line) =
+        let (backend_index, backends_line) =
             items_before(lines, 0..backend_line, indent_of(lines.get(backend_line)?))?;
-        if lines.get(key_line)?.trim_end() != "backends:" {
+        if lines.get(backends_line)?.trim_end() != "backends:" {
             return None;
         }
         let remaining_lines = lines

@@ -1,6 +1,6 @@
 //! Turns the traffic reports of all nodes into problems: failing frontends and backends, and *outliers*, which are
-//! nodes that perform worse than their peers. In a report, `answers` holds the failures and `paces` the backend
-//! performance.
+//! nodes that perform worse than their peers. In a node's report, the field `answers` lists the failing proxies, and
+//! the field `paces` has the performance of each backend.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -82,7 +82,7 @@ fn incident_problems(snapshot: &HealthSnapshot<'_>, outliers: &[Outlier<'_>]) ->
         let is_outlier = |incident: &Incident<'_>| {
             let id = &incident.member.report.id;
             (outliers.iter())
-                .any(|entry| entry.member.report.id == *id && entry.stats.backend == name)
+                .any(|outlier| outlier.member.report.id == *id && outlier.stats.backend == name)
         };
         is_frontend || !(down_backends.contains(name) || incidents.iter().all(is_outlier))
     });
@@ -123,7 +123,7 @@ fn incident_problem(
     };
     let percentage = percent(requests);
     let sentence = |symptom| format!("{percentage} of the requests to {name} {symptom}{location}");
-    let (base, cause) = match (is_unanswered, is_frontend) {
+    let (base_problem, cause) = match (is_unanswered, is_frontend) {
         (true, true) => (
             problem("requests-unanswered", level, sentence("match no route")),
             "The frontend has no backend for them",
@@ -141,7 +141,7 @@ fn incident_problem(
             "The servers pass their health checks but respond with errors",
         ),
     };
-    let (cause, next) = match incidents
+    let (cause, next_command) = match incidents
         .iter()
         .find_map(|incident| incident.failures.change)
     {
@@ -160,8 +160,8 @@ fn incident_problem(
             .min()
             .and_then(timestamp_from_ms),
         cause,
-        next,
-        ..base
+        next: next_command,
+        ..base_problem
     }
 }
 
@@ -185,7 +185,8 @@ struct Outlier<'a> {
 }
 
 /// Returns each outlier node with its worst backend. Only nodes with requests for the same backend are compared, which
-/// excludes idle and newly started nodes.
+/// excludes idle and newly started nodes. Nodes that run a local configuration instead of the spec are not compared,
+/// and drained nodes are not reported.
 fn find_outliers<'a>(snapshot: &'a HealthSnapshot<'_>) -> Vec<Outlier<'a>> {
     let mut backends: BTreeMap<&str, Vec<(&Member, &BackendPerformance)>> = BTreeMap::new();
     for member in serving_nodes(snapshot).filter(|member| member.report.own_configuration.is_none())
@@ -228,7 +229,8 @@ fn compare_with_peers<'a>(
     let has_more_failures = stats.failing_since_ms.is_some()
         && attempts.is_worse_than(peer_attempts)
         && attempts.fraction() >= OUTLIER_FACTOR as f64 * peer_attempts.fraction();
-    // Latency is only comparable within a zone.
+    // Latency is only comparable within a zone. The node's lowest recent mean must exceed the peers' highest both by
+    // the factor and by `SLOW_MS`, so that small absolute differences do not count.
     let same_zone = peers.iter();
     let same_zone = same_zone.filter(|(peer, _)| peer.report.zone == member.report.zone);
     let peer_max_times = same_zone
@@ -287,7 +289,7 @@ impl Outlier<'_> {
                     .to_owned(),
             ),
         };
-        let next = match serving_nodes(snapshot).count() {
+        let next_command = match serving_nodes(snapshot).count() {
             ..=1 => format!("hafleet node show {id}"),
             _ => format!("hafleet node drain {id}"),
         };
@@ -295,7 +297,7 @@ impl Outlier<'_> {
             nodes: vec![id.to_string()],
             since: self.stats.failing_since_ms.and_then(timestamp_from_ms),
             cause,
-            next,
+            next: next_command,
             ..problem("lb-worse", level, sentence)
         }
     }

@@ -1,4 +1,4 @@
-//! `hafleet adopt --undo`: restores HAProxy's original configuration and stops the agent.
+//! `hafleet adopt --undo`: restores the configuration that HAProxy had before hafleet adopted it, and stops the agent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
@@ -55,7 +55,7 @@ pub(super) async fn run(
             "the hafleet agent is running; stop and disable it first",
         ));
     }
-    // Determine what the undo would discard, and ask for confirmation.
+    // Determine what the undo would discard, and ask for confirmation. The adoption joined all files into the first.
     let Some((managed_file, backup)) = record.files.first() else {
         return Err(Failure::invalid("the adoption record lists no files"));
     };
@@ -65,11 +65,11 @@ pub(super) async fn run(
     let haproxy = HaproxyInstance::find()
         .into_iter()
         .find(|candidate| candidate.reads(managed_file) && candidate.is_trusted());
-    let servers = match &haproxy {
+    let server_states = match &haproxy {
         Some(haproxy) => ServerStates::query(haproxy, &current_config).await,
         None => None,
     };
-    let out_of_service = servers.as_ref().map(ServerStates::out_of_service);
+    let out_of_service = server_states.as_ref().map(ServerStates::out_of_service);
     let out_of_service = out_of_service.unwrap_or_default();
     let original_config = read_lossy(backup);
     let original_lacks_socket = haproxy
@@ -100,10 +100,10 @@ pub(super) async fn run(
         systemd::systemctl(&["disable", "--now", systemd::AGENT_UNIT])?;
     }
     record.restore_files()?;
-    let mut ports = String::new();
+    let mut ports_clause = String::new();
     if let Some(haproxy) = haproxy {
         match reload(&haproxy, &config.haproxy.process()).await {
-            Ok(reloaded) => ports = format_ports(&reloaded),
+            Ok(reloaded) => ports_clause = format_ports(&reloaded),
             Err(failure) => {
                 // HAProxy still runs the adopted configuration, so put that configuration and the agent back.
                 record.join_files(&current_config)?;
@@ -143,7 +143,7 @@ pub(super) async fn run(
     };
     printer.print(&report, |_| {
         format!(
-            "HAProxy is running{ports} with its original configuration.{agent_note}\n{0} is still a \
+            "HAProxy is running{ports_clause} with its original configuration.{agent_note}\n{0} is still a \
              member of the fleet. An administrator can remove it: hafleet node remove {0}",
             config.node_id
         )

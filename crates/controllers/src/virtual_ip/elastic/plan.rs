@@ -93,7 +93,8 @@ impl Ec2Snapshot {
         addresses.any(|address| Some(address.address) == target.public)
     }
 
-    /// Returns the planner's input: each node's eligibility and capacity, and the holder of each allocation ID.
+    /// Returns the input of [`floating_ip::plan`]: each node's eligibility and capacity, and each allocation ID's
+    /// holder.
     fn planner_input(
         &self,
         nodes: &Nodes,
@@ -131,20 +132,20 @@ impl Ec2Snapshot {
         let (hosts, holders) = self.planner_input(nodes);
         let mut used_targets = BTreeSet::new();
         let rankings = floating_ip::plan(&hosts, &holders).into_iter();
-        let moves = rankings.filter_map(|(id, ranking)| {
-            let (cause, node) = (ranking.cause?, ranking.nodes.into_iter().next()?);
+        let moves = rankings.filter_map(|(allocation_id, ranking)| {
+            let (move_reason, node) = (ranking.cause?, ranking.nodes.into_iter().next()?);
             let is_free = |target: &&PrivateAddress| {
                 !self.is_taken(target)
                     && !used_targets.contains(&(target.interface.clone(), target.address))
             };
             let to = self.targets(nodes.get(&node)?).find(is_free)?.clone();
             used_targets.insert((to.interface.clone(), to.address));
-            let address = self.addresses.get(&id)?.clone();
+            let address = self.addresses.get(&allocation_id)?.clone();
             Some(Move {
                 address,
                 node,
                 to,
-                cause,
+                cause: move_reason,
             })
         });
         moves.collect()
@@ -176,7 +177,7 @@ impl Ec2Snapshot {
     }
 
     /// Returns the misconfigurations that would prevent a failover of `allocation_ids`, as pairs of an allocation or
-    /// node ID and a reason.
+    /// node ID and a reason. An Elastic IP counts as missing only if EC2 has reported some private addresses.
     pub(super) fn obstacles(
         &self,
         nodes: &Nodes,
