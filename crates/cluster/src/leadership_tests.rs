@@ -1,5 +1,5 @@
-//! Tests of the election state machine with simulated time. The gossip interval is 1 s. The *full* election delay is 10
-//! s. The delay is 6 s if the leader is unreachable, and 1.5 s (*fast*) if it has exited or all nodes responded. A
+//! Tests of the election state machine with simulated time. The gossip interval is 1 s. The *full* election delay is
+//! 10 s. The delay is 6 s if the leader is unreachable, and 1.5 s (*fast*) if it has exited or all nodes responded. A
 //! change is noticed at the next 100 ms step, so a leader that exits at 30,000 ms is replaced at 31,600 ms.
 //!
 //! A node *stalls* if `now` jumps ahead without a step. After a start or a stall, it is *settling* and does not yet

@@ -105,7 +105,8 @@ impl Detector {
         // Drop old intervals. Outside an incident, they become part of the usual failure ratio.
         while let Some(&oldest) = self.window.front() {
             let age = interval.end.saturating_sub(oldest.end);
-            let is_needed_for_min_requests = self.total().all - oldest.requests.all < WINDOW_REQUESTS;
+            let is_needed_for_min_requests =
+                self.total().all - oldest.requests.all < WINDOW_REQUESTS;
             if age <= WINDOW || (age <= LONG_WINDOW && is_needed_for_min_requests) {
                 break;
             }

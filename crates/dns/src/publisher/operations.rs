@@ -133,8 +133,7 @@ fn has_name(spec_name: &PublishedName, name: &str) -> bool {
 }
 
 impl ZoneReconciler {
-    /// Returns the zone as the spec specified it in the last decision for `name`. It selects the provider client to
-    /// use.
+    /// Returns the zone as the spec specified it in the last decision for `name`. It selects the provider client.
     fn spec_zone_of(&self, name: &str) -> Option<SpecZone> {
         let mut decisions = self.decisions.names.iter();
         decisions

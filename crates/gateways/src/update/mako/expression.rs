@@ -159,7 +159,10 @@ impl Parser<'_> {
             } else {
                 ValueType::Other
             };
-            let text = format!("({} if {} else {})", value.text, condition.text, else_value.text);
+            let text = format!(
+                "({} if {} else {})",
+                value.text, condition.text, else_value.text
+            );
             Expr::new(text, kind)
         } else {
             value
