@@ -1,3 +1,5 @@
+//! Small file systems that tests can fill, make read-only, break or freeze.
+//!
 //! A disk is a tmpfs, or ext4 on a loop device if it must fail like a real disk. The functions identify a disk by the
 //! path of its mount point, so callers must spell that path identically in every call.
 

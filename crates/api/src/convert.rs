@@ -1,3 +1,5 @@
+//! Conversions from domain types to protobuf messages, and the reverse where an agent reads a peer's response.
+//!
 //! Some released names differ from the glossary: `stamp` is a revision ID, `origin` the fleet ID and `Finding` a
 //! diagnostic. `ending` means expiring, `unanswered` counts failed requests, `watched` is the revision whose traffic
 //! has been analysed, and `began_with` is the revision with which failures started.

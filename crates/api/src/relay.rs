@@ -1,3 +1,5 @@
+//! The tower layer that forwards a call to the node that has to handle it.
+//!
 //! The [`crate::access`] table specifies that node for each method. The relay runs after the [`crate::Gate`]. It
 //! forwards the encoded message unchanged and decodes at most a node ID, so fields that this agent does not know are
 //! preserved.

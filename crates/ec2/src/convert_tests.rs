@@ -1,3 +1,5 @@
+//! Tests of the conversion from SDK instances.
+
 use aws_sdk_ec2::types::{
     InstanceIpv6Address, InstanceNetworkInterface, InstanceState, Placement, Tag,
 };

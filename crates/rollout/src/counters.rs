@@ -1,3 +1,5 @@
+//! Parses HAProxy's statistics, and turns successive samples into counts per interval.
+//!
 //! HAProxy 2.6 to 3.4 count in the same way. A response is counted when it completes, in the rows of both its frontend
 //! and its backend. No column counts the responses that a frontend generated itself, so they are computed as the total
 //! of all frontends minus the total of all backends.

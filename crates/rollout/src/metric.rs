@@ -1,3 +1,5 @@
+//! The metrics, and the sequential test that turns them into alarms.
+//!
 //! Each test weighs two hypotheses: the proxy fails at the highest tolerated rate, or several times more often. An
 //! interval's *evidence* is the log-likelihood ratio of the two, and is positive if it favours the second. A [`Score`]
 //! sums the evidence of successive intervals and never falls below zero (CUSUM: Page, "Continuous inspection schemes",

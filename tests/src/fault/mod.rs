@@ -1,3 +1,5 @@
+//! The faults that a [`FaultRunner`] can inject into a fleet.
+//!
 //! [`Fault::inject`] breaks something, and [`Fault::recover`] repairs it as an operator or supervisor would. Between
 //! the two calls, the runner keeps applying specs (*writes*) and sending HTTP requests. It evaluates the fleet
 //! afterwards.

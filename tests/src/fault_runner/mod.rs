@@ -1,3 +1,5 @@
+//! Injects faults into a fleet under load, and checks that the fleet recovers.
+//!
 //! During a fault, each HAProxy receives requests at a constant rate, and a background thread applies specs back to
 //! back. Each of these *writes* sets a unique *marker* header, so a response shows which write its node serves.
 //! Afterwards the fleet must *settle*: it accepts a write, all nodes serve that write, and all agree on one leader. The

@@ -1,3 +1,5 @@
+//! `hafleet pki`: manages the fleet's CAs and the certificates of nodes and users.
+//!
 //! A command signs locally if the root CA's key is on this machine. Otherwise it issues and revokes user certificates
 //! through an agent, which has the intermediate CA. Agents also create join tokens and distribute certificate
 //! revocation lists (CRLs). An *identity* is a certificate with its key and the root CA's certificate.
