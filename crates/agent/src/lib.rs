@@ -5,7 +5,7 @@
 //!
 //! - [`daemon`]: startup and shutdown. [`config`]: `agent.toml`.
 //! - [`api`]: the RPC table, queries and gateways. [`request_limits`] and [`audit`] apply to every call.
-//! - [`describe_health`]: the problems and the status of the fleet. [`host`]: the properties and conditions of this machine.
+//! - [`health`]: the problems and the status of the fleet. [`host`]: the properties and conditions of this machine.
 //! - [`http`] and [`otlp`]: metrics, the dashboard and traces.
 //! - [`trust`]: the identities of nodes and users, and their revocation.
 #![cfg_attr(

@@ -24,7 +24,7 @@ use crate::query::Query;
 use crate::response::SkippedItem;
 use crate::states::{SourceState, SourceStates};
 
-/// A pseudo-backend whose items are the [etcd services](crate::build_grpc_services) (backends that are defined in
+/// A pseudo-backend whose items are the [etcd services](crate::services) (backends that are defined in
 /// etcd), so that their removal is guarded too. It is also the source name of the servers that a service lists.
 pub const SERVICES: &str = "services";
 

@@ -5,7 +5,7 @@
 //! - [`mod@render`] turns a spec into the configuration of one node, a [`render::RenderedConfig`]. Its
 //!   [`render::ReloadSignature`] determines whether a change needs a reload.
 //! - [`mod@import`] turns an existing `haproxy.cfg` into a spec.
-//! - [`spec_with_template`] expands Jinja templates, for users who write the whole configuration themselves.
+//! - [`template`] expands Jinja templates, for users who write the whole configuration themselves.
 //! - [`patterns`] computes runtime updates for maps and ACL lists.
 //! - [`partial`] removes the binds that a machine cannot currently open.
 //! - [`dry_run`] reduces a configuration to its routing rules, for routing tests.

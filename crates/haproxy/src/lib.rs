@@ -8,7 +8,7 @@
 //! 4. [`proxy`] executes the plan, using [`runtime`] (the Runtime API client), [`process`] and [`handover`].
 //!
 //! [`Proxy`] is the entry point for changes, and [`Inspector`] is its read-only counterpart. [`dry_run`] determines how
-//! HAProxy would route a request, and [`certificate_blocks`] stores the fleet's certificates on disk.
+//! HAProxy would route a request, and [`certificates`] stores the fleet's certificates on disk.
 //!
 //! The configuration syntax is handled by `hafleet-haproxy-config`, which uses neither files nor processes. The agent
 //! decides which spec to apply and when, `hafleet-discovery` finds servers, and `hafleet-api` authorizes callers.

@@ -1,8 +1,8 @@
 //! Discovers servers and services by watching etcd.
 //!
 //! A source reads all keys under its prefix at one revision, sends a response, and watches from the next revision
-//! ([`prefix_source`]). [`format_servers`] and [`crate::build_grpc_services`] parse the keys. Sources of the same cluster share one
-//! connection and fail over together ([`cluster`]).
+//! ([`prefix_source`]). [`servers`] and [`crate::services`] parse the keys. Sources of the same cluster
+//! share one connection and fail over together ([`cluster`]).
 //!
 //! When a watch closes, the source rereads all keys instead of resuming at its old revision. That revision may have
 //! been compacted, and a cluster that was restored from a backup reuses revision numbers.
@@ -53,7 +53,7 @@ impl Etcd {
         self.source(query, settings, servers::parse_keys)
     }
 
-    /// Creates a source for the services under a prefix. [`crate::build_grpc_services`] describes the key layout.
+    /// Creates a source for the services under a prefix. [`crate::services`] describes the key layout.
     pub fn services(
         &self,
         query: &EtcdQuery,

@@ -1,6 +1,6 @@
 //! `hafleet compat update`: configures a standalone HAProxy from EC2 security groups, without a fleet.
 //!
-//! An update queries EC2 ([`inventory`]), renders a template ([`spec_with_template`]), validates and writes the file if it
+//! An update queries EC2 ([`inventory`]), renders a template ([`template`]), validates and writes the file if it
 //! changed ([`target`]), finds the HAProxy process ([`running`]) and reloads it ([`reload`]). A failure before the
 //! write leaves everything unchanged. Messages in all these modules keep their released wording.
 

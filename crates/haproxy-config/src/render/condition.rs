@@ -1,7 +1,7 @@
 //! Host and path conditions for routes, redirects and other rules.
 //!
 //! Each condition is one string comparison. Hosts are compared with a normalised copy in `txn.hafleet_host`, and path
-//! prefixes with the request's path plus a slash. The route maps ([`super::route_backends`]) normalise their keys likewise.
+//! prefixes with the request's path plus a slash. The route maps ([`super::routes`]) normalise their keys likewise.
 
 use std::net::Ipv6Addr;
 
