@@ -50,7 +50,8 @@ pub trait Storage: Debug + Send + Sync + 'static {
 
     /// Promises to accept writes in `term` only from `leader`, and to reject writes from all earlier terms.
     ///
-    /// Returns `term` on success. If a later term or another promise prevents it, returns a higher term.
+    /// Returns `term` on success. If a later term or another promise prevents it, returns a higher term, which `leader`
+    /// must exceed in its next attempt.
     fn promise(&self, term: Term, leader: &NodeId) -> Result<Term, StoreError>;
 
     /// Returns the fleet ID, if a quorum is known to have stored it.

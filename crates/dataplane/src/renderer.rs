@@ -58,8 +58,7 @@ impl Renderer {
     }
 
     /// Returns the spec of `loaded` with the discovered servers and services of `endpoints` added. Servers that point
-    /// at an
-    /// agent port, according to `addresses`, are left out.
+    /// at an agent port, according to `addresses`, are left out.
     pub(crate) fn with_endpoints(
         &self,
         loaded: &LoadedSpec,

@@ -31,8 +31,7 @@ impl GuardLimits {
     }
 
     /// Returns the minimum time between counted polls, so that a burst of responses counts as one poll. It is shorter
-    /// than
-    /// an interval to allow for jitter.
+    /// than an interval to allow for jitter.
     fn min_poll_spacing(&self) -> Duration {
         self.interval.mul_f32(0.8)
     }

@@ -14,7 +14,7 @@ pub fn format_seconds(seconds: u64) -> String {
 }
 
 /// Escapes the characters that a terminal would interpret: bidirectional overrides, and control characters other than
-/// those in `kept`. The escapes use JSON syntax (`\u001b`), so JSON text keeps its meaning.
+/// those in `allowed`. The escapes use JSON syntax (`\u001b`), so JSON text keeps its meaning.
 pub fn escape_control<'a>(text: &'a str, allowed: &[char]) -> Cow<'a, str> {
     let needs_escape = |character: char| {
         let is_bidi_control =

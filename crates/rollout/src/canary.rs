@@ -73,6 +73,7 @@ struct CanaryNode {
     analysis: Option<Analysis>,
     was_candidate: bool,
     started_at: Option<Duration>,
+    /// The traffic on the old spec during a suspension. It becomes the recent part of the baseline.
     suspended_traffic: Interval,
     /// A backend with most of its servers down on this node only, and the time when that began.
     servers_down: Option<(Duration, DegradedBackend)>,

@@ -54,6 +54,7 @@ struct ChangeAnalysis {
     rules: AnalysisRules,
     analysis: Analysis,
     report: ChangeReport,
+    /// Whether the interval in which the change took effect is over. That interval can mix both revisions.
     is_past_first_interval: bool,
 }
 

@@ -95,6 +95,10 @@ pub async fn check_adoption(config: &Config, text: &str) -> Result<String, Adopt
 /// Reloads the running HAProxy with the haproxy.cfg `text`, and saves `text` as the node's local configuration,
 /// attributed to `author`. Servers stay disabled or drained if they are in `out_of_service` or if HAProxy reports them
 /// as such. No agent may be running with `config`.
+///
+/// # Errors
+/// Fails if the configuration cannot be applied, in which case HAProxy keeps serving with its previous file. Also fails
+/// if the local configuration cannot be saved after the reload.
 pub async fn adopt_haproxy(
     config: &Config,
     text: &str,

@@ -111,6 +111,10 @@ impl TokenStore {
         })
     }
 
+    /// Stores a new token.
+    ///
+    /// # Errors
+    /// Fails if [`MAX_VALID_TOKENS`] tokens are already valid, or if the file cannot be written.
     pub(crate) fn add(&self, token: StoredToken, now: Timestamp) -> std::io::Result<()> {
         let mut tokens = self.tokens.lock();
         let mut updated = without_long_expired(&tokens, now);

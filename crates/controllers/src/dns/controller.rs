@@ -1,7 +1,8 @@
 //! The leader task that keeps DNS records in sync with the nodes in service.
 //!
-//! Each round probes HAProxy on nodes whose agent is unreachable, and then runs the `Publisher`, which compares and
-//! writes the records. A *rival* is another leader of this fleet whose writes the publisher has found in DNS.
+//! Each round probes HAProxy on nodes whose agent is unreachable, because gossip alone does not show whether HAProxy
+//! still serves. In a steady state no probes are sent. The round then runs the `Publisher`, which compares and writes
+//! the records. A *rival* is another leader of this fleet whose writes the publisher has found in DNS.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -249,8 +249,7 @@ impl PrefixSource {
     }
 
     /// Waits until nearly one interval after `sent_at`, then returns the key count and the revision. A broken watch
-    /// looks
-    /// like an idle one, so the caller compares this quorum read with its own keys to detect missed changes.
+    /// looks like an idle one, so the caller compares this quorum read with its own keys to detect missed changes.
     async fn count_after_interval(
         &self,
         member: &Member,
@@ -308,8 +307,7 @@ impl<'a> Publisher<'a> {
     }
 
     /// Returns the earliest time of the next parse. Waiting nine times as long as the last parse took limits parsing to
-    /// a
-    /// tenth of the elapsed time.
+    /// a tenth of the elapsed time.
     fn next_parse_at(&self) -> Instant {
         self.parsed_at + BATCH_INTERVAL.max(self.parse_duration * 9)
     }

@@ -17,7 +17,9 @@ use jiff::tz::TimeZone;
 use super::response::ElbError;
 
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
+/// The maximum clock skew between the client and the agent, in seconds.
 const MAX_CLOCK_SKEW_SECS: i64 = 300;
+/// The maximum lifetime that a presigned URL may specify, in seconds.
 const MAX_PRESIGNED_URL_LIFETIME_SECS: i64 = 7 * 24 * 3600;
 
 /// The unverified signature of a request, with its parameters.

@@ -260,7 +260,7 @@ mod tests {
         ] {
             assert!(last_32_seconds.contains(value), "{last_32_seconds:?}");
         }
-        // An unaligned delay just above the maximum (28 days) stays within EC2's limit of 200 filter values.
+        // A delay of 29 days and 1 second, above the 28-day maximum, stays within EC2's limit of 200 filter values.
         assert!(filter_values(30 * 24 * 3600 - 86_399).len() <= 200);
         assert!(filter_values(90).contains("2026-02-28T23:59:*"));
     }

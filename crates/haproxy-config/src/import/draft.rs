@@ -42,10 +42,11 @@ fn most_used_defaults(sections: &[Section<'_>], inherits: &[Option<usize>]) -> O
     most_used.unwrap_or_else(last_defaults)
 }
 
-/// An import in progress. `defaults_indices` has the index of the `defaults` section that each section inherits from.
+/// An import in progress.
 pub(super) struct ImportDraft<'t> {
     tls: TlsContext<'t>,
     sections: Vec<Section<'t>>,
+    /// For each section, the index of the `defaults` section that it inherits from, if any.
     defaults_indices: Vec<Option<usize>>,
     /// The index of the *base*: the `defaults` section that becomes the spec's `defaults`.
     base: Option<usize>,

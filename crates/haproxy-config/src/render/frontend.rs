@@ -32,7 +32,8 @@ pub(super) struct FrontendContext<'a> {
     pub(super) node: &'a NodeContext,
     pub(super) families: AddressFamilies,
     pub(super) certificates: &'a InstalledCertificates,
-    /// Whether binds use crt-lists, so that certificates can be added without a reload.
+    /// Whether certificates may be added at runtime, together with their backends. If so, a bind uses a crt-list when
+    /// all its certificates are installed.
     pub(super) supports_dynamic_certificates: bool,
     /// Whether `defaults` enables `option httplog`, which mode tcp does not support.
     pub(super) has_default_httplog: bool,

@@ -98,6 +98,7 @@ struct LastConfig {
 struct StartedProcess {
     process: ProcessId,
     omitted: Vec<String>,
+    /// The configuration that the process started with, which lacks the `omitted` parts.
     startup_text: String,
 }
 

@@ -9,7 +9,7 @@ impl RuntimeSocket {
     /// Returns the names of all backends (`show backend`).
     ///
     /// # Errors
-    /// Fails if HAProxy does not respond.
+    /// Fails if HAProxy is unreachable, does not respond in time or rejects the command.
     pub async fn backends(&self) -> Result<BTreeSet<String>, RuntimeError> {
         let reply = self.query(&Command::from_static("show backend")).await?;
         let names = reply.lines().filter(|line| !line.starts_with('#'));

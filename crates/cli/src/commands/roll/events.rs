@@ -18,6 +18,7 @@ pub(super) enum Event<'a> {
         todo: &'a [String],
         done: &'a [String],
     },
+    /// The server is skipped, because it was already out of service.
     LeftAlone {
         server: &'a str,
         reason: &'a str,
