@@ -61,11 +61,11 @@ pub(crate) fn table(
         };
         table.set_content_arrangement(ContentArrangement::Dynamic);
         table.set_width(width.saturating_add(1));
-        for (content_width, word_width) in table.column_iter_mut().zip(longest_word_widths) {
+        for (column, word_width) in table.column_iter_mut().zip(longest_word_widths) {
             let column_min_width = word_width + usize::from(left_padding + right_padding);
             let column_min_width = u16::try_from(column_min_width).unwrap_or(u16::MAX);
-            content_width.set_padding((left_padding, right_padding));
-            content_width.set_constraint(ColumnConstraint::LowerBoundary(Columns::Fixed(column_min_width)));
+            column.set_padding((left_padding, right_padding));
+            column.set_constraint(ColumnConstraint::LowerBoundary(Columns::Fixed(column_min_width)));
         }
     }
     render_trimmed(&table)

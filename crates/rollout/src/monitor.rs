@@ -25,13 +25,11 @@ use crate::scope::Scope;
 const MIN_ANALYSIS_DURATION: Duration = Duration::from_secs(10);
 const ANALYSIS_TIMEOUT: Duration = Duration::from_secs(30);
 const MIN_IDLE_ANALYSIS_DURATION: Duration = Duration::from_secs(3);
-/// An alarm is attributed to a revision only if it begins this soon after it. Unlike a canary, a revision cannot be
-/// retried to confirm the alarm.
+/// Only alarms that begin this soon after a revision are attributed to it, because no retry can confirm them.
 const ONSET_SECONDS: f64 = 5.0;
 /// An incident that begins within this time after a change of its proxy is attributed to the change.
 const ATTRIBUTION_WINDOW: Duration = Duration::from_secs(60);
-/// How long traffic is omitted from the history after a canary has ended, and after an alarm, which may cause a
-/// rollback.
+/// How long traffic is omitted from the history after a canary ends, and after an alarm (a rollback may follow).
 const HISTORY_GAP_AFTER_CANARY: Duration = Duration::from_secs(2);
 const HISTORY_GAP_AFTER_ALARM: Duration = Duration::from_secs(60);
 /// The most entries of each kind that fit into gossip.
@@ -69,8 +67,7 @@ pub struct Monitor {
 }
 
 impl Monitor {
-    /// Restores the incidents of an earlier run of the agent, so that their failures do not become the usual failure
-    /// ratio.
+    /// Restores the incidents of the agent's previous run, so that their failure ratios are not learned as normal.
     pub fn restore(&mut self, saved: &[SavedIncident]) {
         for (proxy, usual, incident) in saved {
             let health = self.proxies.entry(proxy.clone()).or_default();
@@ -287,8 +284,7 @@ impl ChangeAnalysis {
 
     fn to_traffic_alarm(&self, alarm: &Suspect) -> TrafficAlarm {
         let names = self.analysis.scope.accepting_names(&alarm.proxy);
-        // `--accept` takes the proxy's name or, for lost traffic, also a frontend's name. Keep the list short for
-        // gossip.
+        // `--accept` takes the proxy's name or, for lost traffic, a frontend's name. Gossip needs a short list.
         let max_names = if alarm.metric == Metric::Traffic {
             4
         } else {

@@ -340,8 +340,7 @@ fn missing_node(node: &NodeId, reason: String) -> Missing {
     }
 }
 
-/// Returns a result with the newest revisions that live nodes store (`held`), and no parts. Seeds not yet contacted are
-/// listed as missing.
+/// Returns a result with the live nodes' newest stored (`held`) revisions. Uncontacted seeds are listed as missing.
 fn result_without_parts(view: &View) -> GatheredParts {
     let newest_revision_of = |kind| {
         let live = view.live();

@@ -77,6 +77,8 @@ impl Writer {
         }
     }
 
+    /// If a later term has superseded `term`, waits for the election and returns whether this node has won it.
+    ///
     /// A peer keeps its promise even to a node that then loses the election, so it rejects the current leader's next
     /// write. That write has stored nothing, so the leader can repeat it after claiming a higher term.
     async fn wait_for_reelection(&self, term: Term, deadline: tokio::time::Instant) -> bool {

@@ -101,7 +101,7 @@ impl NodeServiceState {
                 is_serving: health == DataPlaneHealth::Up
                     && !report.troubles.contains_key(&NodeCondition::Address),
                 has_spec,
-                // Once the agent has exited, the node stays unpublished until the agent is back.
+                // A stopping node counts as drained. It then stays unpublished until its agent is reachable again.
                 is_drained: is_drained || (is_live && report.is_stopping),
                 probe: None,
             },

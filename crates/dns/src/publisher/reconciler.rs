@@ -161,6 +161,7 @@ impl ZoneReconciler {
         self.retry.record_failure(error, jitter);
     }
 
+    /// Returns a random number from 0 to 1.
     pub(super) fn jitter(&mut self) -> f64 {
         self.rng.random_range(0.0..1.0)
     }

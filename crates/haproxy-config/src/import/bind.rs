@@ -86,8 +86,7 @@ pub(super) fn split_name(options: &[String]) -> (Vec<String>, Option<String>) {
     (options, name)
 }
 
-/// Parses one address of a bind, or returns `None` if the spec cannot express it. hafleet renders a dual-stack socket
-/// as two sockets, which clients cannot distinguish.
+/// Parses one bind address, if the spec can express it. Dual-stack is rendered as two sockets, which behave the same.
 fn parse_address(text: &str, is_v4v6: bool, is_v6only: bool) -> Option<(ListenAddress, u16)> {
     // An address with a protocol prefix is kept as written.
     let (address, port) = text::parse_socket_address(text).filter(|_| !text.contains('@'))?;

@@ -1,5 +1,4 @@
-//! The fleet as this node sees it: its documents and its members. In a document's [`Header`], `stamp` is the revision
-//! ID.
+//! The fleet as this node sees it: its documents and members. In a document's [`Header`], `stamp` is the revision ID.
 
 mod capabilities;
 mod members;

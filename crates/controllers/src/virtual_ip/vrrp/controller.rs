@@ -26,7 +26,7 @@ use crate::virtual_ip::status::holders_of;
 
 /// The interval bounds the delay before a VIP move is reported.
 pub const SCHEDULE: Schedule = Schedule::every_ms(500).backoff_ms(1_000, 10_000);
-/// VIPs are rebalanced to a node only after keepalived's *supervisor* (`hafleet agent vrrp`) has run there this long.
+/// How long keepalived's *supervisor* (`hafleet agent vrrp`) must run without a crash before VIPs are rebalanced here.
 const MIN_UPTIME_FOR_REBALANCE: Duration = Duration::from_secs(10);
 /// For this long after a VIP has moved, newer gossip may still correct the recorded cause.
 const CAUSE_SETTLE_MS: i64 = 10_000;
