@@ -1,5 +1,3 @@
-//! Keeps a backend in service while it moves from static servers to service discovery.
-//!
 //! Keeps a backend's static servers in service when a new spec replaces them with discovery sources, which have no
 //! servers until they are first polled. The old servers are copied into the endpoints (the document of discovered
 //! servers) before the new spec is written. The copies are removed once all sources have responded.
