@@ -20,8 +20,7 @@ use crate::view::{LinkState, PeerObservation};
 /// How often a live member's last-seen time is persisted.
 const LAST_SEEN_PERSIST_INTERVAL: Duration = Duration::from_secs(600);
 
-/// For how many gossip intervals a peer that refuses connections counts as dead. Gossip detects a failure in about
-/// five.
+/// How long a peer that refuses connections counts as dead, in gossip intervals. Gossip needs about five to notice.
 const REFUSAL_PRECEDENCE_INTERVALS: u32 = 10;
 
 #[derive(Debug, Default)]

@@ -320,8 +320,8 @@ pub(super) fn has_cookie(backend: &Backend) -> bool {
     backend.cookie.is_some() || lines.any(|line| line.trim_start().starts_with("cookie "))
 }
 
-/// Returns whether health checks can be enabled and disabled at runtime. This requires that no raw line or agent check
-/// adds or configures checks. Lines such as `option httpchk` have no effect on unchecked servers.
+/// Returns whether health checks can be enabled and disabled at runtime. This requires that there is no agent check and
+/// no raw line that defines or configures servers. Lines such as `option httpchk` have no effect on unchecked servers.
 fn can_toggle_checks(backend: &Backend, context: BackendContext<'_>) -> bool {
     !has_raw_servers(backend) && !context.has_agent_check && !context.has_default_server
 }

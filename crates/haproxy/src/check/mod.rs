@@ -200,7 +200,7 @@ impl Checker<'_> {
         let all_resolved = resolver.resolve_servers(&output.stderr).await;
         let failure = output.failure();
         let stderr = match failure.is_none() && !all_resolved {
-            // The first run ignored unresolved servers (`-dr`). Rerun without that flag to see if HAProxy accepts them.
+            // The runs above ignored unresolved servers (`-dr`). Rerun without it to see if HAProxy accepts them.
             true => invocation.run(REPORT_UNRESOLVED).await?.stderr,
             false => output.stderr,
         };

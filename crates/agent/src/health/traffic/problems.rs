@@ -184,9 +184,8 @@ struct Outlier<'a> {
     peer_latency_ms: Option<u64>,
 }
 
-/// Returns each outlier node with its worst backend. Only nodes with requests for the same backend are compared, which
-/// excludes idle and newly started nodes. Nodes that run a local configuration instead of the spec are not compared,
-/// and drained nodes are not reported.
+/// Returns each undrained outlier node with its worst backend. Only nodes that run the fleet's spec and have requests
+/// for the same backend are compared, which excludes idle and newly started nodes.
 fn find_outliers<'a>(snapshot: &'a HealthSnapshot<'_>) -> Vec<Outlier<'a>> {
     let mut backends: BTreeMap<&str, Vec<(&Member, &BackendPerformance)>> = BTreeMap::new();
     for member in serving_nodes(snapshot).filter(|member| member.report.own_configuration.is_none())

@@ -93,8 +93,7 @@ impl Ec2Snapshot {
         addresses.any(|address| Some(address.address) == target.public)
     }
 
-    /// Returns the input of [`floating_ip::plan`]: each node's eligibility and capacity, and each allocation ID's
-    /// holder.
+    /// Returns the input of [`floating_ip::plan`]: each node's eligibility and capacity, and each address's holder.
     fn planner_input(
         &self,
         nodes: &Nodes,
