@@ -268,8 +268,8 @@ fn every_example_applies_and_serves_requests() {
             }
             home.write_certificate("any.pem", "any");
             let _servers = HttpServers::start(&home, &spec);
-            // Start the servers before the first health check, except for `postgres`: HAProxy must bind that port
-            // first.
+            // Start servers before the first health check. Those of `postgres` share HAProxy's port, so start them
+            // later.
             if name != "postgres" {
                 start_tcp_servers(&spec);
             }
