@@ -268,8 +268,7 @@ fn every_example_applies_and_serves_requests() {
             }
             home.write_certificate("any.pem", "any");
             let _servers = HttpServers::start(&home, &spec);
-            // Start servers before the first health check. Those of `postgres` share HAProxy's port, so start them
-            // later.
+            // Servers start before the first health check. Those of `postgres` share HAProxy's port, and start later.
             if name != "postgres" {
                 start_tcp_servers(&spec);
             }
