@@ -27,7 +27,7 @@ const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of traces buffered while the collector is unavailable. The oldest are dropped first.
 const MAX_UNSENT: usize = 1_000;
 const SPAN_ID_HEX_DIGITS: usize = 16;
-/// The loop is driven by new traces, and retries failed exports with backoff.
+/// New traces wake the loop, so the hourly interval is only a fallback. Failed exports are retried with backoff.
 pub(crate) const SCHEDULE: Schedule = Schedule::every_ms(3_600_000).backoff_ms(2_000, 60_000);
 
 pub(crate) struct OtlpLoop {
@@ -187,7 +187,7 @@ fn is_permanent(status: &tonic::Status) -> bool {
     }
 }
 
-/// Builds a span for the node's part of a trace, with a child span for each step.
+/// Builds a span for one node's work on a revision (`record.part`: a write or an apply), with a child span per step.
 fn spans(record: &TraceRecord) -> Vec<Span> {
     let TraceRecord { revision, id, part } = record;
     let trace_id = id.to_bytes().to_vec();
@@ -202,7 +202,7 @@ fn spans(record: &TraceRecord) -> Vec<Span> {
         let number = u64::from_str_radix(digits.get(..SPAN_ID_HEX_DIGITS).unwrap_or_default(), 16);
         number.unwrap_or(1).to_be_bytes().to_vec()
     };
-    let (node_span_id, parent) = match is_root {
+    let (node_span_id, parent_span_id) = match is_root {
         true => (id.root_span_id().to_vec(), Vec::new()),
         false => (span_id("apply"), id.root_span_id().to_vec()),
     };
@@ -216,7 +216,7 @@ fn spans(record: &TraceRecord) -> Vec<Span> {
     let node_span = Span {
         trace_id: trace_id.clone(),
         span_id: node_span_id.clone(),
-        parent_span_id: parent,
+        parent_span_id: parent_span_id,
         name: if is_root { "write spec" } else { "apply spec" }.to_owned(),
         kind: SpanKind::Internal.into(),
         start_time_unix_nano: unix_nanos(start),
@@ -231,7 +231,7 @@ fn spans(record: &TraceRecord) -> Vec<Span> {
         }),
         ..Span::default()
     };
-    let steps = part.steps.iter().enumerate().map(|(number, step)| Span {
+    let step_spans = part.steps.iter().enumerate().map(|(number, step)| Span {
         trace_id: trace_id.clone(),
         span_id: span_id(&format!("{} {number}", part.work().as_str_name())),
         parent_span_id: node_span_id.clone(),
@@ -241,7 +241,7 @@ fn spans(record: &TraceRecord) -> Vec<Span> {
         end_time_unix_nano: unix_nanos(end_of(step)),
         ..Span::default()
     });
-    std::iter::once(node_span).chain(steps).collect()
+    std::iter::once(node_span).chain(step_spans).collect()
 }
 
 fn unix_nanos(time: SystemTime) -> u64 {

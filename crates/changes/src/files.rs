@@ -34,7 +34,7 @@ pub(crate) struct SpecFiles {
 }
 
 impl SpecFiles {
-    /// Runs [`Self::resolve`] for a caller's spec on another thread, with the timeout for parsing a spec.
+    /// Runs [`Self::resolve`] for a spec that a caller submitted, on another thread and with the spec parsing timeout.
     pub(crate) async fn resolve_proposal(
         &self,
         text: &str,
@@ -75,10 +75,10 @@ impl SpecFiles {
         };
         // Find each attachment's content, and collect the digests that the text does not have yet.
         for (name, entry) in &file_entries {
-            let SpecFile::Kept(stored) = entry else {
+            let SpecFile::Kept(attachment) = entry else {
                 continue;
             };
-            let content = match (contents.remove(name), stored.sha256) {
+            let content = match (contents.remove(name), attachment.sha256) {
                 (Some(content), _) => match SpecFile::content_error(&content) {
                     Some(message) => {
                         add_error(name, message);
@@ -94,10 +94,10 @@ impl SpecFiles {
                 (None, None) => None,
             };
             let Some((digest, content)) = content else {
-                add_error(name, missing_content_message(name, stored));
+                add_error(name, missing_content_message(name, attachment));
                 continue;
             };
-            if stored.sha256 != Some(digest) {
+            if attachment.sha256 != Some(digest) {
                 new_digests.push((name.as_str(), digest));
             }
             attachments.insert(digest, content);
@@ -149,15 +149,15 @@ impl SpecFiles {
         loaded: &LoadedSpec,
         contents: &HashMap<String, String>,
     ) -> Result<Vec<(String, String)>, Failure> {
-        let newest = self.specs.newest();
-        let newest = newest.as_ref().map(|newest| &newest.spec);
-        let stored_lists = newest.map(Spec::address_lists).unwrap_or_default();
+        let current_spec = self.specs.newest();
+        let current_spec = current_spec.as_ref().map(|current_spec| &current_spec.spec);
+        let current_lists = current_spec.map(Spec::address_lists).unwrap_or_default();
         let mut converted = Vec::new();
         for name in loaded.spec.address_lists() {
             let file = loaded.spec.files.get(name);
-            let stored = newest.and_then(|newest| newest.files.get(name));
+            let current_file = current_spec.and_then(|current_spec| current_spec.files.get(name));
             // A file needs conversion if its content has changed, or if it was not used as an address list before.
-            let changed = file.filter(|_| !stored_lists.contains(name) || file != stored);
+            let changed = file.filter(|_| !current_lists.contains(name) || file != current_file);
             let changed = changed.and_then(SpecFile::text).map(AsRef::as_ref);
             let Some(content) = contents.get(name).map(String::as_str).or(changed) else {
                 continue;
@@ -174,13 +174,13 @@ impl SpecFiles {
     /// Returns the attachments, by name, that the spec `text` adds to the current spec. Other nodes may lack them.
     pub(crate) fn new_files(&self, text: &str) -> HashMap<String, String> {
         let specs = &self.specs;
-        let newest = specs.document();
+        let current_document = specs.document();
         let is_known = |digest| {
-            let newest = newest.as_ref();
-            newest.is_some_and(|newest| newest.attachments().get(digest).is_some())
+            let document = current_document.as_ref();
+            document.is_some_and(|document| document.attachments().get(digest).is_some())
         };
-        let has_files = specs.read_text(text);
-        let has_files = has_files.is_ok_and(|loaded| !loaded.spec.files.is_empty());
+        let loaded = specs.read_text(text);
+        let has_files = loaded.is_ok_and(|loaded| !loaded.spec.files.is_empty());
         let entries = has_files.then(|| parse_entries(text).ok()).flatten();
         let digests = entries.into_iter().flatten();
         let digests = digests.filter_map(|(name, entry)| Some((name, entry.attachment_digest()?)));
@@ -213,7 +213,7 @@ impl SpecFiles {
             }
             let [before, after] = [before, after].map(|file| match file? {
                 SpecFile::Text(text) => Some(text.clone()),
-                SpecFile::Kept(stored) => self.specs.file_content(stored.sha256?),
+                SpecFile::Kept(attachment) => self.specs.file_content(attachment.sha256?),
             });
             let [before, after] = [&before, &after].map(|text| text.as_deref().unwrap_or_default());
             let (old_name, new_name) = (format!("{old_name} {name}"), format!("{new_name} {name}"));

@@ -1,4 +1,4 @@
-//! The paths on a node of the fleet certificates, which the fleet stores and replicates to every node.
+//! Maps *fleet certificates* to their paths on a node. These are the TLS certificates that the fleet replicates.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

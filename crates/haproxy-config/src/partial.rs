@@ -33,8 +33,8 @@ impl UnavailableBinds {
         }
     }
 
-    /// Records the binds in `text` that depend on a missing file. `find_missing` gets each path on a bind, and returns
-    /// that path if it is missing, or else a missing file that it lists, as a crt-list does.
+    /// Records the binds in `text` that depend on a missing file. `find_missing` is called with each path on a bind. It
+    /// returns the missing file, if any: either the path itself or, for a crt-list, one of its entries.
     pub fn add_missing_files(
         &mut self,
         text: &str,
@@ -136,8 +136,8 @@ fn with_addresses(line: &str, replacements: &[&str]) -> String {
 fn binds_in_alert(message: &str, config: &Path, lines: &[&str]) -> Vec<(usize, String)> {
     let file_prefix = format!("[{}:", config.display());
     let alert_line = message.split_once(&file_prefix).and_then(|(_, rest)| {
-        let (alert_line, _) = rest.split_once(']')?;
-        alert_line.parse::<usize>().ok()?.checked_sub(1)
+        let (line_number, _) = rest.split_once(']')?;
+        line_number.parse::<usize>().ok()?.checked_sub(1)
     });
     let alert_socket = message
         .rsplit_once('[')

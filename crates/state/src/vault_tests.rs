@@ -1,4 +1,4 @@
-//! Tests of sealing, key sharing and key rotation.
+//! Tests of sealing (encrypting the secrets with a key that all nodes share), key sharing and key rotation.
 
 use std::collections::BTreeMap;
 

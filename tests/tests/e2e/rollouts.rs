@@ -1,4 +1,5 @@
-//! Canaries: a candidate spec runs on selected nodes without affecting the others, and is rolled back reliably.
+//! Canaries: a candidate spec runs on selected nodes without affecting the others, and is rolled back reliably. Each
+//! spec sets a response header to its own *marker*, such as `first`, which shows the spec that a node runs.
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -146,7 +147,8 @@ fn regression_is_rolled_back_without_affecting_other_nodes() {
     assert!(applied.stderr.contains(&canary_id), "{applied}");
     fleet.assert_serves(canary, "first");
     let outcome = canary_load.stop();
-    // The bad candidate is tried twice, for a few seconds each time, at 100 requests per second.
+    // The canary runs the bad candidate twice (to confirm the regression), for a few seconds at 100 requests per
+    // second.
     assert!(outcome.failed() < 2_000, "{outcome}");
     let outcome = baseline_load.stop();
     assert_eq!(outcome.failed(), 0, "{outcome}");

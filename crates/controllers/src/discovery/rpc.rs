@@ -30,7 +30,7 @@ pub async fn list(
     }))
 }
 
-/// Handles `ConfirmEndpoints`: approves the held removals of a backend.
+/// Handles `ConfirmEndpoints`: approves the removal of a backend's servers, which discovery held back as suspicious.
 pub async fn confirm(
     fleet: &Fleet,
     discovery: &DiscoveryHandle,
@@ -40,8 +40,8 @@ pub async fn confirm(
     audit_context(&request).set_subject(request.get_ref().backend.as_str());
     let backend: String = required("backend", &request.get_ref().backend)?;
     fleet.require_leader()?;
-    let expected = request.into_inner().expected;
-    let confirm = discovery.confirm(backend.clone(), expected, author);
+    let expected_removals = request.into_inner().expected;
+    let confirm = discovery.confirm(backend.clone(), expected_removals, author);
     let confirmed = tokio::time::timeout(CONFIRM_TIMEOUT, confirm).await;
     let timed_out = |_| {
         let message =

@@ -85,7 +85,7 @@ impl From<ServerState> for ElbState {
     }
 }
 
-/// Returns the servers of `backend` in HAProxy's order, merged across all queried nodes.
+/// Returns the servers of `backend` in HAProxy's order. `gathered` holds one response (a *part*) per queried node.
 pub(crate) fn instances(
     backend: &str,
     gathered: &GatheredParts,
@@ -150,12 +150,12 @@ impl ServerReport {
         if state == ServerState::Draining && !status.starts_with("DRAIN") {
             status_text.push_str(" with weight 0");
         }
-        let check = ["check_desc", "last_chk"];
-        let check: Vec<_> = check.iter().filter_map(|name| row.field(name)).collect();
+        let check_columns = ["check_desc", "last_chk"];
+        let check_fields: Vec<_> = check_columns.iter().filter_map(|name| row.field(name)).collect();
         Self {
             state: state.into(),
             status: status_text,
-            last_check_result: check.join(", "),
+            last_check_result: check_fields.join(", "),
         }
     }
 
@@ -235,10 +235,10 @@ fn merge_reports(name: &str, nodes: &[NodeReport<'_>], state_format: StateFormat
         ([(report, _)], StateFormat::Haproxy) => report.last_check_result.clone(),
         ([(report, _)], StateFormat::Elb) => report.summary(),
         (nodes_by_report, _) => {
-            let parts = nodes_by_report.iter();
-            let parts = parts
+            let descriptions = nodes_by_report.iter();
+            let descriptions = descriptions
                 .map(|(report, node_ids)| format!("{}: {}", node_ids.join(", "), report.summary()));
-            parts.collect::<Vec<_>>().join("; ")
+            descriptions.collect::<Vec<_>>().join("; ")
         }
     };
     Instance {

@@ -10,7 +10,8 @@ use std::sync::Arc;
 use super::{AppliedConfig, Plan, PlanBuilder, RunningMap, ServerRef, Step, backends, files, maps};
 use crate::render::{RenderedBackend, RenderedConfig, RenderedServer};
 
-/// Plans the change from `previous`, which `applied` summarizes, to `desired`. Returns `None` if a full plan is needed.
+/// Plans the change from `previous` to `desired`, or returns `None` if a full plan, which queries HAProxy, is needed.
+/// `applied` is the summary of `previous` that shows which differences require a reload.
 ///
 /// `map_ids` holds the Runtime API ID of each map, by name. It is needed only if the maps differ.
 pub(crate) fn plan_incrementally(
@@ -19,6 +20,7 @@ pub(crate) fn plan_incrementally(
     applied: &AppliedConfig,
     map_ids: &BTreeMap<String, u32>,
 ) -> Option<Plan> {
+    // Servers in user-written text (templates, `haproxy_cfg` and `raw` fields) are left to the full plan.
     let is_compatible = backends::static_difference(applied, desired).is_none()
         && previous.text_backends() == desired.text_backends()
         && previous.raw_servers() == desired.raw_servers()
@@ -27,8 +29,8 @@ pub(crate) fn plan_incrementally(
     if !is_compatible {
         return None;
     }
-    // Without HAProxy's state there is no drift to report, so the configuration always counts as changed.
-    let is_unchanged = false;
+    // For an unchanged configuration, a plan's steps count as drift. Here they always stem from a change.
+    let is_config_unchanged = false;
     let mut builder = PlanBuilder::default();
     for (name, limit) in desired.frontend_limits() {
         if previous.frontend_limits().get(name)? != limit {
@@ -55,7 +57,7 @@ pub(crate) fn plan_incrementally(
             let (id, entries) = (*map_ids.get(&map.name)?, map.entries.clone());
             Some((map.name.clone(), RunningMap { id, entries }))
         });
-        maps::compare(&mut builder, &running_maps.collect(), desired, is_unchanged).ok()?;
+        maps::compare(&mut builder, &running_maps.collect(), desired, is_config_unchanged).ok()?;
     }
     // The backends that are left in `old_backends` are no longer desired.
     for (name, removed) in old_backends {
@@ -77,7 +79,7 @@ pub(crate) fn plan_incrementally(
         previous.spec_files(),
         desired,
     );
-    Some(builder.sorted_and_validated().ok()?.into_plan(is_unchanged))
+    Some(builder.sorted_and_validated().ok()?.into_plan(is_config_unchanged))
 }
 
 /// Adds the steps for the servers of one backend by walking both server lists, which are sorted by name. Returns `None`
@@ -92,7 +94,7 @@ fn compare_backend(
         return None;
     }
     let mut old_servers = previous.servers.iter().peekable();
-    let remove = |builder: &mut PlanBuilder, server: &RenderedServer| {
+    let remove_if_dynamic = |builder: &mut PlanBuilder, server: &RenderedServer| {
         builder
             .steps
             .push(Step::RemoveServer(ServerRef::for_server(server)));
@@ -107,7 +109,7 @@ fn compare_backend(
             continue;
         }
         while let Some(removed) = old_servers.next_if(|old| old.name < server.name) {
-            remove(builder, removed)?;
+            remove_if_dynamic(builder, removed)?;
         }
         match old_servers.next_if(|old| old.name == server.name) {
             Some(existing) if existing == server => {}
@@ -123,7 +125,7 @@ fn compare_backend(
             }
         }
     }
-    old_servers.try_for_each(|removed| remove(builder, removed))
+    old_servers.try_for_each(|removed| remove_if_dynamic(builder, removed))
 }
 
 /// Adds the steps for a server that exists in both configurations. Returns `None` if a full plan is needed.

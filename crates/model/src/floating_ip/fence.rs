@@ -3,6 +3,9 @@
 //! Two leaders can exist during a partition, and each sees the other's moves only through EC2. A leader with a quorum
 //! therefore waits briefly before it moves an address that another client has just moved. A leader without a quorum
 //! that sees such a move stops moving all addresses until it regains a quorum.
+//!
+//! A leader also renews *ownership records* in DNS, which are leases. Without a quorum, it must hold all of them, and
+//! must wait one lease TTL after both the loss of the quorum and the address's last change.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

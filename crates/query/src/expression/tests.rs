@@ -43,7 +43,7 @@ fn gather(expression: &Expression, ids: &[&str]) -> GatheredParts {
     }
 }
 
-/// Evaluates `source` over two load balancers that both report [`STATS_CSV`].
+/// Evaluates `source` over two load balancers that both report [`STATS_CSV`]. The `0` allows no missing nodes.
 fn eval(source: &str) -> Result<Value, String> {
     let expression = Expression::compile(source).map_err(|error| error.to_string())?;
     expression
@@ -270,7 +270,6 @@ fn manual_documents_every_function() {
     }
 }
 
-/// Evaluates an expression with a small budget.
 fn eval_with_small_budget(source: &str) -> Result<Value, String> {
     let expression = Expression::compile(source).map_err(|error| error.to_string())?;
     let gathered = gather(&expression, &["lb1", "lb2"]);

@@ -10,11 +10,12 @@ use crate::packet::{CloudReply, CloudRequest, QuorumContext};
 const RESPONSE_LOSS_PERCENT: u64 = 10;
 
 impl World<'_> {
+    /// Executes `request` and schedules its reply, which may be lost. `epoch` identifies the calling process.
     pub(super) fn call_cloud(
         &mut self,
         node: usize,
         epoch: u64,
-        call: u64,
+        call_id: u64,
         request: CloudRequest,
     ) -> StepResult {
         let reply = match request {
@@ -59,7 +60,7 @@ impl World<'_> {
             let event = Event::CloudReply {
                 node,
                 epoch,
-                call,
+                call: call_id,
                 reply,
             };
             self.schedule_after(delay, event);

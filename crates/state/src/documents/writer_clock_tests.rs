@@ -1,4 +1,4 @@
-//! Tests of expiry clocks under clock skew, late delivery and restarts.
+//! Tests of [`WriterClock`], by which overrides expire, under clock skew, late delivery and restarts. Times are in ms.
 
 use hafleet_model::{Digest, DocumentKind, Header, Revision, Term};
 

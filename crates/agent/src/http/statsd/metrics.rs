@@ -84,9 +84,8 @@ impl CounterTracker {
         Some(batch)
     }
 
-    /// Adds one process's metrics to `batch` and its PID to `pids`. The serving process must be added first. If a
-    /// reload happens between the queries, that process is also listed as old; its gauges are then not added a second
-    /// time.
+    /// Adds one process's metrics to `batch` and its PID to `pids`. The serving process must be added first. After a
+    /// reload between the queries, it is also listed as an old process, but its gauges are added only once.
     fn add_process(
         &mut self,
         output: &RawStats,
@@ -99,7 +98,7 @@ impl CounterTracker {
         let is_serving = pids.is_empty();
         let is_first_occurrence = pids.insert(pid);
         let uptime = Duration::from_secs(info.number("Uptime_sec").unwrap_or_default());
-        // If the process predates this agent, the previous agent has already sent its counts.
+        // When a process that predates this agent is first seen, its counts so far were sent by the previous agent.
         let was_reported =
             !self.previous_by_pid.contains_key(&pid) && uptime > self.started_at.elapsed();
         let previous = self.previous_by_pid.entry(pid).or_default();
@@ -196,15 +195,15 @@ mod tests {
     #[test]
     fn old_and_new_processes_count_across_reload() {
         let mut tracker = CounterTracker::new();
-        let mut round =
+        let mut next_batch =
             |serving, old: &[_]| tracker.next_batch(clients(6, 2), &serving, old).unwrap();
-        let first = round(process_output(7, 0, 40), &[]);
+        let first = next_batch(process_output(7, 0, 40), &[]);
         assert_eq!(sessions(&first), Some(40));
         assert_eq!(first.counters[&(Subject::Process, "errors")], 2);
-        let unchanged = round(process_output(7, 0, 40), &[]);
+        let unchanged = next_batch(process_output(7, 0, 40), &[]);
         assert_eq!((sessions(&unchanged), unchanged.counters.len()), (None, 0));
         // Process 8 is serving, and process 7 is draining.
-        let after_reload = round(process_output(8, 0, 5), &[process_output(7, 1, 42)]);
+        let after_reload = next_batch(process_output(8, 0, 5), &[process_output(7, 1, 42)]);
         assert_eq!(
             sessions(&after_reload),
             Some(7),
@@ -217,7 +216,7 @@ mod tests {
             name: "s1".into(),
         };
         assert_eq!(after_reload.gauges[&(server, "up")], 1);
-        let after_old_exited = round(process_output(8, 0, 6), &[]);
+        let after_old_exited = next_batch(process_output(8, 0, 6), &[]);
         assert_eq!(sessions(&after_old_exited), Some(1));
         assert_eq!(tracker.previous_by_pid.len(), 1);
     }
@@ -225,10 +224,10 @@ mod tests {
     #[test]
     fn counts_from_before_agent_start_are_not_resent() {
         let mut tracker = CounterTracker::new();
-        let mut round = |serving| tracker.next_batch(clients(0, 0), &serving, &[]).unwrap();
-        let first = round(process_output(7, 3_600, 1_000_000));
+        let mut next_batch = |serving| tracker.next_batch(clients(0, 0), &serving, &[]).unwrap();
+        let first = next_batch(process_output(7, 3_600, 1_000_000));
         assert_eq!(sessions(&first), None);
-        let next = round(process_output(7, 3_610, 1_000_003));
+        let next = next_batch(process_output(7, 3_610, 1_000_003));
         assert_eq!(sessions(&next), Some(3));
     }
 }

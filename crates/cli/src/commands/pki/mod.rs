@@ -53,6 +53,7 @@ pub(crate) async fn run(
                 )
             })
         }
+        // `person` is a user's name. `authority.find()` is `None` if the root CA's key is not on this machine.
         PkiCommand::Issue(args) if args.person.is_some() && args.authority.find().is_none() => {
             users::issue(&args, target, printer).await
         }
@@ -77,7 +78,6 @@ pub(crate) async fn run(
     }
 }
 
-/// The output of a command that writes files.
 #[derive(Serialize)]
 struct WrittenFiles {
     directory: PathBuf,
@@ -169,7 +169,8 @@ fn replace_identity(
     Ok(issued.replace(files)?)
 }
 
-/// Issues a certificate with the root CA and records it in the ledger. Also returns the CRLs in the CA directory.
+/// Issues a certificate with the root CA whose files are in `directory`, and records it in the ledger, the list of
+/// issued certificates there. Also returns the CRLs in that directory.
 pub(crate) fn issue_and_record(
     root_ca: &RootCa,
     directory: &Path,
@@ -186,7 +187,6 @@ pub(crate) fn issue_and_record(
     Ok((revocations, issued))
 }
 
-/// The output of `pki show`.
 #[derive(Serialize)]
 struct CertificateOutput {
     file: PathBuf,

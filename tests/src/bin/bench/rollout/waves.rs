@@ -1,4 +1,4 @@
-//! The duration and number of writes of a good change that rolls out automatically in waves.
+//! Measures how long a harmless change takes to roll out in waves, and how many writes to the overrides it needs.
 
 use std::time::{Duration, Instant};
 
@@ -36,9 +36,9 @@ pub(super) fn measure(fleet: &Fleet) -> Vec<Measurement> {
         .node_numbers()
         .into_iter()
         .map(|number| markers.first_run(number, "after"));
-    let last_node_secs =
+    let secs_per_node =
         first_runs.map(|run| run.map_or(f64::INFINITY, |(first, _)| (first - start).as_secs_f64()));
-    let last_node_secs = last_node_secs.fold(0.0, f64::max);
+    let last_node_secs = secs_per_node.fold(0.0, f64::max);
     // Remove the rollout rules, so that later benchmarks apply to all nodes directly.
     let direct_apply = fleet
         .client()
@@ -47,6 +47,7 @@ pub(super) fn measure(fleet: &Fleet) -> Vec<Measurement> {
     // The last node gets the change once all earlier waves have settled.
     let (earlier_waves, margin_secs) = (WAVES - 1, 5);
     let time_limit = f64::from(earlier_waves * SETTLE_SECS + margin_secs);
+    // The limit is exclusive, so this allows one write per wave.
     let write_limit = f64::from(WAVES + 1);
     vec![
         Measurement::must_be_below(
