@@ -6,10 +6,9 @@ use crate::aws::{AwsFault, FaultProxy, MockAws, REGION, Route53Recorder};
 use crate::fleet::FLEET_TIMEOUT;
 use crate::{Fleet, wait_for};
 
-/// A fleet, and a mock EC2 in [`Fleet::outside`]. Each agent reaches EC2 through its own [`FaultProxy`].
+/// A fleet, and a mock EC2 in the clients' network namespace. Each agent reaches EC2 through its own [`FaultProxy`].
 pub struct ElasticIpFleet {
     pub fleet: Fleet,
-    /// The allocation IDs of the Elastic IPs.
     pub allocation_ids: Vec<String>,
     cloud: MockAws,
     proxies: Vec<FaultProxy>,

@@ -44,7 +44,7 @@ pub enum Failure {
     UnknownNode(NodeId),
     #[error("the fleet has no certificate {0}; `hafleet certificate list` shows its certificates")]
     UnknownCertificate(CertificateName),
-    /// No live node has an intermediate CA, or the requested node has none.
+    /// No live node has an intermediate CA, or the requested node has none. The string says which case applies.
     #[error(
         "{0}: create an intermediate CA with `hafleet pki issuer`, which requires the root CA's key"
     )]
@@ -52,7 +52,8 @@ pub enum Failure {
     /// Some live nodes run a version that does not support the request. The string lists those nodes.
     #[error("some agents run an older version that does not support this: upgrade {0} first")]
     Outdated(String),
-    /// The caller's certificate is temporary, and the call would extend their access. The string completes the message.
+    /// The caller's certificate is not renewable, and the call would extend their access. The string completes the
+    /// message.
     #[error(
         "your certificate was issued with --expires-in and {0}: ask an admin for another certificate"
     )]
@@ -127,20 +128,20 @@ pub enum Failure {
     ClientLacksRollouts,
     #[error("this spec was rolled back: {0}; use --again to apply it anyway")]
     PreviouslyRolledBack(String),
-    /// The spec would undo a revision that was written while the caller waited.
+    /// The spec would undo a revision that was written while the caller waited. The string describes what is undone.
     #[error(
         "nothing was applied: this spec {0}, which was written while the command waited; merge that change into your file, or use --overwrite"
     )]
     WouldUndo(String),
     #[error("no other live node would remain: stop the agent on {0} instead of leaving the fleet")]
     LastNode(NodeId),
+    /// A compare-and-swap failed, because another write came first.
     #[error("the current revision is {}, not {expected}; review `hafleet spec diff {expected}` and \
          apply again with --expect {}", revision_or_none(*.current), revision_or_none(*.current))]
     Conflict {
         expected: Revision,
         current: Option<Revision>,
     },
-    /// Too few nodes are live to form a quorum.
     #[error(
         "{live} of {known} known nodes are live, and a write needs {needed}; missing: {}; restore \
          nodes, or force the write with --force-without-majority; remove permanently lost nodes with \

@@ -384,7 +384,6 @@ mod tests {
 
     use super::*;
 
-    /// Returns every visible command with its path.
     fn visible_commands() -> Vec<(String, Command)> {
         fn walk(command: &Command, path: &str, commands: &mut Vec<(String, Command)>) {
             let visible = command

@@ -22,7 +22,8 @@ pub type RemovedNodesParser = fn(&Document) -> Option<BTreeSet<NodeId>>;
 
 /// This node's document encryption keys. The cluster transfers them between nodes as opaque strings.
 pub trait KeyProvider: Debug + Send + Sync {
-    /// Returns the key `id` sealed to `recipient`, or `None` if this node lacks the key or the recipient is invalid.
+    /// Returns the key `id` encrypted for `recipient`, or `None` if this node lacks the key or the recipient is
+    /// invalid.
     fn share(&self, id: &str, recipient: &str) -> Option<String>;
 }
 
@@ -117,7 +118,7 @@ pub struct Timing {
     /// The election delay if the leader is known to be gone, because its port refuses connections or it announced its
     /// shutdown.
     pub fast_election_delay: Duration,
-    /// The delay per node ahead in the election order, before this node tries to replace an unreachable leader.
+    /// The delay before this node tries to replace an unreachable leader, per node that precedes it in election order.
     pub succession_stagger: Duration,
     /// The longest that this node's main loop may be paused before its earlier observations of peers count as stale.
     pub stall_threshold: Duration,

@@ -57,7 +57,6 @@ impl From<Reload> for v1::Reload {
     }
 }
 
-/// The on-disk format of the log.
 #[derive(Debug, Serialize, Deserialize)]
 struct ReloadLogFile {
     version: u32,

@@ -29,7 +29,7 @@ struct Response {
 }
 
 /// Starts a fleet with `section` appended to `[lb_agent]` in the agent configuration. `{pki}` stands for the
-/// certificate directory and `{address}` for the node's address.
+/// certificate directory and `{address}` for the node's address. The user `ada` is an admin, and `vic` is a viewer.
 fn start_fleet(nodes: u8, section: &'static str) -> Fleet {
     let builder = Fleet::builder().nodes(nodes).settings(move |settings| {
         let pki = settings
@@ -44,9 +44,9 @@ fn start_fleet(nodes: u8, section: &'static str) -> Fleet {
     });
     let fleet = builder.prepare();
     fleet.ca().issue_user("vic", "viewer");
-    let token = fleet.ca().directory().with_file_name("token");
-    fs::write(&token, TOKEN).expect("a token");
-    fs::set_permissions(&token, fs::Permissions::from_mode(0o600))
+    let token_file = fleet.ca().directory().with_file_name("token");
+    fs::write(&token_file, TOKEN).expect("a token");
+    fs::set_permissions(&token_file, fs::Permissions::from_mode(0o600))
         .expect("the permissions are set");
     fleet
         .node_numbers()
@@ -111,14 +111,14 @@ fn post(fleet: &Fleet, number: usize, config: &str, extra_args: &[&str]) -> Resp
     curl(fleet, number, &arguments)
 }
 
-/// Adds a Lua script to `config`. Returns the new configuration and the path of a marker file, which the script creates
-/// only when the real HAProxy loads it, because the validation sandbox prevents the write.
+/// Adds a Lua script to `config`. Returns the new configuration and the path of a file that the script creates. The
+/// validation sandbox prevents that write, so the file shows that the serving HAProxy has loaded the script.
 fn with_lua(fleet: &Fleet, config: &str) -> (String, PathBuf) {
-    let marker = fleet.scratch().path().join("loaded");
-    let text = format!("local file = io.open({marker:?}, 'w')\nif file then file:close() end\n");
+    let loaded_file = fleet.scratch().path().join("loaded");
+    let text = format!("local file = io.open({loaded_file:?}, 'w')\nif file then file:close() end\n");
     let script = fleet.scratch().file("marker.lua", &text);
     let load = format!("global\n    lua-load {}\ndefaults\n", script.display());
-    (config.replacen("defaults\n", &load, 1), marker)
+    (config.replacen("defaults\n", &load, 1), loaded_file)
 }
 
 fn success_response() -> Response {
@@ -319,11 +319,11 @@ fn public_listener_requires_a_token_or_certificate() {
     let section = "listen = \"{address}:6666\"\ntls = true\ntokens = [\n\
                 { file = \"{pki}/token\", certificate = \"{pki}/ada/cert.pem\" },\n]";
     let fleet = start_fleet(1, section);
-    let pki = fleet.ca().directory();
-    let pki = |file: &str| pki.with_file_name(file).display().to_string();
+    let ca_dir = fleet.ca().directory();
+    let pki_path = |file: &str| ca_dir.with_file_name(file).display().to_string();
     let url = format!("https://{}:6666/reload", fleet.node(1).address());
     let first = fleet_config(&fleet, "first", 8001);
-    let tls_args = ["--cacert", &pki("n1/ca.pem"), &url].map(str::to_owned);
+    let tls_args = ["--cacert", &pki_path("n1/ca.pem"), &url].map(str::to_owned);
     let send = |config: &str, extra_args: &[&str]| {
         let mut arguments: Vec<_> = tls_args.iter().map(String::as_str).collect();
         arguments.extend(extra_args);
@@ -338,7 +338,7 @@ fn public_listener_requires_a_token_or_certificate() {
         .status,
         401
     );
-    let viewer = ["--cert", &pki("vic/cert.pem"), "--key", &pki("vic/key.pem")];
+    let viewer = ["--cert", &pki_path("vic/cert.pem"), "--key", &pki_path("vic/key.pem")];
     let denied = send(&first, &viewer);
     assert!(
         denied.status == 403 && error_of(&denied).contains("the admin role"),
@@ -349,12 +349,12 @@ fn public_listener_requires_a_token_or_certificate() {
     let token = format!("Authorization: Bearer {TOKEN}");
     assert_eq!(send(&first, &["-H", &token]), success_response());
     fleet.wait_served("first");
-    let (lua, marker) = with_lua(&fleet, &first.replace("first", "lua"));
+    let (lua, loaded_file) = with_lua(&fleet, &first.replace("first", "lua"));
     assert_eq!(send(&lua, &["-H", &token]), success_response());
     fleet.wait_served("lua");
-    assert!(marker.exists(), "a token holder may load Lua code");
+    assert!(loaded_file.exists(), "a token holder may load Lua code");
     let second = fleet_config(&fleet, "second", 8001);
-    let admin = ["--cert", &pki("ada/cert.pem"), "--key", &pki("ada/key.pem")];
+    let admin = ["--cert", &pki_path("ada/cert.pem"), "--key", &pki_path("ada/key.pem")];
     assert_eq!(send(&second, &admin), success_response());
     fleet.wait_served("second");
 

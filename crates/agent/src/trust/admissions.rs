@@ -22,12 +22,11 @@ use tokio::sync::watch;
 
 pub(crate) const SCHEDULE: Schedule = super::revocations::SCHEDULE;
 
-/// The record's capacity. When it is full, the oldest nodes are dropped before any user, as autoscaling keeps adding
-/// nodes.
+/// The record's capacity. Entries of nodes are evicted before entries of users, because autoscaling keeps adding nodes.
 const MAX_ADMISSIONS: usize = 20_000;
 const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Admissions by holder, role and admitting caller.
+/// Admissions keyed by `[holder, role, admitted_by]`. The role is empty if the holder is a node.
 type Entries = BTreeMap<[String; 3], Admission>;
 
 /// This node's copy of the record. Clones share it.
@@ -134,11 +133,11 @@ impl Admissions {
 
 /// Adds `admissions` to `entries`. The result does not depend on their order, so all nodes converge.
 fn merged(mut entries: Entries, admissions: Vec<Admission>) -> Entries {
-    let instant = |at: Option<pbjson_types::Timestamp>| at.map(|at| (at.seconds, at.nanos));
-    // A renewable certificate outlasts a later temporary one, unless the holder was revoked in between. The merge
-    // cannot detect that, so it keeps the latest start and expiry times. An entry may overstate access, but never
-    // understates it.
-    let latest = |a, b| std::cmp::max_by_key(a, b, |at| instant(*at));
+    let sort_key = |at: Option<pbjson_types::Timestamp>| at.map(|at| (at.seconds, at.nanos));
+    // Only a *temporary* certificate has `expires_at`. Any other is *renewable*, so its holder's access does not
+    // expire, even if a temporary one is issued later. A revocation in between would end that access, but the merge
+    // cannot see revocations. An entry may therefore overstate access, but never understates it.
+    let latest = |a, b| std::cmp::max_by_key(a, b, |at| sort_key(*at));
     for admission in admissions {
         if Holder::from_path(&admission.holder).is_none()
             || Holder::from_path(&admission.admitted_by).is_none()
@@ -159,7 +158,7 @@ fn merged(mut entries: Entries, admissions: Vec<Admission>) -> Entries {
             .iter()
             .map(|(key, entry)| {
                 let is_user = !entry.role.is_empty();
-                (is_user, instant(entry.admitted_at), key.clone())
+                (is_user, sort_key(entry.admitted_at), key.clone())
             })
             .collect();
         eviction_order.sort();

@@ -27,7 +27,7 @@ pub(crate) async fn certify(
     let role: Role = required("role", &request.role)?;
     let principal = Principal::User { name, role };
     audit.set_subject(principal.to_string());
-    // A node may call only its own agent, where a caller with the node's key is already root.
+    // A node may request a user certificate only from its own agent. On that machine, only root has the node's key.
     if caller
         .identity
         .node_id()
@@ -47,7 +47,7 @@ pub(crate) async fn certify(
     };
     let caller_certificate = trust.confirm_caller(&caller).await?;
     let ttl = ttl.min(CERTIFICATE_VALIDITY);
-    // The holder of a temporary certificate must not be able to extend their own access.
+    // A temporary certificate cannot be renewed. Its holder must not extend their access by issuing another one.
     if caller_certificate.is_temporary
         && (!request.temporary || Timestamp::now() + ttl > caller_certificate.not_after)
     {
@@ -97,7 +97,7 @@ pub(crate) async fn revoke(
     let previous_crls = previous_crls.iter().map(AsRef::as_ref);
     let crl = ca.revoke(previous_crls, &revoke_request, SystemTime::now());
     let crl = crl.map_err(|error| Failure::Internal(with_causes(&error)))?;
-    // The renewal loop may not have registered this CA yet.
+    // Make this node trust the CA that signed the CRL. The certificate renewal loop may not have done so yet.
     credentials.set_intermediate_ca(ca);
     Ok(Response::new(publish_crl(trust, crl.as_bytes()).await?))
 }

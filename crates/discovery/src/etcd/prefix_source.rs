@@ -34,11 +34,9 @@ pub(super) struct PrefixSource {
     has_seen_v2_keys: AtomicBool,
 }
 
-/// An event that wakes the watch loop.
 enum Event {
     /// The watch stream returned a message, closed or failed.
     WatchMessage(Result<Option<WatchResponse>, etcd_client::Error>),
-    /// The batched changes are due to be sent.
     BatchDue,
     /// The periodic check of an idle watch returned the key count and the revision.
     KeyCount(Result<(usize, i64), SourceError>),
@@ -79,7 +77,7 @@ impl PrefixSource {
         }
     }
 
-    /// Connects to a member and watches the prefix until the member fails.
+    /// Connects to a member of the etcd cluster, and watches the prefix until that member fails.
     async fn run_session(
         &self,
         sender: &ResponseSender,
@@ -196,12 +194,12 @@ impl PrefixSource {
         member: &Member,
         publisher: &mut Publisher<'_>,
         retry: &mut Retry,
-        revision: i64,
+        v3_revision: i64,
         mut keys: Keys,
     ) -> Result<(), SourceError> {
         let prefix = self.prefix.as_str();
         self.publish(publisher, &keys, Repeat::Send);
-        let mut v3_watch = member.with_timeout(self.watch(member, revision)).await?;
+        let mut v3_watch = member.with_timeout(self.watch(member, v3_revision)).await?;
         loop {
             retry.reset();
             let refresh_at = publisher.sent_at + version2::refresh_delay(self.settings.interval);
@@ -236,6 +234,7 @@ impl PrefixSource {
         }
     }
 
+    /// Starts a v3 watch for the changes after `revision`.
     async fn watch(&self, member: &Member, revision: i64) -> Result<WatchStream, SourceError> {
         let options = WatchOptions::new()
             .with_range(read::range_end(&self.prefix))

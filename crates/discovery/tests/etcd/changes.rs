@@ -143,7 +143,7 @@ async fn handles_five_thousand_servers_and_bulk_deletion() {
     let start = std::time::Instant::now();
     let update = watcher.wait_for_servers(&[]).await;
     eprintln!("all servers removed after {:?}", start.elapsed());
-    // The deletion must cause a single update. The periodic repeats add one, plus at most one per 400 ms.
+    // The deletion must cause one update. Periodic repeats add at most one per 400 ms, and one more for rounding down.
     assert!(update.count - count_before <= 2 + (start.elapsed().as_millis() / 400) as u64);
     watcher.stop().await;
 }

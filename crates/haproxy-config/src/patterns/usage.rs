@@ -1,5 +1,5 @@
-//! Infers how a configuration uses a pattern file. That determines which changes are possible at runtime, and which
-//! content HAProxy would reject.
+//! Infers how a configuration uses a *pattern file*: an ACL list or a map. The usage determines which changes are
+//! possible at runtime, and which content HAProxy would reject.
 
 use hafleet_model::spec::Network;
 

@@ -83,8 +83,10 @@ impl SpecItems {
             let (old, new) = (before.0.get(*key), after.0.get(*key));
             old != new && current.0.get(*key) != old && self.0.get(*key) == old
         });
-        // Editing an unnamed item changes its key. If the revision replaced such an item and this spec has neither
-        // version, then this spec has edited the item again, so lacking the newer version does not undo anything.
+        // Editing an unnamed item changes its key, so it looks like a removal and an addition. Suppose that the
+        // revision edited item A to B, and this spec has C instead. The spec lacks B, but it has not gone back to A, so
+        // it undoes nothing. Additions are therefore ignored at each path where both the revision and this spec dropped
+        // an item.
         let is_dropped_by_both =
             |key: &&Key| !after.0.contains_key(*key) && !self.0.contains_key(*key);
         let replaced = before

@@ -1,4 +1,5 @@
-//! Tracking of the data that an expression uses, so that nodes send nothing else.
+//! Tracks which HAProxy statistics an expression uses, so that each node sends only those, in a response called a
+//! *part*.
 
 use std::collections::BTreeSet;
 

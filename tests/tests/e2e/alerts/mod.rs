@@ -46,8 +46,8 @@ const SCENARIOS: &[&[Scenario]] = &[
 
 /// Problems without a scenario.
 ///
-/// The VIP, Elastic IP, traffic analysis and rollout tests trigger the problems that need a special HAProxy or clients.
-/// The agent's unit tests cover the other four: one cannot coexist with the problem `rollout`, two take at least ten
+/// Most need a special HAProxy or special clients, so the VIP, Elastic IP, traffic analysis and rollout tests trigger
+/// them. Four have only unit tests in the agent: one cannot coexist with the problem `rollout`, two take at least ten
 /// minutes to appear, and one clears before the status, metrics and dashboard have all reported it.
 const TESTED_ELSEWHERE: [&str; 16] = [
     "address-not-served",

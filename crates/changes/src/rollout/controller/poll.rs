@@ -68,7 +68,7 @@ impl Poller {
         }
     }
 
-    /// Returns whether the last canary has started running `rollout` since the previous poll.
+    /// Returns whether all canaries now run the candidate of `rollout`, but did not at the previous poll.
     pub(super) fn all_just_started_candidate(&self, view: &View, rollout: &Rollout) -> bool {
         !self.all_ran_candidate && self.all_run_candidate(view, rollout)
     }
@@ -133,8 +133,8 @@ pub(super) fn observation(
 ) -> Observation {
     match response {
         Ok(response) => {
-            let process = response.info.number("Pid").unwrap_or_default();
-            let sample = response.table.map(|table| Sample::parse(&table, process));
+            let pid = response.info.number("Pid").unwrap_or_default();
+            let sample = response.table.map(|table| Sample::parse(&table, pid));
             let degraded = member.map(|member| member.report.backends.worst.clone());
             Observation::Running {
                 is_candidate,
@@ -153,12 +153,13 @@ fn runs_candidate(member: Option<&Member>, rollout: &Rollout) -> bool {
     canary.is_some_and(|canary| canary.runs && rollout.has_candidate(canary.spec))
 }
 
-/// Returns the error with which the node's HAProxy rejects the candidate.
+/// Returns the error with which the node's HAProxy rejects the candidate. A canary reports its candidate, including any
+/// error, in `own_configuration`.
 fn rejection_error(member: Option<&Member>, rollout: &Rollout) -> Option<String> {
     let report = &member?.report;
     let canary = report
         .tries
         .filter(|canary| rollout.has_candidate(canary.spec))?;
-    let local_config = report.own_configuration.as_ref()?;
-    local_config.error.clone().filter(|_| !canary.runs)
+    let candidate_config = report.own_configuration.as_ref()?;
+    candidate_config.error.clone().filter(|_| !canary.runs)
 }

@@ -1,5 +1,5 @@
-//! Copies the files that the nodes' configurations reference into the merged spec. If a file differs between nodes,
-//! each node keeps its own version.
+//! Part of `hafleet adopt --merge`, which merges the nodes' existing HAProxy configurations into one spec. Copies the
+//! files that they reference into that spec. If a file differs between nodes, each node keeps its own version.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -72,30 +72,30 @@ pub(super) fn import_files(configs: &BTreeMap<String, LocalConfig>) -> MergeInpu
     let (mut imported, mut remarks) = (ImportedFiles::default(), Vec::new());
     // For each node: the name in the spec that replaces each of its paths.
     let mut spec_names: BTreeMap<&str, BTreeMap<String, String>> = BTreeMap::new();
-    for (name, (kind, nodes)) in references
+    for (path, (kind, nodes)) in references
         .into_iter()
         .filter(|(_, (kind, _))| kind.is_allowed_in_spec())
     {
-        let variants = match group_by_content(configs, name, &nodes) {
+        let variants = match group_by_content(configs, path, &nodes) {
             Ok(variants) => variants,
             Err(reason) => {
-                remarks.push(format!("{name} is not copied into the spec: {reason}."));
+                remarks.push(format!("{path} is not copied into the spec: {reason}."));
                 continue;
             }
         };
         for variant in &variants {
-            let suffix = variant.nodes.first().map_or("", String::as_str);
-            let spec_name = imported.add(Path::new(name), kind, variant.content, suffix);
+            let name_clash_suffix = variant.nodes.first().map_or("", String::as_str);
+            let spec_name = imported.add(Path::new(path), kind, variant.content, name_clash_suffix);
             for node in nodes.iter().copied().filter(|node| variant.has_node(node)) {
-                let spec_names = spec_names.entry(node).or_default();
-                spec_names.insert(name.to_owned(), spec_name.clone());
+                let node_spec_names = spec_names.entry(node).or_default();
+                node_spec_names.insert(path.to_owned(), spec_name.clone());
             }
         }
-        remarks.extend(describe_differences(name, &variants));
+        remarks.extend(describe_differences(path, &variants));
     }
     let texts = configs.iter().map(|(node, config)| {
-        let spec_names = spec_names.remove(node.as_str()).unwrap_or_default();
-        (node.clone(), rename_files(&config.text, &spec_names))
+        let node_spec_names = spec_names.remove(node.as_str()).unwrap_or_default();
+        (node.clone(), rename_files(&config.text, &node_spec_names))
     });
     MergeInput {
         texts: texts.collect(),
@@ -110,20 +110,20 @@ impl Variant<'_> {
     }
 }
 
-/// Groups `nodes` by their content of the file `name`, most common version first.
+/// Groups `nodes` by the content of their file at `path`, most common version first.
 ///
 /// # Errors
 /// Returns the reason if any node's version cannot be copied into a spec.
 fn group_by_content<'a>(
     configs: &'a BTreeMap<String, LocalConfig>,
-    name: &str,
+    path: &str,
     nodes: &[&str],
 ) -> Result<Vec<Variant<'a>>, String> {
     let mut variants: Vec<Variant<'_>> = Vec::new();
     for node in nodes {
         let files = configs.get(*node).map(|config| config.files.as_slice());
         let mut files = files.unwrap_or_default().iter();
-        let entry = files.find(|file| file.name == name);
+        let entry = files.find(|file| file.name == path);
         let content = match entry.and_then(|file| file.found.as_ref()) {
             Some(Found::Content(content)) => content,
             Some(Found::Fault(reason)) => return Err(format!("on {node}, {reason}")),
@@ -150,7 +150,7 @@ fn group_by_content<'a>(
 }
 
 /// Describes how the other `variants` differ from the first, or returns `None` if there is only one.
-fn describe_differences(name: &str, variants: &[Variant<'_>]) -> Option<String> {
+fn describe_differences(path: &str, variants: &[Variant<'_>]) -> Option<String> {
     let (base, others) = variants.split_first()?;
     let diffs: Vec<_> = others
         .iter()
@@ -161,7 +161,7 @@ fn describe_differences(name: &str, variants: &[Variant<'_>]) -> Option<String> 
         .collect();
     (!diffs.is_empty()).then(|| {
         format!(
-            "{name} differs between nodes, and each node keeps its own version. Compared with the version that {} {}:{}",
+            "{path} differs between nodes, and each node keeps its own version. Compared with the version that {} {}:{}",
             join_with_and(&base.nodes),
             if base.nodes.len() == 1 { "has" } else { "have" },
             diffs.concat()

@@ -76,7 +76,8 @@ impl AdoptionRecord {
     /// Restores the original files from their backups, which are kept. Symlinks are only recreated, because their
     /// targets were never modified.
     pub(super) fn restore_files(&self) -> anyhow::Result<()> {
-        // Restore the first file first. It still includes the others, whose content would otherwise appear twice.
+        // `join_files` copied the content of all files into the first one. Restore that file first, so that no content
+        // is ever present twice.
         for (path, backup) in &self.files {
             let mut links = self.links.iter();
             if let Some((_, link_target)) = links.find(|(link, _)| link == path) {

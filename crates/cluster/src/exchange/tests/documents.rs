@@ -1,4 +1,6 @@
 //! Tests of which pushed revisions and terms a node accepts.
+//!
+//! The `heads` RPC returns the latest revision of each document, and makes the node promise to reject earlier terms.
 
 use std::time::Duration;
 
@@ -158,6 +160,7 @@ async fn heads_lists_only_kinds_known_to_the_caller() {
     }
 }
 
+/// A starting node rejects these calls until it has fetched the certificate revocation lists.
 #[tokio::test]
 async fn promises_and_pushes_require_the_revocation_check() {
     let server = TestNode::new().await;
@@ -196,13 +199,13 @@ async fn leader_learns_a_higher_term_from_a_follower() {
         .wait_for_view(|view| view.leadership.leader == Some(node("me")))
         .await;
     leader.wait_for_view(|view| view.live_count() == 2).await;
-    // A candidate obtained only the follower's promise for term 50, and then disappeared.
-    let candidate = credentials(
+    // A third node tried to become leader, obtained only the follower's promise for term 50, and then disappeared.
+    let third_node = credentials(
         &leader.ca,
         &IssueRequest::node(node("candidate"), Vec::new()),
     );
     let connection = connect(
-        &candidate,
+        &third_node,
         &follower.address.to_string(),
         ExpectedPeer::AnyNode,
     )
