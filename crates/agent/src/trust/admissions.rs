@@ -78,7 +78,7 @@ impl Admissions {
         let Some(identity) = &certificate.identity else {
             return Ok(());
         };
-        let to_protobuf = |to_protobuf: Timestamp| Some(timestamp(to_protobuf.as_millisecond()));
+        let to_protobuf = |time: Timestamp| Some(timestamp(time.as_millisecond()));
         self.merge(vec![Admission {
             holder: Holder::from(&identity.principal).to_path(),
             role: match &identity.principal {
@@ -136,7 +136,7 @@ fn merged(mut entries: Entries, admissions: Vec<Admission>) -> Entries {
     let sort_key = |at: Option<pbjson_types::Timestamp>| at.map(|at| (at.seconds, at.nanos));
     // Only a *temporary* certificate has `expires_at`. Any other is *renewable*, so its holder's access does not
     // expire, even if a temporary one is issued later. A revocation in between would end that access, but the merge
-    // cannot see revocations. An entry may therefore overstate access, but never understates it.
+    // cannot see revocations, so it keeps the latest times. An entry may overstate access, but never understates it.
     let latest = |a, b| std::cmp::max_by_key(a, b, |at| sort_key(*at));
     for admission in admissions {
         if Holder::from_path(&admission.holder).is_none()

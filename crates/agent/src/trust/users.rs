@@ -27,7 +27,7 @@ pub(crate) async fn certify(
     let role: Role = required("role", &request.role)?;
     let principal = Principal::User { name, role };
     audit.set_subject(principal.to_string());
-    // A node may request a user certificate only from its own agent. On that machine, only root has the node's key.
+    // A node may request a user certificate only from its own agent, where a caller with its key is already root.
     if caller
         .identity
         .node_id()
