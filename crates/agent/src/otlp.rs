@@ -216,7 +216,7 @@ fn spans(record: &TraceRecord) -> Vec<Span> {
     let node_span = Span {
         trace_id: trace_id.clone(),
         span_id: node_span_id.clone(),
-        parent_span_id: parent_span_id,
+        parent_span_id,
         name: if is_root { "write spec" } else { "apply spec" }.to_owned(),
         kind: SpanKind::Internal.into(),
         start_time_unix_nano: unix_nanos(start),

@@ -150,12 +150,12 @@ impl SpecFiles {
         contents: &HashMap<String, String>,
     ) -> Result<Vec<(String, String)>, Failure> {
         let current_spec = self.specs.newest();
-        let current_spec = current_spec.as_ref().map(|current_spec| &current_spec.spec);
+        let current_spec = current_spec.as_ref().map(|current| &current.spec);
         let current_lists = current_spec.map(Spec::address_lists).unwrap_or_default();
         let mut converted = Vec::new();
         for name in loaded.spec.address_lists() {
             let file = loaded.spec.files.get(name);
-            let current_file = current_spec.and_then(|current_spec| current_spec.files.get(name));
+            let current_file = current_spec.and_then(|spec| spec.files.get(name));
             // A file needs conversion if its content has changed, or if it was not used as an address list before.
             let changed = file.filter(|_| !current_lists.contains(name) || file != current_file);
             let changed = changed.and_then(SpecFile::text).map(AsRef::as_ref);

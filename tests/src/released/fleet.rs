@@ -122,8 +122,7 @@ impl RestoredFleet {
             let status: v1::FleetStatus = status.json();
             let is_serving = |node: &v1::NodeStatus| {
                 let state = node.apply.as_ref().map(v1::ApplyStatus::state);
-                // `tries` names the candidate spec that a canary runs. A `settling` agent is still discovering its
-                // peers.
+                // `tries` names the candidate that a canary runs. A `settling` agent is still discovering its peers.
                 let is_canary = !node.tries.is_empty();
                 (state == Some(apply_status::State::Applied) || is_canary) && !node.settling
             };

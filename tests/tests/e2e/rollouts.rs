@@ -147,8 +147,7 @@ fn regression_is_rolled_back_without_affecting_other_nodes() {
     assert!(applied.stderr.contains(&canary_id), "{applied}");
     fleet.assert_serves(canary, "first");
     let outcome = canary_load.stop();
-    // The canary runs the bad candidate twice (to confirm the regression), for a few seconds at 100 requests per
-    // second.
+    // The bad candidate runs twice (to confirm the regression), each time for a few seconds at 100 requests per second.
     assert!(outcome.failed() < 2_000, "{outcome}");
     let outcome = baseline_load.stop();
     assert_eq!(outcome.failed(), 0, "{outcome}");

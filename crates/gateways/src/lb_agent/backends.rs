@@ -85,7 +85,7 @@ impl From<ServerState> for ElbState {
     }
 }
 
-/// Returns the servers of `backend` in HAProxy's order. `gathered` holds one response (a *part*) per queried node.
+/// Returns the servers of `backend` in HAProxy's order, merged from each node's response (its *part* of `gathered`).
 pub(crate) fn instances(
     backend: &str,
     gathered: &GatheredParts,
@@ -151,11 +151,11 @@ impl ServerReport {
             status_text.push_str(" with weight 0");
         }
         let check_columns = ["check_desc", "last_chk"];
-        let check_fields: Vec<_> = check_columns.iter().filter_map(|name| row.field(name)).collect();
+        let fields: Vec<_> = check_columns.iter().filter_map(|name| row.field(name)).collect();
         Self {
             state: state.into(),
             status: status_text,
-            last_check_result: check_fields.join(", "),
+            last_check_result: fields.join(", "),
         }
     }
 

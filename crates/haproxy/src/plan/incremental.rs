@@ -29,8 +29,8 @@ pub(crate) fn plan_incrementally(
     if !is_compatible {
         return None;
     }
-    // For an unchanged configuration, a plan's steps count as drift. Here they always stem from a change.
-    let is_config_unchanged = false;
+    // Only the plan of an unchanged configuration reports drift. Drift is unknown here, so assume a change.
+    let is_unchanged = false;
     let mut builder = PlanBuilder::default();
     for (name, limit) in desired.frontend_limits() {
         if previous.frontend_limits().get(name)? != limit {
@@ -57,7 +57,7 @@ pub(crate) fn plan_incrementally(
             let (id, entries) = (*map_ids.get(&map.name)?, map.entries.clone());
             Some((map.name.clone(), RunningMap { id, entries }))
         });
-        maps::compare(&mut builder, &running_maps.collect(), desired, is_config_unchanged).ok()?;
+        maps::compare(&mut builder, &running_maps.collect(), desired, is_unchanged).ok()?;
     }
     // The backends that are left in `old_backends` are no longer desired.
     for (name, removed) in old_backends {
@@ -79,7 +79,7 @@ pub(crate) fn plan_incrementally(
         previous.spec_files(),
         desired,
     );
-    Some(builder.sorted_and_validated().ok()?.into_plan(is_config_unchanged))
+    Some(builder.sorted_and_validated().ok()?.into_plan(is_unchanged))
 }
 
 /// Adds the steps for the servers of one backend by walking both server lists, which are sorted by name. Returns `None`
