@@ -237,8 +237,8 @@ impl DnsFleet {
         });
     }
 
-    /// Waits until `hafleet dns` on node `number` reports a held-back change whose reason contains `fragment`, and
-    /// returns its output.
+    /// Waits until `hafleet dns` on node `number` reports that the leader has deferred (`held_back`) a change, for a
+    /// reason that contains `fragment`. Returns the command's output.
     #[track_caller]
     pub fn wait_held_back(&self, number: usize, fragment: &str) -> v1::ListDnsResponse {
         self.wait_dns_list(number, |list| {

@@ -66,7 +66,7 @@ pub enum ClusterError {
     Store(#[from] StoreError),
     #[error("gossip stopped: {reason}")]
     Gossip { reason: String },
-    /// The driver task exited or panicked.
+    /// The driver task (the cluster's main loop) exited or panicked.
     #[error("the cluster task stopped: {reason}")]
     Driver { reason: String },
     /// Peers know a higher generation (`found`) of this node than that of the running agent (`own`), and therefore
@@ -94,7 +94,7 @@ pub enum ClusterError {
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct EraseSummary {
-    /// The number of bodies erased.
+    /// The number of document bodies that [`Cluster::erase_bodies`] erased.
     pub bodies: usize,
     /// Whether older revisions remain to be fetched from peers. Their bodies may need erasing too.
     pub is_backfill_pending: bool,
@@ -229,7 +229,7 @@ impl Cluster {
         if let Some(raised) = offload(move || documents.learn_term(term)).await {
             raised?;
         }
-        // This update changes nothing, but it wakes the driver (the main loop), which then acts on the new term.
+        // This update changes nothing, but it wakes the driver, which then acts on the new term.
         self.shared.local_report.update(|_| {});
         Ok(())
     }
@@ -253,7 +253,7 @@ impl Cluster {
 
     /// Returns the nodes that have stored a revision, according to their acknowledgements and gossip.
     ///
-    /// Waits up to `max_wait` for the revision to be committed, because gossip may lag.
+    /// Waits up to `max_wait` for the revision to be *committed* (accepted by a quorum), because gossip may lag.
     pub async fn replication_status(
         &self,
         kind: DocumentKind,
@@ -275,12 +275,11 @@ impl Cluster {
         }
     }
 
-    /// Returns the replication status of `newest`, and tries to *commit* it (have it accepted by a quorum) if
-    /// necessary.
+    /// Returns the replication status of `newest`, and tries to commit it if necessary.
     ///
-    /// If the revision is not known to be committed, the leader writes the same body again as `author`. While a node is
-    /// down, an earlier leader's revision can only be committed by committing a revision of the current term that
-    /// descends from it.
+    /// If the revision is not known to be committed, the leader writes the same body again as `author`. The reason is
+    /// that, while a node is down, a revision from an earlier term counts as committed only once a descendant from the
+    /// current term is committed.
     pub async fn ensure_committed(
         &self,
         newest: &Document,
@@ -322,9 +321,9 @@ impl Cluster {
         }
     }
 
-    /// Assigns a fleet ID to a fleet that has a spec but no ID, by rewriting the newest spec as `author`.
-    ///
-    /// Does nothing unless this node is the leader and [`View::can_generate_fleet_id`] holds.
+    /// Assigns the random ID that distinguishes this fleet's documents (invariant I14), by rewriting the newest spec as
+    /// `author`. Does nothing unless there is a spec, this node is the leader and [`View::can_generate_fleet_id`]
+    /// holds.
     ///
     /// # Errors
     /// See [`Cluster::write`]. The caller should retry.

@@ -39,7 +39,7 @@ const COALESCE_WINDOW_PER_NODE: Duration = Duration::from_micros(100);
 /// batches the updates that all nodes send at the same time, such as after a write.
 const GOSSIP_DEBOUNCE_PER_NODE: Duration = Duration::from_millis(2);
 
-/// How long an unreachable node is advertised as gone, so that every node has time to check it.
+/// How long an unreachable node stays listed in [`Facts::gone`], so that every node has time to try reaching it.
 const GONE_ADVERTISEMENT_TTL: Duration = Duration::from_secs(20);
 
 enum Event {

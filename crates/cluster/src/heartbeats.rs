@@ -1,8 +1,8 @@
 //! Fast failure detection for peers that are unreachable and whose heartbeats have also stopped.
 //!
-//! Chitchat's failure detector needs five to ten intervals, because heartbeats are its only evidence. Combined with a
-//! broken connection, a shorter silence is enough: other nodes relay heartbeats, so a live peer's heartbeats arrive
-//! even if the direct path is down.
+//! The gossip library, chitchat, needs five to ten intervals to detect a failure, because heartbeats are its only
+//! evidence. Combined with a broken connection, a shorter silence is enough: other nodes relay heartbeats, so a live
+//! peer's heartbeats arrive even if the direct path is down.
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
@@ -12,8 +12,8 @@ use chitchat::{Chitchat, ChitchatId, Heartbeat};
 
 /// The number of gossip intervals without a heartbeat after which an unreachable peer is considered dead.
 const DEAD_AFTER_INTERVALS: u32 = 4;
-/// The number of gossip intervals for which a heartbeat counts as recent. A longer silence only justifies querying
-/// other peers, because a one-second pause, which breaks no connection, can also cause it.
+/// The number of gossip intervals for which a heartbeat counts as recent. An older heartbeat justifies asking other
+/// peers about the node, but proves no failure: a one-second pause, which breaks no connection, can also cause it.
 const RECENT_HEARTBEAT_INTERVALS: u32 = 2;
 
 /// Tracks when each peer's heartbeat last advanced.

@@ -50,7 +50,7 @@ pub fn login_path(secret: &str) -> String {
     format!("{LOGIN_PREFIX}{secret}")
 }
 
-/// Maps credentials to sessions. Implemented by the program that serves the dashboard.
+/// Maps credentials to a user's [`Session`], which several [`BrowserSession`]s may share. The server implements it.
 pub trait SessionProvider: Send + Sync + 'static {
     /// Consumes the single-use login link whose secret has this digest, and returns its session.
     fn redeem_link(&self, secret: Digest, peer: &HttpPeer) -> Option<Arc<Session>>;
@@ -226,9 +226,9 @@ impl Authenticator {
             return Err(Box::new(response));
         }
         let query = request.uri().query().unwrap_or_default();
-        let page = page.and_then(|page| format!("/{page}?{query}").parse().ok());
-        if let Some(page) = page {
-            *request.uri_mut() = page;
+        let page_uri = page.and_then(|page_uri| format!("/{page_uri}?{query}").parse().ok());
+        if let Some(page_uri) = page_uri {
+            *request.uri_mut() = page_uri;
         }
         request
             .extensions_mut()

@@ -139,7 +139,7 @@ impl Browser {
         self.send(Method::POST, path, &headers).await
     }
 
-    /// Opens the login link. Returns the session's cookie and its secret path prefix (`/in/SECRET/`), as `(prefix, cookie)`.
+    /// Opens the login link. Returns the session's secret path prefix (`/in/SECRET/`) and its cookie.
     async fn sign_in(&self) -> (String, String) {
         let response = self.send(Method::GET, &self.link, &[]).await;
         assert_eq!(response.status, 303, "{}", response.text);

@@ -32,9 +32,11 @@ const PORTABLE_ARC: [u8; 33] = [
 /// A private extension. The discriminant is the last component of its OID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Extension {
-    /// In a CRL: the revoked holders and their cutoff times (see `crate::revocation`).
+    /// In a CRL: revoked *holders* (nodes, users and CAs), each with the time before which its certificates are revoked
+    /// (see `crate::revocation`).
     RevokedHolders = 1,
-    /// In a certificate: the start of its chain of renewals ([`crate::CertificateDetails::held_since`]).
+    /// In a certificate: when the first in its series of renewals was issued
+    /// ([`crate::CertificateDetails::held_since`]).
     HeldSince = 2,
     /// The same value as [`Self::HeldSince`], under an OID that Go can parse. Agents of 0.3.0 ignore it.
     PortableHeldSince = 3,

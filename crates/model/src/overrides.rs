@@ -28,7 +28,7 @@ pub const MAX_OVERRIDES: usize = 10_000;
 /// a node returns after its entry was evicted, it counts as a new node.
 pub const MAX_RETAINED: usize = 1_000;
 
-/// The JSON keys of the last promotion, the current rollout and the last rollback (released as `tried`).
+/// The JSON keys of the last completed rollout (`promotion`), the current rollout and the last rollback.
 const PROMOTION_KEY: &str = "promotion";
 const ROLLOUT_KEY: &str = "rollout";
 const ROLLBACK_KEY: &str = "tried";
@@ -85,12 +85,11 @@ impl AdminState {
     }
 }
 
-/// The author, comment and lifetime of an override or block.
+/// The author, comment and lifetime of an override or a blocklist entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Provenance {
     /// The caller, as named in their certificate.
     pub author: String,
-    /// The author's description. May be empty.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub comment: String,
     /// The creation time, in Unix milliseconds by the clock of the leader that wrote the document.
@@ -152,7 +151,7 @@ impl RemovalReason {
     }
 }
 
-/// The record of a removed node, which does not count toward the quorum unless it returns and the leader readmits it.
+/// The record of a removed node. The node does not count toward the quorum unless the leader readmits it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Removal {
     /// The node's last known generation. A node that left is readmitted once it starts a newer generation.

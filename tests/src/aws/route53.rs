@@ -1,4 +1,5 @@
-//! A mock of Route 53 that rejects the same changes as AWS. It runs behind a fault proxy, and has helpers to inspect and modify zones.
+//! A mock of Route 53 that rejects the same changes as AWS. It is the moto AWS emulator behind a proxy that injects
+//! faults, with helpers to inspect and modify zones.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -78,14 +79,14 @@ impl MockRoute53 {
     }
 
     /// Creates an A record that the fleet does not own.
-    pub fn add_a_record(&self, zone: &str, name: &str, value: &str) {
+    pub fn add_a_record(&self, zone_id: &str, name: &str, value: &str) {
         let body = format!(
             "<ChangeResourceRecordSetsRequest><ChangeBatch><Changes><Change><Action>CREATE</Action><ResourceRecordSet>\
              <Name>{name}</Name><Type>A</Type><TTL>60</TTL><ResourceRecords><ResourceRecord><Value>{value}</Value>\
              </ResourceRecord></ResourceRecords></ResourceRecordSet></Change></Changes></ChangeBatch>\
              </ChangeResourceRecordSetsRequest>"
         );
-        let path = format!("/2013-04-01/hostedzone/{zone}/rrset/");
+        let path = format!("/2013-04-01/hostedzone/{zone_id}/rrset/");
         self.call("POST", &path, &body);
     }
 
@@ -93,9 +94,9 @@ impl MockRoute53 {
     ///
     /// # Panics
     /// Panics if there is no ownership record.
-    pub fn rewrite_ownership(&self, zone: &str, name: &str, rewrite: impl Fn(&str) -> String) {
+    pub fn rewrite_ownership(&self, zone_id: &str, name: &str, rewrite: impl Fn(&str) -> String) {
         let record = format!("_hafleet.{name}.");
-        let sets = self.record_sets(zone).into_iter();
+        let sets = self.record_sets(zone_id).into_iter();
         let mut values = sets
             .filter(|set| set.record_type == "TXT" && set.name == record)
             .flat_map(|set| set.values);
@@ -116,14 +117,14 @@ impl MockRoute53 {
         );
         self.call(
             "POST",
-            &format!("/2013-04-01/hostedzone/{zone}/rrset/"),
+            &format!("/2013-04-01/hostedzone/{zone_id}/rrset/"),
             &body,
         );
     }
 
     /// Returns all record sets of a zone except NS and SOA.
-    pub fn record_sets(&self, zone: &str) -> Vec<Route53RecordSet> {
-        let path = format!("/2013-04-01/hostedzone/{zone}/rrset");
+    pub fn record_sets(&self, zone_id: &str) -> Vec<Route53RecordSet> {
+        let path = format!("/2013-04-01/hostedzone/{zone_id}/rrset");
         let response = self.call("GET", &path, "");
         let sets = element_texts(&response, "ResourceRecordSet");
         let sets = sets.iter().map(|set| {
@@ -141,8 +142,8 @@ impl MockRoute53 {
     }
 
     /// Returns the sorted A records of `name`.
-    pub fn addresses(&self, zone: &str, name: &str) -> Vec<String> {
-        let sets = self.record_sets(zone).into_iter();
+    pub fn addresses(&self, zone_id: &str, name: &str) -> Vec<String> {
+        let sets = self.record_sets(zone_id).into_iter();
         let sets = sets.filter(|set| set.record_type == "A" && set.name == format!("{name}."));
         let mut values: Vec<_> = sets.flat_map(|set| set.values).collect();
         values.sort();
@@ -151,9 +152,9 @@ impl MockRoute53 {
 
     /// Returns the fields of the ownership record of `name`, such as `term` and `leader`. The map is empty if there is
     /// no such record.
-    pub fn ownership(&self, zone: &str, name: &str) -> BTreeMap<String, String> {
+    pub fn ownership(&self, zone_id: &str, name: &str) -> BTreeMap<String, String> {
         let record = format!("_hafleet.{name}.");
-        let sets = self.record_sets(zone).into_iter();
+        let sets = self.record_sets(zone_id).into_iter();
         let value = sets
             .filter(|set| set.record_type == "TXT" && set.name == record)
             .find_map(|set| set.values.into_iter().next())

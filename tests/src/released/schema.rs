@@ -9,9 +9,9 @@ const REQUIRED_SUFFIX: &str = " is required";
 
 /// Flattens `schema` into lines of three forms:
 ///
-/// - `frontends[].binds[].port: integer`: the property accepts any value of this type.
-/// - `backends[].balance: "source"`: the property accepts this value.
-/// - `frontends[].name is required`: the property must be present if its parent object is.
+/// - `.frontends[].binds[].port: integer`: the property accepts any value of this type.
+/// - `.backends[].balance: "source"`: the property accepts this value.
+/// - `.frontends[].name is required`: the property must be present if its parent object is.
 pub fn schema_lines(schema: &Value) -> BTreeSet<String> {
     let mut walker = SchemaWalker {
         schema,

@@ -39,35 +39,35 @@ impl ChangeHistory {
         }
     }
 
-    /// Returns the latest spec that changed `backend`, or shared settings, shortly before the Unix time `since_ms`.
-    /// Returns `None` if there is no such spec or the history is unavailable.
-    pub(crate) fn change_before(&self, backend: &str, since_ms: i64) -> Option<Header> {
+    /// Returns the latest spec that changed `backend`, or shared settings, shortly before the backend failed at the
+    /// Unix time `failed_at_ms`. Returns `None` if there is no such spec or the history is unavailable.
+    pub(crate) fn change_before(&self, backend: &str, failed_at_ms: i64) -> Option<Header> {
         let newest = self.specs.document()?;
-        let key = (newest.revision_id(), backend.to_owned(), since_ms);
+        let key = (newest.revision_id(), backend.to_owned(), failed_at_ms);
         let mut cache = self.cache.lock();
         if let Some((_, cached)) = cache.iter().find(|(cached, _)| *cached == key) {
             return cached.clone();
         }
-        let change = self.find(newest, backend, since_ms);
+        let change = self.find(newest, backend, failed_at_ms);
         cache.push_front((key, change.clone()));
         cache.truncate(CACHE_CAPACITY);
         change
     }
 
     /// Walks back through the history from `newest`. A revision that cannot be parsed counts as a change.
-    fn find(&self, newest: Arc<Document>, backend: &str, since_ms: i64) -> Option<Header> {
+    fn find(&self, newest: Arc<Document>, backend: &str, failed_at_ms: i64) -> Option<Header> {
         let mut document = newest;
         for _ in 0..MAX_REVISIONS_SEARCHED {
             let header = document.header().clone();
-            let delay_ms = since_ms.saturating_sub(header.written_at_ms);
-            if delay_ms >= ATTRIBUTION_WINDOW_MS {
+            let change_to_failure_ms = failed_at_ms.saturating_sub(header.written_at_ms);
+            if change_to_failure_ms >= ATTRIBUTION_WINDOW_MS {
                 return None;
             }
             // The first revision has no parent and does not count as a change.
             let parent = header.parent?.revision;
             let parent = self.cluster.revision(DocumentKind::Spec, parent);
             let parent = Arc::new(parent.ok()??);
-            let precedes_failure = delay_ms >= -MAX_CLOCK_SKEW_MS;
+            let precedes_failure = change_to_failure_ms >= -MAX_CLOCK_SKEW_MS;
             if precedes_failure && self.has_changed(backend, &parent, &document) {
                 return Some(header);
             }
@@ -86,7 +86,7 @@ impl ChangeHistory {
 
 /// Returns whether the specs differ in `backend` or in settings that all backends share.
 fn has_changed(backend: &str, before: &Spec, after: &Spec) -> bool {
-    // A template can affect any backend, so every difference counts.
+    // A Jinja `template` generates the whole configuration and can affect any backend, so every difference counts.
     if before.template.is_some() || after.template.is_some() {
         return before != after;
     }

@@ -51,11 +51,11 @@ struct Login {
 }
 
 impl Logins {
-    /// Returns `None` if the dashboard is disabled. Links use `address` if the listener binds a wildcard address.
-    pub(crate) fn new(listening: Option<&(HttpConfig, Port)>, address: IpAddr) -> Option<Self> {
-        let (config, port) = listening.filter(|(config, _)| config.dashboard)?;
+    /// Returns `None` if the dashboard is disabled. Links use `node_address` if the listener binds a wildcard address.
+    pub(crate) fn new(http_listener: Option<&(HttpConfig, Port)>, node_address: IpAddr) -> Option<Self> {
+        let (config, port) = http_listener.filter(|(config, _)| config.dashboard)?;
         let host = match config.listen.ip() {
-            ip if ip.is_unspecified() => address,
+            ip if ip.is_unspecified() => node_address,
             ip => ip,
         };
         let scheme = if config.tls { "https" } else { "http" };
@@ -140,6 +140,7 @@ impl SessionStore {
         let certificate_digest = Digest::of(&caller.certificate);
         let mut sessions = self.sessions.lock();
         if sessions.len() >= MAX_ENTRIES {
+            // A session is idle if only this map refers to it.
             sessions.retain(|_, session| Arc::strong_count(session) > 1);
         }
         let session = sessions.entry((certificate_digest, caller.remote.ip()));
@@ -157,8 +158,8 @@ impl SessionStore {
 }
 
 impl SessionProvider for SessionStore {
-    fn redeem_link(&self, secret: Digest, client: &HttpPeer) -> Option<Arc<Session>> {
-        let caller = self.logins.redeem(secret)?;
+    fn redeem_link(&self, secret_digest: Digest, client: &HttpPeer) -> Option<Arc<Session>> {
+        let caller = self.logins.redeem(secret_digest)?;
         self.get_or_create_session(&Caller {
             remote: client.remote,
             ..caller

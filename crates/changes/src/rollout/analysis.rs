@@ -1,5 +1,5 @@
 //! Collects the inputs of the traffic analysis from other nodes, and combines their reports into a verdict. A node's
-//! `Baseline` summarises its recent traffic. A change's `Scope` is the set of frontends and backends that it affects.
+//! `Baseline` summarises its recent traffic. A change's `Scope` is the *proxies* (frontends and backends) it affects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -95,7 +95,8 @@ impl Rollouts {
         eligible.collect()
     }
 
-    /// Combines the verdicts of the nodes that received `revision` without a canary, ignoring the `accepted` proxies.
+    /// Combines the verdicts of the nodes that received `revision` without a canary. The `accepted` proxies, which the
+    /// user named with `--accept`, cannot fail the revision.
     pub(crate) fn assess_revision(
         &self,
         revision: Revision,

@@ -51,7 +51,7 @@ pub(crate) async fn run(
 }
 
 fn format_plan(plan: &v1::PlanSpecResponse) -> String {
-    let orders = plan
+    let certificate_orders = plan
         .orders
         .iter()
         .map(|order| format!("would order certificate {order}"));
@@ -75,7 +75,7 @@ fn format_plan(plan: &v1::PlanSpecResponse) -> String {
     let mut sections = vec![
         summary(plan),
         plan.diff.trim_end().to_owned(),
-        orders.collect::<Vec<_>>().join("\n"),
+        certificate_orders.collect::<Vec<_>>().join("\n"),
         print::table(&["nodes", "change", "reason"], rows.collect()),
         waves,
         steps.collect::<Vec<_>>().join("\n"),

@@ -38,7 +38,7 @@ fn require_revocation_check(documents: &Documents) -> Result<(), HandlerError> {
     }
 }
 
-/// Promises `term` to `leader`, and returns the ID of each document's newest revision.
+/// Promises `term` to `leader`, and returns the *heads*: the ID of each document's newest revision.
 ///
 /// # Errors
 /// Fails if this term or a later one was promised to another leader, or if the promise cannot be persisted.
@@ -80,11 +80,11 @@ pub fn store(
     }
     check_term(documents, term)?;
     let (kind, revision_id) = (document.kind(), document.revision_id());
-    let is_ancestry_final = false;
+    let is_longest_available_ancestry = false;
     let adopted = documents.with_promise((id, term), || {
         match fleet_ids_differ(documents.effective_fleet_id(), fleet_id) {
             true => documents.store_foreign(document),
-            false => documents.adopt(document, ancestry, is_ancestry_final),
+            false => documents.adopt(document, ancestry, is_longest_available_ancestry),
         }
     })?;
     let outcome = adopted
@@ -108,10 +108,10 @@ fn check_term(documents: &Documents, term: Term) -> Result<(), HandlerError> {
     }
 }
 
-/// Returns the revision `revision_id` (the newest if `None`), which may be a conflict, and its ancestry.
+/// Returns the revision `revision_id` (the newest if `None`), which may be a conflict, and the IDs of its ancestors.
 ///
-/// A revision in the history is labelled with this fleet's ID, even if it was adopted from another fleet before this
-/// fleet had an ID.
+/// Unless it is a conflict, the revision is labelled with this fleet's ID. This includes revisions that this node
+/// accepted from another fleet before its own fleet had an ID.
 ///
 /// # Errors
 /// Fails if the revision is not stored, or if the store fails.
@@ -120,7 +120,8 @@ pub fn fetch(
     kind: DocumentKind,
     revision_id: Option<RevisionId>,
 ) -> Result<(Document, Vec<RevisionId>), HandlerError> {
-    // Read the fleet ID before the history, because a switch of fleets clears the history first.
+    // Joining another fleet clears the history and then changes the ID. Read the ID first, so that a revision of the
+    // old fleet never gets the new ID.
     let local_fleet_id = documents.fleet_id();
     let stored = match revision_id {
         Some(revision_id) => documents.revision_by_id(kind, revision_id)?,

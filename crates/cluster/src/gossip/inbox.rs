@@ -1,4 +1,4 @@
-//! Validates the gossip frames of all peers and queues them for chitchat.
+//! Validates the gossip frames of all peers and queues them for chitchat, the gossip library.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

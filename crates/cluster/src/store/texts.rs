@@ -1,5 +1,5 @@
-//! Stores attachments by their digest, so that revisions can share them. The stored format uses older names: the table
-//! is `texts`, and a revision's header lists the digests of its attachments in `kept`.
+//! Stores *attachments* (the files that a spec refers to) by digest, so that revisions can share them. The stored
+//! format uses older names: the table is `texts`, and a header lists the digests of its attachments in `kept`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -82,7 +82,7 @@ pub(super) fn sweep(
         return Ok(());
     }
     let bodies = transaction.open_table(BODIES)?;
-    let mut spare_referenced = |kind: u8, header: &Header| -> Result<(), TransactionError> {
+    let mut exclude_referenced = |kind: u8, header: &Header| -> Result<(), TransactionError> {
         let (revision, digest) = (header.stamp.revision, header.stamp.digest.to_string());
         let key = (kind, revision.term.0, revision.sequence, digest.as_str());
         if header.kept.iter().any(|digest| candidates.contains(digest))
@@ -96,14 +96,14 @@ pub(super) fn sweep(
         let (key, record) = entry?;
         if let Some(header) = serde_json::from_str::<HistoryRecord>(record.value())?.header {
             let (kind, ..) = key.value();
-            spare_referenced(kind, &header)?;
+            exclude_referenced(kind, &header)?;
         }
     }
     for entry in transaction.open_table(CONFLICTS)?.iter()? {
         let (key, conflict) = entry?;
         let conflict: Conflict = serde_json::from_str(conflict.value())?;
         let (kind, ..) = key.value();
-        spare_referenced(kind, &conflict.header)?;
+        exclude_referenced(kind, &conflict.header)?;
     }
     let mut table = transaction.open_table(ATTACHMENTS)?;
     for digest in candidates {

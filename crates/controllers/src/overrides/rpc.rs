@@ -1,4 +1,5 @@
-//! RPC handlers that list and change overrides.
+//! RPC handlers that list and change overrides: `drain` and `undrain` a node, set a server's `state` or `weight`,
+//! `forget` (remove) a node, and `dismiss` a conflict. *Adoption* is the agent's takeover of a running HAProxy.
 
 use std::time::Duration;
 
@@ -141,8 +142,8 @@ pub async fn dismiss(
     .await
 }
 
-/// Applies `write` to the overrides document. Fails unless this node is the leader. `disabled_before_adoption` is the
-/// server that `write` enables, if that server was disabled in HAProxy before the agent took over.
+/// Applies `write` to the overrides document. Fails unless this node is the leader. If `write` enables a server that
+/// was disabled in HAProxy before adoption, `disabled_before_adoption` is that server.
 pub(crate) async fn write_override(
     local: &LocalNode,
     write: OverrideWrite,
@@ -177,7 +178,7 @@ pub(crate) async fn write_override(
         response.get_mut().until = expiry_time(local, &write.change);
         return Ok(response);
     }
-    // Nothing changed, so confirm the existing revision, if there is one.
+    // Nothing changed, so report whether a quorum has stored the existing revision, if there is one.
     let Some(current) = overrides.document() else {
         let known_nodes = local.fleet.view().known_count();
         return Ok(Response::new(v1::WriteOverrideResponse {
@@ -216,7 +217,7 @@ fn expiry_time(local: &LocalNode, change: &OverrideChange) -> Option<pbjson_type
 
 fn override_targets(local: &LocalNode) -> OverrideTargets {
     let view = local.fleet.view();
-    let node = |member: &Member| KnownNode {
+    let to_known_node = |member: &Member| KnownNode {
         id: member.report.id.clone(),
         generation: member.report.generation,
         is_live: member.liveness.is_live(),
@@ -228,7 +229,7 @@ fn override_targets(local: &LocalNode) -> OverrideTargets {
         revision_ids.collect::<Vec<_>>()
     });
     OverrideTargets {
-        nodes: view.members.iter().map(node).collect(),
+        nodes: view.members.iter().map(to_known_node).collect(),
         servers: known_servers(local),
         conflicts: conflicts.collect(),
         disabled_before_adoption: None,
@@ -266,8 +267,8 @@ fn known_servers(local: &LocalNode) -> KnownServers {
             .ok()
     });
     let mut known = KnownServers::default();
-    for current in local.renderer.all_current().chain(local_config) {
-        known.merge(KnownServers::from_rendered(current.rendered()));
+    for config in local.renderer.all_current().chain(local_config) {
+        known.merge(KnownServers::from_rendered(config.rendered()));
     }
     known
 }

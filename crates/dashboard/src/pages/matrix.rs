@@ -62,7 +62,7 @@ pub(super) struct Row {
     pub(super) check_detail: String,
 }
 
-/// The overall state of a row. Folded rows are sorted in this order, so that disputed or changing servers come first.
+/// The overall state of a row, in the sort order of folded rows. `Unsettled` rows have an outlier or a transition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum RowHealth {
     Unsettled,
@@ -196,7 +196,7 @@ impl Matrix {
 }
 
 fn build_row(
-    name: &str,
+    server_name: &str,
     by_node: &BTreeMap<&str, &ServerView>,
     columns: &[(&String, bool)],
 ) -> Row {
@@ -205,12 +205,12 @@ fn build_row(
         .filter(|server| server.status == "DOWN")
         .count();
     // In a tie, the load balancers that report DOWN are the outliers.
-    let is_outlier = down_count < by_node.len() && down_count * 2 <= by_node.len();
+    let is_down_an_outlier = down_count < by_node.len() && down_count * 2 <= by_node.len();
     let cells = columns.iter().map(
         |(node_id, is_reachable)| match by_node.get(node_id.as_str()) {
             Some(server) => Cell {
                 state: match CellState::from_status(&server.status) {
-                    CellState::Down if is_outlier => CellState::Outlier,
+                    CellState::Down if is_down_an_outlier => CellState::Outlier,
                     state => state,
                 },
                 status: server.status.clone(),
@@ -244,7 +244,7 @@ fn build_row(
         }
     });
     Row {
-        servers: vec![name.to_owned()],
+        servers: vec![server_name.to_owned()],
         cells: cells.collect(),
         sessions: sum(|server| server.traffic.sessions),
         queue: sum(|server| server.traffic.queue),

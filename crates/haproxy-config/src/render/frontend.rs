@@ -1,10 +1,8 @@
-//! Renders a `frontend` section.
+//! Renders a `frontend` section. Each `path` or `origin` is a field's path in the spec, which errors refer to.
 //!
 //! The order is: binds, logging and forwarded headers, the spec's `raw` lines, access control, redirects, routes and
 //! the default backend. ACME challenges and the blocklist are handled before any other rule that decides on a request.
-//!
-//! The first matching rule wins, so `raw` rules take precedence, and the structured rules handle the remaining
-//! requests.
+//! The first matching rule wins, so `raw` rules take precedence over those generated from other fields.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -33,7 +31,7 @@ pub(super) struct FrontendContext<'a> {
     pub(super) families: AddressFamilies,
     pub(super) certificates: &'a InstalledCertificates,
     /// Whether certificates may be added at runtime, together with their backends. If so, a bind uses a crt-list when
-    /// all its certificates are installed.
+    /// all its certificates are among the fleet's installed `certificates`.
     pub(super) supports_dynamic_certificates: bool,
     /// Whether `defaults` enables `option httplog`, which mode tcp does not support.
     pub(super) has_default_httplog: bool,
@@ -42,7 +40,7 @@ pub(super) struct FrontendContext<'a> {
     pub(super) serves_acme_challenges: bool,
     /// The fleet's VIPs, which this machine holds only at times.
     pub(super) vips: &'a BTreeSet<IpAddr>,
-    /// The names of the structured backends.
+    /// The names of the backends in the spec's `backends` list, as opposed to those defined in `raw` text.
     pub(super) backends: &'a BTreeSet<&'a str>,
 }
 
@@ -208,8 +206,8 @@ fn bind_certificates(
     lines: &mut Lines,
     path: &str,
     tls: &BindTls,
-    frontend: &str,
-    index: usize,
+    frontend_name: &str,
+    bind_index: usize,
     context: FrontendContext<'_>,
 ) -> BindCertificates {
     let dir = &context.node.certificate_dir;
@@ -223,17 +221,17 @@ fn bind_certificates(
     if fits_on_line && !can_change_at_runtime {
         return BindCertificates::Inline(files);
     }
-    let name = format!("{frontend}.{index}");
+    let name = format!("{frontend_name}.{bind_index}");
     match AuxFile::crt_list(&name, &files) {
         Ok(file) => BindCertificates::CrtList(
             file,
             can_change_at_runtime.then_some(CertificateList { name, files }),
         ),
         Err(_) if fits_on_line => BindCertificates::Inline(files),
-        Err(file) => {
+        Err(invalid_path) => {
             let message = format!(
                 "more than {MAX_INLINE_CERTIFICATES} certificates require a crt-list, which cannot contain \
-                 {file:?}: use a path without spaces, brackets, # or \\"
+                 {invalid_path:?}: use a path without spaces, brackets, # or \\"
             );
             lines.report_error(&format!("{path}.tls.certificates"), message);
             BindCertificates::Inline(Vec::new())

@@ -96,8 +96,8 @@ pub(crate) fn redact_diagnostics(
         paths.any(|name| name == Some(file.name()))
     };
     let spec_files = configuration.spec_files().iter().filter(is_referenced);
-    let spec_files = spec_files.flat_map(|file| words(file.text()));
-    let visible_words: BTreeSet<_> = words(configuration.body()).chain(spec_files).collect();
+    let spec_file_words = spec_files.flat_map(|file| words(file.text()));
+    let visible_words: BTreeSet<_> = words(configuration.body()).chain(spec_file_words).collect();
     let diagnostics = diagnostics.into_iter().map(|diagnostic| Diagnostic {
         message: redact_message(&diagnostic.message, &visible_words)
             .replace("No such file or directory", UNREADABLE)

@@ -1,4 +1,4 @@
-//! Sends test requests to a dry-run HAProxy, and matches them with its log entries.
+//! Sends a spec's routing tests to a sandboxed HAProxy (a *dry run*), and matches each request with its log entry.
 
 use std::collections::HashMap;
 use std::io;

@@ -39,8 +39,8 @@ pub(crate) use migrate::{enable as enable_migration, obstacle as migration_obsta
 pub(crate) use soft_stop::{close_sockets, settle_time};
 pub(crate) use window::{SynAction, Window};
 
-/// The maximum *settle* time: how long TCP handshakes in progress get to complete before the old sockets close. It is
-/// below [`ARM_TTL`], so that the remaining steps finish before the firewall rules expire.
+/// The maximum time that TCP handshakes in progress get to complete (*settle*) before the old sockets close. It is
+/// below [`ARM_TTL`], the lifetime of the firewall rules, so that the remaining steps finish before they expire.
 pub(crate) const MAX_SETTLE: Duration = Duration::from_millis(1_500);
 
 /// The method by which the old process hands its listeners over to the new one.

@@ -43,7 +43,7 @@ fn spec(up: SocketAddr, client_timeout_secs: u16, backend_fields: &str) -> Strin
 const CHECK: &str = ", health_check: {type: http, interval: 20ms}";
 
 #[test]
-fn loaded_check_is_toggled_at_runtime() {
+fn check_loaded_at_startup_is_toggled_at_runtime() {
     sandboxed(async || {
         let (home, mut proxy) = Home::with_proxy().await;
         let up = spawn_app("up").await;

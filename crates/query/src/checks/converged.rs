@@ -32,7 +32,7 @@ pub(super) fn answer(gathered: &GatheredParts) -> Answer {
     from_verdicts(verdicts, summary, vec![datum])
 }
 
-fn evaluate(node: &NodePart, newest: &str, newest_endpoints: &str) -> (Standing, String) {
+fn evaluate(node: &NodePart, newest_revision: &str, newest_endpoints: &str) -> (Standing, String) {
     if !node.apply_error.is_empty() {
         return (Standing::Critical, node.apply_error.clone());
     }
@@ -41,14 +41,14 @@ fn evaluate(node: &NodePart, newest: &str, newest_endpoints: &str) -> (Standing,
         let message = "running a canary spec; see `hafleet rollout`";
         return (Standing::Warning, message.to_owned());
     }
-    if node.applied_revision != newest {
+    if node.applied_revision != newest_revision {
         let running = match node.applied_revision.as_str() {
             "" => "no spec",
             revision => revision,
         };
         return (
             Standing::Warning,
-            format!("running {running}; the latest is {newest}"),
+            format!("running {running}; the latest is {newest_revision}"),
         );
     }
     let has_stale_endpoints =
@@ -60,5 +60,5 @@ fn evaluate(node: &NodePart, newest: &str, newest_endpoints: &str) -> (Standing,
             format!("running endpoints {applied}; the latest are {newest_endpoints}"),
         );
     }
-    (Standing::Ok, format!("running {newest}"))
+    (Standing::Ok, format!("running {newest_revision}"))
 }

@@ -35,7 +35,7 @@ const MAX_DEPTH: usize = 120;
 
 type EvalResult = Result<Value, EvalError>;
 
-/// Evaluates `root` over the gathered parts, and returns its value or the reason why it is unknown.
+/// Evaluates `root` over the data `gathered` from all load balancers. Returns its value, or why that is unknown.
 pub(super) fn evaluate(
     root: &IdedExpr,
     dependencies: &Dependencies,
@@ -73,11 +73,11 @@ impl<'a> Evaluator<'a> {
 
     pub(super) fn eval(&mut self, expression: &'a IdedExpr) -> EvalResult {
         self.budget.charge_steps(1)?;
-        let bytes = self.budget.remaining_bytes();
+        let remaining_bytes_before = self.budget.remaining_bytes();
         let value = self.eval_node(expression);
-        // A scalar result or an error keeps no intermediate allocation alive.
+        // Refund the memory charged for intermediate values, because a scalar result or an error keeps none alive.
         if !matches!(value, Ok(Value::List(_) | Value::Map(_) | Value::String(_))) {
-            self.budget.restore(bytes);
+            self.budget.restore(remaining_bytes_before);
         }
         value
     }
@@ -238,12 +238,13 @@ impl<'a> Evaluator<'a> {
         result
     }
 
-    /// Runs a comprehension over `elements`. The accumulator is at `scope[slot]`, and the loop variable follows it.
+    /// Runs a comprehension over `elements`. The accumulator is at `scope[accumulator_index]`, before the loop
+    /// variable.
     fn run_loop(
         &mut self,
         comprehension: &'a ComprehensionExpr,
         elements: &[Value],
-        slot: usize,
+        accumulator_index: usize,
     ) -> EvalResult {
         // `all` and `exists` have a bool accumulator, which changes only when an element decides the result. Until
         // then, an element's error is kept pending; afterwards it is irrelevant.
@@ -251,15 +252,15 @@ impl<'a> Evaluator<'a> {
         for element in elements {
             self.budget.charge_steps(1)?;
             // Save the accumulator, because evaluating the condition moves it out of the scope.
-            let accumulator = self.scope[slot].1.clone();
+            let accumulator = self.scope[accumulator_index].1.clone();
             let should_continue = self.eval_bool(&comprehension.loop_cond)?;
             let previous_bool = matches!(accumulator, Value::Bool(_)).then(|| accumulator.clone());
-            self.scope[slot].1 = accumulator;
+            self.scope[accumulator_index].1 = accumulator;
             if !should_continue {
                 break;
             }
-            self.scope[slot + 1].1 = element.clone();
-            self.scope[slot].1 = match (self.eval(&comprehension.loop_step), previous_bool) {
+            self.scope[accumulator_index + 1].1 = element.clone();
+            self.scope[accumulator_index].1 = match (self.eval(&comprehension.loop_step), previous_bool) {
                 (Err(EvalError::Failed(message)), Some(previous)) => {
                     pending_error = Some(message);
                     previous

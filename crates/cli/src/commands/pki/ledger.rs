@@ -34,7 +34,7 @@ pub(crate) fn record_certificate(ca_dir: &Path, issued: &IssuedCertificate) -> a
     )
 }
 
-/// The owner recorded for a fleet-wide intermediate CA. No node can have this ID, because it is invalid.
+/// The owner recorded for an intermediate CA that all nodes share. It is not a valid node ID, so it matches no node.
 pub(super) const FLEET_OWNER: &str = "the fleet";
 
 /// Records the intermediate CA `issued`, whose `owner` is a node ID or [`FLEET_OWNER`].

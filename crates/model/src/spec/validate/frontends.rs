@@ -1,4 +1,4 @@
-//! Validation of frontends, and their binds, redirects and routes.
+//! Validation of frontends, and their binds, redirects and routes. A `path` parameter is a field's path in the spec.
 
 use super::{Validator, closest_match};
 use crate::spec::{Bind, BindTls, ClientVerify, Frontend, Mode, Redirect, Route, Www};

@@ -11,6 +11,7 @@ mod plan;
 
 use crate::measurement::Measurement;
 
+/// Runs the DNS benchmarks. `scale` adjusts a default number of rounds, or of seconds for the idle fleet.
 pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
     let (small_fleet_nodes, default_fleet_nodes) = (2, 3);
     [
