@@ -57,8 +57,8 @@ impl From<&Overrides> for ServerOverrides {
 }
 
 impl ServerOverrides {
-    /// Applies the weight overrides to `spec`. A spec with a template is left unchanged: the template writes the
-    /// servers.
+    /// Applies the weight overrides to `spec`. If the spec generates `haproxy.cfg` from its own `template`, it is left
+    /// unchanged, because that template writes the server lines.
     pub(crate) fn apply_weights(&self, spec: &mut Spec) {
         if spec.template.is_some() {
             return;

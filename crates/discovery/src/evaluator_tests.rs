@@ -181,7 +181,8 @@ fn empty_first_response_of_new_sources_is_deferred() {
 fn static_servers_are_kept_until_replacing_sources_respond() {
     let static_spec = "version: 1\nbackends:\n  - {name: app, servers: [{name: s9, address: 192.0.2.9, port: 80}]}\n";
     let mut leader = Leader::new(static_spec);
-    let copy = |name: &str| Endpoint {
+    // The endpoints hold copies of static servers, which stay in service until the replacing sources respond.
+    let static_copy = |name: &str| Endpoint {
         name: name.into(),
         address: Ipv4Addr::new(192, 0, 2, 9).into(),
         port: 80,
@@ -189,7 +190,7 @@ fn static_servers_are_kept_until_replacing_sources_respond() {
         zone: None,
         source: STATIC_SOURCE.into(),
     };
-    let copies = vec![copy("s8"), copy("s9")];
+    let copies = vec![static_copy("s8"), static_copy("s9")];
     leader.document.backends = [("app".to_owned(), copies)].into();
     let evaluate_names = |leader: &mut Leader| {
         let evaluation =

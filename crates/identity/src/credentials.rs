@@ -32,7 +32,7 @@ pub(crate) const HTTP_2: &[u8] = b"h2";
 /// The ALPN protocol ID of HTTP/1.1 (RFC 7301 section 6).
 const HTTP_1: &[u8] = b"http/1.1";
 
-/// The lifetime of the substitute for a token owner's expired certificate (see [`Credentials::verify_token_owner`]).
+/// The lifetime of a certificate that stands in for an expired one (see [`Credentials::verify_token_owner`]).
 const SUBSTITUTE_VALIDITY: Duration = Duration::from_secs(24 * 3600);
 
 /// The number of hexadecimal digits in a CA fingerprint. This distinguishes two fleets with the same name, but is not
@@ -49,7 +49,8 @@ pub struct Credentials {
     files: IdentityFiles,
     /// The current certificate, key, CAs and CRLs, shared with all listeners and connections.
     live: Arc<LiveCredentials>,
-    /// The intermediate CA that certifies both nodes and users (see [`crate::intermediate_ca`]), with its key.
+    /// The *fleet-wide* intermediate CA, with its key. It certifies nodes and users; a per-node one certifies only
+    /// nodes.
     intermediate_ca: Mutex<Option<Arc<IntermediateCa>>>,
 }
 
@@ -201,7 +202,8 @@ impl Credentials {
         lists.cloned().collect()
     }
 
-    /// Replaces the set of removed nodes, and revokes the certificates that each has held since before the given time.
+    /// Replaces the set of removed nodes. Each has a cutoff time: its certificates from before that time are revoked,
+    /// and so are their renewals by an intermediate CA.
     pub fn set_removed_nodes(&self, removed: BTreeMap<NodeId, Timestamp>) {
         self.live.set_removed_nodes(removed);
     }
@@ -315,8 +317,8 @@ impl Credentials {
         self.verify_token_owner(&pem).map_err(with_path)
     }
 
-    /// Verifies the user who owns a token or access key, given their certificate as the first one in `pem`. Returns
-    /// their identity and a certificate that other nodes accept for them.
+    /// Verifies a *token owner*: the user on whose behalf a token or access key acts. Their certificate is the first in
+    /// `pem`. Returns their identity and a certificate that other nodes accept for them.
     ///
     /// The owner stays valid until revoked. If their certificate has expired, the fleet-wide intermediate CA issues a
     /// one-day substitute.
@@ -351,6 +353,7 @@ impl Credentials {
         if details.not_after > Timestamp::now() {
             return None;
         }
+        // Verify the certificate as of the start of its validity, so that every check except expiry applies.
         let not_before = Duration::from_secs(details.not_before.as_second().try_into().ok()?);
         self.verify_user_certificate_at(expired, UnixTime::since_unix_epoch(not_before))
             .ok()?;

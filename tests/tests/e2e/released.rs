@@ -60,8 +60,8 @@ fn every_spec_field_unknown_to_a_release_has_a_capability() {
     let current = schema::schema_lines(&Spec::json_schema());
     for release in Release::all() {
         let released = release.lines("spec.txt");
-        // Each capability guards a group of fields. A group is ignored if this release has any of its fields, so adding
-        // a new field to an already released capability fails the test.
+        // A *capability* guards a group of spec fields, which are rejected until every agent supports them. Only groups
+        // that are entirely new since this release count, so adding a field to a released capability fails the test.
         let is_released = |field: &&str| released.iter().any(|line| covers(field, line));
         let groups = Capability::SPEC_FIELDS.iter().map(|(_, fields)| *fields);
         let unreleased_groups = groups.filter(|fields| !fields.iter().any(is_released));

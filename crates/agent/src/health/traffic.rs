@@ -40,7 +40,7 @@ struct TrafficReport {
     analysis: Option<ChangeReport>,
 }
 
-/// Feeds the monitor with the samples that the backend monitor collects.
+/// Feeds the traffic [`Monitor`] with samples of HAProxy's statistics, and saves and gossips its results.
 pub(crate) struct TrafficTracker {
     cluster: Cluster,
     specs: SpecCache,
@@ -51,7 +51,7 @@ pub(crate) struct TrafficTracker {
     saved_incidents: Vec<SavedIncident>,
     /// The revision that HAProxy runs, and its spec if that is readable.
     running: Option<(Revision, Option<Arc<LoadedSpec>>)>,
-    /// The digest of the canary spec that HAProxy ran at the previous sample.
+    /// The digest of the candidate spec that HAProxy last ran as a canary. `NodeReport::tries` reports that candidate.
     canary: Option<Digest>,
     last_published: Option<(Instant, TrafficReport)>,
 }
@@ -121,7 +121,7 @@ impl TrafficTracker {
             self.canary = Some(candidate.spec);
         }
         // Once the rollout has ended, the candidate's digest is used one last time, to recognise a promotion.
-        let canary = match report.tries {
+        let candidate_digest = match report.tries {
             Some(_) => self.canary,
             None => self.canary.take(),
         };
@@ -137,17 +137,17 @@ impl TrafficTracker {
         let spec = (document.as_ref())
             .and_then(|document| block_in_place(|| self.specs.read(document).ok()));
         let is_promoted =
-            document.is_some_and(|document| Some(document.revision_id().digest) == canary);
+            document.is_some_and(|document| Some(document.revision_id().digest) == candidate_digest);
         let previous = self.running.replace((revision, spec.clone()));
         let scope = previous.filter(|_| !is_promoted).map(|(_, before)| {
             let specs = before.zip(spec.as_ref());
             specs.map_or_else(Scope::global, |(before, after)| scope(&before, after))
         });
         let settings = spec.as_ref().and_then(|spec| spec.spec.rollout.as_ref());
-        let stop_at = settings
+        let failure_tolerance = settings
             .map(|settings| settings.stop_at)
             .unwrap_or_default();
-        (self.monitor.lock()).begin(self.started.elapsed(), revision, scope, stop_at);
+        (self.monitor.lock()).begin(self.started.elapsed(), revision, scope, failure_tolerance);
     }
 
     fn save_incidents_if_changed(&mut self) {

@@ -22,11 +22,9 @@ use super::{HaproxyReport, Validator};
 const VERSION_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay before the request is also sent to the next node of the same version.
 const HEDGE_DELAY: Duration = Duration::from_secs(1);
-/// The maximum number of nodes that are queried per version.
 const MAX_NODES_PER_VERSION: usize = 3;
 const MAX_LISTED_NODES: usize = 4;
 
-/// The result of validating a spec with one HAProxy version.
 #[derive(Debug)]
 struct VersionCheck {
     /// The version and its nodes, such as "HAProxy 3.4.7 on lb2".
@@ -49,8 +47,8 @@ enum Verdict {
 
 impl Validator {
     /// Validates `candidate`, the rendered form of `spec`, with the local HAProxy and one node of every other version.
-    /// Fails if any version rejects the spec, except that only the local HAProxy can reject a previously stored spec.
-    /// `permit` is released after the local check, because the other nodes acquire their own permits.
+    /// Fails if any version rejects the spec. If the spec is already stored, other versions only add warnings. `permit`
+    /// limits concurrent validations here. It is released after the local check; other nodes have their own.
     pub(crate) async fn check_all_versions(
         &self,
         candidate: &RenderedSpec,
@@ -63,6 +61,7 @@ impl Validator {
             drop(permit);
             report
         };
+        // A witness runs no HAProxy and delegates the local check. Only its result shows which version is covered.
         let (mut report, other_checks) = match self.renderer.is_witness {
             true => {
                 let report = local_check.await?;
@@ -182,8 +181,8 @@ fn has_failed_to_apply(member: &Member) -> bool {
 /// Adds the diagnostics of other versions to `warnings`, omitting warnings that it already contains.
 ///
 /// # Errors
-/// Fails if `is_strict` is set and another version rejects the spec. A rejection by a node that cannot apply the
-/// current spec either is only a warning, because that node would otherwise block all changes.
+/// Fails if `is_strict` is set and another version rejects the spec. If the rejecting node has also failed to apply the
+/// current spec, its rejection is only a warning, because that node would otherwise block all changes.
 fn merge_checks(
     warnings: &mut Vec<Diagnostic>,
     others: Vec<VersionCheck>,

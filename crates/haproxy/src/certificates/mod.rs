@@ -3,7 +3,7 @@
 //! A bind refers to a certificate by name. If the fleet has a certificate with that name, the name resolves to a file
 //! that hafleet manages below the data directory. Otherwise it resolves to a file in the node's certificate directory.
 //! HAProxy reads the files at startup; [`crate::runtime`] queries the certificates of a running process, and
-//! [`crate::plan`] replaces them.
+//! [`crate::plan`] replaces them. A *placeholder* stands in for an ACME certificate that is ordered but not yet issued.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -24,7 +24,7 @@ use crate::render::RenderedConfig;
 pub(crate) use hafleet_haproxy_config::certificates::InstalledCertificates;
 pub use hafleet_haproxy_config::certificates::{FleetCertificate, InstalledCertificate};
 
-/// How long a placeholder file is kept after it was last needed, so that HAProxy can still check the proposed spec.
+/// How long a placeholder file is kept after it was last needed, so that HAProxy can finish validating a spec with it.
 const PLACEHOLDER_TTL: Duration = Duration::from_secs(60);
 
 /// The fleet certificates stored on a node. Clones are cheap and share their state.
@@ -39,7 +39,7 @@ struct Shared {
     /// The previously configured directory, if it still exists.
     previous_dir: Option<PathBuf>,
     installed: RwLock<Arc<InstalledCertificates>>,
-    /// The PEM and SHA-1 of the placeholder for certificates that are ordered but not yet issued.
+    /// The PEM and SHA-1 fingerprint of the placeholder.
     placeholder: OnceLock<(Confidential, String)>,
     /// Serializes changes to the files.
     file_state: Mutex<FileState>,
@@ -173,7 +173,7 @@ impl Certificates {
         }
     }
 
-    /// Sets the placeholder for certificates that are ordered but not yet issued. `sha1` is the fingerprint of `pem`.
+    /// Sets the placeholder certificate. `sha1` is the fingerprint of `pem`.
     pub fn set_placeholder(&self, pem: Confidential, sha1: String) {
         // Any placeholder will do, so the first one is kept.
         let _ = self.shared.placeholder.set((pem, sha1));
@@ -312,7 +312,7 @@ fn remove_previous_dir(previous_dir: &Path, applied: &RenderedConfig) {
     }
 }
 
-/// Removes the temporary files of `write_candidate` that an agent left behind when it was killed during a check.
+/// Removes the temporary files of [`Certificates::write_candidate`] that a killed agent left behind.
 fn remove_candidates(dir: &Path) {
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         if is_candidate(&entry.path()) {

@@ -46,8 +46,8 @@ impl MapRef {
         format!("#{}", self.id)
     }
 
-    /// Returns the map's category for a plan's reason, based on the part of its name after the last dot (`web.paths`).
-    /// The frontend name may contain dots, but that part does not.
+    /// Returns the map's category for the summary of a plan. A map is named `FRONTEND.PURPOSE`, such as `web.paths`.
+    /// The frontend name may contain dots, but the purpose does not.
     fn subject(&self) -> &'static str {
         let purpose = self.name.rsplit('.').next().unwrap_or_default();
         match purpose.split(':').next().unwrap_or_default() {
@@ -110,23 +110,20 @@ pub enum Step {
     /// Puts a server in maintenance (`set server … state maint`). It is deleted (`del server`) once its connections
     /// have closed.
     RemoveServer(ServerRef),
-    /// Adds a route to a map (`add map`).
+    /// Adds an entry, such as a route, to a map (`add map`).
     AddEntry {
         map: MapRef,
-        /// The pattern that requests are matched against.
         key: String,
-        /// The backend or path group to route to.
+        /// The result of the lookup, such as the backend to route to.
         value: String,
     },
-    /// Changes the destination of a route (`set map`).
+    /// Changes the value of a map entry (`set map`).
     SetEntry {
         map: MapRef,
-        /// The pattern that requests are matched against.
         key: String,
-        /// The backend or path group to route to.
         value: String,
     },
-    /// Removes a route from a map (`del map`).
+    /// Removes an entry from a map (`del map`).
     RemoveEntry { map: MapRef, key: String },
     /// Atomically replaces a map whose order is significant (`prepare map`, `commit map`).
     ReplaceMap { map: MapRef, entries: Vec<MapEntry> },
@@ -278,7 +275,7 @@ impl Step {
         )
     }
 
-    /// Returns the category under which the step appears in a plan's reason.
+    /// Returns the category under which the step appears in the summary of a plan.
     pub(super) fn subject(&self) -> &'static str {
         match self {
             Self::SetAddress { .. } => "server addresses",

@@ -2,7 +2,8 @@
 //!
 //! The new process is started, verified and recorded before the old one is soft-stopped (I10). If the two cannot listen
 //! at the same time, the old process closes its sockets first, and its configuration is restarted if the new process
-//! fails.
+//! fails. This switch is the *handover*. Some handover strategies open a *window*: a short period in which firewall
+//! rules hold or drop SYNs. The rules expire after [`ARM_TTL`] unless they are renewed.
 
 use hafleet_model::with_causes;
 use std::path::{Path, PathBuf};
@@ -36,14 +37,14 @@ const ABORT_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub(super) struct NextProcess<'a> {
     pub(super) rendered: &'a RenderedConfig,
-    /// The applied configuration to record for the new process.
     pub(super) applied: Arc<AppliedConfig>,
     pub(super) revision: Revision,
+    /// The sequence number of this HAProxy process. It is unrelated to the agent's generation.
     pub(super) generation: u64,
     pub(super) socket: PathBuf,
     /// The complete configuration file.
     pub(super) text: String,
-    /// The binds that are currently unavailable and must be omitted.
+    /// The binds that must be omitted for now, for example because another program uses their port.
     pub(super) unavailable: UnavailableBinds,
 }
 
@@ -76,7 +77,7 @@ impl NextProcess<'_> {
 
 impl Proxy {
     /// Validates `rendered`, starts a process for it and soft-stops the previous one. Returns a description of the
-    /// handover.
+    /// handover, or `None` if no process was running.
     pub(super) async fn replace(
         &mut self,
         rendered: &RenderedConfig,
@@ -134,6 +135,7 @@ impl Proxy {
         Ok(())
     }
 
+    /// Starts the new process from the agent itself, instead of through a service manager such as systemd.
     async fn replace_directly(
         &mut self,
         next: &NextProcess<'_>,
@@ -305,8 +307,8 @@ impl Proxy {
         &self,
         rendered: &RenderedConfig,
     ) -> Result<Vec<(Listener, String)>, StartError> {
-        let bound_listeners = self.current.borrow().clone();
-        let bound_listeners = bound_listeners
+        let current_process = self.current.borrow().clone();
+        let bound_listeners = current_process
             .map(|current| current.listeners)
             .unwrap_or_default();
         let conflicts = self

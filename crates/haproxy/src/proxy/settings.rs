@@ -11,7 +11,6 @@ use crate::handover::{FirewallChoice, HandoverChoice, MAX_SETTLE};
 use crate::process::ProcessMode;
 use crate::sandbox::Sandbox;
 
-/// The settings of one HAProxy instance.
 #[derive(Debug, Clone)]
 pub struct Settings {
     /// The path of the HAProxy binary. Defaults to `haproxy` in `PATH`.
@@ -23,13 +22,13 @@ pub struct Settings {
     pub secrets_dir: Option<PathBuf>,
     /// The directory for runtime sockets. The system limits its path to about 70 characters.
     pub runtime_dir: PathBuf,
-    /// Whether the agent or a service starts HAProxy.
+    /// Whether the agent starts HAProxy itself, or through a *service* such as a systemd unit or an init script.
     pub process: ProcessMode,
     /// The file from which a service reads its configuration. Defaults to `haproxy.cfg` in [`Self::config_dir`].
     pub config_file: Option<PathBuf>,
     /// The service's master CLI socket (`haproxy -S`), used to detect failed reloads.
     pub master_socket: Option<PathBuf>,
-    /// The handover strategy for reloads.
+    /// The strategy for the *handover*: moving traffic from the old process to the new one during a reload.
     pub handover: HandoverChoice,
     /// The firewall used by strategies that drop or hold SYN packets.
     pub firewall: FirewallChoice,

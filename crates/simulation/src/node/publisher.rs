@@ -2,6 +2,8 @@
 //!
 //! A round reads both resources and changes those that are out of date. Before the first read of a term and before each
 //! Elastic IP move, the leader holds a *vote*, in which a quorum confirms that its term is still current (I21).
+//!
+//! The `injector` can plant a deliberate bug, to test that the simulation finds it. Normally it changes nothing.
 
 use std::collections::BTreeSet;
 
@@ -29,6 +31,7 @@ pub(super) struct Publisher {
     is_confirmed: bool,
     vote: Option<(TermVote, AfterVote)>,
     publication: Publication,
+    /// Decides whether the Elastic IP may move, given that a rival leader may exist.
     fence: Fence<Association>,
 }
 
@@ -43,6 +46,7 @@ enum AfterVote {
 struct PendingMove {
     from: Option<Association>,
     to: usize,
+    /// Whether the DNS name's ownership record, which identifies the last writer, names this leader.
     holds_dns: bool,
 }
 

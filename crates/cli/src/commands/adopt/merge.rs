@@ -1,6 +1,7 @@
 //! `hafleet adopt --merge` and `--settle`: combines the nodes' *local configurations* (their adopted haproxy.cfg files)
-//! into the fleet's spec. Shared lines appear once. Each difference becomes a template conditional, so every node keeps
-//! its own version until a user *settles* the difference by choosing one version for all nodes.
+//! into the fleet's spec, as a template that each node expands into its haproxy.cfg. Shared lines appear once. Each
+//! difference becomes a conditional, so every node keeps its own version until a user *settles* the difference by
+//! choosing one version for all nodes. The API calls a local configuration an `own_configuration`.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::str::FromStr;
@@ -57,9 +58,7 @@ struct MergeReport {
     nodes: Vec<String>,
     /// The number of remaining differences. `places` is the released JSON key.
     places: usize,
-    /// The nodes whose HAProxy was reloaded.
     reloaded: Vec<String>,
-    /// The names of the files in the spec.
     files: Vec<String>,
     /// Notes on files that differ between nodes or were not copied into the spec.
     remarks: Vec<String>,
@@ -184,8 +183,8 @@ pub(super) async fn settle(
         .collect();
     let (current, current_revision) = current_spec(&mut client).await?;
     let template = current.as_ref().and_then(|spec| spec.template.as_ref());
-    let template = template.map_or("", String::as_str);
-    let mut merged_template = MergedTemplate::parse(template);
+    let old_text = template.map_or("", String::as_str);
+    let mut merged_template = MergedTemplate::parse(old_text);
     let count = merged_template.difference_count();
     let mut settlements = settlements.to_vec();
     // Settle from last to first, so that the earlier differences keep their numbers.
@@ -213,10 +212,10 @@ pub(super) async fn settle(
     // Drop the files that are no longer referenced.
     let mut files = current.as_ref().map(|spec| spec.files.clone());
     let files = files.get_or_insert_default();
-    let settled = merged_template.to_template();
+    let settled_text = merged_template.to_template();
     let referenced_files =
         |text| BTreeSet::from_iter(named_files(text).into_iter().map(|file| file.name));
-    let unreferenced: BTreeSet<_> = &referenced_files(template) - &referenced_files(&settled);
+    let unreferenced: BTreeSet<_> = &referenced_files(old_text) - &referenced_files(&settled_text);
     files.retain(|name, _| !unreferenced.contains(name.as_str()));
     let report = MergeReport {
         files: files.keys().cloned().collect(),
@@ -314,7 +313,7 @@ async fn current_spec(client: &mut Client) -> Result<(Option<Spec>, Option<Strin
 }
 
 /// Applies `merged` as the fleet's spec and returns the new revision, keeping the [`Spec::preserved_sections`] of
-/// `current`. The pair is the result of [`to_spec_files`]. Fails if the fleet's revision is no longer `expected`.
+/// `current`. `files` and `contents` come from [`to_spec_files`]. Fails if the fleet's revision is not `expected`.
 async fn apply_merged(
     client: &mut Client,
     merged: &MergedTemplate,
@@ -352,7 +351,7 @@ fn merged_spec(
     files.append(&mut spec.files);
     spec.files = files;
     let template = merged.to_template();
-    // Without conditionals or escaped tags, the template is a plain haproxy.cfg.
+    // A template without conditionals is a plain haproxy.cfg, unless it has escaped template syntax: `{{ "{%" }}`.
     match merged.difference_count() == 0 && !template.contains("{{ \"") {
         true => spec.haproxy_cfg = Some(template),
         false => spec.template = Some(template),

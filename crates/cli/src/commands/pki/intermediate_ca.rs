@@ -1,5 +1,6 @@
-//! `hafleet pki intermediate`: creates or replaces the intermediate CA of the fleet, or of a single node. In the
-//! fleet's status, `issuer` is the serial number of the fleet's intermediate CA, or empty if it has none.
+//! `hafleet pki intermediate`: creates or replaces an intermediate CA, with which agents issue certificates without the
+//! root CA's key. It is either shared by the whole fleet, or belongs to a single node. In the fleet's status, `issuer`
+//! is the serial number of the fleet's intermediate CA, or empty if it has none.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -33,7 +34,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub(super) const REPLACEMENT_WARNING: &str = "certificates from the old intermediate CA will be rejected: users need new certificates, and \
      offline nodes need a join token";
 
-/// The output of `pki intermediate` for a fleet.
 #[derive(Serialize)]
 struct IntermediateCaOutput {
     fleet: String,
@@ -54,7 +54,7 @@ pub(super) async fn run(
     if let (Some(node), Some(out)) = (&node_args.node, &node_args.out) {
         return create_for_node(&args.authority, node, out, &node_args, printer);
     }
-    let (root_ca, directory) = args.authority.load()?;
+    let (root_ca, ca_dir) = args.authority.load()?;
     let fleet = root_ca.fleet().to_string();
     let output = match connect_with_leader(target).await {
         Ok((mut client, status)) => {
@@ -62,9 +62,9 @@ pub(super) async fn run(
             if has_intermediate && args.replace {
                 args.consent
                     .confirm(REPLACEMENT_WARNING.to_owned(), printer)?;
-                replace(&root_ca, &directory, &mut client, target).await?;
+                replace(&root_ca, &ca_dir, &mut client, target).await?;
             } else if !has_intermediate {
-                let intermediate = create(&root_ca, &directory)?;
+                let intermediate = create(&root_ca, &ca_dir)?;
                 let overwrite = false;
                 client.put_intermediate(&intermediate, overwrite).await?;
             }
@@ -81,13 +81,13 @@ pub(super) async fn run(
             let Some(config) = config.filter(|config| config.fleet == *root_ca.fleet()) else {
                 return Err(failure);
             };
-            let intermediate = create(&root_ca, &directory)?;
-            let directory = config.identity_directory();
-            stage(&intermediate, &directory)?;
-            systemd::chown_to_agent(&directory)?;
+            let intermediate = create(&root_ca, &ca_dir)?;
+            let identity_dir = config.identity_directory();
+            stage(&intermediate, &identity_dir)?;
+            systemd::chown_to_agent(&identity_dir)?;
             IntermediateCaOutput {
                 fleet,
-                directory: Some(directory),
+                directory: Some(identity_dir),
                 unchanged: false,
             }
         }
@@ -128,14 +128,14 @@ async fn connect_with_leader(target: &Target) -> Result<(PkiClient, v1::FleetSta
 /// earlier intermediate CAs.
 pub(super) async fn replace(
     root_ca: &RootCa,
-    directory: &Path,
+    ca_dir: &Path,
     client: &mut PkiClient,
     target: &Target,
 ) -> Result<(), Failure> {
     let status_before = client.status().await?;
-    let mut old_serials = ledger::fleet_intermediates(directory)?;
+    let mut old_serials = ledger::fleet_intermediates(ca_dir)?;
     old_serials.push(status_before.issuer.parse().map_err(Failure::invalid)?);
-    let intermediate = create(root_ca, directory)?;
+    let intermediate = create(root_ca, ca_dir)?;
     let overwrite = true;
     client.put_intermediate(&intermediate, overwrite).await?;
     let deadline = Instant::now() + RENEWAL_TIMEOUT;
@@ -158,16 +158,16 @@ pub(super) async fn replace(
         // Renew the caller's own certificate first, because agents will reject it after the revocation.
         renew::renew_with_root_ca(
             root_ca,
-            directory,
+            ca_dir,
             ROOT_ISSUED_CERT_LIFETIME,
             &files,
             &caller.certificate_details(),
         )?;
         *client = PkiClient::connect(target).await?;
     }
-    let local_crls = crl_files::load(root_ca, directory)?;
+    let local_crls = crl_files::load(root_ca, ca_dir)?;
     let local_crls: Vec<_> = local_crls.lists().map(|list| (**list).clone()).collect();
-    revoke::merge_and_publish(root_ca, directory, &local_crls, &old_serials.into(), client).await?;
+    revoke::merge_and_publish(root_ca, ca_dir, &local_crls, &old_serials.into(), client).await?;
     Ok(())
 }
 
@@ -180,18 +180,18 @@ fn not_renewed(before: &v1::FleetStatus, current: &v1::FleetStatus) -> Vec<Strin
             .as_ref()
             .map(|certificate| certificate.serial.clone())
     };
-    let not_renewed = live.filter(|node| {
-        let mut before = before.nodes.iter();
-        let before = before.find(|earlier| earlier.id == node.id);
-        before.is_some_and(|before| serial(before) == serial(node))
+    let unchanged_nodes = live.filter(|node| {
+        let mut earlier_nodes = before.nodes.iter();
+        let earlier_node = earlier_nodes.find(|earlier| earlier.id == node.id);
+        earlier_node.is_some_and(|earlier_node| serial(earlier_node) == serial(node))
     });
-    not_renewed.map(|node| node.id.clone()).collect()
+    unchanged_nodes.map(|node| node.id.clone()).collect()
 }
 
-/// Creates an intermediate CA for the fleet, and records it in the ledger in the CA directory.
-pub(crate) fn create(root_ca: &RootCa, directory: &Path) -> anyhow::Result<IssuedCertificate> {
+/// Creates an intermediate CA for the fleet, and records it in the ledger of issued certificates in `ca_dir`.
+pub(crate) fn create(root_ca: &RootCa, ca_dir: &Path) -> anyhow::Result<IssuedCertificate> {
     let intermediate = root_ca.issue_fleet_intermediate(SystemTime::now())?;
-    ledger::record_intermediate(directory, ledger::FLEET_OWNER, &intermediate)?;
+    ledger::record_intermediate(ca_dir, ledger::FLEET_OWNER, &intermediate)?;
     Ok(intermediate)
 }
 
@@ -212,13 +212,13 @@ fn create_for_node(
     args: &NodeIntermediateArgs,
     printer: Printer,
 ) -> Result<(), Failure> {
-    let (root_ca, directory) = ca_args.load()?;
-    let revocations = crl_files::load(&root_ca, &directory)?;
+    let (root_ca, ca_dir) = ca_args.load()?;
+    let revocations = crl_files::load(&root_ca, &ca_dir)?;
     let revoked_before = revocations.revoked_before(&Holder::IntermediateCa(node.clone()));
     let intermediate = root_ca
         .issue_node_intermediate(node, args.valid_for, revoked_before, SystemTime::now())
         .map_err(Failure::invalid)?;
-    ledger::record_intermediate(&directory, node.as_str(), &intermediate)?;
+    ledger::record_intermediate(&ca_dir, node.as_str(), &intermediate)?;
     file::create_dir_all(out).with_context(|| out.display().to_string())?;
     intermediate
         .save_intermediate_ca(out)

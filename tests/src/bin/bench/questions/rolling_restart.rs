@@ -43,6 +43,7 @@ pub(super) fn measure(size: &FleetSize, rounds: u32, limit_ms: f64) -> Vec<Measu
     eprintln!("checking {nodes} nodes with {servers} servers each");
     let row_name = |label: &str| format!("{label} over {nodes} nodes with {servers} servers each");
     let latency_name = row_name("check rolling-restart, p99");
+    // A large fleet overflows the kernel's ARP table. `remedy` explains how to enlarge it.
     if let Some(remedy) = neighbours::remedy_for(*nodes) {
         return vec![Measurement::missing(&latency_name, "ms", &remedy)];
     }
