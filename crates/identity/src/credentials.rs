@@ -49,8 +49,8 @@ pub struct Credentials {
     files: IdentityFiles,
     /// The current certificate, key, CAs and CRLs, shared with all listeners and connections.
     live: Arc<LiveCredentials>,
-    /// The *fleet-wide* intermediate CA, with its key. It certifies nodes and users; a per-node one certifies only
-    /// nodes.
+    /// The *fleet-wide* intermediate CA, with its key. It certifies both nodes and users, whereas a per-node
+    /// intermediate CA certifies only nodes (see [`crate::intermediate_ca`]).
     intermediate_ca: Mutex<Option<Arc<IntermediateCa>>>,
 }
 
