@@ -322,8 +322,7 @@ impl Cluster {
     }
 
     /// Assigns the random ID that distinguishes this fleet's documents (invariant I14), by rewriting the newest spec as
-    /// `author`. Does nothing unless there is a spec, this node is the leader and [`View::can_generate_fleet_id`]
-    /// holds.
+    /// `author`. Does nothing unless there is a spec, this node leads and [`View::can_generate_fleet_id`] holds.
     ///
     /// # Errors
     /// See [`Cluster::write`]. The caller should retry.

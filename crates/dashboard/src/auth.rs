@@ -226,7 +226,7 @@ impl Authenticator {
             return Err(Box::new(response));
         }
         let query = request.uri().query().unwrap_or_default();
-        let page_uri = page.and_then(|page_uri| format!("/{page_uri}?{query}").parse().ok());
+        let page_uri = page.and_then(|page| format!("/{page}?{query}").parse().ok());
         if let Some(page_uri) = page_uri {
             *request.uri_mut() = page_uri;
         }

@@ -28,7 +28,7 @@ pub const MAX_OVERRIDES: usize = 10_000;
 /// a node returns after its entry was evicted, it counts as a new node.
 pub const MAX_RETAINED: usize = 1_000;
 
-/// The JSON keys of the last completed rollout (`promotion`), the current rollout and the last rollback.
+/// The JSON keys of the last completed rollout, the current rollout and the last rollback (released as `tried`).
 const PROMOTION_KEY: &str = "promotion";
 const ROLLOUT_KEY: &str = "rollout";
 const ROLLBACK_KEY: &str = "tried";
@@ -90,6 +90,7 @@ impl AdminState {
 pub struct Provenance {
     /// The caller, as named in their certificate.
     pub author: String,
+    /// The author's description. May be empty.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub comment: String,
     /// The creation time, in Unix milliseconds by the clock of the leader that wrote the document.

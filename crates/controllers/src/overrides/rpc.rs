@@ -178,7 +178,7 @@ pub(crate) async fn write_override(
         response.get_mut().until = expiry_time(local, &write.change);
         return Ok(response);
     }
-    // Nothing changed, so report whether a quorum has stored the existing revision, if there is one.
+    // Nothing changed, so confirm that a quorum has stored the existing revision, if there is one.
     let Some(current) = overrides.document() else {
         let known_nodes = local.fleet.view().known_count();
         return Ok(Response::new(v1::WriteOverrideResponse {

@@ -238,8 +238,7 @@ impl<'a> Evaluator<'a> {
         result
     }
 
-    /// Runs a comprehension over `elements`. The accumulator is at `scope[accumulator_index]`, before the loop
-    /// variable.
+    /// Runs a comprehension over `elements`. The loop variable follows the accumulator in `scope`.
     fn run_loop(
         &mut self,
         comprehension: &'a ComprehensionExpr,
