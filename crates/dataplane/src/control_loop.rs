@@ -151,6 +151,7 @@ impl DataPlaneLoop {
         }
         // Restore service with the last configuration first, in case the new one fails.
         self.restore().await;
+        // Preserve the servers that an operator drained or disabled before the agent took over HAProxy.
         self.proxy.sync_manual_states().await;
         let is_new = self.state.running() != Some(document.revision());
         let is_fleet_spec = document.revision() != Revision::LOCAL;
@@ -247,6 +248,7 @@ impl DataPlaneLoop {
             Ok(plan) => plan,
             Err(error) => return Some(self.record_failure(revision, &with_causes(&error))),
         };
+        // Replacing a running candidate may be a rollback, which gets a shorter reload delay.
         let replaces_candidate = self
             .running_candidate
             .is_some_and(|running| running != document.revision_id().digest);
@@ -267,7 +269,8 @@ impl DataPlaneLoop {
         }
     }
 
-    /// Executes `plan`, and records its metrics, trace and reload. Returns `None` if HAProxy rejected the endpoints.
+    /// Executes `plan`, and records its metrics, trace and reload (`ReloadLog` assigns the ID). Returns `None` if
+    /// HAProxy rejected the endpoints.
     async fn execute_plan(&mut self, revision: Revision, plan: Plan) -> Option<Outcome> {
         let desired = self.composer.desired()?;
         let started_at = Instant::now();
@@ -330,7 +333,8 @@ impl DataPlaneLoop {
         }
     }
 
-    /// Defers the apply for up to `KEY_TIMEOUT`, because a node that has just joined is still receiving the key.
+    /// Defers the apply until just after `KEY_TIMEOUT`, and then fails it. A node that has just joined is still
+    /// receiving the key.
     fn wait_for_key(&mut self, revision: Revision, reason: &str) -> Outcome {
         let since = *self.key_missing_since.get_or_insert_with(Instant::now);
         if since.elapsed() > KEY_TIMEOUT {
@@ -478,7 +482,6 @@ impl DataPlaneLoop {
         }
     }
 
-    /// Checks HAProxy's health, and reports the result.
     async fn observe(&mut self) -> DataPlane {
         let data_plane = self.proxy.observe().await;
         self.last_health_check = Some(Instant::now());

@@ -16,7 +16,6 @@ use crate::response::{
 use crate::schedule::PollSchedule;
 use crate::source::{ResponseSender, Source, SourceSettings};
 
-/// A source that polls one EC2 instance query.
 #[derive(Debug)]
 pub struct Ec2Source {
     client: Arc<dyn Ec2Api>,

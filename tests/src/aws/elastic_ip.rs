@@ -27,7 +27,6 @@ impl MockAws {
         self.moto().call(REGION, "ec2", &parameters);
     }
 
-    /// Returns the instance that an Elastic IP is associated with, if any.
     pub fn associated_instance(&self, elastic_ip: &str) -> Option<String> {
         let parameters = [
             ("Action", "DescribeAddresses"),

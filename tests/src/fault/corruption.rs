@@ -12,7 +12,6 @@ use crate::deadline::wait_for;
 use crate::fault_runner::FaultRunner;
 use crate::fleet::FLEET_TIMEOUT;
 
-/// A way to corrupt the store's file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Corruption {
     /// Truncates the file to this percentage of its length.

@@ -121,7 +121,8 @@ fn assert_spec_checks_are_sandboxed(fleet: &Fleet) {
     rejected.expect_stderr(&["failed to open pattern file"]);
 }
 
-/// Applies a new spec that also binds a privileged port, and returns the handover that [`SYSTEMD_NODE`] used.
+/// Applies a new spec that also binds a privileged port. Returns the socket handover method of [`SYSTEMD_NODE`]'s
+/// reload.
 fn apply_and_get_handover(fleet: &Fleet, marker: &str) -> String {
     let spec = fleet.spec_on_ports(marker, &[hafleet_tests::spec::TRAFFIC_PORT, 80]);
     let revision = fleet.apply(1, &spec);
@@ -213,7 +214,7 @@ fn unit_runs_confines_and_restarts_the_agent() {
     assert_confined(&wait_agent_process(&fleet));
     assert_check_runs_as_agent_user(&systemd);
 
-    // All handovers work under the sandbox.
+    // Every method of handing over listening sockets during a reload works under the sandbox.
     apply_and_get_handover(&fleet, "first");
     let haproxy = fleet.node(SYSTEMD_NODE).wait_single_haproxy();
     assert_confined(&haproxy);
@@ -362,11 +363,11 @@ fn systemd_managed_haproxy_starts_after_a_reboot() {
     let fleet = Fleet::builder().prepare();
     let directory = fleet.scratch().directory("machine");
     install_files(&fleet, &directory);
-    let user_identity = directory.join("files/etc/hafleet/ada");
-    fs::create_dir_all(&user_identity).expect("a directory");
+    let admin_identity = directory.join("files/etc/hafleet/ada");
+    fs::create_dir_all(&admin_identity).expect("a directory");
     for file in ["ca.pem", "cert.pem", "key.pem"] {
         let from = fleet.scratch().path().join("pki/ada").join(file);
-        fs::copy(from, user_identity.join(file)).expect("the identity file is copied");
+        fs::copy(from, admin_identity.join(file)).expect("the identity file is copied");
     }
     let units = directory.join("files/units");
     fs::write(units.join(UNIT), documented_unit()).expect("the unit is written");

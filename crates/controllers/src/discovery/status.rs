@@ -1,4 +1,5 @@
-//! Converts the status of the discovery engine to API messages and node conditions.
+//! Converts the status of the discovery engine to API messages, and to *conditions*: faults that a node reports in
+//! gossip.
 
 use std::collections::BTreeMap;
 
@@ -96,8 +97,8 @@ fn backend_message(status: BackendStatus) -> v1::BackendStatus {
     }
 }
 
-fn deferred_removal_message(held: DeferredRemoval<String>) -> v1::HeldBack {
-    let reason = match held.reason {
+fn deferred_removal_message(deferred: DeferredRemoval<String>) -> v1::HeldBack {
+    let reason = match deferred.reason {
         DeferralReason::Empty => "all servers would be removed at once".to_owned(),
         DeferralReason::Shrink { removed, total } => {
             format!("{removed} of {total} servers would be removed at once")
@@ -106,9 +107,9 @@ fn deferred_removal_message(held: DeferredRemoval<String>) -> v1::HeldBack {
     };
     v1::HeldBack {
         reason,
-        going: held.items.into_iter().collect(),
-        seen: held.polls,
-        needed: held.required_polls,
+        going: deferred.items.into_iter().collect(),
+        seen: deferred.polls,
+        needed: deferred.required_polls,
     }
 }
 
@@ -116,7 +117,8 @@ fn saturating_u32(number: usize) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
 }
 
-/// Returns the conditions for failing sources, and for removals of servers that are held back as implausible.
+/// Returns the conditions for failing sources, and for server removals that are deferred (`Held`) because they are
+/// implausible.
 pub(crate) fn source_conditions(status: &Status) -> BTreeMap<NodeCondition, String> {
     let failing = || {
         let sources = status.sources.iter();

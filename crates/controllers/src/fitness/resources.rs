@@ -1,4 +1,4 @@
-//! The external resources that the spec requires the leader to access.
+//! The external resources that the spec requires the leader to access. A leader without access may hand over to a peer.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -101,13 +101,14 @@ impl RequiredResources {
     }
 }
 
-fn probes(loaded: &LoadedSpec, fleet: &FleetName) -> Vec<(Resource, Probe)> {
+fn probes(loaded: &LoadedSpec, fleet_name: &FleetName) -> Vec<(Resource, Probe)> {
+    // Include the backends that the spec's emulated ELB load balancers generate.
     let spec = elb::expanded(&loaded.spec);
     let mut probes = Vec::new();
     let mut add = |kind, name, probe| probes.push((Resource { kind, name }, probe));
     for backend in &spec.backends {
         for source in &backend.sources {
-            let query = Query::from_source(source, &backend.name, &spec, fleet.as_str());
+            let query = Query::from_source(source, &backend.name, &spec, fleet_name.as_str());
             let name = query.to_string();
             if let Query::Ec2(query) = query {
                 add(ResourceKind::Source, name, Probe::Source(query));
@@ -132,8 +133,8 @@ fn probes(loaded: &LoadedSpec, fleet: &FleetName) -> Vec<(Resource, Probe)> {
     probes
 }
 
-/// Returns whether a peer that is fit to lead can access `resource`. An older agent does not probe resources,
-/// and is assumed to have access.
+/// Returns whether a directly reachable peer that is fit to lead can access `resource`. An older agent does not probe
+/// resources, and is assumed to have access.
 pub(crate) fn is_accessible_to_peer(view: &View, resource: &Resource) -> bool {
     let key = resource.key();
     let peers = view.live_peers();

@@ -38,7 +38,7 @@ fn sum_by_bucket<'a>(
 ) -> BTreeMap<i64, Point> {
     let mut points: BTreeMap<i64, Point> = BTreeMap::new();
     for samples in nodes {
-        let mut previous = None;
+        let mut previous_at = None;
         for sample in samples {
             let Some(at) =
                 sample_time(sample).filter(|at| (now - WINDOW_SECS..=now + STEP_SECS).contains(at))
@@ -47,14 +47,14 @@ fn sum_by_bucket<'a>(
             };
             let bucket = at.div_euclid(STEP_SECS);
             // Samples are slightly more than `STEP_SECS` apart, so a node occasionally skips a bucket. Fill it with this sample.
-            let has_skipped_bucket = previous.is_some_and(|previous| {
+            let has_skipped_bucket = previous_at.is_some_and(|previous| {
                 at - previous <= STEP_SECS + 1 && bucket - i64::div_euclid(previous, STEP_SECS) == 2
             });
             if has_skipped_bucket {
                 points.entry(bucket - 1).or_default().add(sample);
             }
             points.entry(bucket).or_default().add(sample);
-            previous = Some(at);
+            previous_at = Some(at);
         }
     }
     points
@@ -86,13 +86,13 @@ pub(super) fn render<'a>(
     let mean_response_ms = |point: &Point| {
         (point.timed_requests > 0.0).then(|| point.weighted_response_ms / point.timed_requests)
     };
-    let response = series(mean_response_ms);
-    let last_response = response.iter().rev().find_map(|(_, value)| *value);
+    let response_times = series(mean_response_ms);
+    let last_response_ms = response_times.iter().rev().find_map(|(_, value)| *value);
     html! {
         section.columns.thirds #curves aria-label="Traffic of all load balancers over the last ten minutes" {
             (chart("Requests", "/s", sum(|sample| sample.requests), &series(|point| Some(point.requests)), Highlight::Never))
             (chart("Errors", "/s", sum(|sample| sample.errors), &series(|point| Some(point.errors)), Highlight::IfNonZero))
-            (chart("Mean response time", " ms", last_response, &response, Highlight::Never))
+            (chart("Mean response time", " ms", last_response_ms, &response_times, Highlight::Never))
         }
     }
 }
@@ -151,7 +151,7 @@ fn chart(
     }
 }
 
-/// Returns the SVG path through `points`, with gaps where data is missing.
+/// Returns the SVG path through `points`. The line bridges one missing bucket, and has a gap where more are missing.
 fn path(points: &[(i64, Option<f64>)], axis_max: f64) -> String {
     let mut path = String::new();
     let mut last = None;

@@ -92,6 +92,7 @@ fn summary(snapshot: &Snapshot) -> Markup {
         .filter(|node| node.liveness() == Liveness::Live)
         .count();
     let leadership = status.leadership.clone().unwrap_or_default();
+    // A witness counts towards the quorum, but runs no HAProxy.
     let load_balancers = || status.nodes.iter().filter(|node| !node.witness);
     let count_running = |revision: &str| {
         let applies = load_balancers().filter_map(|node| node.apply.as_ref());
@@ -189,14 +190,14 @@ async fn recent_changes(
     context: &PageContext<'_>,
 ) -> Result<Vec<(Timestamp, String)>, RequestError> {
     let request = v1::ListSpecHistoryRequest { limit: MAX_EVENTS };
-    let list = |mut admin: v1::admin_client::AdminClient<_>| async move {
+    let list_spec_history = |mut admin: v1::admin_client::AdminClient<_>| async move {
         admin.list_spec_history(request).await
     };
-    let specs = context.session.fleet.call(list).await?;
-    let list = |mut admin: v1::admin_client::AdminClient<_>| async move {
+    let specs = context.session.fleet.call(list_spec_history).await?;
+    let list_overrides = |mut admin: v1::admin_client::AdminClient<_>| async move {
         admin.list_overrides(v1::ListOverridesRequest {}).await
     };
-    let overrides = context.session.fleet.call(list).await?;
+    let overrides = context.session.fleet.call(list_overrides).await?;
     let specs = specs.revisions.into_iter().filter_map(|info| {
         let description = describe_change(
             &format!("Spec {}", info.revision),
@@ -205,7 +206,7 @@ async fn recent_changes(
         );
         Some((info.written_at?, description))
     });
-    let nodes = overrides.nodes.into_iter().filter_map(|item| {
+    let node_drains = overrides.nodes.into_iter().filter_map(|item| {
         let provenance = item.provenance?;
         Some((
             provenance.since?,
@@ -216,7 +217,7 @@ async fn recent_changes(
             ),
         ))
     });
-    let servers = overrides.servers.into_iter().filter_map(|item| {
+    let server_overrides = overrides.servers.into_iter().filter_map(|item| {
         let state = match (item.state(), item.weight) {
             (ServerState::Drain, _) => "drained".to_owned(),
             (ServerState::Maint, _) => "in maintenance".to_owned(),
@@ -230,7 +231,7 @@ async fn recent_changes(
             describe_change(&subject, &provenance.author, &provenance.comment),
         ))
     });
-    let mut events: Vec<_> = specs.chain(nodes).chain(servers).collect();
+    let mut events: Vec<_> = specs.chain(node_drains).chain(server_overrides).collect();
     events.sort_by_key(|(at, _)| std::cmp::Reverse(at.seconds));
     events.truncate(usize::try_from(MAX_EVENTS).unwrap_or_default());
     Ok(events)
@@ -293,6 +294,7 @@ fn nodes(snapshot: &Snapshot, activity: &Activities, may_drain: bool) -> Markup 
                     }
                     td {
                         (apply.running_revision)
+                        // `tries` is the digest of the candidate spec that the node runs, or empty.
                         @let is_canary = !node.tries.is_empty();
                         @if is_canary { span.state.is-hand { "canary" } }
                         @if !apply.error.is_empty() { " " span.state.is-bad { "rejected " (apply.revision) } " " (apply.error) }

@@ -65,8 +65,8 @@ pub(crate) fn is_blocklist_line(line: &str) -> bool {
     line == COUNTER_TABLE || line.contains("/blocks.map')")
 }
 
-/// Writes the `raw` lines of `frontend`, and inserts the early rules before the first raw rule that decides on
-/// requests. Preceding lines decide nothing, or run first anyway and would cause a warning if placed later.
+/// Writes the `raw` lines of `frontend`, and inserts the early rules before its [`first_rule`]. Raw lines before that
+/// point either do not act on requests, or are rules that HAProxy runs first anyway and warns about if placed later.
 ///
 /// Returns whether the frontend counts blocked requests.
 pub(super) fn write_with_raw_lines(
@@ -116,7 +116,8 @@ pub(super) fn write_with_raw_lines(
     tracking.is_some()
 }
 
-/// Returns the entry index and byte offset of the first rule in `raw`, or of the outermost `.if` around it.
+/// Finds the first rule in `raw` that the early rules must precede. Returns the index in `raw` and the byte offset of
+/// that rule, or of the outermost `.if` around it.
 fn first_rule(raw: &[String], mode: Mode) -> Option<(usize, usize)> {
     let (mut if_depth, mut outermost_if) = (0_usize, None);
     for (index, text) in raw.iter().enumerate() {

@@ -35,7 +35,8 @@ pub(crate) struct Grant {
 }
 
 impl Grant {
-    /// Collects what the verbatim lines of `rendered` need. HAProxy starts in `directory`.
+    /// Collects what the verbatim lines of `rendered` need. HAProxy starts in `directory`. `aux_dir` holds the
+    /// configuration's auxiliary files, such as maps, and receives the throwaway files.
     pub(crate) fn new(rendered: &RenderedConfig, aux_dir: &Path, directory: &Path) -> Self {
         let mut grant = Self {
             aux_dir: aux_dir.to_owned(),
@@ -80,13 +81,13 @@ impl Grant {
         let mut replaced = line.to_owned();
         // Replace from the end, so that the ranges of earlier names stay valid.
         for file in files.iter().rev() {
-            let word = with_quotes(line, file.range.clone());
+            let name_range = with_quotes(line, file.range.clone());
             let keyword = keyword_before(line, file);
             let replacement = match (file.kind, keyword) {
                 // These files belong to the real certificate, not the throwaway one, so the option is dropped.
                 (FileKind::Certificate, "issuer" | "ocsp" | "sctl") => {
-                    let start = line[..word.start].rfind(keyword).unwrap_or(word.start);
-                    replaced.replace_range(start..word.end, "");
+                    let start = line[..name_range.start].rfind(keyword).unwrap_or(name_range.start);
+                    replaced.replace_range(start..name_range.end, "");
                     continue;
                 }
                 (FileKind::Certificate, _) => self
@@ -118,8 +119,8 @@ impl Grant {
             let needs_alias = keyword == "crt"
                 && line.trim_start().starts_with("load ")
                 && !line.contains(" alias ");
-            let alias = needs_alias.then(|| format!(" alias {}", &line[word.clone()]));
-            replaced.replace_range(word, &(path + &alias.unwrap_or_default()));
+            let alias = needs_alias.then(|| format!(" alias {}", &line[name_range.clone()]));
+            replaced.replace_range(name_range, &(path + &alias.unwrap_or_default()));
         }
         // The throwaway certificate has no OCSP responder.
         Ok(replaced.replace("ocsp-update on", "ocsp-update off"))
@@ -131,8 +132,8 @@ impl Grant {
         name: &str,
         certificate: &Path,
     ) -> io::Result<Option<PathBuf>> {
-        let lists = self.existing_paths(name).into_iter();
-        let Some(list) = lists
+        let list_paths = self.existing_paths(name).into_iter();
+        let Some(list) = list_paths
             .filter_map(|path| fs::read_to_string(path).ok())
             .next()
         else {

@@ -1,4 +1,6 @@
-//! The union of all installed certificate revocation lists (CRLs). The parent module defines holders and cutoffs.
+//! The union of all installed certificate revocation lists (CRLs). A CRL revokes certificates by serial number, or by
+//! *holder*, such as a node or user. A holder's *cutoff* time revokes the certificates that it obtained earlier, and
+//! their renewals.
 //!
 //! Revocations accumulate: an entry stays in force even if its CA's later CRLs omit it. Access therefore cannot be
 //! restored accidentally by two admins who revoke concurrently, by an outdated copy of the CA directory, or by an older
@@ -51,7 +53,6 @@ impl Revocations {
         }
     }
 
-    /// Returns the latest cutoff of any holder or removed node.
     pub fn latest_cutoff(&self) -> Option<Timestamp> {
         self.holders
             .values()

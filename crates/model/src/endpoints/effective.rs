@@ -27,7 +27,7 @@ pub fn effective_spec(
     let static_backend_count = spec.backends.len();
     add_services(&mut spec, &endpoints.services);
     for (index, backend) in spec.backends.iter_mut().enumerate() {
-        // `add_services` appended one backend per service.
+        // `add_services` appended one backend for each service, which is an application defined in etcd.
         let is_service = index >= static_backend_count;
         if is_service || !backend.sources.is_empty() {
             add_servers(backend, endpoints.for_backend(&backend.name), zone, agents);

@@ -64,16 +64,17 @@ fn intermediate_ca_key_is_not_a_certificate_or_pem() {
     assert_eq!(parsed.iter().count(), 1);
     assert!(!format!("{parsed:?}").contains("a2V5"));
     assert!(!intermediate.encode().expose().contains("-----"));
+    // The CA is stored among the certificates under this name. Whichever of the two takes the name first keeps it.
     let reserved = name("@issuer");
     let result = secrets.put(reserved.clone(), Confidential::new(KEY));
     assert_eq!(result, Err(SecretsError::NameInUse(reserved.clone())));
-    let mut other = with_one_certificate();
-    other.put(reserved.clone(), Confidential::new(KEY)).unwrap();
+    let mut without_ca = with_one_certificate();
+    without_ca.put(reserved.clone(), Confidential::new(KEY)).unwrap();
     assert_eq!(
-        other.put_intermediate_ca(intermediate),
+        without_ca.put_intermediate_ca(intermediate),
         Err(SecretsError::NameInUse(reserved))
     );
-    assert_eq!(Secrets::parse(&other.body()).unwrap(), other);
+    assert_eq!(Secrets::parse(&without_ca.body()).unwrap(), without_ca);
 }
 
 #[test]

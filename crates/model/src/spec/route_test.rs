@@ -44,7 +44,6 @@ pub struct RouteTest {
     pub response_headers: BTreeMap<String, String>,
 }
 
-/// The protocol of a test request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClientProtocol {
     Http,

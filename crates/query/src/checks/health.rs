@@ -1,4 +1,5 @@
-//! The `health` check: the problems that `hafleet status` reports.
+//! The `health` check: the problems that `hafleet status` reports. An [`Answer`] is a check's result, and its
+//! [`Standing`] is the status, such as OK or UNKNOWN.
 
 use super::{from_verdicts, pluralize};
 use crate::answer::{Answer, Datum, Standing};
@@ -29,7 +30,8 @@ impl Answer {
     }
 }
 
-/// Summarises the problems in the parts. The agent that handles the query has already detected them.
+/// Summarises the problems in the nodes' responses (`parts`). The agent that handles the query has already detected
+/// them.
 pub(super) fn answer(gathered: &GatheredParts) -> Answer {
     let reported = gathered
         .parts

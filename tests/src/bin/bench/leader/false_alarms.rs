@@ -20,7 +20,6 @@ const WAN_LINK: LinkConditions = LinkConditions {
     jitter: Duration::from_millis(25),
     loss_percent: 2,
 };
-/// How often an agent is suspended.
 const PAUSE_INTERVAL: Duration = Duration::from_secs(10);
 const PAUSE_DURATION: Duration = Duration::from_secs(1);
 
@@ -175,7 +174,7 @@ impl MonitoredFleet {
             return vec![Measurement::missing(&name, "changes", "no agent responded")];
         }
         let batches = self.applied_batches() - self.initial_batches;
-        let leaders = format!(
+        let leaders_note = format!(
             "{} status responses, {conditions}: {:?}",
             self.responses, self.leaders
         );
@@ -186,7 +185,7 @@ impl MonitoredFleet {
                 "changes",
                 0.0,
             )
-            .with_note(leaders),
+            .with_note(leaders_note),
             Measurement::must_equal(&row_name("DNS changes"), as_f64(batches), "changes", 0.0),
         ]
     }
