@@ -131,7 +131,7 @@ fn only_spec_evaluation_is_always_audited_for_viewers() {
     assert_eq!(audited_for_viewers, ["CheckSpec", "PlanSpec"]);
 }
 
-/// The two exceptions in the assertion grant nothing new: a node already holds the intermediate CA's key.
+/// The two exceptions store the intermediate CA and certify a user. They grant nothing new: a node holds that CA's key.
 #[test]
 fn nodes_cannot_make_changes_on_their_own_behalf() {
     let node = &all_principals()[0];

@@ -93,7 +93,7 @@ pub fn named_files(text: &str) -> Vec<NamedFile<'_>> {
     let mut files = Vec::new();
     for (index, line) in text.lines().enumerate() {
         let words: Vec<_> = tokenizer::raw_words(line).collect();
-        let line_start = files.len();
+        let first_file_of_line = files.len();
         let mut emit = |kind, word: &'_ str| {
             // Every word is a subslice of `text`, so its address gives its offset.
             let start = word.as_ptr().addr() - text.as_ptr().addr();
@@ -111,7 +111,7 @@ pub fn named_files(text: &str) -> Vec<NamedFile<'_>> {
         for word in &words {
             scan_arguments(word, &mut emit);
         }
-        if let Some(line_files) = files.get_mut(line_start..) {
+        if let Some(line_files) = files.get_mut(first_file_of_line..) {
             line_files.sort_by_key(|file| file.range.start);
         }
     }

@@ -26,7 +26,7 @@ impl Files {
         self.dir().join("maps")
     }
 
-    /// Returns the directory for the maps and certificate lists of `rendered`.
+    /// Returns the map directory of `rendered`, or [`Self::maps_root`] if `rendered` has no files to store.
     pub(crate) fn maps_dir(&self, rendered: &RenderedConfig) -> PathBuf {
         let files = rendered.aux_files();
         if files.is_empty() && rendered.spec_files().is_empty() {

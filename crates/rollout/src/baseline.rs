@@ -1,4 +1,4 @@
-//! Records a node's traffic history, and summarises it as the baseline for a change.
+//! Records each proxy's (frontend's or backend's) traffic on a node, and summarises it as the baseline for a change.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -39,7 +39,7 @@ impl Window {
     }
 }
 
-/// The last ten minutes in which a node ran the fleet's spec.
+/// The traffic of the last ten minutes in which a node ran the fleet's spec rather than a candidate.
 #[derive(Debug, Default)]
 pub(crate) struct History {
     buckets: VecDeque<Interval>,
@@ -67,9 +67,9 @@ impl History {
             let entry = baseline.proxies.entry(proxy.clone());
             entry.or_insert_with(ProxyBaseline::unbounded).history += *counts;
         }
-        for (age, bucket) in self.buckets.iter().rev().enumerate() {
+        for (newer_buckets, bucket) in self.buckets.iter().rev().enumerate() {
             if bucket.seconds >= BUCKET_SECONDS {
-                baseline.update_minimums(bucket, age < RATE_BUCKETS);
+                baseline.update_minimums(bucket, newer_buckets < RATE_BUCKETS);
             }
         }
         baseline.set_recent(&self.recent.sum());
@@ -81,7 +81,7 @@ impl History {
 #[serde(default)]
 pub(crate) struct ProxyBaseline {
     pub(crate) history: Counts,
-    /// The latest period on the old spec.
+    /// The counts of the *recent period*: the last seconds before the change.
     pub(crate) recent: Counts,
     /// Requests served per second in that period.
     pub(crate) rate: f64,
@@ -127,7 +127,7 @@ impl Baseline {
         self.proxies.get(proxy).copied().unwrap_or_default()
     }
 
-    /// Makes `period` the latest period on the old spec.
+    /// Makes `period` the recent period. Rates are computed over at least one second, to avoid dividing by zero.
     pub(crate) fn set_recent(&mut self, period: &Interval) {
         for proxy in period.proxies.keys() {
             self.proxies.entry(proxy.clone()).or_default();

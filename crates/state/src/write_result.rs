@@ -158,7 +158,7 @@ pub fn describe_role(role: &Role) -> String {
 pub fn write_failure(error: WriteError) -> Failure {
     let message = with_causes(&error);
     match error {
-        // Nothing was written, so the caller can retry.
+        // Nothing was written. `NoLeader` tells the caller to retry, which also suits a lost race for a first revision.
         WriteError::NotLeader { .. }
         | WriteError::Superseded
         | WriteError::PreconditionFailed {

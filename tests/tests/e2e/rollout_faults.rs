@@ -24,6 +24,7 @@ fn start_load(fleet: &Fleet, numbers: &[usize]) -> Load {
     Load::start(fleet.outside(), LoadPlan { targets, rate: 100 })
 }
 
+/// Returns the marker that node `number` serves: a response header that identifies the spec that the node runs.
 fn served_marker(fleet: &Fleet, number: usize) -> String {
     let response = fleet.http_get(number);
     let response =
@@ -136,7 +137,7 @@ fn canary_loses_no_requests_under_crashes_and_partitions() {
         let bob = fleet.client_as("bob", &fleet.node_numbers());
         let applied = bob.apply(&fleet.spec(&next), &["--wait", "60s"]);
         let applied = applied.expect_code(0);
-        // The leader writes this warning, and release 0.3.0 words it differently.
+        // The warning names ada, who started the canary. The leader writes it, and release 0.3.0 words it differently.
         let names_author = applied.stderr.contains("the canary of ada (admin)")
             || (fleet.wait_leader() == old_version_node
                 && applied.stderr.contains("what ada (admin) tried"));

@@ -53,7 +53,6 @@ impl IntermediateCaProvider {
         timeout(REPLICATION_TIMEOUT, poll).await.ok()
     }
 
-    /// Returns whether `ca` is stored in the fleet's secrets.
     pub(crate) fn is_stored(&self, ca: &IntermediateCa) -> bool {
         let secrets = self.secrets.decrypt_newest();
         secrets.is_ok_and(|secrets| secrets.intermediate_ca() == Some(&ca.to_secret()))
@@ -76,7 +75,7 @@ pub(crate) fn candidates(
     stored.into_iter().chain(load_pending(config))
 }
 
-/// Loads the pending CA, if there is one.
+/// Loads the pending CA, if any. Its files may instead hold a CA for this node only, which is ignored.
 pub(crate) fn load_pending(config: &Config) -> Option<IntermediateCa> {
     let [certificate, key] = pending_files(config);
     let ca = IntermediateCa::load(&config.fleet, &certificate, &key);
@@ -85,7 +84,8 @@ pub(crate) fn load_pending(config: &Config) -> Option<IntermediateCa> {
 
 /// Generates a new key for this node and issues a certificate for it with the same names as `previous`.
 ///
-/// The certificate inherits `held_since`, the time that revocation checks use, so a revoked node stays revoked.
+/// The new certificate inherits `held_since`, the time at which the node got its first certificate. Revocation checks
+/// use that time, so a revoked node stays revoked.
 pub(crate) fn renew_node_certificate(
     config: &Config,
     ca: &IntermediateCa,

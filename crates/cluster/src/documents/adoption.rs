@@ -1,7 +1,7 @@
 //! Adopts revisions from peers. Each revision either enters the local history or becomes a conflict.
 //!
-//! A revision arrives with its *ancestry*: the IDs of its ancestors, newest first. Observed documents (endpoints) keep
-//! no conflicts.
+//! A revision arrives with its *ancestry*: the IDs of its ancestors, newest first. A header's `stamp` is its revision
+//! ID, and `origin` its fleet ID. The endpoints are *observed*, not written by users, so they keep no conflicts.
 
 use hafleet_model::{Document, DocumentKind, Header, RevisionId};
 
@@ -37,7 +37,8 @@ fn check_parent(header: &Header, ancestry: &[RevisionId]) -> Result<(), AdoptErr
 }
 
 impl Documents {
-    /// Stores a peer's conflict locally, so that every node can list and restore it.
+    /// Stores a peer's conflict locally, so that every node can list and restore it. A revision of this fleet that is
+    /// above the local head is not stored, because it may still enter the history.
     pub fn adopt_conflict(&self, document: Document) -> Result<AdoptConflictOutcome, StoreError> {
         let (kind, revision_id) = (document.kind(), document.revision_id());
         let history = self.lock_for_update(kind)?;

@@ -214,7 +214,7 @@ fn divergent_bodies_are_both_kept() {
     );
     assert_eq!(documents.newest(KIND).unwrap().body(), "ours");
     assert_eq!(documents.conflicts(KIND).len(), 1);
-    // A later revision that descends from the losing body makes that body the winner.
+    // A later revision that descends from the losing body puts that body in the history. "ours" becomes the conflict.
     let next = child_of(Some(remote.revision_id()), 2, "next");
     assert_eq!(
         documents

@@ -25,7 +25,8 @@ const REMOVAL_DELAY: Duration = Duration::from_secs(3);
 /// The maximum number of entries listed in the revision comment.
 const MAX_LISTED: usize = 10;
 
-/// The leader task that removes expired overrides, and *stale* rollouts, whose base spec has been replaced.
+/// The leader task that removes expired overrides. It also removes a rollout that is *stale*, which means that an
+/// unrelated write has replaced the spec that the rollout started from.
 pub struct ExpiryController {
     node: NodeId,
     overrides_cache: OverridesCache,
@@ -55,11 +56,11 @@ impl ExpiryController {
     /// Returns the time at which the next expired entry is due for removal.
     fn next_due(&self) -> Option<Instant> {
         let newest = self.overrides_cache.newest();
-        let next = newest
+        let next_expiry = newest
             .value
             .next_expiry()
             .and_then(|ms| newest.clock.instant_at(ms));
-        let expiries = [next, self.stale_since];
+        let expiries = [next_expiry, self.stale_since];
         expiries
             .into_iter()
             .flatten()
@@ -132,17 +133,17 @@ fn stale_rollout_reason(overrides: &Overrides, spec: Option<&Document>) -> Optio
 /// changes.
 fn remove_expired(stored: &Overrides, spec: Option<&Document>) -> Option<OverridesUpdate> {
     let now_ms = now_ms();
-    let nodes = stored.nodes.iter();
-    let nodes = nodes.filter(|(_, drain)| !drain.provenance.is_active(now_ms));
-    let servers = stored.servers.iter();
-    let servers = servers.filter(|(_, server)| !server.provenance.is_active(now_ms));
+    let all_nodes = stored.nodes.iter();
+    let expired_nodes = all_nodes.filter(|(_, drain)| !drain.provenance.is_active(now_ms));
+    let all_servers = stored.servers.iter();
+    let expired_servers = all_servers.filter(|(_, server)| !server.provenance.is_active(now_ms));
     let rollout = stored.rollout.as_ref();
     let stale_reason = stale_rollout_reason(stored, spec);
     let ended_rollout =
         rollout.filter(|rollout| stale_reason.is_some() || !rollout.provenance.is_active(now_ms));
-    let expired = nodes
+    let expired = expired_nodes
         .map(|(node, _)| node.to_string())
-        .chain(servers.map(|(path, _)| path.to_string()))
+        .chain(expired_servers.map(|(path, _)| path.to_string()))
         .chain(ended_rollout.map(|rollout| format!("what {} tried", rollout.provenance.author)));
     let expired: Vec<_> = expired.collect();
     if expired.is_empty() {

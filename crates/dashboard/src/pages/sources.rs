@@ -21,7 +21,7 @@ pub(crate) async fn page(
         .iter()
         .filter(|source| !source.error.is_empty())
         .count();
-    // A backend's `held` field is a removal of servers that is held back until it is confirmed. `going` lists those servers.
+    // `held` is a backend's removal of servers that awaits confirmation, and its `going` field lists those servers.
     let pending_removals = response
         .backends
         .iter()

@@ -133,8 +133,8 @@ impl RequestSignature {
             );
             ElbError::new(400, "IncompleteSignature", message)
         })?;
-        let age = now.as_second() - signed_at.timestamp().as_second();
-        let (max_age, status, code) = match self.expires {
+        let signature_age_secs = now.as_second() - signed_at.timestamp().as_second();
+        let (max_age_secs, status, code) = match self.expires {
             Some(expires) => (
                 expires.clamp(0, MAX_PRESIGNED_URL_LIFETIME_SECS),
                 400,
@@ -142,7 +142,7 @@ impl RequestSignature {
             ),
             None => (MAX_CLOCK_SKEW_SECS, 403, "SignatureDoesNotMatch"),
         };
-        if (-MAX_CLOCK_SKEW_SECS..=max_age).contains(&age) {
+        if (-MAX_CLOCK_SKEW_SECS..=max_age_secs).contains(&signature_age_secs) {
             return Ok(());
         }
         let message = format!(

@@ -18,7 +18,7 @@ use serde::Deserialize;
 use super::response::RequestError;
 use super::users::LocalUsers;
 
-/// Shorter tokens could be guessed.
+/// The minimum length of a bearer token, in bytes. Shorter tokens could be guessed.
 const MIN_TOKEN_LEN: usize = 20;
 
 /// The accepted ways to authenticate, other than client certificates.

@@ -1,7 +1,7 @@
-//! hafleet's own `global` section, which precedes the body of every generated file.
+//! The *prelude*: hafleet's own `global` section. It precedes the *body*, which is rendered from the spec.
 //!
-//! The prelude is not part of the digest or the reload signature. If only the prelude differs, the agent rewrites the
-//! file without reloading HAProxy.
+//! The agent detects configuration changes by a digest of the body alone. If only the prelude differs, the agent
+//! rewrites the file without reloading HAProxy.
 
 use std::fmt;
 use std::path::{Path, PathBuf};

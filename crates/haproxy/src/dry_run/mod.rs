@@ -38,7 +38,6 @@ const MAX_CONCURRENT_REQUESTS: usize = 32;
 /// The termination state that HAProxy logs for a request that it handles locally.
 const LOCAL_RESPONSE_STATE: &str = "LR";
 
-/// The configuration to trace requests through.
 #[derive(Debug, Clone, Copy)]
 pub struct DryRunInput<'a> {
     pub rendered: &'a RenderedConfig,
@@ -106,7 +105,8 @@ impl Checker<'_> {
         let config = dir.join("haproxy.cfg");
         aux_files::write_transient(&config, &dry_run.text).map_err(write_error)?;
 
-        // Start HAProxy in the sandbox, with a UNIX socket in place of each bind.
+        // Start HAProxy in the sandbox, with a UNIX socket in place of each bind. `Answer` is the request for a dry
+        // run.
         let invocation = CheckInvocation {
             checker: self,
             context: &StartContext::default(),
@@ -227,7 +227,7 @@ impl LogEntry {
 struct RouteTracer<'a> {
     input: DryRunInput<'a>,
     dry_run: &'a DryRun,
-    /// The lines of the rendered configuration.
+    /// The lines of the rendered configuration, without the prelude.
     lines: Vec<&'a str>,
 }
 
@@ -265,7 +265,7 @@ impl RouteTracer<'_> {
             backend_rule_line,
             other_rule_line,
         } = entry;
-        // A `listen` section is its own backend.
+        // HAProxy logs the frontend's name if it chose no backend. A `listen` section with servers is its own backend.
         let backend = (backend != frontend || has_server).then_some(backend);
         // In HAProxy's termination state, `L` means handled locally and `P` means blocked by the proxy.
         let is_local_response = state.starts_with(['L', 'P']) || backend.is_none();
@@ -276,6 +276,7 @@ impl RouteTracer<'_> {
         };
         let mut rules = Vec::new();
         if let Some(backend) = &backend {
+            // Line 0 means that no `use_backend` rule matched.
             let line = match backend_rule_line {
                 0 => self.dry_run.default_backend_line(&frontend),
                 line => Some(line),
@@ -293,8 +294,8 @@ impl RouteTracer<'_> {
             rules.extend(self.rule_at(other_rule_line));
         }
         let proxies = [frontend.as_str(), backend.as_deref().unwrap_or_default()];
-        let differences = self.dry_run.differences(proxies);
-        let differences: Vec<(Diagnostic, DryRunDifference)> = differences
+        let differences_by_line = self.dry_run.differences(proxies);
+        let differences: Vec<(Diagnostic, DryRunDifference)> = differences_by_line
             .filter_map(|(line, difference)| Some((self.rule_at(line)?, difference)))
             .collect();
         RouteTrace {

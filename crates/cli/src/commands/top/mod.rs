@@ -96,7 +96,7 @@ impl<'a> Poller<'a> {
         let mut evaluation = querier.evaluate(&self.query).await;
         let is_rejected = |failure: &Failure| failure.exit == Exit::Invalid;
         if evaluation.as_ref().is_err_and(is_rejected) {
-            // Older agents reject the columns that include old HAProxy processes, so fall back to the basic query.
+            // Older agents reject counters that include HAProxy's pre-reload processes, so retry without them.
             self.query = Overview::query().map_err(|error| error.to_string())?;
             evaluation = querier.evaluate(&self.query).await;
         }

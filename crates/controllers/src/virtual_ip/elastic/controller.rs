@@ -54,7 +54,7 @@ pub struct ElasticIpController {
     service_state: ServiceState,
     term_state: Option<TermState>,
     conditions: ConditionReporter,
-    /// The term in which the DNS controller holds all its leases, which shows that no other leader is active.
+    /// The term in which this leader holds the leases on all DNS records, which shows that no other leader is active.
     leases_held: watch::Receiver<Option<Term>>,
 }
 
@@ -72,9 +72,10 @@ struct TermState {
     /// Delays moves while another leader may still be moving the same addresses.
     fence: Fence<Association>,
     last_move_error: Option<SourceError>,
-    /// The cause of each unfinished move, by allocation ID. The address may currently be disassociated.
+    /// Why each unfinished move was started, by allocation ID. The address may currently be disassociated.
     pending_causes: BTreeMap<String, String>,
     permission_check: Option<PermissionCheck>,
+    /// The node that holds each address, and when and why the address moved there.
     placements: BTreeMap<Ipv4Addr, ElasticIpPlacement>,
 }
 
@@ -213,8 +214,8 @@ impl ElasticIpController {
         }
     }
 
-    /// Queries EC2 for the Elastic IPs and their possible targets. The fence records each association, and corrects any
-    /// that EC2 still reports from before this leader's last move.
+    /// Queries EC2 for the Elastic IPs and their possible targets. EC2 is eventually consistent, so the fence replaces
+    /// any association that predates this leader's last move. It also records each association.
     async fn fetch_snapshot(
         &self,
         term_state: &mut TermState,
@@ -272,6 +273,7 @@ impl ElasticIpController {
             cause.or_insert_with(|| planned.cause.to_string());
         }
         let outcomes = join_all(moves.iter().map(|planned| self.move_address(planned))).await;
+        // Recheck early if the quorum that gossip shows did not confirm the term, or if any move was attempted.
         let mut is_settled = is_quorum_confirmed == view_has_quorum;
         term_state.last_move_error = None;
         for (planned, outcome) in moves.iter().zip(outcomes) {
@@ -364,7 +366,8 @@ impl ElasticIpController {
         error: Option<&SourceError>,
     ) {
         let stranded = term_state.snapshot.stranded(nodes);
-        // A missing permission is no reason to hand over leadership until an address needs to move.
+        // Report AWS failures to `fitness`, which may hand over leadership. A missing permission counts only if an
+        // address is *stranded*, which means that it is on no node in service.
         let blocking_denial = term_state
             .permission_error()
             .filter(|_| !stranded.is_empty());
@@ -376,7 +379,7 @@ impl ElasticIpController {
         self.fitness
             .set_inaccessible(ResourceKind::ElasticIps, inaccessible.into_iter().collect());
 
-        // Report the *stranded* addresses, which are on no node in service, and whatever would prevent a failover.
+        // Report the stranded addresses, and any obstacles that would prevent a failover.
         let error = failure.or(term_state.permission_error());
         let stranded = stranded.into_iter().map(|(id, address)| {
             let reason = blockers
@@ -436,16 +439,16 @@ fn find_placement(
 ) -> ElasticIpPlacement {
     let reports = view.members.iter().map(|member| &member.report.elastic_ips);
     let reported = reports.filter_map(|reported| reported.get(&address));
-    let placement = term_state
+    let known = term_state
         .placements
         .get(&address)
         .into_iter()
         .chain(reported);
-    let placement = placement.filter(|placement| placement.node == node);
-    let placement = placement
+    let on_node = known.filter(|on_node| on_node.node == node);
+    let newest = on_node
         .max_by_key(|placement| placement.since_ms)
         .cloned();
-    placement.unwrap_or_else(|| ElasticIpPlacement {
+    newest.unwrap_or_else(|| ElasticIpPlacement {
         node,
         since_ms: now_ms(),
         cause: String::new(),
@@ -494,7 +497,7 @@ impl LeaderTask for ElasticIpController {
                 self.cluster
                     .update_report(|report| report.elastic_ips.clear());
             }
-            // This node still leads. `step_down` only serves to clear the faults, so restore the term state.
+            // This node still leads. `step_down` is called only to clear the reported problems, so restore the state.
             self.step_down();
             self.term_state = Some(term_state);
             return Outcome::Idle("the spec has no Elastic IPs");

@@ -93,7 +93,7 @@ pub(super) const BAD: [(&str, Impact, Edit); 18] = [
     }),
 ];
 
-/// Changes that must be promoted, each as its description and the edit. Each edits the original spec, and so reverts the previous one.
+/// Changes that must be promoted, each as its description and the edit. All edits apply to the original spec.
 pub(super) const GOOD: [(&str, Edit); 11] = [
     ("a renamed frontend", |spec| {
         spec.replace("name: web", "name: edge")
@@ -150,6 +150,7 @@ fn edit_backend(spec: &str, service: u16, from: &str, to: &str) -> String {
     spec.replace(backend, &backend.replace(from, to))
 }
 
+/// Sets `header` on requests to `s2`. The shop's servers respond with 500 to `content-encoding`, and 503 to `x-pool`.
 fn set_request_header(spec: &str, header: &str) -> String {
     let raw = format!("[http-reuse always, http-request set-header {header}]");
     edit_backend(spec, 2, "[http-reuse always]", &raw)
