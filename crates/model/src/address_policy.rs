@@ -12,7 +12,7 @@ use crate::name::NodeId;
 use crate::report::NodeReport;
 use crate::spec::{Diagnostic, Spec};
 
-/// The ports assumed for agents that do not report their ports (0.2.0 and earlier), besides those in their addresses.
+/// The ports assumed for agents of version 0.2.0 and earlier, which report only their agent and join addresses.
 const DEFAULT_AGENT_PORTS: [u16; 4] = [6666, 7441, 7442, 7443];
 
 /// The socket addresses on which the fleet's agents listen, indexed by port and then by IP address.

@@ -39,7 +39,6 @@ pub(crate) enum Packet {
     },
 }
 
-/// An RPC to a peer.
 #[derive(Debug, Clone)]
 pub(crate) enum Request {
     /// Requests a promise for `term`, and the peer's newest revision of each document.
@@ -86,7 +85,7 @@ pub(crate) fn to_call_error(error: HandlerError) -> PeerCallError {
     }
 }
 
-/// A call to Route 53 or EC2.
+/// A call to Route 53 or EC2: reads DNS and the Elastic IP, changes DNS records, or moves the Elastic IP to node `to`.
 #[derive(Debug, Clone)]
 pub(crate) enum CloudRequest {
     Read,
@@ -101,7 +100,7 @@ pub(crate) enum CloudRequest {
     },
 }
 
-/// The data from which the checker decides whether the leader that requested a change could have had a quorum.
+/// The data from which the invariant checker decides whether the requesting leader could have had a quorum.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct QuorumContext {
     /// The start of the period in which a quorum had to confirm the term.

@@ -44,15 +44,15 @@ fn address(fleet: &Fleet, number: usize) -> IpAddr {
     fleet.node(number).address().into()
 }
 
-/// Waits until the leader owns the DNS name and has published all nodes, and returns the leader.
+/// Waits until the leader has written the latest batch and DNS lists all three nodes. Returns the leader.
 fn wait_for_publishing_leader(fleet: &Fleet, route53: &Route53Recorder) -> usize {
     fleet.wait_formed();
     wait_for("the leader has published all nodes", DNS_TIMEOUT, || {
         let (leader, last) = (fleet.wait_leader(), route53.last_applied());
-        let is_holder = last
+        let is_from_leader = last
             .as_ref()
             .is_some_and(|batch| batch.sender == address(fleet, leader));
-        (is_holder && published_addresses(route53).len() == 3)
+        (is_from_leader && published_addresses(route53).len() == 3)
             .then_some(leader)
             .ok_or(format!("{last:?}"))
     })
@@ -65,8 +65,8 @@ fn isolate_leader(fleet: &Fleet, route53: &Route53Recorder, partition: Partition
         leader = wait_for_publishing_leader(fleet, route53);
     }
     if partition == Partition::BeforeRenewal {
-        // The lease is renewed at 2/3 of its TTL. Start 4 s earlier, so that renewal falls between the election and
-        // failure detection.
+        // The lease is renewed at 2/3 of its TTL. Partition 4 s earlier, so that the old leader tries to renew after
+        // its successor is elected, but before it detects the loss of its peers.
         let written = route53.last_applied().unwrap().responded_at;
         repeat_for(
             written,

@@ -22,10 +22,10 @@ use jiff::Timestamp;
 /// The length limit of a generated revision comment, enough for about 100 node names.
 const MAX_COMMENT_CHARS: usize = 1_000;
 
-/// A change to one named secret: a certificate, an access key or the intermediate CA.
+/// A change to one named secret: a TLS certificate, an access key for the ELB API, or the intermediate CA with which
+/// the fleet issues node and user certificates.
 #[derive(Debug)]
 pub(crate) enum CertificateChange {
-    /// Adds or replaces a certificate.
     Put {
         /// Certificate, chain and key in any order.
         pem: Confidential,
@@ -33,7 +33,6 @@ pub(crate) enum CertificateChange {
         allow_expired: bool,
     },
     PutAccessKey(AccessKey),
-    /// Stores the fleet's intermediate CA.
     PutIntermediateCa {
         ca_key: IntermediateCaKey,
         /// Replaces an existing intermediate CA.
@@ -64,8 +63,8 @@ impl CertificateWriter {
     ) -> Result<WriteResult, Failure> {
         self.fleet.require_leader()?;
         let bundle_to_put = self.validate(change).await?;
-        // An intermediate CA is replaced when it is compromised. The attacker then also has the key that encrypts the
-        // secrets.
+        // An intermediate CA is replaced when it is compromised. Its key is stored in the secrets, so assume that the
+        // attacker also has the key that encrypts them, and choose a new one.
         let key = match change {
             CertificateChange::PutIntermediateCa { replace: true, .. } => KeyChoice::New,
             _ => KeyChoice::Current,
@@ -92,7 +91,7 @@ impl CertificateWriter {
     }
 
     /// Applies `change` to the fleet's secrets and writes the result. `change` returns whether it modified the secrets,
-    /// and is called again if a concurrent write intervenes.
+    /// and is called again if a concurrent write intervenes. [`KeyChoice::New`] also replaces the ACME account key.
     pub(crate) async fn edit(
         &self,
         key: KeyChoice,
@@ -129,7 +128,7 @@ impl CertificateWriter {
         }
     }
 
-    /// Encrypts all secrets under a new key, and renews the key of the ACME account.
+    /// Re-encrypts all secrets under a new encryption key, and replaces the ACME account key.
     pub(crate) async fn rotate_key(&self, intent: &WriteIntent) -> Result<WriteResult, Failure> {
         self.fleet.require_leader()?;
         let invalid = |problem: &str| Failure::invalid("key", problem);
@@ -168,7 +167,8 @@ impl CertificateWriter {
     /// `replace` is set.
     ///
     /// # Errors
-    /// Fails if no root CA of the fleet has signed it, or a live agent does not support intermediate CAs.
+    /// Fails if the CA is untrusted or not *fleet-wide* (able to certify users too), or a live agent does not support
+    /// it.
     pub async fn put_intermediate_ca(
         &self,
         intermediate_ca: &IntermediateCa,
@@ -224,7 +224,7 @@ impl CertificateWriter {
         let bundle = Bundle::read([pem.expose()]).map_err(|error| invalid(error.to_string()))?;
         let inspector = &self.renderer.inspector;
         match inspector.check_certificate(bundle.pem()).await {
-            // A witness has no HAProxy, so the checks of the bundle have to suffice.
+            // A witness (a node that only votes) has no HAProxy, so the checks in `Bundle::read` have to suffice.
             Ok(()) | Err(CheckError::Tool(ToolError::NoHaproxy)) => Ok(bundle),
             Err(CheckError::Invalid(diagnostics)) => Err(invalid(diagnostics.to_string())),
             Err(error) => Err(Failure::Internal(with_causes(&error))),
@@ -236,9 +236,9 @@ impl CertificateWriter {
         &self,
         secrets: &mut Secrets,
         (name, change): (&CertificateName, &CertificateChange),
-        validated: Option<&Bundle>,
+        bundle_to_put: Option<&Bundle>,
     ) -> Result<bool, Failure> {
-        Ok(match (change, validated) {
+        Ok(match (change, bundle_to_put) {
             (CertificateChange::Remove { force }, _) => {
                 if !secrets.remove(name) {
                     return Err(Failure::UnknownCertificate(name.clone()));
@@ -349,7 +349,7 @@ fn users_in(current: &RenderedSpec, name: &CertificateName) -> Vec<String> {
         tls.flat_map(|tls| &tls.certificates)
             .any(|certificate| certificate == name.as_str())
     };
-    // With a template, binds are only its input. Only the rendered configuration counts.
+    // If the spec has a `template` for all of `haproxy.cfg`, that template may ignore the binds, so they prove no use.
     let is_template = current.spec.template.is_some();
     let frontends = current.spec.frontends.iter().filter(lists_certificate);
     let frontends = frontends.filter(|_| !is_template);

@@ -1,5 +1,5 @@
-//! Decides whether this node is fit to lead. A leader has *jobs*: it must be able to publish DNS records, query EC2,
-//! write to its disk, and check the validity period of certificates.
+//! Decides whether this node is fit to lead. A leader has *jobs*: it must be able to write to its disk, check the
+//! validity period of certificates, and access external *resources* (discovery sources, DNS zones and Elastic IPs).
 //!
 //! A leader that cannot do a job steps down, and stays unfit for a period called the *hold*. It steps down only if
 //! another node can do better, because an impaired leader is better than none. However, a binary that lacks a feature
@@ -131,7 +131,7 @@ fn disk_condition(view: &View) -> Option<String> {
     conditions.get(&NodeCondition::Disk).cloned()
 }
 
-/// Checks the local resources that a leader needs: disk, file descriptors and clock.
+/// Checks what a leader needs from its own machine: disk space, file descriptors and a correct clock.
 pub struct HostCheck {
     pub data_dir: PathBuf,
     /// This node's certificate and key.
@@ -246,15 +246,15 @@ impl Reconcile for FitnessLoop {
         self.rule
             .release_hold_unless(|resource| self.required.current().contains_key(resource));
         let now = tokio::time::Instant::now();
-        let unfit = self.rule.decide(now, leadership, &faults);
-        let unfit = self.features.unfit_reason().or(unfit);
-        if unfit != self.reported_unfit_reason {
-            match &unfit {
+        let unfit_reason = self.rule.decide(now, leadership, &faults);
+        let unfit_reason = self.features.unfit_reason().or(unfit_reason);
+        if unfit_reason != self.reported_unfit_reason {
+            match &unfit_reason {
                 Some(reason) => tracing::warn!(reason, "this node is unfit to lead"),
                 None => tracing::info!("this node is fit to lead again"),
             }
-            self.reported_unfit_reason.clone_from(&unfit);
-            self.cluster.update_report(|report| report.unfit = unfit);
+            self.reported_unfit_reason.clone_from(&unfit_reason);
+            self.cluster.update_report(|report| report.unfit = unfit_reason);
         }
         match self.rule.next_deadline() {
             Some(until) if until > now => Outcome::Deferred {

@@ -10,7 +10,6 @@ use super::retry::RetryState;
 use crate::provider::{Provider, ProviderError};
 use crate::record::RecordSet;
 
-/// The non-empty set of a zone's clients.
 pub(super) struct ZoneClients {
     first: ZoneClient,
     others: Vec<ZoneClient>,
@@ -21,7 +20,7 @@ pub(super) struct ZoneClients {
 /// The client for one [identity](Provider::identity), such as a TSIG key.
 pub(super) struct ZoneClient {
     pub(super) provider: Arc<dyn Provider>,
-    /// The spec zones that use this client's key.
+    /// The spec's references to this zone (by name or by ID) that use this client's key.
     spec_zones: Vec<SpecZone>,
     /// The backoff after the provider denied this client access. A zone with one client uses the zone's backoff
     /// instead.
@@ -84,8 +83,8 @@ impl ZoneClients {
         true
     }
 
-    /// Drops the clients that the spec no longer uses. If it uses none, all are kept, because releasing names needs a
-    /// client.
+    /// Drops the clients that the spec no longer uses. If it uses none, all are kept, because the publisher still needs
+    /// a client to give up its names in the zone.
     pub(super) fn retain_used(&mut self, is_in_spec: impl Fn(&SpecZone) -> bool) {
         for client in self.iter_mut() {
             client.spec_zones.retain(&is_in_spec);

@@ -5,6 +5,7 @@ use crate::text::{Section, plain_words};
 #[derive(Debug, Default)]
 pub(super) struct Lines {
     text: String,
+    /// For each line of `text`, its 1-based number in the original, or 0 for an added line.
     origins: Vec<usize>,
 }
 

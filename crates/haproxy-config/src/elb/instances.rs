@@ -1,8 +1,9 @@
 //! Selects the instances of ELB load balancers that become HAProxy servers.
 //!
-//! Clients of the ELB API can register instances, so instance addresses get the same checks as discovered servers. The
-//! spec does not record whether such a client or a user added an instance. A literal loopback address, which users may
-//! write, is therefore reported but kept. Forbidden addresses, such as agent ports, are always removed.
+//! Clients of the ELB API can register instances, so instance addresses get the same checks as discovered servers. An
+//! API client may not register a loopback address, but a user may write one, and the spec does not record who added an
+//! instance. A literal loopback address is therefore reported but kept. Forbidden addresses, such as agent ports, are
+//! always removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -161,6 +162,7 @@ fn sync_instances(
     backend
         .servers
         .retain(|server| !excluded.contains(server.name.as_str()));
+    // An Auto Scaling group supplies instances that `balancer.instances` does not list.
     if balancer.auto_scaling_group.is_none() {
         let servers = &mut backend.servers;
         servers.retain(|server| balancer.instances.contains(&server.name));
@@ -253,7 +255,7 @@ fn has_host_name(server: &Server) -> bool {
     server.address.parse::<IpAddr>().is_err() && server.socket().is_none()
 }
 
-/// Checks the address of `server`, with both its traffic port and its health check port.
+/// Checks the address of `server` with its traffic and health check ports. A name that awaits its DNS lookup passes.
 fn address_error(
     backend: &Backend,
     server: &Server,

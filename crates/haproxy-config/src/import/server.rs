@@ -18,7 +18,8 @@ const PROXY_PROTOCOL_OPTIONS: [(&str, &str); 2] = [
 pub(super) struct ParsedServer {
     pub(super) name: String,
     pub(super) address: String,
-    /// The options that the Runtime API's `add server` also accepts. Flags have an empty value; the last one wins.
+    /// The options that the Runtime API's `add server` also accepts. Flags have an empty value. If an option is
+    /// repeated, its last value wins.
     pub(super) options: BTreeMap<String, String>,
     pub(super) other_words: Vec<String>,
 }
@@ -123,6 +124,7 @@ impl ParsedServer {
             }
         }
         let has_option = |option| self.options.contains_key(option);
+        // HAProxy checks an `ssl` server over TLS anyway, unless the check has its own port.
         let is_tls_by_default = has_option("ssl") && !has_option("port");
         let verify = self.options.get("verify").map(String::as_str);
         if has_option("check-ssl")
@@ -207,6 +209,7 @@ impl ParsedServer {
         Ok(Value::Object(fields))
     }
 
+    /// Converts the TLS options to the `tls` field. Returns `None` if that field cannot express them.
     fn tls_field(&self, tls: &TlsContext<'_>) -> Option<Value> {
         let value = |word: &str| self.options.get(word).map(String::as_str);
         let mut fields = Map::new();

@@ -1,8 +1,11 @@
 //! Restarts HAProxy with its last configuration, without needing the fleet's spec.
 //!
-//! The applied state and the configuration on disk are sufficient. Unavailable parts are omitted so that the rest can
-//! serve: a port used by another program, an address that is not assigned yet, or a missing certificate. Omissions are
-//! reported, and are restored once they become available.
+//! The configuration file and the *applied state*, the agent's on-disk record of what HAProxy runs, are sufficient.
+//! Unavailable parts are omitted so that the rest can serve: a port used by another program, an address that is not
+//! assigned yet, or a missing certificate. Omissions are reported, and are restored once they become available.
+//!
+//! Here, a *generation* numbers each HAProxy process, starting at 1. The file starts with a [`Prelude`], which holds
+//! local paths such as that generation's socket. *The service* is an init system or supervisor that starts HAProxy.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -35,7 +38,6 @@ const MAX_START_ATTEMPTS: usize = 8;
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 
-/// The result of restoring the last configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RestoreOutcome {
     /// The spec's revision, if the applied state was readable.
@@ -88,6 +90,7 @@ impl RestartBackoff {
 }
 
 struct LastConfig {
+    /// The applied state, or `None` if its file is unreadable. Its `known` field is the applied configuration.
     recorded: Option<Box<AppliedState>>,
     /// The content of the configuration file.
     text: String,
@@ -142,8 +145,8 @@ impl Proxy {
     /// Fails if the complete configuration still cannot be started. The running process is not affected.
     pub async fn restore_omitted(&mut self) -> Result<Option<RestoreOutcome>, ApplyError> {
         let started_at = Instant::now();
-        let alive = self.inspector.live_process();
-        let is_partial = alive.is_some_and(|alive| !alive.omitted.is_empty());
+        let running = self.inspector.live_process();
+        let is_partial = running.is_some_and(|running| !running.omitted.is_empty());
         if !is_partial || !self.restarts.is_ready(started_at) {
             return Ok(None);
         }
@@ -200,6 +203,7 @@ impl Proxy {
         let (prelude, body) = Prelude::split_file(&last.text)?;
         let maps_dir = Prelude::value(prelude, &format!("setenv {MAPS_DIR_VAR}"))?;
         let maps_root = files.maps_root();
+        // The maps are either in a subdirectory of the maps root, whose name is kept, or in the root itself.
         let maps_dir = match maps_dir.file_name() {
             Some(name) if Some(name) != maps_root.file_name() => maps_root.join(name),
             _ => maps_root,
@@ -378,7 +382,8 @@ impl Proxy {
         Ok(current)
     }
 
-    /// Records the restored process as active and reapplies the admin states of its servers.
+    /// Records the restored process as active and reapplies the admin states of its servers. `text` is the complete
+    /// configuration, including any omitted parts.
     async fn activate_restored(
         &mut self,
         last: &LastConfig,

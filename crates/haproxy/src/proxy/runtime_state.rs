@@ -69,7 +69,8 @@ pub(super) async fn query(
     })
 }
 
-/// Queries the `crt-list` files of `rendered` by name. The process may have loaded them from an older maps directory.
+/// Queries the `crt-list` files of `rendered`. Matches them by file name, because the process may have loaded them from
+/// the directory of an earlier configuration.
 async fn certificate_lists(
     socket: &RuntimeSocket,
     rendered: &RenderedConfig,
@@ -147,7 +148,7 @@ fn session_limit(row: Row<'_>) -> Option<u32> {
     row.field("slim")?.parse().ok()
 }
 
-/// Queries the route maps of `rendered` by name. The process may have loaded them from an older maps directory.
+/// Queries the entries of the route maps of `rendered`, keyed by map name.
 async fn maps(
     socket: &RuntimeSocket,
     rendered: &RenderedConfig,
@@ -161,7 +162,7 @@ async fn maps(
     Ok(maps)
 }
 
-/// Queries the IDs of the route maps of `rendered`, by name.
+/// Queries HAProxy's IDs of the route maps of `rendered`. Like [`certificate_lists`], it matches by file name.
 pub(super) async fn map_ids(
     socket: &RuntimeSocket,
     rendered: &RenderedConfig,

@@ -1,5 +1,5 @@
-//! Runs each handover strategy (`HandoverChoice`) under traffic with each firewall. No connection may be lost, and no
-//! firewall rule may be left behind.
+//! A *handover* moves the listeners from the old process to the new one during a reload. These tests run each strategy
+//! (`HandoverChoice`) under traffic with each firewall. No connection may be lost, and no rule may be left behind.
 
 use std::net::SocketAddr;
 use std::process::{Command, Stdio};
@@ -82,6 +82,7 @@ async fn reload_under_traffic(settings: Settings, global_line: &str) -> String {
         "",
         "the rules are removed after the reload"
     );
+    // This marker file exists for as long as firewall rules may be installed.
     let rules_marker = dir.join("drop-syn");
     assert!(!rules_marker.exists());
     wait_for_old_processes(&mut proxy).await;
@@ -145,7 +146,7 @@ fn auto_passes_sockets_and_enables_migration() {
             "{handover}"
         );
         let home = Home::new();
-        // HAProxy 2.6 does not recognise an IPv6 address among the sockets passed to it.
+        // Either strategy may be chosen, because HAProxy 2.6 does not recognise an IPv6 socket that is passed to it.
         let handover = reload_under_traffic(home.settings(), "noreuseport").await;
         let is_expected = handover.starts_with("pass-fds: ") || handover.starts_with("hold-syn: ");
         assert!(is_expected, "{handover}");

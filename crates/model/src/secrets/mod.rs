@@ -66,9 +66,9 @@ pub enum SecretsError {
     NameInUse(CertificateName),
 }
 
-/// The fleet's certificates, access keys, intermediate CA key and ACME account.
+/// The fleet's certificates, access keys for the ELB API, intermediate CA key and ACME account.
 ///
-/// The other entries are serialized as if they were certificates, so that older agents preserve them.
+/// All entries are serialized as if they were certificates, so that older agents preserve them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Secrets {
     certificates: BTreeMap<CertificateName, Confidential>,
@@ -77,7 +77,6 @@ pub struct Secrets {
     acme: Option<AcmeAccount>,
 }
 
-/// The serialized form of [`Secrets`].
 #[derive(Serialize, Deserialize)]
 struct Body<T> {
     version: u32,
@@ -283,7 +282,7 @@ pub struct IntermediateCaKey {
 
 #[derive(Serialize, Deserialize)]
 struct StoredEntry<T> {
-    /// The stored name of the intermediate CA.
+    /// The intermediate CA. The stored format fixes the field's name.
     issuer: StoredKeyPair<T>,
 }
 

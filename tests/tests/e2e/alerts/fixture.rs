@@ -15,8 +15,7 @@ use hafleet_tests::request::http_get_from;
 use hafleet_tests::{CliClient, Fleet, is_long_run, wait_for};
 use serde_json::Value;
 
-/// The time within which a problem must be reported, unless its section in the manual gives a reason for a longer
-/// delay.
+/// The default time within which a problem must be reported. The manual gives the reason for any longer delay.
 pub(crate) const DEFAULT_REPORT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Removes the cause of a problem.
@@ -137,7 +136,7 @@ impl<'f> Fixture<'f> {
         let mut pending: BTreeSet<_> = scenarios.iter().flat_map(all_channels).collect();
         let mut levels = BTreeMap::new();
         let timeout = scenarios.iter().map(|scenario| scenario.timeout).max();
-        // Allow extra time in short runs, where other tests use half of the machine.
+        // Allow extra time except in `make test-long`, because other tests then use half of the machine.
         let report_timeout =
             timeout.unwrap_or(DEFAULT_REPORT_TIMEOUT) * if is_long_run() { 1 } else { 2 };
         wait_for("every channel reports the problems", report_timeout, || {
@@ -353,7 +352,6 @@ impl<'f> Fixture<'f> {
         client.run_command(command).expect_code(0);
     }
 
-    /// Runs `hafleet` with `args` and asserts that it succeeds.
     pub(crate) fn run(&self, args: &str) {
         let args: Vec<_> = args.split(' ').collect();
         self.client().run(&args).expect_code(0);

@@ -1,7 +1,8 @@
 //! The leader's loop that analyses canaries, advances rollouts and rolls them back.
 //!
-//! `hafleet_rollout` makes the decisions from the statistics that [`poll`] collects. After an alarm, it may *suspend* a
-//! wave: the stored rollout lists no nodes, so the canaries run the current spec until a retry tests the alarm.
+//! `hafleet_rollout` makes the decisions from the statistics that [`poll`] collects. If it suspects a regression (an
+//! *alarm*), it may *suspend* the wave: the stored rollout lists no nodes, so the canaries return to the current spec.
+//! A *retry* then runs the candidate on them again, to see whether the regression recurs.
 
 mod last_wave;
 mod poll;
@@ -31,7 +32,6 @@ pub const SCHEDULE: Schedule = Schedule::every_ms(30_000).backoff_ms(1_000, 5_00
 /// The maximum time for which a rollout may list no nodes. It exceeds the initial wait for new discovery sources.
 const UNASSIGNED_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The leader task that monitors rollouts.
 pub struct RolloutController {
     rollouts: Rollouts,
     view: watch::Receiver<Arc<View>>,
@@ -40,6 +40,7 @@ pub struct RolloutController {
     wave: Option<Wave>,
     /// The rollout at the previous iteration, for detecting its end.
     previous_rollout: Option<Arc<Rollout>>,
+    /// The monitoring of a candidate that has just been promoted to all nodes.
     last_wave: Option<LastWave>,
     /// The time since which a rollout that this node is not analysing has had no nodes.
     unassigned_since: Option<Instant>,
@@ -59,7 +60,7 @@ struct Wave {
     wait_reason: String,
 }
 
-/// The cause of a rollback. A candidate that caused its own rollback needs `--again` to be rolled out again.
+/// The cause of a rollback. If the candidate is at fault, a user must pass `--again` to roll it out once more.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum RollbackCause {
     Candidate,
@@ -145,6 +146,7 @@ impl RolloutController {
         let mut baselines = rollouts.fetch_baselines(&rollout.nodes).await;
         let coverage = scope.coverage(&baselines);
         let mut canaries = Vec::from_iter(rollout.nodes.iter().cloned());
+        // Put first the canaries whose traffic exercises most of the change, because the poller prefers them.
         canaries.sort_by_key(|node| std::cmp::Reverse(coverage.get(node)));
         let drained = rollouts.fleet.overrides.unexpired().nodes;
         let poller = Poller::new(&self.view.borrow(), &canaries, &drained);
@@ -159,8 +161,9 @@ impl RolloutController {
         }
     }
 
-    /// Restarts or rolls back a rollout that has listed no nodes for too long. The list is empty while new discovery
-    /// sources are polled and while a wave is suspended. If the leader fails at such a time, the list stays empty.
+    /// Recovers a rollout that has listed no nodes for too long: advances it if it has a plan, and rolls back a manual
+    /// canary. The list is empty while new discovery sources are polled and while a wave is suspended. If the leader
+    /// fails at such a time, the list stays empty.
     async fn recover_unassigned_rollout(&mut self, rollout: &Arc<Rollout>) -> Result<(), Failure> {
         let since = *self.unassigned_since.get_or_insert_with(Instant::now);
         if since.elapsed() < UNASSIGNED_TIMEOUT {
@@ -280,7 +283,7 @@ impl Wave {
     }
 }
 
-/// Returns whether `stored` has the same submitted candidate as `expected`, and either the same nodes or no nodes.
+/// Returns whether `stored` has the same candidate digest (`given`) as `expected`, and the same nodes or no nodes.
 fn is_same_canary(stored: &Rollout, expected: &Rollout) -> bool {
     let has_same_nodes = stored.nodes == expected.nodes || stored.nodes.is_empty();
     stored.given == expected.given && has_same_nodes

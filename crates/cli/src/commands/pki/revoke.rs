@@ -1,5 +1,8 @@
 //! `hafleet pki revoke` and `hafleet pki publish-revocations`: creates and publishes certificate revocation lists
 //! (CRLs). A CRL revokes certificates by serial number or by holder: a node, a user or a node's intermediate CA.
+//!
+//! For compatibility, arguments and API fields call a user `person`, an intermediate CA `issuer`, and the root CA
+//! `authority`. An *admission* is the fleet's record of a certificate that it has issued.
 
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -109,7 +112,7 @@ pub(super) fn describe_impact(args: &RevokeArgs) -> String {
     )
 }
 
-/// Publishes the revocations, and replaces the fleet's intermediate CA if a node is revoked.
+/// Publishes the revocations. If a node is revoked, also replaces the intermediate CA that all nodes share, if any.
 async fn revoke_in_fleet(
     args: &RevokeArgs,
     root_ca: &RootCa,
@@ -181,7 +184,6 @@ pub(super) async fn merge_and_publish(
     ))
 }
 
-/// Creates the next CRL and saves it in the CA directory.
 fn create_crl(
     directory: &Path,
     root_ca: &RootCa,
@@ -197,8 +199,8 @@ fn create_crl(
         .map_err(Failure::invalid)
 }
 
-/// Builds the revocation request for `args`. Holders are revoked by name. Their certificates in the ledger are also
-/// revoked by serial number, for older agents that do not support names.
+/// Builds the revocation request for `args`. Holders are revoked by name. Older agents do not support names, so the
+/// holders' serial numbers are added from the [`ledger`], the root CA's local record of issued certificates.
 async fn build_request(
     args: &RevokeArgs,
     directory: &Path,
@@ -301,18 +303,18 @@ pub(super) async fn publish(
     let invalid = |error: &dyn std::fmt::Display| {
         Failure::invalid(format_args!("{}: {error}", file.display()))
     };
-    let list = std::fs::read(file).map_err(|error| invalid(&error))?;
-    if list.len() > MAX_LIST_LEN {
+    let crl_bytes = std::fs::read(file).map_err(|error| invalid(&error))?;
+    if crl_bytes.len() > MAX_LIST_LEN {
         return Err(Failure::invalid(format_args!(
             "{}: the CRL is too large: {} bytes, limit {MAX_LIST_LEN}",
             file.display(),
-            list.len()
+            crl_bytes.len()
         )));
     }
     let mut fleet = PkiClient::connect(target).await?;
     let (caller, _) = load_credentials(target.identity.as_deref())?;
     // Prompt only if the CRL adds revocations. If it cannot be verified locally, let the fleet reject it.
-    if let Ok(list) = caller.verify_crl(&list)
+    if let Ok(list) = caller.verify_crl(&crl_bytes)
         && !is_covered(
             &list,
             &fetch_active_crls(&caller, &list, &mut fleet)
@@ -327,8 +329,8 @@ pub(super) async fn publish(
         );
         consent.confirm(impact, printer)?;
     }
-    let published = fleet.publish(list.clone()).await?;
-    let list = caller.verify_crl(&list).map_err(|error| invalid(&error))?;
+    let published = fleet.publish(crl_bytes.clone()).await?;
+    let list = caller.verify_crl(&crl_bytes).map_err(|error| invalid(&error))?;
     let active = fetch_active_crls(&caller, &list, &mut fleet).await?;
     if !is_covered(&list, &active) {
         let number = active.iter().map(RevocationList::number).max();
