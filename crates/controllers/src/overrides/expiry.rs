@@ -53,7 +53,6 @@ impl ExpiryController {
         }
     }
 
-    /// Returns the time at which the next expired entry is due for removal.
     fn next_due(&self) -> Option<Instant> {
         let newest = self.overrides_cache.newest();
         let next_expiry = newest

@@ -105,8 +105,7 @@ impl Checker<'_> {
         let config = dir.join("haproxy.cfg");
         aux_files::write_transient(&config, &dry_run.text).map_err(write_error)?;
 
-        // Start HAProxy in the sandbox, with a UNIX socket in place of each bind. `Answer` is the request for a dry
-        // run.
+        // Start HAProxy in the sandbox, with a UNIX socket in place of each bind. `Answer` requests a dry run.
         let invocation = CheckInvocation {
             checker: self,
             context: &StartContext::default(),

@@ -165,7 +165,7 @@ async fn run_ui(
                 }
                 refresh = Box::pin(refresh_after_tick(poller, ticks));
             }
-            pressed = terminal_events.recv() => match pressed {
+            event = terminal_events.recv() => match event {
                 None => return Ok(()),
                 Some(Event::Key(key)) if key.kind == KeyEventKind::Press => {
                     model.message.clear();

@@ -444,7 +444,7 @@ fn find_placement(
         .get(&address)
         .into_iter()
         .chain(reported);
-    let on_node = known.filter(|on_node| on_node.node == node);
+    let on_node = known.filter(|placement| placement.node == node);
     let newest = on_node
         .max_by_key(|placement| placement.since_ms)
         .cloned();

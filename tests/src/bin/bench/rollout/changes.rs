@@ -93,7 +93,7 @@ pub(super) const BAD: [(&str, Impact, Edit); 18] = [
     }),
 ];
 
-/// Changes that must be promoted, each as its description and the edit. All edits apply to the original spec.
+/// Changes that must be promoted, as (description, edit). Each edits the original spec, so it undoes the previous one.
 pub(super) const GOOD: [(&str, Edit); 11] = [
     ("a renamed frontend", |spec| {
         spec.replace("name: web", "name: edge")
