@@ -333,8 +333,8 @@ impl DataPlaneLoop {
         }
     }
 
-    /// Defers the apply until just after `KEY_TIMEOUT`, and then fails it. A node that has just joined is still
-    /// receiving the key.
+    /// Fails the apply only after `KEY_TIMEOUT` has passed, because a node that has just joined is still receiving the
+    /// key.
     fn wait_for_key(&mut self, revision: Revision, reason: &str) -> Outcome {
         let since = *self.key_missing_since.get_or_insert_with(Instant::now);
         if since.elapsed() > KEY_TIMEOUT {
@@ -482,6 +482,7 @@ impl DataPlaneLoop {
         }
     }
 
+    /// Checks HAProxy's health, and reports the result.
     async fn observe(&mut self) -> DataPlane {
         let data_plane = self.proxy.observe().await;
         self.last_health_check = Some(Instant::now());

@@ -121,8 +121,7 @@ fn assert_spec_checks_are_sandboxed(fleet: &Fleet) {
     rejected.expect_stderr(&["failed to open pattern file"]);
 }
 
-/// Applies a new spec that also binds a privileged port. Returns the socket handover method of [`SYSTEMD_NODE`]'s
-/// reload.
+/// Applies a new spec that also binds a privileged port. Returns the socket handover method that [`SYSTEMD_NODE`] used.
 fn apply_and_get_handover(fleet: &Fleet, marker: &str) -> String {
     let spec = fleet.spec_on_ports(marker, &[hafleet_tests::spec::TRAFFIC_PORT, 80]);
     let revision = fleet.apply(1, &spec);

@@ -1,5 +1,4 @@
-//! Converts the status of the discovery engine to API messages, and to *conditions*: faults that a node reports in
-//! gossip.
+//! Converts the discovery engine's status to API messages and to *conditions*, the faults that a node reports.
 
 use std::collections::BTreeMap;
 
@@ -117,8 +116,7 @@ fn saturating_u32(number: usize) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
 }
 
-/// Returns the conditions for failing sources, and for server removals that are deferred (`Held`) because they are
-/// implausible.
+/// Returns the conditions for failing sources, and for implausible server removals, which are deferred (`Held`).
 pub(crate) fn source_conditions(status: &Status) -> BTreeMap<NodeCondition, String> {
     let failing = || {
         let sources = status.sources.iter();

@@ -30,8 +30,7 @@ impl Answer {
     }
 }
 
-/// Summarises the problems in the nodes' responses (`parts`). The agent that handles the query has already detected
-/// them.
+/// Summarises the problems in the nodes' responses. The agent that handles the query has already detected them.
 pub(super) fn answer(gathered: &GatheredParts) -> Answer {
     let reported = gathered
         .parts
