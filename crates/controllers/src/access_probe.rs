@@ -155,7 +155,7 @@ impl Reconcile for AccessLoop {
             Some(keys) => self.probe_requested(&keys, &view).await,
             None => self.results.clear(),
         }
-        // Publish the resources on which this node's own leader jobs failed, and the results of its probes.
+        // Publish the resources that this node failed to access while it was the leader, and the results of its probes.
         let denied = faults.keys().filter_map(Job::resource);
         let denied = denied.map(|resource| (resource.key(), false));
         let results = self.results.iter();

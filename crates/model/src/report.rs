@@ -56,7 +56,7 @@ pub struct NodeReport {
     pub sealing_key: Option<String>,
     /// Why the node cannot lead; `None` if it can.
     pub unfit: Option<String>,
-    /// Whether this node can access each resource that the leader cannot, by resource digest. Absent before 0.4.0.
+    /// Whether this node can access each AWS resource that the leader cannot, by resource digest. Absent before 0.4.0.
     #[serde(default)]
     pub access: Option<BTreeMap<String, bool>>,
     /// Whether the node is still discovering its peers after a start or a stall, and so does not replace a lost leader.
@@ -111,7 +111,7 @@ pub struct NodeReport {
     /// The proxies with elevated failure rates; `None` from agents that do not report them.
     #[serde(default)]
     pub answers: Option<TrafficFailures>,
-    /// The performance of the backends that nodes are currently comparing.
+    /// The failures and latency of backends that look degraded on some node, so that nodes can compare them.
     #[serde(default)]
     pub paces: Vec<BackendPerformance>,
     /// The traffic analysis of the running revision.
@@ -182,7 +182,7 @@ pub enum NodeCondition {
     Names,
     /// Discovery sources are failing.
     Sources,
-    /// Server removals are deferred until they are approved.
+    /// Discovery is deferring implausible server removals until a user approves them.
     Held,
     /// Discovered servers were rejected because of their addresses.
     Refused,
@@ -386,9 +386,7 @@ pub enum ApplyState {
     /// The node has no spec yet.
     #[default]
     Waiting,
-    /// The node is applying the revision.
     Applying { revision: Revision },
-    /// HAProxy is running the revision.
     Applied {
         revision: Revision,
         /// How the revision was applied.

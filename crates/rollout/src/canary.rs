@@ -26,14 +26,15 @@ const MAX_SUSPENSION_SECONDS: f64 = 60.0;
 const ROLLBACK_TIME: Duration = Duration::from_secs(2);
 /// The wave fails if a suspension has not produced a baseline after this time.
 const SUSPENSION_TIMEOUT: Duration = Duration::from_secs(120);
-/// The minimum time after a retry in which a new alarm confirms an earlier alarm.
+/// A new alarm confirms an earlier one within a window after the retry. The window lasts at least this long, and is
+/// otherwise the ratio below times the time that the earlier alarm took to appear.
 const CONFIRMATION_SECONDS: f64 = 30.0;
 const CONFIRMATION_TO_DETECTION_RATIO: f64 = 3.0;
 /// The wave fails at this many alarms, even if none confirms another.
 const MAX_ALARMS: usize = 4;
 /// How long servers must be down before an alarm, since nodes notice the same failure at different times.
 const SERVERS_DOWN_TIME: Duration = Duration::from_secs(5);
-/// The length of the peers' latest traffic, which reveals an incident that is unrelated to the change.
+/// The duration of the recent peer traffic that is kept, to reveal incidents that are unrelated to the change.
 const PEER_SECONDS: f64 = 5.0;
 
 /// The action that the leader must take for a wave.
@@ -97,7 +98,7 @@ struct Suspension {
     required_seconds: f64,
 }
 
-/// An alarm that is confirmed if one of its `proxies` is suspect in another alarm within `window_seconds` of a retry.
+/// A past alarm. A new alarm confirms it by naming one of the same `proxies` within `window_seconds` of a retry.
 #[derive(Debug)]
 struct Alarm {
     proxies: BTreeSet<ProxyId>,
@@ -197,7 +198,8 @@ impl Canary {
         };
         let interval = node.sampler.advance(now, sample);
         let was_candidate = std::mem::replace(&mut node.was_candidate, is_candidate);
-        // A change through the Runtime API keeps the counters, so the interval in which it happens mixes both specs.
+        // Drop the interval in which the spec changed through the Runtime API, because its counters mix both specs.
+        // After a reload, the interval is partial instead: it covers only the new process.
         let interval =
             interval.filter(|interval| interval.is_partial || was_candidate == is_candidate);
         if let Some(suspension) = &self.suspension {
@@ -225,15 +227,16 @@ impl Canary {
             Some(interval) => analysis.observe(&interval, &[peers, &self.peers.totals]),
             None => {}
         }
-        let down = degraded.into_iter().find(|health| {
-            let is_accepted = self.rules.accepted.contains(&health.backend);
-            is_mostly_down(health) && self.peers.has_servers(&health.backend) && !is_accepted
+        let down = degraded.into_iter().find(|backend| {
+            let is_accepted = self.rules.accepted.contains(&backend.backend);
+            is_mostly_down(backend) && self.peers.has_servers(&backend.backend) && !is_accepted
         });
         let since = node.servers_down.take().map_or(now, |(since, _)| since);
         node.servers_down = down.map(|backend| (since, backend));
     }
 
-    /// Suspends the wave at a new alarm, fails it at a confirmed one, and otherwise updates the assessment.
+    /// Suspends the wave at an alarm, or fails it at a confirmed or `MAX_ALARMS`th one. Otherwise updates the
+    /// assessment.
     fn check_alarms(&mut self, now: Duration) -> Option<CanaryAction> {
         let node_count = self.nodes.len();
         let alarm = self.nodes.iter().find_map(|(id, node)| {
@@ -314,6 +317,7 @@ impl Canary {
             }
             (node.analysis, node.started_at, node.servers_down) = (None, None, None);
         }
+        // The retry must last long enough for a new alarm to confirm the last one.
         let window = self.alarms.last().map_or(0.0, |alarm| alarm.window_seconds);
         self.rules.min_duration = self.rules.min_duration.max(Duration::from_secs_f64(window));
         self.peers.totals = Interval::default();
@@ -358,15 +362,15 @@ fn client_totals(interval: &Interval) -> Counts {
     let (mut totals, backends) = (interval.frontend_total(), interval.backend_total());
     totals.errors = totals.errors.saturating_add(backends.errors);
     totals.rejections = totals.rejections.saturating_add(backends.rejections);
-    let tcp = interval
+    let tcp_proxies = interval
         .proxies
         .iter()
         .filter(|(_, counts)| counts.responses == 0);
-    let failed = tcp.map(|(proxy, counts)| match proxy.is_frontend {
+    let failed_tcp_connections = tcp_proxies.map(|(proxy, counts)| match proxy.is_frontend {
         true => counts.unanswered,
         false => Metric::Empty.ratio(counts).failed,
     });
-    totals.unanswered = failed.fold(0, u64::saturating_add);
+    totals.unanswered = failed_tcp_connections.fold(0, u64::saturating_add);
     totals
 }
 

@@ -1,10 +1,10 @@
 //! The metrics, and the sequential test that turns them into alarms.
 //!
-//! Each test weighs two hypotheses: the proxy fails at the highest tolerated rate, or several times more often. An
-//! interval's *evidence* is the log-likelihood ratio of the two, and is positive if it favours the second. A [`Score`]
-//! sums the evidence of successive intervals and never falls below zero (CUSUM: Page, "Continuous inspection schemes",
-//! 1954). With independent requests, it reaches `x` by chance about once in `e^x` intervals, however often it is
-//! checked.
+//! Each test weighs two hypotheses: a proxy (frontend or backend) fails at the highest tolerated rate, or several times
+//! more often. An interval's *evidence* is the log-likelihood ratio of the two, and is positive if it favours the
+//! second. A [`Score`] sums the evidence of successive intervals and never falls below zero (CUSUM: Page, "Continuous
+//! inspection schemes", 1954). With independent requests, it reaches `x` by chance about once in `e^x` intervals,
+//! however often it is checked.
 
 use crate::counters::{Counts, Ratio};
 
@@ -12,10 +12,9 @@ use crate::counters::{Counts, Ratio};
 const ODDS_RATIO: f64 = 4.0;
 /// Real failures come in bursts, so one second adds at most this much to a score, and one interval twice as much.
 const MAX_EVIDENCE_PER_SECOND: f64 = 3.0;
-/// Successes that are added when computing odds, so that a tiny sample with failures does not make high odds look
-/// usual.
+/// Extra successes in [`Ratio::odds`], so that a few failures in a tiny baseline do not yield high tolerated odds.
 const SMOOTHING: u64 = 10;
-/// The tolerated multiple of the baseline's failure odds, unless `stop_at` overrides it.
+/// The tolerated multiple of the baseline's failure odds, unless the spec's `stop_at` overrides it.
 pub(crate) const DEFAULT_FACTOR: f64 = 2.0;
 pub(crate) const PRIOR_ERROR_FRACTION: f64 = 0.15;
 
@@ -30,6 +29,7 @@ pub(crate) enum Metric {
     /// TCP connections that close without a byte for the client. No error counter shows them.
     Empty,
     Rejections,
+    /// A frontend has reached `maxconn`.
     Saturation,
     /// A proxy has lost most of its usual requests.
     Traffic,
@@ -46,8 +46,8 @@ impl Metric {
             Self::Connects => counts.attempts(),
             Self::Handshakes => Ratio::new(counts.failed_handshakes, counts.connections),
             Self::Empty => {
-                let explained = counts.succeeded.saturating_add(counts.rejections);
-                Ratio::new(closed_tcp.saturating_sub(explained), closed_tcp)
+                let succeeded_or_rejected = counts.succeeded.saturating_add(counts.rejections);
+                Ratio::new(closed_tcp.saturating_sub(succeeded_or_rejected), closed_tcp)
             }
             Self::Rejections => Ratio::new(counts.rejections, counts.completed),
             Self::Aborts => Ratio::new(counts.aborts.min(counts.completed), counts.completed),

@@ -29,9 +29,10 @@ impl EligibleNode {
 }
 
 impl Scope {
-    /// Scores each node by how much of the change its traffic exercises. A proxy counts only if the node has over a
-    /// quarter of the busiest node's traffic for it, so health probes do not make a passive node a canary. Changed
-    /// proxies weigh most.
+    /// Scores each node by how much of the change its traffic exercises. A proxy (frontend or backend) counts only if
+    /// the node has over a quarter of the busiest node's traffic for it, so health probes do not make a passive node a
+    /// canary. For n proxies, a changed proxy or a donor (one that lost a route) weighs n², and any other affected
+    /// proxy weighs n.
     pub fn coverage(&self, baselines: &BTreeMap<NodeId, Baseline>) -> BTreeMap<NodeId, usize> {
         let mut busiest = BTreeMap::new();
         for (proxy, baseline) in baselines.values().flat_map(|baseline| &baseline.proxies) {
@@ -67,7 +68,8 @@ pub enum NextWave {
     All,
 }
 
-/// Returns the first wave from index `from` that adds to the `current` canaries. One node keeps the old spec until the last wave.
+/// Returns the first wave from index `from` that adds to the `current` canaries. The last wave is always
+/// [`NextWave::All`]; until then, one node keeps the old spec.
 pub fn next_wave(
     waves: &[Wave],
     from: usize,
@@ -128,7 +130,8 @@ fn grow_to_wave(
         let others = eligible
             .iter()
             .filter(|eligible_node| !is_selected(eligible_node));
-        // Every HAProxy version should see the spec early.
+        // Among equally ranked nodes, prefer an HAProxy version that no canary runs, so that each version is tested
+        // early.
         let next = others.min_by_key(|eligible_node| {
             let has_version = versions.contains(&eligible_node.version);
             (
@@ -196,8 +199,8 @@ mod tests {
 
     #[test]
     fn lost_node_leaves_the_wave() {
-        let rules = [Wave::Count(1), Wave::Count(2), Wave::ALL];
-        let next = next_wave(&rules, 1, &node_ids(&["lb9"]), &fleet(5));
+        let planned = [Wave::Count(1), Wave::Count(2), Wave::ALL];
+        let next = next_wave(&planned, 1, &node_ids(&["lb9"]), &fleet(5));
         assert_eq!(next, NextWave::Wave(1, node_ids(&["lb2", "lb5"])));
     }
 }

@@ -129,14 +129,14 @@ fn render_pages(count: usize, template: &str) -> Vec<String> {
     };
     let numbers: Vec<_> = (1..=count).collect();
     let last_page = count.div_ceil(PAGE_SIZE);
-    let render_page = |(number, chunk): (usize, &[usize])| {
+    let render_page = |(page_number, chunk): (usize, &[usize])| {
         let items: String = chunk
             .iter()
             .map(|number| render_instance(*number))
             .collect();
-        let next_token = match number == last_page {
+        let next_token = match page_number == last_page {
             true => String::new(),
-            false => format!("<nextToken>page{number}</nextToken>"),
+            false => format!("<nextToken>page{page_number}</nextToken>"),
         };
         format!("{before}<reservationSet>{items}</reservationSet>{next_token}{after}")
     };

@@ -15,8 +15,8 @@ const EXIT_REJECTED: i32 = 3;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A local directory with a spec and a map file. HAProxy reads the marker, which it adds to every response, from the
-/// map.
+/// A local directory with a spec and a map file. The map holds a *marker*, a string that HAProxy adds to every
+/// response, so that a test can tell which version of the map a node serves.
 struct SpecDir<'f> {
     fleet: &'f Fleet,
     directory: PathBuf,

@@ -259,10 +259,9 @@ fn reports_outdated_hung_and_crashing_haproxy_with_a_remedy() {
     stopped.signal(Signal::CONT);
     wait_healthy(&fleet);
 
-    // Crash three HAProxy processes in a row.
     let mut last_pid = 0;
     for _ in 0..3 {
-        // Wait for the new process to be up; one that is still starting does not count.
+        // Crash three processes in a row. Wait for each to be up first; one that is still starting does not count.
         last_pid = wait_for("a new HAProxy process is up", FLEET_TIMEOUT, || {
             let status = fleet.status_of(1)?;
             let haproxy = status.nodes.first().and_then(|node| node.haproxy.as_ref());

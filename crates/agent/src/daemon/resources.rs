@@ -172,7 +172,7 @@ pub(crate) fn open_vault(config: &Config) -> Result<Vault, AgentError> {
     Ok(Vault::open(node, fleet, &config.secrets.key_file, keyring)?)
 }
 
-/// Checks the lb-agent settings and returns them with their port, if the listener is configured.
+/// Checks the settings of the lb-agent emulation and returns them with its port, if the emulation is configured.
 fn open_lb_agent(
     config: &Config,
     credentials: &Credentials,
@@ -218,7 +218,8 @@ fn open_revocations(
     })
 }
 
-/// Validates the per-node intermediate CA, if any, and returns the join tokens and the join listener's port.
+/// Validates the intermediate CA in this node's own files, if any. Returns the join tokens and the join listener's
+/// port.
 fn open_joins(
     config: &Config,
     credentials: &Credentials,

@@ -1,6 +1,5 @@
 //! RPC handlers for certificate revocation lists (CRLs), join tokens, the intermediate CA and renewal. In these
-//! messages, a token's `issuer` is the node that stores the token, and a CRL's `authority` is the CA that signed the
-//! CRL.
+//! messages, a token's `issuer` is the node that stores it, and a CRL's `authority` is the CA that signed it.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -184,14 +183,14 @@ pub(crate) async fn put_issuer(
     let intent = WriteIntent::new(author, request.comment, force);
     let credentials = trust.revocations.credentials();
     let replace = request.replace && !is_node;
-    let user_crls = credentials.intermediate_ca_crls();
+    let old_ca_crls = credentials.intermediate_ca_crls();
     let put = trust
         .certificates
         .put_intermediate_ca(&ca, credentials, replace, &intent);
     let written = put.await?;
-    if !user_crls.is_empty() && !written.is_unchanged {
-        // Users whom the old CA revoked must stay revoked.
-        let previous_crls = user_crls.iter().map(AsRef::as_ref);
+    if !old_ca_crls.is_empty() && !written.is_unchanged {
+        // The new CA signs the old CA's revocations again, so that revoked users stay revoked.
+        let previous_crls = old_ca_crls.iter().map(AsRef::as_ref);
         let list = ca.revoke(previous_crls, &RevokeRequest::default(), SystemTime::now());
         let list = list.map_err(|error| Failure::Internal(with_causes(&error)))?;
         credentials.set_intermediate_ca(ca);
@@ -275,7 +274,8 @@ impl TrustApi {
         peer.create_token(request).await
     }
 
-    /// Returns the live peers whose join listener is open, because they have a per-node CA or a valid token.
+    /// Returns the live peers whose join listener is open. A node opens it if it has its own intermediate CA or a valid
+    /// token.
     fn peers_accepting_joins(&self) -> Vec<NodeId> {
         let view = self.fleet.cluster.view();
         let view = view.borrow();

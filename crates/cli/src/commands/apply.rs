@@ -62,7 +62,8 @@ pub(crate) async fn apply(
         ..v1::ApplySpecRequest::default()
     };
     args.waves.add_to(&mut request, &args.write);
-    // While queued behind a rollout, the write must not undo changes made after `seen_revision`, unless `--overwrite`.
+    // The write may wait for a rollout to finish. Without `--overwrite`, it must not undo changes after
+    // `seen_revision`.
     let seen_revision = watcher.as_ref().filter(|_| !args.waves.overwrite);
     let seen_revision = seen_revision.map(|watcher| watcher.base_revision.as_str());
     let response = waves::apply_queued(&mut client, request, seen_revision, args.write.wait).await;
@@ -264,7 +265,7 @@ pub(crate) async fn finish(
         }
         let is_change_failure = |failure: &Failure| failure.exit == Exit::Failed;
         if result.as_ref().is_err_and(is_change_failure) {
-            // If the fleet has already rolled the change back, report that instead. This call does not wait.
+            // Fails if the fleet has already rolled the change back. The deadline is now, so this call does not wait.
             let revision = response.revision.clone().unwrap_or_default();
             waves::wait_for_guard(&mut client, &revision, tokio::time::Instant::now()).await?;
         }

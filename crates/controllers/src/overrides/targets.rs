@@ -18,7 +18,7 @@ pub(crate) struct OverrideTargets {
     pub(crate) servers: KnownServers,
     /// The conflicting revisions, including dismissed ones.
     pub(crate) conflicts: Vec<(DocumentKind, RevisionId)>,
-    /// The server in the request, if it was already disabled in HAProxy when the agent took over.
+    /// The server that the current RPC names, if it was already disabled when the agent took over a running HAProxy.
     pub(crate) disabled_before_adoption: Option<ServerPath>,
 }
 

@@ -317,6 +317,7 @@ pub(crate) async fn submit(
     }
     // The draft was only checked, or was rejected: show it again.
     session.fleet.invalidate_snapshot().await;
+    // The page displays the stored notice whose ID is in the query parameter `done`.
     let query = match notice {
         Some(notice) => format!("done={}", session.notices.put(notice)),
         None => String::new(),

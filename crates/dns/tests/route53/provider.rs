@@ -1,4 +1,5 @@
-//! Tests of the `Provider` methods against a mock Route 53.
+//! Tests of the `Provider` methods against moto, a mock Route 53. An *ownership record* names the leader that wrote
+//! last.
 
 use hafleet_aws::StaticKey;
 use hafleet_dns::provider::{Change, ChangeStatus};

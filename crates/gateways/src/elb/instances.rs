@@ -75,7 +75,7 @@ pub(super) fn register(
             return Err(invalid_instance(id));
         }
     }
-    // For a member of the Auto Scaling group that was deregistered, only its exclusion is lifted. Adding it to
+    // If an excluded member of the Auto Scaling group is registered again, only lift its exclusion. Adding it to
     // `instances` would keep it registered after it leaves the group.
     let group_members = fleet.group_instances(balancer);
     let excluded = std::mem::take(&mut balancer.except_instances);
@@ -99,7 +99,7 @@ pub(super) fn deregister(
 ) -> Result<Value, ElbError> {
     let ids = requested_ids(form)?;
     remove_all(&mut balancer.instances, &ids);
-    // Any discovered instance may also be in the Auto Scaling group, which would register it again, so exclude it.
+    // With an Auto Scaling group, discovery could register the instance again, so add it to `except_instances`.
     let discovered = fleet.discovered(balancer).map(|endpoint| &endpoint.name);
     let discovered = discovered.filter(|_| balancer.auto_scaling_group.is_some());
     let discovered: BTreeSet<_> = discovered.collect();

@@ -1,7 +1,9 @@
-//! Rewrites `defaults`, `frontend`, `backend` and `listen` sections for a dry run.
+//! Rewrites `defaults`, `frontend`, `backend` and `listen` sections for a *dry run*, in which a sandboxed HAProxy logs
+//! how it routes test requests. In this file, a line's `number` is 0-based, and 1 is added wherever it is reported.
 //!
-//! Three HAProxy variables hold line numbers of the original: `hafleet_chosen_by` for the last `use_backend` rule
-//! evaluated, `hafleet_ruled_by` for the last other rule, and `hafleet_refused_by` for a connection's rejection.
+//! Three HAProxy variables hold line numbers of the original configuration: `hafleet_chosen_by` for the last
+//! `use_backend` rule evaluated, `hafleet_ruled_by` for the last other rule, and `hafleet_refused_by` for a
+//! connection's rejection.
 
 use std::collections::BTreeMap;
 
@@ -72,7 +74,8 @@ impl DryRun {
     ) {
         let is_frontend = ["frontend", "listen"].contains(&section.kind());
         if is_frontend {
-            // HAProxy does not log connection-level rejections, so those rules only set a variable and these reject.
+            // HAProxy does not log connection-level rejections. `rewrite_connection_rule` therefore only sets a
+            // variable, and the two rules below reject the request.
             lines.add("    tcp-request content set-var(txn.hafleet_ruled_by) var(sess.hafleet_refused_by)");
             lines
                 .add("    tcp-request content reject if { var(sess.hafleet_refused_by) -m found }");
@@ -248,9 +251,9 @@ impl DryRun {
     }
 }
 
-/// Returns a condition that never matches, but whose evaluation stores the line `number` in `variable`.
-fn line_marker(variable: &str, number: usize) -> String {
-    format!("if {{ int({number}),set-var(txn.{variable}) -m found }} {{ always_false }}")
+/// Returns a condition that never matches, but whose evaluation stores the 1-based `line_number` in `variable`.
+fn line_marker(variable: &str, line_number: usize) -> String {
+    format!("if {{ int({line_number}),set-var(txn.{variable}) -m found }} {{ always_false }}")
 }
 
 /// Rewrites a `tcp-request connection` or `session` rule. A rejection is deferred until the stream exists, so that it

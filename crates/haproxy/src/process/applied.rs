@@ -48,14 +48,13 @@ impl AppliedState {
     pub(crate) const VERSION: u32 = 1;
 }
 
-/// A running HAProxy process that an agent started from this directory.
+/// A running HAProxy process that an agent started from this node's HAProxy directory ([`Files`]).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ManagedProcess {
     pub(crate) process: ProcessId,
     pub(crate) generation: u64,
 }
 
-/// The result of reading `applied.json`.
 #[derive(Debug)]
 pub(crate) enum AppliedStateFile {
     /// The file does not exist: nothing was ever applied on this node.
@@ -86,7 +85,7 @@ pub(crate) fn write_applied(files: &Files, state: &AppliedState) -> Result<(), F
     files::write(&files.applied_state_path(), &text)
 }
 
-/// Returns the running processes that an agent started from this directory, oldest generation first.
+/// Returns the running processes that an agent started from the directory of `files`, oldest generation first.
 ///
 /// They are recognised by the command line that [`super::try_start`] builds, so this also finds a process whose agent
 /// died before recording it. Processes in containers are excluded, even if their paths are the same.

@@ -1,7 +1,7 @@
 //! Queries the TCP sockets of this network namespace over netlink (sock_diag(7)).
 //!
 //! `/proc/net/tcp` lists every connection. With a few thousand in TIME_WAIT, reading it takes 100 ms or more, which is
-//! too slow during a handover. A netlink query returns only the sockets in the requested states and on the requested
+//! too slow during a reload. A netlink query returns only the sockets in the requested states and on the requested
 //! port.
 
 use std::io;
@@ -65,8 +65,8 @@ pub(crate) struct HeldSocket {
     pub(crate) user: u32,
 }
 
-/// Returns the socket at `local` of the established connection to `remote`, or `None` if no process holds it. Fails
-/// like [`listening`], and if there is no such socket.
+/// Returns the socket at `local` of the established connection to `remote`, or `None` if no process holds it. Fails if
+/// the kernel lacks sock_diag, denies access or finds no socket.
 pub(super) fn connected_socket(
     local: SocketAddr,
     remote: SocketAddr,
@@ -74,8 +74,8 @@ pub(super) fn connected_socket(
     let mut result = None;
     send_request(&encode_single_request(local, remote), &mut |body| {
         let address_at = |offsets| Some(canonical(read_address(body, offsets)?));
-        // If the connection is gone, the kernel returns a listener on that port instead. It also reports an orphaned
-        // socket as owned by root.
+        // If the connection is gone, the kernel returns a listener on that port instead, so compare the addresses. A
+        // socket that no process holds has inode 0, and its UID is misreported as root.
         let is_match = address_at(LOCAL_OFFSETS)? == canonical(local)
             && address_at(REMOTE_OFFSETS)? == canonical(remote);
         let socket = HeldSocket {

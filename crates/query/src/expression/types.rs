@@ -19,6 +19,7 @@ pub(super) enum Type {
     Never,
     List(Box<Type>),
     Map(Box<Type>, Box<Type>),
+    /// A load balancer, that is, one node.
     Lb,
     /// The `show info` fields of an HAProxy process.
     Info,

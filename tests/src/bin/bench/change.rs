@@ -30,7 +30,7 @@ const CONCURRENT_CALLERS: u32 = 20;
 const RELOAD_INTERVAL: Duration = Duration::from_secs(3);
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Runs the parts whose names contain `part`. `scale` maps a full round count to the count for this run.
+/// Runs the measurements whose names contain `part`. `scale` maps a full round count to the count for this run.
 pub(crate) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Measurement> {
     // Nodes, servers, and the latency limit in milliseconds.
     let sizes = [
@@ -117,7 +117,7 @@ pub(crate) struct ApiClient {
 
 impl ApiClient {
     pub(crate) fn new(fleet: &Fleet) -> Self {
-        // The worker thread runs in the clients' namespace and keeps the connection alive between calls.
+        // The worker thread runs in the clients' network namespace and keeps the connection alive between calls.
         let runtime = fleet.outside().run(|| {
             let mut builder = tokio::runtime::Builder::new_multi_thread();
             let builder = builder.worker_threads(1).enable_all();

@@ -87,7 +87,7 @@ pub async fn supervise(data_dir: &Path, haproxy_dir: &Path) -> Result<(), VrrpEr
 fn reset_ranks(files: &VrrpFiles) -> io::Result<()> {
     for address in files.ranked_addresses() {
         let path = files.rank_file(address);
-        // Only a drained node has a negative adjustment.
+        // The file holds an adjustment to the node's VRRP priority, which is negative only if the node is drained.
         if !fs::read(&path)?.starts_with(b"-") {
             write_if_changed(&path, UNRANKED_ADJUSTMENT)?;
         }
@@ -95,7 +95,7 @@ fn reset_ranks(files: &VrrpFiles) -> io::Result<()> {
     Ok(())
 }
 
-/// Polls HAProxy and writes its health to a file that keepalived tracks.
+/// Polls HAProxy and writes its health, as a VRRP priority adjustment, to a file that keepalived tracks.
 async fn watch_haproxy(files: &VrrpFiles, mut haproxy: LivenessProbe) {
     let mut last_healthy: Option<Instant> = None;
     loop {
@@ -203,8 +203,8 @@ impl Keepalived {
     /// Validates the configuration and reloads keepalived. With an invalid file, keepalived would exit and leave its
     /// VIPs on the interface.
     async fn reload(&self) {
-        let mut test = self.command();
-        let result = test.arg("--config-test").status().await;
+        let mut config_test = self.command();
+        let result = config_test.arg("--config-test").status().await;
         match result {
             Ok(status) if status.success() => {
                 if let Some(process) = self.process() {

@@ -23,7 +23,8 @@ impl Inspector {
         limit: &SharedRateLimit,
         node_count: u32,
     ) -> Result<ClientRates, RuntimeError> {
-        // Each node omits less than its share of a quarter of the limit, which bounds the fleet's total undercount.
+        // Omit clients below this threshold. Over all nodes, a client is then undercounted by at most a quarter of the
+        // limit.
         let threshold = limit.requests / 4 / node_count.max(1);
         match self.live_process() {
             Some(current) => {
