@@ -333,8 +333,7 @@ impl DataPlaneLoop {
         }
     }
 
-    /// Fails the apply only after `KEY_TIMEOUT` has passed, because a node that has just joined is still receiving the
-    /// key.
+    /// Defers the apply until `KEY_TIMEOUT` has passed, because a node that has just joined is still receiving the key.
     fn wait_for_key(&mut self, revision: Revision, reason: &str) -> Outcome {
         let since = *self.key_missing_since.get_or_insert_with(Instant::now);
         if since.elapsed() > KEY_TIMEOUT {
