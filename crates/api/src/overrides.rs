@@ -31,7 +31,6 @@ pub enum OverrideChange {
         node: NodeId,
         duration: Option<Duration>,
     },
-    /// Returns a drained node to service.
     Undrain { node: NodeId },
     /// Sets a server's state. `Ready` clears the override.
     State {

@@ -41,7 +41,6 @@ pub trait NodeStatistics: Send + Sync {
     fn baseline(&self) -> Baseline;
 }
 
-/// The health of the fleet.
 pub trait CriticalProblems: Send + Sync {
     /// Returns one string per current critical problem, made of the problem's ID and subject.
     fn critical(&self) -> BTreeSet<String>;

@@ -21,7 +21,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub(crate) struct NodeDrainOptions {
     pub node: NodeId,
-    /// The time after which the drain expires.
     pub expires_in: Option<Duration>,
     pub write: BasicWriteArgs,
     /// The time to wait until the node is safe to stop. `None` does not wait.
@@ -57,7 +56,6 @@ pub(crate) enum DrainStage {
     Stoppable,
 }
 
-/// Waits until the drain of `node` reaches `stage`.
 pub(crate) async fn wait(
     client: &mut Client,
     node: &NodeId,

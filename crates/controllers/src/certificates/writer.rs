@@ -167,8 +167,7 @@ impl CertificateWriter {
     /// `replace` is set.
     ///
     /// # Errors
-    /// Fails if the CA is untrusted or not *fleet-wide* (able to certify users too), or a live agent does not support
-    /// it.
+    /// Fails if the CA is untrusted or not *fleet-wide* (able to certify users too), or a live agent lacks support.
     pub async fn put_intermediate_ca(
         &self,
         intermediate_ca: &IntermediateCa,

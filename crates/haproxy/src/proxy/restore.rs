@@ -42,7 +42,6 @@ const MAX_BACKOFF: Duration = Duration::from_secs(60);
 pub struct RestoreOutcome {
     /// The spec's revision, if the applied state was readable.
     pub revision: Option<Revision>,
-    /// The PID of the active process.
     pub pid: u32,
     /// The parts of the configuration that were omitted, each with the reason.
     pub omitted: Vec<String>,
@@ -465,7 +464,6 @@ fn foreign_config_error() -> StartError {
     StartError::Rejected(Diagnostic::new("", message).into())
 }
 
-/// Returns the runtime socket in the prelude of `text`.
 fn socket_in(text: &str) -> Option<std::path::PathBuf> {
     Prelude::value(Prelude::split_file(text)?.0, "stats socket")
 }
