@@ -386,6 +386,7 @@ pub enum ApplyState {
     /// The node has no spec yet.
     #[default]
     Waiting,
+    /// The node has started to apply the revision, and has no result yet.
     Applying { revision: Revision },
     Applied {
         revision: Revision,

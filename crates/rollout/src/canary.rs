@@ -235,8 +235,7 @@ impl Canary {
         node.servers_down = down.map(|backend| (since, backend));
     }
 
-    /// Suspends the wave at an alarm, or fails it at a confirmed or `MAX_ALARMS`th one. Otherwise updates the
-    /// assessment.
+    /// Updates the assessment, or suspends the wave at an alarm. A confirmed or `MAX_ALARMS`th alarm fails the wave.
     fn check_alarms(&mut self, now: Duration) -> Option<CanaryAction> {
         let node_count = self.nodes.len();
         let alarm = self.nodes.iter().find_map(|(id, node)| {

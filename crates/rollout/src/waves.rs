@@ -130,8 +130,7 @@ fn grow_to_wave(
         let others = eligible
             .iter()
             .filter(|eligible_node| !is_selected(eligible_node));
-        // Among equally ranked nodes, prefer an HAProxy version that no canary runs, so that each version is tested
-        // early.
+        // Among equally ranked nodes, prefer an HAProxy version that no canary runs, to test each version early.
         let next = others.min_by_key(|eligible_node| {
             let has_version = versions.contains(&eligible_node.version);
             (

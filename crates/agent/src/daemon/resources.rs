@@ -218,8 +218,7 @@ fn open_revocations(
     })
 }
 
-/// Validates the intermediate CA in this node's own files, if any. Returns the join tokens and the join listener's
-/// port.
+/// Validates the intermediate CA in this node's own files, if any. Returns the join tokens and the join port.
 fn open_joins(
     config: &Config,
     credentials: &Credentials,

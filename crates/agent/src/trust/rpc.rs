@@ -274,8 +274,7 @@ impl TrustApi {
         peer.create_token(request).await
     }
 
-    /// Returns the live peers whose join listener is open. A node opens it if it has its own intermediate CA or a valid
-    /// token.
+    /// Returns the live peers whose join listener is open, because they have their own CA files or a valid token.
     fn peers_accepting_joins(&self) -> Vec<NodeId> {
         let view = self.fleet.cluster.view();
         let view = view.borrow();

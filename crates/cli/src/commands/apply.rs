@@ -62,8 +62,7 @@ pub(crate) async fn apply(
         ..v1::ApplySpecRequest::default()
     };
     args.waves.add_to(&mut request, &args.write);
-    // The write may wait for a rollout to finish. Without `--overwrite`, it must not undo changes after
-    // `seen_revision`.
+    // The write may queue behind a rollout. Without `--overwrite`, it must not undo changes after `seen_revision`.
     let seen_revision = watcher.as_ref().filter(|_| !args.waves.overwrite);
     let seen_revision = seen_revision.map(|watcher| watcher.base_revision.as_str());
     let response = waves::apply_queued(&mut client, request, seen_revision, args.write.wait).await;

@@ -1,5 +1,4 @@
-//! Tests of the `Provider` methods against moto, a mock Route 53. An *ownership record* names the leader that wrote
-//! last.
+//! Tests of the `Provider` methods against moto, a mock Route 53. An *ownership record* names the last writer.
 
 use hafleet_aws::StaticKey;
 use hafleet_dns::provider::{Change, ChangeStatus};

@@ -23,8 +23,7 @@ impl Inspector {
         limit: &SharedRateLimit,
         node_count: u32,
     ) -> Result<ClientRates, RuntimeError> {
-        // Omit clients below this threshold. Over all nodes, a client is then undercounted by at most a quarter of the
-        // limit.
+        // Omitting clients below this threshold on every node undercounts a client by at most a quarter of the limit.
         let threshold = limit.requests / 4 / node_count.max(1);
         match self.live_process() {
             Some(current) => {
