@@ -33,7 +33,8 @@ impl Attachments {
         self.0.get(&digest)
     }
 
-    /// Takes the entry for `digest` from `source` if it is missing, without copying. Returns whether it is now present.
+    /// Shares `source`'s text for `digest` without copying, unless `self` has it. Returns whether `self` now has the
+    /// text.
     pub fn share_from(&mut self, digest: Digest, source: &Self) -> bool {
         if let Some(text) = source.get(digest) {
             self.0.entry(digest).or_insert_with(|| Arc::clone(text));

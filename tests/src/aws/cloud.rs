@@ -77,7 +77,6 @@ impl MockAws {
         environment.map(|(name, value)| (name.to_owned(), value))
     }
 
-    /// Returns the proxy, to inject faults and inspect calls.
     pub fn proxy(&self) -> &FaultProxy {
         &self.proxy
     }

@@ -1,5 +1,6 @@
 //! Admissions: the fleet's record of which admin issued each user and node certificate. Revoking an admin lists the
-//! users and nodes that this admin admitted. Also tests temporary access (`--expires-in`).
+//! users and nodes that this admin admitted. Also tests temporary access (`--expires-in`). Exit status 2 means invalid
+//! input, and 3 a rejected request.
 
 use hafleet_api::v1;
 use hafleet_tests::client::CommandOutput;
@@ -10,10 +11,10 @@ use serde_json::Value;
 
 /// Creates an intermediate CA in `fleet`, so that its agents can issue certificates.
 fn add_intermediate(fleet: &Fleet) {
-    let authority = fleet.ca().directory().display().to_string();
+    let root_ca_dir = fleet.ca().directory().display().to_string();
     let created = fleet
         .client()
-        .run(&["pki", "issuer", "--authority", &authority]);
+        .run(&["pki", "issuer", "--authority", &root_ca_dir]);
     created.expect_code(0);
     wait_until("every node has the intermediate CA", FLEET_TIMEOUT, || {
         let has_intermediate = |number| {
@@ -126,15 +127,15 @@ fn misspelled_name_is_revoked_with_a_warning() {
     assert_eq!(revoked.json::<Value>()["unknown"][0]["suggestion"], "eve");
     eve.run(&["nodes"]).expect_code(0);
 
-    // With the root CA's key, an unknown name is rejected. A name in the fleet's admissions needs no `--force`.
-    let authority = fleet.ca().directory().display().to_string();
+    // Given the root CA (`--authority`), the command rejects a name that is not in the admissions, unless forced.
+    let root_ca_dir = fleet.ca().directory().display().to_string();
     let revoke = |name| {
         ada.run(&[
             "pki",
             "revoke",
             "--publish",
             "--authority",
-            &authority,
+            &root_ca_dir,
             "--person",
             name,
         ])
@@ -180,10 +181,10 @@ fn temporary_access_cannot_be_extended() {
     let fleet = Fleet::builder().nodes(1).start();
     add_intermediate(&fleet);
     let (ada, guest) = (fleet.client(), fleet.client_as("guest", &[1]));
-    let renewing = issue_user(&fleet, &ada, "staff", &["--valid-for", "5s"]).expect_code(0);
+    let renewable_certificate = issue_user(&fleet, &ada, "staff", &["--valid-for", "5s"]).expect_code(0);
     assert!(
-        renewing.stdout.contains("renewed automatically"),
-        "{renewing}"
+        renewable_certificate.stdout.contains("renewed automatically"),
+        "{renewable_certificate}"
     );
 
     // An admin with temporary access cannot renew it, or grant access that lasts longer than their own.
@@ -216,7 +217,7 @@ fn temporary_access_cannot_be_extended() {
 
 #[test]
 #[ignore = "needs root"]
-fn old_agent_is_protected_from_temporary_certificates_and_many_aliases() {
+fn old_agent_is_protected_from_temporary_certificates_and_many_yaml_aliases() {
     let Some(previous) = previous_hafleet() else {
         return eprintln!("skipped: HAFLEET_PREVIOUS is not set");
     };

@@ -260,6 +260,7 @@ fn host_names_resolve_although_the_sandbox_has_no_network() {
     check("app.gone").expect_failure(EXIT_INVALID, &[expected]);
 }
 
+/// Starts a one-node fleet with the viewer `vic`, in addition to the default admin `ada`.
 fn fleet_with_viewer() -> Fleet {
     let fleet = Fleet::builder().nodes(1).start();
     fleet.ca().issue_user("vic", "viewer");
@@ -318,7 +319,7 @@ fn viewer_may_check_only_raw_lines_of_the_current_spec() {
 fn spec_cannot_read_agent_secrets_or_crash_the_agent() {
     let fleet = fleet_with_viewer();
     let (scratch, settings) = (fleet.scratch(), fleet.node(1).settings());
-    let agent = fleet.node(1).agent_process();
+    let original_agent_process = fleet.node(1).agent_process();
     let secret_files = [
         settings.identity_dir.join("key.pem"),
         settings.data_dir().join("state.redb"),
@@ -351,7 +352,7 @@ fn spec_cannot_read_agent_secrets_or_crash_the_agent() {
     rejected.expect_stderr(&["the limit"]);
     assert_eq!(
         fleet.node(1).agent_process(),
-        agent,
+        original_agent_process,
         "the agent is still running"
     );
 }

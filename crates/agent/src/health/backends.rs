@@ -23,23 +23,23 @@ struct BackendFailures<'a> {
 
 pub(super) fn detect_problems(snapshot: &HealthSnapshot<'_>) -> Vec<Problem> {
     let balancers = || {
-        let up = snapshot.live_balancers();
-        up.filter(|member| member.report.data_plane.health == DataPlaneHealth::Up)
+        let live = snapshot.live_balancers();
+        live.filter(|member| member.report.data_plane.health == DataPlaneHealth::Up)
     };
     let balancer_count = balancers().count();
-    let mut backends: BTreeMap<&str, Vec<_>> = BTreeMap::new();
+    let mut reports_by_backend: BTreeMap<&str, Vec<_>> = BTreeMap::new();
     for member in balancers() {
         for failure in &member.report.backends.worst {
-            let reports = backends.entry(&failure.backend).or_default();
+            let reports = reports_by_backend.entry(&failure.backend).or_default();
             reports.push((member, failure));
         }
     }
-    let states = backends.into_iter().map(|(name, reports)| BackendFailures {
+    let backend_failures = reports_by_backend.into_iter().map(|(name, reports)| BackendFailures {
         name,
         balancer_count,
         reports,
     });
-    states.map(|state| state.to_problem(snapshot)).collect()
+    backend_failures.map(|failures| failures.to_problem(snapshot)).collect()
 }
 
 impl BackendFailures<'_> {
@@ -60,7 +60,7 @@ impl BackendFailures<'_> {
             };
             let sentence = format!("{name} has no server up on {location}");
             // If only one of several nodes is affected, suggest draining that node.
-            let next = match (self.balancer_count, nodes.first()) {
+            let next_step = match (self.balancer_count, nodes.first()) {
                 (2.., Some(node)) if outages.len() == 1 => {
                     format!("hafleet node drain {}", node.report.id)
                 }
@@ -68,7 +68,7 @@ impl BackendFailures<'_> {
             };
             let base = Problem {
                 nodes: node_ids(&nodes),
-                next,
+                next: next_step,
                 ..problem(problem_id, Level::Critical, sentence)
             };
             return self.with_cause(
@@ -82,12 +82,12 @@ impl BackendFailures<'_> {
         }
         let nodes: Vec<_> = self.reports.iter().map(|(member, _)| *member).collect();
         let failures = || self.reports.iter().map(|(_, failure)| *failure);
-        let servers = self
+        let down_servers = self
             .reports
             .first()
             .map(|(_, failure)| format_names(&failure.down))
             .unwrap_or_default();
-        // Servers that are down on at most half of the nodes get a separate problem ID.
+        // If at most half of several nodes see the servers as down, report that those nodes differ from the rest.
         let is_minority = self.reports.len() * 2 <= self.balancer_count && self.balancer_count > 1;
         let (problem_id, location) = match (is_everywhere, is_minority) {
             (true, _) => ("server-down", "all load balancers".to_owned()),
@@ -97,14 +97,14 @@ impl BackendFailures<'_> {
             ),
             (false, false) => ("server-down", format_names(&node_ids(&nodes))),
         };
-        let worst = failures().map(|failure| (failure.up, failure.wanted)).min();
-        let (up, expected) = worst.unwrap_or_default();
+        let fewest_up = failures().map(|failure| (failure.up, failure.wanted)).min();
+        let (up, expected) = fewest_up.unwrap_or_default();
         let verb = match self.reports.first().map(|(_, failure)| failure.down.len()) {
             Some(2..) => "are",
             _ => "is",
         };
         let sentence =
-            format!("{servers} of {name} {verb} DOWN on {location} ({up} of {expected} up)");
+            format!("{down_servers} of {name} {verb} DOWN on {location} ({up} of {expected} up)");
         let base = Problem {
             nodes: node_ids(&nodes),
             next: format!("hafleet server list {name}"),
@@ -113,7 +113,8 @@ impl BackendFailures<'_> {
         self.with_cause(snapshot, base, &failures().collect::<Vec<_>>())
     }
 
-    /// Adds the health check result, the start time and any spec change that preceded the failure.
+    /// Adds the health check result and the start time. If a spec change came shortly before the failure, also names
+    /// that change and, for a critical problem, suggests a rollback.
     fn with_cause(
         &self,
         snapshot: &HealthSnapshot<'_>,
@@ -127,7 +128,7 @@ impl BackendFailures<'_> {
             Some(failure) => format!("{}: {}", format_names(&failure.down), failure.cause),
             None => "All of its servers are in maintenance or draining".to_owned(),
         };
-        let mut next = base.next.clone();
+        let mut next_step = base.next.clone();
         let change = since_ms.and_then(|since| {
             let spec = (snapshot.find_change)(self.name, since)?;
             Some((since.saturating_sub(spec.written_at_ms), spec))
@@ -144,14 +145,14 @@ impl BackendFailures<'_> {
                 .parent
                 .filter(|_| base.level == Level::Critical)
             {
-                next = format!("hafleet rollback {} --wait 30s", parent.revision);
+                next_step = format!("hafleet rollback {} --wait 30s", parent.revision);
             }
         }
         Problem {
             subject: self.name.to_owned(),
             since: since_ms.and_then(timestamp_from_ms),
             cause,
-            next,
+            next: next_step,
             ..base
         }
     }

@@ -191,7 +191,7 @@ fn format_conflicts(status: &v1::FleetStatus) -> Vec<String> {
         .collect()
 }
 
-/// Lists the first revisions in `conflicts` and counts the rest. Returns `None` if there are none.
+/// Lists the first [`MAX_LISTED_CONFLICTS`] revisions and counts the rest. Returns `None` if there are none.
 fn list_revisions(conflicts: &[&v1::RevisionInfo]) -> Option<String> {
     let revisions = conflicts.iter().map(|conflict| &conflict.revision);
     (!conflicts.is_empty()).then(|| hafleet_kit::abridged(revisions, MAX_LISTED_CONFLICTS))
@@ -234,7 +234,8 @@ fn format_removed_nodes(status: &v1::FleetStatus) -> Option<String> {
     (!entries.is_empty()).then(|| format!("removed {}", entries.join(", ")))
 }
 
-/// Reports how many nodes have the latest discovered servers. Returns `None` before the first discovery result.
+/// Counts the nodes with the latest discovered servers, except witnesses, which vote but run no HAProxy. Returns `None`
+/// before the first discovery result.
 fn format_discovery(status: &v1::FleetStatus) -> Option<String> {
     let latest = &status.endpoints.as_ref()?.revision;
     let is_current = |node: &&v1::NodeStatus| {
@@ -242,10 +243,10 @@ fn format_discovery(status: &v1::FleetStatus) -> Option<String> {
         state.is_some_and(|state| state.applied_revision == *latest)
     };
     let with_haproxy = status.nodes.iter().filter(|node| !node.witness);
-    let count = with_haproxy.clone().filter(is_current).count();
-    let nodes = with_haproxy.count();
+    let current_count = with_haproxy.clone().filter(is_current).count();
+    let total_count = with_haproxy.count();
     Some(format!(
-        "sources the latest discovered servers are applied on {count} of {nodes} nodes"
+        "sources the latest discovered servers are applied on {current_count} of {total_count} nodes"
     ))
 }
 
@@ -283,7 +284,7 @@ pub(crate) fn node_table(nodes: &[v1::NodeStatus]) -> String {
     let notes = nodes.iter().filter_map(node_problem).chain(certificates);
     let local_configs = nodes.iter().filter_map(|node| {
         let config = node.own_configuration.as_ref();
-        // Skip canaries (`tries` is the digest of a node's candidate), even if `own_configuration` is set.
+        // Skip canaries, which run a candidate instead of their local configuration. `tries` is the candidate's digest.
         let config = config.filter(|_| node.tries.is_empty())?;
         let (id, description) = (&node.id, describe_local_config(config));
         let error_suffix = match config.error.as_str() {
@@ -346,7 +347,7 @@ fn state_cell(node: &v1::NodeStatus) -> (String, Tone) {
         (true, false) => ("live".to_owned(), Tone::Good),
         (false, _) => ("dead".to_owned(), Tone::Bad),
     };
-    // A removed node does not count toward the quorum until it is readmitted. A witness votes, but runs no HAProxy.
+    // A removed node does not count toward the quorum until it is readmitted.
     if node.removed {
         label.push_str(", not in quorum yet");
         tone = Tone::Warning;

@@ -25,7 +25,7 @@ impl RevisionSize {
         Self {
             body: document.body().len(),
             attachments: attachments
-                .map(|(digest, text)| (digest, text.len()))
+                .map(|(digest, content)| (digest, content.len()))
                 .collect(),
         }
     }
@@ -36,17 +36,17 @@ impl RevisionSize {
         kind: DocumentKind,
         headers: impl Iterator<Item = &'h Header>,
     ) -> Result<BTreeMap<RevisionId, Self>, StoreError> {
-        let bodies = store.body_lengths(kind)?.into_iter();
-        let with_size = |(revision_id, body)| {
+        let body_lengths = store.body_lengths(kind)?.into_iter();
+        let with_size = |(revision_id, body_bytes)| {
             (
                 revision_id,
                 Self {
-                    body,
+                    body: body_bytes,
                     attachments: Vec::new(),
                 },
             )
         };
-        let mut sizes: BTreeMap<_, _> = bodies.map(with_size).collect();
+        let mut sizes: BTreeMap<_, _> = body_lengths.map(with_size).collect();
         // `kept` is the stored name for the digests of a revision's attachments, and `stamp` for its ID.
         let mut headers = headers.filter(|header| !header.kept.is_empty()).peekable();
         if headers.peek().is_none() {
@@ -78,8 +78,8 @@ fn over_limit<'s>(
     let mut total_bytes = 0_usize;
     let mut counted_files = BTreeSet::new();
     let mut evicted = Vec::new();
-    for (age, revision_id) in revision_ids.iter().rev().enumerate() {
-        let is_newest = age == 0;
+    for (newer_count, revision_id) in revision_ids.iter().rev().enumerate() {
+        let is_newest = newer_count == 0;
         let Some(size) = size_of(*revision_id) else {
             continue;
         };
@@ -130,7 +130,8 @@ impl Documents {
         }
     }
 
-    /// Returns the revisions in `history` whose bodies must be evicted once `document` is stored.
+    /// Returns the revisions whose bodies exceed the size limit of `history`. `document` is about to be stored, if
+    /// given.
     pub(super) fn bodies_to_evict(
         &self,
         kind: DocumentKind,
@@ -147,7 +148,7 @@ impl Documents {
         over_limit(history.revision_ids(), size_of, self.history_bytes)
     }
 
-    /// Returns the lowest `conflicts` that exceed the size limit.
+    /// Returns the `conflicts` to evict so that the rest fit in the size limit. The lowest revisions are evicted first.
     pub(super) fn conflicts_to_evict(
         &self,
         kind: DocumentKind,

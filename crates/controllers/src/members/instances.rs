@@ -23,19 +23,19 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(20);
 /// nothing.
 pub(super) struct TerminationTracker {
     ec2: Arc<dyn Ec2Api>,
-    /// The earliest time at which the last query may be repeated, and the instances that it covered.
+    /// The earliest time at which the last query may be repeated, and the instances that the query covered.
     last_query: Option<(Instant, BTreeMap<Ec2Instance, NodeId>)>,
     terminated: BTreeSet<NodeId>,
 }
 
 impl TerminationTracker {
-    pub(super) fn new(ec2: Ec2Factory) -> Self {
+    pub(super) fn new(create_client: Ec2Factory) -> Self {
         let settings = Ec2Settings {
             lifecycle: false,
             ..Ec2Settings::default()
         };
         Self {
-            ec2: ec2(settings),
+            ec2: create_client(settings),
             last_query: None,
             terminated: BTreeSet::new(),
         }
@@ -78,14 +78,14 @@ impl TerminationTracker {
 
     /// Returns the terminated nodes, and whether all regions responded.
     async fn query(&self, dead: &BTreeMap<Ec2Instance, NodeId>) -> (BTreeSet<NodeId>, bool) {
-        let mut regions: BTreeMap<Option<String>, BTreeSet<String>> = BTreeMap::new();
+        let mut ids_by_region: BTreeMap<Option<String>, BTreeSet<String>> = BTreeMap::new();
         for instance in dead.keys() {
-            let ids = regions.entry(instance.region.clone()).or_default();
+            let ids = ids_by_region.entry(instance.region.clone()).or_default();
             ids.insert(instance.id.clone());
         }
         let mut terminated = BTreeSet::new();
         let mut is_complete = true;
-        for (region, ids) in regions {
+        for (region, ids) in ids_by_region {
             match self.ec2.states(region.as_deref(), &ids).await {
                 Ok(states) => {
                     let terminated_id = |(id, state)| (state == "terminated").then_some(id);

@@ -1,5 +1,5 @@
-//! Selects the handover strategy: the configured one, or else the best one available. The selection is pure; callers
-//! detect the *obstacles*, which are the reasons why a mechanism is unavailable.
+//! Selects how a reload hands the listening sockets over to the new HAProxy: the configured [`Strategy`], or else the
+//! best one available. Callers detect the *obstacles*, which are the reasons why a mechanism is unavailable.
 
 use super::{HandoverChoice, HandoverError, SelectedHandover, Strategy};
 
@@ -10,7 +10,7 @@ pub(crate) struct HandoverObstacles {
     pub(crate) pass_fds: Option<String>,
     /// Why the two processes cannot listen on the same ports (`SO_REUSEPORT`).
     pub(crate) reuse_port: Option<String>,
-    /// Why the kernel cannot migrate connections.
+    /// Why the kernel cannot move pending connections from a closing socket to the new process.
     pub(crate) migrate: Option<String>,
     pub(crate) hold_syn: Option<String>,
     pub(crate) drop_syn: Option<String>,
@@ -57,17 +57,18 @@ pub(crate) fn choose(
         strategy,
         reason,
         stops_old_first: strategy != Strategy::PassFds && obstacles.reuse_port.is_some(),
-        // In `auto` mode, migration also protects the sockets that the new process does not inherit.
+        // In `auto` mode, `PassFds` also enables migration if possible, for sockets that the new process does not
+        // reuse.
         migrates: strategy == Strategy::Migrate
             || (requested == HandoverChoice::Auto
                 && strategy == Strategy::PassFds
                 && obstacles.migrate.is_none()),
     };
-    if let Some(requested) = requested.strategy() {
-        return match obstacles.obstacle(requested) {
-            Some(reason) => Err(HandoverError::Unavailable { requested, reason }),
+    if let Some(configured) = requested.strategy() {
+        return match obstacles.obstacle(configured) {
+            Some(reason) => Err(HandoverError::Unavailable { requested: configured, reason }),
             None => Ok(select(
-                requested,
+                configured,
                 "set in the agent configuration".to_owned(),
             )),
         };

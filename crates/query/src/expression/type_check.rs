@@ -1,4 +1,7 @@
-//! The type checker, which also collects the data that an expression uses.
+//! Type-checks a CEL expression, and collects its [`Dependencies`]: the statistics that nodes must send to evaluate it.
+//!
+//! A *record* is a value with named fields, such as a load balancer. `Type::join` returns the common type of two types,
+//! if they have one. `Type::Never` is the element type of an empty list, and joins with every type.
 
 use cel::IdedExpr;
 use cel::common::ast::operators as op;
@@ -76,19 +79,19 @@ impl<'a> Checker<'a> {
             Expr::Select(select) => self.select(expression, select),
             Expr::Call(call) => self.call(expression, call),
             Expr::List(list) => {
-                let mut element = Type::Never;
+                let mut element_type = Type::Never;
                 for item in &list.elements {
                     let ty = self.type_of(item)?;
-                    element = element.join(&ty).unwrap_or(Type::Dyn);
+                    element_type = element_type.join(&ty).unwrap_or(Type::Dyn);
                     // Field accesses on a `dyn` value are not tracked, so request all fields.
-                    if element == Type::Dyn {
+                    if element_type == Type::Dyn {
                         self.dependencies.add_all_fields(&ty);
                     }
                 }
-                Ok(Type::list(element))
+                Ok(Type::list(element_type))
             }
             Expr::Map(map) => {
-                let (mut keys, mut values) = (Type::Never, Type::Never);
+                let (mut key_type, mut value_type) = (Type::Never, Type::Never);
                 for entry in &map.entries {
                     let EntryExpr::MapEntry(entry) = &entry.expr else {
                         continue;
@@ -103,10 +106,10 @@ impl<'a> Checker<'a> {
                         return Err(self.error(&entry.key, message));
                     }
                     self.dependencies.add_all_fields(&value);
-                    keys = keys.join(&key).unwrap_or(Type::Dyn);
-                    values = values.join(&value).unwrap_or(Type::Dyn);
+                    key_type = key_type.join(&key).unwrap_or(Type::Dyn);
+                    value_type = value_type.join(&value).unwrap_or(Type::Dyn);
                 }
-                Ok(Type::Map(Box::new(keys), Box::new(values)))
+                Ok(Type::Map(Box::new(key_type), Box::new(value_type)))
             }
             Expr::Comprehension(comprehension) => self.comprehension(comprehension),
             Expr::Struct(_) | Expr::Unspecified => {
@@ -163,6 +166,7 @@ impl<'a> Checker<'a> {
                 return Err(self.error(node, format!("{} {other} has no fields", article(other))));
             }
         };
+        // `test` is set for `has(x.field)`, which only checks that the field is present.
         Ok(if select.test { Type::Bool } else { field_type })
     }
 
@@ -180,7 +184,8 @@ impl<'a> Checker<'a> {
                 return Err(self.error(&comprehension.iter_range, message));
             }
         };
-        // A comprehension is a loop such as `all` or `map`. Each step computes a new accumulator from one element.
+        // A comprehension is a loop such as `all` or `map`. Each step computes a new accumulator (`accu`) from one
+        // element.
         let initial = self.type_of(&comprehension.accu_init)?;
         self.scope.push((&comprehension.iter_var, element_type));
         self.scope.push((&comprehension.accu_var, initial.clone()));
@@ -222,12 +227,13 @@ impl<'a> Checker<'a> {
         function: Function,
         argument_types: &[Type],
     ) -> TypeResult {
+        // hafleet's own functions cannot be called as methods, that is, with a `target`.
         let result_type = if call.target.is_some() {
             None
         } else {
             function.result_type(argument_types)
         };
-        let Some(result) = result_type else {
+        let Some(return_type) = result_type else {
             let given: Vec<_> = argument_types.iter().map(ToString::to_string).collect();
             let given = given.join(", ");
             return Err(self.error(
@@ -251,7 +257,7 @@ impl<'a> Checker<'a> {
             | Function::Flatten
             | Function::Converged => {}
         }
-        Ok(result)
+        Ok(return_type)
     }
 
     /// Returns the result type of an operator, or `None` if `call` is not an operator.
@@ -394,12 +400,12 @@ impl<'a> Checker<'a> {
         &mut self,
         call: &CallExpr,
         arguments: &[&'a IdedExpr],
-        left: &Type,
-        right: &Type,
+        container_type: &Type,
+        index_type: &Type,
     ) -> TypeResult {
-        match left {
-            Type::List(element) if may_be(right, &Type::Int) => Ok((**element).clone()),
-            Type::Map(key, value) if key.join(right).is_some() => Ok((**value).clone()),
+        match container_type {
+            Type::List(element) if may_be(index_type, &Type::Int) => Ok((**element).clone()),
+            Type::Map(key, value) if key.join(index_type).is_some() => Ok((**value).clone()),
             record if record.is_record() => {
                 let name = call.args.get(1).and_then(|argument| match &argument.expr {
                     Expr::Literal(LiteralValue::String(name)) => Some(name.inner()),
@@ -414,7 +420,7 @@ impl<'a> Checker<'a> {
                 self.dependencies.add_field(record, name);
                 match record.field(name) {
                     Some(field_type) => Ok(field_type),
-                    // Allow columns of HAProxy versions that are newer than this binary.
+                    // Accept unknown statistics columns, which an HAProxy newer than this binary may have.
                     None if !matches!(record, Type::Lb) => Ok(Type::Dyn),
                     None => {
                         let hint = suggestion(name, &record.field_names());
@@ -429,9 +435,9 @@ impl<'a> Checker<'a> {
             other => Err(self.error(
                 arguments[1],
                 format!(
-                    "{} {other} cannot be indexed by {} {right}",
+                    "{} {other} cannot be indexed by {} {index_type}",
                     article(other),
-                    article(right)
+                    article(index_type)
                 ),
             )),
         }

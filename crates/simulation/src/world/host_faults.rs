@@ -41,14 +41,14 @@ impl World<'_> {
     ///
     /// `epoch` identifies the process for which the tick was scheduled, so that the tick cannot affect a later process.
     pub(super) fn tick_with_hung_disk(&mut self, node: usize, epoch: u64) -> StepResult {
-        let Some((since, until)) = self.machines[node].disk_hang else {
+        let Some((hang_start, hang_end)) = self.machines[node].disk_hang else {
             return Ok(());
         };
         let now = self.now();
-        let next_tick = (now + TICK).min(until);
+        let next_tick = (now + TICK).min(hang_end);
         self.schedule_at(next_tick, Event::Tick { node, epoch });
         let timeout = Millis::try_from(hanging::DISK_TIMEOUT.as_millis()).unwrap_or(Millis::MAX);
-        if !self.is_running(node, epoch) || now < since + timeout {
+        if !self.is_running(node, epoch) || now < hang_start + timeout {
             return Ok(());
         }
         self.step(node, |process| process.handle_hung_disk(now))
@@ -113,8 +113,8 @@ impl World<'_> {
         let to = self.rng.index(self.plan.nodes);
         let packet = Packet::Gossip {
             entries: vec![clone.entry.clone()],
-            // The receiver does not respond to a reply. A response would reach the original, which has the same
-            // address.
+            // Marked as a reply so that the receiver does not respond. A response would reach the original, which has
+            // the same address.
             is_reply: true,
         };
         if to != node {

@@ -85,7 +85,7 @@ fn queries_all_regions_by_default() {
     fixture.assert_serves_instances(&[&local_instance, &remote_instance]);
     update(&["--region", REGION]).expect_code(0);
     fixture.assert_serves_instances(&[&local_instance]);
-    // A region that the account's organization has disabled is skipped.
+    // A region that the account's organization has disabled, here `ap-south-1`, is skipped.
     fixture.cloud.proxy().set_fault(AwsFault::AsiaDenied);
     let result = update(&[]).expect_code(0);
     assert!(result.stderr.contains("ap-south-1"), "{result}");

@@ -89,7 +89,7 @@ impl ServerStates {
         servers.collect()
     }
 
-    /// Compares these states with `current`, and returns `(unchanged servers, all servers)`.
+    /// Returns how many of these servers have the same state in `current`, and how many servers there are in `self`.
     pub(super) fn count_unchanged(&self, current: &Self) -> (usize, usize) {
         let unchanged = self.0.iter();
         let unchanged = unchanged.filter(|(server, state)| current.0.get(*server) == Some(state));

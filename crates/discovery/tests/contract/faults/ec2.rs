@@ -231,7 +231,7 @@ async fn standby_instances_are_out_of_service() {
 async fn server_error_is_distinguished_from_unreachable() {
     let cloud = MockAws::start();
     let web = cloud.add_security_group("web");
-    // With a page size of five, six instances need a second page, which `FailingPage` makes fail.
+    // With a page size of five, six instances need a second page, for which `FailingPage` returns an error.
     for _ in 0..6 {
         cloud.launch_instance(&web, &[]);
     }

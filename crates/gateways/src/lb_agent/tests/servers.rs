@@ -6,7 +6,7 @@ use super::*;
 const ALL_UP: &str =
     "app,BACKEND,1,UP,2,,\napp,i-1,2,UP,1,Layer7 check passed,OK\napp,web,2,no check,1,,\n";
 
-/// Posts to `path` as a viewer, with `prefix` as the `only_prefix` setting.
+/// Posts to `path` as a viewer. The response lists only servers whose names start with `prefix`, with HAProxy's states.
 async fn get_backends_as_viewer(
     agent: MockAgent,
     prefix: &str,
