@@ -26,7 +26,6 @@ const TX_QUEUE_LEN: &str = "10000";
 const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 const MTU: u16 = 1500;
 
-/// The latency and loss of a link.
 #[derive(Debug, Clone, Copy)]
 pub struct LinkConditions {
     /// The minimum one-way delay, in each direction.

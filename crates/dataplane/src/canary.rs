@@ -18,19 +18,19 @@ impl Renderer {
         spec: &Document,
         cached: Option<&Arc<Document>>,
     ) -> Option<(Arc<Document>, Arc<Rollout>)> {
-        let stored = self.fleet.overrides.newest();
+        let newest_overrides = self.fleet.overrides.newest();
         let node = &self.inspector.node().id;
-        let now_ms = stored.clock.now_ms();
+        let now_ms = newest_overrides.clock.now_ms();
         let digest = spec.revision_id().digest;
-        // The caller has already ruled out a local configuration.
+        // A local configuration (a spec for this node only) would take precedence, but the caller has ruled that out.
         let has_local_config = false;
         let DesiredConfig::Candidate(patch) =
-            desired_config(has_local_config, digest, &stored.value, now_ms, node)
+            desired_config(has_local_config, digest, &newest_overrides.value, now_ms, node)
         else {
             return None;
         };
         let candidate_digest = patch.makes;
-        let rollout = stored.value.rollout.clone()?;
+        let rollout = newest_overrides.value.rollout.clone()?;
         if let Some(cached) =
             cached.filter(|cached| cached.revision_id().digest == candidate_digest)
         {

@@ -76,9 +76,9 @@ pub struct CertificateDetails {
     pub serial: Serial,
     /// The issuer's distinguished name.
     pub issuer: String,
-    /// The time since which the holder has had this certificate or the certificates that it renews. Revoking a holder
-    /// revokes all certificates held since before a *cutoff* time. A renewal by an intermediate CA inherits this value,
-    /// so that it cannot evade the cutoff. For any other certificate, the value equals `not_before`.
+    /// The start of the first certificate in this one's series of renewals, and never later than `not_before`. Revoking
+    /// a holder sets a *cutoff* time, and revokes its certificates whose `held_since` is earlier. A renewal by an
+    /// intermediate CA inherits the value, so that it cannot evade the cutoff. Any other certificate uses `not_before`.
     pub held_since: Timestamp,
     /// Whether the holder's access expires at `not_after`. Such a certificate is never renewed.
     pub is_temporary: bool,
@@ -177,6 +177,7 @@ pub fn parse_der(der: &CertificateDer<'_>) -> Result<CertificateDetails, Certifi
         })
     };
     let not_before = time(certificate.validity().not_before.timestamp())?;
+    // Both extensions hold the same time. The portable one has an OID that Go can parse.
     let held_since_der = Extension::PortableHeldSince
         .value(certificate.extensions())
         .or_else(|| Extension::HeldSince.value(certificate.extensions()));

@@ -24,7 +24,7 @@ backends: [{name: big}, {name: small}, {name: green}]
 const FRONTEND: u8 = 0;
 const BACKEND: u8 = 1;
 
-/// Returns the scope of replacing `from` with `to` in `SPEC`.
+/// Returns the [`Scope`], that is, the affected proxies, of a change that replaces `from` with `to` in `SPEC`.
 fn scope(from: &str, to: &str) -> Scope {
     let load = |text: &str| spec::load(text).unwrap().spec;
     assert!(SPEC.contains(from));
@@ -154,8 +154,9 @@ impl Node {
         }
     }
 
-    /// Runs a canary without peers, with traffic `old` on the old spec and `new` on the candidate. Returns the verdict,
-    /// and the seconds until the first rollback.
+    /// Runs a canary without peers, with traffic `old` on the old spec and `new` on the candidate. Proxies named in
+    /// `accept` are not analysed. Returns the verdict, and the seconds until the first rollback, which may be followed
+    /// by a retry.
     fn run_canary(
         &mut self,
         scope: Scope,
@@ -164,7 +165,7 @@ impl Node {
         new: Traffic,
     ) -> (Conclusion, Option<u64>) {
         let mut canary = self.start_canary(scope, accept);
-        let (started_at, mut is_candidate, mut rollback) = (self.now, true, None);
+        let (started_at, mut is_candidate, mut rollback_seconds) = (self.now, true, None);
         self.reload();
         for _ in 0..1_000 {
             let observation = running(
@@ -172,16 +173,16 @@ impl Node {
                 is_candidate,
             );
             match canary.observe(self.now, [(self.id.clone(), observation)].into()) {
-                Some(CanaryAction::Fail(reason)) => return (Conclusion::failed(reason), rollback),
+                Some(CanaryAction::Fail(reason)) => return (Conclusion::failed(reason), rollback_seconds),
                 Some(action) => {
-                    rollback.get_or_insert((self.now - started_at).as_secs());
+                    rollback_seconds.get_or_insert((self.now - started_at).as_secs());
                     is_candidate = action == CanaryAction::Retry;
                     self.reload();
                 }
                 None => {}
             }
             if let Assessment::Done(conclusion) = canary.progress(self.now).assessment {
-                return (conclusion, rollback);
+                return (conclusion, rollback_seconds);
             }
         }
         panic!("no verdict");
@@ -540,6 +541,7 @@ fn node_with_the_traffic_has_more_coverage_than_one_with_probes() {
         let baseline = Node::after_a_minute_of(traffic).monitor.baseline();
         (NodeId::new(name).unwrap(), baseline)
     });
+    // A node's coverage measures how much of the affected proxies' traffic it serves. The order is active, passive.
     let coverage = Vec::from_iter(frontend_change().coverage(&baselines.into()).into_values());
     assert!(coverage[0] > 0 && coverage[1] == 0, "{coverage:?}");
 }

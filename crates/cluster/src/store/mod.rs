@@ -30,7 +30,8 @@ pub use members::KnownMember;
 use crate::storage::Promises;
 use reopen_guard::ReopenGuard;
 
-/// Integer metadata: `format`, `generation`, `term`, `promised_term` and `established` (1 once set).
+/// Integer metadata: `format`, `generation`, `term`, `promised_term` and `established`. A node is *established* once it
+/// has been part of a quorum. The key is then 1, and absent before.
 const META: TableDefinition<'_, &str, u64> = TableDefinition::new("meta");
 /// String metadata: `node` (the store's owner), `promised_to` (the leader to which this node promised `promised_term`)
 /// and `origin` (the fleet ID).
@@ -62,7 +63,6 @@ pub enum StoreError {
         /// The newest supported format.
         known: u64,
     },
-    /// The file is corrupt or is not a store.
     #[error(
         "{path} is damaged or not a hafleet store ({reason}): move it aside (mv {path} \
          {path}.damaged); the agent then resumes automatically and replicates the fleet's documents \
@@ -200,6 +200,7 @@ impl Store {
         Ok(generation)
     }
 
+    /// Ensures that the next run's generation exceeds `generation`.
     pub(crate) fn raise_generation(&self, generation: u64) -> Result<(), StoreError> {
         self.write(|transaction, _| {
             let mut integer_meta = transaction.open_table(META)?;
@@ -280,7 +281,8 @@ impl Store {
         Ok(highest)
     }
 
-    /// See [`Storage::promise`](crate::storage::Storage::promise).
+    /// Promises to accept writes in `term` only from `leader`, and to reject earlier terms. Returns `term` on success,
+    /// or a higher term on rejection. See [`Storage::promise`](crate::storage::Storage::promise).
     ///
     /// # Errors
     /// Fails if the promise cannot be persisted. The caller must then not act on it.

@@ -239,7 +239,6 @@ async fn large_document_replicates_and_oversized_one_is_rejected() {
     );
 }
 
-/// Returns a spec write that has one attachment for each of `contents`.
 fn write_with_attachments(body: &str, contents: &[&str]) -> WriteRequest {
     let mut request = spec_request(body, Expect::Any);
     for text in contents {

@@ -1,4 +1,5 @@
-//! Ownership markers: TXT values that identify the fleet that wrote a challenge digest.
+//! Ownership markers for ACME DNS-01 challenges. Beside each challenge value, a fleet writes a second TXT value, the
+//! *marker*, which names the fleet and repeats the challenge value. A new leader uses markers to find leftover values.
 
 use hafleet_model::FleetName;
 
@@ -31,8 +32,8 @@ impl ChallengeOwner {
     }
 
     fn marker_prefix(&self, fingerprint: Option<&String>) -> String {
-        let authority = fingerprint.map(|authority| format!("authority={authority},"));
-        let authority = authority.unwrap_or_default();
+        let authority_field = fingerprint.map(|authority_field| format!("authority={authority_field},"));
+        let authority = authority_field.unwrap_or_default();
         format!("{HERITAGE},fleet={},{authority}for=", self.fleet)
     }
 }

@@ -148,7 +148,7 @@ impl Lines {
         }
     }
 
-    /// Writes a section that consists of two excerpts of earlier sections. It is not part of the reload signature.
+    /// Writes a backend template: `header`, then copies of earlier lines. It is not part of the reload signature.
     pub(super) fn repeat_as_section(&mut self, header: &str, excerpts: [&Excerpt; 2]) {
         self.push("", None, String::new());
         self.push(header, None, String::new());
@@ -239,9 +239,9 @@ impl<'a> Line<'a> {
     }
 
     fn append(&mut self, text: &str, signature_text: &str) {
-        let signature_text =
+        let signature_and_word =
             (!self.is_outside_signature).then_some((&mut self.signature_text, signature_text));
-        for (line, word) in [(&mut self.text, text)].into_iter().chain(signature_text) {
+        for (line, word) in [(&mut self.text, text)].into_iter().chain(signature_and_word) {
             if !line.trim_start().is_empty() {
                 line.push(' ');
             }
@@ -307,7 +307,8 @@ impl<'a> Line<'a> {
         self
     }
 
-    /// Appends an expression that reads the generated map `file`, which must be a valid name.
+    /// Appends `before`, the path of the generated map `file`, and `after` as one expression. `file` must be a valid
+    /// name.
     pub(super) fn map_lookup(self, before: &'static str, file: &str, after: &'static str) -> Self {
         self.expression(
             &[file],
@@ -321,13 +322,14 @@ impl<'a> Line<'a> {
         self.expression(&[key, file], &lookup)
     }
 
-    /// Appends the path of the auxiliary file `file`, which must be a valid name.
+    /// Appends the path of `file`, an *auxiliary file* that hafleet generates, such as an error page. It must be a
+    /// valid name.
     pub(super) fn aux_file(self, file: &str) -> Self {
         self.expression(&[file], &format!("${{{MAPS_DIR_VAR}}}/{file}"))
     }
 
-    /// Appends the path of an auxiliary file whose entries the Runtime API can change. Only `fixed_entry` is part of
-    /// the reload signature.
+    /// Like [`Self::aux_file`], for a `crt-list` whose entries the Runtime API can change. Only `fixed_entry`, which
+    /// HAProxy cannot remove at runtime, is part of the reload signature.
     pub(super) fn runtime_aux_file(self, file: &str, fixed_entry: &str) -> Self {
         let signature_len = self.signature_text.len();
         let mut line = self.aux_file(file);

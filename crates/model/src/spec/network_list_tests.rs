@@ -87,12 +87,12 @@ fn list_that_haproxy_reads_is_not_converted() {
 
 #[test]
 fn list_that_loses_most_networks_causes_warning() {
-    let is_accepted = |previous_count, count| {
+    let has_no_warning = |previous_count, count| {
         let list = NetworkList::parse(&"192.0.2.1\n".repeat(count));
         list.shrink_warning(previous_count).is_none()
     };
-    assert!(is_accepted(0, 0) && is_accepted(0, 5) && is_accepted(9, 1) && is_accepted(11, 6));
-    assert!(!is_accepted(1, 0) && !is_accepted(11, 5));
+    assert!(has_no_warning(0, 0) && has_no_warning(0, 5) && has_no_warning(9, 1) && has_no_warning(11, 6));
+    assert!(!has_no_warning(1, 0) && !has_no_warning(11, 5));
 }
 
 proptest! {

@@ -467,9 +467,9 @@ mod tests {
     fn unknown_field_is_located_at_its_key() {
         let text = "version: 1\nfrontends:\n  - name: web\n    default-backend: app\n    binds: [{port: 80}]\nbackends: [{name: app}]\n";
         let diagnostics = load(text).unwrap_err();
-        let first = diagnostics.to_string();
+        let report = diagnostics.to_string();
         let expected = "4:5: frontends[0]: unknown field \"default-backend\". Did you mean \"default_backend\"?";
-        assert!(first.starts_with(expected), "{first}");
+        assert!(report.starts_with(expected), "{report}");
     }
 
     #[test]

@@ -28,16 +28,17 @@ pub(super) fn answer(gathered: &GatheredParts) -> Answer {
         1 => format!("1 security problem on {nodes}"),
         count => format!("{count} security problems on {nodes}"),
     };
-    let performance = vec![
+    let perfdata = vec![
         Datum::count("critical", critical),
         Datum::count("warnings", warnings),
     ];
     Answer {
         problems: problems.into_iter().map(Into::into).collect(),
-        ..from_verdicts(verdicts.collect(), summary, performance)
+        ..from_verdicts(verdicts.collect(), summary, perfdata)
     }
 }
 
+/// Returns the monitoring status and message for `part`, which is one node's response to the check.
 fn evaluate(part: &Part) -> (Standing, String) {
     match &part.problems {
         None => (

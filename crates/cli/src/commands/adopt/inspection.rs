@@ -27,7 +27,6 @@ pub(super) const HAPROXY_HOME: &str = "/var/lib/haproxy";
 
 const ROOT_UID: u32 = 0;
 
-/// The result of inspecting an HAProxy for adoption.
 pub(super) struct Inspection {
     pub(super) instance: HaproxyInstance,
     /// The display name, such as `haproxy.service`.
@@ -63,12 +62,12 @@ impl Inspection {
     pub(super) async fn run(args: &AdoptArgs) -> Result<Self, Failure> {
         let mut blockers = Vec::new();
         let mut remarks = Vec::new();
-        let mut serving = select(HaproxyInstance::find(), args, &mut remarks)?;
-        let process = detect_process_mode(&serving, &mut blockers);
-        if starts_as_root(&serving, &process) {
-            serving.user = ROOT_UID;
+        let mut instance = select(HaproxyInstance::find(), args, &mut remarks)?;
+        let process_mode = detect_process_mode(&instance, &mut blockers);
+        if starts_as_root(&instance, &process_mode) {
+            instance.user = ROOT_UID;
         }
-        let mut files: Vec<_> = serving
+        let mut files: Vec<_> = instance
             .files
             .iter()
             .filter(|path| has_directives(path))
@@ -79,15 +78,15 @@ impl Inspection {
                 Exit::Refused,
                 format!(
                     "{} has no readable configuration file",
-                    display_name(&serving)
+                    display_name(&instance)
                 ),
             ));
         }
-        let file = SpecFile::read(&files)?;
-        let Some(original) = file.load()?.spec.haproxy_cfg else {
+        let joined_config = SpecFile::read(&files)?;
+        let Some(original) = joined_config.load()?.spec.haproxy_cfg else {
             return Err(Failure::invalid(format_args!(
                 "{} is not a haproxy.cfg",
-                file.name
+                joined_config.name
             )));
         };
         // Preserve a symlink by writing to its target.
@@ -100,14 +99,14 @@ impl Inspection {
             ));
             *first = link_target;
         }
-        let socket = serving.responsive_socket(&original).await;
+        let socket = instance.responsive_socket(&original).await;
         let Binaries {
             running,
             installed,
-            executable_path: program,
-        } = find_binaries(&serving, socket.as_ref()).await?;
+            executable_path: executable_path,
+        } = find_binaries(&instance, socket.as_ref()).await?;
         if installed.version != running {
-            remarks.push(match serving.container {
+            remarks.push(match instance.container {
                 None => format!(
                     "HAProxy {} is installed, but {running} is running; a reload starts the installed version.",
                     installed.version
@@ -124,14 +123,14 @@ impl Inspection {
             .ok()
             .map(|default_binary| default_binary.path);
         let (text, added) = add_reload_directives(&original, installed.has_idle_close);
-        check_unloaded_changes(&serving, &files, &process, &mut blockers);
-        check_directives(&original, &file, &mut blockers, &mut remarks);
-        check_other_writers(&serving, &files, &mut blockers, &mut remarks);
-        check_socket_dir(&serving, &mut blockers);
-        let files_dir = FilesDir::choose(&serving, &mut blockers);
+        check_unloaded_changes(&instance, &files, &process_mode, &mut blockers);
+        check_directives(&original, &joined_config, &mut blockers, &mut remarks);
+        check_other_writers(&instance, &files, &mut blockers, &mut remarks);
+        check_socket_dir(&instance, &mut blockers);
+        let files_dir = FilesDir::choose(&instance, &mut blockers);
         let servers = match &socket {
             Some(socket) => ServerStates::from_socket(socket).await,
-            None => ServerStates::from_stats_page(&serving, &original).await,
+            None => ServerStates::from_stats_page(&instance, &original).await,
         };
         if let Some(socket) = &socket {
             remarks.extend(changed_map_warnings(socket).await);
@@ -142,7 +141,7 @@ impl Inspection {
                 .into_iter()
                 .map(preserved_state_note)
                 .collect(),
-            None if allows_runtime_changes(&serving, &original) => vec![
+            None if allows_runtime_changes(&instance, &original) => vec![
                 "Server states are unknown, because no runtime socket or stats page responds. \
                  Drained servers and servers in maintenance will receive traffic again unless they \
                  are configured as `disabled`."
@@ -151,16 +150,16 @@ impl Inspection {
             None => Vec::new(),
         });
         Ok(Self {
-            name: display_name(&serving),
+            name: display_name(&instance),
             version: running.to_string(),
             files_dir,
-            binary: program.filter(|program| default_binary.as_ref() != Some(program)),
-            instance: serving,
-            joined_config: file,
+            binary: executable_path.filter(|executable_path| default_binary.as_ref() != Some(executable_path)),
+            instance: instance,
+            joined_config: joined_config,
             files,
             text,
             added,
-            process_mode: process,
+            process_mode: process_mode,
             blockers,
             remarks,
             stats_page_states: match (socket, &servers) {
@@ -234,6 +233,8 @@ impl Inspection {
         else {
             return message.to_owned();
         };
+        // Count the inserted lines up to `line`. If `line` is itself inserted, `min` maps it to the original line
+        // before it.
         let mut inserted = 0;
         for (after_line, lines) in &self.added {
             if after_line + inserted < line {
@@ -293,14 +294,14 @@ async fn find_binaries(
             executable_path: None,
         });
     }
-    let program = instance.executable().map_err(|error| to_failure(&error))?;
-    let running = Binary::find(Some(&program.fd_path())).await;
+    let executable = instance.executable().map_err(|error| to_failure(&error))?;
+    let running = Binary::find(Some(&executable.fd_path())).await;
     let running = running.map_err(|error| to_failure(&error))?.version;
-    let program = Some(program.path).filter(|path| path.is_file());
-    let installed = Binary::find(program.as_deref()).await;
+    let executable_path = Some(executable.path).filter(|path| path.is_file());
+    let installed = Binary::find(executable_path.as_deref()).await;
     Ok(Binaries {
         running,
         installed: installed.map_err(|error| to_failure(&error))?,
-        executable_path: program,
+        executable_path: executable_path,
     })
 }

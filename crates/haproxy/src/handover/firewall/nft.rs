@@ -14,7 +14,8 @@ pub(crate) struct NftTable {
 }
 
 impl NftTable {
-    /// Installs the table with unarmed rules for `sockets` in one atomic transaction.
+    /// Installs the table with unarmed rules for `sockets` in one atomic transaction. The table is named after `chain`,
+    /// the name of this node's firewall chain.
     pub(super) async fn install(
         chain: &str,
         target: Target,

@@ -56,6 +56,7 @@ impl HolderMonitor {
                     last_holder = Some(*holder);
                 }
                 drop(stats);
+                // With a check that does nothing, `repeat_for` only sleeps until the next poll.
                 let (poll_interval, no_check) = (Duration::from_millis(1), || ());
                 hafleet_tests::repeat_for(Instant::now(), poll_interval, no_check);
             }

@@ -12,7 +12,7 @@ use rustix::process::Signal;
 
 const HAPROXY_BINARY: &str = "/usr/sbin/haproxy";
 
-/// A fleet whose leader publishes [`DNS_NAME`] through a recording proxy.
+/// A fleet whose leader publishes [`DNS_NAME`] through a proxy that records each *batch* of Route 53 changes.
 pub(crate) struct DnsFixture {
     pub(crate) dns: DnsFleet,
 }
@@ -115,7 +115,6 @@ impl DnsFixture {
     }
 }
 
-/// Returns the path of the symlink through which the agent in `home` runs HAProxy.
 fn haproxy_link(home: &Path) -> PathBuf {
     home.join("haproxy")
 }
