@@ -14,7 +14,6 @@ use tokio::time::{Instant, MissedTickBehavior, timeout};
 use crate::namespace::Namespace;
 use crate::request::runtime;
 
-/// The interval between batches of connections.
 const BATCH_INTERVAL: Duration = Duration::from_millis(10);
 /// How long an idle connection stays open.
 const IDLE_DURATION: Duration = Duration::from_millis(300);

@@ -122,12 +122,12 @@ where
         let is_already_routed = caller.is_some_and(|caller| {
             caller.via.is_some() || (allows_nodes && caller.identity.node_id().is_some())
         });
-        let allow_extra_hop = request.headers().contains_key(EXTRA_HOP_HEADER)
+        let is_intermediary = request.headers().contains_key(EXTRA_HOP_HEADER)
             && allows_indirect_route(request.uri());
         let inner = self.inner.clone();
         let locator = Arc::clone(&self.relay.locator);
         match handled_by {
-            HandledBy::Leader { verify_command } if !is_already_routed || allow_extra_hop => {
+            HandledBy::Leader { verify_command } if !is_already_routed || is_intermediary => {
                 Box::pin(async move {
                     match BufferedCall::read(request).await {
                         Ok(call) => call.send_to_leader(&*locator, inner, verify_command).await,
@@ -396,7 +396,8 @@ impl<S: Service<Request<Body>>> Service<Request<Body>> for WithCaller<S> {
     fn call(&mut self, mut request: Request<Body>) -> S::Future {
         let extensions = request.extensions_mut();
         if let Some(caller) = delegation::current_caller() {
-            // This agent makes a new call, so clear `via` to let the relay forward it even a second time.
+            // `via` is the node that forwarded the original call. Clear it, so that the relay may forward this new
+            // call.
             extensions.insert(Caller {
                 via: None,
                 ..Caller::clone(&caller)

@@ -11,7 +11,7 @@ use crate::view::View;
 
 /// A vote in which a node asks its peers to promise that they accept only this node as the leader of a term.
 ///
-/// A candidate uses it to win an election, and a leader to confirm its term before it changes an external system.
+/// A node uses a vote to win an election. A leader uses one to confirm its term before it changes an external system.
 #[derive(Debug, Clone)]
 pub struct TermVote {
     view: Arc<View>,

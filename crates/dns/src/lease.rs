@@ -1,5 +1,5 @@
-//! Decides which leader may write a DNS name. The leader that last wrote the name's ownership record holds a *lease* on
-//! the name, which expires when that record has not changed for `lease_ttl`. Performs no I/O.
+//! Decides which leader may write a DNS name. Each name has an *ownership record* in DNS that identifies its last
+//! writer. That leader holds a *lease*, which expires when the record has not changed for `lease_ttl`. Performs no I/O.
 
 use std::time::Duration;
 

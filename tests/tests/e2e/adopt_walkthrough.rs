@@ -157,12 +157,12 @@ fn three_serving_load_balancers_become_a_fleet() {
     );
     transcript.run(lb1, "hafleet node drain lb2");
     // Stop the clients of lb2, as DNS or an upstream load balancer would after noticing the drain.
-    let keep_alive_clients = keep_alive_clients.stop();
+    let keep_alive_outcome = keep_alive_clients.stop();
     let outcome = load.stop();
     assert_eq!(outcome.failed(), 0, "{outcome}");
     assert!(
-        keep_alive_clients.errors.is_empty() && keep_alive_clients.requests > 0,
-        "{keep_alive_clients:?}"
+        keep_alive_outcome.errors.is_empty() && keep_alive_outcome.requests > 0,
+        "{keep_alive_outcome:?}"
     );
     let load = site.start_load(&[lb1, lb3, &lb4], 300);
     transcript.run(lb2, "systemctl restart haproxy");

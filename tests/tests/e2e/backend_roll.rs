@@ -36,11 +36,11 @@ const TIMING_ARGS: [&str; 6] = [
 impl RollFixture {
     fn with_static_servers() -> Self {
         Self::with_backend(|_, servers| {
-            let server = |server: &BackendServer| {
-                let (address, port) = (server.address().ip(), server.address().port());
+            let server_yaml = |server_yaml: &BackendServer| {
+                let (address, port) = (server_yaml.address().ip(), server_yaml.address().port());
                 format!("      - {{ name: s{port}, address: {address}, port: {port} }}\n")
             };
-            let servers: String = servers.iter().map(server).collect();
+            let servers: String = servers.iter().map(server_yaml).collect();
             format!("    cookie: {{ name: SRV }}\n    servers:\n{servers}")
         })
     }
@@ -205,8 +205,8 @@ fn rolls_all_servers_without_failed_requests() {
     let address = fixture.servers[0].address();
     let printed = events_of_kind("output")
         .into_iter()
-        .find(|output| output["server"] == "s8101");
-    let line = printed.map(|output| &output["line"]);
+        .find(|event| event["server"] == "s8101");
+    let line = printed.map(|event| &event["line"]);
     assert_eq!(
         line,
         Some(&Value::from(format!("deploying {address} of app"))),
@@ -517,7 +517,7 @@ fn down_servers_are_rolled_first_even_if_all_are_down() {
         );
     };
     // Runs the roll. While its command waits for the marker to be removed, restarts the servers on `ports`.
-    let repair = |fixture: &RollFixture, args: &[&str], ports: &[u16]| {
+    let roll_and_restart_servers = |fixture: &RollFixture, args: &[&str], ports: &[u16]| {
         let args = [args, &["--", "sh", "-c", &script]].concat();
         std::thread::scope(|scope| {
             let roll = scope.spawn(|| fixture.roll(&args));
@@ -558,13 +558,13 @@ fn down_servers_are_rolled_first_even_if_all_are_down() {
         "--min-up",
         "75%",
     ];
-    let servers = repair(&fixture, &one_at_a_time, &[8103]);
+    let servers = roll_and_restart_servers(&fixture, &one_at_a_time, &[8103]);
     assert_eq!(fixture.recorded_servers("ran"), ["s8103", "s8101"]);
     fixture.servers.extend(servers);
 
     fixture.servers.clear();
     wait_down(&fixture, 4);
-    let servers = repair(
+    let servers = roll_and_restart_servers(
         &fixture,
         &["--at-a-time", "100%"],
         &[8101, 8102, 8103, 8104],
@@ -588,11 +588,11 @@ fn server_replaced_by_its_command_counts_as_done() {
     let list = list.expect("the spec has a file source");
     let replacement = fs::read_to_string(list.path()).expect("server list should be readable");
     let replacement = replacement.replace("8101", "8104");
-    let replacement = fixture.fleet.scratch().file("later.json", &replacement);
+    let replacement_path = fixture.fleet.scratch().file("later.json", &replacement);
     // Simulates a script that replaces a cloud instance.
     let script = format!(
         "cp {0} {1}.next; mv {1}.next {1}",
-        replacement.display(),
+        replacement_path.display(),
         list.path().display()
     );
     let output = fixture.roll(&["--server", "s8101", "--", "sh", "-c", &script]);

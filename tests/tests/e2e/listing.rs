@@ -37,7 +37,7 @@ fn every_noun_is_listed_as_text_and_json() {
 fn backend_list_counts_a_drained_server_as_not_up() {
     let (fleet, _) = Fleet::start_serving();
     let client = fleet.client();
-    let wait_for_not_up_count = |expected: u64| {
+    let wait_for_not_up_count = |not_up_count: u64| {
         wait_for(
             "all nodes report the expected server count",
             Duration::from_secs(20),
@@ -46,7 +46,7 @@ fn backend_list_counts_a_drained_server_as_not_up() {
                 let states: Vec<Value> = listed.expect_code(0).json();
                 let is_expected = |state: &Value| {
                     let up = state["servers_up"].as_u64().unwrap();
-                    state["backend"] == "app" && state["servers"] == up + expected
+                    state["backend"] == "app" && state["servers"] == up + not_up_count
                 };
                 match states.len() == 3 && states.iter().all(is_expected) {
                     true => Ok(()),

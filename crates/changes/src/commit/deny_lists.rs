@@ -31,18 +31,19 @@ impl SpecWriter {
             let Some(previous_content) = previous_content.filter(|_| is_deny_list) else {
                 continue;
             };
-            // Without `force`, the guard skips new entries that would lock out clients that must keep access.
-            let list = block_in_place(|| match edit.force {
+            // Without `force`, the lockout guard skips new entries that would block all clients, a node or a trusted
+            // proxy.
+            let new_list = block_in_place(|| match edit.force {
                 true => NetworkList::parse(&edit.content),
                 false => lists
                     .guard()
                     .parse_deny_list(&edit.content, previous_content),
             });
             let shrink_warning = block_in_place(|| {
-                list.shrink_warning(NetworkList::leading_networks(previous_content).count())
+                new_list.shrink_warning(NetworkList::leading_networks(previous_content).count())
             });
             if let Some(reason) = shrink_warning.filter(|_| !edit.allow_shorter) {
-                let skipped = list.problems().map(|problems| format!(" ({problems})"));
+                let skipped = new_list.problems().map(|problems| format!(" ({problems})"));
                 let problem = format!(
                     "{name} is a deny list, and {reason}{}; keeping the previous list. If the new list \
                      is correct, add --allow-shorter",
@@ -51,11 +52,11 @@ impl SpecWriter {
                 lists.record_rejection(name, reason, Arc::clone(previous_content));
                 return Err(Failure::invalid("content", problem));
             }
-            let problems = list.problems();
+            let problems = new_list.problems();
             warnings.extend(
                 problems.map(|problems| Diagnostic::new(format!("files.{name}"), problems)),
             );
-            edit.content = list.text;
+            edit.content = new_list.text;
         }
         Ok(warnings)
     }

@@ -31,7 +31,7 @@ pub async fn get<A: Admin>(
     let permit = changes.permits.acquire(&caller.identity).await?;
     let mut request = request.into_inner();
     let files = std::mem::take(&mut request.files);
-    let mut candidate = match request.spec.as_str() {
+    let mut parsed_spec = match request.spec.as_str() {
         // An empty `spec` refers to the stored spec.
         "" => changes
             .local
@@ -49,9 +49,9 @@ pub async fn get<A: Admin>(
                 .read(&resolved.text, SpecOrigin::Proposed(permission))?
         }
     };
-    candidate.permission = permission;
+    parsed_spec.permission = permission;
     let test = route_test(request)?;
-    let routes = candidate
+    let routes = parsed_spec
         .trace_routes(&changes.local.renderer.inspector, &[test])
         .await?;
     let route = routes.into_iter().next();

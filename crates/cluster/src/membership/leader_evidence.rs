@@ -1,4 +1,4 @@
-//! What this node learned about a leader that it could not reach, by asking its peers in a succession attempt.
+//! Evidence from a *succession attempt*, in which a node that cannot reach the leader asks its peers whether they can.
 
 use std::collections::BTreeMap;
 use std::time::Instant;

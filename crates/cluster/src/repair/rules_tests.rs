@@ -1,4 +1,4 @@
-//! Tests of backfilling and error selection in the repair state machine.
+//! Tests of the repair state machine: backfilling (fetching older revisions that a node missed) and error selection.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! Converts the containers that a node discovers to and from the protobuf message for the leader. In its released
-//! names, `Said` is the payload, `left_out` lists the skipped containers, and `set_aside` means out of service.
+//! Converts a node's discovered containers to and from the protobuf message for the leader. The protobuf names cannot
+//! change: `Said` is the payload, `left_out` lists the skipped containers, and `set_aside` means out of service.
 
 use std::net::IpAddr;
 

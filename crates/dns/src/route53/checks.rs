@@ -20,8 +20,9 @@ const PAGE_SIZE: i32 = 1000;
 
 const MAX_TAG_VALUE_CHARS: usize = 256;
 
-/// When the creation rate limit is reached, the next sync is delayed until about this many checks can be created. The
-/// current sync returns the checks that exist, so that records can use them without waiting for the rest.
+/// A *sync* is one call of `ensure_checks`. When the creation rate limit is reached, the next sync is delayed until
+/// about this many checks can be created. The current sync returns the checks that exist, so that records can use them
+/// without waiting for the rest.
 const CREATIONS_PER_SYNC: u32 = 10;
 
 #[derive(Debug, Clone)]
@@ -109,7 +110,8 @@ impl Route53Zone {
             .map(Some)
     }
 
-    /// Deletes the fleet's checks for this zone, except those in `keep`. Calculated checks precede their children.
+    /// Deletes the fleet's checks for this zone, except those in `keep`. Deletes calculated checks before their
+    /// children.
     pub(super) async fn delete_checks_except(
         &self,
         fleet: &FleetName,

@@ -117,8 +117,8 @@ impl Provider for Route53Zone {
         Ok(records.into_values().collect())
     }
 
-    /// Reads the first page and, unless that is the whole zone, the pages at each of `names`. Relies on descendants
-    /// directly following their name (Amazon Route 53 API Reference, `ListResourceRecordSets`, "Sort order").
+    /// Reads the first page and, unless that is the whole zone, the pages that start at each of `names`. Route 53 lists
+    /// subdomains directly after their parent (Amazon Route 53 API Reference, `ListResourceRecordSets`, "Sort order").
     async fn records_at(&self, names: &BTreeSet<String>) -> Result<ZoneExcerpt, ProviderError> {
         let (mut sets, second_page) = self.list_page(&PageCursor::default()).await?;
         let is_complete = second_page.is_none();

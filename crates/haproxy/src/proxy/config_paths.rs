@@ -17,11 +17,11 @@ impl Inspector {
             false => Vec::new(),
         };
         let first_process = processes.first();
-        let config = first_process.and_then(|process| config_dir(*process));
-        let config = config.unwrap_or_else(|| self.files().dir().to_owned());
+        let config_directory = first_process.and_then(|process| config_dir(*process));
+        let config_directory = config_directory.unwrap_or_else(|| self.files().dir().to_owned());
         let bases = BaseDirs {
-            working_dir: start_dir(&processes).unwrap_or_else(|| config.clone()),
-            config,
+            working_dir: start_dir(&processes).unwrap_or_else(|| config_directory.clone()),
+            config: config_directory,
         };
         let mut files = referenced_files(text, &bases);
         if let Some(process) = first_process {
@@ -33,8 +33,8 @@ impl Inspector {
     }
 }
 
-/// Returns the working directory of the master among `processes`, which is where the service starts HAProxy. Workers
-/// are ignored because they may have changed directory, and so is a master in a container.
+/// Returns the working directory of the master among `processes`, which is where the service starts HAProxy. Ignores
+/// workers, which may have changed directory. Also ignores a master that runs in a container.
 pub(super) fn start_dir(processes: &[ProcessId]) -> Option<PathBuf> {
     let mut masters = processes.iter().filter(|process| is_master(**process));
     let master = masters.find(|process| shares_pid_namespace(**process));

@@ -26,6 +26,7 @@ const HELD_THRESHOLD: Duration = Duration::from_millis(100);
 /// Connections whose SYN was retransmitted take longer than this.
 const RETRANSMIT_THRESHOLD: Duration = Duration::from_millis(950);
 
+/// The number of connections that may be slow because the machine is busy, and not because of the window.
 const MAX_DELAYED_BY_CHANCE: usize = 5;
 
 fn spec(client_timeout_secs: u16) -> String {
@@ -52,12 +53,12 @@ async fn connect_repeatedly(address: SocketAddr, is_stopped: Arc<AtomicBool>) ->
 
 /// Returns the connect times of IPv4 and IPv6 clients during a reload, or `None` if the kernel lacks support.
 async fn connect_times_during_reload(
-    choice: HandoverChoice,
+    handover: HandoverChoice,
     firewall: FirewallChoice,
 ) -> Option<[Vec<Duration>; 2]> {
     let home = Home::new();
     let mut settings = home.settings();
-    settings.handover = choice;
+    settings.handover = handover;
     settings.firewall = firewall;
     settings.settle = WINDOW_DURATION;
     let mut proxy = Proxy::open(settings).await.unwrap();
@@ -92,7 +93,7 @@ async fn connect_times_during_reload(
         }
         Err(error @ ApplyError::Handover(HandoverError::Firewall(_))) => {
             let message = with_causes(&error);
-            assert!(firewall == FirewallChoice::Nft && choice == HandoverChoice::HoldSyn);
+            assert!(firewall == FirewallChoice::Nft && handover == HandoverChoice::HoldSyn);
             eprintln!("skipped: this kernel's nft has no queues: {message}");
             None
         }

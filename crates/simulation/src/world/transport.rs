@@ -1,4 +1,5 @@
-//! Delivers packets between nodes and tracks the state of their connections.
+//! Delivers packets between nodes and tracks the state of their connections. The network has two kinds of faults:
+//! closed ports (`can_connect`), and partitions in one direction (`reaches`) or either direction (`is_connected`).
 
 use std::time::Duration;
 

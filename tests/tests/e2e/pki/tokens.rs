@@ -189,7 +189,8 @@ fn node_joins_with_a_token_and_renews_automatically() {
 }
 
 fn revoke_and_readmit_node_4(fleet: &Fleet, identity: &Path) {
-    // Without n4's entries in the root CA's ledger, revoking by name needs `--publish`, which consults the fleet.
+    // Remove n4 from the root CA's ledger of issued certificates. Revoking n4 by name then needs `--publish`, which
+    // consults the fleet.
     let old_token = create_token(fleet, &["--node", "n4"]);
     let ca_directory = fleet.ca().directory();
     let ledger =

@@ -209,11 +209,11 @@ fn is_unmanaged_agent_running(config: &Config) -> bool {
     !systemd::is_booted() && is_in_use(&config.haproxy.files_in(&config.data_dir))
 }
 
-/// Returns the author to record for the node's local configuration.
+/// Returns the author to record for the *local configuration*: the adopted haproxy.cfg, which only this node runs.
 fn author() -> String {
-    let user = ["SUDO_USER", "USER", "LOGNAME"].into_iter();
-    let user = user.filter_map(|name| std::env::var(name).ok());
-    let user = user.into_iter().find(|name| !name.is_empty());
+    let variable_names = ["SUDO_USER", "USER", "LOGNAME"].into_iter();
+    let user_names = variable_names.filter_map(|name| std::env::var(name).ok());
+    let user = user_names.into_iter().find(|name| !name.is_empty());
     format!("{} via `hafleet adopt`", user.unwrap_or("root".to_owned()))
 }
 
@@ -314,7 +314,7 @@ fn format_dry_run(inspection: &Inspection, rendered: &str) -> String {
 /// the result.
 async fn verify_recovery(inspection: &Inspection) -> String {
     let deadline = tokio::time::Instant::now() + RECOVERY_TIMEOUT;
-    let (mut missing_ports, mut unchanged) = (Vec::new(), None);
+    let (mut missing_ports, mut unchanged_and_total) = (Vec::new(), None);
     while tokio::time::Instant::now() < deadline {
         let current = inspection.instance.rediscover();
         let ports = current
@@ -327,22 +327,22 @@ async fn verify_recovery(inspection: &Inspection) -> String {
             .map(u16::to_string)
             .collect();
         // hafleet's runtime socket exists by now, even if HAProxy had none before.
-        let text = inspection.files.first().map(|first| read_lossy(first));
+        let config_text = inspection.files.first().map(|first| read_lossy(first));
         let servers = match &current {
-            Some(current) => ServerStates::query(current, &text.unwrap_or_default()).await,
+            Some(current) => ServerStates::query(current, &config_text.unwrap_or_default()).await,
             None => None,
         };
         let before = inspection.servers.as_ref();
-        unchanged = before
+        unchanged_and_total = before
             .zip(servers)
             .map(|(before, current)| before.count_unchanged(&current));
-        if missing_ports.is_empty() && unchanged.is_none_or(|(unchanged, total)| unchanged == total)
+        if missing_ports.is_empty() && unchanged_and_total.is_none_or(|(unchanged, total)| unchanged == total)
         {
             break;
         }
         tokio::time::sleep(RECOVERY_POLL_INTERVAL).await;
     }
-    let ports = match missing_ports.is_empty() {
+    let ports_summary = match missing_ports.is_empty() {
         true => format!(
             "HAProxy is still running{}",
             format_ports(&inspection.instance)
@@ -352,15 +352,15 @@ async fn verify_recovery(inspection: &Inspection) -> String {
             join_with_and(&missing_ports)
         ),
     };
-    match unchanged {
+    match unchanged_and_total {
         Some((unchanged, total)) => {
-            format!("{ports}; {unchanged} of {total} servers kept their state.")
+            format!("{ports_summary}; {unchanged} of {total} servers kept their state.")
         }
-        None => format!("{ports}."),
+        None => format!("{ports_summary}."),
     }
 }
 
-fn format_date(seconds: i64) -> String {
-    let timestamp = jiff::Timestamp::from_second(seconds).unwrap_or_default();
+fn format_date(unix_seconds: i64) -> String {
+    let timestamp = jiff::Timestamp::from_second(unix_seconds).unwrap_or_default();
     timestamp.strftime("%-d %B %Y").to_string()
 }

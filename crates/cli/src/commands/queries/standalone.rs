@@ -65,20 +65,20 @@ async fn read(
     request: &PartRequest,
     trust: &HttpsTrust,
 ) -> Result<NodeReading, String> {
-    let mut age = Duration::ZERO;
-    let mut info = String::new();
-    let page = match &source.location {
+    let mut file_age = Duration::ZERO;
+    let mut process_info = String::new();
+    let stats_text = match &source.location {
         StatsLocation::Http(page) => transport::fetch_stats_page(page, trust).await?,
         StatsLocation::File(path) => {
             let (text, modified) = transport::read_file(path).await?;
-            age = SystemTime::now()
+            file_age = SystemTime::now()
                 .duration_since(modified)
                 .unwrap_or_default();
             text
         }
         StatsLocation::Unix(_) | StatsLocation::Tcp(_) => {
             if request.needs_info() {
-                info = transport::run_socket_command(&source.location, "show info").await?;
+                process_info = transport::run_socket_command(&source.location, "show info").await?;
             }
             let mask: u8 = request.kinds().into_iter().map(RowKind::mask).sum();
             // The arguments are the proxy, a bit mask of row types and the server; -1 selects all. If no rows are
@@ -87,17 +87,17 @@ async fn read(
             transport::run_socket_command(&source.location, &command).await?
         }
     };
-    let statistics = Statistics::parse(&page);
+    let statistics = Statistics::parse(&stats_text);
     Ok(NodeReading {
         node: NodePart {
             node_id: source.name.clone(),
             ..NodePart::default()
         },
         statistics: statistics.map_err(|error| format!("cannot parse the statistics: {error}"))?,
-        info: ProcessInfo::parse(&info),
+        info: ProcessInfo::parse(&process_info),
         certificates: Vec::new(),
         problems: None,
         counters: None,
-        age,
+        age: file_age,
     })
 }

@@ -1,4 +1,6 @@
-//! Processes one batch of servers: drain, maintenance, command, health checks and return to service.
+//! Processes one batch of `hafleet backend roll`: drain, maintenance, the user's command, health checks and return to
+//! service. The *journal* is a file that lists the servers that are `out` of service or `done`, so that a roll can
+//! resume.
 
 use std::fmt;
 use std::time::Duration;
@@ -101,14 +103,14 @@ impl Roll<'_> {
         let mut newly_drained = Vec::new();
         for server in batch {
             // Write the journal first: an unnecessary restore is harmless, but a forgotten drained server is not.
-            let is_new = !self.journal.record.out.contains(server);
-            if is_new {
+            let is_newly_out = !self.journal.record.out.contains(server);
+            if is_newly_out {
                 self.journal
                     .update(|record| record.out.push(server.clone()))?;
                 newly_drained.push(server.clone());
             }
             // A server that an earlier run left in maintenance stays there: draining it would admit sticky sessions.
-            if is_new || !before.not_in_maintenance_on(server).is_empty() {
+            if is_newly_out || !before.not_in_maintenance_on(server).is_empty() {
                 self.set_state(server, ServerState::Drain).await?;
                 self.events.emit(&Event::Draining { server })?;
             }
@@ -285,8 +287,8 @@ impl Roll<'_> {
         }
     }
 
-    /// Keeps `servers` in maintenance for the settle time, and then sets them to drain, because maintenance disables
-    /// health checks. Returns the servers whose checks pass or that no longer exist.
+    /// Keeps `servers` in maintenance for the `--settle` time, and then sets them to drain, because maintenance
+    /// disables health checks. Returns the servers whose checks pass or that no longer exist.
     async fn wait_until_healthy(
         &mut self,
         servers: &[String],

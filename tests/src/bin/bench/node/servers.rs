@@ -1,4 +1,5 @@
-//! Large backends: adding a server at runtime, and the planning time and memory for 10,000 servers.
+//! Large backends: adding a server at runtime, and the planning time and memory for 10,000 servers. A [`Helper`] is a
+//! child process that applies specs to HAProxy.
 
 use std::fmt::Write as _;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -46,19 +47,19 @@ fn add_server_latency(rounds: u32) -> Result<Vec<Measurement>, String> {
         spec: large_spec("0", WITHOUT_NEW_SERVER),
     })?;
     for round in 1..=rounds {
-        let (before, after) = ((round - 1).to_string(), round.to_string());
-        let added = readd_server(&mut helper, &before, &before)?;
-        if added.change != ApplyMethod::Runtime {
-            reload_note = format!("; needed a reload: {}", added.reason);
+        let (old_marker, new_marker) = ((round - 1).to_string(), round.to_string());
+        let at_runtime = readd_server(&mut helper, &old_marker, &old_marker)?;
+        if at_runtime.change != ApplyMethod::Runtime {
+            reload_note = format!("; needed a reload: {}", at_runtime.reason);
         }
-        runtime_times.push(added.served);
-        apply_times.push(added.took);
-        let with_reload = readd_server(&mut helper, &before, &after)?;
+        runtime_times.push(at_runtime.served);
+        apply_times.push(at_runtime.took);
+        let with_reload = readd_server(&mut helper, &old_marker, &new_marker)?;
         if with_reload.change != ApplyMethod::Reload {
             return Err(format!("expected a reload, got {:?}", with_reload.change));
         }
         reload_times.push(with_reload.served);
-        let detail = format!("{:.1} ms", added.served.as_secs_f64() * 1e3);
+        let detail = format!("{:.1} ms", at_runtime.served.as_secs_f64() * 1e3);
         progress("add a server to 1,000", round, rounds, &detail);
     }
     let [p50, p99] = [50, 99].map(|percent| percentile_ms(&runtime_times, percent));
