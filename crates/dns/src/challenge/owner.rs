@@ -32,8 +32,8 @@ impl ChallengeOwner {
     }
 
     fn marker_prefix(&self, fingerprint: Option<&String>) -> String {
-        let authority_field = fingerprint.map(|authority_field| format!("authority={authority_field},"));
-        let authority = authority_field.unwrap_or_default();
+        let authority = fingerprint.map(|fingerprint| format!("authority={fingerprint},"));
+        let authority = authority.unwrap_or_default();
         format!("{HERITAGE},fleet={},{authority}for=", self.fleet)
     }
 }

@@ -307,8 +307,7 @@ impl<'a> Line<'a> {
         self
     }
 
-    /// Appends `before`, the path of the generated map `file`, and `after` as one expression. `file` must be a valid
-    /// name.
+    /// Appends one expression: `before`, the path of the generated map `file` (a valid name), and `after`.
     pub(super) fn map_lookup(self, before: &'static str, file: &str, after: &'static str) -> Self {
         self.expression(
             &[file],

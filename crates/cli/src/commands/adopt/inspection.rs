@@ -103,7 +103,7 @@ impl Inspection {
         let Binaries {
             running,
             installed,
-            executable_path: executable_path,
+            executable_path,
         } = find_binaries(&instance, socket.as_ref()).await?;
         if installed.version != running {
             remarks.push(match instance.container {
@@ -153,13 +153,13 @@ impl Inspection {
             name: display_name(&instance),
             version: running.to_string(),
             files_dir,
-            binary: executable_path.filter(|executable_path| default_binary.as_ref() != Some(executable_path)),
-            instance: instance,
-            joined_config: joined_config,
+            binary: executable_path.filter(|path| default_binary.as_ref() != Some(path)),
+            instance,
+            joined_config,
             files,
             text,
             added,
-            process_mode: process_mode,
+            process_mode,
             blockers,
             remarks,
             stats_page_states: match (socket, &servers) {
@@ -302,6 +302,6 @@ async fn find_binaries(
     Ok(Binaries {
         running,
         installed: installed.map_err(|error| to_failure(&error))?,
-        executable_path: executable_path,
+        executable_path,
     })
 }
