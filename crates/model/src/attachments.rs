@@ -33,8 +33,7 @@ impl Attachments {
         self.0.get(&digest)
     }
 
-    /// Shares `source`'s text for `digest` without copying, unless `self` has it. Returns whether `self` now has the
-    /// text.
+    /// If `self` lacks `digest`, shares the text from `source` without copying. Returns whether `self` now has it.
     pub fn share_from(&mut self, digest: Digest, source: &Self) -> bool {
         if let Some(text) = source.get(digest) {
             self.0.entry(digest).or_insert_with(|| Arc::clone(text));

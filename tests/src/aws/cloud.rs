@@ -196,7 +196,6 @@ impl MockAws {
         )
     }
 
-    /// Moves an instance of an Auto Scaling group to the Standby state.
     pub fn enter_standby(&self, group: &str, id: &str) {
         let parameters = [
             ("Action", "EnterStandby"),

@@ -137,8 +137,7 @@ impl Rfc2136Fleet {
         })
     }
 
-    /// Waits until `name` resolves to the nodes `numbers`. Returns the ownership record, a TXT record that names the
-    /// leader that last wrote `name`.
+    /// Waits until `name` resolves to the nodes `numbers`. Returns the TXT record that names the publishing leader.
     #[track_caller]
     fn wait_published(&self, name: &str, numbers: &[usize]) -> Ownership {
         let address = |number: &usize| self.fleet.node(*number).address().to_string();

@@ -91,11 +91,11 @@ fn all_sandbox_layers_are_available() {
     let layers = Sandbox::with_executable(hafleet_binary())
         .layers()
         .expect("the sandbox reports its layers");
-    let all = SandboxLayers {
+    let landlock_and_seccomp = SandboxLayers {
         files: true,
         calls: true,
     };
-    assert_eq!(layers, all);
+    assert_eq!(layers, landlock_and_seccomp);
 }
 
 #[test]

@@ -191,7 +191,6 @@ fn format_conflicts(status: &v1::FleetStatus) -> Vec<String> {
         .collect()
 }
 
-/// Lists the first [`MAX_LISTED_CONFLICTS`] revisions and counts the rest. Returns `None` if there are none.
 fn list_revisions(conflicts: &[&v1::RevisionInfo]) -> Option<String> {
     let revisions = conflicts.iter().map(|conflict| &conflict.revision);
     (!conflicts.is_empty()).then(|| hafleet_kit::abridged(revisions, MAX_LISTED_CONFLICTS))

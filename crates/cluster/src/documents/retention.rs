@@ -130,8 +130,7 @@ impl Documents {
         }
     }
 
-    /// Returns the revisions whose bodies exceed the size limit of `history`. `document` is about to be stored, if
-    /// given.
+    /// Returns the revisions in `history` whose bodies must be evicted. `document`, if given, is about to be stored.
     pub(super) fn bodies_to_evict(
         &self,
         kind: DocumentKind,

@@ -57,8 +57,7 @@ pub(crate) fn choose(
         strategy,
         reason,
         stops_old_first: strategy != Strategy::PassFds && obstacles.reuse_port.is_some(),
-        // In `auto` mode, `PassFds` also enables migration if possible, for sockets that the new process does not
-        // reuse.
+        // In `auto` mode, `PassFds` also uses migration if it can, for sockets that the new process does not reuse.
         migrates: strategy == Strategy::Migrate
             || (requested == HandoverChoice::Auto
                 && strategy == Strategy::PassFds

@@ -184,8 +184,7 @@ impl<'a> Checker<'a> {
                 return Err(self.error(&comprehension.iter_range, message));
             }
         };
-        // A comprehension is a loop such as `all` or `map`. Each step computes a new accumulator (`accu`) from one
-        // element.
+        // A comprehension is a loop such as `all` or `map`. Each step computes a new accumulator from one element.
         let initial = self.type_of(&comprehension.accu_init)?;
         self.scope.push((&comprehension.iter_var, element_type));
         self.scope.push((&comprehension.accu_var, initial.clone()));
