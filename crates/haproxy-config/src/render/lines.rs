@@ -321,8 +321,7 @@ impl<'a> Line<'a> {
         self.expression(&[key, file], &lookup)
     }
 
-    /// Appends the path of `file`, an *auxiliary file* that hafleet generates, such as an error page. It must be a
-    /// valid name.
+    /// Appends the path of an *auxiliary file*, such as a generated error page. `file` must be a valid name.
     pub(super) fn aux_file(self, file: &str) -> Self {
         self.expression(&[file], &format!("${{{MAPS_DIR_VAR}}}/{file}"))
     }

@@ -233,8 +233,7 @@ impl Inspection {
         else {
             return message.to_owned();
         };
-        // Count the inserted lines up to `line`. If `line` is itself inserted, `min` maps it to the original line
-        // before it.
+        // Count the inserted lines up to `line`. The `min` maps an inserted line to the original line before it.
         let mut inserted = 0;
         for (after_line, lines) in &self.added {
             if after_line + inserted < line {
