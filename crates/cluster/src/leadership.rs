@@ -34,7 +34,7 @@ pub enum Presence {
     Gone,
 }
 
-/// A peer's state, as far as it affects the election.
+/// A peer's state, as far as it affects the election. Every peer is a `Candidate`, even one that is ineligible.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Candidate {
     pub id: NodeId,
@@ -105,7 +105,7 @@ pub struct Leadership {
     elected: Option<Term>,
     /// The time since which no live node has been seen to claim leadership.
     vacant_since: Option<Instant>,
-    /// The time from which this node has been up long enough to replace a leader quickly.
+    /// The end of the settling period after startup. Until then, this node does not replace a leader quickly.
     settled_at: Instant,
     /// After a stall, the time until which this node distrusts its observations, because they may predate the stall.
     stale_until: Option<Instant>,
@@ -187,7 +187,7 @@ impl Leadership {
         if observation.peers.iter().any(names_this_node) {
             return Some(observation.highest_term.next());
         }
-        // Another node became leader during the election, and that node will claim a term above the promised term.
+        // A leader appeared during the succession attempt. Leave it in place: it will claim a term above `elected`.
         if responsive_leader(&observation.peers).is_some() {
             return None;
         }
@@ -353,10 +353,9 @@ impl Leadership {
             self.role = Role::Settling { reason };
             return Decision::NoChange;
         }
-        // Nodes claim in ID order: each waits one extra delay per node with a lower ID, in case those nodes miss the
-        // vacancy. A settling peer would not claim in its turn, so this node does not wait for it. There are two
-        // exceptions: all nodes have responded, which ends settling, or this node was settling too, as in a newly
-        // started fleet.
+        // Nodes claim in ID order: each waits one extra delay for every peer with a lower ID. A settling peer would
+        // miss its turn, so it is not counted. It is still counted if all nodes have responded, because it may then
+        // claim early too, or if this node was itself settling during the vacancy, as in a newly started fleet.
         let was_settled = !self.is_settling(now) && vacant_since >= self.settled_at;
         let skip_settling = was_settled && !observation.have_all_responded;
         let contenders = observation.peers.iter().filter(|peer| {
@@ -388,7 +387,7 @@ impl Leadership {
         let Some(unreachable_since) = self.leader_unreachable_since(now, observation) else {
             return (due, reason);
         };
-        // An old connection failure is weak evidence, so leadership must also have been vacant for half the delay.
+        // The connection may have failed long ago, so also require a vacancy of half of `unreachable_delay`.
         let unreachable_delay = self.timing.unreachable_election_delay;
         let early_due =
             (unreachable_since + unreachable_delay).max(vacant_since + unreachable_delay / 2);
@@ -401,8 +400,8 @@ impl Leadership {
         }
     }
 
-    /// Returns the time since which the last leader has been unreachable, if a connected majority has no heartbeats
-    /// from it either.
+    /// Returns the time since which the last leader has been unreachable. Returns `None` if this node is settling, or
+    /// unless a majority is connected and has no heartbeats from that leader either.
     fn leader_unreachable_since(&self, now: Instant, observation: &Observation) -> Option<Instant> {
         if self.stale_until.is_some() || now < self.settled_at || !observation.is_majority_connected
         {

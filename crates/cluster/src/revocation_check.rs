@@ -69,8 +69,8 @@ pub struct RevocationQuery {
 
 impl RevocationQuery {
     /// Starts the query. With `may_time_out`, the timeout starts now, so the check finishes even if no peer responds.
-    /// This suits a node that already has the fleet's documents, or received a list with its certificate. Otherwise the
-    /// first response starts the timeout.
+    /// This suits a node that already has the fleet's documents, or received a revocation list with its certificate.
+    /// Otherwise the first response starts the timeout.
     pub fn new(may_time_out: bool, now: Instant) -> Self {
         Self {
             responded: BTreeSet::new(),

@@ -52,12 +52,12 @@ impl ConditionReporter {
                 has_changed |= self.reported.remove(kind).is_some();
                 continue;
             };
-            let since = *self.first_seen.entry(*kind).or_insert(now);
+            let first_seen_at = *self.first_seen.entry(*kind).or_insert(now);
             let is_due = match self.reported.get(kind) {
-                None => now.saturating_duration_since(since) >= REPORT_DELAY,
+                None => now.saturating_duration_since(first_seen_at) >= REPORT_DELAY,
                 Some(reported) => {
-                    let age = now.saturating_duration_since(reported.updated_at);
-                    reported.message != *message && age >= MIN_UPDATE_INTERVAL
+                    let since_update = now.saturating_duration_since(reported.updated_at);
+                    reported.message != *message && since_update >= MIN_UPDATE_INTERVAL
                 }
             };
             if is_due {

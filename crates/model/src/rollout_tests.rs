@@ -16,7 +16,7 @@ fn digest(text: &str) -> Digest {
     Digest::of(text.as_bytes())
 }
 
-/// Returns overrides in which lb3 is a manual canary for the change from `OLD` to `NEW`, until `until_ms`.
+/// Returns overrides in which lb3 is a manually chosen canary for the change from `OLD` to `NEW`, until `until_ms`.
 fn canary_until(until_ms: i64) -> Overrides {
     let provenance = Provenance {
         author: "ada (admin)".into(),
@@ -36,7 +36,7 @@ fn canary_until(until_ms: i64) -> Overrides {
     }
 }
 
-/// Returns the spec text that a node without a local configuration should run.
+/// Returns the spec text that a node should run, unless a local configuration overrides the fleet's spec.
 fn desired_text(node_id: &str, spec: &str, overrides: &Overrides, now_ms: i64) -> String {
     match desired_config(false, digest(spec), overrides, now_ms, &node(node_id)) {
         DesiredConfig::Candidate(patch) => patch.apply(spec).unwrap(),

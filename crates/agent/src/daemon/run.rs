@@ -40,7 +40,7 @@ pub async fn run(config: Config, features: Features) -> Result<(), AgentError> {
     let stop = CancellationToken::new();
 
     notify::spawn_watchdog();
-    // Start HAProxy before contacting the fleet, so that serving traffic never depends on the fleet.
+    // Start HAProxy first, so that traffic never depends on the fleet. Then wait for the resources that joining needs.
     let mut standalone = Standalone::start(&config).await?;
     let resources = {
         let mut open_resources = std::pin::pin!(standalone.run_until_ready(&config, &stop));

@@ -1,6 +1,7 @@
 //! The tables that hold each document's history, conflicts and bodies.
 //!
 //! A revision's metadata (its *header*) is in the history or the conflicts. Its text (the *body*) is stored separately.
+//! Files that a body refers to (*attachments*) are stored by the `texts` module; `Header::kept` lists their digests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -71,7 +72,8 @@ pub struct StoreChange {
     pub between: Vec<RevisionId>,
     /// Revisions that move from the history to the conflicts.
     pub lost: Vec<(RevisionId, ConflictReason)>,
-    /// The fleet ID to record in the headers of the `lost` revisions. Set only when this node switches fleets.
+    /// The fleet ID to record as `origin` in the headers of the `lost` revisions. Set only when this node switches
+    /// fleets.
     pub lost_fleet_id: Option<FleetId>,
     /// Revisions to delete from the history.
     pub trimmed: Vec<RevisionId>,
@@ -292,7 +294,7 @@ impl<'t> Tables<'t> {
         })
     }
 
-    /// Returns the digests of the newest revision's attachments, which the header stores as `kept`.
+    /// Returns the digests of the newest revision's attachments.
     fn newest_attachments(&self) -> Result<Vec<Digest>, TransactionError> {
         let kind = kind_code(self.kind);
         let mut history = self.history.range((kind, 0, 0)..(kind + 1, 0, 0))?;
@@ -340,8 +342,8 @@ impl<'t> Tables<'t> {
 
     /// Adds a revision to the history when the caller has only its ID.
     ///
-    /// A header that is already stored is kept. It comes from the conflicts, which the revision then leaves, or from
-    /// the history, if an earlier change reached the disk although it reported an error.
+    /// If the conflicts have the revision's header, it moves to the history. The history may also have the header
+    /// already, because a change that reported an error can still reach the disk. That header is kept.
     fn put_id_only(&mut self, revision_id: RevisionId) -> Result<(), TransactionError> {
         let header = self
             .take_conflict(revision_id)?

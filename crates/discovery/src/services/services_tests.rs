@@ -6,7 +6,7 @@ use super::*;
 
 const PREFIX: &str = "/haproxy-prod/";
 
-/// A store that normalizes PEMs containing `good`, rejects others, and already has two certificates.
+/// A certificate store with two certificates. It accepts a PEM only if it contains `good`, and then normalizes it.
 #[derive(Debug)]
 struct FakeStore;
 
@@ -150,8 +150,8 @@ fn certificates_are_validated() {
         ]
         .map(|(key, value)| (format!("{PREFIX}services/{name}/{key}"), value))
     };
-    // `a:b` has a valid bundle, and `broken` an invalid one. `stored` also has an invalid bundle, but its previous
-    // certificate is in the store. `other` names an unknown certificate.
+    // Service `a:b` has a valid PEM, stored as `etcd-a@b.pem`, and `broken` an invalid one. `stored` also has an
+    // invalid PEM, but its previous certificate is in the store. `other` names an unknown certificate.
     let keys = ["a:b", "broken", "stored", "other"]
         .into_iter()
         .zip([good.as_str(), &bad, &bad, "unknown.pem"])

@@ -1,4 +1,5 @@
-//! Converts the `global` and `defaults` sections of a `haproxy.cfg` to the spec's fields of the same names.
+//! Converts the `global` and `defaults` sections of a `haproxy.cfg` to the spec's fields of the same names. Anything
+//! that has no field is kept *raw*: as verbatim HAProxy lines.
 
 use std::collections::BTreeSet;
 
@@ -62,6 +63,7 @@ pub(super) fn convert_global<'t>(lines: impl Iterator<Item = &'t str>) -> Map<St
 /// Facts about the rest of the configuration that affect how `defaults` is converted.
 #[derive(Debug, Default)]
 pub(super) struct DefaultsContext {
+    /// The timeouts that some proxy leaves unset. They become `0s` (no timeout), to override hafleet's defaults.
     pub(super) unset_timeouts: BTreeSet<&'static str>,
     /// Whether raw sections or raw servers inherit from `defaults`.
     pub(super) has_raw_dependents: bool,

@@ -87,7 +87,8 @@ impl Proxy {
     }
 
     /// Plans by comparing `rendered` with the previous rendering, and returns the plan with the applied configuration.
-    /// Returns `None` if planning needs more of HAProxy's runtime state than `map_ids`.
+    /// Returns `None` if the process may differ from that rendering, or if planning needs more runtime state than
+    /// `map_ids`.
     fn incremental_plan(
         &self,
         rendered: &RenderedConfig,
@@ -157,7 +158,7 @@ impl Proxy {
             plan = self.apply_at_runtime(rendered, revision, plan).await?;
             self.is_in_sync = plan.change <= ApplyMethod::Runtime;
         }
-        // Not an `else`: a failed runtime change has replaced `plan` with a reload.
+        // Not an `else`: a failed runtime change replaces `plan` with a reload, which compares greater than `Runtime`.
         if plan.change == ApplyMethod::Reload || plan.change == ApplyMethod::Start {
             self.stopwatch.start("read the servers' state");
             // These are independent and mostly wait for I/O, so run them concurrently.
@@ -246,7 +247,7 @@ impl Proxy {
         Ok(files.write_maps(rendered, previous_files.as_ref())?)
     }
 
-    /// Removes the sockets and PID files of processes that have exited.
+    /// Removes the sockets and PID files of exited processes. Here, a generation is the number of an HAProxy process.
     pub(super) fn remove_stale_files(&self) {
         let mut generations_in_use: Vec<_> = self.old.generations().collect();
         generations_in_use.extend(
@@ -268,7 +269,8 @@ impl Proxy {
         Ok(())
     }
 
-    /// Soft-stops *strays*: processes that are neither active nor old, because an agent died while starting them.
+    /// Soft-stops *strays*: processes that are neither active nor old (draining), because an agent died while starting
+    /// them. Does nothing if a service manager starts HAProxy.
     pub(super) fn retire_strays(&mut self) {
         if self.inspector.settings().process.is_service() {
             return;
@@ -294,7 +296,7 @@ impl Proxy {
         self.old.reap();
     }
 
-    /// Writes the applied state for `current`, whose configuration file is `text`, to `applied.json`.
+    /// Writes `applied.json` for `current`, whose configuration file is `text`, unless its configuration is unknown.
     pub(super) fn persist_state(
         &self,
         current: &ActiveProcess,

@@ -1,7 +1,7 @@
-//! Collects the statistics of old processes.
+//! Collects the statistics of old processes: HAProxy processes that a reload has replaced and that are still draining.
 //!
-//! A soft-stopped process accepts no new connections on its runtime socket. It still responds on an existing
-//! connection, and does not exit while that is open. A session is therefore opened before the soft stop, and closed
+//! A soft-stopped process accepts no new connections on its runtime socket. It still responds on an existing connection
+//! (a *session*), and does not exit while that is open. A session is therefore opened before the soft stop, and closed
 //! once the last client has disconnected.
 
 use std::collections::BTreeMap;
@@ -38,6 +38,7 @@ struct SessionState {
 }
 
 impl OldStats {
+    /// Enables collection, including that of each process's final `show stat` and `show info` output.
     pub(super) fn enable_raw_stats(&self) {
         self.collects_raw_stats.store(true, Ordering::Relaxed);
         self.is_enabled.store(true, Ordering::Relaxed);

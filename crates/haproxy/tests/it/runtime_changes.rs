@@ -74,7 +74,7 @@ fn explicit_server_ids_match_those_haproxy_assigns() {
         }
         let (assigned_ids, explicit_ids) = (&ids_by_run[0], &ids_by_run[1]);
         assert!(assigned_ids.len() >= 499);
-        // Servers are numbered in name order. The extra server `s500` shifts the IDs after `s50`, so skip those IDs.
+        // Servers are numbered in name order. Only the second run has `s500`, which shifts the IDs from `s51` on.
         let ids_before_s50 = |ids: &BTreeMap<String, String>| -> Vec<_> {
             let ids = ids.iter().take_while(|(name, _)| *name < &"s50".to_owned());
             ids.map(|(name, id)| (name.clone(), id.clone())).collect()

@@ -64,8 +64,8 @@ fn node_verdicts(part: &Part) -> Vec<Verdict> {
     tallies.map(|tally| part.verdict(evaluate(tally))).collect()
 }
 
-/// Returns a backend's status after the restart, with a message. A backend that is already down is CRITICAL too, even
-/// though the restart does not make it worse.
+/// Returns a backend's status after the restart, with a message. `tally` counts its servers on one load balancer. A
+/// backend that is already down is CRITICAL too, even though the restart does not make it worse.
 pub(super) fn evaluate(tally: &Tally) -> (Standing, String) {
     use ServerState::{GoingDown, Unchecked, Up};
     let Tally {

@@ -1,4 +1,4 @@
-//! Merges the nodes' similar haproxy.cfg files into one template, with a conditional on the node ID for each
+//! Merges the nodes' similar haproxy.cfg files into one Jinja template, with a conditional on the node ID for each
 //! difference. *Settling* a difference replaces its conditional with one node's text.
 //!
 //! All texts are compared with the most common one, the *base text*. Whitespace is ignored, as it is by HAProxy.
@@ -56,14 +56,14 @@ impl MergedTemplate {
             // Group the nodes by their version of this range: normalised text -> (original text, nodes).
             let mut variants: BTreeMap<Vec<String>, (String, Vec<String>)> = BTreeMap::new();
             for (node, text) in texts {
-                let variant = diffs.get(text.as_str());
-                let variant = variant.map_or_else(
+                let diff = diffs.get(text.as_str());
+                let node_text = diff.map_or_else(
                     || base_text.clone(),
                     |diff| diff.text_for(&range, &base_lines),
                 );
                 let (_, nodes) = variants
-                    .entry(normalized_lines(&variant))
-                    .or_insert((variant, Vec::new()));
+                    .entry(normalized_lines(&node_text))
+                    .or_insert((node_text, Vec::new()));
                 nodes.push(node.clone());
             }
             copied_until = range.end;
@@ -182,7 +182,8 @@ impl MergedTemplate {
         template
     }
 
-    /// Formats each difference with its number, its section and the variants of `all_nodes`.
+    /// Formats each difference with its number, section and variants. `all_nodes` supplies the nodes of `else`
+    /// branches.
     pub(super) fn format_differences(&self, all_nodes: &BTreeSet<String>) -> String {
         let (mut output, mut section, mut number) = (String::new(), "start of file".to_owned(), 0);
         for segment in &self.0 {
@@ -285,7 +286,7 @@ impl<'t> LineDiff<'t> {
     }
 }
 
-/// Splits `text` into lines, attaching blank lines to the preceding line.
+/// Splits `text` into lines. Blank lines are attached to the preceding line, so that the diff ignores them.
 fn split_lines(text: &str) -> Vec<&str> {
     let (mut lines, mut start, mut end, mut has_content) = (Vec::new(), 0, 0, false);
     for line in text.split_inclusive('\n') {

@@ -1,4 +1,6 @@
 //! Validation of the `dns` section against the limits of DNS and of each provider.
+//!
+//! Beside each published name, hafleet writes an *ownership record*, which stops a replaced leader from changing it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,8 +20,8 @@ const MAX_TTL_SECS: u64 = 604_800;
 /// The maximum length of a health check path (Amazon Route 53 API Reference, `HealthCheckConfig`, `ResourcePath`).
 const MAX_PATH_LEN: usize = 255;
 
-/// The valid lease TTLs. With a shorter one, a single slow request would lose the lease. With a longer one, a fleet
-/// without a quorum would wait too long.
+/// The valid TTLs of the leader's lease on DNS changes. With a shorter TTL, a single slow request would lose the lease.
+/// With a longer one, a leader without a quorum would wait too long for its predecessor's lease to expire.
 const LEASE_TTL_RANGE: std::ops::RangeInclusive<Duration> =
     Duration::from_secs(20)..=Duration::from_secs(600);
 

@@ -24,6 +24,7 @@ impl Validator<'_> {
         if rules.waves.last() != Some(&Wave::ALL) {
             self.error("rollout.waves", "the last wave must be 100%: add it");
         }
+        // `settle` is the shortest analysis of a wave, and `patience` the longest wait for enough traffic.
         let (settle, patience) = (rules.settle.duration(), rules.patience.duration());
         if settle.is_zero() {
             let message = "0 leaves no time to analyse traffic: use a duration such as 30s";

@@ -11,7 +11,8 @@ use rand::RngExt as _;
 
 use super::clients::{Clients, Request, SLOTS_PER_SECOND, TLS_HOST_NAME};
 
-/// The fraction of requests for each service. Service `n` has the host `s<n>.test` and the backend `s<n>`. The rest uses the TCP frontend.
+/// The fraction of requests for each service. Service `n` has the host `s<n>.test` and the backend `s<n>`. The
+/// remaining 8% go through the TCP frontend to [`SERVICE_BEHIND_TCP`].
 const SHARES: [f64; 5] = [0.15, 0.50, 0.15, 0.10, 0.02];
 const SERVICES: u16 = SHARES.len() as u16;
 const REQUESTS_PER_SECOND_PER_NODE: u32 = 100;
@@ -40,7 +41,7 @@ impl Drop for Application {
 }
 
 impl Application {
-    /// Starts all servers in the outside namespace. The first service's servers use TLS.
+    /// Starts all servers in the network namespace of the clients and backends. The first service's servers use TLS.
     fn start(fleet: &Fleet, certificate: &TestCertificate) -> Self {
         let address = fleet.outside_address();
         let pem = fleet.scratch().file("application.pem", &certificate.pem());
@@ -58,7 +59,8 @@ impl Application {
                 0 => format!(" ssl crt {}", pem.display()),
                 _ => String::new(),
             };
-            // The range has spare ports beyond the `SERVERS` in use. The TCP backend uses the last port of service 3.
+            // Each service has ten ports, of which `SERVERS` are in use. The TCP backend uses service 3's last port,
+            // 8139.
             let (first, last) = (port(service, 0), port(service, 9));
             write!(
                 text,
@@ -185,11 +187,12 @@ impl Shop {
         }
     }
 
-    /// Starts clients of `nodes`. Normally 2% of requests get a 404, 0.1% get a 500, and 5% use TLS. For 30 s in every 30 minutes, a
-    /// scanner raises a node's 404s to 20%.
+    /// Starts clients of `nodes`. Normally 2% of requests get a 404, 0.1% get a 500, and 5% use TLS. For 30 s in every
+    /// 30 minutes, a simulated vulnerability scanner raises a node's 404s to 20%.
     pub(super) fn clients(&self, nodes: &[usize]) -> Clients {
         let trust = self.trust.clone();
         Clients::start(&self.fleet, nodes, move |seconds, node, rng| {
+            // This closure runs `SLOTS_PER_SECOND` times per second for each node, and returns at most one request.
             if !rng.random_ratio(REQUESTS_PER_SECOND_PER_NODE, SLOTS_PER_SECOND) {
                 return None;
             }
