@@ -111,7 +111,6 @@ impl Systemd {
         run_in_machine(&self.init, program, arguments)
     }
 
-    /// Builds a command that runs `program` on the machine.
     pub fn command(&self, program: &str) -> Command {
         nsenter_command(&self.init, program)
     }

@@ -1,5 +1,6 @@
 //! Cluster startup: loads the store, builds the components and spawns their tasks. The `chitchat` crate implements
-//! gossip, and the [`Driver`] is the main loop that turns gossip and connection state into the [`View`].
+//! gossip, over the peer connections in [`Links`]. The [`Driver`] is the main loop that turns gossip and connection
+//! state into the [`View`] of the members and the leader.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -79,7 +80,6 @@ fn check_identity(config: &ClusterConfig, network: &dyn Network) -> Result<(), C
     Ok(())
 }
 
-/// The components that the cluster's tasks share.
 struct Components {
     store: Arc<Store>,
     documents: Arc<Documents>,
@@ -98,14 +98,14 @@ impl Components {
         store: Arc<Store>,
         network: Arc<dyn Network>,
     ) -> Result<Self, ClusterError> {
-        let (wake, stop) = (Arc::new(Notify::new()), CancellationToken::new());
-        let interval = config.timing.gossip_interval;
+        let (wake_driver, stop) = (Arc::new(Notify::new()), CancellationToken::new());
+        let gossip_interval = config.timing.gossip_interval;
         let (node, history_limit) = (config.node_id.clone(), config.history_limit);
         let history_bytes = config.history_bytes;
-        let (task_store, task_wake) = (Arc::clone(&store), Arc::clone(&wake));
+        let (task_store, task_wake_driver) = (Arc::clone(&store), Arc::clone(&wake_driver));
         let load = offload(move || {
             let generation = task_store.begin_generation(&node, now_ms())?;
-            let documents = Documents::load(task_store, Clock::system(), history_limit, task_wake)?;
+            let documents = Documents::load(task_store, Clock::system(), history_limit, task_wake_driver)?;
             let documents = documents.with_history_bytes(history_bytes);
             if let Err(error) = documents.enforce_size_limits() {
                 tracing::warn!(%error, "failed to prune old revisions that exceed the size limit");
@@ -116,8 +116,8 @@ impl Components {
         let links = Links::new(
             Arc::clone(&network),
             config.address,
-            interval,
-            Arc::clone(&wake),
+            gossip_interval,
+            Arc::clone(&wake_driver),
             stop.clone(),
         );
         if config.requires_revocation_check {
@@ -130,7 +130,7 @@ impl Components {
             links,
             network,
             generation,
-            wake_driver: wake,
+            wake_driver: wake_driver,
             gossip_processed: Arc::default(),
             stop,
         })

@@ -52,7 +52,6 @@ use dashboard::{Logins, Services};
 use exposition::{Exposition, Format};
 use selection::ScrapeFilter;
 
-/// The handles that the HTTP handlers read.
 pub(crate) struct HttpHandles {
     pub(crate) fleet: Fleet,
     pub(crate) local: LocalNode,
@@ -126,6 +125,7 @@ async fn authenticate(
     }
 }
 
+/// Authentication of `/metrics` and `/sd`. The methods return `None` if the client may proceed.
 impl HttpConfig {
     fn rejection_reason(&self, client: &HttpPeer, headers: &HeaderMap) -> Option<&'static str> {
         let has_client_certificate = client.caller.is_some();

@@ -87,7 +87,7 @@ impl SpecWriter {
         intent: WriteIntent,
     ) -> Result<WriteResult, Failure> {
         let (text, author) = (spec.text(), intent.author.as_str());
-        let (current, last_wave) = (self.fleet.specs.document(), self.fleet.promoted_rollout());
+        let (current, promoted_rollout) = (self.fleet.specs.document(), self.fleet.promoted_rollout());
         let edits = match cause {
             CommitCause::Edits(edits) if !edits.is_empty() => Some(edits),
             _ => None,
@@ -106,7 +106,8 @@ impl SpecWriter {
             WriteResult::confirm_existing(&self.fleet.cluster, &current, author).await
         } else {
             spec.stopwatch.start("store it on a majority");
-            // 1b. If no candidate was edited, roll back any stale candidate that the new spec would reactivate.
+            // 1b. A stored candidate is tied to one spec text. Unless it was just edited, roll back any stale candidate
+            // that writing this text would reactivate.
             if let CandidateEffect::None = effect {
                 spec.warnings.extend(
                     self.store
@@ -142,8 +143,8 @@ impl SpecWriter {
         };
         // 4b. Record the end of a last wave, unless its spec is still current or the caller is reverting it.
         let revision = Some(written.header.stamp.revision);
-        let last_wave = last_wave.filter(|_| !matches!(cause, CommitCause::Revert));
-        if let Some(rollout) = last_wave.filter(|rollout| rollout.promoted() != revision) {
+        let promoted_rollout = promoted_rollout.filter(|_| !matches!(cause, CommitCause::Revert));
+        if let Some(rollout) = promoted_rollout.filter(|rollout| rollout.promoted() != revision) {
             let ending = match edits {
                 Some(_) => RolloutEnding::interrupted_by(author),
                 None => {

@@ -10,6 +10,7 @@ use hafleet_model::{Digest, NodeId};
 use hafleet_rollout::{Assessment, CanaryProgress, Counts};
 
 /// Converts `rollout` to its API message. `given` is the candidate's digest, and `waits` is the reason for a pause.
+/// Waves are numbered from 1, and a promoted rollout is in its last wave. The caller sets `next`, the next wave's time.
 pub fn rollout_message(view: &View, rollout: &Rollout) -> v1::Rollout {
     let node = |id: &NodeId| {
         let (state, error) = node_state(view.member(id), rollout);
@@ -49,17 +50,17 @@ fn node_state(member: Option<&Member>, rollout: &Rollout) -> (v1::rollout_node::
     let Some(member) = member.filter(|member| member.liveness.is_live()) else {
         return (State::Silent, String::new());
     };
-    let (local_config, canary) = (&member.report.own_configuration, member.report.tries);
+    let (local_config, canary_state) = (&member.report.own_configuration, member.report.tries);
     let error = local_config
         .as_ref()
         .and_then(|local_config| local_config.error.clone());
     match (
-        canary.filter(|canary| rollout.has_candidate(canary.spec)),
+        canary_state.filter(|canary_state| rollout.has_candidate(canary_state.spec)),
         error,
     ) {
         (Some(_), Some(error)) => (State::Refused, error),
-        (Some(canary), None) if canary.runs => (State::Running, String::new()),
-        (None, _) if local_config.is_some() && canary.is_none() => (State::Apart, String::new()),
+        (Some(canary_state), None) if canary_state.runs => (State::Running, String::new()),
+        (None, _) if local_config.is_some() && canary_state.is_none() => (State::Apart, String::new()),
         _ => (State::Waiting, String::new()),
     }
 }

@@ -1,7 +1,5 @@
-//! Waits for the verdict of the traffic analysis of a change, and turns the verdict into an exit status.
-//!
-//! *Legacy* agents (release 0.3.0) produce no verdict. They only report requests that no server responded to, so those
-//! are checked too.
+//! *Legacy* agents (release 0.3.0) produce no verdict. They only report *unanswered* requests, to which no server
+//! responded. These reports are checked too. A *proxy* is a frontend or a backend.
 
 use std::time::Duration;
 
@@ -55,8 +53,8 @@ pub(super) fn report(analysis: &v1::TrafficAnalysis, write: &WriteArgs) -> Resul
     Ok(())
 }
 
-/// Waits until `deadline` for the verdict on `revision`, which all nodes already run. `excluded_proxies` names the
-/// frontends and backends to exclude from the analysis (`--accept`).
+/// Waits until `deadline` for the verdict on `revision`, which all nodes already run. The analysis ignores
+/// `excluded_proxies` (`--accept`).
 pub(super) async fn wait(
     client: &mut Client,
     revision: Revision,
@@ -119,6 +117,7 @@ async fn legacy_analysis(
     let Ok(status) = into_message(client.admin.get_status(request).await) else {
         return LegacyAnalysis::Pending;
     };
+    // Witnesses run no HAProxy, and nodes with a local configuration do not run `revision`.
     let nodes = status.nodes.iter().filter(|node| {
         let is_live = node.liveness() == v1::node_status::Liveness::Live;
         is_live && !node.witness && node.own_configuration.is_none()

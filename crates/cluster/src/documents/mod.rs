@@ -1,10 +1,6 @@
-//! This node's replica of the fleet's documents: an in-memory cache over the store.
-//!
-//! Every revision from a peer, whether pushed or fetched, goes through [`Documents::adopt`]. Only the leader's own
-//! writes use [`Documents::append`]. Methods may block on an fsync.
-//!
-//! A document's *head* is its newest revision. `stamp` is the stored name for a revision ID. An *observed* document
-//! (the endpoints) can be rediscovered, so its losing revisions are dropped instead of being kept as conflicts.
+//! A document's *head* is its newest revision, and a revision's *ancestry* lists the IDs of its predecessors. `stamp`
+//! is the stored name for a revision ID. An *observed* document (the endpoints) can be rediscovered, so its losing
+//! revisions are dropped instead of being kept as conflicts.
 
 mod adoption;
 mod cache;
@@ -91,7 +87,6 @@ pub struct Documents {
     /// Held from making a promise until the operation that depends on it has finished.
     promise_lock: Mutex<()>,
     caches: [DocumentCache; DocumentKind::ALL.len()],
-    /// Notified whenever a newest revision changes.
     changed: Arc<Notify>,
     disk_health: DiskHealth,
     revocation_check: StartupRevocationCheck,
@@ -383,7 +378,7 @@ impl Documents {
         Ok(())
     }
 
-    /// Drops the lowest conflicts that exceed the size limit, and returns the rest.
+    /// Drops the conflicts with the lowest revisions until the size limit is met, and returns the rest.
     fn prune_conflicts(&self, kind: DocumentKind) -> Result<Vec<Conflict>, StoreError> {
         let mut conflicts = self.store.conflicts(kind)?;
         let dropped = self.conflicts_to_evict(kind, &conflicts);

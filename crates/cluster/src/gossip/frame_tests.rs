@@ -1,4 +1,5 @@
-//! Tests of gossip frame validation, with manually encoded messages.
+//! Tests of gossip frame validation, with manually encoded messages of the `chitchat` gossip library. A *digest* lists
+//! the version of each node's state that the sender has. A *delta* carries the values that the receiver lacks.
 
 use chitchat::Serializable;
 use proptest::prelude::*;
@@ -27,7 +28,6 @@ fn node(name: &str, generation: u64) -> ChitchatId {
     ChitchatId::new(name, generation, "10.0.0.1:4433".parse().unwrap())
 }
 
-/// A builder for messages in chitchat's wire format.
 struct Message(Vec<u8>);
 
 impl Message {
@@ -218,7 +218,7 @@ fn forged_local_state_is_rejected() {
         .unwrap();
 }
 
-/// A peer that learned version 7 from a third node echoes it when it receives an older digest from this node.
+/// An *echo* is this node's own state, sent back by a peer that received an outdated digest from this node.
 #[test]
 fn only_published_local_versions_may_be_echoed() {
     let rules = rules();

@@ -1,4 +1,5 @@
-//! The discovery state that lasts for one leadership term.
+//! The discovery state that lasts for one leadership term. The leader polls most sources itself, but each node reports
+//! the *containers* of its own Docker engine.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -63,8 +64,8 @@ impl TermState {
         self.engine.publish(node, result);
     }
 
-    /// Approves the deferred server removals of `backend`, and returns the names of those servers. Fails if `expected`
-    /// is neither empty nor the same set of names.
+    /// Approves the server removals of `backend` that await confirmation, and returns the names of those servers. Fails
+    /// if `expected` is neither empty nor the same set of names.
     pub(super) fn confirm(
         &mut self,
         backend: &str,

@@ -31,7 +31,7 @@ use crate::fitness::Fitness;
 use crate::fitness::resources::ResourceKind;
 use crate::fitness::rule::JobFault;
 
-/// Changes in the fleet wake the task. The timer detects listeners that stop responding.
+/// Changes in the fleet wake the task. The timer detects HAProxy ports (`Listeners`) that stop responding.
 pub const SCHEDULE: Schedule = Schedule::every_ms(2_000).backoff_ms(1_000, 10_000);
 
 /// The delay before the next round while the state of a node or the quorum is uncertain.
@@ -56,8 +56,7 @@ pub struct DnsController {
     service_state: ServiceState,
     term_state: Option<TermState>,
     conditions: ConditionReporter,
-    /// The term in which this node is known to hold every *ownership record*, the DNS record that leases a name to one
-    /// leader.
+    /// The term in which this node holds every *ownership record*, the DNS record that leases a name to one leader.
     leases_held: watch::Sender<Option<Term>>,
 }
 
@@ -67,7 +66,7 @@ struct TermState {
     /// Whether a quorum has confirmed the term. Evidence of a newer leader always results in a new term.
     is_confirmed: bool,
     publisher: Publisher,
-    /// The revision of the spec from which `publication` and `listeners` are derived, or `None` before the first spec.
+    /// The spec revision that `publication` (its `dns` section) and `listeners` come from. `None` until loaded.
     spec: Option<RevisionId>,
     publication: Publication,
     listeners: Listeners,
@@ -140,7 +139,7 @@ impl DnsController {
         let loaded = loaded.map_err(|error| error.to_string())?;
         let mut publication = loaded.spec.dns.clone();
         for record in &mut publication.records {
-            // `moving` is the released name for the VIPs.
+            // `moving` is the released name for the VIPs. A record that publishes them gets the spec's VIP addresses.
             if record.addresses.contains(&NodeAddress::Moving) {
                 let routers = loaded.spec.virtual_routers();
                 record.moving = routers.map(|(address, _)| address).collect();
@@ -246,7 +245,6 @@ impl DnsController {
         self.serve_plans(&mut term_state.publisher, &input, plan_replies)
             .await;
 
-        // Schedule the next round.
         let has_uncertain_node = input
             .nodes
             .values()
@@ -317,7 +315,7 @@ impl DnsController {
         let Some(rival) = rival else {
             return Ok(());
         };
-        // If two leaders share a term, each must claim a higher one, and the lowest node ID then wins.
+        // A rival with the same term is reported as the next term. Both leaders then claim again; the lowest ID wins.
         let term = match rival.term > term_state.term {
             true => rival.term,
             false => rival.term.next(),
@@ -342,9 +340,9 @@ impl DnsController {
 
 /// Returns whether every zone was accessible, and no other leader of this fleet holds an ownership record.
 fn holds_all_leases(round: &RoundReport, claimant: &Claimant) -> bool {
-    let mut holders = round.names.iter().filter_map(|name| name.holder.as_ref());
+    let mut ownerships = round.names.iter().filter_map(|name| name.holder.as_ref());
     round.zone_errors.is_empty()
-        && holders.all(|holder| !claimant.owns(holder) || holder.leader == claimant.node)
+        && ownerships.all(|ownership| !claimant.owns(ownership) || ownership.leader == claimant.node)
 }
 
 /// Returns the zones that deny this node or do not respond to it. Another node may have access to them.

@@ -32,7 +32,7 @@ pub(crate) type CountsByLimit = BTreeMap<String, ClientRates>;
 pub struct FleetCounts(Arc<Mutex<BTreeMap<NodeId, (Instant, CountsByLimit)>>>);
 
 impl FleetCounts {
-    /// Records the counts of `node`, and returns the sum of the other nodes' counts.
+    /// Records the counts of `node`, and returns the sum of the other nodes' recent counts for the busiest clients.
     pub(crate) fn exchange(
         &self,
         node: NodeId,

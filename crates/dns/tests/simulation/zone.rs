@@ -1,5 +1,6 @@
-//! An in-memory zone that behaves like Route 53: batches are atomic, and a delete must match the existing set exactly.
-//! `Zone` records invariant violations in every applied batch, and each leader reaches it through a `FaultyClient`.
+//! An in-memory zone that behaves like Route 53: batches are atomic, and a delete must match the existing record set
+//! exactly. `Zone` records invariant violations in every applied batch, and each leader reaches it through a
+//! `FaultyClient`. A name's *ownership record* is a TXT record with the leader and term that last wrote the name.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -25,7 +26,6 @@ pub(crate) const REJECTED_ADDRESS: &str = "203.0.113.66";
 const MAX_SETS: usize = 100;
 const MAX_VALUES: usize = 400;
 
-/// A zone shared by all simulated leaders.
 #[derive(Default)]
 pub(crate) struct Zone {
     state: Mutex<State>,
@@ -49,7 +49,7 @@ impl Zone {
         self.state().denied.insert(name.to_owned());
     }
 
-    /// Creates a zone that skips the preconditions of deletes and creates, which breaks the fence.
+    /// Creates a zone that skips the preconditions of deletes and creates, so a replaced leader's writes succeed.
     pub(crate) fn without_preconditions() -> Self {
         let state = State {
             skips_preconditions: true,
@@ -159,7 +159,7 @@ impl State {
         Ok(())
     }
 
-    /// Records a violation if `batch` repeats an ownership value, lowers a name's term, or empties a name.
+    /// Records a violation if `batch` repeats an ownership value, lowers a name's term, or deletes all its records.
     fn check_invariants(&mut self, before: &BTreeMap<RecordKey, RecordSet>, batch: &[Change]) {
         for change in batch {
             let set = change.record();

@@ -1,4 +1,5 @@
-//! Tests of which registered ELB instances become servers, and which addresses are rejected.
+//! Tests of which instances registered with an ELB load balancer become servers. An instance is an IP address, a host
+//! name, or the name of a backend's server. An invalid instance is reported, and usually also removed.
 
 use hafleet_model::spec::load;
 

@@ -1,4 +1,7 @@
 //! Parses HAProxy's messages (`[ALERT] (pid) : config : [file:12] : text`) into diagnostics at spec paths.
+//!
+//! A configuration file is a fixed-length *prelude* followed by the *body*, which is rendered from the spec. A body
+//! line's *origin* is the spec path that produced it. The spec field `haproxy_cfg` holds a verbatim configuration.
 
 use std::path::Path;
 
@@ -15,8 +18,7 @@ pub(crate) enum Severity {
     Alert,
 }
 
-/// Parses the messages that HAProxy printed about `file`, which contains `rendered` after its prelude. A message that
-/// cannot be mapped to the spec gets an empty path.
+/// Parses HAProxy's messages about `file`, whose body is `rendered`. A message without an origin gets an empty path.
 pub(crate) fn parse_diagnostics(
     stderr: &str,
     file: &Path,
@@ -213,12 +215,12 @@ fn section_named_in(message: &str, rendered: &RenderedConfig) -> Option<String> 
         .iter()
         .find_map(|prefix| message.split_once(prefix))?;
     let name = rest.split('\'').next()?;
-    let header = rendered.body().lines().position(|line| {
+    let header_index = rendered.body().lines().position(|line| {
         let mut tokens = line.split_whitespace();
         matches!(tokens.next(), Some("frontend" | "backend" | "listen"))
             && tokens.next() == Some(name)
     })?;
-    rendered.origin(header + 1)
+    rendered.origin(header_index + 1)
 }
 
 #[cfg(test)]

@@ -62,9 +62,9 @@ fn reload_reason_includes_a_hint() {
         reload_reason(&applied, &desired, version).unwrap_or_default()
     };
     let with_raw_lines = "name: raw, raw: [retries 2]";
-    let with_new_template = "name: other, balance: leastconn";
+    let with_new_settings = "name: other, balance: leastconn";
     let with_unix_server = "name: local, servers: [{name: one, address: /run/app.sock}]";
-    // The added backend, the HAProxy version, and the start of the reload reason, or "" if no reload is needed.
+    // The added backend, the HAProxy version (which affects only the hint), and the reason's start ("" for no reload).
     let cases = [
         (BACKEND_NEW, DYNAMIC_BACKENDS_SINCE, ""),
         (BACKEND_NEW, Version::new(3, 2, 0), ""),
@@ -74,12 +74,12 @@ fn reload_reason_includes_a_hint() {
             "backend raw added; raw could be added without a reload if it had no raw lines",
         ),
         (
-            with_new_template,
+            with_new_settings,
             DYNAMIC_BACKENDS_SINCE,
             "backend other added; other is the first backend with these settings",
         ),
         (
-            with_new_template,
+            with_new_settings,
             Version::new(3, 2, 0),
             "backend other added; HAProxy 3.4.4 and newer",
         ),

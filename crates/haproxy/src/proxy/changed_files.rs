@@ -86,7 +86,7 @@ impl Inspector {
     }
 }
 
-/// Returns the steps that update the `changed` files at runtime, provided that all are CIDR lists known to be valid.
+/// Returns the runtime steps for the `changed` files, if all are CIDR lists that HAProxy is certain to accept.
 fn list_update_steps(changed: &ExternalFiles, rendered: &RenderedConfig) -> Option<Vec<Step>> {
     let text = rendered.body_without_servers();
     let cidr_list_usage = |file: &NamedFile<'_>| {

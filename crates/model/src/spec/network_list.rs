@@ -155,7 +155,7 @@ impl NetworkList {
 
     /// Returns the first word of each line that starts with an address or a CIDR. Release 0.3.0 read lists in this way.
     ///
-    /// For a list that this module has produced, the result is complete, because every line has at most one network.
+    /// This finds all networks in a list that this module has produced, because each of its lines has at most one.
     pub fn leading_networks(text: &str) -> impl Iterator<Item = Network> {
         text.lines().filter_map(|line| {
             let is_end = |c: char| c.is_whitespace() || "#;".contains(c);

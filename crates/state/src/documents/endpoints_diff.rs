@@ -1,4 +1,4 @@
-//! Pure functions that compare current and desired endpoints.
+//! Pure functions that compare current and desired endpoints. A *service* is a backend that is defined in etcd.
 
 use std::collections::BTreeSet;
 

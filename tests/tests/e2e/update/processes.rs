@@ -1,5 +1,6 @@
-//! Reloads of HAProxy as a daemon, in master-worker mode and under systemd. A foreground process without a master is
-//! left alone.
+//! Tests of how `hafleet update` reloads HAProxy: as a daemon, in master-worker mode and under systemd. The command
+//! renders a template with (mock) EC2 instances, whose IDs HAProxy then returns. It leaves a foreground process without
+//! a master alone.
 
 use std::ffi::{OsStr, OsString};
 use std::fs;
@@ -106,7 +107,7 @@ impl Drop for SupervisedHaproxy {
 
 #[test]
 fn master_is_reloaded_and_foreground_process_is_left_alone() {
-    let (fixture, web, instance) = UpdateFixture::with_instance();
+    let (fixture, web_group, instance) = UpdateFixture::with_instance();
     fixture.update(&WEB_GROUP_ARGS).expect_code(0);
     // Keep the generated file, but replace the daemon with a foreground process (`-db`), which cannot be reloaded.
     let daemon = Process::find(fixture.pid().unwrap()).unwrap();
@@ -117,7 +118,7 @@ fn master_is_reloaded_and_foreground_process_is_left_alone() {
     fs::remove_file(fixture.path("haproxy.pid")).unwrap();
 
     let foreground = SupervisedHaproxy::start(&fixture, "-db");
-    let second_instance = fixture.cloud.launch_instance(&web, &[]);
+    let second_instance = fixture.cloud.launch_instance(&web_group, &[]);
     let before = fixture.config();
     fixture.expect_failure(
         &WEB_GROUP_ARGS,
@@ -131,7 +132,7 @@ fn master_is_reloaded_and_foreground_process_is_left_alone() {
     // In master-worker mode (`-W`), each update reloads through the same master. The second update has a new instance.
     let master = SupervisedHaproxy::start(&fixture, "-W");
     let master_pid = master.0.id();
-    for added in [None, Some(fixture.cloud.launch_instance(&web, &[]))] {
+    for added in [None, Some(fixture.cloud.launch_instance(&web_group, &[]))] {
         let result = fixture.update(&WEB_GROUP_ARGS).expect_code(0);
         assert!(result.stdout.contains("HAProxy reloaded"), "{result}");
         if let Some(added) = &added {
@@ -182,7 +183,7 @@ fn master_is_reloaded_and_foreground_process_is_left_alone() {
 #[test]
 #[ignore = "needs root"]
 fn preserves_ownership_and_bind_mounts() {
-    let (fixture, web, instance) = UpdateFixture::with_instance();
+    let (fixture, web_group, instance) = UpdateFixture::with_instance();
     fixture.update(&WEB_GROUP_ARGS).expect_code(0);
     let config = fixture.path("haproxy.cfg");
     chown(&config, Some(FILE_UID), Some(FILE_GID)).unwrap();
@@ -190,13 +191,13 @@ fn preserves_ownership_and_bind_mounts() {
         let metadata = fs::metadata(&config).unwrap();
         (metadata.uid(), metadata.gid())
     };
-    let second_instance = fixture.cloud.launch_instance(&web, &[]);
+    let second_instance = fixture.cloud.launch_instance(&web_group, &[]);
     fixture.update(&WEB_GROUP_ARGS).expect_code(0);
     fixture.assert_serves_instances(&[&instance, &second_instance]);
     assert_eq!(owner(), (FILE_UID, FILE_GID));
 
     // A bind-mounted file, as in a container, cannot be replaced by a rename.
-    let third_instance = fixture.cloud.launch_instance(&web, &[]);
+    let third_instance = fixture.cloud.launch_instance(&web_group, &[]);
     let inode = fs::metadata(&config).unwrap().ino();
     let update = fixture.command(&WEB_GROUP_ARGS);
     let mut command = with_environment_of(&update, "unshare".as_ref());

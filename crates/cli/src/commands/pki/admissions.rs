@@ -1,7 +1,5 @@
-//! `hafleet pki list`, and the report of the tokens and certificates that a revoked user issued.
-//!
 //! An *admission* records that an agent issued a certificate: to which user or node (the *holder*), and who authorized
-//! it. Holders are written as paths, such as `person/ada` or `node/lb1`.
+//! it, or *admitted* the holder. Holders are written as paths, such as `person/ada` or `node/lb1`.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -22,13 +20,13 @@ use crate::print::{self, Printer, note, plain};
 const USER_PREFIX: &str = "person/";
 
 pub(super) async fn list(target: &Target, printer: Printer) -> Result<(), Failure> {
-    let record = fetch_admissions(&mut Client::connect(target).await?).await?;
-    for missing in &record.missing {
+    let listing = fetch_admissions(&mut Client::connect(target).await?).await?;
+    for missing in &listing.missing {
         note(&format!("warning: the list may be incomplete: {missing}"));
     }
-    printer.print(&record, |record| match record.admissions.is_empty() {
+    printer.print(&listing, |listing| match listing.admissions.is_empty() {
         true => "no agent has recorded a certificate".to_owned(),
-        false => table(&record.admissions),
+        false => table(&listing.admissions),
     })
 }
 
@@ -85,8 +83,8 @@ impl RevocationReport {
             report.missing.push(format!("join tokens: {failure}"));
         }
         match fetch_admissions(client).await {
-            Ok(record) => {
-                let known = user_names(&record.admissions);
+            Ok(listing) => {
+                let known = user_names(&listing.admissions);
                 let names = users.iter().map(UserName::as_str);
                 let unknown = names.filter(|name| !known.contains(*name));
                 report.unknown.extend(unknown.map(|name| UnknownUser {
@@ -94,8 +92,8 @@ impl RevocationReport {
                     suggestion:
                         closest_match(name, known.iter().map(String::as_str)).map(str::to_owned),
                 }));
-                report.admitted = admitted_by(users, &record.admissions);
-                report.missing.extend(record.missing);
+                report.admitted = admitted_by(users, &listing.admissions);
+                report.missing.extend(listing.missing);
             }
             Err(failure) => report.missing.push(failure.to_string()),
         }
@@ -281,14 +279,14 @@ mod tests {
             ..Admission::default()
         };
         let (valid, revoked) = (false, true);
-        let record = [
+        let admissions = [
             admission("person/carol", "person/ada", valid),
             admission("person/backup", "person/bob", revoked),
             admission("person/bob", "person/backup", revoked),
             admission("node/lb9", "person/backup", valid),
             admission("person/root", "node/lb9", valid),
         ];
-        let admitted = admitted_by(&["bob".parse().unwrap()], &record);
+        let admitted = admitted_by(&["bob".parse().unwrap()], &admissions);
         let holders: Vec<_> = admitted
             .iter()
             .map(|admission| admission.holder.as_str())

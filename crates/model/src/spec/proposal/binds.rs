@@ -22,7 +22,7 @@ struct DeclaredPort {
 
 pub(super) fn port_conflicts(spec: &Spec) -> Vec<Diagnostic> {
     let raw = collect_raw_binds(spec);
-    // With a template, there is no way to know here which fields and raw lines end up in the configuration.
+    // `template` is a Jinja template for the whole configuration, which may omit any field or raw line.
     if raw.is_empty() || spec.template.is_some() {
         return Vec::new();
     }
@@ -60,12 +60,12 @@ pub(super) fn port_conflicts(spec: &Spec) -> Vec<Diagnostic> {
 /// Returns each raw bind with its owner: the index of its frontend, or `None` for the spec's top-level `raw` text.
 fn collect_raw_binds(spec: &Spec) -> Vec<(Option<usize>, RawBind<'_>)> {
     let frontends = spec.frontends.iter().enumerate();
-    let lines = frontends.flat_map(|(index, frontend)| {
-        let lines = frontend.raw.iter().flat_map(|line| raw_binds(line));
-        lines.map(move |bind| (Some(index), bind))
+    let frontend_binds = frontends.flat_map(|(index, frontend)| {
+        let binds = frontend.raw.iter().flat_map(|line| raw_binds(line));
+        binds.map(move |bind| (Some(index), bind))
     });
-    let sections = spec.raw.iter().flat_map(|text| raw_binds(text));
-    lines.chain(sections.map(|bind| (None, bind))).collect()
+    let top_level_binds = spec.raw.iter().flat_map(|text| raw_binds(text));
+    frontend_binds.chain(top_level_binds.map(|bind| (None, bind))).collect()
 }
 
 fn declared_ports(spec: &Spec) -> impl Iterator<Item = DeclaredPort> {

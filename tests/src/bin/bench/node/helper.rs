@@ -1,6 +1,5 @@
-//! The helper process, which drives one HAProxy inside the load balancer's namespace.
-//!
-//! The helper cannot be a thread of the benchmark, because `/proc` shows the network namespace of the process, not of a thread.
+//! The helper process, which drives one HAProxy inside the load balancer's namespace. It reads one JSON request per
+//! line from the benchmark on standard input, and writes each response to standard output.
 
 use std::error::Error;
 use std::io::{BufRead as _, Write as _};
@@ -34,7 +33,6 @@ struct HelperState {
     last_sequence: u64,
 }
 
-/// Handles requests until standard input closes.
 pub(crate) fn run() -> ExitCode {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
