@@ -50,11 +50,11 @@ fn find_proto_files(directory: &PathBuf, files: &mut Vec<PathBuf>) {
 /// no fields.
 fn message_lines(message: &MessageDescriptor) -> Vec<String> {
     let name = message.full_name();
-    let field_line = |field_line: FieldDescriptor| {
-        let (number, field_name) = (field_line.number(), field_line.name());
+    let field_line = |field: FieldDescriptor| {
+        let (number, field_name) = (field.number(), field.name());
         format!(
             "message {name}: {number} {field_name} {}",
-            field_type(&field_line)
+            field_type(&field)
         )
     };
     let fields = message.fields().map(field_line);
