@@ -396,8 +396,7 @@ impl<S: Service<Request<Body>>> Service<Request<Body>> for WithCaller<S> {
     fn call(&mut self, mut request: Request<Body>) -> S::Future {
         let extensions = request.extensions_mut();
         if let Some(caller) = delegation::current_caller() {
-            // `via` is the node that forwarded the original call. Clear it, so that the relay may forward this new
-            // call.
+            // `via` is the node that forwarded the original call. Clear it, so that this new call can be forwarded.
             extensions.insert(Caller {
                 via: None,
                 ..Caller::clone(&caller)

@@ -36,8 +36,8 @@ const TIMING_ARGS: [&str; 6] = [
 impl RollFixture {
     fn with_static_servers() -> Self {
         Self::with_backend(|_, servers| {
-            let server_yaml = |server_yaml: &BackendServer| {
-                let (address, port) = (server_yaml.address().ip(), server_yaml.address().port());
+            let server_yaml = |server: &BackendServer| {
+                let (address, port) = (server.address().ip(), server.address().port());
                 format!("      - {{ name: s{port}, address: {address}, port: {port} }}\n")
             };
             let servers: String = servers.iter().map(server_yaml).collect();

@@ -31,8 +31,7 @@ impl SpecWriter {
             let Some(previous_content) = previous_content.filter(|_| is_deny_list) else {
                 continue;
             };
-            // Without `force`, the lockout guard skips new entries that would block all clients, a node or a trusted
-            // proxy.
+            // Without `force`, skip new entries that would lock out all clients, a node or a trusted proxy.
             let new_list = block_in_place(|| match edit.force {
                 true => NetworkList::parse(&edit.content),
                 false => lists

@@ -1,7 +1,6 @@
 //! Validates *frames* (encoded gossip messages) before they reach chitchat, the gossip library.
 //!
-//! A message's *digest* lists the known nodes and their latest versions. Its *delta* has the values that the receiver
-//! lacks.
+//! A *digest* lists the known nodes and their latest versions. A *delta* carries the values that the receiver lacks.
 //!
 //! Chitchat trusts its peers. Some messages that it accepts later fail an assertion, which would stop this node's
 //! failure detection. Each message is therefore parsed here first, following chitchat's wire format (`message.rs`,
@@ -11,8 +10,7 @@
 //! - More nodes than fit in a digest. Every node must be able to send its digest in one message.
 //! - A version of this node's own state that is higher than any it has published. Peers that accepted such a version
 //!   ignore this node's real updates until it restarts, so [`FrameRules::saw_forged_state`] reports the rejection.
-//!   Versions that this node did publish are accepted: peers echo them in reply to an outdated digest, which is
-//!   harmless.
+//!   Versions that this node did publish are accepted: peers harmlessly echo them in reply to an outdated digest.
 //! - A newer generation of this node. Peers that know it ignore the current generation, so
 //!   [`FrameRules::newer_generation`] reports the rejection.
 //!
@@ -231,8 +229,7 @@ impl FrameRules {
         let decompressed = read_blocks(input)?;
         let mut input = decompressed.as_slice();
         let mut latest_version: Option<u64> = None;
-        // A delta lists each node followed by its values. `latest_version` and `version_limit` refer to the current
-        // node.
+        // A delta lists each node followed by its values. `latest_version` and `version_limit` refer to that node.
         let mut version_limit = MAX_COUNTER;
         while !input.is_empty() {
             match read::<u8>(&mut input)? {

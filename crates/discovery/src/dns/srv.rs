@@ -15,8 +15,7 @@ pub(super) struct SrvTarget {
     pub(super) weight: Option<u16>,
 }
 
-/// Returns the records with the lowest priority value, sorted by target and port. Of duplicates, the highest weight
-/// wins.
+/// Returns the records with the lowest priority value, sorted by target and port. Duplicates get their highest weight.
 ///
 /// DNS weights range from 0 to 65535, and the resulting weights from 1 to 256. If any weight exceeds 256, all are
 /// scaled proportionally so that the largest becomes 256. Weight 0 becomes 1, "a very small chance of being selected"

@@ -110,8 +110,7 @@ impl Route53Zone {
             .map(Some)
     }
 
-    /// Deletes the fleet's checks for this zone, except those in `keep`. Deletes calculated checks before their
-    /// children.
+    /// Deletes the fleet's checks for this zone, except those in `keep`. Calculated checks are deleted first.
     pub(super) async fn delete_checks_except(
         &self,
         fleet: &FleetName,

@@ -1,6 +1,5 @@
 //! Processes one batch of `hafleet backend roll`: drain, maintenance, the user's command, health checks and return to
-//! service. The *journal* is a file that lists the servers that are `out` of service or `done`, so that a roll can
-//! resume.
+//! service. The *journal* file lists the servers that are `out` of service or `done`, so that a roll can resume.
 
 use std::fmt;
 use std::time::Duration;
