@@ -1,8 +1,10 @@
 //! The membership state machine. Each [`Membership::refresh`] derives the members, the term, the leader and this node's
 //! gossip state from its observations of the peers.
 //!
-//! A node is *new* until it becomes *established* as a member, in one of two ways: a leader *admits* it, or it *founds*
-//! a fleet together with most of its seeds. Until then, seeds that it has never reached count as dead members.
+//! A node is *new* until it becomes *established* as a member: either a leader *admits* it, or it *founds* a fleet with
+//! most of its *seeds*, the peers in its configuration. Until then, seeds that it has never reached count as dead
+//! members. In a node's report, `unfit` says why it cannot lead, `origin` is its fleet ID, and `held` lists its
+//! *heads*, the newest revision of each document.
 //!
 //! The invariants depend on the order within a refresh: a new term is durable before any decision uses it, and a claim
 //! is durable before it is published. Methods may block on an fsync.
@@ -48,7 +50,7 @@ const UNFIT_NOT_ADMITTED: &str =
 /// The reason why a node is ineligible if its peers reject its term.
 const UNFIT_IMPLAUSIBLE_TERM: &str = "its term is far above those of all other nodes, which reject it: see the Troubleshooting page of the manual";
 
-/// The reason why a node with foreign documents is ineligible.
+/// The reason why a node is ineligible while it waits to switch to another fleet's documents.
 const UNFIT_OTHER_FLEET: &str =
     "its documents belong to a different fleet than the majority's, and will be kept as conflicts";
 
@@ -65,11 +67,11 @@ pub struct MembershipInputs {
 #[derive(Debug)]
 pub struct MembershipUpdate {
     pub view: View,
-    /// The state to publish in gossip.
     pub facts: Facts,
     /// The addresses of all members and seeds.
     pub addresses: HashSet<SocketAddr>,
-    /// Whether the caller should start a `Succession`, and pass its outcome to [`Membership::on_succession_finished`].
+    /// Whether the caller should start a `Succession`, which asks a quorum to replace an unreachable leader, and pass
+    /// its outcome to [`Membership::on_succession_finished`].
     pub should_start_succession: bool,
 }
 
@@ -174,7 +176,7 @@ impl Membership {
     }
 
     /// Records that this node is running. A long gap between calls to this method or [`Membership::refresh`] counts as
-    /// a stall.
+    /// a *stall*, after which this node's observations may be outdated.
     pub fn record_activity(&mut self) {
         self.leadership.record_activity(self.clock.now());
     }
@@ -207,23 +209,22 @@ impl Membership {
         self.reconcile_fleet_id(&observations, seed_status.unreached_seeds.len());
         self.deferral_reason = self.find_deferral_reason(&observations, has_implausible_term);
         let highest = self.sync_highest_term(&observations);
-        let observation = self.election_observation(
+        let election_input = self.election_observation(
             &observations,
             inputs,
             seed_status.unreached_seeds.len(),
             highest,
         );
         // Read the clock again, so that time spent waiting for the disk counts as a stall.
-        let decision = self.leadership.observe(self.clock.now(), &observation);
+        let decision = self.leadership.observe(self.clock.now(), &election_input);
         let highest = self.execute(decision, highest);
         let should_start_succession = self
             .leadership
-            .should_start_succession(self.clock.now(), &observation);
+            .should_start_succession(self.clock.now(), &election_input);
         self.reachable_leader = match self.leadership.role() {
             Role::Leader(_) => Some(self.local_id.clone()),
-            _ => responsive_leader(&observation.peers),
+            _ => responsive_leader(&election_input.peers),
         };
-        // Build the gossip state and the view.
         let mut facts = self.local_facts();
         facts.successor = self.successor(&observations);
         let view = self.view(observations, seed_status, &facts, highest);
@@ -517,7 +518,8 @@ impl Membership {
         self.establish(seed_status)
     }
 
-    /// Keeps requiring a majority of live seeds until `settle_delay` after the founding, or until a change is stored.
+    /// Keeps requiring a majority of live seeds after the founding. The requirement ends when `settle_delay` has passed
+    /// and that majority is live, or when any document other than the endpoints is stored.
     ///
     /// If the network is partitioned while a fleet forms, both sides may briefly have counted the same seed as live.
     fn confirm_founding(
@@ -641,7 +643,7 @@ impl Membership {
             .or_else(|| self.local_report.snapshot().report.unfit.clone())
     }
 
-    /// Returns whether every known member and every seed is connected and has reported its claim.
+    /// Returns whether each known member is connected or has left, and each seed is this node or a connected member.
     fn have_all_responded(
         &self,
         observations: &BTreeMap<NodeId, PeerObservation>,

@@ -80,15 +80,15 @@ impl Renderer {
         let synced = self.certificates.sync();
         synced.map_err(|error| Failure::Internal(with_causes(&error)))?;
         let overrides = ServerOverrides::from(&self.fleet.overrides.unexpired());
-        let mut rendered =
+        let mut rendered_spec =
             block_in_place(|| self.render_loaded(loaded, origin.permission(), &overrides))?;
         if origin.permission() == SpecPermission::Preview {
-            rendered.check_evaluated_files(current)?;
+            rendered_spec.check_evaluated_files(current)?;
         }
-        rendered.enforces_tests = matches!(origin, SpecOrigin::Proposed(_));
-        let proposal_warnings = rendered.locate(proposal_warnings);
-        rendered.warnings.extend(proposal_warnings);
-        Ok(rendered)
+        rendered_spec.enforces_tests = matches!(origin, SpecOrigin::Proposed(_));
+        let proposal_warnings = rendered_spec.locate(proposal_warnings);
+        rendered_spec.warnings.extend(proposal_warnings);
+        Ok(rendered_spec)
     }
 
     /// Returns the fleet's current spec, or `None` if there is none or this node cannot render it.
@@ -111,13 +111,13 @@ impl Renderer {
         overrides: &ServerOverrides,
     ) -> Result<RenderedSpec, Failure> {
         let render = |spec| self.compose(&loaded, spec, overrides);
-        let addresses = self.resolver.known();
-        let static_spec = self.with_endpoints(&loaded, &Endpoints::default(), &addresses);
+        let address_context = self.resolver.known();
+        let static_spec = self.with_endpoints(&loaded, &Endpoints::default(), &address_context);
         let static_config = render(static_spec.clone()).map_err(Failure::InvalidSpec)?;
         let discovered = self.fleet.endpoints.newest().readable;
         let has_endpoints = *discovered.endpoints != Endpoints::default();
         let spec_with_endpoints =
-            has_endpoints.then(|| self.with_endpoints(&loaded, &discovered.endpoints, &addresses));
+            has_endpoints.then(|| self.with_endpoints(&loaded, &discovered.endpoints, &address_context));
         // If the discovered endpoints prevent rendering, fall back to the configuration without them and warn.
         let mut without_endpoints = None;
         let mut endpoints_warning = None;
@@ -134,10 +134,10 @@ impl Renderer {
                 }
             },
         };
-        let mut warnings = addresses.agents.warnings(&loaded.spec);
+        let mut warnings = address_context.agents.warnings(&loaded.spec);
         warnings.extend(self.shared_limits.warnings(&loaded.spec));
         let invalid_elb_instances =
-            invalid_instances(&loaded.spec, &discovered.endpoints, &addresses).into_iter();
+            invalid_instances(&loaded.spec, &discovered.endpoints, &address_context).into_iter();
         warnings.extend(
             invalid_elb_instances.map(|item| Diagnostic::new("load_balancers", item.to_string())),
         );
@@ -159,7 +159,6 @@ impl Renderer {
 
 /// A valid spec and its configuration for this node.
 pub struct RenderedSpec {
-    /// The permission that determines what HAProxy may read in the sandbox.
     pub permission: SpecPermission,
     /// Whether the spec's routing tests must pass.
     pub enforces_tests: bool,
@@ -178,7 +177,7 @@ impl RenderedSpec {
         &self.rendered
     }
 
-    /// Rejects a preview that changes a file which HAProxy evaluates instead of treating it as plain data.
+    /// Rejects a preview that changes a file which HAProxy evaluates. Data files, such as maps and lists, may change.
     fn check_evaluated_files(&self, current: Option<&Spec>) -> Result<(), Failure> {
         let renderings = [&self.rendered].into_iter().chain(&self.without_endpoints);
         let files = renderings.flat_map(RenderedConfig::spec_files);

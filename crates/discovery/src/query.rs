@@ -18,7 +18,7 @@ pub enum Query {
     Dns(DnsQuery),
     /// All servers under an etcd prefix.
     Etcd(EtcdQuery),
-    /// All services under an etcd prefix.
+    /// All *services* under an etcd prefix. A service defines a whole backend, with its route or port.
     Services(EtcdQuery),
     /// The containers of all nodes. The nodes publish the results; the leader does not run this query.
     Docker,

@@ -159,10 +159,10 @@ impl DryRun {
     }
 
     /// Returns the number of the socket that receives a connection to `port` and, if given, the address `to`. As in the
-    /// kernel, an exact address wins over the wildcard.
+    /// kernel, an exact address wins over the wildcard. Without `to` or a wildcard, the port's first bind is used.
     ///
     /// # Errors
-    /// Fails if no frontend listens there, or if several do.
+    /// Fails if no frontend listens there, or if several do and neither `to` nor a wildcard selects one.
     pub fn socket_for(&self, port: u16, to: Option<IpAddr>) -> Result<usize, String> {
         let candidates: Vec<_> = self
             .binds

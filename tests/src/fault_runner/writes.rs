@@ -92,7 +92,8 @@ impl WriteLog {
         Ok(write)
     }
 
-    /// Returns the acknowledged writes that are in neither the history nor the conflicts of node `number`.
+    /// Returns a message for each recent acknowledged write that is in neither the history nor the conflicts of node
+    /// `number`. If the history cannot be read, returns the command's output instead.
     pub(super) fn missing_on(&self, fleet: &Fleet, number: usize) -> Vec<String> {
         let client = fleet.client_for(number);
         let output = client.run(&["spec", "history", "--limit", "1000", "--output", "json"]);

@@ -122,9 +122,9 @@ impl HealthSnapshot<'_> {
         let mut backends: BTreeMap<&str, Vec<(&str, &Provenance)>> = BTreeMap::new();
         for (path, server) in &self.overrides.servers {
             let provenance = &server.provenance;
-            let age = self.now_ms.saturating_sub(provenance.since_ms);
+            let age_ms = self.now_ms.saturating_sub(provenance.since_ms);
             let is_out = matches!(server.state, Some(AdminState::Drain | AdminState::Maint));
-            if is_out && provenance.until_ms.is_none() && age > STALE_OVERRIDE_MS {
+            if is_out && provenance.until_ms.is_none() && age_ms > STALE_OVERRIDE_MS {
                 let servers = backends.entry(&path.backend).or_default();
                 servers.push((&path.server, provenance));
             }
@@ -155,22 +155,22 @@ impl HealthSnapshot<'_> {
     }
 
     fn drain_problem(&self, node: &NodeId, drain: &Provenance) -> Option<Problem> {
-        let age = self.now_ms.saturating_sub(drain.since_ms);
+        let age_ms = self.now_ms.saturating_sub(drain.since_ms);
         let (id, level, sentence, next) = match drain.until_ms {
-            None if age > STALE_OVERRIDE_MS => (
+            None if age_ms > STALE_OVERRIDE_MS => (
                 "drain-forgotten",
                 Level::Warning,
                 format!(
                     "{node} has been drained for {}, with no expiry",
-                    format_duration_ms(age)
+                    format_duration_ms(age_ms)
                 ),
                 format!("hafleet node undrain {node}"),
             ),
-            Some(until)
-                if until.saturating_sub(self.now_ms) < DRAIN_EXPIRY_NOTICE_MS
-                    && until.saturating_sub(drain.since_ms) >= HOUR_MS =>
+            Some(until_ms)
+                if until_ms.saturating_sub(self.now_ms) < DRAIN_EXPIRY_NOTICE_MS
+                    && until_ms.saturating_sub(drain.since_ms) >= HOUR_MS =>
             {
-                let remaining = format_duration_ms(until.saturating_sub(self.now_ms));
+                let remaining = format_duration_ms(until_ms.saturating_sub(self.now_ms));
                 (
                     "drain-ends",
                     Level::Information,

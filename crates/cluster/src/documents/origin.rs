@@ -69,7 +69,7 @@ impl Documents {
                 .any(|revision_id| history.contains(*revision_id))
     }
 
-    /// Stores a foreign revision as a conflict.
+    /// Stores a foreign revision as a conflict, unless it already is one. Foreign endpoints are simply dropped.
     pub(crate) fn store_foreign(&self, document: Document) -> Result<AdoptOutcome, AdoptError> {
         let (kind, revision_id) = (document.kind(), document.revision_id());
         let fleet_id = document.header().origin.unwrap_or(FleetId::NONE);

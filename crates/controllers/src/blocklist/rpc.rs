@@ -126,13 +126,13 @@ pub async fn list(
         return Ok(Response::new(local));
     }
     let (nodes, rejected) = blocklist.query_peers(&request.revision).await;
-    let mut list = local;
-    list.nodes.extend(nodes);
-    list.nodes.sort_by(|a, b| a.node_id.cmp(&b.node_id));
-    for network in &mut list.networks {
+    let mut response = local;
+    response.nodes.extend(nodes);
+    response.nodes.sort_by(|a, b| a.node_id.cmp(&b.node_id));
+    for network in &mut response.networks {
         network.refused += rejected.get(&network.network).copied().unwrap_or_default();
     }
-    Ok(Response::new(list))
+    Ok(Response::new(response))
 }
 
 /// Parses CIDRs. An IPv6 address is widened to its /64, because the same client can use any address in that prefix.
@@ -227,6 +227,7 @@ impl BlocklistHandle {
         }
     }
 
+    /// Builds the response to a request that changed nothing. `current` is `None` if no blocklist was ever written.
     async fn unchanged_response(
         &self,
         current: Option<&Document>,
@@ -255,15 +256,15 @@ impl BlocklistHandle {
         let written = response.get_mut();
         let revision = written.revision.clone().unwrap_or_default().revision;
         let local = self.wait_for_local_blocks(revision.parse().ok());
-        let (local, (others, _)) = tokio::join!(local, self.query_peers(&revision));
+        let (local, (peer_statuses, _)) = tokio::join!(local, self.query_peers(&revision));
         written.nodes = local.nodes;
-        written.nodes.extend(others);
+        written.nodes.extend(peer_statuses);
         written.nodes.sort_by(|a, b| a.node_id.cmp(&b.node_id));
         response
     }
 
     /// Returns this node's blocklist once HAProxy has applied `revision`, applying has failed, or [`APPLY_TIMEOUT`] has
-    /// elapsed.
+    /// elapsed. A *witness*, a node without HAProxy, has no `blocker`: it does not wait, and reports no node status.
     async fn wait_for_local_blocks(&self, revision: Option<Revision>) -> v1::ListBlocksResponse {
         let mut status = self.status.subscribe();
         let settled =
@@ -293,7 +294,7 @@ impl BlocklistHandle {
                     refused: rejected.get(&network).copied().unwrap_or_default(),
                 });
         let status = self.status.borrow().clone();
-        let node = counted_since.map(|counted_since| {
+        let node_status = counted_since.map(|counted_since| {
             let counted_since = counted_since.duration_since(UNIX_EPOCH).unwrap_or_default();
             v1::BlocksOnNode {
                 node_id: self.fleet.node.to_string(),
@@ -313,7 +314,7 @@ impl BlocklistHandle {
         v1::ListBlocksResponse {
             revision: document.map(|document| document.header().clone().into()),
             networks: networks.collect(),
-            nodes: node.into_iter().collect(),
+            nodes: node_status.into_iter().collect(),
             conflicts: conflicts.map(Into::into).collect(),
         }
     }

@@ -14,8 +14,8 @@ use hafleet_state::OverridesUpdate;
 
 use super::targets::{KnownServers, OverrideTargets, suggest};
 
-/// The lifetime of an explicit `ready` override. Normally `ready` only clears an override, but a server that was
-/// disabled in HAProxy before the agent took over has no override to clear.
+/// The lifetime of a stored `ready` override. Normally `ready` only clears an override. But a server that was disabled
+/// in HAProxy before the agent took over has none to clear, so `ready` itself is stored.
 const READY_OVERRIDE_TTL: Duration = Duration::from_secs(600);
 
 /// Applies `write` to the overrides that are `active` at `now_ms`. Returns `None` if nothing changes. Fails if the node
@@ -53,7 +53,7 @@ pub(crate) fn rewrite(
             let existing = active.servers.get(server);
             let has_state = existing.is_some_and(|existing| existing.state.is_some());
             match state {
-                // A server disabled before the agent took over stays disabled until it gets an explicit `ready`.
+                // Store `ready` (see `READY_OVERRIDE_TTL`). If the server has a weight override, keep its expiry.
                 AdminState::Ready
                     if !has_state && targets.disabled_before_adoption.as_ref() == Some(server) =>
                 {
@@ -168,9 +168,9 @@ impl WriteContext<'_> {
     /// Sets or clears one setting of a server and keeps the other. Returns `false` if it clears a setting that was not
     /// set.
     ///
-    /// The state and the weight share one expiry time, which a change to only one of them must not alter. Otherwise a
-    /// ten-minute weight would re-enable a permanently disabled server, or a permanent weight would keep a server
-    /// disabled.
+    /// The state and the weight share one expiry time. So if the other setting is set, its expiry is kept and a `ttl`
+    /// is an error. Otherwise a ten-minute weight would re-enable a permanently disabled server, or a permanent weight
+    /// would keep a server disabled.
     fn set_server(
         &self,
         active: &mut Overrides,
@@ -229,6 +229,7 @@ fn conflicting_expiry(path: &ServerPath, other: &str) -> Failure {
     )
 }
 
+/// Fails if `node` is neither a known node nor drained. The drain of a node that no longer exists can still be cleared.
 fn require_node(
     active: &Overrides,
     node: &NodeId,

@@ -21,12 +21,13 @@ fn defaults_indices(sections: &[Section<'_>]) -> Vec<Option<usize>> {
     indices.collect()
 }
 
-/// Returns the index of the `defaults` section that most frontends and backends inherit from. If there are neither,
-/// `listen` sections are counted instead. A file without any proxies uses its last `defaults` section.
-fn most_used_defaults(sections: &[Section<'_>], inherits: &[Option<usize>]) -> Option<usize> {
+/// Returns the index of the `defaults` section that most frontends and backends inherit from (in a tie, the earliest).
+/// If there are neither, `listen` sections are counted instead. A file without proxies uses its last `defaults`
+/// section.
+fn most_used_defaults(sections: &[Section<'_>], inherited_defaults: &[Option<usize>]) -> Option<usize> {
     let most_used_by = |kinds: &[&str]| {
         let mut counts: BTreeMap<Option<usize>, usize> = BTreeMap::new();
-        for (section, defaults_index) in sections.iter().zip(inherits) {
+        for (section, defaults_index) in sections.iter().zip(inherited_defaults) {
             if kinds.contains(&section.kind()) {
                 *counts.entry(*defaults_index).or_default() += 1;
             }
@@ -58,20 +59,21 @@ pub(super) struct ImportDraft<'t> {
 
 impl<'t> ImportDraft<'t> {
     pub(super) fn new(sections: Vec<Section<'t>>, tls: TlsContext<'t>) -> Self {
-        let inherits = defaults_indices(&sections);
+        let inherited_defaults = defaults_indices(&sections);
         let mut lines = sections.iter().flat_map(|section| &section.lines);
         Self {
             uses_bind_names: lines.any(|(_, line)| line.contains("so_name")),
             tls,
-            base: most_used_defaults(&sections, &inherits),
-            defaults_indices: inherits,
+            base: most_used_defaults(&sections, &inherited_defaults),
+            defaults_indices: inherited_defaults,
             sections,
             raw_sections: BTreeMap::new(),
         }
     }
 
-    /// Returns whether one `defaults` section can become the spec's, and every `.if` block ends in the section where it
-    /// starts.
+    /// Returns whether any section can become structured fields. Every `.if` block must end in the section where it
+    /// starts. The base must have no `.if`, and must neither inherit from nor be inherited by another `defaults`
+    /// section.
     pub(super) fn is_convertible(&self) -> bool {
         let base = self.base;
         let count_directives = |section: &Section<'_>, word: &str| {
@@ -98,13 +100,14 @@ impl<'t> ImportDraft<'t> {
             && base.is_none_or(is_self_contained)
     }
 
-    /// Marks the frontends and backends in `differing` to be kept as raw text. Returns whether any was newly marked.
-    pub(super) fn keep_as_raw(&mut self, differing: &[(SectionName, String)]) -> bool {
+    /// Keeps as raw text the frontends and backends whose conversion did not reproduce the original. `mismatches` has
+    /// the name of each section and the reason. Returns whether any section was not raw before.
+    pub(super) fn keep_as_raw(&mut self, mismatches: &[(SectionName, String)]) -> bool {
         let before = self.raw_sections.len();
         for (index, section) in self.sections.iter().enumerate() {
             let is_proxy = ["frontend", "backend"].contains(&section.kind());
             let name = SectionName::from(section);
-            let reason = differing.iter().find(|(differing, _)| *differing == name);
+            let reason = mismatches.iter().find(|(section_name, _)| *section_name == name);
             if let Some((_, message)) = reason.filter(|_| is_proxy) {
                 self.raw_sections
                     .entry(index)
@@ -164,9 +167,9 @@ impl<'t> ImportDraft<'t> {
                 }
                 _ => None,
             };
-            let group = raw_groups.entry(group).or_insert_with(String::new);
+            let group_text = raw_groups.entry(group).or_insert_with(String::new);
             append_verbatim(
-                group,
+                group_text,
                 section,
                 defaults_index.is_some() && defaults_index == base,
             );
@@ -301,7 +304,6 @@ fn is_named_bind(line: &str) -> bool {
     words.first() == Some(&"bind") && words.contains(&"name")
 }
 
-/// Returns whether the `global` section has a log target.
 fn has_log(global: &Map<String, Value>) -> bool {
     let lines = global
         .get("raw")

@@ -77,7 +77,7 @@ pub(crate) fn first_closed(sockets: &[ListeningSocket]) -> Option<ListeningSocke
         .copied()
 }
 
-/// Returns whether `process` still holds any of `sockets`.
+/// Returns whether `process` still holds any of `sockets`. Sockets without a known descriptor count as closed.
 pub(crate) fn still_open(process: ProcessId, sockets: &[ListeningSocket]) -> bool {
     let is_held = |socket: &ListeningSocket| {
         let descriptor = socket.descriptor?;

@@ -31,7 +31,6 @@ pub enum PeerCallError {
     Final(Failure),
 }
 
-/// A gRPC client for another agent.
 pub struct Peer {
     node: NodeId,
     channel: Channel,
@@ -161,15 +160,15 @@ impl Peer {
     pub async fn share_counts(
         cluster: &Cluster,
         leader: &NodeId,
-        limits: Vec<v1::CountedClients>,
+        counters: Vec<v1::CountedClients>,
     ) -> Result<Vec<v1::CountedClients>, String> {
-        let request = request_with_timeout(v1::ShareCountsRequest { limits }, COUNTS_TIMEOUT);
+        let request = request_with_timeout(v1::ShareCountsRequest { limits: counters }, COUNTS_TIMEOUT);
         let mut peer = Self::for_node(cluster, leader)?;
         let response = peer.admin.share_counts(request).await;
         Ok(peer.unpack(response)?.limits)
     }
 
-    /// Fetches the trace parts that `node` recorded for `revision`.
+    /// Fetches the *trace parts* of `node`, which record its work on `revision`.
     pub async fn trace(
         cluster: &Cluster,
         node: NodeId,
@@ -268,7 +267,6 @@ fn request_with_timeout<T>(message: T, timeout: Duration) -> Request<T> {
     request
 }
 
-/// Builds a request with the default timeout, on behalf of the current caller.
 fn default_request<T>(message: T) -> Request<T> {
     request_with_timeout(message, REQUEST_TIMEOUT)
 }

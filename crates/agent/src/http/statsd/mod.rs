@@ -29,6 +29,7 @@ pub(crate) struct StatsdLoop {
 
 impl StatsdLoop {
     pub(crate) fn new(config: StatsdConfig, local: LocalNode) -> Self {
+        // After a reload, old HAProxy processes still serve their connections, so collect their statistics too.
         local.renderer.inspector.follow_old_processes();
         Self {
             config,
@@ -50,11 +51,11 @@ impl StatsdLoop {
         let kinds = [RowKind::Frontend, RowKind::Backend, RowKind::Server];
         let mask = kinds.iter().map(|kind| kind.mask()).sum();
         let inspector = &self.local.renderer.inspector;
-        let clients = self.local.traffic().await.ok()?.total;
+        let traffic_totals = self.local.traffic().await.ok()?.total;
         let with_info = true;
-        let serving = inspector.raw_stats(mask, with_info).await.ok()??;
-        let old = inspector.old_process_stats().await;
-        let batch = block_in_place(|| self.tracker.next_batch(clients, &serving, &old))?;
+        let serving_stats = inspector.raw_stats(mask, with_info).await.ok()??;
+        let old_process_stats = inspector.old_process_stats().await;
+        let batch = block_in_place(|| self.tracker.next_batch(traffic_totals, &serving_stats, &old_process_stats))?;
         let node = self.local.fleet.node.as_str();
         Some(lines::datagrams(&self.config, node, &batch))
     }
@@ -99,11 +100,11 @@ impl Reconcile for StatsdLoop {
             return Outcome::Idle("HAProxy statistics are unavailable");
         };
         let result = self.send_to_all_receivers(&datagrams).await;
-        let error = result.as_ref().err().cloned();
+        let send_error = result.as_ref().err().cloned();
         self.local
             .fleet
             .cluster
-            .update_report(|report| report.unsent_figures = error);
+            .update_report(|report| report.unsent_figures = send_error);
         match result {
             Ok(()) => Outcome::Done,
             Err(error) => Outcome::Failed(error),

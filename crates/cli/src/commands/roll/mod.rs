@@ -75,7 +75,7 @@ impl Roll<'_> {
         }
         self.select_servers(args, &snapshot)?;
         let skipped = self.servers_to_skip(&snapshot).await?;
-        // The command of an earlier run may have replaced the servers that it left out of service.
+        // An earlier run's command may have replaced servers while they were out of service. Count those as done.
         let out_of_service = self.journal.record.out.clone();
         self.complete_replaced(&out_of_service).await?;
         let remaining = self.remaining_servers(&snapshot, &skipped);
@@ -157,8 +157,8 @@ impl Roll<'_> {
         }
         if !args.servers.is_empty() {
             // Also include the servers that an earlier run left out of service, so that they are restored.
-            let out = record.out.iter().filter(|out| !args.servers.contains(out));
-            record.servers = args.servers.iter().chain(out).cloned().collect();
+            let out_of_service = record.out.iter().filter(|out_of_service| !args.servers.contains(out_of_service));
+            record.servers = args.servers.iter().chain(out_of_service).cloned().collect();
         } else if record.servers.is_empty() {
             record.servers = snapshot.names().to_vec();
         }
@@ -241,15 +241,15 @@ impl Roll<'_> {
 
     /// Returns the error for a roll that stopped early, with its progress and how to resume it.
     fn stop(self, reason: &StopReason, remaining: &[String]) -> Result<(), Failure> {
-        let (out, done) = (&self.journal.record.out, &self.journal.record.done);
-        if out.is_empty() && done.is_empty() {
+        let (out_of_service, done) = (&self.journal.record.out, &self.journal.record.done);
+        if out_of_service.is_empty() && done.is_empty() {
             let message = format!("{reason}\nno server was changed");
             self.journal.remove()?;
             return Err(Failure::new(reason.exit(), message));
         }
         let untouched: Vec<_> = remaining
             .iter()
-            .filter(|server| !out.contains(server))
+            .filter(|server| !out_of_service.contains(server))
             .collect();
         let mut lines = vec![reason.to_string()];
         lines.push(format!(
@@ -258,9 +258,9 @@ impl Roll<'_> {
             done.len() + remaining.len(),
             untouched.len()
         ));
-        if !out.is_empty() {
-            let list = out.join(", ");
-            let example = out.first().map_or("", String::as_str);
+        if !out_of_service.is_empty() {
+            let list = out_of_service.join(", ");
+            let example = out_of_service.first().map_or("", String::as_str);
             lines.push(format!(
                 "still out of service: {list}; to restore a server without running the command: \
                  `hafleet server ready {}/{example}`",

@@ -1,4 +1,4 @@
-//! The time that routing tests add to changes of the spec. They are the spec's `tests`, which state the backend that a URL must reach.
+//! Measures how much routing tests (the spec's `tests`, which state the backend that a URL must reach) slow a change.
 
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
