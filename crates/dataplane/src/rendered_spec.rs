@@ -159,6 +159,7 @@ impl Renderer {
 
 /// A valid spec and its configuration for this node.
 pub struct RenderedSpec {
+    /// The permission that determines what HAProxy may read in the sandbox.
     pub permission: SpecPermission,
     /// Whether the spec's routing tests must pass.
     pub enforces_tests: bool,

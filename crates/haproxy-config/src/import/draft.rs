@@ -22,8 +22,7 @@ fn defaults_indices(sections: &[Section<'_>]) -> Vec<Option<usize>> {
 }
 
 /// Returns the index of the `defaults` section that most frontends and backends inherit from (in a tie, the earliest).
-/// If there are neither, `listen` sections are counted instead. A file without proxies uses its last `defaults`
-/// section.
+/// If there are neither, `listen` sections are counted instead. A file without proxies uses its last `defaults`.
 fn most_used_defaults(sections: &[Section<'_>], inherited_defaults: &[Option<usize>]) -> Option<usize> {
     let most_used_by = |kinds: &[&str]| {
         let mut counts: BTreeMap<Option<usize>, usize> = BTreeMap::new();
@@ -72,8 +71,7 @@ impl<'t> ImportDraft<'t> {
     }
 
     /// Returns whether any section can become structured fields. Every `.if` block must end in the section where it
-    /// starts. The base must have no `.if`, and must neither inherit from nor be inherited by another `defaults`
-    /// section.
+    /// starts. The base must have no `.if`, and must neither inherit from nor be inherited by another `defaults`.
     pub(super) fn is_convertible(&self) -> bool {
         let base = self.base;
         let count_directives = |section: &Section<'_>, word: &str| {
