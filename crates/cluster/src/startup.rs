@@ -130,7 +130,7 @@ impl Components {
             links,
             network,
             generation,
-            wake_driver: wake_driver,
+            wake_driver,
             gossip_processed: Arc::default(),
             stop,
         })

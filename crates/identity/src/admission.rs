@@ -1,3 +1,5 @@
+//! Admission control: limits on handshakes and connections, per address and per identity.
+//!
 //! Each handshake costs a signing operation, so unauthenticated clients could exhaust an agent's CPU. A client that
 //! connects too often or has too many pending handshakes is therefore rejected cheaply, before the handshake. Part of
 //! the capacity is reserved for *known* addresses, from which a node or user has authenticated before. This module is

@@ -1,3 +1,5 @@
+//! Waits for the verdict of the traffic analysis of a change, and turns the verdict into an exit status.
+//!
 //! *Legacy* agents (release 0.3.0) produce no verdict. They only report *unanswered* requests, to which no server
 //! responded. These reports are checked too. A *proxy* is a frontend or a backend.
 

@@ -1,3 +1,8 @@
+//! This node's replica of the fleet's documents: an in-memory cache over the store.
+//!
+//! Every revision from a peer, whether pushed or fetched, goes through [`Documents::adopt`]. Only the leader's own
+//! writes use [`Documents::append`]. Methods may block on an fsync.
+//!
 //! A document's *head* is its newest revision, and a revision's *ancestry* lists the IDs of its predecessors. `stamp`
 //! is the stored name for a revision ID. An *observed* document (the endpoints) can be rediscovered, so its losing
 //! revisions are dropped instead of being kept as conflicts.
@@ -87,6 +92,7 @@ pub struct Documents {
     /// Held from making a promise until the operation that depends on it has finished.
     promise_lock: Mutex<()>,
     caches: [DocumentCache; DocumentKind::ALL.len()],
+    /// Notified whenever a newest revision changes.
     changed: Arc<Notify>,
     disk_health: DiskHealth,
     revocation_check: StartupRevocationCheck,

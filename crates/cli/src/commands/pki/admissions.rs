@@ -1,3 +1,5 @@
+//! `hafleet pki list`, and the report of the tokens and certificates that a revoked user issued.
+//!
 //! An *admission* records that an agent issued a certificate: to which user or node (the *holder*), and who authorized
 //! it, or *admitted* the holder. Holders are written as paths, such as `person/ada` or `node/lb1`.
 

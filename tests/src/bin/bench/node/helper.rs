@@ -1,5 +1,7 @@
 //! The helper process, which drives one HAProxy inside the load balancer's namespace. It reads one JSON request per
 //! line from the benchmark on standard input, and writes each response to standard output.
+//!
+//! The helper cannot be a thread of the benchmark, because `/proc` shows the network namespace of the process, not of a thread.
 
 use std::error::Error;
 use std::io::{BufRead as _, Write as _};
