@@ -400,8 +400,8 @@ impl Leadership {
         }
     }
 
-    /// Returns the time since which the last leader has been unreachable. Returns `None` if this node is settling, or
-    /// unless a majority is connected and has no heartbeats from that leader either.
+    /// Returns the time since which the last leader has been unreachable. Returns `None` unless this node has
+    /// settled, and a connected majority has no heartbeats from that leader either.
     fn leader_unreachable_since(&self, now: Instant, observation: &Observation) -> Option<Instant> {
         if self.stale_until.is_some() || now < self.settled_at || !observation.is_majority_connected
         {

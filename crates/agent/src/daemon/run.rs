@@ -66,7 +66,7 @@ pub async fn run(config: Config, features: Features) -> Result<(), AgentError> {
     let result = tokio::select! {
         _ = terminate.recv() => Ok(None),
         _ = interrupt.recv() => Ok(None),
-        left = leave_signal.wait() => Ok(Some(left)),
+        leave_outcome = leave_signal.wait() => Ok(Some(leave_outcome)),
         error = cluster.failed() => Err(AgentError::ClusterFailed(error)),
         // A panic triggers both of the following branches. The panic hook has more detail than the task's `JoinError`.
         failure = panics.wait_for_panic() => Err(AgentError::TaskFailed(failure)),

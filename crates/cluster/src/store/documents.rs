@@ -72,8 +72,7 @@ pub struct StoreChange {
     pub between: Vec<RevisionId>,
     /// Revisions that move from the history to the conflicts.
     pub lost: Vec<(RevisionId, ConflictReason)>,
-    /// The fleet ID to record as `origin` in the headers of the `lost` revisions. Set only when this node switches
-    /// fleets.
+    /// The fleet ID to record as `origin` in the `lost` revisions' headers. Set only when this node switches fleets.
     pub lost_fleet_id: Option<FleetId>,
     /// Revisions to delete from the history.
     pub trimmed: Vec<RevisionId>,
@@ -294,7 +293,6 @@ impl<'t> Tables<'t> {
         })
     }
 
-    /// Returns the digests of the newest revision's attachments.
     fn newest_attachments(&self) -> Result<Vec<Digest>, TransactionError> {
         let kind = kind_code(self.kind);
         let mut history = self.history.range((kind, 0, 0)..(kind + 1, 0, 0))?;

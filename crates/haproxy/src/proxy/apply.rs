@@ -87,8 +87,7 @@ impl Proxy {
     }
 
     /// Plans by comparing `rendered` with the previous rendering, and returns the plan with the applied configuration.
-    /// Returns `None` if the process may differ from that rendering, or if planning needs more runtime state than
-    /// `map_ids`.
+    /// Returns `None` if the process may have diverged, or if planning needs more runtime state than `map_ids`.
     fn incremental_plan(
         &self,
         rendered: &RenderedConfig,
@@ -158,7 +157,7 @@ impl Proxy {
             plan = self.apply_at_runtime(rendered, revision, plan).await?;
             self.is_in_sync = plan.change <= ApplyMethod::Runtime;
         }
-        // Not an `else`: a failed runtime change replaces `plan` with a reload, which compares greater than `Runtime`.
+        // Not an `else`: a failed runtime change has replaced `plan` with a reload.
         if plan.change == ApplyMethod::Reload || plan.change == ApplyMethod::Start {
             self.stopwatch.start("read the servers' state");
             // These are independent and mostly wait for I/O, so run them concurrently.

@@ -10,7 +10,6 @@ use std::ops::Range;
 use hafleet_haproxy::text::{is_section_keyword, normalize_whitespace};
 use similar::{Algorithm, DiffTag, capture_diff_slices};
 
-/// The opening delimiters of template tags.
 const TAG_OPENERS: [&str; 3] = ["{{", "{%", "{#"];
 
 /// One branch of a conditional: the text that a group of nodes has.
@@ -182,8 +181,7 @@ impl MergedTemplate {
         template
     }
 
-    /// Formats each difference with its number, section and variants. `all_nodes` supplies the nodes of `else`
-    /// branches.
+    /// Formats each difference with its number, section and variants. `all_nodes` is used to name the `else` nodes.
     pub(super) fn format_differences(&self, all_nodes: &BTreeSet<String>) -> String {
         let (mut output, mut section, mut number) = (String::new(), "start of file".to_owned(), 0);
         for segment in &self.0 {

@@ -1,6 +1,5 @@
-//! Validation of the `dns` section against the limits of DNS and of each provider.
-//!
-//! Beside each published name, hafleet writes an *ownership record*, which stops a replaced leader from changing it.
+//! Validation of the `dns` section against the limits of DNS and of each provider. Each published name also has an
+//! *ownership record*, which hafleet writes to stop a replaced leader from changing the name's records.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

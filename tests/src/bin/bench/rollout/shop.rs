@@ -59,8 +59,7 @@ impl Application {
                 0 => format!(" ssl crt {}", pem.display()),
                 _ => String::new(),
             };
-            // Each service has ten ports, of which `SERVERS` are in use. The TCP backend uses service 3's last port,
-            // 8139.
+            // Each service has ten ports, and uses `SERVERS` of them. The TCP backend uses service 3's last, 8139.
             let (first, last) = (port(service, 0), port(service, 9));
             write!(
                 text,
