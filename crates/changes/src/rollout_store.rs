@@ -1,7 +1,9 @@
 //! Updates the rollout record, which is a field of the overrides document. This module never writes the spec.
 //!
 //! A stored candidate is a patch against one spec text, its *base*. The candidate is inactive once the spec changes,
-//! but writing the base again would *revive* it. In the overrides, `tried` is the released name of the last rollback.
+//! but writing the base again would *revive* it. In the *last wave*, the candidate has been promoted to the spec, and
+//! the leader still analyses its traffic. Among the stored fields, `tried` is the last rollback, `given` is the digest
+//! of the candidate as submitted, and `makes` is the digest of the text that a patch produces.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,8 +31,7 @@ pub(crate) enum RolloutEnding {
 }
 
 impl RolloutEnding {
-    /// Returns the ending of a rollout whose spec remains in place, but whose analysis a change by `author`
-    /// interrupted.
+    /// Returns the ending for a last wave whose analysis was interrupted by `author`'s change. The spec stays in place.
     pub(crate) fn interrupted_by(author: &str) -> Self {
         let reason = format!("a change by {author} ended the analysis of the last wave");
         Self::Completed(Conclusion::inconclusive(reason))
@@ -136,7 +137,7 @@ impl RolloutStore {
         {
             return Ok(None);
         }
-        let current = current.map(|current| current.revision_id().digest);
+        let current_digest = current.map(|current_digest| current_digest.revision_id().digest);
         let stored = self.fleet.overrides.newest().value;
         let Some(rollout) = stored.rollout.as_ref() else {
             let overrides = self.fleet.overrides.document();
@@ -151,9 +152,9 @@ impl RolloutStore {
             }
             return Ok(None);
         };
-        let digest = Digest::of(spec.as_bytes());
+        let new_digest = Digest::of(spec.as_bytes());
         // `spec` is the base of the stored candidate, so writing it would revive that candidate.
-        if rollout.patch_for(digest).is_some() {
+        if rollout.patch_for(new_digest).is_some() {
             let rewrite = |stored: &Overrides| -> Result<Option<OverridesUpdate>, Failure> {
                 let mut overrides = stored.clone();
                 overrides.roll_back(format!("{author} wrote another spec"), now_ms());
@@ -170,9 +171,9 @@ impl RolloutStore {
         }
         // Any other spec ends the canary, unless it is the candidate itself.
         let active = self.fleet.overrides.unexpired();
-        Ok(current.and_then(|current| {
-            let rollout = active.rollout_for(current)?;
-            let is_promoted = rollout.patch_for(current)?.makes == digest;
+        Ok(current_digest.and_then(|current_digest| {
+            let rollout = active.rollout_for(current_digest)?;
+            let is_promoted = rollout.patch_for(current_digest)?.makes == new_digest;
             (!is_promoted).then(|| Diagnostic::new("", canary_ended_message(rollout)))
         }))
     }
@@ -232,11 +233,11 @@ impl RolloutStore {
             };
             // If another rollout has started in the meantime, keep the attachments that its candidate needs.
             let current = self.fleet.overrides.document();
-            let files = current.filter(|_| overrides.rollout.is_some());
+            let document_with_files = current.filter(|_| overrides.rollout.is_some());
             Ok(Some(OverridesUpdate {
                 overrides,
                 comment,
-                files: files
+                files: document_with_files
                     .map(|document| document.attachments().clone())
                     .unwrap_or_default(),
             }))
@@ -298,8 +299,9 @@ impl RolloutStore {
         written.await.map(drop)
     }
 
-    /// Returns the verdict of a whole rollout. If the last wave did not pass but raised no alarm, as with idle nodes,
-    /// the verdict of the preceding canary wave applies. Otherwise the last wave's verdict applies.
+    /// Returns the verdict of a whole rollout, normally that of the last wave. If that wave did not pass, as with idle
+    /// nodes, the preceding wave's verdict applies, unless there is an alarm for a proxy that `plan.accept` does not
+    /// list.
     fn overall_conclusion(&self, rollout: &Rollout, last_wave: &Conclusion) -> Conclusion {
         let Some(plan) = rollout
             .plan

@@ -115,8 +115,8 @@ impl<K: Ord + Clone> RemovalGuard<K> {
         self.absent_polls.values_mut().for_each(|polls| *polls = 0);
     }
 
-    /// Decides which items of `current` to keep although they are missing from `desired`. `is_poll` is true if every
-    /// source has responded since the last poll.
+    /// Decides which items of `current` to keep although they are missing from `desired`, which the sources now report.
+    /// `is_poll` is true if every source has responded since the last poll. Only such a check can confirm a removal.
     pub fn check(
         &mut self,
         current: &BTreeSet<K>,

@@ -126,10 +126,10 @@ impl BlockHeader {
             .filter(|host| !host.is_empty())
             .map(str::to_owned)
             .collect();
-        let path = target.strip_prefix("at the end of ");
+        let appended_path = target.strip_prefix("at the end of ");
         let header = Self {
-            appends: path.is_some(),
-            path: (!target.is_empty()).then(|| path.unwrap_or(target).to_owned()),
+            appends: appended_path.is_some(),
+            path: (!target.is_empty()).then(|| appended_path.unwrap_or(target).to_owned()),
             hosts,
         };
         let is_path = |path: &String| path.contains(['.', '/']) && !path.contains(' ');

@@ -37,7 +37,7 @@ pub struct FaultRunner {
 }
 
 impl FaultRunner {
-    /// Starts a three-node fleet with breakable machines that serves an initial spec.
+    /// Starts three nodes, whose disks and clocks accept injected faults, and applies an initial spec.
     pub fn start() -> Self {
         Self::new(Fleet::builder().breakable_machines().start())
     }

@@ -19,7 +19,7 @@ fn with_rollout_policy(spec: &str, settle_seconds: u32) -> String {
     )
 }
 
-/// Starts a three-node fleet that serves `first` and has a rollout policy.
+/// Starts a three-node fleet with a rollout policy. Responses carry the spec's *marker* header, initially `first`.
 fn start_fleet(settle_seconds: u32) -> Fleet {
     let (fleet, _) = Fleet::start_serving();
     // Adding the policy does not affect clients, so it starts no rollout.

@@ -1,4 +1,4 @@
-//! The state machine of conflict replication, which decides which peers to query and which revisions to fetch.
+//! The state machine that replicates *conflicts*, the losing revisions of a forked history, from peers to this node.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -76,6 +76,7 @@ impl ConflictSync {
                 tracing::warn!(%kind, stamp = %revision_id, found_by = %self.peer, "revision lost to a later revision; keeping it as a conflict");
             }
             AdoptConflictOutcome::Known => {}
+            // The revision is ahead of the local history, so this node must catch up first.
             AdoptConflictOutcome::Ahead => return Err(GatherError::Behind),
         }
         Ok(())

@@ -1,5 +1,5 @@
-//! Tests of promises, commitment and the fleet ID in the write state machine. `handlers::heads` is how a node promises
-//! a term to a leader; it also returns the node's newest revisions. `origin` is the released name of the fleet ID.
+//! Tests of promises, commitment and the fleet ID in the write state machine. In `handlers::heads`, a node promises a
+//! term to a leader and returns its *heads* (newest revisions). Stored and gossiped fields call the fleet ID `origin`.
 
 use std::collections::BTreeMap;
 

@@ -65,10 +65,10 @@ impl LoadedCertificate {
             .ok()
     }
 
-    /// Returns whether a bind that lists `certificate` loads this one. The name may be a directory, or a bundle with
-    /// one file per key type.
-    fn is_loaded_by(&self, certificate: &str) -> bool {
-        let suffix = self.name.strip_prefix(certificate);
+    /// Returns whether a bind that lists `listed_name` loads this certificate. `listed_name` may also be its directory,
+    /// or the stem of a bundle with one file per key type.
+    fn is_loaded_by(&self, listed_name: &str) -> bool {
+        let suffix = self.name.strip_prefix(listed_name);
         suffix.is_some_and(|suffix| {
             suffix.is_empty()
                 || suffix.starts_with('/')
@@ -76,20 +76,20 @@ impl LoadedCertificate {
         })
     }
 
-    /// Returns whether the certificate is valid for a route's `host`. For `*.example.com`, any name in that domain is
-    /// enough.
+    /// Returns whether the certificate is valid for a route's `host`. If `host` is a wildcard such as `*.example.com`,
+    /// any certificate name in that domain is enough.
     fn covers(&self, host: &str) -> bool {
         let host = host.to_ascii_lowercase();
         self.names.iter().any(|name| {
             let name = name.to_ascii_lowercase();
             let parent = host.split_once('.').map(|(_, parent)| parent);
-            let matches_wildcard = name
+            let wildcard_name_matches = name
                 .strip_prefix("*.")
                 .is_some_and(|domain| parent == Some(domain));
-            let is_subdomain = host
+            let wildcard_host_matches = host
                 .strip_prefix('*')
                 .is_some_and(|domain| name.ends_with(domain));
-            name == host || matches_wildcard || is_subdomain
+            name == host || wildcard_name_matches || wildcard_host_matches
         })
     }
 }
@@ -163,13 +163,13 @@ fn find_problems(
     let expiring = served
         .iter()
         .filter(|certificate| certificate.expiry_warning_at() < Some(now));
-    let orders = spec.map_or(&[][..], |spec| &spec.certificates);
+    let acme_orders = spec.map_or(&[][..], |spec| &spec.certificates);
     let expiring = expiring.filter_map(|certificate| {
-        let is_renewed = orders.iter().any(|order| order.name() == certificate.name);
+        let has_acme_order = acme_orders.iter().any(|order| order.name() == certificate.name);
         Some(ExpiringCertificate {
             name: truncate(&certificate.name),
             is_fleets: certificate.is_managed,
-            is_renewed: certificate.is_managed && is_renewed,
+            is_renewed: certificate.is_managed && has_acme_order,
             not_after_ms: certificate.not_after?.as_millisecond(),
         })
     });
@@ -186,7 +186,7 @@ fn find_problems(
         *host = truncate(host);
     }
     CertificateWarnings {
-        // `ending` and `nameless` are released names in the node's report.
+        // The report calls these two lists `ending` and `nameless`.
         ending: expiring,
         nameless: uncovered,
     }
@@ -194,7 +194,7 @@ fn find_problems(
 
 /// Returns the frontends with a route whose host is not covered by the certificates of a TLS bind.
 fn uncovered_frontends(served: &[LoadedCertificate], spec: &Spec) -> Vec<UncoveredHosts> {
-    // With a template, the spec's binds and routes may not be what HAProxy runs.
+    // A `template` generates haproxy.cfg itself, so HAProxy may not run the spec's binds and routes.
     if spec.template.is_some() {
         return Vec::new();
     }

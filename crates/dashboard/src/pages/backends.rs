@@ -1,6 +1,7 @@
 //! The Backends page, which shows one backend's servers on every load balancer, with a form to change them.
 //!
-//! The table is a [`Matrix`]. A large table is *folded*: servers with identical states share a row.
+//! The table is a [`Matrix`]. A large table is *folded*: servers with identical states share a row. In the URL, `name`
+//! selects the backend, `find` is the search text, and `done` selects the notice with the result of a form.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -57,10 +58,10 @@ pub(crate) async fn page(
         nodes.map(|node| node.id.clone()).collect(),
         &snapshot.overview,
     );
-    let list = |mut admin: v1::admin_client::AdminClient<_>| async move {
+    let list_overrides = |mut admin: v1::admin_client::AdminClient<_>| async move {
         admin.list_overrides(v1::ListOverridesRequest {}).await
     };
-    let overrides = context.session.fleet.call(list).await?.servers;
+    let overrides = context.session.fleet.call(list_overrides).await?.servers;
     let overrides: OverrideDescriptions = overrides
         .into_iter()
         .filter(|item| item.backend == name)
@@ -161,8 +162,8 @@ fn search<'b>(backends: &'b BackendCounts, substring: &str) -> Vec<(&'b String, 
     matching
 }
 
-/// Returns the URL of the only match of a search (`find`), or of the least healthy backend if the query names none. With the backend in
-/// the URL, live updates and forms never switch to another backend.
+/// Returns the URL of a backend if it is the only match of a search. Otherwise, if the query has no `name`, returns
+/// that of the least healthy match. With `name` in the URL, live updates and forms never switch to another backend.
 pub(crate) fn redirect_target(snapshot: &Snapshot, query: &Fields) -> Option<String> {
     let (name, find) = (query.text("name"), query.text("find"));
     let backends = count_servers(snapshot);
@@ -217,7 +218,8 @@ fn picker(backends: &BackendCounts, selected: &str, find: Option<&str>) -> Marku
     }
 }
 
-/// Summarizes the backend's health, giving priority to disagreements between load balancers.
+/// Summarizes the backend's health. *Outliers*, servers that only a minority or half of the nodes report DOWN, come
+/// first.
 fn health_summary(name: &str, matrix: &Matrix) -> String {
     let outliers = matrix.rows.iter().filter(|row| row.has_outlier());
     let mut outliers_by_column: BTreeMap<usize, usize> = BTreeMap::new();

@@ -14,7 +14,7 @@ use jiff::{Timestamp, ToSpan as _, Zoned};
 
 use super::{Settings, UpdateError, UpdateErrorKind};
 
-/// The region to query for the list of regions. Every region of a partition can list the others.
+/// The region to query for the list of regions. Any region can list the others in its AWS partition.
 const BOOTSTRAP_REGION: &str = "us-east-1";
 
 /// The instances found in EC2, in a deterministic order.
@@ -46,8 +46,8 @@ impl Inventory {
     }
 }
 
-/// Queries EC2 for the instances of all groups. `previous_regions` supplied servers in the last update, so none of them
-/// may be skipped.
+/// Queries EC2 for the instances of all groups. `previous_regions` are the regions that supplied servers in the last
+/// update. The query fails rather than skip one of them.
 pub(super) async fn instances(
     settings: &Settings,
     previous_regions: &BTreeSet<String>,

@@ -118,7 +118,7 @@ impl HaproxyProcess {
         !is_daemon && !is_orphaned
     }
 
-    /// Returns the files and directories passed with `-f`, as paths in the process's own file system view.
+    /// Returns the files and directories passed with `-f`, as absolute paths under the process's own root directory.
     fn configs(&self) -> impl Iterator<Item = PathBuf> {
         let file_options = self.args.windows(2).filter(|pair| pair[0] == "-f");
         let cwd = fs::read_link(format!("/proc/{}/cwd", self.id.pid)).unwrap_or_default();
@@ -143,7 +143,7 @@ impl HaproxyProcess {
     }
 
     /// Fails unless the process was started with `config`, because a master or service reloads only its original files.
-    fn check_uses_config(&self, config: &Path, name: &str) -> Result<(), UpdateError> {
+    fn check_uses_config(&self, config: &Path, owner_name: &str) -> Result<(), UpdateError> {
         if self.uses_config(config) {
             return Ok(());
         }
@@ -152,7 +152,7 @@ impl HaproxyProcess {
             .map(|path| path.display().to_string())
             .collect();
         let message = format!(
-            "the HAProxy of {name} has its configuration from {}, and not from {}: nothing was changed. Give --output the file \
+            "the HAProxy of {owner_name} has its configuration from {}, and not from {}: nothing was changed. Give --output the file \
              that it has, or --pid the process that is meant",
             paths.join(", "),
             config.display()

@@ -28,11 +28,11 @@ impl NodeProcess {
         self.start_conflict_sync();
     }
 
-    /// Returns whether an injected flaw suppresses `fetch`.
+    /// Returns whether a *flaw*, a bug that was injected to test the invariant checks, suppresses `fetch`.
     fn skips_fetch(&self, fetch: &RevisionFetch) -> bool {
         let injector = self.config.injector;
-        let missing = || self.documents.missing(fetch.kind()).unwrap_or_default();
-        injector.0.is_some() && injector.skips_repair(missing().contains(&fetch.revision_id()))
+        let missing_revisions = || self.documents.missing(fetch.kind()).unwrap_or_default();
+        injector.0.is_some() && injector.skips_repair(missing_revisions().contains(&fetch.revision_id()))
     }
 
     pub(super) fn fetch_from_next_holder(&mut self, kind_index: usize) {

@@ -60,10 +60,12 @@ enum Event {
         node: usize,
         epoch: u64,
     },
+    /// The node, if it leads, brings the DNS name and the Elastic IP up to date.
     Publish {
         node: usize,
         epoch: u64,
     },
+    /// A refresh before the next `Tick`. In a refresh, a node advances its state machines.
     Refresh {
         node: usize,
         epoch: u64,
@@ -163,7 +165,7 @@ struct World<'p> {
     network: Network,
     zone: Zone,
     elastic_ip: ElasticIp,
-    /// When each node last had a working round trip with each peer.
+    /// When each node (first index) last had a working round trip with each peer (second index).
     last_contact: [[Millis; MAX_NODES]; MAX_NODES],
     /// The node index and generation of each clone.
     clones: BTreeSet<(usize, u64)>,

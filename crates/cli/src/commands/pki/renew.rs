@@ -43,8 +43,8 @@ pub(super) async fn renew(
     }
     let new = match args.authority.find() {
         Some(_) => {
-            let (root_ca, directory) = args.authority.load()?;
-            renew_with_root_ca(&root_ca, &directory, args.valid_for, &files, &old)?
+            let (root_ca, ca_dir) = args.authority.load()?;
+            renew_with_root_ca(&root_ca, &ca_dir, args.valid_for, &files, &old)?
         }
         None => {
             let holder_target = Target {
@@ -92,7 +92,7 @@ fn read_certificate_details(files: &IdentityFiles) -> Result<CertificateDetails,
 /// Renews the certificate in `files` with the root CA. The new identity is validated before any file is replaced.
 pub(super) fn renew_with_root_ca(
     root_ca: &RootCa,
-    directory: &Path,
+    ca_dir: &Path,
     valid_for: Duration,
     files: &IdentityFiles,
     old: &CertificateDetails,
@@ -106,7 +106,7 @@ pub(super) fn renew_with_root_ca(
         )));
     }
     let request = IssueRequest::renewal_of(old, valid_for).map_err(Failure::invalid)?;
-    let revocations = crl_files::load(root_ca, directory)?;
+    let revocations = crl_files::load(root_ca, ca_dir)?;
     let request = IssueRequest {
         revoked_before: revocations.revoked_before(&Holder::from(&request.principal)),
         ..request
@@ -117,7 +117,7 @@ pub(super) fn renew_with_root_ca(
     let new = Credentials::from_pem(pem.map(String::as_bytes), files, SystemTime::now())
         .map_err(Failure::invalid)?
         .certificate_details();
-    ledger::record_certificate(directory, &issued)?;
+    ledger::record_certificate(ca_dir, &issued)?;
     issued.replace(files).map_err(anyhow::Error::from)?;
     crl_files::save_with_identity(&revocations, files)?;
     Ok(new)

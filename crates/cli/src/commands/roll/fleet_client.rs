@@ -1,5 +1,6 @@
-//! The fleet operations of a roll: reading server states, running safety checks and setting overrides. If an agent
-//! fails during the roll, the client reconnects to another endpoint.
+//! The fleet operations of a *roll*, which runs a command for each server of a backend while it is out of service:
+//! reading server states, running safety checks and setting overrides. If an agent fails, the client reconnects to
+//! another.
 
 use std::time::Duration;
 

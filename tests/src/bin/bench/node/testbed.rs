@@ -68,7 +68,7 @@ impl Testbed {
         self.scratch.directory("lb")
     }
 
-    /// Starts a helper process that has opened [`Self::home`].
+    /// Starts the helper process that drives HAProxy for a benchmark, with its files in [`Self::home`].
     pub(crate) fn start_helper(&self) -> Result<Helper, String> {
         let mut helper = Helper::start(&self.node);
         match helper.call(&HelperRequest::Open { home: self.home() }) {
