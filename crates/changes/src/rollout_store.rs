@@ -137,7 +137,7 @@ impl RolloutStore {
         {
             return Ok(None);
         }
-        let current_digest = current.map(|current_digest| current_digest.revision_id().digest);
+        let current_digest = current.map(|document| document.revision_id().digest);
         let stored = self.fleet.overrides.newest().value;
         let Some(rollout) = stored.rollout.as_ref() else {
             let overrides = self.fleet.overrides.document();
@@ -300,8 +300,7 @@ impl RolloutStore {
     }
 
     /// Returns the verdict of a whole rollout, normally that of the last wave. If that wave did not pass, as with idle
-    /// nodes, the preceding wave's verdict applies, unless there is an alarm for a proxy that `plan.accept` does not
-    /// list.
+    /// nodes, the preceding wave's verdict applies, unless an alarm concerns a proxy outside `plan.accept`.
     fn overall_conclusion(&self, rollout: &Rollout, last_wave: &Conclusion) -> Conclusion {
         let Some(plan) = rollout
             .plan

@@ -256,8 +256,7 @@ pub struct Plan {
     pub nodes: usize,
     /// Whether nodes use the real redb store, on a device that loses unsynced writes.
     pub has_real_store: bool,
-    /// When the last node first starts, if it joins late and lacks the fleet's revocation list. This overrides
-    /// `last_node`.
+    /// When the last node first starts, if it joins late without the fleet's revocation list. Overrides `last_node`.
     pub late_join_at: Option<Millis>,
     pub last_node: LastNode,
     /// The bug to inject, which is only set for mutation testing.
@@ -367,7 +366,7 @@ impl Plan {
 }
 
 /// For one seed in eight, appends a leader partition that follows all other faults, which end at `after`. It lasts up
-/// to three times the leader's lease on the DNS records (45 s). Returns the new end of the faults.
+/// to three times as long as the leader's lease on the DNS records. Returns the new end of the faults.
 fn isolate_leader(seed: u64, after: Millis, actions: &mut Vec<(Millis, Action)>) -> Millis {
     if seed % LEADER_ISOLATION_EVERY != LEADER_ISOLATION_REMAINDER {
         return after;
@@ -448,8 +447,8 @@ impl ActionGenerator {
         }
     }
 
-    /// Adds faults with implausibly high terms, and chooses how the last node joins. `rng` must be a separate
-    /// generator.
+    /// Adds faults with implausibly high terms, and chooses how the last node joins. `rng` is a separate generator, so
+    /// these choices do not affect the rest of the plan.
     fn add_terms_and_choose_last_node(&mut self, rng: &mut Rng) -> LastNode {
         if rng.chance(20) {
             let node = rng.index(self.nodes);

@@ -165,7 +165,9 @@ fn find_problems(
         .filter(|certificate| certificate.expiry_warning_at() < Some(now));
     let acme_orders = spec.map_or(&[][..], |spec| &spec.certificates);
     let expiring = expiring.filter_map(|certificate| {
-        let has_acme_order = acme_orders.iter().any(|order| order.name() == certificate.name);
+        let has_acme_order = acme_orders
+            .iter()
+            .any(|order| order.name() == certificate.name);
         Some(ExpiringCertificate {
             name: truncate(&certificate.name),
             is_fleets: certificate.is_managed,

@@ -218,8 +218,7 @@ fn picker(backends: &BackendCounts, selected: &str, find: Option<&str>) -> Marku
     }
 }
 
-/// Summarizes the backend's health. *Outliers*, servers that only a minority or half of the nodes report DOWN, come
-/// first.
+/// Summarizes the backend's health. *Outliers* (servers that are DOWN on at most half of the nodes) take priority.
 fn health_summary(name: &str, matrix: &Matrix) -> String {
     let outliers = matrix.rows.iter().filter(|row| row.has_outlier());
     let mut outliers_by_column: BTreeMap<usize, usize> = BTreeMap::new();

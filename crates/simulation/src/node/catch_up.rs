@@ -32,7 +32,8 @@ impl NodeProcess {
     fn skips_fetch(&self, fetch: &RevisionFetch) -> bool {
         let injector = self.config.injector;
         let missing_revisions = || self.documents.missing(fetch.kind()).unwrap_or_default();
-        injector.0.is_some() && injector.skips_repair(missing_revisions().contains(&fetch.revision_id()))
+        injector.0.is_some()
+            && injector.skips_repair(missing_revisions().contains(&fetch.revision_id()))
     }
 
     pub(super) fn fetch_from_next_holder(&mut self, kind_index: usize) {

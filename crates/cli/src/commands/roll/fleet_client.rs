@@ -1,6 +1,5 @@
 //! The fleet operations of a *roll*, which runs a command for each server of a backend while it is out of service:
-//! reading server states, running safety checks and setting overrides. If an agent fails, the client reconnects to
-//! another.
+//! reading server states, running safety checks and setting overrides. If an agent fails, the client uses another.
 
 use std::time::Duration;
 
