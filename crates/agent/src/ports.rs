@@ -26,7 +26,6 @@ pub(crate) struct Port {
 }
 
 impl Ports {
-    /// Returns a handle for the port that is configured at `key`.
     pub(crate) fn port(&self, key: &'static str, address: SocketAddr) -> Port {
         Port {
             key,

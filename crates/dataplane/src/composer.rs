@@ -35,6 +35,7 @@ pub(crate) struct ComposedConfig {
     addresses: AddressContext,
     /// The number of load balancers that share fleet-wide limits, or `None` if the spec has no such limits.
     share_count: Option<u32>,
+    /// The content of the local allow and deny list files that the spec references.
     lists: Lists,
     overrides: ServerOverrides,
     /// Server states that an operator set manually before the agent took over HAProxy.
@@ -80,7 +81,7 @@ pub(crate) struct Composer {
     rejected: BTreeMap<RevisionId, String>,
     /// The reason why the latest endpoints cannot be parsed.
     endpoints_error: Option<String>,
-    /// The agent ports and resolved host names at the last attempt.
+    /// The agent ports and resolved host names at the last call of [`Composer::compose`].
     addresses: AddressContext,
     active_overrides: ActiveOverrides,
     /// The revision of the overrides that was last applied successfully.
@@ -142,6 +143,7 @@ impl Composer {
     pub(crate) fn compose(&mut self, document: &Document) -> Result<(), ComposeError> {
         // Refresh the overrides before any step can fail. Otherwise `next_expiry` could stay in the past and wake the loop constantly.
         self.active_overrides = ActiveOverrides::from(self.renderer.fleet.overrides.newest());
+        // A state override supersedes a state that an operator set manually, so discard those manual states.
         self.active_overrides
             .servers
             .release_manual_states(self.renderer.inspector.manual_states());
@@ -209,7 +211,6 @@ impl Composer {
         }
     }
 
-    /// Records that HAProxy now runs the desired configuration.
     pub(crate) fn mark_applied(&mut self) {
         self.applied_endpoints = self
             .desired

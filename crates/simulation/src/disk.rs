@@ -118,7 +118,8 @@ impl MemoryStorage {
         });
     }
 
-    /// Discards the data that an injected [`DurabilityBug`] loses in a power failure.
+    /// Discards the acknowledged data that an injected [`DurabilityBug`] loses in a power failure. Does nothing without
+    /// a bug.
     pub fn lose_power(&self) {
         let state = &mut *self.state.lock();
         let Some(FaultySync { bug, synced, .. }) = &state.faulty_sync else {
@@ -287,6 +288,7 @@ impl Storage for MemoryStorage {
         }
         self.write(|state| {
             state.owner = Some(node.clone());
+            // A generation is at least the time in milliseconds, as `Storage::begin_generation` requires.
             let now = u64::try_from(now_ms).unwrap_or_default();
             state.generation = state.generation.saturating_add(1).max(now);
             state.generation
@@ -329,14 +331,14 @@ impl Storage for MemoryStorage {
     }
 
     fn promise(&self, term: Term, leader: &NodeId) -> Result<Term, StoreError> {
-        let check = |state: &DiskContent| {
+        let repeated_or_rejected = |state: &DiskContent| {
             let promises = Promises {
                 highest_term: state.term,
                 last_promise: state.last_promise.clone(),
             };
             promises.check(term, leader)
         };
-        if let Some(outcome) = self.read(check)? {
+        if let Some(outcome) = self.read(repeated_or_rejected)? {
             return Ok(outcome);
         }
         self.write(|state| {

@@ -16,6 +16,7 @@ const FORGED_ZONE: &str = "forged-zone";
 /// The node whose certificate is used to send forged gossip.
 const FORGER: usize = 3;
 
+/// Gossip keeps the highest version of each entry, and this one exceeds every genuine version.
 const FUTURE_ENTRY_VERSION: u64 = 1_000_000;
 
 /// Sends `gossip` to node `receiver` and asserts that the call succeeds.
@@ -137,7 +138,8 @@ fn forged_gossip_causes_no_panic_and_clears_when_the_victim_restarts() {
     fleet.node(victim).start_agent();
     wait_until_recovered(&fleet, receiver, victim, first_generation);
 
-    // Forge a future generation. The victim exits again, and restarts with an even higher generation.
+    // Forge a generation one hour ahead (generations are in ms). The victim exits again, and restarts with a higher
+    // one.
     let future_generation = peer_status(&fleet, receiver, victim).generation + 3_600_000;
     send_gossip(
         &fleet,

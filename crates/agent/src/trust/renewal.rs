@@ -4,9 +4,10 @@
 //! briefly are while being replaced one by one, the previous credentials stay in use and `hafleet status` reports the
 //! error.
 //!
-//! The node renews its own certificate with the fleet's intermediate CA, either in the last third of the certificate's
-//! lifetime or when another CA issued it. If the fleet has no intermediate CA, a certificate that came from a per-node
-//! CA (configured in one node's `agent.toml`) is renewed by a live node that has a per-node CA.
+//! The node renews its own certificate with the *fleet's intermediate CA*, whose key all nodes share through the
+//! secrets. It does so in the last third of the certificate's lifetime, or if another CA issued it. A fleet without
+//! that CA may have *per-node CAs*, each configured in one node's `agent.toml`. A certificate from a per-node CA is
+//! renewed by any live node that has such a CA.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -44,7 +45,7 @@ const RENEWAL_INTERVAL: SignedDuration = SignedDuration::from_secs(60);
 /// How long a permanently removed node may still rejoin automatically, in case the removal was a mistake.
 const REJOIN_GRACE_PERIOD_MS: i64 = 30 * 24 * 3_600_000;
 
-/// The delay before retrying to store a pending CA while there is no leader.
+/// The retry delay of [`RenewalLoop::store_pending_ca`] while there is no leader.
 const NO_LEADER_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 enum StoreCaOutcome {
@@ -107,7 +108,6 @@ impl RenewalLoop {
         }
     }
 
-    /// Reloads the credentials if their files have changed.
     fn reload(&mut self) -> Result<(), String> {
         let files = node_certificate::current_files(&self.config);
         let digests = file_digests(&files).map_err(|error| error.to_string())?;
@@ -226,7 +226,8 @@ impl RenewalLoop {
         self.credentials.set_removed_nodes(removed.collect());
     }
 
-    /// Renews the certificate if it is due, with the fleet's CA if there is one and otherwise through another node.
+    /// Renews the certificate if it is due, or if the fleet's intermediate `ca` did not sign it. Without `ca`, requests
+    /// the renewal from another node, unless a root CA issued the certificate directly.
     async fn renew_if_due(&mut self, ca: Option<&IntermediateCa>) -> Result<(), String> {
         let details = self.credentials.certificate_details();
         let now = Timestamp::now();
@@ -258,19 +259,20 @@ impl RenewalLoop {
         let candidates: Vec<NodeId> = {
             let view = view.borrow();
             let live = view.live();
+            // A node with a join listener has a CA, with which it certifies joining nodes.
             let candidates = live.filter(|member| member.report.join_address.is_some());
             candidates.map(|member| member.report.id.clone()).collect()
         };
         let mut failure = "no live node has an intermediate CA".to_owned();
         for node in candidates {
-            let key = SigningRequest::generate().map_err(|error| error.to_string())?;
+            let signing_request = SigningRequest::generate().map_err(|error| error.to_string())?;
             let response = match Peer::new(&self.cluster, &node) {
-                Ok(peer) => peer.renew(key.csr().to_vec()).await,
+                Ok(peer) => peer.renew(signing_request.csr().to_vec()).await,
                 Err(error) => Err(error.to_string()),
             };
             match response {
                 Ok(certificate) => {
-                    let issued = key.with_certificate(certificate);
+                    let issued = signing_request.with_certificate(certificate);
                     let replaced = issued.replace(&node_certificate::current_files(&self.config));
                     return replaced.map_err(|error| error.to_string());
                 }

@@ -42,7 +42,8 @@ impl SpecWriter {
         expected: Option<Revision>,
         mut intent: WriteIntent,
     ) -> Result<WriteResult, Failure> {
-        // A call can share a revision with other calls only if it uses none of these options.
+        // A call can be batched only if it has no expected revision or comment, is not forced, and does not skip
+        // routing tests.
         let can_batch = expected.is_none()
             && intent.comment.is_empty()
             && !intent.force
@@ -78,12 +79,12 @@ impl SpecWriter {
         // Also drop calls that were cancelled.
         pending.retain(|call| !Arc::ptr_eq(&call.edits, edits) && !call.reply.is_closed());
         let mut taken = 0;
-        let is_taken = |call: &mut PendingEdit| {
+        let belongs_in_batch = |call: &mut PendingEdit| {
             let is_taken = call.author == author && taken < MAX_BATCH_SIZE;
             taken += usize::from(is_taken);
             is_taken
         };
-        pending.extract_if(.., is_taken).collect()
+        pending.extract_if(.., belongs_in_batch).collect()
     }
 
     /// Commits `edits` together with the pending calls of `author`, and replies to those calls.

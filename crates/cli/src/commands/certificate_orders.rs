@@ -119,7 +119,7 @@ pub(super) fn table(list: &v1::ListCertificatesResponse) -> String {
     }
 }
 
-/// Formats an order's problems as lines below the table, because CA errors are too long for a cell.
+/// Formats an order's error, the CA's explanation URL and any pending revocation, which are too long for a table cell.
 fn format_problems(order: &v1::CertificateOrder) -> String {
     let name = &order.name;
     let next_attempt = order.next_attempt.as_ref().and_then(to_timestamp);
@@ -146,7 +146,7 @@ fn format_problems(order: &v1::CertificateOrder) -> String {
             ),
         ),
     ];
-    let lines = lines.into_iter().filter(|(problem, _)| !problem.is_empty());
+    let lines = lines.into_iter().filter(|(field, _)| !field.is_empty());
     lines.map(|(_, line)| line).collect()
 }
 

@@ -11,12 +11,11 @@ use super::encoding;
 use crate::commands::read_bytes;
 use crate::failure::Failure;
 
-/// Reads the files that `loaded` references, keyed by entry name. Paths are relative to `directory`, which holds the
-/// spec.
+/// Reads the files that `loaded` references, keyed by entry name. Paths are relative to the spec's `directory`.
 ///
-/// An entry that has a digest (`sha256`) needs no `from` file. Its content is then read from the file that is named
-/// after the entry, which `hafleet spec get --into` writes. If that file is absent or has another digest, the entry is
-/// skipped, because the fleet may already have the content.
+/// If an entry has a digest (`sha256`), its `from` file may be unset or missing. The content is then read from the file
+/// that is named after the entry, which `hafleet spec get --into` writes. If that file is absent or has another digest,
+/// the entry is skipped, because the fleet may already have the content.
 ///
 /// # Errors
 /// Fails if a file is unreadable, is not a regular file, or has content that a spec does not allow.

@@ -1,5 +1,5 @@
 //! The client side of the peer protocol. In its messages, `stamp` is a revision ID, `origin` a fleet ID, `text` an
-//! attachment, and `lacking` lists the attachments that the peer is missing.
+//! attachment (a file that the spec refers to), and `lacking` lists the attachments that the peer is missing.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +22,8 @@ pub enum PeerCallError {
     /// The RPC timed out, but the peer may have executed it.
     #[error("no response within {0:?}")]
     TimedOut(Duration),
-    /// The peer has made a conflicting promise, and requires a term above the given one.
+    /// The peer has promised a later term, or this term to another leader. The caller must claim a term above the given
+    /// one.
     #[error("the peer has already seen term {0}")]
     LaterTerm(Term),
     #[error("not found on the peer")]
@@ -72,7 +73,7 @@ pub(crate) struct PeerHandle {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PushOutcome {
     Stored,
-    /// The push must be repeated with a longer ancestry.
+    /// The push must be repeated with a longer *ancestry*, the list of IDs of the revision's predecessors.
     NeedsAncestry,
     /// The peer holds a different history, and keeps the pushed revision as a conflict.
     Rejected,

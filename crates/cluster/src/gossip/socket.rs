@@ -1,4 +1,4 @@
-//! Chitchat's transport. Outgoing messages are queued on the link to the peer, and incoming ones come from the inbox.
+//! The transport for `chitchat`, the gossip library. It sends on peer connections and receives from an inbox channel.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,7 +14,8 @@ use crate::limits::MAX_FRAME_LEN;
 
 /// Sends frames to peers without blocking. A frame is dropped if the queue is full, as a datagram would be.
 pub(crate) trait FrameSender: Send + Sync + 'static {
-    /// Queues a frame for `to`. `is_opening` marks a `Syn`, which starts an exchange and may be sent to another peer.
+    /// Queues a frame for `to`. `is_opening` marks a `Syn`, which starts an exchange and so may be redirected to
+    /// another peer.
     fn send_frame(&self, to: SocketAddr, frame: Bytes, is_opening: bool);
 }
 

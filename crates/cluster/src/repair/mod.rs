@@ -86,6 +86,7 @@ pub(crate) struct Repairer {
     pub(crate) documents: Arc<Documents>,
     pub(crate) links: Arc<Links>,
     pub(crate) view: watch::Receiver<Arc<View>>,
+    /// How long to wait for the leader's push of a revision before fetching it.
     pub(crate) push_grace_period: Duration,
     /// The polling interval when the view does not change.
     pub(crate) interval: Duration,
@@ -94,6 +95,7 @@ pub(crate) struct Repairer {
 
 impl Repairer {
     pub(crate) async fn run(mut self) {
+        // Accept no document until the revocation lists have been fetched (invariant I11).
         tokio::select! {
             () = self.stop.cancelled() => return,
             () = self.documents.revocation_check().wait_until_finished() => {}
@@ -116,8 +118,7 @@ impl Repairer {
         }
     }
 
-    /// Performs the fetches that are due for one document. Returns the delay until the next attempt, if one is
-    /// scheduled.
+    /// Performs the due fetches for one document. Returns the delay until the next attempt, if one is scheduled.
     async fn repair_document(&self, state: &mut RepairState, view: &View) -> Option<Duration> {
         for _ in 0..BATCH_SIZE {
             match state.next(view, &self.documents, Instant::now()) {

@@ -14,7 +14,7 @@ use hafleet_kit::abridged;
 use hafleet_model::NodeId;
 use hafleet_model::report::NodeCondition;
 
-/// Builds the status of all DNS names and nodes after a round.
+/// Builds the status of all DNS names and nodes after one `round` of publishing. `claimant` is this node as the leader.
 pub(super) fn list_response(
     claimant: &Claimant,
     nodes: &BTreeMap<NodeId, NodeObservation>,
@@ -129,7 +129,8 @@ fn timestamp(at: SystemTime) -> pbjson_types::Timestamp {
     convert::timestamp(i64::try_from(since.as_millis()).unwrap_or(i64::MAX))
 }
 
-/// Returns the conditions for DNS names that are unpublished, held back or out of sync.
+/// Returns the conditions for DNS names whose changes the publisher is withholding (`held_back` has the reasons), or
+/// whose records are out of sync. The condition is `Unpublished` for names without records, and otherwise `Names`.
 pub(crate) fn name_conditions(round: &RoundReport) -> BTreeMap<NodeCondition, String> {
     let names = round.names.iter();
     let affected = names.filter(|name| !name.held_back.is_empty() || !name.is_in_sync());

@@ -119,6 +119,7 @@ impl Updater {
         let binary = binary.map_err(UpdateError::invalid)?;
         let target = Target::lock(&settings.config_file)?;
 
+        // A `.regions` file beside the configuration lists the regions that supplied servers, which may not be skipped.
         let recorded_regions = target.read_regions()?;
         let previous_regions = recorded_regions.clone().unwrap_or_default();
         let inventory = tokio::time::timeout(

@@ -415,8 +415,7 @@ fn rendered_with_certificate(pem: &str, sha1: &str) -> RenderedConfig {
     .unwrap()
 }
 
-/// Returns the state of a process that serves the fingerprint `sha1`: `None` if not queried, `Some(None)` if not
-/// loaded.
+/// Returns the state of a process that serves the fingerprint `sha1`: `None` if unqueried, `Some(None)` if not loaded.
 fn running_with_certificate(previous: &RenderedConfig, sha1: Option<Option<&str>>) -> RuntimeState {
     let served = sha1.map(|sha1| ("/data/www".to_owned(), sha1.map(str::to_owned)));
     RuntimeState {

@@ -1,5 +1,5 @@
 //! Plans runtime changes to raw servers, which are defined in HAProxy configuration text instead of the spec's fields.
-//! A [`TextServer`] is such a server's parsed line, and `desired.raw_servers()` holds its override.
+//! A [`TextServer`] is such a server's parsed line. Its state override, if any, is in `desired.raw_servers()`.
 //!
 //! Only lines that were changed, added or removed since the last apply produce steps. External runtime changes to these
 //! servers are not treated as drift.
@@ -26,7 +26,7 @@ pub(super) fn compare(
         };
         for (server_name, server) in &backend.servers {
             let target = ServerRef::new(backend_name, server_name);
-            let raw_server = || {
+            let find_raw_server = || {
                 let mut raw_servers = desired.raw_servers().iter();
                 raw_servers.find(|raw_server| {
                     (&raw_server.backend, &raw_server.name) == (backend_name, server_name)
@@ -37,7 +37,7 @@ pub(super) fn compare(
                 Some(previous) => {
                     compare_server(builder, backend, target.clone(), previous, server)?;
                     // An override takes precedence over `disabled`.
-                    let has_override = raw_server().is_some_and(|raw_server| {
+                    let has_override = find_raw_server().is_some_and(|raw_server| {
                         let previous_override = applied.raw_server_override(raw_server);
                         raw_server.admin_override.or(previous_override).is_some()
                     });
@@ -51,11 +51,12 @@ pub(super) fn compare(
                 }
                 None => {
                     let admin_override =
-                        raw_server().and_then(|raw_server| raw_server.admin_override);
+                        find_raw_server().and_then(|raw_server| raw_server.admin_override);
                     add(builder, running, backend, target, server, admin_override)?;
                 }
             }
         }
+        // `leaving` holds servers that an earlier apply removed, but whose deletion from HAProxy may still be pending.
         let was_applied = |server: &str| {
             let target = ServerRef::new(backend_name, server).to_string();
             previous_servers.contains_key(server) || applied.leaving.contains(&target)

@@ -18,7 +18,6 @@ use tonic::{Code, Request, Response, Status};
 
 use progress::Departure;
 
-/// The interval between polls of the DNS status and the node.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A stream of the node's current drain progress, followed by every change.

@@ -1,7 +1,7 @@
 //! Decides when a drained node can be stopped.
 //!
-//! The node must be out of DNS and resolver caches, hold no floating IP, and have no connections. This module does no
-//! I/O: the caller supplies the responses of the leader and the node, and the time.
+//! The node must be out of DNS and resolver caches, hold no floating IP (a VIP or Elastic IP), and have no connections.
+//! This module does no I/O: the caller supplies the responses of the leader and the node, and the time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -106,8 +106,8 @@ impl Departure {
             let message = format!("{} has not been read yet", name.name);
             return DnsProgress::Unknown(with_reasons(&message, &name.held_back));
         }
-        // The TTL starts once the removal has propagated (`in_sync_at`). If `changed_at` is `None`, an earlier leader
-        // removed the node, and the time of propagation is unknown.
+        // The TTL starts when this function first sees that the removal has propagated (`in_sync_at`). If `changed_at`
+        // is `None`, an earlier leader removed the node, and the time of propagation is unknown.
         let propagated_at = match (history.removed_at, &name.changed_at, &name.in_sync_at) {
             (Some(removed_at), _, _) => removed_at,
             (None, Some(_), None) => return DnsProgress::Propagating(name.name.clone()),
