@@ -1,4 +1,4 @@
-//! Tests of when the startup revocation check is complete.
+//! Tests of when a starting node has waited long enough for its peers' certificate revocation lists.
 
 use std::collections::BTreeMap;
 

@@ -30,7 +30,7 @@ async fn change_coinciding_with_timer_is_not_lost() {
     // Drain the notifications caused by the first round.
     while control_loop.changed().now_or_never().is_some() {}
 
-    // The timer round must either handle this change itself or leave it pending for the next round.
+    // The timer round must either handle this change, which updates `last_drift_check`, or leave it pending.
     control_loop.overrides.mark_changed();
     let previous_drift_check = control_loop.last_drift_check;
     control_loop.reconcile(Activation::Timer).await;

@@ -1,4 +1,4 @@
-//! Verifies that the simulation detects every injected flaw.
+//! Verifies that the simulation detects every *flaw*: a deliberate bug, injected for mutation testing.
 
 use std::collections::BTreeSet;
 

@@ -18,7 +18,7 @@ const OLD_PROCESS_THRESHOLD: u32 = 5;
 fn haproxy_down_problem(report: &NodeReport, level: Level) -> Problem {
     let id = &report.id;
     let (pid, stall_reason) = (report.data_plane.pid, report.data_plane.standstill);
-    let (cause, next) = match (pid.zip(stall_reason), &report.apply) {
+    let (cause, next_step) = match (pid.zip(stall_reason), &report.apply) {
         (Some((pid, StallReason::Stopped)), _) => (
             format!("Process {pid} is suspended (SIGSTOP); SIGCONT resumes it"),
             format!("`kill -CONT {pid}` on the node"),
@@ -41,7 +41,7 @@ fn haproxy_down_problem(report: &NodeReport, level: Level) -> Problem {
     };
     Problem {
         cause,
-        next,
+        next: next_step,
         ..problem(
             "haproxy-down",
             level,
@@ -86,7 +86,7 @@ pub(crate) fn outdated_haproxy_problem<'a>(
     let (_, running, installed) = outdated.first()?;
     let nodes: Vec<_> = outdated
         .iter()
-        .map(|(outdated, ..)| outdated.id.to_string())
+        .map(|(report, ..)| report.id.to_string())
         .collect();
     let verb = if nodes.len() == 1 { "runs" } else { "run" };
     let sentence = format!(
@@ -171,7 +171,8 @@ impl HealthSnapshot<'_> {
     fn stale_config_problem(&self, report: &NodeReport) -> Option<Problem> {
         let id = &report.id;
         let has_failed = matches!(report.apply, ApplyState::Failed { .. });
-        // `tries` is set on a canary, which reports the candidate spec as its `own_configuration`.
+        // A canary (`tries` is set) reports its candidate spec as `own_configuration`, like a user's local
+        // configuration.
         let local_config = report.own_configuration.as_ref();
         if let Some(local_config) = local_config.filter(|_| report.tries.is_some() && !has_failed) {
             // The `rollout` problem covers healthy canaries, so only a failure is reported here.
@@ -209,7 +210,7 @@ impl HealthSnapshot<'_> {
             running,
         } = &report.apply
         {
-            let (suffix, next) = match running {
+            let (suffix, next_step) = match running {
                 Some(running) if running != revision => (
                     format!(" and still runs {running}"),
                     format!("fix the cause, or run `hafleet rollback {running}`"),
@@ -218,7 +219,7 @@ impl HealthSnapshot<'_> {
             };
             return Some(Problem {
                 cause: truncate_text(error),
-                next,
+                next: next_step,
                 ..problem(
                     "spec-refused",
                     Level::Warning,
@@ -238,9 +239,9 @@ impl HealthSnapshot<'_> {
             });
         }
         let written_at_ms = self.spec?.written_at_ms;
-        let age = self.now_ms.saturating_sub(written_at_ms);
+        let spec_age_ms = self.now_ms.saturating_sub(written_at_ms);
         let running = report.apply.running();
-        (running != Some(newest) && age > MAX_APPLY_LAG_MS).then(|| {
+        (running != Some(newest) && spec_age_ms > MAX_APPLY_LAG_MS).then(|| {
             let state = running.map_or("runs no spec".to_owned(), |running| {
                 format!("still runs spec {running}")
             });
@@ -250,7 +251,7 @@ impl HealthSnapshot<'_> {
                 ..problem(
                     "node-behind",
                     Level::Warning,
-                    format!("{id} {state}; {newest} is {} old", format_duration_ms(age)),
+                    format!("{id} {state}; {newest} is {} old", format_duration_ms(spec_age_ms)),
                 )
             }
         })

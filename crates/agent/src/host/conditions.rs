@@ -1,7 +1,7 @@
 //! Detects faults in the host's disk, addresses, ports and network paths, and questionable settings in `agent.toml`.
 //!
-//! Only the node itself can observe these conditions. Without its report, it would look healthy to its peers. Among the
-//! released condition names, `Path` is an unreachable peer, `Twin` a duplicate node ID and `Clear` a missing TLS setup.
+//! Only the node itself can observe these *conditions*, so it gossips them in its report's `troubles`. Among their
+//! released names, `Path` is an unreachable peer, `Twin` a duplicate node ID and `Clear` a missing TLS setup.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -119,13 +119,13 @@ fn config_conditions(config: &Config) -> BTreeMap<NodeCondition, String> {
             unresolved
         })
         .unwrap_or_default();
-    let users = (!unknown_users.is_empty()).then(|| unknown_users.join(", "));
+    let unknown_users_detail = (!unknown_users.is_empty()).then(|| unknown_users.join(", "));
     let plaintext_address = config
         .elb
         .as_ref()
         .and_then(elb::Settings::plaintext_address);
     let conditions = [
-        (NodeCondition::Users, users),
+        (NodeCondition::Users, unknown_users_detail),
         (
             NodeCondition::Clear,
             plaintext_address.map(|address| address.to_string()),
@@ -208,10 +208,10 @@ impl Reconcile for HostMonitor {
             .filter_map(|(kind, detail)| Some((kind, detail?)));
         let spec = self.specs.newest();
         let spec = spec.as_ref().map(|newest| &newest.spec);
-        let list_conditions = block_in_place(|| self.lists.conditions(spec)).into_iter();
-        let list_conditions = list_conditions.filter_map(|(kind, detail)| Some((kind, detail?)));
+        let address_list_conditions = block_in_place(|| self.lists.conditions(spec)).into_iter();
+        let address_list_conditions = address_list_conditions.filter_map(|(kind, detail)| Some((kind, detail?)));
         let conditions: BTreeMap<_, _> = conditions
-            .chain(list_conditions)
+            .chain(address_list_conditions)
             .chain(self.config_conditions.clone())
             .collect();
         if conditions == self.reported_conditions {

@@ -40,7 +40,7 @@ pub(crate) fn apply_edits(
     edits: &[v1::SpecEdit],
     parse: impl Fn(&str) -> Result<Arc<LoadedSpec>, Diagnostics>,
 ) -> Result<Option<String>, Failure> {
-    // Patching only an `Excerpt` is faster, and works for nearly all specs. Fall back to the whole text.
+    // An excerpt (two list items) is faster to patch, and works for nearly all specs. Fall back to the whole text.
     if let Ok(result) = try_apply_edits(text, spec, edits, &parse, PatchScope::Excerpt) {
         return Ok(result);
     }
@@ -94,7 +94,6 @@ fn merge(source: &mut Value, before: &Value, after: &Value) {
     }
 }
 
-/// Implements [`apply_edits`] for one choice of `scope`.
 fn try_apply_edits(
     text: &str,
     spec: &Spec,
@@ -104,7 +103,8 @@ fn try_apply_edits(
 ) -> Result<Option<String>, Failure> {
     let use_excerpts = scope == PatchScope::Excerpt;
     let mut desired = spec.clone();
-    // `None` for YAML. The attempt is cheap, because it fails at the first character or the first unquoted word.
+    // A spec may also be JSON. `patched` then ignores the edits, and `edit_json` rewrites the text after the loop.
+    // For YAML this is `None`. The attempt is cheap, because it fails at the first character or unquoted word.
     let json = serde_json::from_str(text).ok();
     let mut patched = SpecText::from(text.to_owned());
     patched.is_json = json.is_some();
@@ -150,7 +150,7 @@ fn try_apply_edits(
             }
         }
     }
-    // Verify that the edited text parses to the edited spec.
+    // If anything changed, produce the final text and verify that it parses to the edited spec.
     if desired == *spec {
         return Ok(None);
     }
@@ -195,7 +195,7 @@ impl Excerpt {
         // Convert the line numbers to byte offsets.
         let mut line_ends = text.match_indices('\n').map(|(offset, _)| offset + 1);
         let start = match lines.start.checked_sub(1) {
-            Some(before) => line_ends.nth(before)?,
+            Some(previous_line) => line_ends.nth(previous_line)?,
             None => 0,
         };
         let end = line_ends.nth(lines.len() - 1)?;
@@ -358,10 +358,10 @@ impl<'a> ItemEdit<'a> {
                 if let Some(item) = list.get_mut(index) {
                     *item = changed;
                 }
-                let item =
+                let item_route =
                     parent.with_keys([key(T::LIST), Component::Index(index - text.skipped_items)]);
                 let mut fields = self.fields.iter();
-                fields.try_for_each(|(key, value)| text.set(&item, key, value))
+                fields.try_for_each(|(key, value)| text.set(&item_route, key, value))
             }
         }
     }
@@ -382,7 +382,6 @@ fn differences<T: NamedItem>(existing: &T, requested: &T) -> String {
     descriptions.collect::<Vec<_>>().join(", ")
 }
 
-/// Serialises `item` to the fields that a spec would contain.
 fn to_fields<T: NamedItem>(item: &T) -> Fields {
     match serde_json::to_value(item) {
         Ok(Value::Object(fields)) => fields,

@@ -84,7 +84,7 @@ impl Peer for PeerService {
         Ok(Response::new(stream))
     }
 
-    /// Promises the term to the calling leader. Returns the newest revision ID of each document kind the caller knows.
+    /// Promises the term to the calling leader. Returns the *head* (newest revision ID) of each kind the caller knows.
     async fn heads(
         &self,
         request: Request<proto::HeadsRequest>,
@@ -116,7 +116,7 @@ impl Peer for PeerService {
         require_node_caller(&request)?;
         let membership = Arc::clone(&self.membership);
         let lookup = self.run_handler(move |_| {
-            // A refresh that is blocked on the disk counts as a stall.
+            // The periodic membership refresh holds this lock. If it is stuck on the disk, report this node as stalled.
             let membership = membership
                 .try_lock_for(MEMBERSHIP_LOCK_TIMEOUT)
                 .ok_or(HandlerError::Stalled)?;
@@ -212,6 +212,7 @@ impl Peer for PeerService {
         }))
     }
 
+    /// Returns the secrets' encryption key with the ID `key`, encrypted (*sealed*) for the public key `recipient`.
     async fn share_key(
         &self,
         request: Request<proto::ShareKeyRequest>,

@@ -101,7 +101,7 @@ pub async fn rotate_key(
     Ok(written.into_response(&audit))
 }
 
-/// Finds the references to certificates. That renders the spec, so it needs a permit.
+/// Finds where the spec uses each certificate. This renders the spec, so `permits` limits concurrent calls.
 async fn certificate_usage<T>(
     writer: &CertificateWriter,
     permits: &Permits,

@@ -35,8 +35,8 @@ pub(crate) async fn page(
         0 => "No denied calls".to_owned(),
         denied => format!("{} denied", formatting::plural(denied, "call")),
     };
-    let missing = formatting::names(response.missing.iter().map(String::as_str));
-    let facts = [html! { @if !missing.is_empty() { "records missing from " (missing) } }];
+    let missing_nodes = formatting::names(response.missing.iter().map(String::as_str));
+    let facts = [html! { @if !missing_nodes.is_empty() { "records missing from " (missing_nodes) } }];
     let rows = html! {
         tbody #records {
             @for record in &response.records {
@@ -56,6 +56,7 @@ pub(crate) async fn page(
             }
         }
     };
+    // Each column is a heading and a CSS class. Narrow screens hide the classes `less` and `minor`.
     let columns = [
         ("Time", ""),
         ("Caller", ""),

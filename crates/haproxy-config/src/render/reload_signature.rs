@@ -1,7 +1,7 @@
-//! Per-section digests of the parts of a configuration that only a reload can change.
+//! The *reload signature*: per-section digests of the parts of a configuration that only a reload can change.
 //!
-//! Agents store the signature in `applied.json`, so it should stay the same between releases. Otherwise an upgrade
-//! reloads HAProxy, unless the configuration's digest is unchanged.
+//! Agents store the signature in `applied.json`, so its computation should not change between releases. If it does, an
+//! upgrade reloads HAProxy, unless the whole configuration is identical to the applied one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -34,7 +34,8 @@ impl ReloadSignature {
                 let header = format!("{first} {name}").trim_end().to_owned();
                 sections.push((header, String::new()));
             } else if sections.is_empty() && !first.is_empty() {
-                // This label is stored and compared, so it must not be reworded.
+                // Lines before the first section get this header. It is stored and compared, so it must not be
+                // reworded.
                 sections.push(("the beginning".to_owned(), String::new()));
             }
             if let Some((_, text)) = sections.last_mut() {
@@ -61,7 +62,7 @@ impl ReloadSignature {
             return None;
         }
         let (old, new) = (earlier.by_header(), self.by_header());
-        let keys_without = |sections: &BTreeMap<&str, Vec<Digest>>,
+        let headers_only_in_first = |sections: &BTreeMap<&str, Vec<Digest>>,
                             others: &BTreeMap<&str, Vec<Digest>>| {
             let keys = sections.keys().filter(|key| !others.contains_key(*key));
             keys.map(|key| (*key).to_owned()).collect::<Vec<_>>()
@@ -72,8 +73,8 @@ impl ReloadSignature {
             .map(|(key, _)| (*key).to_owned());
         let parts = [
             ("changed", changed.collect()),
-            ("added", keys_without(&new, &old)),
-            ("removed", keys_without(&old, &new)),
+            ("added", headers_only_in_first(&new, &old)),
+            ("removed", headers_only_in_first(&old, &new)),
         ];
         let mut description = String::new();
         for (verb, headers) in parts {
@@ -97,10 +98,10 @@ impl ReloadSignature {
             .sections
             .iter()
             .skip_while(|section| !is_backend(section));
-        let has_same_defaults =
+        let backends_share_defaults =
             !from_first_backend.any(|(header, _)| header.starts_with("defaults"));
         let others = self.sections.iter().filter(|section| !is_backend(section));
-        has_same_defaults.then(|| others.collect())
+        backends_share_defaults.then(|| others.collect())
     }
 
     pub fn backends(&self) -> BTreeSet<&str> {

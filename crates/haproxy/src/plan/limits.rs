@@ -4,8 +4,9 @@ use super::FrontendState;
 use super::{PlanBuilder, RuntimeState, ServerRef, Step};
 use crate::render::RenderedConfig;
 
-/// Adds the steps that enable all frontends and set the connection limits of `desired`, or returns the reason why a
-/// reload is required. If the configuration `is_unchanged`, any difference is reported as drift.
+/// Adds the steps that enable all frontends and set the connection limits of `desired`, or returns why a reload is
+/// required. A frontend's or server's limit counts as *drift* (a manual change) only if the configuration
+/// `is_unchanged`.
 pub(super) fn compare(
     builder: &mut PlanBuilder,
     running: &RuntimeState,

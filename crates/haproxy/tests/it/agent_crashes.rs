@@ -1,5 +1,6 @@
-//! Kills (SIGKILL) or freezes (SIGSTOP) the agent at every step of a handover under traffic. Connections must recover,
-//! and the next agent must clean up. The agent under test, the *victim*, is a child process that runs [`victim_agent`].
+//! Kills (SIGKILL) or freezes (SIGSTOP) the agent at every step of a *handover*, in which a reload moves traffic to the
+//! new HAProxy process. Connections must recover, and the next agent must clean up. The agent under test, the *victim*,
+//! is a child process that runs [`victim_agent`].
 
 use std::net::SocketAddr;
 use std::path::Path;

@@ -1,6 +1,6 @@
-//! The built-in checks. Each load balancer contributes a *part*, its data for the check. A check evaluates each part
-//! to a *verdict* with a status ([`Standing`]), and its result ([`Answer`]) has the worst of these statuses: one
-//! CRITICAL node fails the check, and otherwise one UNKNOWN node makes it UNKNOWN.
+//! The built-in checks. Each load balancer contributes a *part*: its data for the check. The check turns each part into
+//! a *verdict*, which has a Nagios-style status ([`Standing`]). The overall result ([`Answer`]) has the worst status:
+//! one CRITICAL node fails the check, and otherwise one UNKNOWN node makes it UNKNOWN.
 
 mod certificates;
 mod connections;
@@ -50,8 +50,8 @@ impl Check {
             Self::Converged(_) | Self::Health(_) => {}
             Self::Connections(_) => request.counters = true,
             Self::Certificates(check) => {
-                let [warn, crit] = check.thresholds();
-                request.certificates_until = Some(now + warn.max(crit));
+                let [warn_period, crit_period] = check.thresholds();
+                request.certificates_until = Some(now + warn_period.max(crit_period));
             }
             Self::Security(_) => request.problems = true,
         }
@@ -110,7 +110,7 @@ fn from_verdicts(mut verdicts: Vec<Verdict>, summary: String, performance: Vec<D
     }
 }
 
-/// Applies `evaluate` to each node's server counts for `backend`. If no node has it, the error is an UNKNOWN result.
+/// Applies `evaluate` to each node's server counts for `backend`. Fails with an UNKNOWN result if no node has it.
 fn backend_verdicts(
     gathered: &GatheredParts,
     backend: &str,

@@ -1,4 +1,5 @@
-//! Tests of the built-in checks. Servers are given as (state, count) pairs; `standing` is a check's status.
+//! Tests of the built-in checks. A *part* is one node's data for a check, and `standing` is the check's status. A
+//! *tally* counts a backend's servers, which these tests give as (state, count) pairs.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -468,7 +469,7 @@ fn problem(id: &str, level: Level, node: &str) -> Problem {
 
 #[test]
 fn security_is_unknown_for_agents_without_the_check() {
-    let audited = |id: &str, problems: Option<Vec<Problem>>| Part {
+    let security_part = |id: &str, problems: Option<Vec<Problem>>| Part {
         message: NodePart {
             agent_version: "0.1.0".into(),
             ..node(id)
@@ -479,8 +480,8 @@ fn security_is_unknown_for_agents_without_the_check() {
     let warning_on = |node| problem("secrets-open", Level::Warning, node);
     let two_nodes_with_warning = || {
         vec![
-            audited("lb1", Some(vec![warning_on("lb1")])),
-            audited("lb2", Some(vec![warning_on("lb2")])),
+            security_part("lb1", Some(vec![warning_on("lb1")])),
+            security_part("lb2", Some(vec![warning_on("lb2")])),
         ]
     };
     let answer = Check::Security(SecurityCheck {}).answer(
@@ -495,7 +496,7 @@ fn security_is_unknown_for_agents_without_the_check() {
     );
     let with_old_agent = two_nodes_with_warning()
         .into_iter()
-        .chain([audited("lb3", None)])
+        .chain([security_part("lb3", None)])
         .collect();
     let answer = Check::Security(SecurityCheck {})
         .answer(&gathered_parts(with_old_agent, vec![]), ALLOW_NO_MISSING);
@@ -505,11 +506,11 @@ fn security_is_unknown_for_agents_without_the_check() {
             .plugin_output()
             .contains("lb3: UNKNOWN: agent version 0.1.0 does not support")
     );
-    let healthy = vec![audited("lb1", Some(vec![]))];
+    let healthy = vec![security_part("lb1", Some(vec![]))];
     let answer = Check::Security(SecurityCheck {})
         .answer(&gathered_parts(healthy, vec![]), ALLOW_NO_MISSING);
     assert_eq!(answer.standing(), Standing::Ok);
-    let critical = vec![audited(
+    let critical = vec![security_part(
         "lb1",
         Some(vec![problem("key", Level::Critical, "lb1")]),
     )];

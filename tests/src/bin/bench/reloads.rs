@@ -28,6 +28,7 @@ pub(crate) fn measure(rounds: u32) -> Vec<Measurement> {
     let mut reloads = ReloadCounter::start(&fleet);
     let (load, mut latencies) = (start_load(&fleet), Vec::new());
     for round in 1..=rounds {
+        // Each spec sets a new marker in a response header, which forces a reload and shows when it is served.
         let marker = format!("reload-{round}");
         let started = Instant::now();
         let poller = spawn_marker_poller(fleet.outside(), targets(&fleet), marker.clone(), started);

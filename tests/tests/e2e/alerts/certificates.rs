@@ -44,12 +44,12 @@ pub(crate) fn upload_and_build_spec(fleet: &Fleet) -> String {
         &certificate.path("cert.pem"),
         &[],
     );
-    let tls = format!(
+    let bind_and_route = format!(
         "{{address: node, port: {PORT}, tls: {{certificates: [www.pem]}}}}], routes: [{{host: www.example.com, backend: app}}"
     );
     let server = fleet.outside_address();
     format!(
-        "version: 1\nfrontends: [{{name: web, binds: [{tls}], default_backend: app}}]\n\
+        "version: 1\nfrontends: [{{name: web, binds: [{bind_and_route}], default_backend: app}}]\n\
          backends:\n- {{name: app, servers: [{{name: s1, address: {server}, port: 8101}}]}}\n"
     )
 }

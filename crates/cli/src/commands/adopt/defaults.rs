@@ -44,8 +44,8 @@ pub(super) fn add_reload_directives(
         if !has_directive("load-server-state-from-file", "") {
             missing.push(LOAD_STATE);
         }
-        let indent = section.iter().find(|line| !line.trim().is_empty());
-        let indent = indent.map_or("    ", |line| &line[..line.len() - line.trim_start().len()]);
+        let first_nonblank_line = section.iter().find(|line| !line.trim().is_empty());
+        let indent = first_nonblank_line.map_or("    ", |line| &line[..line.len() - line.trim_start().len()]);
         let missing: Vec<_> = missing
             .iter()
             .map(|line| format!("{indent}{line}"))

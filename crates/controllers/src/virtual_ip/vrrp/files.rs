@@ -1,4 +1,4 @@
-//! The files through which the agent and the VRRP supervisor communicate, so that each can run without the other.
+//! The files shared by the agent and keepalived's *supervisor* (`hafleet agent vrrp`), so that each can run alone.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -199,7 +199,7 @@ async fn failure_detection(
     results
 }
 
-/// Returns the node to fail in `round`: the leader in every fourth round, otherwise a follower.
+/// Returns the number (from 1) of the node to fail in `round`: the leader in every fourth round, otherwise a follower.
 fn choose_victim(size: usize, leader: usize, round: u32) -> usize {
     let next = |number: usize| number % size + 1;
     if round.is_multiple_of(4) {
