@@ -118,8 +118,7 @@ impl MemoryStorage {
         });
     }
 
-    /// Discards the acknowledged data that an injected [`DurabilityBug`] loses in a power failure. Does nothing without
-    /// a bug.
+    /// Discards the data that an injected [`DurabilityBug`] loses in a power failure. Without a bug, does nothing.
     pub fn lose_power(&self) {
         let state = &mut *self.state.lock();
         let Some(FaultySync { bug, synced, .. }) = &state.faulty_sync else {

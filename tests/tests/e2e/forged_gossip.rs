@@ -138,8 +138,7 @@ fn forged_gossip_causes_no_panic_and_clears_when_the_victim_restarts() {
     fleet.node(victim).start_agent();
     wait_until_recovered(&fleet, receiver, victim, first_generation);
 
-    // Forge a generation one hour ahead (generations are in ms). The victim exits again, and restarts with a higher
-    // one.
+    // Forge a generation one hour ahead (generations are in ms). The victim exits again, and restarts above it.
     let future_generation = peer_status(&fleet, receiver, victim).generation + 3_600_000;
     send_gossip(
         &fleet,

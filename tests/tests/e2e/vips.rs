@@ -111,8 +111,7 @@ fn vip_fails_over_to_a_healthy_node() {
         is_named.then_some(()).ok_or(format!("{problems:?}"))
     });
 
-    // keepalived is not running yet, so no node can take the VIPs (`address-not-served`) or holds them
-    // (`address-nowhere`).
+    // keepalived is not running yet: no node can take the VIPs (`address-not-served`), and none holds them.
     fleet.apply_and_wait(1, &spec(&fleet));
     wait_for_problem(&fleet, "address-not-served", ProblemState::Reported);
     wait_for_problem(&fleet, "address-nowhere", ProblemState::Reported);

@@ -42,8 +42,7 @@ impl SpecWriter {
         expected: Option<Revision>,
         mut intent: WriteIntent,
     ) -> Result<WriteResult, Failure> {
-        // A call can be batched only if it has no expected revision or comment, is not forced, and does not skip
-        // routing tests.
+        // A call can be batched only if it has no expected revision or comment, and neither forces nor skips tests.
         let can_batch = expected.is_none()
             && intent.comment.is_empty()
             && !intent.force

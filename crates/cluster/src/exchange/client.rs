@@ -22,8 +22,7 @@ pub enum PeerCallError {
     /// The RPC timed out, but the peer may have executed it.
     #[error("no response within {0:?}")]
     TimedOut(Duration),
-    /// The peer has promised a later term, or this term to another leader. The caller must claim a term above the given
-    /// one.
+    /// The peer has seen a later term, or promised the caller's to another leader. Claim a term above the given one.
     #[error("the peer has already seen term {0}")]
     LaterTerm(Term),
     #[error("not found on the peer")]

@@ -14,8 +14,7 @@ use crate::limits::MAX_FRAME_LEN;
 
 /// Sends frames to peers without blocking. A frame is dropped if the queue is full, as a datagram would be.
 pub(crate) trait FrameSender: Send + Sync + 'static {
-    /// Queues a frame for `to`. `is_opening` marks a `Syn`, which starts an exchange and so may be redirected to
-    /// another peer.
+    /// Queues a frame for `to`. `is_opening` marks a `Syn`, which starts an exchange and may go to another peer.
     fn send_frame(&self, to: SocketAddr, frame: Bytes, is_opening: bool);
 }
 
