@@ -171,8 +171,7 @@ impl HealthSnapshot<'_> {
     fn stale_config_problem(&self, report: &NodeReport) -> Option<Problem> {
         let id = &report.id;
         let has_failed = matches!(report.apply, ApplyState::Failed { .. });
-        // A canary (`tries` is set) reports its candidate spec as `own_configuration`, like a user's local
-        // configuration.
+        // `own_configuration` is a user's local configuration or, on a canary (`tries` is set), the candidate spec.
         let local_config = report.own_configuration.as_ref();
         if let Some(local_config) = local_config.filter(|_| report.tries.is_some() && !has_failed) {
             // The `rollout` problem covers healthy canaries, so only a failure is reported here.

@@ -1,7 +1,8 @@
 //! Detects faults in the host's disk, addresses, ports and network paths, and questionable settings in `agent.toml`.
 //!
-//! Only the node itself can observe these *conditions*, so it gossips them in its report's `troubles`. Among their
-//! released names, `Path` is an unreachable peer, `Twin` a duplicate node ID and `Clear` a missing TLS setup.
+//! Only the node itself can observe these *conditions*, and it would look healthy to its peers. It therefore gossips
+//! them in its report's `troubles`. Among their released names, `Path` is an unreachable peer, `Twin` a duplicate node
+//! ID and `Clear` a missing TLS setup.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -101,7 +101,7 @@ pub async fn rotate_key(
     Ok(written.into_response(&audit))
 }
 
-/// Finds where the spec uses each certificate. This renders the spec, so `permits` limits concurrent calls.
+/// Finds where the spec uses each certificate. This renders the spec, so it is throttled like a preview of a spec.
 async fn certificate_usage<T>(
     writer: &CertificateWriter,
     permits: &Permits,

@@ -34,8 +34,7 @@ impl ReloadSignature {
                 let header = format!("{first} {name}").trim_end().to_owned();
                 sections.push((header, String::new()));
             } else if sections.is_empty() && !first.is_empty() {
-                // Lines before the first section get this header. It is stored and compared, so it must not be
-                // reworded.
+                // The header for lines before the first section. It is stored and compared, so do not reword it.
                 sections.push(("the beginning".to_owned(), String::new()));
             }
             if let Some((_, text)) = sections.last_mut() {

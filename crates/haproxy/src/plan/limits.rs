@@ -5,8 +5,7 @@ use super::{PlanBuilder, RuntimeState, ServerRef, Step};
 use crate::render::RenderedConfig;
 
 /// Adds the steps that enable all frontends and set the connection limits of `desired`, or returns why a reload is
-/// required. A frontend's or server's limit counts as *drift* (a manual change) only if the configuration
-/// `is_unchanged`.
+/// needed. A differing frontend or server limit is *drift* (a manual change) only if the configuration `is_unchanged`.
 pub(super) fn compare(
     builder: &mut PlanBuilder,
     running: &RuntimeState,
