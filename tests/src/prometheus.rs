@@ -46,7 +46,7 @@ pub enum AlertTiming {
     Shortened,
 }
 
-/// A Prometheus in the fleet's outside namespace, which is killed on drop.
+/// A Prometheus process that runs in the clients' network namespace and is killed on drop.
 #[derive(Debug)]
 pub struct Prometheus<'a> {
     fleet: &'a Fleet,

@@ -79,11 +79,11 @@ fn non_serving_node_is_removed_unless_a_probe_leaves_doubt() {
     let nodes = fleet(&[("a", healthy()), ("b", down.clone())]);
     assert_eq!(select_nodes(&nodes, &ids("a b"), 1).published, ids("a"));
     for probe in [ProbeResult::Succeeded, ProbeResult::Inconclusive] {
-        let unchecked = NodeObservation {
+        let maybe_serving = NodeObservation {
             probe: Some(probe),
             ..down.clone()
         };
-        let nodes = fleet(&[("a", healthy()), ("b", unchecked)]);
+        let nodes = fleet(&[("a", healthy()), ("b", maybe_serving)]);
         assert_eq!(select_nodes(&nodes, &ids("a b"), 1).published, ids("a b"));
     }
 }

@@ -73,8 +73,8 @@ impl ExternalFiles {
         self.0.keys().map(|path| path.display().to_string())
     }
 
-    /// Updates the fingerprint of `name` after its content was sent to the process. A file newer than [`MIN_FILE_AGE`]
-    /// keeps its old fingerprint, so that it is reported as changed again later.
+    /// Updates the fingerprint of `name` after its content was sent through the Runtime API. A file newer than
+    /// [`MIN_FILE_AGE`] keeps its old fingerprint, so that it is reported as changed again later.
     pub(crate) fn mark_reloaded(&mut self, name: &str) {
         let path = Path::new(name);
         let Some(fingerprint) = self.0.get_mut(path) else {
@@ -98,7 +98,6 @@ impl ExternalFiles {
     }
 }
 
-/// Collects the files that a configuration refers to.
 struct FileCollector {
     /// The directory against which relative certificate paths are resolved. `ca_base` does the same for CA files.
     crt_base: Option<PathBuf>,

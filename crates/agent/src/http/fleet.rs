@@ -27,7 +27,7 @@ pub(super) fn write_metrics(handles: &HttpHandles, exposition: &mut Exposition) 
     write_rollouts(handles, exposition, &status);
     write_agent(handles, exposition);
     write_certificates(handles, exposition, local_node);
-    // Only the leader exports `hafleet_problem`, to avoid duplicates. An agent that knows no leader exports it too.
+    // To avoid duplicates, `PROBLEM` comes only from the leader or an agent without one; `PROBLEM_SEEN` from all.
     let is_reporter = leadership.leader.is_empty() || leadership.leader == status.node_id;
     let problems = status.problems.iter().cloned().map(Problem::from);
     let problems: Vec<_> = problems.collect();
@@ -40,7 +40,7 @@ pub(super) fn write_metrics(handles: &HttpHandles, exposition: &mut Exposition) 
     write_discovery_and_dns(handles, exposition);
 }
 
-/// Writes client traffic metrics, which accumulate across reloads. Omitted on a witness or if HAProxy is unresponsive.
+/// Writes client traffic totals across reloads, unless HAProxy is unresponsive or absent (on a *witness* node).
 pub(super) async fn write_client_metrics(handles: &HttpHandles, exposition: &mut Exposition) {
     if let Some(blocker) = &handles.blocklist.blocker {
         let (rejected, _) = blocker.counts().await;
@@ -132,16 +132,17 @@ fn write_node(exposition: &mut Exposition, local_node: &v1::NodeStatus, status: 
     exposition
         .metric(&catalog::DRAINED)
         .sample(&[], u8::from(local_node.drained.is_some()));
-    let ahead = local_node
+    let clock_ahead_seconds = local_node
         .clock_ahead
         .as_ref()
-        .map_or(0, |ahead| ahead.seconds);
+        .map_or(0, |clock_ahead_seconds| clock_ahead_seconds.seconds);
     exposition
         .metric(&catalog::CLOCK_AHEAD_SECONDS)
-        .sample(&[], ahead);
+        .sample(&[], clock_ahead_seconds);
 }
 
 fn write_rollouts(handles: &HttpHandles, exposition: &mut Exposition, status: &v1::FleetStatus) {
+    // `tries` is the digest of the candidate spec that a canary runs.
     let canaries = status.nodes.iter().filter(|node| !node.tries.is_empty());
     exposition
         .metric(&catalog::ROLLOUT_NODES)
@@ -209,8 +210,8 @@ fn write_certificates(
         exposition.sample(&[("use", "agent"), ("name", "")], expiry.seconds);
     }
     let bundles = bundles(&handles.fleet).unwrap_or_default().into_iter();
-    let stored = bundles.filter_map(|(name, bundle)| Some((name.to_string(), bundle.ok()?)));
-    let stored: Vec<_> = stored
+    let stored_certificates = bundles.filter_map(|(name, bundle)| Some((name.to_string(), bundle.ok()?)));
+    let stored_certificates: Vec<_> = stored_certificates
         .map(|(name, bundle)| (name, bundle.leaf().clone()))
         .collect();
     // If a certificate is both served and stored, export the expiry of the copy that HAProxy serves.
@@ -219,7 +220,7 @@ fn write_certificates(
     let mut expiries: BTreeMap<_, _> = served_certificates
         .filter_map(|certificate| Some((&certificate.name, certificate.not_after?)))
         .collect();
-    for (name, leaf) in &stored {
+    for (name, leaf) in &stored_certificates {
         expiries.entry(name).or_insert(leaf.not_after);
     }
     for (name, expiry) in expiries {

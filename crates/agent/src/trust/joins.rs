@@ -83,12 +83,8 @@ impl Enrollment {
         data_dir.join("join-tokens.json")
     }
 
-    /// Returns the CA with which this node issues certificates: the fleet's intermediate CA, or else the per-node one.
-    ///
-    /// The CA is reloaded on every call, so it can be replaced like any other certificate.
-    ///
-    /// # Errors
-    /// Returns a message if there is no usable CA.
+    /// Returns the fleet's intermediate CA, or else the per-node one, or a message if neither is usable. The CA is
+    /// reloaded on every call, so it can be replaced like any other certificate.
     pub(crate) fn signing_ca(&self) -> Result<IntermediateCa, String> {
         match (
             self.ca_provider.current(),
@@ -214,6 +210,7 @@ impl Enrollment {
         };
         let issue_request = IssueRequest::renewal_of(&details, valid_for)
             .map_err(|error| Failure::Internal(error.to_string()))?;
+        // Keep the issue time of the holder's first certificate, so that a renewal cannot evade a revocation.
         let issue_request = IssueRequest {
             held_since: Some(details.held_since),
             ..issue_request
@@ -229,16 +226,17 @@ impl Enrollment {
     }
 
     fn token_info(&self, token: &StoredToken) -> v1::JoinTokenInfo {
-        let name =
+        let id_or_empty =
             |node: &Option<NodeId>| node.as_ref().map(ToString::to_string).unwrap_or_default();
         v1::JoinTokenInfo {
             id: token.id.clone(),
-            node_id: name(&token.node),
+            node_id: id_or_empty(&token.node),
             expires_at: Some(hafleet_api::convert::timestamp(token.expires_at_ms)),
             author: token.author.clone(),
             issuer: self.config().node_id.to_string(),
             addresses: token.addresses.iter().map(ToString::to_string).collect(),
-            used_by: name(&token.used_by),
+            used_by: id_or_empty(&token.used_by),
+            // A token is *cancelled* if its author's certificate has been revoked.
             cancelled: token.used_by.is_none()
                 && token.is_cancelled(&self.credentials.revocations()),
         }
@@ -272,6 +270,7 @@ impl Enrollment {
             return Err(JoinTokenError::Cancelled.into());
         }
         let node = self.resolve_node_id(&token, requested_id)?;
+        // A token cannot readmit a node that was revoked after the token was created.
         let revoked_before = revocations.revoked_before(&Holder::Node(node.clone()));
         if revoked_before.is_some_and(|at| at.as_millisecond() > token.revoked_up_to_ms) {
             return Err(JoinTokenError::Revoked(node).into());
@@ -298,7 +297,8 @@ impl Enrollment {
         }
     }
 
-    /// Records the admission of a new certificate. If this fails, the certificate must not be given to its holder.
+    /// Records the *admission* of a new certificate: who obtained it, and who authorized that. If this fails, the
+    /// certificate must not be given to its holder.
     pub(crate) fn record_admission(
         &self,
         certificate_pem: &str,

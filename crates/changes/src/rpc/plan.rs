@@ -104,6 +104,7 @@ impl Changes {
     /// Returns the steps that this node would take to run `candidate`, or the error that prevents planning.
     async fn plan_locally(&self, candidate: &RenderedSpec) -> v1::NodePlan {
         let node_id = self.fleet.node.to_string();
+        // An operator has replaced the fleet's spec on this node, so the candidate would change nothing here.
         if let Some(local_config) = self.local.local_config.current() {
             return v1::NodePlan {
                 node_id,

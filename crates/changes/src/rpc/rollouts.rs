@@ -111,23 +111,24 @@ pub async fn get(
             })
         }
     };
-    let mut rollout = rollout_message(&rollouts.fleet.view(), &rollout);
+    let mut rollout_status = rollout_message(&rollouts.fleet.view(), &rollout);
     if let Some(status) = &status {
-        rollout.next = status.next_wave_at_ms.map(timestamp);
-        if !rollout.paused {
-            rollout.waits.clone_from(&status.wait_reason);
+        rollout_status.next = status.next_wave_at_ms.map(timestamp);
+        if !rollout_status.paused {
+            rollout_status.waits.clone_from(&status.wait_reason);
         }
         let wave_analysis = || analysis_message(status.progress.assessment.clone());
         response.analysis.get_or_insert_with(wave_analysis);
     }
     Ok(Response::new(v1::GetRolloutResponse {
-        rollout: Some(rollout),
+        rollout: Some(rollout_status),
         diff,
         comparison: status.map(comparison_message),
         ..response
     }))
 }
 
+/// Starts the next wave, or makes the candidate the spec if that wave is the last or the request sets `all`.
 pub async fn promote(
     rollouts: &Rollouts,
     request: Request<v1::PromoteRolloutRequest>,

@@ -28,7 +28,7 @@ const HAPROXY_CFG_FIELD: &str = "haproxy_cfg";
 /// The maximum number of characters of a source line that an error quotes.
 const MAX_EXCERPT_CHARS: usize = 120;
 
-/// A spec and the files that it was read from.
+/// A spec and the files that it was read from. Unrelated to [`spec::SpecFile`], an entry of a spec's `files`.
 #[derive(Debug)]
 pub(crate) struct SpecFile {
     /// The spec text to send to the fleet.

@@ -144,22 +144,22 @@ impl NormalizedSection {
         if self == other {
             return None;
         }
-        let names = self.settings.keys().chain(other.settings.keys());
-        let mut names = names.filter(|name| self.settings.get(*name) != other.settings.get(*name));
-        if let Some(name) = names.next() {
+        let setting_names = self.settings.keys().chain(other.settings.keys());
+        let mut setting_names = setting_names.filter(|name| self.settings.get(*name) != other.settings.get(*name));
+        if let Some(name) = setting_names.next() {
             return Some(format!("`{name}`"));
         }
-        let rest = self
+        let unmatched_lines = self
             .other_lines
             .iter()
             .filter(|line| !other.other_lines.contains(line));
-        let mut rest = rest.chain(
+        let mut unmatched_lines = unmatched_lines.chain(
             other
                 .other_lines
                 .iter()
                 .filter(|line| !self.other_lines.contains(line)),
         );
-        Some(match rest.next() {
+        Some(match unmatched_lines.next() {
             Some(line) => format!("`{}`", line.join(" ")),
             None if self.binds != other.binds => "the binds".to_owned(),
             None if self.servers != other.servers => "the servers".to_owned(),
@@ -190,7 +190,7 @@ impl NormalizedSection {
                 .entry("mode".into())
                 .or_insert_with(|| "tcp".into());
         }
-        // Drop settings that do not apply here, and zero durations, which mean the same as no limit.
+        // Drop settings for the other side (client or server), and zero durations, which mean the same as no limit.
         settings.retain(|name, value| {
             let is_for_clients =
                 ["maxconn", "timeout client", "default_backend"].contains(&name.as_str());
@@ -210,6 +210,7 @@ impl NormalizedSection {
         if !has_servers || !self.check.is_enabled {
             self.check = HttpCheck::default();
         }
+        // This flag only records which syntax defined the check's request, so it must not affect the comparison.
         self.check.has_send_rule = false;
         let binds = std::mem::take(&mut self.binds);
         self.binds = binds.into_iter().map(|bind| bind.normalized(tls)).collect();

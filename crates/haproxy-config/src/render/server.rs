@@ -1,4 +1,7 @@
 //! Renders a `server` line, and the equivalent arguments for the Runtime API's `add server`.
+//!
+//! The *reload signature* covers the parts of a configuration that only a reload can change. `runtime_value` and
+//! `outside_signature` write words that are left out of it, because the Runtime API can change them.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -24,7 +27,7 @@ const INIT_ADDR: &str = "init-addr last,libc,none";
 /// Disables automatic SNI for traffic and health checks.
 const NO_AUTO_SNI: &str = "no-sni-auto no-check-sni-auto";
 
-/// A structured server as it was rendered, for comparison with the running process.
+/// A rendered server that does not come from a `raw` field, for comparison with the running process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RenderedServer {
     pub backend: Arc<str>,
@@ -56,7 +59,6 @@ pub struct RenderedServer {
     pub is_dynamic: bool,
     /// Whether `add server` rejects [`NO_AUTO_SNI`], which is the case in HAProxy 3.3.
     is_auto_sni_file_only: bool,
-    /// The server's definition in the spec.
     pub(super) source: Arc<Server>,
     pub(super) line: ServerLine,
 }
@@ -210,12 +212,12 @@ pub(super) fn render_server(
         Some(_) => 0..0,
         None => name_end..address_end,
     };
-    let parts = [
+    let kept_ranges = [
         address_range,
         weight_end..maxconn_start,
         maxconn_end..text.len(),
     ];
-    let options = parts.map(|part| text.get(part).unwrap_or_default());
+    let options = kept_ranges.map(|part| text.get(part).unwrap_or_default());
     let options = options.concat();
     let check_options = text
         .get(check_start..)

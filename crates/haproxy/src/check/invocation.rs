@@ -206,7 +206,7 @@ impl CheckInvocation<'_> {
     }
 
     /// Returns the readable paths: all but the agent's files for admins, or the system's files and the [`Grant`] for
-    /// others.
+    /// others. In the result, everything below `roots` is readable except `hidden`, and `shown` overrides `hidden`.
     fn read_access(&self) -> ReadAccess {
         let checker = self.checker;
         let canonicalize = |paths: &[PathBuf]| -> Vec<_> {
@@ -246,7 +246,7 @@ impl CheckInvocation<'_> {
         let mut roots = canonicalize(&SYSTEM_PATHS.map(PathBuf::from));
         roots.extend(directories);
         let binary = checker.binary.path.canonicalize().ok();
-        // An HAProxy built from source has its libraries under its installation prefix, next to `sbin`.
+        // An HAProxy built from source has its libraries under its installation prefix. Never grant a prefix of `/`.
         let prefix = binary
             .as_deref()
             .and_then(Path::parent)

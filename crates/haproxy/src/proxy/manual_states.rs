@@ -45,7 +45,6 @@ impl ManualStates {
             .remove(&ServerRef::new(backend, name).to_string());
     }
 
-    /// Overrides the admin states in `rendered` with the manual states.
     pub(super) fn apply_to(&self, rendered: &mut RenderedConfig) {
         for (target, admin) in self.servers() {
             if let Some((backend, server)) = target.split_once('/') {
@@ -99,7 +98,7 @@ impl Proxy {
         }
     }
 
-    /// Ends the takeover. Forgets the manual state of a server if `rendered` lacks or already disables that server.
+    /// Ends the takeover. Forgets the servers that `rendered` lacks, and those that a raw `server` line disables.
     pub(super) fn prune_manual_states(&mut self, rendered: &RenderedConfig) {
         self.has_taken_over = true;
         let manual_states = self.inspector.manual_states();
@@ -186,7 +185,7 @@ impl Proxy {
             shares_network: !self.inspector.is_in_another_network(),
             resolve_path: |path: &Path| self.inspector.host_path(path),
         };
-        // Skip the sockets in hafleet's prelude.
+        // Skip the sockets in the *prelude*, the lines that hafleet puts at the start of the configuration file.
         let body = Prelude::split_file(&config).map_or(config.as_str(), |(_, body)| body);
         let socket = first_responsive(locator.sockets(body)).await?;
         Some((config, socket))

@@ -1,5 +1,6 @@
-//! Tests of revocation by holder and cutoff (see the parent module), and of merging CRLs. `shop` is the fleet's root
-//! CA, `ada` is an admin user, and `local` is the node that installs the CRLs.
+//! Tests of revocation and of merging CRLs. Revoking a *holder* (a node, user or CA) sets a *cutoff* time, and revokes
+//! the certificates that it obtained earlier. `held_since` is the start of the first in a series of renewals. `shop` is
+//! the fleet's root CA, `ada` is an admin user, and `local` is the node that installs the CRLs.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};

@@ -16,7 +16,7 @@ use crate::root_ca::{CaError, ROOT_CA_VALIDITY, since_epoch};
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RevokeRequest {
     pub serials: Vec<Serial>,
-    /// Holders whose existing certificates are all revoked.
+    /// Nodes, users or CAs to revoke. Each gets a *cutoff* time, which revokes the certificates obtained before it.
     pub holders: Vec<Holder>,
 }
 

@@ -24,7 +24,7 @@ const MAX_DEPTH: usize = 64;
 /// The maximum total size of a spec's scalars after its aliases are expanded.
 const MAX_EXPANDED_BYTES: usize = 64 * 1024 * 1024;
 
-/// An allowance for the parser's stream and document events.
+/// The stream and document events. Each YAML node is allowed three more events, which covers its start and end.
 const FRAMING_EVENTS: usize = 8;
 
 /// A valid spec together with its source text, which is used to locate diagnostics.
@@ -159,6 +159,7 @@ pub fn needs_unlimited_aliases(text: &str) -> bool {
     old_budget.max_anchors = 50_000;
     old_budget.max_merge_keys = 10_000;
     old_budget.enforce_alias_anchor_ratio = true;
+    // Anchors need `&` and merge keys need `<`, so a text with neither need not be parsed.
     text.contains(['&', '<']) && deserialize::<IgnoredAny>(text, old_budget).is_err()
 }
 

@@ -219,11 +219,11 @@ fn new_evaluated_content<'a>(spec: &'a Spec, newest: Option<&'a Spec>) -> Vec<Di
     let evaluated = |spec| verbatim_texts(spec).chain(hash_expressions(spec));
     let existing = newest.into_iter().flat_map(evaluated);
     let existing: BTreeSet<_> = existing.map(|(_, verbatim)| verbatim).collect();
-    let is_spec_file =
+    let names_file_in_spec =
         |(field, text): &Verbatim<'_>| field.ends_with("_file") && spec.files.contains_key(*text);
     let added = evaluated(spec);
     let added =
-        added.filter(|(_, verbatim)| !existing.contains(verbatim) && !is_spec_file(verbatim));
+        added.filter(|(_, verbatim)| !existing.contains(verbatim) && !names_file_in_spec(verbatim));
     let mut diagnostics: Vec<_> = added
         .map(|(path, (_, text))| {
             let excerpt: String = text.trim().chars().take(MAX_EXCERPT_CHARS).collect();
@@ -354,7 +354,6 @@ fn check_reachability(index: usize, record: &PublishedName) -> Option<Diagnostic
     Some(Diagnostic::new(path, message))
 }
 
-/// Loads a spec and checks it as a proposal.
 #[cfg(test)]
 pub(super) fn propose(
     text: &str,

@@ -25,7 +25,7 @@ impl CertificatesCheck {
 
 pub(super) fn answer(gathered: &GatheredParts, check: &CertificatesCheck) -> Answer {
     let (thresholds, scale_by_lifetime, now) = (check.thresholds(), check.by_life, gathered.at);
-    // Nodes send only the certificates that are unreadable or expire within a threshold.
+    // Each node's response (its *part*) lists only the certificates that are unreadable or expire within a threshold.
     let verdicts: Vec<_> = gathered
         .parts
         .iter()

@@ -73,7 +73,7 @@ impl RolloutController {
             && plan.rules.then == Then::Pause
             && plan.conclusion.is_none();
         // New critical problems delay the next wave, and pause the rollout if they outlast the analysis timeout.
-        let (reason, conclusion) = if !new_problems.is_empty() {
+        let (pause_reason, conclusion) = if !new_problems.is_empty() {
             let reason = format!(
                 "there are new critical problems: {}",
                 new_problems.join(", ")
@@ -102,10 +102,10 @@ impl RolloutController {
         };
         let pause = |rollout: &mut Rollout| {
             if let Some(plan) = &mut rollout.plan {
-                (plan.paused, plan.conclusion) = (Some(reason.clone()), conclusion.clone());
+                (plan.paused, plan.conclusion) = (Some(pause_reason.clone()), conclusion.clone());
             }
         };
-        self.update_rollout(rollout, &reason, pause).await
+        self.update_rollout(rollout, &pause_reason, pause).await
     }
 
     /// Starts the next wave. `conclusion` is the verdict of the previous wave.
@@ -172,7 +172,7 @@ impl Wave {
         Some(now_ms().saturating_add(remaining))
     }
 
-    /// Returns the time until the next poll, shortened so that a poll coincides with the end of `settle`.
+    /// Returns the poll interval, or less if that makes the next poll coincide with the end of `settle`.
     pub(super) fn next_poll_delay(&self) -> Duration {
         let remaining = self
             .time_until_next_wave()
