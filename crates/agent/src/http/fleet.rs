@@ -27,7 +27,7 @@ pub(super) fn write_metrics(handles: &HttpHandles, exposition: &mut Exposition) 
     write_rollouts(handles, exposition, &status);
     write_agent(handles, exposition);
     write_certificates(handles, exposition, local_node);
-    // To avoid duplicates, `PROBLEM` comes only from the leader or an agent without one; `PROBLEM_SEEN` from all.
+    // To avoid duplicates, only the leader exports `PROBLEM`, unless none is known. All agents export `PROBLEM_SEEN`.
     let is_reporter = leadership.leader.is_empty() || leadership.leader == status.node_id;
     let problems = status.problems.iter().cloned().map(Problem::from);
     let problems: Vec<_> = problems.collect();
@@ -135,7 +135,7 @@ fn write_node(exposition: &mut Exposition, local_node: &v1::NodeStatus, status: 
     let clock_ahead_seconds = local_node
         .clock_ahead
         .as_ref()
-        .map_or(0, |clock_ahead_seconds| clock_ahead_seconds.seconds);
+        .map_or(0, |offset| offset.seconds);
     exposition
         .metric(&catalog::CLOCK_AHEAD_SECONDS)
         .sample(&[], clock_ahead_seconds);

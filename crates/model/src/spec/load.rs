@@ -24,7 +24,7 @@ const MAX_DEPTH: usize = 64;
 /// The maximum total size of a spec's scalars after its aliases are expanded.
 const MAX_EXPANDED_BYTES: usize = 64 * 1024 * 1024;
 
-/// The stream and document events. Each YAML node is allowed three more events, which covers its start and end.
+/// An allowance for the parser's stream and document events.
 const FRAMING_EVENTS: usize = 8;
 
 /// A valid spec together with its source text, which is used to locate diagnostics.
@@ -186,6 +186,7 @@ fn parse_with_positions(text: &str, max_values: usize) -> Result<Spanned<Node>, 
 fn budget(max_values: usize) -> Budget {
     let mut budget = Budget::default();
     budget.max_nodes = max_values;
+    // A list or mapping produces a start and an end event, so three events per node leave a margin.
     budget.max_events = 3 * max_values + FRAMING_EVENTS;
     budget.max_depth = MAX_DEPTH;
     budget.max_total_scalar_bytes = MAX_EXPANDED_BYTES;

@@ -1,3 +1,5 @@
+//! Common Expression Language (CEL) queries over the statistics of all load balancers.
+//!
 //! An expression is parsed and type-checked before any node is queried. The checker also records which data it uses
 //! ([`dependencies`]), and each node returns only that data, as its *part*. The querying node then evaluates the
 //! expression over the gathered parts ([`evaluate`]), within limits on steps, memory and time ([`budget`]).
