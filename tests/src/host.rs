@@ -117,8 +117,8 @@ pub fn python() -> Option<PathBuf> {
     None
 }
 
-/// Returns an HAProxy binary that differs from the host's default in whether it has at least the version `threshold`
-/// (`[major, minor]`), for testing fleets with mixed versions. `make haproxy-versions` installs the candidates.
+/// Returns an HAProxy binary for mixed-version tests: one older than `threshold` (`[major, minor]`) if the host's
+/// default has reached that version, and otherwise one that has. `make haproxy-versions` installs the candidates.
 pub fn other_haproxy(threshold: [u32; 2]) -> Option<PathBuf> {
     let meets_threshold = |program: &Path| {
         let output = Command::new(program).arg("-v").output().ok()?;

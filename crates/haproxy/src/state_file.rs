@@ -45,17 +45,17 @@ pub(crate) fn carry_over(
     let mut continuing = SlowStarts::default();
     let mut lines = reply.lines();
     let (version, header) = (lines.next(), lines.next());
-    let (Some("1"), Some(names)) = (version, header.and_then(|line| line.strip_prefix("# ")))
+    let (Some("1"), Some(column_names)) = (version, header.and_then(|line| line.strip_prefix("# ")))
     else {
         return (EMPTY.to_owned(), continuing);
     };
-    let columns = Columns::parse(names);
+    let columns = Columns::parse(column_names);
     let servers: BTreeMap<_, _> = desired
         .servers()
         .map(|server| ((&*server.backend, &*server.name), server))
         .collect();
     let raw_admin_states = raw_server_admin_states(applied, desired);
-    let mut carried = format!("1\n# {names}\n");
+    let mut carried = format!("1\n# {column_names}\n");
     let mut options_by_backend: BTreeMap<&str, BTreeMap<&str, &str>> = BTreeMap::new();
     for line in lines {
         let mut row: Vec<&str> = line.split_whitespace().collect();
@@ -65,7 +65,8 @@ pub(crate) fn carry_over(
             continue;
         };
         let Some(server) = servers.get(&(backend, name)) else {
-            // A raw server (in HAProxy syntax) keeps its row if its section, line and admin state are unchanged.
+            // A raw server (written in HAProxy syntax) keeps its row if its section, line and admin state are
+            // unchanged.
             if desired
                 .reload_signature()
                 .has_same_sections(&applied.reload_signature, backend)
@@ -83,7 +84,7 @@ pub(crate) fn carry_over(
             }
             continue;
         };
-        // A server from the spec's fields keeps its row if its health check and fixed options are unchanged.
+        // Any other server keeps its row if its health check, `fixed_options`, address and admin state are unchanged.
         let applied_options = options_by_backend
             .entry(&server.backend)
             .or_insert_with(|| applied.servers.forms(&server.backend));
@@ -139,18 +140,18 @@ pub(crate) fn pending_server_rows(
     };
     let columns = Columns::parse(column_names);
     let rows = |state| columns.rows(state);
-    let (existing, kept) = (rows(reply), rows(carried));
+    let (old_rows, carried_rows) = (rows(reply), rows(carried));
     for backend in desired.backends() {
-        let Some(existing) = existing.get(backend.name.as_str()) else {
+        let Some(old_backend_rows) = old_rows.get(backend.name.as_str()) else {
             continue;
         };
-        let kept = kept.get(backend.name.as_str());
+        let carried_backend_rows = carried_rows.get(backend.name.as_str());
         let is_pending = |server: &RenderedServer| {
-            let is_new = !existing.contains_key(&*server.name);
+            let is_new = !old_backend_rows.contains_key(&*server.name);
             is_new && server.is_checked && server.admin == AdminState::Ready
         };
         let is_serving = |server: &RenderedServer| {
-            let row = kept.and_then(|kept| kept.get(&*server.name));
+            let row = carried_backend_rows.and_then(|kept| kept.get(&*server.name));
             let state = row.and_then(|row| columns.get(row, "srv_op_state"));
             let is_up = state != Some(STOPPED) && server.weight > 0;
             is_up && server.admin == AdminState::Ready && !is_pending(server)
@@ -158,7 +159,7 @@ pub(crate) fn pending_server_rows(
         if !backend.servers.iter().any(|server| is_serving(server)) {
             continue;
         }
-        let backend_id = existing.values().find_map(|row| columns.get(row, "be_id"));
+        let backend_id = old_backend_rows.values().find_map(|row| columns.get(row, "be_id"));
         for server in backend.servers.iter().filter(|server| is_pending(server)) {
             let cells = column_names.split_whitespace();
             let cells = cells.map(|column| pending_server_cell(column, backend_id, server));

@@ -1,4 +1,4 @@
-//! The map step of a query: the data that each load balancer contributes, and the collection of all contributions.
+//! The map step of a query: the *part* (the data that one load balancer contributes), and the collection of all parts.
 
 use std::time::Duration;
 
@@ -23,11 +23,13 @@ pub struct PartRequest {
     pub backend: Option<String>,
     /// Servers, as `SERVER` or `BACKEND/SERVER`, whose backends to count with and without them.
     pub servers: Vec<String>,
+    /// Whether to include the connection count, the request rate and the error count.
     pub counters: bool,
     /// Include the certificates that expire by this time.
     pub certificates_until: Option<Timestamp>,
     /// Whether to include the node's security problems.
     pub problems: bool,
+    /// Whether to include a summary of the node's recent traffic, for comparison after a change.
     pub baseline: bool,
     /// The statistics rows and columns to include.
     pub table: Option<Selection>,
@@ -157,7 +159,6 @@ pub struct NodeReading {
 pub struct Part {
     /// The protobuf message, without `age`, `problems`, `table` and `info`, which are decoded into the fields below.
     pub message: NodePart,
-    /// The time since HAProxy produced the statistics.
     pub age: Duration,
     /// The node's problems, or `None` if it did not report any list, as with older agents.
     pub problems: Option<Vec<Problem>>,

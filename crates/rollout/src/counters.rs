@@ -144,7 +144,7 @@ impl Counts {
         self.requests.saturating_sub(lost)
     }
 
-    /// Returns the failed attempts to reach a server, including those that a retry hid from the client.
+    /// Returns all attempts to reach a server and how many failed, including failures that a retry hid from the client.
     pub(crate) fn attempts(&self) -> Ratio {
         let failed = self.unanswered.saturating_add(self.retries);
         Ratio::new(failed, self.requests.saturating_add(self.retries))
@@ -256,8 +256,8 @@ impl Sample {
         names.split(' ').chain(RESPONSE_COLUMNS)
     }
 
-    pub fn parse(page: &Statistics, process_id: u64) -> Self {
-        let rows = page.rows().filter(|row| Self::KINDS.contains(&row.kind()));
+    pub fn parse(statistics: &Statistics, process_id: u64) -> Self {
+        let rows = statistics.rows().filter(|row| Self::KINDS.contains(&row.kind()));
         let rows = rows.map(|row| {
             let proxy = ProxyId::new(row.kind() == RowKind::Frontend, row.proxy());
             (proxy, ProxyRow::parse(row))
@@ -373,9 +373,9 @@ fn attribute_to_proxies(
         };
         total(true).saturating_sub(total(false))
     };
-    let errors = frontend_excess(|row| row.counts.errors);
-    let rejections = frontend_excess(|row| row.counts.rejections);
-    let in_progress = frontend_excess(|row| row.in_progress);
+    let excess_errors = frontend_excess(|row| row.counts.errors);
+    let excess_rejections = frontend_excess(|row| row.counts.rejections);
+    let excess_in_progress = frontend_excess(|row| row.in_progress);
     let unrouted_http = frontend_excess(|row| row.routable * u64::from(row.is_http));
     // A TCP frontend may route to an HTTP backend.
     let unrouted_tcp = frontend_excess(|row| row.routable * u64::from(!row.is_http));
@@ -384,13 +384,13 @@ fn attribute_to_proxies(
     let attributed = rows.iter().map(|&(proxy, mut row)| {
         let counts = &mut row.counts;
         if proxy.is_frontend {
-            counts.errors = counts.errors.min(errors);
-            counts.rejections = counts.rejections.min(rejections);
+            counts.errors = counts.errors.min(excess_errors);
+            counts.rejections = counts.rejections.min(excess_rejections);
             counts.unanswered = match row.is_http {
                 true => counts.errors.min(unrouted_http),
                 false => row.routable.min(unrouted_tcp),
             };
-            row.in_progress = row.in_progress.min(in_progress);
+            row.in_progress = row.in_progress.min(excess_in_progress);
         }
         if !row.is_http && counts.bytes_out > 0 {
             let lost = counts.failures().saturating_add(counts.rejections);

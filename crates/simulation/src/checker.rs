@@ -34,7 +34,7 @@ struct AcknowledgedWrite {
 /// The history of a simulation, against which each new state is checked. Maps are keyed by node index unless noted.
 #[derive(Debug, Default)]
 pub(crate) struct InvariantChecker {
-    /// Whether the plan has forced writes, which may turn committed revisions into conflicts.
+    /// Whether the simulation's input ([`Plan`]) has forced writes, which may turn committed revisions into conflicts.
     has_forced_write: bool,
     terms: BTreeMap<usize, Term>,
     /// The highest plausible term that any node has stored.
@@ -215,8 +215,7 @@ impl InvariantChecker {
         let mut committed = committed.map(|write| write.revision_id);
         let lost = committed
             .find(|revision_id| previous.contains(revision_id) && !lineage.contains(revision_id));
-        // A foreign revision that was already in the lineage is legitimate, because the fleet had no ID when it was
-        // adopted.
+        // Ignore foreign revisions that were already in the lineage: the fleet adopted them before it had an ID.
         let mut adopted = lineage.intersection(foreign_revisions);
         match (lost, adopted.find(|foreign| !previous.contains(foreign))) {
             (Some(lost), Some(foreign)) if node != *foreign_node => Err((
@@ -234,7 +233,8 @@ impl InvariantChecker {
             .insert(write_id, self.acknowledged.len());
     }
 
-    /// Records an acknowledged write, and checks that it descends from all writes committed before it started (I4).
+    /// Records an acknowledged write. If it is committed, checks that it descends from all writes committed before it
+    /// started (I4). Endpoints (`is_observed`) and simulations with forced writes are exempt.
     pub(crate) fn check_write(
         &mut self,
         write_id: u64,
@@ -327,8 +327,7 @@ impl InvariantChecker {
         self.check_durability(processes)
     }
 
-    /// Checks that the leader has a quorum and that every node was admitted, so that none still depends on its seeds
-    /// (I13).
+    /// Checks that the leader has a quorum and that all nodes were admitted, so none still depends on its seeds (I13).
     fn check_quorum(&self, processes: &[&NodeProcess]) -> CheckResult {
         let mut leaders = processes.iter().filter(|process| process.is_leader());
         if let Some(leader) = leaders.find(|process| !process.view.has_quorum()) {
@@ -348,7 +347,8 @@ impl InvariantChecker {
         })
     }
 
-    /// Checks that every node has every acknowledged spec, and every committed spec in its lineage (I4).
+    /// Checks that every node has each acknowledged spec (I4). Without forced writes, committed specs must also be in
+    /// its lineage.
     fn check_durability(&self, processes: &[&NodeProcess]) -> CheckResult {
         let kind = DocumentKind::Spec;
         for process in processes {

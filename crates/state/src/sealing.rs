@@ -1,4 +1,4 @@
-//! The control loop that keeps the secrets sealed (encrypted), and fetches the key needed to read them.
+//! The control loop that keeps the secrets *sealed* (encrypted with a fleet-wide key), and fetches that key from peers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -132,8 +132,8 @@ impl SealingLoop {
 
     /// Erases the bodies of plaintext revisions from the local store.
     async fn erase_plaintext(&mut self) -> Outcome {
-        let conflicts = self.fleet.cluster.conflicts(DocumentKind::Secrets).len();
-        if self.conflicts_when_clean == Some(conflicts) {
+        let conflict_count = self.fleet.cluster.conflicts(DocumentKind::Secrets).len();
+        if self.conflicts_when_clean == Some(conflict_count) {
             return Outcome::Done;
         }
         let is_plaintext = |body: &str| !body.starts_with(SEALED_PREFIX);
@@ -156,7 +156,7 @@ impl SealingLoop {
                         "still fetching earlier revisions, which may be plaintext",
                     );
                 }
-                self.conflicts_when_clean = Some(conflicts);
+                self.conflicts_when_clean = Some(conflict_count);
                 Outcome::Done
             }
             Err(error) => Outcome::Failed(with_causes(&error)),

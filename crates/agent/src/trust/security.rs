@@ -199,8 +199,7 @@ impl SecurityChecker {
         Some(self.problem("access-logs-readable", Level::Warning, texts))
     }
 
-    /// Detects a spec that routes clients to an agent. That may be deliberate, but versions up to 0.2.0 gave no
-    /// warning.
+    /// Detects a spec that routes clients to an agent. It may be deliberate, but versions up to 0.2.0 did not warn.
     fn check_agent_exposure(&self, renderer: &Renderer) -> Option<Problem> {
         let spec = renderer.fleet.specs.newest()?;
         let warnings = renderer.resolver.known().agents.warnings(&spec.spec);
@@ -289,6 +288,7 @@ impl SecurityChecker {
         Some(self.problem(id, level, texts))
     }
 
+    /// Detects a peer that has a newer (higher-numbered) revocation list from some CA than this node has.
     fn check_revocations(&self, view: &View, local_crls: &Revocations) -> Option<Problem> {
         let numbers = local_crls.numbers();
         let local_number = |authority| numbers.get(authority).copied().unwrap_or_default();
@@ -366,8 +366,7 @@ impl SecurityChecker {
         let sealed = SealedText::parse(secrets.body()).ok()?;
         let is_revoked = |node: &NodeId| {
             let holder = Holder::Node(node.clone());
-            // The node ID may now belong to a new machine. If that machine is connected, its certificate is not
-            // revoked.
+            // A new machine may have reused the node ID. If it is connected, its certificate is not revoked.
             let mut members = view.members.iter();
             let is_active = members.any(|member| {
                 let is_connected = member.link == Some(LinkState::Connected);

@@ -56,12 +56,13 @@ pub(crate) fn parse_entries(text: &str) -> Result<FileEntries, Failure> {
         let entries = root.get(FILES).cloned();
         serde_json::from_value(entries.unwrap_or_else(|| json!({}))).ok()
     };
-    let section = FilesSection::find(text).and_then(|section| parse(section.lines));
-    let entries = section.or_else(|| parse(text));
+    let section_entries = FilesSection::find(text).and_then(|section_entries| parse(section_entries.lines));
+    let entries = section_entries.or_else(|| parse(text));
     entries.ok_or_else(|| unsupported_syntax("`files` cannot be parsed separately"))
 }
 
-/// Returns `text` with an entry `name` whose content is an attachment. Fails if the text cannot be edited in place.
+/// Returns `text` with `name` as an attachment entry. A new entry is empty until [`with_digests`] sets its `sha256`.
+/// Fails if the text cannot be edited in place.
 pub(crate) fn with_entry(text: &str, name: &str) -> Result<String, Failure> {
     let entries = parse_entries(text)?;
     if let Some(SpecFile::Kept(_)) = entries.get(name) {
@@ -74,7 +75,7 @@ pub(crate) fn with_entry(text: &str, name: &str) -> Result<String, Failure> {
         return Ok(text);
     }
     if FilesSection::find(text).is_none() && !is_flow(text) && entries.is_empty() {
-        // Replace an empty `files: {}`, if any, with a block-style section at the end.
+        // Remove an empty `files: {}`, if any (setting null deletes a key), and append a block-style section.
         let without_files = patch_yaml(text, |text| {
             text.set(&Route::default(), FILES, &Value::Null)
         });
@@ -112,14 +113,14 @@ pub(crate) fn with_digests(text: &str, digests: &[(&str, Digest)]) -> Result<Str
     if digests.is_empty() {
         return Ok(text.to_owned());
     }
-    let json = patch_json(text, |files| {
+    let patched_json = patch_json(text, |files| {
         for (name, digest) in digests {
             if let Some(Value::Object(entry)) = files.get_mut(*name) {
                 entry.insert(SHA256.to_owned(), digest.to_string().into());
             }
         }
     });
-    if let Some(text) = json {
+    if let Some(text) = patched_json {
         return Ok(text);
     }
     let patched = patch_yaml(text, |text| {

@@ -12,9 +12,9 @@ use hafleet_state::{Fleet, Permit, parse_with_timeout};
 const MAX_REVISIONS: usize = 10;
 const MAX_LISTED_PATHS: usize = 3;
 
-/// Returns a warning for each revision that `spec` undoes, back to the last revision by `author`. `base_revision` is
-/// the latest revision that the caller can have seen; later revisions are *unseen*. Fails if `spec` undoes an unseen
-/// revision by any author, or if parsing times out.
+/// Returns a warning for each revision that `spec` undoes, back to the last revision by `author`. Revisions after
+/// `base_revision` are *unseen*: the caller cannot have read them. Fails if `spec` undoes an unseen revision by any
+/// author, or if parsing times out.
 pub(crate) async fn check_undo(
     fleet: &Fleet,
     spec: &str,
@@ -55,7 +55,7 @@ fn search_history(
     };
     // Parse each text directly, because the spec cache would replace the digests of files with their contents.
     let parse_items =
-        |description: &str| Some(SpecItems::from_spec(&spec::load(description).ok()?.spec));
+        |text: &str| Some(SpecItems::from_spec(&spec::load(text).ok()?.spec));
     let Some((proposed, current)) = parse_items(spec).zip(parse_items(revision.body())) else {
         return Ok(Vec::new());
     };

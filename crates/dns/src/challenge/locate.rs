@@ -1,4 +1,4 @@
-//! Determines where a challenge record belongs, from the records read so far. Performs no I/O.
+//! Determines where the TXT record of an ACME DNS-01 challenge belongs, from the records read so far. Performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +16,7 @@ pub(super) struct ZoneView {
     sets: BTreeMap<RecordKey, RecordSet>,
     queried: BTreeSet<String>,
     is_complete: bool,
-    /// The zone apex, taken to be the shortest name read.
+    /// The zone apex. Every read includes the apex, so it is the shortest name in `sets`.
     apex: String,
 }
 
@@ -80,8 +80,8 @@ impl ZoneView {
     /// # Errors
     /// Fails if the record would shadow a wildcard, or if `name` is in a delegated zone.
     pub(super) fn check_shadowing(&self, name: &str) -> Result<BTreeSet<String>, ChallengeError> {
-        // Walk up to the closest existing ancestor. `hidden` is the highest name that the record would create
-        // implicitly.
+        // Walk up to the closest existing ancestor. The record would implicitly create the names in between, which the
+        // wildcard would then no longer match. `hidden` is the highest of those names.
         let (mut ancestor, mut hidden) = (name, None);
         loop {
             if !self.has_read(ancestor) {

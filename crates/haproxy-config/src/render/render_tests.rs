@@ -1,4 +1,5 @@
-//! Tests of rendering whole specs. Most use the spec `FULL`, whose expected output is `FULL_TEXT`.
+//! Tests of rendering whole specs. Most use the spec `FULL`, whose expected output is `FULL_TEXT`. Two configurations
+//! with the same *reload signature* differ only in what HAProxy can change at runtime.
 
 #[path = "any_value_tests.rs"]
 mod any_value;

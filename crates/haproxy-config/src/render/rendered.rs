@@ -32,7 +32,7 @@ const MASTER_WORKER_KEYWORDS: [&str; 2] = ["master-worker", "mworker-max-reloads
 /// Do not reword it: see [`RenderedConfig::comment_out`].
 const MASTER_WORKER_COMMENT: &str = "    # left to hafleet's agent:";
 
-/// The configuration of one node, without the [`Prelude`].
+/// The configuration of one node. Its *body* is the text of `haproxy.cfg` without the per-process [`Prelude`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RenderedConfig {
     // Applying a change clones this struct several times, so the large fields are behind an `Arc`.
@@ -250,7 +250,8 @@ impl RenderedConfig {
             .then(|| Diagnostic::new("certificates", message))
     }
 
-    /// Attaches the spec's files. Those that cannot be updated at runtime become part of the reload signature.
+    /// Attaches the spec's files. Files that cannot be updated at runtime (those without a `usage`) are added to the
+    /// [`ReloadSignature`], the digest of everything that only a reload can change.
     pub(super) fn set_spec_files(&mut self, spec_files: Vec<RenderedSpecFile>) {
         let startup_files = spec_files.iter().filter(|file| file.usage().is_none());
         self.reload_signature

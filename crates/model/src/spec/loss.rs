@@ -55,8 +55,8 @@ fn dns_names(spec: &Spec) -> BTreeSet<&str> {
     names.collect()
 }
 
-/// Describes the backends that lose their traffic. A backend is not lost if a backend in use in `after` has the same
-/// name, or shares a server address or a discovery source with it.
+/// Describes the backends that lose their traffic. A backend survives if it shares its name, a server address or a
+/// discovery source with any backend that `after` uses.
 fn lost_backends(before: &Spec, after: &Spec) -> Vec<String> {
     let has_unknown_servers = |spec: &Spec| spec.template.is_some() || spec.haproxy_cfg.is_some();
     if has_unknown_servers(before) || has_unknown_servers(after) {
@@ -117,15 +117,15 @@ fn server_address(server: &Server) -> (&str, u16) {
 
 /// Returns the servers that `after` removes without replacement, from backends that still have other servers.
 pub fn removed_servers(before: &Spec, after: &Spec) -> Vec<ServerPath> {
-    let after: HashMap<_, _> = after
+    let new_backends: HashMap<_, _> = after
         .backends
         .iter()
         .map(|backend| (&backend.name, backend))
         .collect();
     let removed = before.backends.iter().flat_map(|backend| {
-        let remaining = after
+        let remaining = new_backends
             .get(&backend.name)
-            .map(|after| active_addresses(after));
+            .map(|new_backend| active_addresses(new_backend));
         // If the backend gains any new address, that counts as a replacement, and none of its servers is reported.
         let remaining = remaining.filter(|remaining| {
             !remaining.is_empty() && remaining.is_subset(&active_addresses(backend))

@@ -1,5 +1,6 @@
 //! Rollouts on a simulated node: the leader's API and control loop, and each node's choice between the spec and the
 //! candidate. A simulated spec is plain text, to which a candidate adds the line `try ID` and an edit adds `edit ID`.
+//! The `injector` can enable a deliberate bug to test the checker. Otherwise its hooks select the correct behaviour.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,7 +24,6 @@ const CLEANUP_DELAY: Millis = 3_000;
 
 pub(crate) const OBSERVATION_PERIOD: Millis = 2_000;
 
-/// The cached overrides and the leader's rollout progress.
 #[derive(Debug, Default)]
 pub(super) struct RolloutState {
     overrides_id: Option<RevisionId>,
@@ -329,9 +329,9 @@ impl NodeProcess {
         }
         let stored = self.overrides();
         let spec = self.documents.newest(DocumentKind::Spec);
-        let spec = spec.map(|spec| spec.revision_id().digest);
+        let spec_digest = spec.map(|spec_digest| spec_digest.revision_id().digest);
         let is_finished = |rollout: &Arc<Rollout>| {
-            let matches_spec = spec.is_some_and(|spec| rollout.patch_for(spec).is_some());
+            let matches_spec = spec_digest.is_some_and(|digest| rollout.patch_for(digest).is_some());
             !matches_spec || !rollout.provenance.is_active(signed_millis(now))
         };
         if !stored.rollout.as_ref().is_some_and(is_finished) {
@@ -347,6 +347,7 @@ impl NodeProcess {
     }
 }
 
+/// Builds a manual canary that expires after `ttl`, or, without a `ttl`, a rollout that advances in waves.
 fn new_rollout(
     write_id: u64,
     spec: &str,

@@ -82,15 +82,15 @@ enum ProxyKind {
     Backend,
 }
 
-/// Returns an incident in which 100 of 200 requests fail, starting with spec 4.`change`.
-fn unanswered(name: &str, kind: ProxyKind, change: u64) -> Option<TrafficFailures> {
+/// Returns an incident in which 100 of 200 requests fail. It started with the spec revision `revision(sequence)`.
+fn unanswered(name: &str, kind: ProxyKind, sequence: u64) -> Option<TrafficFailures> {
     let incident = ProxyFailures {
         name: name.into(),
         is_frontend: matches!(kind, ProxyKind::Frontend),
         requests: 200,
         unanswered: 100,
         since_ms: 5_000,
-        change: Some(revision(change)),
+        change: Some(revision(sequence)),
     };
     Some(TrafficFailures {
         watched: None,

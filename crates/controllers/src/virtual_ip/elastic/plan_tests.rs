@@ -27,7 +27,7 @@ fn node(name: &str, status: PublicationState) -> (NodeId, Node) {
     (id(name), node)
 }
 
-/// Returns a node's primary private address and `secondary_count` secondary addresses.
+/// Returns a node's primary private address and `secondary_count` secondary ones, the *targets* for Elastic IPs.
 fn private_addresses(name: &str, secondary_count: u8) -> Vec<PrivateAddress> {
     let addresses = (0..=secondary_count).map(|number| PrivateAddress {
         region: "eu-west-1".into(),

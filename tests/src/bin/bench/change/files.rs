@@ -15,16 +15,16 @@ const INITIAL_MAP_ENTRIES: usize = 100_000;
 /// The number of entries in a 5 MB map.
 const LARGE_MAP_ENTRIES: usize = 200_000;
 
-/// Runs the parts whose names contain `part`.
-pub(super) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Measurement> {
+/// Runs the benchmarks whose names contain `name_filter`. `scale` adjusts the number of rounds.
+pub(super) fn measure(scale: impl Fn(u32) -> u32, name_filter: &str) -> Vec<Measurement> {
     let mut results = Vec::new();
     let name = "a map of 100,000 lines, 3 nodes";
-    if name.contains(part) {
+    if name.contains(name_filter) {
         eprintln!("small changes: {name}");
         results.push(add_line_latency(name, scale(50)));
     }
     let name = "1000 servers and 5 MB of files, 1 nodes";
-    if name.contains(part) {
+    if name.contains(name_filter) {
         eprintln!("small changes: {name}");
         let fleet = Fleet::builder().nodes(1).start();
         ApiClient::new(&fleet).apply_with_map(
