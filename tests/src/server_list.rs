@@ -28,9 +28,9 @@ impl ServerListFile {
 
     /// Replaces the list atomically. Each server is named `s<port>`.
     pub fn write(&self, servers: impl IntoIterator<Item = SocketAddr>) {
-        let to_json = |to_json: SocketAddr| {
-            let name = format!("s{}", to_json.port());
-            serde_json::json!({"name": name, "address": to_json.ip(), "port": to_json.port()})
+        let to_json = |address: SocketAddr| {
+            let name = format!("s{}", address.port());
+            serde_json::json!({"name": name, "address": address.ip(), "port": address.port()})
         };
         let list: Vec<_> = servers.into_iter().map(to_json).collect();
         let temporary_path = self.path.with_extension("next");
