@@ -1,4 +1,5 @@
-//! Tests of trusting and revoking the fleet-wide intermediate CA. `shop` is the root CA, and `ada` is an admin user.
+//! Tests of trusting and revoking the *fleet-wide* intermediate CA, which can certify any node or user, unlike a
+//! per-node CA. `shop` is the root CA, `ada` is an admin user, and `local` holds the verifying node's credentials.
 
 use std::path::Path;
 use std::time::SystemTime;

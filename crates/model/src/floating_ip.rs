@@ -1,7 +1,7 @@
 //! The assignment of floating IPs (VIPs and Elastic IPs) to nodes. The node that has an address is its *holder*.
 //!
-//! [`plan`] spreads the addresses evenly, so that the counts of two nodes differ by at most one. It moves no other
-//! address off a holder that is in service, so a fleet's only address never returns to its old holder automatically.
+//! [`plan`] spreads the addresses evenly, so that the counts of two nodes differ by at most one. A holder in service
+//! loses an address only to even out the counts. A fleet's only address therefore never fails back automatically.
 
 mod fence;
 
@@ -170,7 +170,7 @@ fn assign<A: Ord + Clone>(
     holders: &Holders<A>,
 ) -> Holders<A> {
     let remaining = hosts.iter().filter(|(id, _)| !failed.contains(*id));
-    // The nodes that can hold `address` and are in service or, if there are none, the failing nodes that can.
+    // Returns the in-service nodes that can hold `address`. If there are none, falls back to failing nodes.
     let best_hosts = |address: &A| {
         let eligible = remaining.clone().filter(|(_, host)| {
             host.eligibility <= Eligibility::Failing

@@ -1,5 +1,5 @@
 //! Checks the rollout invariants, I15 to I19. A simulated spec is plain text, to which a rollout adds the line `try ID`
-//! and an edit adds the line `edit ID`.
+//! and an edit adds the line `edit ID`. A rollout without a `plan` is a manual canary, which waits for an operator.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +16,7 @@ use crate::rollouts::RolloutCommand;
 /// How long the leader may take to remove an expired rollout from the overrides.
 const CLEANUP_LIMIT: Millis = 10_000;
 
-/// How long a node may keep running a canary that has ended, while no fault is in effect (invariant I16).
+/// How long a node may keep running the candidate of an ended rollout, once no fault is in effect (invariant I16).
 const PROPAGATION_LIMIT: Millis = 10_000;
 
 /// The accumulated state of one rollout, as seen in the overrides of all nodes.
@@ -86,7 +86,7 @@ impl RolloutChecker {
             .insert(write_id, (command.clone(), rollout_id));
     }
 
-    /// Records an acknowledged write and checks it if it is a promotion.
+    /// Records an acknowledged write, and the end of the rollout that it may cause. Checks it if it is a promotion.
     pub(crate) fn check_write(
         &mut self,
         write_id: u64,
@@ -96,13 +96,13 @@ impl RolloutChecker {
     ) -> CheckResult {
         let header = &receipt.header;
         let is_spec = header.kind == DocumentKind::Spec;
-        let before = header.parent.filter(|_| is_spec);
-        let body = |revision| {
+        let parent = header.parent.filter(|_| is_spec);
+        let spec_at = |revision| {
             let document = process.documents.revision(DocumentKind::Spec, revision);
             document.ok().flatten()
         };
-        let before = before.and_then(|parent| body(parent.revision));
-        let after = body(header.stamp.revision).filter(|_| is_spec);
+        let before = parent.and_then(|parent| spec_at(parent.revision));
+        let after = spec_at(header.stamp.revision).filter(|_| is_spec);
         let has_changed = before.as_ref().map(|before| before.revision_id().digest)
             != after.as_ref().map(|after| after.revision_id().digest);
         if let (Some(before), Some(after)) = (before, after) {
@@ -220,6 +220,7 @@ impl RolloutChecker {
                 format!("{node} runs rollout {rollout_id} after its deadline"),
             ));
         }
+        // `text` is `None` if the candidate's patch does not apply to the node's spec.
         let Some(text) = candidate.text else {
             let message =
                 format!("{node} runs rollout {rollout_id}, which is based on a different spec");
@@ -248,10 +249,10 @@ impl RolloutChecker {
             let Some(rollout) = &overrides.rollout else {
                 continue;
             };
-            let cutoff = i64::try_from(now.saturating_sub(CLEANUP_LIMIT)).unwrap_or(i64::MAX);
+            let cleanup_cutoff = i64::try_from(now.saturating_sub(CLEANUP_LIMIT)).unwrap_or(i64::MAX);
             let matches_spec = spec.is_some_and(|spec| rollout.patch_for(spec).is_some());
             let is_waiting =
-                rollout.plan.is_none() && matches_spec && rollout.provenance.is_active(cutoff);
+                rollout.plan.is_none() && matches_spec && rollout.provenance.is_active(cleanup_cutoff);
             if !is_waiting {
                 let message = format!(
                     "rollout {} has not ended and is not waiting for an operator",

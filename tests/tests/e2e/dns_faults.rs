@@ -1,5 +1,6 @@
 //! DNS publication under faults of the leader, the network and Route53. DNS converges on the nodes in service, and no
-//! write of a superseded leader is ever applied.
+//! write of a superseded leader is ever applied. A *batch* is one Route53 change request. The *owner* of a name is the
+//! term and leader in its ownership TXT record. A change is *held back* if the leader has deferred it.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -71,7 +72,7 @@ fn partitioned_leader_does_not_reclaim_dns_from_its_successor() {
     let rounds = if is_long_run() { 4 } else { 1 };
     for _ in 0..rounds {
         let (leader, follower) = (fleet.wait_leader(), fleet.wait_follower());
-        let (term, holder) = dns_fleet.owner();
+        let (term, owner_id) = dns_fleet.owner();
         let others = dns_fleet.others(leader);
 
         // The old leader must see a newer term in DNS while it still counts its peers as live. A real successor only
@@ -88,7 +89,7 @@ fn partitioned_leader_does_not_reclaim_dns_from_its_successor() {
         } = &*dns_fleet.service;
         dns.rewrite_ownership(zone, DNS_NAME, |record| {
             let record = record.replace(&format!("term={term},"), &format!("term={},", term + 1));
-            record.replace(&format!("leader={holder},"), "leader=n9,")
+            record.replace(&format!("leader={owner_id},"), "leader=n9,")
         });
         let batches_before = dns_fleet.recorder().batches().len();
         dns_fleet.set_mode(leader, ForwardingMode::Forward);

@@ -82,7 +82,7 @@ pub(super) fn start(
     features: Features,
     standalone: Standalone,
     resources: AgentResources,
-    hangups: Signal,
+    sighups: Signal,
     stop: &CancellationToken,
 ) -> Result<(Cluster, LeaveSignal, Withdrawal, Tasks), AgentError> {
     let Standalone {
@@ -121,22 +121,22 @@ pub(super) fn start(
         audit: resources.audit.clone(),
     });
     let (traces, trace_receiver) = Traces::new(config.node_id.clone(), config.traces.is_some());
-    let incoming = Incoming::with_limits(
+    let grpc_incoming = Incoming::with_limits(
         resources.grpc_listener,
         &credentials,
         config.limits.connections(),
     )
     .map_err(|error| AgentError::Server(error.to_string()))?;
-    let local = LocalNode::new(renderer.clone(), resources.local_config, &config.data_dir);
+    let local_node = LocalNode::new(renderer.clone(), resources.local_config, &config.data_dir);
     let status = StatusSource {
         fleet: fleet.clone(),
-        local: local.clone(),
+        local: local_node.clone(),
         history: ChangeHistory::new(cluster.clone(), fleet.specs.clone()),
         activity: ActivityHistory::default(),
     };
     let queries = QueryApi {
         fleet: fleet.clone(),
-        local: local.clone(),
+        local: local_node.clone(),
         status: status.clone(),
         monitor: Arc::default(),
         credentials: Arc::clone(&credentials),
@@ -145,7 +145,7 @@ pub(super) fn start(
     };
     let (statistics, problems) = (Arc::new(queries.clone()), Arc::new(status.clone()));
     let changes = Changes::new(
-        local.clone(),
+        local_node.clone(),
         features,
         traces.clone(),
         statistics,
@@ -157,13 +157,13 @@ pub(super) fn start(
         blocker: (proxy.as_ref()).map(|_| Blocker::new(renderer.inspector.clone())),
         status: watch::Sender::default(),
     };
-    let certificates = CertificateWriter {
+    let certificate_writer = CertificateWriter {
         fleet: fleet.clone(),
         renderer,
     };
     let api = AdminApi {
         fleet: fleet.clone(),
-        local,
+        local: local_node,
         rollouts: changes.rollouts.clone(),
         permits: changes.permits.clone(),
         changes,
@@ -172,9 +172,9 @@ pub(super) fn start(
             fleet: fleet.clone(),
             revocations: resources.revocations,
             enrollment: Arc::clone(&enrollment),
-            certificates: certificates.clone(),
+            certificates: certificate_writer.clone(),
         },
-        certificates,
+        certificates: certificate_writer,
         served: watch::Sender::default(),
         acme: Arc::default(),
         discovery: Arc::default(),
@@ -202,18 +202,19 @@ pub(super) fn start(
     tasks.spawn_loop(resources.addresses_loop, metadata::ADDRESSES_SCHEDULE);
     tasks.spawn_loop(resources.instance_loop, metadata::INSTANCE_SCHEDULE);
     spawn_trust_loops(&mut tasks, &api.trust);
+    // The task "issuer" serves the join listener, which issues certificates to new nodes.
     let join_server = join_listener::serve(enrollment, config.limits.connections(), stop.clone());
     tasks.spawn_fallible("issuer", join_server);
     // Start the loops that are active only on the leader.
     spawn_leader_tasks(&mut tasks, config, features, &api, stop);
-    let leaving = api.leaving.clone();
+    let leave_signal = api.leaving.clone();
     let withdrawal = Withdrawal {
         fleet: fleet.clone(),
         dns: api.dns.clone(),
     };
     tasks.spawn(
         "reloads by signal",
-        reload_on_sighup(hangups, api.local.reloads.clone()),
+        reload_on_sighup(sighups, api.local.reloads.clone()),
     );
     // Start the rollout controller and the listeners: lb-agent, ELB with its access logs, HTTP and finally gRPC.
     let request_limits = config.limits.requests();
@@ -264,7 +265,7 @@ pub(super) fn start(
         dns: api.dns,
         outcomes: api.rollouts.outcomes,
         audit: api.audit,
-        handshakes: incoming.counts(),
+        handshakes: grpc_incoming.counts(),
         logins: api.logins,
     };
     let http_server = http::serve(
@@ -283,7 +284,7 @@ pub(super) fn start(
         .layer(gate)
         .layer(relay)
         .add_routes(services)
-        .serve_with_incoming_shutdown(incoming, stop.clone().cancelled_owned());
+        .serve_with_incoming_shutdown(grpc_incoming, stop.clone().cancelled_owned());
     let server = async move {
         for service in ["hafleet.v1.Admin", "hafleet.v1.Query"] {
             let serving = health_reporter.set_service_status(service, ServingStatus::Serving);
@@ -292,12 +293,12 @@ pub(super) fn start(
         server.await.map_err(|error| with_causes(&error))
     };
     tasks.spawn_fallible("gRPC server", server);
-    Ok((cluster, leaving, withdrawal, tasks))
+    Ok((cluster, leave_signal, withdrawal, tasks))
 }
 
 /// Reloads HAProxy on each SIGHUP (`systemctl reload`), so that it rereads the files that its configuration refers to.
-async fn reload_on_sighup(mut hangups: Signal, reloads: ReloadLog) {
-    while hangups.recv().await.is_some() {
+async fn reload_on_sighup(mut sighups: Signal, reloads: ReloadLog) {
+    while sighups.recv().await.is_some() {
         tracing::info!(
             "received SIGHUP; reloading HAProxy (changes to agent.toml require an agent restart)"
         );
@@ -327,22 +328,22 @@ fn spawn_haproxy_loops(
     let (specs, monitor) = (api.fleet.specs.clone(), api.queries.monitor.clone());
     let traffic = TrafficTracker::open(cluster.clone(), specs, monitor, traffic_file);
     let (inspector, activity) = (renderer.inspector.clone(), api.status.activity.clone());
-    let health_monitor = BackendMonitor::new(
+    let backend_monitor_loop = BackendMonitor::new(
         inspector.clone(),
         cluster.clone(),
         activity.clone(),
         traffic,
     );
-    tasks.spawn_loop(health_monitor, backend_monitor::SCHEDULE);
+    tasks.spawn_loop(backend_monitor_loop, backend_monitor::SCHEDULE);
     let rate_limit_controller = RateLimitController {
         renderer: renderer.clone(),
         counts: api.counts.clone(),
     };
     tasks.spawn_loop(rate_limit_controller, rate_limits::controller::SCHEDULE);
-    let routes = RouteMonitor::new(cluster.clone(), renderer.clone());
-    tasks.spawn_loop(routes, route_monitor::SCHEDULE);
-    let certificates = CertificateMonitor::new(renderer.clone(), api.served.clone());
-    tasks.spawn_loop(certificates, served::SCHEDULE);
+    let route_monitor_loop = RouteMonitor::new(cluster.clone(), renderer.clone());
+    tasks.spawn_loop(route_monitor_loop, route_monitor::SCHEDULE);
+    let certificate_monitor = CertificateMonitor::new(renderer.clone(), api.served.clone());
+    tasks.spawn_loop(certificate_monitor, served::SCHEDULE);
     tasks.spawn_loop(
         ActivityLoop {
             inspector,
@@ -366,11 +367,11 @@ fn spawn_node_loops(tasks: &mut Tasks, config: &Config, api: &AdminApi, ports: P
     let host_monitor = HostMonitor::new(config, ports, renderer, vrrp_condition.clone());
     tasks.spawn_loop(host_monitor, conditions::SCHEDULE);
     if !config.witness {
-        let vips = VrrpController::new(fleet.clone(), &config.data_dir, vrrp_condition);
-        tasks.spawn_loop(vips, vrrp::controller::SCHEDULE);
+        let vrrp_controller = VrrpController::new(fleet.clone(), &config.data_dir, vrrp_condition);
+        tasks.spawn_loop(vrrp_controller, vrrp::controller::SCHEDULE);
     }
-    let clocks = ClockLoop::new(fleet.clone(), config.data_dir.clone());
-    tasks.spawn_loop(clocks, clocks::SCHEDULE);
+    let clock_loop = ClockLoop::new(fleet.clone(), config.data_dir.clone());
+    tasks.spawn_loop(clock_loop, clocks::SCHEDULE);
 }
 
 /// Starts the loops that maintain the node certificate, admissions, revocation lists and encryption keys.
@@ -388,7 +389,6 @@ fn spawn_trust_loops(tasks: &mut Tasks, trust: &TrustApi) {
     tasks.spawn_loop(revocations, revocations::SCHEDULE);
 }
 
-/// Builds the gRPC services and the reporter for the gRPC health service.
 fn build_grpc_services(
     api: AdminApi,
     peers: PeerServer,

@@ -2,6 +2,8 @@
 //!
 //! Some released fields use older terms: `tries` is a canary's candidate spec, `held` the revisions that a node stores,
 //! `origin` the fleet ID, `issuer` the intermediate CA, and `judged` means that this agent fills in `problems`.
+//! `own_configuration` is set while a node runs a local configuration or a candidate instead of the fleet's spec.
+//! `taken_out` lists the servers that were already out of service when the agent took over HAProxy.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -60,7 +62,7 @@ pub(crate) async fn node(
     source: &StatusSource,
     request: Request<v1::GetNodeRequest>,
 ) -> RpcResult<v1::NodeDetail> {
-    // Validates the node ID. The relay has already routed the call to that node.
+    // The ID is only validated, because `Relay` has already routed the call to the node that it names.
     validate_node_id(&request.get_ref().node_id)?;
     let view = source.fleet.view();
     let status = source.status(&view);
@@ -171,7 +173,6 @@ impl StatusSource {
         problems
     }
 
-    /// Returns the certificate details of the fleet's intermediate CA, if it has one.
     pub(crate) fn intermediate_ca(&self) -> Option<CertificateDetails> {
         let secrets = self.fleet.secrets.decrypt_newest().ok()?;
         intermediate_ca::certificate_details(secrets.intermediate_ca()?).ok()
@@ -198,8 +199,7 @@ impl StatusSource {
                 .is_some_and(|rollout| rollout.nodes.contains(id));
             let mut status = node_status(member);
             if member.report.tries.is_some() && !is_canary {
-                // The node is no longer a canary and is about to revert. Hide its candidate, so that clients wait for
-                // it.
+                // This former canary is about to revert. Hide its candidate, so that clients wait for the revert.
                 status.own_configuration = None;
                 status.tries.clear();
             }

@@ -1,4 +1,7 @@
 //! The transitions of a rollout: whether a spec needs one, and how it advances, pauses and rolls back.
+//!
+//! An *automatic* rollout has a `plan` of waves, indexed from 0; a manual canary has none. `Rollout::given` is the
+//! digest of the candidate as submitted, and identifies the rollout.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -44,7 +47,7 @@ pub(crate) enum Delivery {
     Direct,
     /// The fleet has only one load balancer. The caller commits the spec, and the leader then analyses it under this plan.
     WithoutCanary(Box<RolloutPlan>),
-    /// The spec is already the fleet's spec, so the caller aborts this rollout, which would replace it.
+    /// The submitted spec equals the current spec, so the caller aborts this rollout of a different candidate.
     Aborts(Arc<Rollout>),
     /// The caller starts this rollout. The document is the current spec, which the rollout is based on.
     Waves(Arc<Document>, Box<NewRollout>),
@@ -72,8 +75,8 @@ impl Rollouts {
         let digest = Digest::of(spec.as_bytes());
         let in_progress = self.active_rollout(&current);
         if current.body() == spec {
-            let canary = in_progress.filter(|rollout| rollout.promoted().is_none());
-            return Ok(canary.map_or(Delivery::Direct, Delivery::Aborts));
+            let unpromoted = in_progress.filter(|rollout| rollout.promoted().is_none());
+            return Ok(unpromoted.map_or(Delivery::Direct, Delivery::Aborts));
         }
         match in_progress {
             Some(rollout) if rollout.given == digest && options.client_supports_rollouts => {
@@ -88,6 +91,7 @@ impl Rollouts {
             return Ok(Delivery::Direct);
         };
         if options.require_pass {
+            // Pause after an inconclusive wave instead of advancing.
             plan.rules.then = Then::Pause;
         }
         let eligible = self.eligible_nodes(spec).await;
@@ -138,7 +142,6 @@ impl Rollouts {
         (is_active && !rollout.skipped_canary()).then_some(rollout)
     }
 
-    /// Fails if an automatic rollout is in progress.
     pub(crate) fn ensure_no_automatic_rollout(&self) -> Result<(), Failure> {
         let current = self.fleet.specs.document();
         match current.and_then(|current| self.active_rollout(&current)) {
@@ -161,14 +164,15 @@ impl Rollouts {
         &self,
         current: &Document,
         spec: &str,
-        accept: BTreeSet<String>,
+        accepted_proxies: BTreeSet<String>,
     ) -> Option<RolloutPlan> {
         let specs = &self.fleet.specs;
         let (before, after) = (specs.read(current).ok()?, specs.read_text(spec).ok()?);
         let rules = (before.spec.rollout.as_ref()).or(after.spec.rollout.as_ref())?;
         let affects_clients = client_facing(&before.spec) != client_facing(&after.spec);
         affects_clients.then(|| RolloutPlan {
-            accept,
+            accept: accepted_proxies,
+            // Critical problems that predate the rollout do not stop it.
             known: self.problems.critical(),
             ..RolloutPlan::new(rules.clone())
         })

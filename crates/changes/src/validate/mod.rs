@@ -97,21 +97,21 @@ impl Validator {
         })
     }
 
-    /// Validates `candidate`, which is the rendered form of `spec`, and runs its routing tests. Uses the local HAProxy
-    /// or, on a witness, the HAProxy of another node.
+    /// Validates `rendered`, the rendered form of `spec`, and runs its routing tests. A witness uses another node's
+    /// HAProxy.
     pub(crate) async fn check_with_haproxy(
         &self,
-        candidate: &RenderedSpec,
+        rendered: &RenderedSpec,
         spec: &str,
     ) -> Result<HaproxyReport, Failure> {
         let inspector = &self.renderer.inspector;
         if self.renderer.is_witness {
-            return self.check_on_peer(spec, !candidate.enforces_tests).await;
+            return self.check_on_peer(spec, !rendered.enforces_tests).await;
         }
         Ok(HaproxyReport {
             node: self.fleet.node.clone(),
-            warnings: candidate.check(inspector).await?,
-            untested: candidate.test(inspector).await?,
+            warnings: rendered.check(inspector).await?,
+            untested: rendered.test(inspector).await?,
         })
     }
 
@@ -153,32 +153,32 @@ impl Validator {
         })
     }
 
-    /// Returns the ports that `candidate` adds to the `newest` spec and that another process on this node is using.
+    /// Returns the ports that `rendered` adds to the `newest` spec and that another process on this node is using.
     pub(crate) fn local_port_conflicts(
         &self,
-        candidate: &RenderedSpec,
+        rendered: &RenderedSpec,
         newest: Option<&RenderedSpec>,
     ) -> Vec<Diagnostic> {
         if self.renderer.is_witness {
             return Vec::new();
         }
-        candidate.port_conflicts(&self.renderer.inspector, newest)
+        rendered.port_conflicts(&self.renderer.inspector, newest)
     }
 
-    /// Rejects `candidate`, the rendered `spec`, if it binds a new port that another process is using on any node.
+    /// Rejects `rendered`, the rendered `spec`, if it binds a new port that another process is using on any node.
     pub(crate) async fn check_port_conflicts(
         &self,
-        candidate: &RenderedSpec,
+        rendered: &RenderedSpec,
         spec: &str,
     ) -> Result<(), Failure> {
         let newest = self.renderer.current();
-        if !candidate.adds_listeners_to(newest.as_ref()) {
+        if !rendered.adds_listeners_to(newest.as_ref()) {
             return Ok(());
         }
         let local_plan = v1::NodePlan {
             node_id: self.fleet.node.to_string(),
             taken_ports: self
-                .local_port_conflicts(candidate, newest.as_ref())
+                .local_port_conflicts(rendered, newest.as_ref())
                 .into_iter()
                 .map(Into::into)
                 .collect(),
@@ -186,8 +186,8 @@ impl Validator {
         };
         let peers = self.fleet.live_peers_with_haproxy().into_iter();
         let files = self.files.new_files(spec);
-        let peers = peers.map(|node| Peer::plan(&self.fleet.cluster, node, spec, &files));
-        let plans = join_all(peers).await;
+        let plan_requests = peers.map(|node| Peer::plan(&self.fleet.cluster, node, spec, &files));
+        let plans = join_all(plan_requests).await;
         let diagnostics = plans.into_iter().chain([local_plan]).flat_map(|plan| {
             let node = plan.node_id;
             plan.taken_ports.into_iter().map(move |conflict| {

@@ -1,5 +1,5 @@
-//! Tests the grace period before a leader steps down (3 s if denied, 30 s if unreachable), and the *hold* for which it
-//! then stays unfit (initially 600 s).
+//! Tests when a node becomes *unfit* to lead. A leader steps down after a grace period (3 s if access to a resource is
+//! denied, 30 s if the resource is unreachable). It then stays unfit for a *hold* period (initially 600 s).
 use super::*;
 use crate::fitness::resources::ResourceKind;
 

@@ -1,7 +1,7 @@
 //! Discovers labelled containers on this node's Docker engine.
 //!
-//! The source lists all containers after each relevant engine event, and once per interval. Responses are never
-//! assembled from events, so a lost event delays a change by at most one interval.
+//! The source lists all containers after each relevant engine event, and once per poll interval. Events only trigger a
+//! listing, so a lost event delays a change by at most one interval.
 
 mod container;
 mod engine;
@@ -68,8 +68,8 @@ impl DockerSource {
         Self { engine, settings }
     }
 
-    /// Connects to the engine and sends responses until an error occurs, and returns that error. Returns `None` if only
-    /// the event stream closed, because the next connection will show whether the engine is still reachable.
+    /// Connects to the engine and sends each listing to `sender`. Returns the first error, or `None` if only the event
+    /// stream ended, because the next connection will show whether the engine is still reachable.
     async fn run_session(
         &self,
         sender: &ResponseSender,
@@ -96,7 +96,7 @@ impl DockerSource {
                     events = stream::pending().boxed();
                     sleep_until(next_poll).await;
                 }
-                // The event stream closed.
+                // The event stream closed or broke.
                 Ok(Err(_)) => {
                     sleep_until(reconnect_at).await;
                     return None;

@@ -1,4 +1,4 @@
-//! Tests of services: backends with a route or port that are defined by etcd keys, as for confd's HAProxy templates.
+//! Tests of *services*. A service is a backend plus its route or port, defined by etcd keys as for confd's templates.
 
 use std::sync::Arc;
 

@@ -1,9 +1,9 @@
 //! TXT records for ACME DNS-01 challenges (RFC 8555, section 8.4).
 //!
-//! Unlike published names, challenge records need no lease. Each write is a compare-and-swap of the whole record set,
-//! so concurrent writers, including other programs, never lose each other's values. Each value is accompanied by a
-//! marker that names the fleet, so that a new leader can [sweep](ChallengeZone::sweep) the values that a failed leader
-//! left behind.
+//! Unlike DNS failover records, they need no lease. Each write is a compare-and-swap of the whole record set, so
+//! concurrent writers, including other programs, never lose each other's values. Each digest is written with a
+//! *marker*, a second TXT value that names the fleet and the digest. A new leader uses the markers to
+//! [sweep](ChallengeZone::sweep) the values that a failed leader left behind.
 
 mod locate;
 mod owner;
@@ -25,8 +25,7 @@ use locate::{Location, ZoneView, is_simple_txt, values};
 /// The TTL of new challenge records, in seconds.
 const TTL: u32 = 10;
 
-/// The number of names per batch. Together with the values that they replace, this many fit within every provider's
-/// limits.
+/// The number of names per batch (one provider request). Their old and new values fit every provider's limits.
 const MAX_NAMES_PER_BATCH: usize = 40;
 
 /// The number of attempts for a write that fails with a conflict or a transient error.
@@ -46,7 +45,6 @@ pub fn record_name(domain: &str) -> String {
     format!("_acme-challenge.{}", domain.trim_start_matches("*."))
 }
 
-/// A zone in which challenge records are written.
 pub struct ChallengeZone {
     provider: Arc<dyn Provider>,
     owner: ChallengeOwner,
@@ -130,7 +128,7 @@ impl ChallengeZone {
         Ok(view.apex().to_owned())
     }
 
-    /// Returns those of the record `names` that lead out of the zone through CNAMEs, each with its target.
+    /// Returns each of `names` whose CNAMEs lead out of the zone, mapped to its target.
     ///
     /// The zone's own records are read because a DNS response cannot distinguish a delegation from a wildcard CNAME,
     /// which a challenge record simply overrides.
@@ -235,7 +233,7 @@ impl ChallengeZone {
     async fn sweep_once(&self, keep: &BTreeSet<String>) -> Result<usize, ChallengeError> {
         let records = self.provider.records().await?;
         let txt_sets = records.iter().filter(|set| is_simple_txt(set));
-        let swept = txt_sets.filter_map(|set| {
+        let changes_per_name = txt_sets.filter_map(|set| {
             let owned = values(set)
                 .iter()
                 .filter_map(|text| self.marked_digest(text));
@@ -246,11 +244,11 @@ impl ChallengeZone {
                 .for_each(|value| self.remove_digest(&mut remaining, value));
             (!stale.is_empty()).then(|| compare_and_swap(&set.key.name, Some(set), remaining))
         });
-        let swept: Vec<_> = swept.take(MAX_NAMES_PER_BATCH).collect();
-        if !swept.is_empty() {
-            self.provider.change(&swept.concat()).await?;
+        let batch: Vec<_> = changes_per_name.take(MAX_NAMES_PER_BATCH).collect();
+        if !batch.is_empty() {
+            self.provider.change(&batch.concat()).await?;
         }
-        Ok(swept.len())
+        Ok(batch.len())
     }
 
     async fn edit(
@@ -290,8 +288,7 @@ impl ChallengeZone {
                     Edit::Remove => self.remove_digest(&mut after, digest),
                 }
             }
-            // Rewrite values that already exist, because propagation can only be tracked for a change that this node
-            // made.
+            // `Put` rewrites even existing values, because a node can only track the propagation of its own change.
             if edit == Edit::Put || before != after {
                 batch.extend(compare_and_swap(&name, set.as_ref(), after.clone()));
                 txt_values.insert(name, after);
@@ -359,7 +356,7 @@ impl Retries {
         }
     }
 
-    /// Sleeps before the next attempt.
+    /// Sleeps before the next attempt. `Rejected` is retried too, because a lost compare-and-swap causes it.
     ///
     /// # Errors
     /// Returns `error` if it is permanent or no attempts remain.

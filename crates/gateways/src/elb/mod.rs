@@ -117,7 +117,6 @@ pub trait Elb: Send + Sync + 'static {
     async fn server_stats(&self, backends: BTreeSet<String>) -> GatheredParts;
 }
 
-/// The fleet state from which a request is served.
 #[derive(Debug, Clone)]
 pub struct FleetSnapshot {
     /// The spec's revision, or `None` if the fleet has no spec yet.
@@ -127,7 +126,7 @@ pub struct FleetSnapshot {
     pub certificates: BTreeSet<String>,
     /// The `DNSName` of load balancers for which the spec publishes no DNS record.
     pub address: String,
-    /// Live nodes whose agents are too old to accept the `except_*` fields of a load balancer.
+    /// Live nodes whose agents are too old to accept a load balancer's exclusions, such as `except_instances`.
     pub outdated_nodes: Vec<String>,
 }
 
@@ -164,11 +163,12 @@ impl FleetSnapshot {
     /// Returns the instances in the Auto Scaling group of `balancer`, including deregistered ones.
     fn group_instances(&self, balancer: &LoadBalancer) -> BTreeSet<String> {
         let group = balancer.auto_scaling_group.as_ref();
-        let Some(source) = group.map(|group| format!(" asg={group}")) else {
+        // An endpoint's `source` describes the query that found it, and names the group as ` asg=NAME`.
+        let Some(group_filter) = group.map(|group| format!(" asg={group}")) else {
             return BTreeSet::new();
         };
         let endpoints = self.discovered(balancer);
-        let endpoints = endpoints.filter(|endpoint| endpoint.source.contains(&source));
+        let endpoints = endpoints.filter(|endpoint| endpoint.source.contains(&group_filter));
         endpoints.map(|endpoint| endpoint.name.clone()).collect()
     }
 
@@ -205,22 +205,22 @@ pub async fn serve(
     body_timeout: Duration,
     stop: CancellationToken,
 ) {
-    let shared = Arc::new(ListenerState {
+    let state = Arc::new(ListenerState {
         agent,
         gate,
         body_timeout,
         write_lock: tokio::sync::Mutex::default(),
     });
-    let router = Router::new().fallback(handle).with_state(shared);
+    let router = Router::new().fallback(handle).with_state(state);
     hafleet_api::http::serve(incoming, router, stop).await;
 }
 
 async fn handle(
-    State(shared): State<Arc<ListenerState>>,
+    State(state): State<Arc<ListenerState>>,
     Extension(peer): Extension<HttpPeer>,
     request: Request,
 ) -> Response<Body> {
-    let result = shared.handle(&peer, request).await;
+    let result = state.handle(&peer, request).await;
     result.map_or_else(ElbError::into_http, ElbResponse::into_http)
 }
 
@@ -262,11 +262,11 @@ impl ListenerState {
         let is_read_only = read_prefixes
             .iter()
             .any(|prefix| action.starts_with(prefix));
-        let method = match is_read_only {
+        let access_rule_name = match is_read_only {
             true => access::ELB_DESCRIBE,
             false => access::ELB_CHANGE,
         };
-        self.gate.authorize(&caller, method)?;
+        self.gate.authorize(&caller, access_rule_name)?;
         let audit = AuditContext::default();
         audit.set_subject(audit_subject(&action, &form));
         let dispatch = async {
@@ -278,7 +278,7 @@ impl ListenerState {
         };
         let result = self
             .gate
-            .run_audited(caller, method, &audit, dispatch)
+            .run_audited(caller, access_rule_name, &audit, dispatch)
             .await??;
         Ok(ElbResponse {
             namespace: match is_iam {
@@ -325,11 +325,11 @@ impl ListenerState {
     }
 
     async fn describe(&self, action: &str, form: &Form) -> Result<serde_json::Value, ElbError> {
-        let fleet = self.agent.snapshot()?;
+        let snapshot = self.agent.snapshot()?;
         if action == "DescribeInstanceHealth" {
-            return health::describe(&*self.agent, form, &fleet).await;
+            return health::describe(&*self.agent, form, &snapshot).await;
         }
-        describe::describe(action, form, &fleet)
+        describe::describe(action, form, &snapshot)
     }
 
     /// Applies `action` to the latest spec, retrying after a conflicting write.
@@ -341,19 +341,19 @@ impl ListenerState {
         let mut attempts_left = MAX_ATTEMPTS;
         loop {
             attempts_left -= 1;
-            let fleet = self.agent.snapshot()?;
-            let mut balancers = fleet.spec().load_balancers.clone();
-            let result = change::apply_action(action, form, &fleet, &mut balancers)?;
-            let edits = change::edits(&fleet.spec().load_balancers, &balancers);
+            let snapshot = self.agent.snapshot()?;
+            let mut balancers = snapshot.spec().load_balancers.clone();
+            let result = change::apply_action(action, form, &snapshot, &mut balancers)?;
+            let edits = change::edits(&snapshot.spec().load_balancers, &balancers);
             if edits.is_empty() {
                 return Ok(result);
             }
-            change::validate_changed(&fleet.spec().load_balancers, &balancers)?;
-            change::check_agent_support(&fleet, &balancers)?;
+            change::validate_changed(&snapshot.spec().load_balancers, &balancers)?;
+            change::check_agent_support(&snapshot, &balancers)?;
             let addresses = self.agent.address_context(&balancers).await;
-            instances::check_addresses(&fleet, &addresses, balancers)?;
+            instances::check_addresses(&snapshot, &addresses, balancers)?;
             let comment = audit_subject(action, form);
-            if self.agent.edit(edits, fleet.revision, comment).await? {
+            if self.agent.edit(edits, snapshot.revision, comment).await? {
                 return Ok(result);
             }
             if attempts_left == 0 {

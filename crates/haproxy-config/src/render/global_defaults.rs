@@ -1,4 +1,4 @@
-//! Renders the `global` and `defaults` sections from the spec's settings and hafleet's defaults.
+//! Renders the `global` and `defaults` sections. Each line's first argument is the spec path that it comes from.
 
 use hafleet_model::spec::{Defaults, Global, TimeSpan, Timeouts};
 

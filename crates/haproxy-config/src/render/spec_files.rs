@@ -13,7 +13,7 @@ use crate::certificates::InstalledCertificates;
 use crate::patterns::PatternUsage;
 use crate::text::{FileKind, named_files, split};
 
-/// The subdirectory of the maps directory that holds the spec's files.
+/// The subdirectory for the spec's files, inside the directory where the agent writes HAProxy's map files.
 pub const SPEC_FILES_DIR: &str = "files";
 
 /// A spec file with the content that HAProxy reads. Cheap to clone.
@@ -191,10 +191,10 @@ impl FileRegistry {
         let (mut resolved, mut copied_until) = (String::new(), 0);
         for file in named_files(text) {
             let before = text.get(..file.range.start).unwrap_or_default();
-            let line = before.rsplit('\n').next().unwrap_or_default();
+            let line_prefix = before.rsplit('\n').next().unwrap_or_default();
             let purpose = match file.kind {
                 FileKind::Map | FileKind::List => {
-                    FilePurpose::Patterns(PatternUsage::from_line_prefix(line))
+                    FilePurpose::Patterns(PatternUsage::from_line_prefix(line_prefix))
                 }
                 FileKind::CertificateList => FilePurpose::Certificates,
                 FileKind::Page | FileKind::Authority => FilePurpose::StaticData,
@@ -202,7 +202,7 @@ impl FileRegistry {
             };
             if self.register(file.name, purpose) {
                 resolved.push_str(text.get(copied_until..file.range.start).unwrap_or_default());
-                resolved.push_str(&quoted_path_after(line, file.name));
+                resolved.push_str(&quoted_path_after(line_prefix, file.name));
                 copied_until = file.range.end;
             }
         }
@@ -255,7 +255,7 @@ impl FileRegistry {
 
 fn may_run_lua(text: &str) -> bool {
     let lines = text.lines().map(str::trim_start);
-    // A fast filter: only such lines can start with `lua-load` once quotes and variables are resolved.
+    // A fast filter for lines that could start with `lua-load`. A `$` counts, because a variable may expand to it.
     let mut lines = lines.filter(|line| line.starts_with(['l', '"', '\'', '\\', '$']));
     lines.any(|line| {
         let first = split(line).into_iter().next().unwrap_or_default();
@@ -267,15 +267,15 @@ fn may_run_lua(text: &str) -> bool {
 /// a variable, which HAProxy expands only inside double quotes.
 fn quoted_path_after(before: &str, name: &str) -> String {
     let path = spec_file_path(name);
-    let (outer_quote, last) = (open_quote(before), before.chars().next_back());
+    let (outer_quote, last_char) = (open_quote(before), before.chars().next_back());
     // A converter's argument is parsed again and ends at a comma, so it needs inner quotes. `set-map(…)` needs none.
     let follows_escaped_quote = before.ends_with("\\\"") || before.ends_with("\\'");
-    let is_inner_quote = |last| "\"'".contains(last) && outer_quote != Some(last);
-    let has_inner_quotes = follows_escaped_quote || last.is_some_and(is_inner_quote);
-    let callee = before.trim_end_matches(['"', '\'', '\\']);
-    let callee = callee.strip_suffix("opt@").unwrap_or(callee);
+    let is_inner_quote = |last_char| "\"'".contains(last_char) && outer_quote != Some(last_char);
+    let has_inner_quotes = follows_escaped_quote || last_char.is_some_and(is_inner_quote);
+    let before_argument = before.trim_end_matches(['"', '\'', '\\']);
+    let before_argument = before_argument.strip_suffix("opt@").unwrap_or(before_argument);
     let is_converter_argument =
-        callee.ends_with('(') && !callee.ends_with("-map(") && !callee.ends_with("-acl(");
+        before_argument.ends_with('(') && !before_argument.ends_with("-map(") && !before_argument.ends_with("-acl(");
     let path = match is_converter_argument && !has_inner_quotes {
         true => format!("'{path}'"),
         false => path,
@@ -283,6 +283,7 @@ fn quoted_path_after(before: &str, name: &str) -> String {
     match outer_quote {
         None => format!("\"{path}\""),
         Some('"') => path,
+        // Close the single quotes around the path, because they would prevent the variable from expanding.
         Some(_) => format!("'\"{path}\"'"),
     }
 }

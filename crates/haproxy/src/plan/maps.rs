@@ -1,4 +1,4 @@
-//! Plans runtime changes to route maps.
+//! Plans runtime changes to the HAProxy map files that route requests by host and path.
 
 use std::collections::BTreeMap;
 

@@ -20,10 +20,11 @@ pub enum OpenError {
     Binary(#[from] BinaryError),
     #[error(transparent)]
     Files(#[from] FileError),
-    /// The settings for the process mode are invalid.
+    /// The `process` setting, which selects how HAProxy is run, is invalid or incomplete.
     #[error("process = \"{mode}\": {reason}")]
     Process { mode: &'static str, reason: String },
-    /// [`super::Settings::settle`] is longer than the time for which a reload may hold or drop new connections.
+    /// [`super::Settings::settle`], a reload's wait for TCP handshakes, exceeds the time that it may block new
+    /// connections.
     #[error("settle is {} ms, but the maximum is {} ms", configured.as_millis(), limit.as_millis())]
     SettleTooLong {
         configured: Duration,
@@ -55,10 +56,10 @@ pub enum ApplyError {
     /// The HAProxy binary has changed since the agent started and is no longer usable.
     #[error(transparent)]
     Binary(#[from] BinaryError),
-    /// The service did not load the configuration.
+    /// HAProxy runs under a service manager, which failed to start or reload it.
     #[error(transparent)]
     Service(#[from] ServiceError),
-    /// The requested handover strategy is unavailable or failed.
+    /// The requested strategy for handing the listeners over to the new process is unavailable or failed.
     #[error(transparent)]
     Handover(#[from] HandoverError),
 }

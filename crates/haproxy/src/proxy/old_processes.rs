@@ -23,6 +23,7 @@ pub struct OldProcess {
     pub connections: u32,
 }
 
+/// The internal record of an [`OldProcess`]. Its `generation` numbers HAProxy's starts, not the agent's runs.
 #[derive(Debug, Clone, Copy)]
 struct RetiredProcess {
     generation: u64,
@@ -39,7 +40,7 @@ pub(super) struct OldProcesses {
 
 impl OldProcesses {
     /// Tracks a soft-stopped process. `limit` is the `hard-stop-after` of its configuration, if any.
-    pub(super) fn add(&mut self, process: ProcessId, generation: u64, limit: Option<Duration>) {
+    pub(super) fn add(&mut self, process: ProcessId, generation: u64, hard_stop_after: Option<Duration>) {
         if self.contains(process) {
             return;
         }
@@ -47,7 +48,7 @@ impl OldProcesses {
             generation,
             process,
             stopped_at: Instant::now(),
-            hard_stop_after: limit,
+            hard_stop_after: hard_stop_after,
         });
         self.processes
             .sort_by_key(|old| (old.generation, old.process));

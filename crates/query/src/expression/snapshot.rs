@@ -1,4 +1,4 @@
-//! Conversion of the gathered parts to CEL values. Only the data that the expression uses is present.
+//! Converts each load balancer's data, its [`Part`], to CEL values. Only the data that the expression uses is present.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ type Fields = HashMap<Key, Value>;
 /// The estimated memory use of a record field, including its name, value and map slot.
 const FIELD_BYTES: usize = 192;
 
-/// Builds the value of the `lbs` variable.
+/// Builds the CEL variable `lbs`, which has one record per load balancer, and charges its memory to `budget`.
 pub(super) fn lbs(
     parts: &[Part],
     dependencies: &Dependencies,
@@ -28,8 +28,8 @@ pub(super) fn lbs(
     let mut lbs = Vec::with_capacity(parts.len());
     for part in parts {
         let rows = part.table.iter().flat_map(Statistics::rows);
-        let fields: usize = rows.map(|row| row.fields().count()).sum();
-        budget.allocate((fields + part.info.fields().count()) * FIELD_BYTES)?;
+        let field_count: usize = rows.map(|row| row.fields().count()).sum();
+        budget.allocate((field_count + part.info.fields().count()) * FIELD_BYTES)?;
         lbs.push(lb_record(part, dependencies));
     }
     Ok(Value::List(Arc::new(lbs)))
@@ -148,13 +148,13 @@ fn server_record(row: Row<'_>) -> Value {
     map_value(fields)
 }
 
-fn row_fields(row: Row<'_>, name: &str) -> Fields {
+fn row_fields(row: Row<'_>, record_name: &str) -> Fields {
     let fields = row.fields().flat_map(|(name, value)| {
         let is_number = columns::find(name).map(|column| column.is_number);
         with_alias(name, columns::alias(name), parse_value(value, is_number))
     });
     let mut fields: Fields = fields.collect();
-    put(&mut fields, "name", string_value(name));
+    put(&mut fields, "name", string_value(record_name));
     fields
 }
 

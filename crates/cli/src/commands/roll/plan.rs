@@ -1,4 +1,4 @@
-//! The settings of a roll and their defaults.
+//! The settings of a *roll*, which drains a backend's servers in batches and runs a command for each server.
 
 use std::fmt;
 use std::str::FromStr;
@@ -69,7 +69,7 @@ impl fmt::Display for BatchSize {
     }
 }
 
-/// The settings of a roll, as stored in its journal. Fields that are `None` default according to the number of servers.
+/// The settings of a roll, saved so that it can resume. Fields that are `None` default by the number of servers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Plan {
     at_a_time: Option<BatchSize>,
@@ -126,7 +126,7 @@ impl Plan {
         Ok(plan)
     }
 
-    /// Returns the batch size for `active` servers. The default is 2, or 1 with fewer than 10 servers.
+    /// Returns the batch size for `active` servers. The default is 20% of them, but at least 1 and at most 2.
     pub(super) fn batch_size(&self, active: u32) -> u32 {
         let default = BatchSize::Count((active / 5).min(2));
         self.at_a_time.unwrap_or(default).resolve(active)
