@@ -65,8 +65,7 @@ pub(crate) fn carry_over(
             continue;
         };
         let Some(server) = servers.get(&(backend, name)) else {
-            // A raw server (written in HAProxy syntax) keeps its row if its section, line and admin state are
-            // unchanged.
+            // A raw server (in HAProxy syntax) keeps its row if its section, line and admin state are unchanged.
             if desired
                 .reload_signature()
                 .has_same_sections(&applied.reload_signature, backend)
@@ -151,7 +150,7 @@ pub(crate) fn pending_server_rows(
             is_new && server.is_checked && server.admin == AdminState::Ready
         };
         let is_serving = |server: &RenderedServer| {
-            let row = carried_backend_rows.and_then(|kept| kept.get(&*server.name));
+            let row = carried_backend_rows.and_then(|rows| rows.get(&*server.name));
             let state = row.and_then(|row| columns.get(row, "srv_op_state"));
             let is_up = state != Some(STOPPED) && server.weight > 0;
             is_up && server.admin == AdminState::Ready && !is_pending(server)

@@ -56,7 +56,7 @@ pub(crate) fn parse_entries(text: &str) -> Result<FileEntries, Failure> {
         let entries = root.get(FILES).cloned();
         serde_json::from_value(entries.unwrap_or_else(|| json!({}))).ok()
     };
-    let section_entries = FilesSection::find(text).and_then(|section_entries| parse(section_entries.lines));
+    let section_entries = FilesSection::find(text).and_then(|section| parse(section.lines));
     let entries = section_entries.or_else(|| parse(text));
     entries.ok_or_else(|| unsupported_syntax("`files` cannot be parsed separately"))
 }

@@ -329,7 +329,7 @@ impl NodeProcess {
         }
         let stored = self.overrides();
         let spec = self.documents.newest(DocumentKind::Spec);
-        let spec_digest = spec.map(|spec_digest| spec_digest.revision_id().digest);
+        let spec_digest = spec.map(|spec| spec.revision_id().digest);
         let is_finished = |rollout: &Arc<Rollout>| {
             let matches_spec = spec_digest.is_some_and(|digest| rollout.patch_for(digest).is_some());
             !matches_spec || !rollout.provenance.is_active(signed_millis(now))
