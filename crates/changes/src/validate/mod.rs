@@ -97,8 +97,7 @@ impl Validator {
         })
     }
 
-    /// Validates `rendered`, the rendered form of `spec`, and runs its routing tests. A witness uses another node's
-    /// HAProxy.
+    /// Validates `rendered`, the rendered form of `spec`, and runs its routing tests. A witness delegates to a peer.
     pub(crate) async fn check_with_haproxy(
         &self,
         rendered: &RenderedSpec,

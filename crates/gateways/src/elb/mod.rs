@@ -262,11 +262,11 @@ impl ListenerState {
         let is_read_only = read_prefixes
             .iter()
             .any(|prefix| action.starts_with(prefix));
-        let access_rule_name = match is_read_only {
+        let access_method = match is_read_only {
             true => access::ELB_DESCRIBE,
             false => access::ELB_CHANGE,
         };
-        self.gate.authorize(&caller, access_rule_name)?;
+        self.gate.authorize(&caller, access_method)?;
         let audit = AuditContext::default();
         audit.set_subject(audit_subject(&action, &form));
         let dispatch = async {
@@ -278,7 +278,7 @@ impl ListenerState {
         };
         let result = self
             .gate
-            .run_audited(caller, access_rule_name, &audit, dispatch)
+            .run_audited(caller, access_method, &audit, dispatch)
             .await??;
         Ok(ElbResponse {
             namespace: match is_iam {

@@ -23,8 +23,7 @@ pub enum OpenError {
     /// The `process` setting, which selects how HAProxy is run, is invalid or incomplete.
     #[error("process = \"{mode}\": {reason}")]
     Process { mode: &'static str, reason: String },
-    /// [`super::Settings::settle`], a reload's wait for TCP handshakes, exceeds the time that it may block new
-    /// connections.
+    /// [`super::Settings::settle`], a reload's wait for TCP handshakes, exceeds the limit for blocking connections.
     #[error("settle is {} ms, but the maximum is {} ms", configured.as_millis(), limit.as_millis())]
     SettleTooLong {
         configured: Duration,

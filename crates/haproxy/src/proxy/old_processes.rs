@@ -39,7 +39,7 @@ pub(super) struct OldProcesses {
 }
 
 impl OldProcesses {
-    /// Tracks a soft-stopped process. `limit` is the `hard-stop-after` of its configuration, if any.
+    /// Tracks a soft-stopped process. `hard_stop_after` is the value in that process's configuration, if any.
     pub(super) fn add(&mut self, process: ProcessId, generation: u64, hard_stop_after: Option<Duration>) {
         if self.contains(process) {
             return;
@@ -48,7 +48,7 @@ impl OldProcesses {
             generation,
             process,
             stopped_at: Instant::now(),
-            hard_stop_after: hard_stop_after,
+            hard_stop_after,
         });
         self.processes
             .sort_by_key(|old| (old.generation, old.process));
