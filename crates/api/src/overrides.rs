@@ -31,7 +31,9 @@ pub enum OverrideChange {
         node: NodeId,
         duration: Option<Duration>,
     },
-    Undrain { node: NodeId },
+    Undrain {
+        node: NodeId,
+    },
     /// Sets a server's state. `Ready` clears the override.
     State {
         server: ServerPath,
@@ -45,7 +47,9 @@ pub enum OverrideChange {
         duration: Option<Duration>,
     },
     /// Removes a dead node from the fleet (`hafleet node remove`).
-    Forget { node: NodeId },
+    Forget {
+        node: NodeId,
+    },
     /// Removes a node from the fleet at its own request.
     Leave {
         node: NodeId,

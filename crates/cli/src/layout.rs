@@ -65,7 +65,9 @@ pub(crate) fn table(
             let column_min_width = word_width + usize::from(left_padding + right_padding);
             let column_min_width = u16::try_from(column_min_width).unwrap_or(u16::MAX);
             column.set_padding((left_padding, right_padding));
-            column.set_constraint(ColumnConstraint::LowerBoundary(Columns::Fixed(column_min_width)));
+            column.set_constraint(ColumnConstraint::LowerBoundary(Columns::Fixed(
+                column_min_width,
+            )));
         }
     }
     render_trimmed(&table)

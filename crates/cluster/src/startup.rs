@@ -105,7 +105,8 @@ impl Components {
         let (task_store, task_wake_driver) = (Arc::clone(&store), Arc::clone(&wake_driver));
         let load = offload(move || {
             let generation = task_store.begin_generation(&node, now_ms())?;
-            let documents = Documents::load(task_store, Clock::system(), history_limit, task_wake_driver)?;
+            let documents =
+                Documents::load(task_store, Clock::system(), history_limit, task_wake_driver)?;
             let documents = documents.with_history_bytes(history_bytes);
             if let Err(error) = documents.enforce_size_limits() {
                 tracing::warn!(%error, "failed to prune old revisions that exceed the size limit");

@@ -270,7 +270,8 @@ impl View {
         let rival_count_and_id = count_per_id
             .max()
             .filter(|(_, fleet_id)| Some(*fleet_id) != member_fleet_id);
-        let opposing_count = members_with(None).count() + rival_count_and_id.map_or(0, |(count, _)| count);
+        let opposing_count =
+            members_with(None).count() + rival_count_and_id.map_or(0, |(count, _)| count);
         let has_spec = |other: &Member| other.report.held.contains_key(&DocumentKind::Spec);
         opposing_count * 2 > self.known_count() && members_with(None).any(has_spec)
     }

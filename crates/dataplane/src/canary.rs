@@ -24,9 +24,13 @@ impl Renderer {
         let digest = spec.revision_id().digest;
         // A local configuration (a spec for this node only) would take precedence, but the caller has ruled that out.
         let has_local_config = false;
-        let DesiredConfig::Candidate(patch) =
-            desired_config(has_local_config, digest, &newest_overrides.value, now_ms, node)
-        else {
+        let DesiredConfig::Candidate(patch) = desired_config(
+            has_local_config,
+            digest,
+            &newest_overrides.value,
+            now_ms,
+            node,
+        ) else {
             return None;
         };
         let candidate_digest = patch.makes;

@@ -116,8 +116,8 @@ impl Renderer {
         let static_config = render(static_spec.clone()).map_err(Failure::InvalidSpec)?;
         let discovered = self.fleet.endpoints.newest().readable;
         let has_endpoints = *discovered.endpoints != Endpoints::default();
-        let spec_with_endpoints =
-            has_endpoints.then(|| self.with_endpoints(&loaded, &discovered.endpoints, &address_context));
+        let spec_with_endpoints = has_endpoints
+            .then(|| self.with_endpoints(&loaded, &discovered.endpoints, &address_context));
         // If the discovered endpoints prevent rendering, fall back to the configuration without them and warn.
         let mut without_endpoints = None;
         let mut endpoints_warning = None;

@@ -45,7 +45,8 @@ pub(crate) fn carry_over(
     let mut continuing = SlowStarts::default();
     let mut lines = reply.lines();
     let (version, header) = (lines.next(), lines.next());
-    let (Some("1"), Some(column_names)) = (version, header.and_then(|line| line.strip_prefix("# ")))
+    let (Some("1"), Some(column_names)) =
+        (version, header.and_then(|line| line.strip_prefix("# ")))
     else {
         return (EMPTY.to_owned(), continuing);
     };
@@ -158,7 +159,9 @@ pub(crate) fn pending_server_rows(
         if !backend.servers.iter().any(|server| is_serving(server)) {
             continue;
         }
-        let backend_id = old_backend_rows.values().find_map(|row| columns.get(row, "be_id"));
+        let backend_id = old_backend_rows
+            .values()
+            .find_map(|row| columns.get(row, "be_id"));
         for server in backend.servers.iter().filter(|server| is_pending(server)) {
             let cells = column_names.split_whitespace();
             let cells = cells.map(|column| pending_server_cell(column, backend_id, server));

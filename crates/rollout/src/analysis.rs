@@ -322,8 +322,12 @@ impl Analysis {
         let tolerated_in_progress = TOLERATED_EXTRA_REQUESTS + rate * tolerated_seconds;
         let in_progress = counts.busy_ms as f64 / 1000.0 / seconds;
         // Successive samples count the same slow requests, so they weigh less than other evidence.
-        poisson_evidence(in_progress, tolerated_in_progress, 2.0 * tolerated_in_progress)
-            .min(MAX_LATENCY_EVIDENCE_PER_SECOND * seconds)
+        poisson_evidence(
+            in_progress,
+            tolerated_in_progress,
+            2.0 * tolerated_in_progress,
+        )
+        .min(MAX_LATENCY_EVIDENCE_PER_SECOND * seconds)
     }
 
     fn is_traffic_loss_accepted(&self, proxy: &ProxyId) -> bool {

@@ -257,7 +257,9 @@ impl Sample {
     }
 
     pub fn parse(statistics: &Statistics, process_id: u64) -> Self {
-        let rows = statistics.rows().filter(|row| Self::KINDS.contains(&row.kind()));
+        let rows = statistics
+            .rows()
+            .filter(|row| Self::KINDS.contains(&row.kind()));
         let rows = rows.map(|row| {
             let proxy = ProxyId::new(row.kind() == RowKind::Frontend, row.proxy());
             (proxy, ProxyRow::parse(row))

@@ -173,7 +173,9 @@ impl Node {
                 is_candidate,
             );
             match canary.observe(self.now, [(self.id.clone(), observation)].into()) {
-                Some(CanaryAction::Fail(reason)) => return (Conclusion::failed(reason), rollback_seconds),
+                Some(CanaryAction::Fail(reason)) => {
+                    return (Conclusion::failed(reason), rollback_seconds);
+                }
                 Some(action) => {
                     rollback_seconds.get_or_insert((self.now - started_at).as_secs());
                     is_candidate = action == CanaryAction::Retry;

@@ -137,7 +137,8 @@ impl Gossip {
         let mut previous_node = None;
         // The map is sorted by node and then by generation, oldest first.
         for peer in self.peers.values() {
-            let is_oldest_generation = previous_node.replace(peer.entry.node) != Some(peer.entry.node);
+            let is_oldest_generation =
+                previous_node.replace(peer.entry.node) != Some(peer.entry.node);
             if !injector.accepts_generation(is_oldest_generation) {
                 continue;
             }

@@ -249,10 +249,12 @@ impl RolloutChecker {
             let Some(rollout) = &overrides.rollout else {
                 continue;
             };
-            let cleanup_cutoff = i64::try_from(now.saturating_sub(CLEANUP_LIMIT)).unwrap_or(i64::MAX);
+            let cleanup_cutoff =
+                i64::try_from(now.saturating_sub(CLEANUP_LIMIT)).unwrap_or(i64::MAX);
             let matches_spec = spec.is_some_and(|spec| rollout.patch_for(spec).is_some());
-            let is_waiting =
-                rollout.plan.is_none() && matches_spec && rollout.provenance.is_active(cleanup_cutoff);
+            let is_waiting = rollout.plan.is_none()
+                && matches_spec
+                && rollout.provenance.is_active(cleanup_cutoff);
             if !is_waiting {
                 let message = format!(
                     "rollout {} has not ended and is not waiting for an operator",

@@ -181,9 +181,12 @@ fn temporary_access_cannot_be_extended() {
     let fleet = Fleet::builder().nodes(1).start();
     add_intermediate(&fleet);
     let (ada, guest) = (fleet.client(), fleet.client_as("guest", &[1]));
-    let renewable_certificate = issue_user(&fleet, &ada, "staff", &["--valid-for", "5s"]).expect_code(0);
+    let renewable_certificate =
+        issue_user(&fleet, &ada, "staff", &["--valid-for", "5s"]).expect_code(0);
     assert!(
-        renewable_certificate.stdout.contains("renewed automatically"),
+        renewable_certificate
+            .stdout
+            .contains("renewed automatically"),
         "{renewable_certificate}"
     );
 

@@ -324,7 +324,10 @@ fn unwritable_log_neither_kills_nor_blocks_the_agent() {
     drop(closed_reader);
     let (mut idle_reader, blocked_writer) = std::io::pipe().expect("pipe should be created");
     let sinks = [
-        ("full-disk", Stdio::from(full_device.expect("/dev/full exists"))),
+        (
+            "full-disk",
+            Stdio::from(full_device.expect("/dev/full exists")),
+        ),
         ("closed-pipe", Stdio::from(closed_pipe_writer)),
         ("unread-pipe", Stdio::from(blocked_writer)),
     ];

@@ -115,7 +115,8 @@ fn post(fleet: &Fleet, number: usize, config: &str, extra_args: &[&str]) -> Resp
 /// validation sandbox prevents that write, so the file shows that the serving HAProxy has loaded the script.
 fn with_lua(fleet: &Fleet, config: &str) -> (String, PathBuf) {
     let loaded_file = fleet.scratch().path().join("loaded");
-    let text = format!("local file = io.open({loaded_file:?}, 'w')\nif file then file:close() end\n");
+    let text =
+        format!("local file = io.open({loaded_file:?}, 'w')\nif file then file:close() end\n");
     let script = fleet.scratch().file("marker.lua", &text);
     let load = format!("global\n    lua-load {}\ndefaults\n", script.display());
     (config.replacen("defaults\n", &load, 1), loaded_file)
@@ -338,7 +339,12 @@ fn public_listener_requires_a_token_or_certificate() {
         .status,
         401
     );
-    let viewer = ["--cert", &pki_path("vic/cert.pem"), "--key", &pki_path("vic/key.pem")];
+    let viewer = [
+        "--cert",
+        &pki_path("vic/cert.pem"),
+        "--key",
+        &pki_path("vic/key.pem"),
+    ];
     let denied = send(&first, &viewer);
     assert!(
         denied.status == 403 && error_of(&denied).contains("the admin role"),
@@ -354,7 +360,12 @@ fn public_listener_requires_a_token_or_certificate() {
     fleet.wait_served("lua");
     assert!(loaded_file.exists(), "a token holder may load Lua code");
     let second = fleet_config(&fleet, "second", 8001);
-    let admin = ["--cert", &pki_path("ada/cert.pem"), "--key", &pki_path("ada/key.pem")];
+    let admin = [
+        "--cert",
+        &pki_path("ada/cert.pem"),
+        "--key",
+        &pki_path("ada/key.pem"),
+    ];
     assert_eq!(send(&second, &admin), success_response());
     fleet.wait_served("second");
 

@@ -74,7 +74,8 @@ impl ActivityHistory {
             return;
         };
         let seconds = (now - previous_time).as_secs_f64().max(1.0);
-        let rate = |current: u64, before: u64| saturating_f64(current.saturating_sub(before)) / seconds;
+        let rate =
+            |current: u64, before: u64| saturating_f64(current.saturating_sub(before)) / seconds;
         let sample = v1::Activity {
             at: Some(pbjson_types::Timestamp {
                 seconds: jiff::Timestamp::now().as_second(),

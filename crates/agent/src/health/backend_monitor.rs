@@ -473,7 +473,8 @@ mod tests {
     #[test]
     fn empty_backend_is_down() {
         let statistics = Statistics::parse(STATS_CSV).unwrap();
-        let failure = backend_failure(statistics.backend("none").unwrap(), &[], true, 100_000).unwrap();
+        let failure =
+            backend_failure(statistics.backend("none").unwrap(), &[], true, 100_000).unwrap();
         assert_eq!((failure.is_down, failure.up, failure.wanted), (true, 0, 0));
         assert_eq!(failure.cause, NO_SERVERS_CAUSE);
     }

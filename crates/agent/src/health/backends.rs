@@ -34,12 +34,16 @@ pub(super) fn detect_problems(snapshot: &HealthSnapshot<'_>) -> Vec<Problem> {
             reports.push((member, failure));
         }
     }
-    let backend_failures = reports_by_backend.into_iter().map(|(name, reports)| BackendFailures {
-        name,
-        balancer_count,
-        reports,
-    });
-    backend_failures.map(|failures| failures.to_problem(snapshot)).collect()
+    let backend_failures = reports_by_backend
+        .into_iter()
+        .map(|(name, reports)| BackendFailures {
+            name,
+            balancer_count,
+            reports,
+        });
+    backend_failures
+        .map(|failures| failures.to_problem(snapshot))
+        .collect()
 }
 
 impl BackendFailures<'_> {

@@ -250,7 +250,10 @@ impl HealthSnapshot<'_> {
                 ..problem(
                     "node-behind",
                     Level::Warning,
-                    format!("{id} {state}; {newest} is {} old", format_duration_ms(spec_age_ms)),
+                    format!(
+                        "{id} {state}; {newest} is {} old",
+                        format_duration_ms(spec_age_ms)
+                    ),
                 )
             }
         })

@@ -136,8 +136,8 @@ impl TrafficTracker {
             block_in_place(|| self.cluster.revision(DocumentKind::Spec, revision).ok()?);
         let spec = (document.as_ref())
             .and_then(|document| block_in_place(|| self.specs.read(document).ok()));
-        let is_promoted =
-            document.is_some_and(|document| Some(document.revision_id().digest) == candidate_digest);
+        let is_promoted = document
+            .is_some_and(|document| Some(document.revision_id().digest) == candidate_digest);
         let previous = self.running.replace((revision, spec.clone()));
         let scope = previous.filter(|_| !is_promoted).map(|(_, before)| {
             let specs = before.zip(spec.as_ref());

@@ -210,7 +210,8 @@ impl Reconcile for HostMonitor {
         let spec = self.specs.newest();
         let spec = spec.as_ref().map(|newest| &newest.spec);
         let address_list_conditions = block_in_place(|| self.lists.conditions(spec)).into_iter();
-        let address_list_conditions = address_list_conditions.filter_map(|(kind, detail)| Some((kind, detail?)));
+        let address_list_conditions =
+            address_list_conditions.filter_map(|(kind, detail)| Some((kind, detail?)));
         let conditions: BTreeMap<_, _> = conditions
             .chain(address_list_conditions)
             .chain(self.config_conditions.clone())

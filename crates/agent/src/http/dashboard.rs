@@ -52,7 +52,10 @@ struct Login {
 
 impl Logins {
     /// Returns `None` if the dashboard is disabled. Links use `node_address` if the listener binds a wildcard address.
-    pub(crate) fn new(http_listener: Option<&(HttpConfig, Port)>, node_address: IpAddr) -> Option<Self> {
+    pub(crate) fn new(
+        http_listener: Option<&(HttpConfig, Port)>,
+        node_address: IpAddr,
+    ) -> Option<Self> {
         let (config, port) = http_listener.filter(|(config, _)| config.dashboard)?;
         let host = match config.listen.ip() {
             ip if ip.is_unspecified() => node_address,

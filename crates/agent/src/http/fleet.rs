@@ -210,7 +210,8 @@ fn write_certificates(
         exposition.sample(&[("use", "agent"), ("name", "")], expiry.seconds);
     }
     let bundles = bundles(&handles.fleet).unwrap_or_default().into_iter();
-    let stored_certificates = bundles.filter_map(|(name, bundle)| Some((name.to_string(), bundle.ok()?)));
+    let stored_certificates =
+        bundles.filter_map(|(name, bundle)| Some((name.to_string(), bundle.ok()?)));
     let stored_certificates: Vec<_> = stored_certificates
         .map(|(name, bundle)| (name, bundle.leaf().clone()))
         .collect();

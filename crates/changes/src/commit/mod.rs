@@ -87,7 +87,8 @@ impl SpecWriter {
         intent: WriteIntent,
     ) -> Result<WriteResult, Failure> {
         let (text, author) = (spec.text(), intent.author.as_str());
-        let (current, promoted_rollout) = (self.fleet.specs.document(), self.fleet.promoted_rollout());
+        let (current, promoted_rollout) =
+            (self.fleet.specs.document(), self.fleet.promoted_rollout());
         let edits = match cause {
             CommitCause::Edits(edits) if !edits.is_empty() => Some(edits),
             _ => None,

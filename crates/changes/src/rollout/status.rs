@@ -60,7 +60,9 @@ fn node_state(member: Option<&Member>, rollout: &Rollout) -> (v1::rollout_node::
     ) {
         (Some(_), Some(error)) => (State::Refused, error),
         (Some(canary_state), None) if canary_state.runs => (State::Running, String::new()),
-        (None, _) if local_config.is_some() && canary_state.is_none() => (State::Apart, String::new()),
+        (None, _) if local_config.is_some() && canary_state.is_none() => {
+            (State::Apart, String::new())
+        }
         _ => (State::Waiting, String::new()),
     }
 }

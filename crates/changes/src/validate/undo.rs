@@ -54,8 +54,7 @@ fn search_history(
         base_revision.is_some_and(|base_revision| document.revision() > base_revision)
     };
     // Parse each text directly, because the spec cache would replace the digests of files with their contents.
-    let parse_items =
-        |text: &str| Some(SpecItems::from_spec(&spec::load(text).ok()?.spec));
+    let parse_items = |text: &str| Some(SpecItems::from_spec(&spec::load(text).ok()?.spec));
     let Some((proposed, current)) = parse_items(spec).zip(parse_items(revision.body())) else {
         return Ok(Vec::new());
     };

@@ -193,7 +193,9 @@ impl Writer {
         let acknowledging_nodes = acknowledged
             .iter()
             .flat_map(|last_write| &last_write.stored_by);
-        let acknowledging_nodes = acknowledging_nodes.filter(|id| view.member(id).is_some()).cloned();
+        let acknowledging_nodes = acknowledging_nodes
+            .filter(|id| view.member(id).is_some())
+            .cloned();
         replication_status(&view, &acknowledging_nodes.collect(), &head_holders)
     }
 

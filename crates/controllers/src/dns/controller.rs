@@ -342,7 +342,8 @@ impl DnsController {
 fn holds_all_leases(round: &RoundReport, claimant: &Claimant) -> bool {
     let mut ownerships = round.names.iter().filter_map(|name| name.holder.as_ref());
     round.zone_errors.is_empty()
-        && ownerships.all(|ownership| !claimant.owns(ownership) || ownership.leader == claimant.node)
+        && ownerships
+            .all(|ownership| !claimant.owns(ownership) || ownership.leader == claimant.node)
 }
 
 /// Returns the zones that deny this node or do not respond to it. Another node may have access to them.

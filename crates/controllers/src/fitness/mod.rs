@@ -254,7 +254,8 @@ impl Reconcile for FitnessLoop {
                 None => tracing::info!("this node is fit to lead again"),
             }
             self.reported_unfit_reason.clone_from(&unfit_reason);
-            self.cluster.update_report(|report| report.unfit = unfit_reason);
+            self.cluster
+                .update_report(|report| report.unfit = unfit_reason);
         }
         match self.rule.next_deadline() {
             Some(until) if until > now => Outcome::Deferred {

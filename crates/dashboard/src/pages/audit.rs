@@ -36,7 +36,8 @@ pub(crate) async fn page(
         denied => format!("{} denied", formatting::plural(denied, "call")),
     };
     let missing_nodes = formatting::names(response.missing.iter().map(String::as_str));
-    let facts = [html! { @if !missing_nodes.is_empty() { "records missing from " (missing_nodes) } }];
+    let facts =
+        [html! { @if !missing_nodes.is_empty() { "records missing from " (missing_nodes) } }];
     let rows = html! {
         tbody #records {
             @for record in &response.records {

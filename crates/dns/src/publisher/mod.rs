@@ -218,7 +218,10 @@ impl Publisher {
                 let seed = self.rng.next_u64();
                 let new_reconciler =
                     || ZoneReconciler::new(Arc::clone(&provider), StdRng::seed_from_u64(seed));
-                let reconciler = self.reconcilers.entry(zone_id).or_insert_with(new_reconciler);
+                let reconciler = self
+                    .reconcilers
+                    .entry(zone_id)
+                    .or_insert_with(new_reconciler);
                 if reconciler.clients.register(spec_zone, provider) {
                     // The new client may have permissions that the others lack, so retry immediately.
                     reconciler.retry.reset();

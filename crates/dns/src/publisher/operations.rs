@@ -24,10 +24,7 @@ pub enum OperationError {
     Conflict(#[from] PlanError),
     /// Another leader or fleet holds the name.
     #[error("{name}: {reason}")]
-    NotOwner {
-        name: String,
-        reason: String,
-    },
+    NotOwner { name: String, reason: String },
     /// The request to the provider failed. If the response was lost, the change may still have been applied.
     #[error(transparent)]
     Provider(#[from] ProviderError),

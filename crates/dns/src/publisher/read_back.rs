@@ -54,7 +54,10 @@ impl ZoneReconciler {
             * zones.len();
         let requests = u32::try_from(requests).unwrap_or(u32::MAX);
         let requests_per_second = u32::from(input.publication.requests_per_second.max(1));
-        Some(interval_start + DEGRADED_INTERVAL.max(Duration::from_secs(2) * requests / requests_per_second))
+        Some(
+            interval_start
+                + DEGRADED_INTERVAL.max(Duration::from_secs(2) * requests / requests_per_second),
+        )
     }
 
     /// Reads the fleet's names, or the whole zone if that takes fewer requests.

@@ -258,7 +258,8 @@ impl ZoneReconciler {
         let Some(records) = &self.records else {
             return;
         };
-        let highest_term_ownership = plan::highest_ownership(|ownership| input.claimant.owns(ownership), records);
+        let highest_term_ownership =
+            plan::highest_ownership(|ownership| input.claimant.owns(ownership), records);
         let mut decisions = DecisionContext {
             input,
             spec_names,

@@ -317,7 +317,10 @@ async fn each_name_is_written_with_its_own_key() {
         RecordType::A,
         &["192.0.2.1", "192.0.2.2", "192.0.2.3"],
     );
-    assert!(records.iter().any(|set| set.key == api_set.key), "{records:?}");
+    assert!(
+        records.iter().any(|set| set.key == api_set.key),
+        "{records:?}"
+    );
     assert_eq!(www_addresses(&knot).await.len(), 3);
 
     // A key that the server does not know blocks only the name that uses it. Here it replaces the key `updater`.

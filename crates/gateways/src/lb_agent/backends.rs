@@ -151,7 +151,10 @@ impl ServerReport {
             status_text.push_str(" with weight 0");
         }
         let check_columns = ["check_desc", "last_chk"];
-        let fields: Vec<_> = check_columns.iter().filter_map(|name| row.field(name)).collect();
+        let fields: Vec<_> = check_columns
+            .iter()
+            .filter_map(|name| row.field(name))
+            .collect();
         Self {
             state: state.into(),
             status: status_text,

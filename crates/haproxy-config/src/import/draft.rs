@@ -23,7 +23,10 @@ fn defaults_indices(sections: &[Section<'_>]) -> Vec<Option<usize>> {
 
 /// Returns the index of the `defaults` section that most frontends and backends inherit from (in a tie, the earliest).
 /// If there are neither, `listen` sections are counted instead. A file without proxies uses its last `defaults`.
-fn most_used_defaults(sections: &[Section<'_>], inherited_defaults: &[Option<usize>]) -> Option<usize> {
+fn most_used_defaults(
+    sections: &[Section<'_>],
+    inherited_defaults: &[Option<usize>],
+) -> Option<usize> {
     let most_used_by = |kinds: &[&str]| {
         let mut counts: BTreeMap<Option<usize>, usize> = BTreeMap::new();
         for (section, defaults_index) in sections.iter().zip(inherited_defaults) {
@@ -105,7 +108,9 @@ impl<'t> ImportDraft<'t> {
         for (index, section) in self.sections.iter().enumerate() {
             let is_proxy = ["frontend", "backend"].contains(&section.kind());
             let name = SectionName::from(section);
-            let reason = mismatches.iter().find(|(section_name, _)| *section_name == name);
+            let reason = mismatches
+                .iter()
+                .find(|(section_name, _)| *section_name == name);
             if let Some((_, message)) = reason.filter(|_| is_proxy) {
                 self.raw_sections
                     .entry(index)

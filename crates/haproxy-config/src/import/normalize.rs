@@ -145,7 +145,8 @@ impl NormalizedSection {
             return None;
         }
         let setting_names = self.settings.keys().chain(other.settings.keys());
-        let mut setting_names = setting_names.filter(|name| self.settings.get(*name) != other.settings.get(*name));
+        let mut setting_names =
+            setting_names.filter(|name| self.settings.get(*name) != other.settings.get(*name));
         if let Some(name) = setting_names.next() {
             return Some(format!("`{name}`"));
         }

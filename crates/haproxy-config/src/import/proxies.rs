@@ -315,7 +315,9 @@ fn cookie_field(words: &[String]) -> Option<Value> {
                 fields.insert(word.into(), json!(duration));
             }
             word => {
-                let index = unseen_required_options.iter().position(|option| *option == word)?;
+                let index = unseen_required_options
+                    .iter()
+                    .position(|option| *option == word)?;
                 unseen_required_options.remove(index);
             }
         }
@@ -323,7 +325,9 @@ fn cookie_field(words: &[String]) -> Option<Value> {
     if !is_httponly {
         fields.insert("httponly".into(), json!(false));
     }
-    unseen_required_options.is_empty().then_some(Value::Object(fields))
+    unseen_required_options
+        .is_empty()
+        .then_some(Value::Object(fields))
 }
 
 fn name_field(section: &Section<'_>) -> Map<String, Value> {

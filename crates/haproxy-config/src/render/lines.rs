@@ -241,7 +241,10 @@ impl<'a> Line<'a> {
     fn append(&mut self, text: &str, signature_text: &str) {
         let signature_and_word =
             (!self.is_outside_signature).then_some((&mut self.signature_text, signature_text));
-        for (line, word) in [(&mut self.text, text)].into_iter().chain(signature_and_word) {
+        for (line, word) in [(&mut self.text, text)]
+            .into_iter()
+            .chain(signature_and_word)
+        {
             if !line.trim_start().is_empty() {
                 line.push(' ');
             }

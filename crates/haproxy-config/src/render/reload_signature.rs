@@ -61,11 +61,11 @@ impl ReloadSignature {
             return None;
         }
         let (old, new) = (earlier.by_header(), self.by_header());
-        let headers_only_in_first = |sections: &BTreeMap<&str, Vec<Digest>>,
-                            others: &BTreeMap<&str, Vec<Digest>>| {
-            let keys = sections.keys().filter(|key| !others.contains_key(*key));
-            keys.map(|key| (*key).to_owned()).collect::<Vec<_>>()
-        };
+        let headers_only_in_first =
+            |sections: &BTreeMap<&str, Vec<Digest>>, others: &BTreeMap<&str, Vec<Digest>>| {
+                let keys = sections.keys().filter(|key| !others.contains_key(*key));
+                keys.map(|key| (*key).to_owned()).collect::<Vec<_>>()
+            };
         let changed = new
             .iter()
             .filter(|(key, digests)| old.get(*key).is_some_and(|before| before != *digests))

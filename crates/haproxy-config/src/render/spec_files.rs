@@ -273,9 +273,12 @@ fn quoted_path_after(before: &str, name: &str) -> String {
     let is_inner_quote = |last_char| "\"'".contains(last_char) && outer_quote != Some(last_char);
     let has_inner_quotes = follows_escaped_quote || last_char.is_some_and(is_inner_quote);
     let before_argument = before.trim_end_matches(['"', '\'', '\\']);
-    let before_argument = before_argument.strip_suffix("opt@").unwrap_or(before_argument);
-    let is_converter_argument =
-        before_argument.ends_with('(') && !before_argument.ends_with("-map(") && !before_argument.ends_with("-acl(");
+    let before_argument = before_argument
+        .strip_suffix("opt@")
+        .unwrap_or(before_argument);
+    let is_converter_argument = before_argument.ends_with('(')
+        && !before_argument.ends_with("-map(")
+        && !before_argument.ends_with("-acl(");
     let path = match is_converter_argument && !has_inner_quotes {
         true => format!("'{path}'"),
         false => path,

@@ -86,7 +86,9 @@ impl Grant {
             let replacement = match (file.kind, keyword) {
                 // These files belong to the real certificate, not the throwaway one, so the option is dropped.
                 (FileKind::Certificate, "issuer" | "ocsp" | "sctl") => {
-                    let start = line[..name_range.start].rfind(keyword).unwrap_or(name_range.start);
+                    let start = line[..name_range.start]
+                        .rfind(keyword)
+                        .unwrap_or(name_range.start);
                     replaced.replace_range(start..name_range.end, "");
                     continue;
                 }

@@ -65,7 +65,10 @@ pub(crate) fn choose(
     };
     if let Some(configured) = requested.strategy() {
         return match obstacles.obstacle(configured) {
-            Some(reason) => Err(HandoverError::Unavailable { requested: configured, reason }),
+            Some(reason) => Err(HandoverError::Unavailable {
+                requested: configured,
+                reason,
+            }),
             None => Ok(select(
                 configured,
                 "set in the agent configuration".to_owned(),

@@ -128,7 +128,8 @@ impl HaproxyInstance {
         let (files, directories) = config_files_and_dirs(process, &arguments);
         let config_dir = files.first().and_then(|path| path.parent());
         // A process with its own mount and PID namespaces is in a container.
-        let container_config_dir = config_dir.filter(|_| !process.shares("mnt") && !process.shares("pid"));
+        let container_config_dir =
+            config_dir.filter(|_| !process.shares("mnt") && !process.shares("pid"));
         let container = container_config_dir.map(|directory| ContainerConfig {
             directory: directory.to_owned(),
             mounted_from: process.mounted_from(directory),

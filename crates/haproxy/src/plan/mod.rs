@@ -230,8 +230,9 @@ impl PlanBuilder {
             |step: &&Step| matches!(step, Step::AddServer { .. } | Step::RemoveServer(_));
         let changed_server_count = self.steps.iter().filter(adds_or_removes_server).count();
         if changed_server_count > MAX_RUNTIME_SERVER_CHANGES {
-            let reason =
-                format!("{changed_server_count} servers are added or removed, which is faster with a reload");
+            let reason = format!(
+                "{changed_server_count} servers are added or removed, which is faster with a reload"
+            );
             return Plan {
                 drift: self.drift,
                 ..Plan::without_steps(ApplyMethod::Reload, reason)

@@ -40,7 +40,12 @@ pub(super) struct OldProcesses {
 
 impl OldProcesses {
     /// Tracks a soft-stopped process. `hard_stop_after` is the value in that process's configuration, if any.
-    pub(super) fn add(&mut self, process: ProcessId, generation: u64, hard_stop_after: Option<Duration>) {
+    pub(super) fn add(
+        &mut self,
+        process: ProcessId,
+        generation: u64,
+        hard_stop_after: Option<Duration>,
+    ) {
         if self.contains(process) {
             return;
         }

@@ -75,7 +75,10 @@ fn confine(
     if requires_seccomp {
         seccomp_result?;
     }
-    Ok(SandboxLayers { files: restricts_files, calls: filters_calls })
+    Ok(SandboxLayers {
+        files: restricts_files,
+        calls: filters_calls,
+    })
 }
 
 fn confine_without_file_access() -> Result<SandboxLayers, Error> {

@@ -179,7 +179,8 @@ fn bind_certificates_change_at_runtime_where_supported() {
         let show_crt_lists = RuntimeCommand::new(&["show", "ssl", "crt-list"]).unwrap();
         let crt_list_name = socket.query(&show_crt_lists).await.unwrap();
         let file = home.path().join("certificates/c").display().to_string();
-        let remove = RuntimeCommand::new(&["del", "ssl", "crt-list", crt_list_name.trim(), &file]).unwrap();
+        let remove =
+            RuntimeCommand::new(&["del", "ssl", "crt-list", crt_list_name.trim(), &file]).unwrap();
         socket.query(&remove).await.unwrap();
         assert_eq!(served().await, ["b.test", "b.test"]);
         let mut proxy = home.open().await;

@@ -11,7 +11,10 @@ use crate::web::{served_by, spawn_app};
 
 /// Returns the runtime socket of an HAProxy process in `home`. Processes are numbered from 1 in start order.
 fn socket(home: &Home, process_number: u64) -> RuntimeSocket {
-    RuntimeSocket::new(home.path().join(format!("run/haproxy-{process_number}.sock")))
+    RuntimeSocket::new(
+        home.path()
+            .join(format!("run/haproxy-{process_number}.sock")),
+    )
 }
 
 async fn run_command(socket: &RuntimeSocket, command: &str) {

@@ -39,7 +39,10 @@ pub(crate) async fn simulate_reboot(proxy: Proxy, pid: u32, lost_dir: &Path) {
 }
 
 async fn admin_state(home: &Home, socket_number: u64, server: &str) -> AdminState {
-    let socket = RuntimeSocket::new(home.path().join(format!("run/haproxy-{socket_number}.sock")));
+    let socket = RuntimeSocket::new(
+        home.path()
+            .join(format!("run/haproxy-{socket_number}.sock")),
+    );
     let states = socket.servers_state().await.unwrap();
     states.get("app", server).unwrap().admin()
 }

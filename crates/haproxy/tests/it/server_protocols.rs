@@ -14,7 +14,9 @@ const WEB: &str = "http://127.0.0.1:8080";
 
 /// Waits until `server` (`backend/name`) has `status` in the HAProxy process `process_number`, which counts from 1.
 async fn wait_for_status(home: &Home, process_number: u64, server: &str, status: &str) {
-    let socket = home.path().join(format!("run/haproxy-{process_number}.sock"));
+    let socket = home
+        .path()
+        .join(format!("run/haproxy-{process_number}.sock"));
     let socket = RuntimeSocket::new(socket);
     let (backend, name) = server.split_once('/').unwrap();
     wait_until(&format!("{server} is {status}"), async || {

@@ -69,7 +69,8 @@ pub(super) fn order<'c>(
     // Set aside other certificates of the chain's CAs, and their issuers. Anything left after that is unrelated.
     let mut redundant = Vec::new();
     while let Some(index) = remaining.iter().position(|other| {
-        related_cas.iter()
+        related_cas
+            .iter()
             .any(|ca| other.links.is_same_ca(ca) || is_signer(&other.links, ca))
     }) {
         let alternative = remaining.remove(index);

@@ -69,7 +69,9 @@ fn intermediate_ca_key_is_not_a_certificate_or_pem() {
     let result = secrets.put(reserved.clone(), Confidential::new(KEY));
     assert_eq!(result, Err(SecretsError::NameInUse(reserved.clone())));
     let mut without_ca = with_one_certificate();
-    without_ca.put(reserved.clone(), Confidential::new(KEY)).unwrap();
+    without_ca
+        .put(reserved.clone(), Confidential::new(KEY))
+        .unwrap();
     assert_eq!(
         without_ca.put_intermediate_ca(intermediate),
         Err(SecretsError::NameInUse(reserved))

@@ -91,7 +91,12 @@ fn list_that_loses_most_networks_causes_warning() {
         let list = NetworkList::parse(&"192.0.2.1\n".repeat(count));
         list.shrink_warning(previous_count).is_none()
     };
-    assert!(has_no_warning(0, 0) && has_no_warning(0, 5) && has_no_warning(9, 1) && has_no_warning(11, 6));
+    assert!(
+        has_no_warning(0, 0)
+            && has_no_warning(0, 5)
+            && has_no_warning(9, 1)
+            && has_no_warning(11, 6)
+    );
     assert!(!has_no_warning(1, 0) && !has_no_warning(11, 5));
 }
 

@@ -259,20 +259,21 @@ impl<'a> Evaluator<'a> {
                 break;
             }
             self.scope[accumulator_index + 1].1 = element.clone();
-            self.scope[accumulator_index].1 = match (self.eval(&comprehension.loop_step), previous_bool) {
-                (Err(EvalError::Failed(message)), Some(previous)) => {
-                    pending_error = Some(message);
-                    previous
-                }
-                (step, Some(previous)) => {
-                    let current = step?;
-                    if current != previous {
-                        pending_error = None;
+            self.scope[accumulator_index].1 =
+                match (self.eval(&comprehension.loop_step), previous_bool) {
+                    (Err(EvalError::Failed(message)), Some(previous)) => {
+                        pending_error = Some(message);
+                        previous
                     }
-                    current
-                }
-                (step, None) => step?,
-            };
+                    (step, Some(previous)) => {
+                        let current = step?;
+                        if current != previous {
+                            pending_error = None;
+                        }
+                        current
+                    }
+                    (step, None) => step?,
+                };
         }
         match pending_error {
             Some(message) => Err(EvalError::Failed(message)),

@@ -331,7 +331,8 @@ impl NodeProcess {
         let spec = self.documents.newest(DocumentKind::Spec);
         let spec_digest = spec.map(|spec| spec.revision_id().digest);
         let is_finished = |rollout: &Arc<Rollout>| {
-            let matches_spec = spec_digest.is_some_and(|digest| rollout.patch_for(digest).is_some());
+            let matches_spec =
+                spec_digest.is_some_and(|digest| rollout.patch_for(digest).is_some());
             !matches_spec || !rollout.provenance.is_active(signed_millis(now))
         };
         if !stored.rollout.as_ref().is_some_and(is_finished) {

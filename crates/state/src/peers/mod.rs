@@ -162,7 +162,8 @@ impl Peer {
         leader: &NodeId,
         counters: Vec<v1::CountedClients>,
     ) -> Result<Vec<v1::CountedClients>, String> {
-        let request = request_with_timeout(v1::ShareCountsRequest { limits: counters }, COUNTS_TIMEOUT);
+        let request =
+            request_with_timeout(v1::ShareCountsRequest { limits: counters }, COUNTS_TIMEOUT);
         let mut peer = Self::for_node(cluster, leader)?;
         let response = peer.admin.share_counts(request).await;
         Ok(peer.unpack(response)?.limits)

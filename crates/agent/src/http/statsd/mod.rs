@@ -55,7 +55,10 @@ impl StatsdLoop {
         let with_info = true;
         let serving_stats = inspector.raw_stats(mask, with_info).await.ok()??;
         let old_process_stats = inspector.old_process_stats().await;
-        let batch = block_in_place(|| self.tracker.next_batch(traffic_totals, &serving_stats, &old_process_stats))?;
+        let batch = block_in_place(|| {
+            self.tracker
+                .next_batch(traffic_totals, &serving_stats, &old_process_stats)
+        })?;
         let node = self.local.fleet.node.as_str();
         Some(lines::datagrams(&self.config, node, &batch))
     }

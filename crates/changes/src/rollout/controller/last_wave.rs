@@ -137,7 +137,8 @@ impl RolloutController {
         let failed_conclusion = conclusion
             .as_ref()
             .filter(|conclusion| conclusion.verdict == Verdict::Failed);
-        let failure = failure.or_else(|| failed_conclusion.map(|conclusion| conclusion.reason.clone()));
+        let failure =
+            failure.or_else(|| failed_conclusion.map(|conclusion| conclusion.reason.clone()));
         wave.failure = wave.failure.take().or(failure);
         let ending = match (&wave.failure, conclusion) {
             (Some(reason), _) => {

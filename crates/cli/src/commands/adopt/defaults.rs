@@ -45,7 +45,8 @@ pub(super) fn add_reload_directives(
             missing.push(LOAD_STATE);
         }
         let first_nonblank_line = section.iter().find(|line| !line.trim().is_empty());
-        let indent = first_nonblank_line.map_or("    ", |line| &line[..line.len() - line.trim_start().len()]);
+        let indent = first_nonblank_line
+            .map_or("    ", |line| &line[..line.len() - line.trim_start().len()]);
         let missing: Vec<_> = missing
             .iter()
             .map(|line| format!("{indent}{line}"))

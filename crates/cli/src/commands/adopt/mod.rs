@@ -336,7 +336,8 @@ async fn verify_recovery(inspection: &Inspection) -> String {
         unchanged_and_total = before
             .zip(servers)
             .map(|(before, current)| before.count_unchanged(&current));
-        if missing_ports.is_empty() && unchanged_and_total.is_none_or(|(unchanged, total)| unchanged == total)
+        if missing_ports.is_empty()
+            && unchanged_and_total.is_none_or(|(unchanged, total)| unchanged == total)
         {
             break;
         }

@@ -330,7 +330,9 @@ pub(super) async fn publish(
         consent.confirm(impact, printer)?;
     }
     let published = fleet.publish(crl_bytes.clone()).await?;
-    let list = caller.verify_crl(&crl_bytes).map_err(|error| invalid(&error))?;
+    let list = caller
+        .verify_crl(&crl_bytes)
+        .map_err(|error| invalid(&error))?;
     let active = fetch_active_crls(&caller, &list, &mut fleet).await?;
     if !is_covered(&list, &active) {
         let number = active.iter().map(RevocationList::number).max();

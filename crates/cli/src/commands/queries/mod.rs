@@ -246,7 +246,9 @@ impl WaitState {
         match (&self.unknown_reason, self.consecutive_successes) {
             (Some(reason), _) => format!("unknown: {reason}"),
             (None, 0) => "not true yet".to_owned(),
-            (None, count) => format!("{count} of {required_successes} consecutive checks were true"),
+            (None, count) => {
+                format!("{count} of {required_successes} consecutive checks were true")
+            }
         }
     }
 }

@@ -19,24 +19,16 @@ pub(super) enum Event<'a> {
         done: &'a [String],
     },
     /// The server is skipped, because it was already out of service.
-    LeftAlone {
-        server: &'a str,
-        reason: &'a str,
-    },
+    LeftAlone { server: &'a str, reason: &'a str },
     /// The safety check allows these servers to be taken out of service.
     Safe {
         servers: &'a [String],
         summary: &'a str,
     },
     /// The server receives no new clients.
-    Draining {
-        server: &'a str,
-    },
+    Draining { server: &'a str },
     /// The server is in maintenance on all load balancers.
-    Drained {
-        server: &'a str,
-        sessions: u64,
-    },
+    Drained { server: &'a str, sessions: u64 },
     Running {
         server: &'a str,
         command: &'a [String],
@@ -47,27 +39,15 @@ pub(super) enum Event<'a> {
         line: &'a str,
     },
     /// The server's command succeeded.
-    Ran {
-        server: &'a str,
-        seconds: f64,
-    },
+    Ran { server: &'a str, seconds: f64 },
     /// The server is back in service, and up on all load balancers.
-    Up {
-        server: &'a str,
-    },
+    Up { server: &'a str },
     /// The command removed the server from the backend.
-    Replaced {
-        server: &'a str,
-    },
+    Replaced { server: &'a str },
     /// The server failed, and stays out of service.
-    Failed {
-        server: &'a str,
-        reason: &'a str,
-    },
+    Failed { server: &'a str, reason: &'a str },
     /// The server was returned to service before its command ran.
-    PutBack {
-        server: &'a str,
-    },
+    PutBack { server: &'a str },
     Done {
         backend: &'a str,
         done: &'a [String],

@@ -157,7 +157,10 @@ impl Roll<'_> {
         }
         if !args.servers.is_empty() {
             // Also include the servers that an earlier run left out of service, so that they are restored.
-            let out_of_service = record.out.iter().filter(|server| !args.servers.contains(server));
+            let out_of_service = record
+                .out
+                .iter()
+                .filter(|server| !args.servers.contains(server));
             record.servers = args.servers.iter().chain(out_of_service).cloned().collect();
         } else if record.servers.is_empty() {
             record.servers = snapshot.names().to_vec();

@@ -214,7 +214,10 @@ async fn follow(
         true => "continue with `hafleet rollout resume`, or roll back with `hafleet rollout abort`",
         false => "the rollout continues; follow it with `hafleet rollout`",
     };
-    Err(Failure::new(Exit::Unreachable, format!("{last_line}\n{advice}")))
+    Err(Failure::new(
+        Exit::Unreachable,
+        format!("{last_line}\n{advice}"),
+    ))
 }
 
 /// Returns the verdict of the finished rollout with `digest`. Records from before its start time, `since`, are ignored.

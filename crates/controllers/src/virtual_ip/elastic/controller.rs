@@ -445,9 +445,7 @@ fn find_placement(
         .into_iter()
         .chain(reported);
     let on_node = known.filter(|placement| placement.node == node);
-    let newest = on_node
-        .max_by_key(|placement| placement.since_ms)
-        .cloned();
+    let newest = on_node.max_by_key(|placement| placement.since_ms).cloned();
     newest.unwrap_or_else(|| ElasticIpPlacement {
         node,
         since_ms: now_ms(),

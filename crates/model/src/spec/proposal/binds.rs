@@ -65,7 +65,9 @@ fn collect_raw_binds(spec: &Spec) -> Vec<(Option<usize>, RawBind<'_>)> {
         binds.map(move |bind| (Some(index), bind))
     });
     let top_level_binds = spec.raw.iter().flat_map(|text| raw_binds(text));
-    frontend_binds.chain(top_level_binds.map(|bind| (None, bind))).collect()
+    frontend_binds
+        .chain(top_level_binds.map(|bind| (None, bind)))
+        .collect()
 }
 
 fn declared_ports(spec: &Spec) -> impl Iterator<Item = DeclaredPort> {

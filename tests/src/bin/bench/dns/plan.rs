@@ -52,7 +52,8 @@ pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
     );
     let name = format!("plan for {NODES} nodes in {NAMES} names, p99");
     vec![
-        Measurement::must_be_below(&name, percentile_ms(&durations, 99), "ms", 10.0).with_note(note),
+        Measurement::must_be_below(&name, percentile_ms(&durations, 99), "ms", 10.0)
+            .with_note(note),
     ]
 }
 
@@ -76,7 +77,12 @@ fn plan_batches(
             let difference = difference.expect("the name has no foreign records");
             let nonce = 1;
             let next_ownership = highest_ownership.successor(owner.term, &owner.leader, nonce);
-            changes.push(plan::with_fence(&name, &current, difference, &next_ownership));
+            changes.push(plan::with_fence(
+                &name,
+                &current,
+                difference,
+                &next_ownership,
+            ));
         }
     }
     assert_eq!(
