@@ -91,6 +91,11 @@ impl RevocationQuery {
     /// Records that the lists from `node` have been received and applied.
     pub fn record_response(&mut self, node: NodeId, now: Instant) {
         self.responded.insert(node);
+        self.start_timeout(now);
+    }
+
+    /// Starts the timeout, unless it is already running.
+    pub fn start_timeout(&mut self, now: Instant) {
         self.timer_started_at.get_or_insert(now);
     }
 

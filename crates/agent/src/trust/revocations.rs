@@ -289,6 +289,10 @@ impl RevocationLoop {
                 self.startup_query.record_response(node, now);
             }
         }
+        // A node that has written the first spec itself is a fleet of one, and no peer may ever respond.
+        if self.cluster.document(DocumentKind::Spec).borrow().is_some() {
+            self.startup_query.start_timeout(now);
+        }
         let remaining = self.startup_query.remaining(&view, now)?;
         if !remaining.is_zero() {
             return Some(remaining);
