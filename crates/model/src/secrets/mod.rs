@@ -162,8 +162,7 @@ impl Secrets {
     /// Adds or replaces a certificate. Returns whether anything changed.
     ///
     /// # Errors
-    /// Fails if the PEM is too large, there are too many certificates, or the intermediate CA or the ACME account uses
-    /// the name.
+    /// Fails if the PEM is too large, there are too many certificates, or another kind of secret uses the name.
     pub fn put(&mut self, name: CertificateName, pem: Confidential) -> Result<bool, SecretsError> {
         let len = pem.expose().len();
         if len > MAX_PEM_BYTES {
@@ -175,7 +174,7 @@ impl Secrets {
         let is_taken = match name.as_str() {
             IntermediateCaKey::NAME => self.intermediate_ca.is_some(),
             AcmeAccount::NAME => self.acme.is_some(),
-            _ => false,
+            _ => self.access_keys.contains_key(&name),
         };
         if is_taken {
             return Err(SecretsError::NameInUse(name));

@@ -44,6 +44,8 @@ fn access_key_round_trips_and_is_not_a_certificate() {
     assert!(!format!("{parsed:?}").contains("c2V"));
     let result = secrets.put_access_key(name("www.pem"), key);
     assert_eq!(result, Err(SecretsError::NameInUse(name("www.pem"))));
+    let result = secrets.put(id.clone(), Confidential::new(KEY));
+    assert_eq!(result, Err(SecretsError::NameInUse(id.clone())));
     assert!(secrets.remove_access_key(&id));
 }
 
