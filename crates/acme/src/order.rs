@@ -248,7 +248,8 @@ fn new_order_payload(request: &CertificateRequest) -> Value {
 /// problem types, including internal errors.
 fn may_be_caused_by_replaces(error: &AcmeError) -> bool {
     let is_limit = error.kind == AcmeErrorKind::RateLimited || error.retry_after.is_some();
-    !is_limit && !error.kind.affects_account()
+    let is_from_ca = !error.problem_type.is_empty();
+    is_from_ca && !is_limit && !error.kind.affects_account()
 }
 
 /// Spaces out polls of the CA, for at most [`POLL_TIMEOUT`].

@@ -41,6 +41,8 @@ pub enum PreflightOutcome {
     Inconclusive { digest: String },
     /// Some names do not lead to this fleet. The message lists them.
     Failed(String),
+    /// A DNS lookup failed or the check timed out, which says nothing about the names.
+    Unknown,
 }
 
 impl PreflightOutcome {
@@ -55,6 +57,7 @@ impl PreflightOutcome {
             Self::Confirmed => "confirmed",
             Self::Inconclusive { digest } => digest,
             Self::Failed(_) => "failed",
+            Self::Unknown => "unknown",
         }
     }
 }
@@ -72,8 +75,7 @@ enum Probe {
 /// Checks that each of `names` returns the challenge response that HAProxy derives from `thumbprint`.
 pub async fn check_http(names: &BTreeSet<String>, thumbprint: &str) -> PreflightOutcome {
     let Some(resolver) = Resolver::system() else {
-        let digest = String::new();
-        return PreflightOutcome::Inconclusive { digest };
+        return PreflightOutcome::Unknown;
     };
     let prober = Prober {
         resolver,
@@ -96,6 +98,13 @@ pub async fn check_http(names: &BTreeSet<String>, thumbprint: &str) -> Preflight
     }
     if unconfirmed.is_empty() {
         return PreflightOutcome::Confirmed;
+    }
+    // A name has no addresses here only if its lookup failed.
+    if unconfirmed
+        .iter()
+        .any(|(_, addresses)| addresses.is_empty())
+    {
+        return PreflightOutcome::Unknown;
     }
     let digest = Digest::of(format!("{unconfirmed:?}").as_bytes()).short();
     PreflightOutcome::Inconclusive { digest }

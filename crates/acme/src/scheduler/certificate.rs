@@ -40,7 +40,7 @@ pub(super) struct ManagedCertificate {
     /// A certificate that has been issued but not stored yet.
     pub(super) issued: Option<(Bundle, IssuanceRecord)>,
     pub(super) running: Option<RunningOrder>,
-    /// Since when an order task has been possible but has not started.
+    /// When the certificate became due, or its last order task finished. This is its position in the queue.
     pub(super) queued_at: Option<Timestamp>,
     /// The next poll of the pending order, and the reason why the previous poll did not complete the order.
     pub(super) next_poll: Option<(Timestamp, String)>,

@@ -19,6 +19,9 @@ use crate::{AcmeError, AcmeErrorKind, CaSettings, Registration};
 /// The bounds of a CA's backoff. A longer `Retry-After` still applies.
 const MIN_DELAY: SignedDuration = SignedDuration::from_secs(10);
 const MAX_DELAY: SignedDuration = SignedDuration::from_hours(1);
+/// A short `Retry-After` sets the pace for this many consecutive failures. Each failure causes a write of the secrets,
+/// so the delay then grows as usual.
+const MAX_FAILURES_AT_CA_PACE: u32 = 3;
 
 /// A CA, together with the settings and the account through which the fleet uses it.
 #[derive(Debug, PartialEq, Eq)]
@@ -257,7 +260,10 @@ impl Connections {
         let previous_failures = self.backoffs.get(key).map_or(0, |backoff| backoff.failures);
         let failures = previous_failures.saturating_add(1);
         let delay = match error.retry_after {
-            Some(_) => MIN_DELAY,
+            Some(_) if failures <= MAX_FAILURES_AT_CA_PACE => MIN_DELAY,
+            Some(_) => {
+                retry_delay(failures - MAX_FAILURES_AT_CA_PACE, DEFAULT_LIFETIME).min(MAX_DELAY)
+            }
             None => retry_delay(failures, DEFAULT_LIFETIME).min(MAX_DELAY),
         };
         let backoff = OrderBackoff {

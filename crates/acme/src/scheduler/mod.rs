@@ -185,7 +185,8 @@ impl Scheduler {
         tasks
     }
 
-    /// Starts order tasks in the sequence in which they became possible. Orders that are already placed come first.
+    /// Starts order tasks first come, first served. Orders that are already placed come first,
+    /// then urgent renewals.
     fn start_orders(&mut self, now: Timestamp) -> Vec<Task> {
         let running = self
             .certificates
@@ -198,18 +199,20 @@ impl Scheduler {
         for certificate in self.certificates.values_mut() {
             let task = certificate.next_order_task(&mut self.connections, now);
             claims.add(certificate);
-            certificate.queued_at = task.as_ref().and(certificate.queued_at.or(Some(now)));
+            let is_queued = certificate.is_due(now) && certificate.running.is_none();
+            certificate.queued_at = is_queued.then(|| certificate.queued_at.unwrap_or(now));
             queue.extend(task.map(|task| (certificate, task)));
         }
         queue.sort_by_key(|(certificate, _)| {
             (
                 certificate.progress.pending.is_none(),
+                !certificate.is_urgent(now),
                 certificate.queued_at,
             )
         });
         let mut tasks = Vec::new();
         for (certificate, task) in queue {
-            if tasks.len() < free_slots && !claims.conflict_with(certificate) {
+            if tasks.len() < free_slots && !claims.conflict_with(certificate, &task.ca) {
                 certificate.start_order(now);
                 claims.add(certificate);
                 tasks.push(Task::Order(task));
@@ -234,11 +237,12 @@ impl Scheduler {
 /// The names for which orders are in progress.
 ///
 /// CAs share authorizations between an account's orders, and return an existing order for the same set of names. Orders
-/// with a name in common therefore never run at the same time, and orders for the same set never overlap at all.
+/// with a name in common therefore never run at the same time, and orders for the same set at one CA never overlap.
 #[derive(Default)]
 struct NameClaims {
     in_running_tasks: BTreeSet<String>,
-    pending_sets: BTreeSet<BTreeSet<String>>,
+    /// The directory URL and the names of each pending order.
+    pending: BTreeSet<(String, BTreeSet<String>)>,
 }
 
 impl NameClaims {
@@ -247,16 +251,20 @@ impl NameClaims {
         if certificate.running.is_some() {
             self.in_running_tasks.extend(names.iter().cloned());
         }
-        if certificate.progress.pending.is_some() {
-            self.pending_sets.insert(names.clone());
+        if let Some(pending) = &certificate.progress.pending {
+            self.pending
+                .insert((pending.directory.clone(), names.clone()));
         }
     }
 
-    fn conflict_with(&self, certificate: &ManagedCertificate) -> bool {
+    fn conflict_with(&self, certificate: &ManagedCertificate, ca: &Ca) -> bool {
         let names = &certificate.progress.request.names;
         let is_new_order = certificate.progress.pending.is_none();
         !self.in_running_tasks.is_disjoint(names)
-            || (is_new_order && self.pending_sets.contains(names))
+            || (is_new_order
+                && self
+                    .pending
+                    .contains(&(ca.settings.directory.clone(), names.clone())))
     }
 }
 

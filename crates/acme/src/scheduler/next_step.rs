@@ -17,6 +17,7 @@ use crate::renewal_schedule::FAILURES_AT_MAX_DELAY;
 const PREFLIGHT_GRACE_PERIOD: SignedDuration = SignedDuration::from_mins(10);
 /// The same for an urgent or expedited order. It only gives HAProxy time to apply a new spec or account key.
 const SHORT_PREFLIGHT_GRACE_PERIOD: SignedDuration = SignedDuration::from_secs(5);
+const MAX_ORDERS_DESPITE_CAA: u32 = 2;
 /// After this many consecutive failures to reach a CA, its pending order is abandoned if another CA is available.
 pub(super) const FAILURES_BEFORE_FALLBACK: u32 = 2;
 
@@ -122,7 +123,7 @@ impl ManagedCertificate {
         }
         let step = OrderStep::Place {
             replaces: self.predecessor_at(issuer),
-            check_caa: !self.is_urgent(now) && !self.skips_caa_check,
+            check_caa: self.should_check_caa(issuer, now),
             staging: staging.cloned(),
         };
         Some((issuer, step))
@@ -132,10 +133,23 @@ impl ManagedCertificate {
         if self.preflight.failure().is_none() {
             return self.preflight.outcome.is_none();
         }
-        let failing_since = self.progress.failing_since.unwrap_or(now);
         let can_wait = !self.is_urgent(now) && !self.is_expedited;
         self.preflight.age(now) < SHORT_PREFLIGHT_GRACE_PERIOD
-            || (can_wait && now.duration_since(failing_since) < PREFLIGHT_GRACE_PERIOD)
+            || (can_wait && !self.is_grace_period_over(now))
+    }
+
+    fn is_grace_period_over(&self, now: Timestamp) -> bool {
+        let failing_since = self.progress.failing_since;
+        failing_since.is_some_and(|since| now.duration_since(since) >= PREFLIGHT_GRACE_PERIOD)
+    }
+
+    /// Returns whether to check CAA records before ordering. After the grace period, a few orders go ahead without the
+    /// check, in case the CA sees other records. Then the check resumes, because it notices a fix sooner than a retry.
+    fn should_check_caa(&self, issuer: &Issuer, now: Timestamp) -> bool {
+        let backoff = self.progress.backoffs.get(issuer.directory());
+        let tries_anyway = self.is_grace_period_over(now)
+            && backoff.is_none_or(|backoff| backoff.failures < MAX_ORDERS_DESPITE_CAA);
+        !(tries_anyway || self.is_urgent(now) || self.skips_caa_check)
     }
 
     /// Returns whether validation is likely to fail while retries are still frequent. Daily retries skip staging,

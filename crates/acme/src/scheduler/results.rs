@@ -11,7 +11,7 @@ use super::checks::MAX_PREFLIGHT_INTERVAL;
 use super::next_step::FAILURES_BEFORE_FALLBACK;
 use super::task::OrderOutcome;
 use crate::preflight::PreflightOutcome;
-use crate::renewal_schedule::{FAILURES_AT_MAX_DELAY, retry_delay};
+use crate::renewal_schedule::retry_delay;
 use crate::{AcmeError, AcmeErrorKind};
 
 /// How long a CA may take to complete an order.
@@ -24,9 +24,12 @@ const MAX_POLL_INTERVAL: SignedDuration = SignedDuration::from_hours(1);
 const MIN_STORED_POLL_INTERVAL: SignedDuration = SignedDuration::from_mins(2);
 /// A certificate that becomes valid this soon is served immediately, because the leader's clock is presumably behind.
 const MAX_CLOCK_SKEW: SignedDuration = SignedDuration::from_mins(10);
-/// How often changed addresses can end a backoff without a passing preflight check. The addresses of some CDNs change
-/// with every lookup.
-const MAX_EARLY_RETRIES: u32 = 2;
+/// How often a changed preflight outcome can end a backoff. The limit keeps flapping DNS from causing constant orders.
+const MAX_EARLY_RETRIES: u32 = 4;
+/// How many of those retries an inconclusive outcome can use. The addresses of some CDNs change with every lookup.
+const MAX_INCONCLUSIVE_RETRIES: u32 = 2;
+/// The delay after a certificate had to be discarded. Let's Encrypt allows one duplicate per 34 hours.
+const DELAY_AFTER_UNUSABLE: SignedDuration = SignedDuration::from_hours(36);
 
 impl ManagedCertificate {
     /// Records a preflight outcome. If DNS has improved since validation last failed, the backoff ends early.
@@ -42,14 +45,15 @@ impl ManagedCertificate {
         let backoffs = backoffs
             .filter(|backoff| backoff.cause == BackoffCause::Validation && backoff.until > now);
         let backoffs: Vec<_> = backoffs.collect();
-        match changed {
-            _ if backoffs.is_empty() => return,
-            PreflightOutcome::Confirmed => {}
-            PreflightOutcome::Inconclusive { .. } if progress.early_retries < MAX_EARLY_RETRIES => {
-                progress.early_retries += 1;
-            }
-            PreflightOutcome::Inconclusive { .. } | PreflightOutcome::Failed(_) => return,
+        let max_early_retries = match changed {
+            PreflightOutcome::Confirmed => MAX_EARLY_RETRIES,
+            PreflightOutcome::Inconclusive { .. } => MAX_INCONCLUSIVE_RETRIES,
+            PreflightOutcome::Failed(_) | PreflightOutcome::Unknown => return,
+        };
+        if backoffs.is_empty() || progress.early_retries >= max_early_retries {
+            return;
         }
+        progress.early_retries += 1;
         for backoff in backoffs {
             // The fix may not have reached the CA yet, so one further failure is retried after minutes, not a day.
             (backoff.until, backoff.failures) = (now, backoff.failures.min(1));
@@ -170,6 +174,12 @@ impl ManagedCertificate {
                 leaf.not_after
             ));
         }
+        if leaf.not_before > now + ORDER_TIMEOUT {
+            return Err(format!(
+                "it is not valid before {}; check the leader's clock",
+                leaf.not_before
+            ));
+        }
         let covered: Vec<_> = leaf.names.iter().map(|name| canonical_name(name)).collect();
         let is_covered = |name: &&String| {
             let wildcard = name
@@ -221,14 +231,14 @@ impl ManagedCertificate {
             .backoffs
             .get(directory)
             .map_or(0, |backoff| backoff.failures);
-        let mut failures = previous_failures.saturating_add(1);
-        if error.kind == UnusableCertificate {
-            // Every retry would use up the CA's limit on duplicate certificates.
-            failures = failures.max(FAILURES_AT_MAX_DELAY);
-        }
+        let failures = previous_failures.saturating_add(1);
+        let delay = match error.kind {
+            UnusableCertificate => DELAY_AFTER_UNUSABLE,
+            _ => retry_delay(failures, lifetime),
+        };
         let backoff = OrderBackoff {
             failures,
-            until: now + retry_delay(failures, lifetime),
+            until: now + delay,
             retry_after: error.retry_after,
             cause: backoff_cause(error.kind),
             message: error.message.clone(),

@@ -205,7 +205,7 @@ fn late_name_is_issued_within_two_minutes_even_after_days() {
 fn changing_addresses_do_not_defeat_the_backoff() {
     let mut leader = TestLeader::new();
     leader.set_spec("{names: [a.example], issuers: [SECOND]}");
-    for minute in 0..60 {
+    for minute in 0..24 * 60 {
         // Every other check even passes, as if one of several name servers had the right records.
         let outcome = match minute % 2 {
             0 => inconclusive(minute.to_string()),
@@ -214,7 +214,7 @@ fn changing_addresses_do_not_defeat_the_backoff() {
         break_dns(&mut leader, outcome);
         leader.run_for(MINUTE, MINUTE);
     }
-    assert!(leader.count("order") <= 7, "{}", leader.count("order"));
+    assert!(leader.count("order") <= 12, "{}", leader.count("order"));
 }
 
 #[test]
@@ -304,7 +304,7 @@ fn retry_after_survives_restarts_and_changed_settings() {
 fn account_limit_pauses_all_certificates_without_counting_against_them() {
     let mut leader = TestLeader::new();
     leader.set_spec(&many(100));
-    for _ in 0..6 {
+    for _ in 0..4 {
         leader
             .world
             .order_errors
@@ -318,6 +318,47 @@ fn account_limit_pauses_all_certificates_without_counting_against_them() {
     leader.world.order_errors.clear();
     leader.settle();
     assert_eq!(leader.count("issue"), 100);
+}
+
+#[test]
+fn urgent_renewal_goes_before_new_names() {
+    let mut leader = TestLeader::new();
+    let urgent = "{names: [z.example], issuers: [FIRST]}";
+    leader.apply(urgent);
+    leader.now += DAY * 61;
+    leader.set_spec(&format!("{}, {urgent}", many(20)));
+    for task in leader.scheduler.start_tasks(leader.now) {
+        let result = leader.run_task(task);
+        leader.scheduler.record(result, leader.now);
+    }
+    let tasks = leader.scheduler.start_tasks(leader.now);
+    assert!(
+        matches!(&tasks[0], Task::Order(task) if task.name.as_str() == "z.example"),
+        "{tasks:?}"
+    );
+}
+
+#[test]
+fn short_retry_after_during_an_outage_causes_few_writes() {
+    let mut leader = TestLeader::new();
+    leader
+        .world
+        .connect_errors
+        .insert(FIRST, error_until(AccountRateLimited, leader.now));
+    leader.apply(ONE_CA);
+    leader.run_for(HOUR * 6, SignedDuration::from_secs(10));
+    assert!(leader.writes <= 20, "{}", leader.writes);
+}
+
+#[test]
+fn caa_records_that_only_the_leader_sees_delay_an_order_by_ten_minutes() {
+    let mut leader = TestLeader::new();
+    leader.world.is_forbidden_by_caa = true;
+    leader.apply(ONE_CA);
+    leader.run_for(MINUTE * 9, MINUTE);
+    assert_eq!(leader.count("order"), 0);
+    leader.run_for(MINUTE * 2, MINUTE);
+    assert_eq!(leader.count("issue"), 1);
 }
 
 #[test]

@@ -39,7 +39,7 @@ pub struct OrderProgress {
     pub backoffs: BTreeMap<String, OrderBackoff>,
     /// A summary of the preflight result at the last attempt. A different result suggests that DNS has been fixed.
     pub preflight: String,
-    /// How often an inconclusive preflight result has cut a backoff short.
+    /// How often a changed preflight result has cut a backoff short.
     pub early_retries: u32,
     pub pending: Option<PendingOrder>,
 }

@@ -68,6 +68,11 @@ impl AcmeController {
                 issued.is_wanted = true;
                 issued.is_exposed |= revoke;
             }
+            let orders = account.progress.orders.iter_mut();
+            let orders = orders.filter(|(name, _)| names.contains(name));
+            for pending in orders.filter_map(|(_, order)| order.pending.as_mut()) {
+                pending.is_exposed |= revoke;
+            }
             secrets
                 .put_acme(account)
                 .map_err(|error| storage_failure(&error))

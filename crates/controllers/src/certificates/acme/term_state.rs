@@ -2,7 +2,9 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
+use hafleet_acme::preflight::PreflightOutcome;
 use hafleet_acme::scheduler::{Ca, OrderStep, OrderTask, Scheduler, Task, TaskResult};
 use hafleet_acme::{AcmeError, CaClient, CaSettings, preflight};
 use hafleet_model::secrets::{AcmeAccount, CertificateName};
@@ -15,6 +17,9 @@ use super::maintenance::{MaintenanceJob, MaintenanceQueue};
 use super::order::OrderJob;
 use super::zones::ChallengeZones;
 use crate::certificates::writer::CertificateWriter;
+
+/// Orders wait for their first preflight check, and checks share a limit, so none may run for long.
+const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The result of a background task.
 pub(super) enum Finished {
@@ -170,10 +175,14 @@ impl TermState {
         let (zones, writable_zones) = (Arc::clone(&self.zones), spec.challenge_zones(order));
         let thumbprint = account.thumbprint.clone();
         self.running.spawn(async move {
-            let outcome = match challenge {
-                Challenge::Http => preflight::check_http(&names, &thumbprint).await,
-                Challenge::Dns => zones.preflight(&names, &writable_zones).await,
+            let check = async {
+                match challenge {
+                    Challenge::Http => preflight::check_http(&names, &thumbprint).await,
+                    Challenge::Dns => zones.preflight(&names, &writable_zones).await,
+                }
             };
+            let outcome = tokio::time::timeout(PREFLIGHT_TIMEOUT, check).await;
+            let outcome = outcome.unwrap_or(PreflightOutcome::Unknown);
             tracing::debug!(certificate = %name, ?outcome, "ran the preflight check");
             Finished::Scheduled(TaskResult::Preflight { name, outcome })
         });
@@ -185,7 +194,9 @@ impl TermState {
             OrderStep::Place { staging, .. } => staging.as_ref(),
             OrderStep::Resume { .. } => None,
         };
-        let staging_client = staging.and_then(|staging| self.client(staging).ok());
+        let mut staging_client = staging.and_then(|staging| self.client(staging).ok());
+        // The scheduler ignores errors from staging, so an earlier one must not keep this client blocked.
+        staging_client.iter_mut().for_each(CaClient::resume_orders);
         let job = self.client(&ca).map(|client| OrderJob {
             client,
             staging_client,

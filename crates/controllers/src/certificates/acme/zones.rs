@@ -220,21 +220,24 @@ impl ChallengeZones {
         writable: &[WritableZone],
     ) -> Result<(Arc<OpenZone>, String), String> {
         for _ in 0..MAX_CNAME_DEPTH {
-            if let Some(zone) = self.zone_containing(&name, writable).await? {
-                return Ok((zone, name));
-            }
+            let open_error = match self.zone_containing(&name, writable).await {
+                Ok(Some(zone)) => return Ok((zone, name)),
+                Ok(None) => None,
+                Err(error) => Some(error),
+            };
             let target = match Resolver::system() {
                 Some(resolver) => resolver.find_cname(&name).await,
                 None => None,
             };
             name = target.ok_or_else(|| {
-                format!("{name} is not in a zone that the fleet can write: set `zone`, or make it a CNAME into such a zone")
+                open_error.unwrap_or(format!("{name} is not in a zone that the fleet can write: set `zone`, or make it a CNAME into such a zone"))
             })?;
         }
         Err(format!("the CNAME records at {name} form a loop"))
     }
 
-    /// Returns the first of the `writable` zones that contains `name`.
+    /// Returns the first of the `writable` zones that contains `name`. Fails if there is none, but a zone that could not be
+    /// opened might contain it.
     async fn zone_containing(
         &self,
         name: &str,
@@ -244,13 +247,15 @@ impl ChallengeZones {
         let candidates = writable
             .iter()
             .filter(|zone| zone.name().is_none_or(|apex| is_in_zone(name, &apex)));
+        let mut not_found = Ok(None);
         for candidate in candidates {
-            let zone = self.get_or_open(candidate).await?;
-            if is_in_zone(name, &zone.apex) {
-                return Ok(Some(zone));
+            match self.get_or_open(candidate).await {
+                Ok(zone) if is_in_zone(name, &zone.apex) => return Ok(Some(zone)),
+                Ok(_) => {}
+                Err(error) => not_found = Err(error),
             }
         }
-        Ok(None)
+        not_found
     }
 
     async fn get_or_open(&self, zone: &WritableZone) -> Result<Arc<OpenZone>, String> {
