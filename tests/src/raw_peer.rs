@@ -173,7 +173,6 @@ impl<'a> RawPeer<'a> {
     }
 }
 
-/// A stream whose messages are all ready immediately.
 struct ReadyMessages(Vec<Vec<u8>>);
 
 impl tokio_stream::Stream for ReadyMessages {
@@ -192,7 +191,6 @@ impl tokio_stream::Stream for ReadyMessages {
     }
 }
 
-/// A codec that passes messages through as raw bytes.
 struct RawCodec;
 
 impl Codec for RawCodec {

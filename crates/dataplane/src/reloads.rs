@@ -27,9 +27,7 @@ pub struct Reload {
     pub id: u64,
     /// The start time in Unix milliseconds, by this node's clock.
     pub at_ms: i64,
-    /// The revision of the spec that was being applied.
     pub revision: Revision,
-    /// The reason why a new process was needed.
     pub reason: String,
     /// How and why the listening sockets were handed over to the new process, or `None` if there was no old process.
     pub handover: Option<String>,

@@ -176,7 +176,6 @@ mod tests {
         start.elapsed().as_secs_f64()
     }
 
-    /// Returns a limiter that allows a burst of 5 calls, and then one every 0.5 s.
     fn limiter() -> RateLimiter {
         RateLimiter::new(CallRateLimit {
             burst: 5,

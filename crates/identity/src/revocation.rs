@@ -86,7 +86,6 @@ pub enum RevocationError {
     TooLong { found: usize },
 }
 
-/// A CRL entry: the serial number of a certificate and the time of its revocation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RevokedCertificate {
     pub serial: Serial,

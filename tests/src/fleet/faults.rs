@@ -25,7 +25,6 @@ impl Fleet {
         self.node(number).suspend_agent();
     }
 
-    /// Undoes [`Fleet::suspend_agent`].
     pub fn resume_agent(&self, number: usize) {
         self.node(number).resume_agent();
     }
@@ -100,7 +99,6 @@ impl Fleet {
         }
     }
 
-    /// Undoes [`Fleet::partition_all`].
     pub fn heal_all(&self) {
         for (index, node) in self.nodes.iter().enumerate() {
             self.nodes[index + 1..]

@@ -103,6 +103,8 @@ fn command_lines_to_be_recorded_all_parse() {
     assert_eq!(rejected.collect::<Vec<_>>(), Vec::<&String>::new());
 }
 
+/// Reruns the release's CLI commands until their output (`answer`) is compatible with the recording. Commands in
+/// `stored.json` must return the same values, and those in `answers.json` only the same types.
 fn wait_for_recorded_responses(fleet: &RestoredFleet, release: &Release) {
     let differences_from = |released: &RecordedCommand, match_mode| {
         let current = fleet.record_command(&released.command);
@@ -158,6 +160,7 @@ fn stored_state_of_each_release_survives_an_upgrade() {
 #[test]
 #[ignore = "needs root"]
 fn files_blocks_vip_acme_and_paused_rollout_survive_an_upgrade() {
+    // `extended` selects the release's second recorded fleet, which uses these features and exists since 0.3.0.
     let releases = Release::all().into_iter().map(|release| release.extended());
     let releases: Vec<_> = releases
         .filter(|release| release.path(FLEET_ARCHIVE).is_file())

@@ -18,8 +18,8 @@ use super::problems::{
 const MISSING_CA_NOTICE_MS: i64 = 90 * 24 * HOUR_MS;
 const MAX_LISTED_CERTIFICATES: usize = 50;
 
-/// Makes the problems about failing ACME orders name all affected certificates. The leader's gossip has room for only
-/// one name, but every node has the `progress` of all orders in its secrets.
+/// Rewrites the problems about failing ACME orders to list all affected certificates. The leader's gossip has room for
+/// only one name, but every node has the `progress` of all orders in its secrets.
 pub(super) fn name_failing_certificates(problems: &mut [Problem], progress: &AcmeProgress) {
     for problem in problems {
         let kind = match problem.id.as_str() {
@@ -51,7 +51,8 @@ impl HealthSnapshot<'_> {
         problems
     }
 
-    /// Reports expiring TLS certificates and uncovered host names. Identical reports from several nodes are merged.
+    /// Reports expiring TLS certificates (`ending` in a node's report) and host names that no certificate covers
+    /// (`nameless`). Identical reports from several nodes are merged.
     fn served_certificate_problems(&self) -> Vec<Problem> {
         let mut expiring: BTreeMap<_, Vec<String>> = BTreeMap::new();
         let mut uncovered: BTreeMap<_, Vec<String>> = BTreeMap::new();

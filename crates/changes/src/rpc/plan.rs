@@ -64,6 +64,7 @@ pub async fn plan(
         );
     }
     if !this_node_only {
+        // Warn if the spec would undo recent changes by other users.
         warnings.extend(check_undo(&changes.fleet, spec, &author, None, permit.as_ref()).await?);
     }
     let base = changes.fleet.specs.document();
@@ -78,6 +79,7 @@ pub async fn plan(
     });
     let orders = changes.certificate_orders(&candidate, permission).await;
     let mut nodes = Vec::new();
+    // A witness counts towards the quorum but runs no HAProxy, so it has no plan.
     if !changes.local.renderer.is_witness {
         nodes.push(changes.plan_locally(&candidate).await);
     }
@@ -113,10 +115,10 @@ impl Changes {
                 ..v1::NodePlan::default()
             };
         }
-        let newest = self.local.renderer.current();
+        let current_spec = self.local.renderer.current();
         let conflicts = self
             .validator
-            .local_port_conflicts(candidate, newest.as_ref())
+            .local_port_conflicts(candidate, current_spec.as_ref())
             .into_iter();
         let taken_ports = conflicts.map(Into::into).collect();
         match candidate.plan(&self.local.renderer.inspector).await {

@@ -20,6 +20,7 @@ async fn list_checks(harness: &Harness) -> Vec<HealthCheck> {
     response.health_checks().to_vec()
 }
 
+/// Returns the record sets that have a set identifier. Only those can have a health check.
 async fn sets_with_identifier(harness: &Harness) -> Vec<RecordSet> {
     let zone = harness.route53().zone("example.com").await.unwrap();
     let mut records = zone.records().await.unwrap();
@@ -27,7 +28,8 @@ async fn sets_with_identifier(harness: &Harness) -> Vec<RecordSet> {
     records
 }
 
-/// Runs rounds until no health check work is pending. Pending work schedules the next round within a second.
+/// Runs *rounds* (passes of the publisher) until no health check work is pending. Pending work schedules the next round
+/// within a second.
 async fn run_until_settled(publisher: &mut Publisher, input: &PublicationInput) -> RoundReport {
     wait_for("health checks to settle", async || {
         let round = publisher.run_round(input).await;
@@ -84,7 +86,7 @@ async fn health_checks_follow_published_nodes_and_spec() {
             .any(|tag| tag.key() == Some("hafleet:fleet") && tag.value() == Some("shop"))
     );
 
-    // A new leader reuses the existing checks, and deletes the check of n3, which has failed.
+    // A new leader reuses the existing checks, and deletes the check of the failed node n3. No change is held back.
     let mut successor = crate::publishing::publisher(&harness);
     input.claimant.term = hafleet_model::Term(2);
     input.nodes.insert(id("n3"), node(3, false));

@@ -32,7 +32,8 @@ const MASTER_WORKER_KEYWORDS: [&str; 2] = ["master-worker", "mworker-max-reloads
 /// Do not reword it: see [`RenderedConfig::comment_out`].
 const MASTER_WORKER_COMMENT: &str = "    # left to hafleet's agent:";
 
-/// The configuration of one node. Its *body* is the text of `haproxy.cfg` without the per-process [`Prelude`].
+/// The configuration of one node. Its *body* is the text of `haproxy.cfg` without the per-process [`Prelude`]. Its
+/// *digest* covers the body, maps and spec files. Its [`ReloadSignature`] covers only what needs a reload to change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RenderedConfig {
     // Applying a change clones this struct several times, so the large fields are behind an `Arc`.
@@ -181,7 +182,7 @@ impl RenderedConfig {
         &self.backends
     }
 
-    /// Returns the servers of a template or `haproxy_cfg` that can be changed at runtime, by backend.
+    /// Returns the raw servers of a Jinja `template` or `haproxy_cfg` that can be changed at runtime, by backend.
     pub fn text_backends(&self) -> &TextBackends {
         &self.text_backends
     }
@@ -250,8 +251,8 @@ impl RenderedConfig {
             .then(|| Diagnostic::new("certificates", message))
     }
 
-    /// Attaches the spec's files. Files that cannot be updated at runtime (those without a `usage`) are added to the
-    /// [`ReloadSignature`], the digest of everything that only a reload can change.
+    /// Attaches the spec's files. A file without a `usage` cannot be updated at runtime, so it is added to the
+    /// [`ReloadSignature`].
     pub(super) fn set_spec_files(&mut self, spec_files: Vec<RenderedSpecFile>) {
         let startup_files = spec_files.iter().filter(|file| file.usage().is_none());
         self.reload_signature

@@ -219,6 +219,7 @@ pub(super) fn reject_if_invalid(
     result.map_err(|error| rejected(error.to_string()))
 }
 
+/// Returns a rejection with a generic command name, because the actual command can be a whole batch.
 fn rejected(message: String) -> RuntimeError {
     RuntimeError::Rejected {
         command: "map or ACL update".to_owned(),

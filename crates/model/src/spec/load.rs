@@ -143,7 +143,7 @@ fn paste_artifact(text: &str) -> Option<Diagnostics> {
 /// # Errors
 /// Returns the first syntax error or exceeded limit.
 pub fn parse_yaml(text: &str, max_values: usize) -> Result<Value, Diagnostics> {
-    // Tracking positions doubles the parsing time, so it is done only to locate a syntax error.
+    // Tracking positions doubles the parsing time, so it is done only after a syntax error, to locate that error.
     deserialize(text, budget(max_values)).or_else(|error| {
         match exceeded_limit(&error, max_values) {
             Some(_) => Err(syntax_diagnostic(&error, max_values).into()),
@@ -201,6 +201,7 @@ fn deserialize<T: DeserializeOwned>(
     text: &str,
     budget: Budget,
 ) -> Result<T, Box<serde_saphyr::Error>> {
+    // Expanding an alias replays the parser events of its anchor, and each node has at most two events.
     let replayed_events = 2 * budget.max_nodes;
     let options = serde_saphyr::options! {
         strict_booleans: true,
@@ -257,7 +258,7 @@ fn exceeded_limit(error: &serde_saphyr::Error, max_values: usize) -> Option<Stri
     }
 }
 
-/// Strips the position and configuration hints from a parser message.
+/// Strips the position (`line 1 column 2: `, ` at line …`) and hints about parser options (`, set …`) from a message.
 fn bare_message(text: &str) -> String {
     let line = text
         .lines()

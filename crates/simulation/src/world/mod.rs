@@ -1,4 +1,5 @@
-//! The event loop that executes a plan. It owns the simulated time, the machines, the network and the AWS resources.
+//! The event loop of a simulation. It executes a [`Plan`]: the fleet's size and a schedule of actions, such as writes
+//! and faults. The [`World`] owns the simulated time, the machines, the network and the AWS resources.
 
 mod actions;
 mod cloud;
@@ -29,15 +30,15 @@ use crate::rollout_checker::RolloutChecker;
 use crate::zone::Zone;
 use host_faults::ClonedNode;
 
-/// The interval of a node's periodic refresh. A real agent refreshes four times per gossip interval; twice is enough
-/// for the state machines and faster to simulate.
+/// The interval between *refreshes*, in which a node advances its state machines. A real agent refreshes four times per
+/// gossip interval; twice is enough here and faster to simulate.
 const TICK: Millis = 500;
 const GOSSIP_INTERVAL: Millis = 1_000;
 /// The delay before a node restarts after it has exited or failed to start.
 const RESTART_DELAY: Millis = 1_000;
 /// How long a stopping leader waits for a successor.
 const HANDOVER_DELAY: Millis = 500;
-/// How much later than the other nodes the last node starts, unless it is a [`LastNode::Founder`].
+/// How much later the last node starts if it joins an existing fleet, and so is not a [`LastNode::Founder`].
 const LATE_START_DELAY: Millis = 6_000;
 const MAX_PUBLISH_INTERVAL: Millis = 3_000;
 const EARLY_REFRESH_DELAY: Millis = 2;
@@ -65,7 +66,7 @@ enum Event {
         node: usize,
         epoch: u64,
     },
-    /// A refresh before the next `Tick`. In a refresh, a node advances its state machines.
+    /// A refresh that a node requested before its next `Tick`.
     Refresh {
         node: usize,
         epoch: u64,
@@ -108,6 +109,7 @@ enum Event {
     },
     /// A revoked node pushes a revision to the joining node.
     RevokedNodePush,
+    /// A *clone*, a copied machine that uses a member's node ID, sends gossip.
     CloneGossip(Box<ClonedNode>),
 }
 
@@ -118,7 +120,6 @@ pub struct WriteCounts {
     pub committed: usize,
 }
 
-/// The result of one simulation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Report {
     pub violation: Option<Violation>,
@@ -184,6 +185,7 @@ type StepResult = Result<(), Violation>;
 
 impl<'p> World<'p> {
     fn new(plan: &'p Plan) -> Self {
+        // The constant makes these random numbers differ from those that generated the plan.
         let mut rng = Rng::new(plan.seed ^ 0x5eed);
         Self {
             plan,
@@ -262,6 +264,8 @@ impl<'p> World<'p> {
             self.schedule_at(at, Event::Start { node });
         }
         if let (Some(at), Some(joining)) = (self.plan.late_join_at, self.machines.last_mut()) {
+            // A late joiner starts without the fleet's revocation list, and a revoked node immediately contacts it
+            // (I11).
             joining.has_revocation_list = false;
             self.schedule_at(
                 at,

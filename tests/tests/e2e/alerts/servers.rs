@@ -100,6 +100,7 @@ pub(crate) const DISCOVERY: &[Scenario] = &[
         let list = ServerListFile::new(fixture.fleet.scratch());
         list.write(["127.0.0.1:8108".parse().expect("address should be valid")]);
         let opt_in = backend_with_source("local", &list).replace("}]}", ", loopback: true}]}");
+        // Discard the undo closure. The second `add_backend` replaces this backend and returns an equivalent closure.
         drop(fixture.add_backend("local", &opt_in));
         wait_for_server(fixture, "local", 8108);
         // Remove `loopback: true` again. The server keeps receiving traffic, although the spec no longer allows it.
@@ -143,7 +144,7 @@ pub(crate) const SPEC_CHANGES: &[Scenario] = &[
 ];
 
 /// The first scenario triggers all three problems, so the other two do nothing. It applies a spec with an invalid deny
-/// list line and a failing routing test, and then empties another deny list.
+/// list line and a failing routing test. It then empties another deny list, a suspicious change that is held back.
 pub(crate) const DENY_LISTS_AND_ROUTING_TESTS: &[Scenario] = &[
     scenario("blocklist-held-back", |fixture| {
         let scratch = fixture.fleet.scratch();

@@ -29,7 +29,6 @@ pub(super) enum Segment {
     Difference(Vec<Variant>),
 }
 
-/// A template, split into common text and differences.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct MergedTemplate(pub(super) Vec<Segment>);
 

@@ -58,7 +58,7 @@ struct AdoptionReport {
     changed: bool,
 }
 
-/// Adopts the local HAProxy, or runs `--merge`, `--settle` or `--undo`.
+/// Adopts the local HAProxy, or runs `--merge`, `--undo` or `--settle`, which resolves differences left by a merge.
 pub(crate) async fn run(
     args: &AdoptArgs,
     target: &Target,
@@ -194,6 +194,7 @@ async fn take_over(
 ) -> Result<u32, Failure> {
     inspection.files_dir.create()?;
     record.join_files(&inspection.text)?;
+    // If HAProxy had no runtime socket, only its stats page showed the servers in drain or maintenance.
     let out_of_service = inspection.stats_page_states.clone();
     let adoption =
         hafleet_agent::adopt_haproxy(config, &inspection.text, author(), out_of_service).await;
@@ -299,8 +300,8 @@ fn format_dry_run(inspection: &Inspection, rendered: &str) -> String {
     let header =
         header.filter(|line| !line.trim_start().starts_with("# ") || line.starts_with('#'));
     header.for_each(|line| text.push_str(&format!("    {line}\n")));
-    for (line, added) in &inspection.added {
-        text.push_str(&format!("  after line {line} (`defaults`)\n"));
+    for (line_number, added) in &inspection.added {
+        text.push_str(&format!("  after line {line_number} (`defaults`)\n"));
         added
             .iter()
             .for_each(|line| text.push_str(&format!("    {line}\n")));

@@ -44,10 +44,10 @@ pub(super) fn is_mako(text: &str) -> bool {
     if text.lines().any(is_control) {
         return true;
     }
-    let is_native = ["{{", "{%", "{#"]
+    let has_jinja_tags = ["{{", "{%", "{#"]
         .iter()
         .any(|delimiter| text.contains(delimiter));
-    let is_expression = |rest: &str| {
+    let is_mako_expression = |rest: &str| {
         // HAProxy's own forms are ${NAME}, ${NAME-default} and ${NAME[*]} (Configuration Manual, section 2.3).
         let inner = rest.split('}').next().unwrap_or_default();
         let name = inner.split(['-', '[']).next().unwrap_or_default();
@@ -57,10 +57,11 @@ pub(super) fn is_mako(text: &str) -> bool {
             || inner.contains("['")
             || inner.contains("[\"")
     };
-    !is_native && (text.contains("<%") || text.split("${").skip(1).any(is_expression))
+    !has_jinja_tags && (text.contains("<%") || text.split("${").skip(1).any(is_mako_expression))
 }
 
-/// Translates a Mako template. `groups` are the security groups given on the command line.
+/// Translates a Mako template. `groups` are the EC2 security groups given on the command line. A template reads their
+/// instances as `instances['GROUP']`.
 pub(super) fn translate(text: &str, groups: &[&str]) -> Result<String, TranslateError> {
     let text = text.replace("\r\n", "\n");
     let mut translator = Translator {

@@ -36,6 +36,7 @@ impl Validator<'_> {
                 continue;
             };
             if let Some(message) = vip_error(ip) {
+                // The VRRP router ID is `id`, or by default the last byte of the VIP.
                 self.error(format!("{path}.ip"), message);
             }
             if router_id == 0 {
