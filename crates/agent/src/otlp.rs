@@ -91,7 +91,6 @@ impl OtlpLoop {
         Ok(endpoint.connect_lazy())
     }
 
-    /// Exports all buffered traces in one request.
     async fn send(&self) -> Result<(), ExportError> {
         let spans = self.unsent.iter().flat_map(spans).collect();
         let request = ExportTraceServiceRequest {
@@ -192,13 +191,13 @@ fn spans(record: &TraceRecord) -> Vec<Span> {
     let TraceRecord { revision, id, part } = record;
     let trace_id = id.to_bytes().to_vec();
     let is_root = part.work() == Work::Write;
-    let digest = |name: &str| {
+    let span_digest = |name: &str| {
         let text = format!("{id} {} {name}", part.node_id);
         Digest::of(text.as_bytes()).to_string()
     };
     // Span IDs are the first 64 bits of a digest, so a retried export produces the same IDs.
     let span_id = |name: &str| {
-        let digits = digest(name);
+        let digits = span_digest(name);
         let number = u64::from_str_radix(digits.get(..SPAN_ID_HEX_DIGITS).unwrap_or_default(), 16);
         number.unwrap_or(1).to_be_bytes().to_vec()
     };

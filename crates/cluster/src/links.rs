@@ -290,7 +290,8 @@ impl Links {
         started
     }
 
-    /// Returns the addresses whose connection broke and has not been restored, or never succeeded.
+    /// Returns the addresses whose connection broke and has not been restored, or never succeeded. An address that
+    /// refuses connections is not included: its machine is reachable, but no agent listens there.
     pub(crate) fn unreachable_addresses(&self, now: Instant) -> HashSet<SocketAddr> {
         let is_unreachable = |link: &Link| match &link.status.state {
             LinkState::Unreachable { .. } => true,

@@ -96,6 +96,7 @@ pub struct Membership {
     leadership: Leadership,
     /// The leader that was reachable at the last refresh, which may be this node.
     reachable_leader: Option<NodeId>,
+    /// What the last succession attempt revealed about whether the leader is alive.
     leader_evidence: LeaderEvidence,
     /// How long a condition must persist before this node acts on it, such as switching fleets or admitting a node.
     settle_delay: Duration,
@@ -271,7 +272,7 @@ impl Membership {
         self.leadership.on_succession_finished(now, elected)
     }
 
-    /// Returns the eligible peer with the lowest ID, if this node is a leader that is handing over.
+    /// If this node is a leader that is handing over, returns the connected peer with the lowest ID that can lead.
     fn successor(&self, observations: &BTreeMap<NodeId, PeerObservation>) -> Option<NodeId> {
         let removed = self.removed.nodes();
         let can_lead = |(id, peer): &(&NodeId, &PeerObservation)| {
@@ -328,6 +329,7 @@ impl Membership {
         }
         let removed = self.removed.nodes();
         let can_lead = |(id, peer): (&NodeId, &PeerObservation)| {
+            // `is_current` means that the report comes from gossip, and not from the stored member list.
             peer.is_current
                 && peer.presence() == Presence::Live
                 && peer.report.unfit.is_none()
@@ -511,6 +513,7 @@ impl Membership {
         let known_count = local_count + counted.clone().count() + seed_status.unreached_seeds.len();
         let live = counted.filter(|(_, observation)| observation.liveness().is_live());
         let is_majority_live = (local_count + live.count()) * 2 > known_count;
+        // `seed_shortfall` is set if too few of the seeds are live.
         if !is_majority_live || seed_status.seed_shortfall.is_some() {
             return seed_status;
         }
@@ -616,7 +619,7 @@ impl Membership {
         let local_count = usize::from(!removed.contains(&self.local_id));
         let known_count = local_count + counted.clone().count() + unreached_seeds;
         let connected = counted.filter(|(_, observation)| observation.is_connected());
-        let connected = local_count + connected.count();
+        let connected_count = local_count + connected.count();
         Observation {
             peers: observations
                 .values()
@@ -625,7 +628,7 @@ impl Membership {
             unfit: self.unfit_reason(),
             highest_term: highest,
             have_all_responded: self.have_all_responded(observations, inputs),
-            is_majority_connected: connected * 2 > known_count,
+            is_majority_connected: connected_count * 2 > known_count,
         }
     }
 
@@ -691,9 +694,11 @@ impl Membership {
         let report = Arc::make_mut(&mut facts.report);
         report.held = self.documents.heads().into_iter().collect();
         report.unfit = self.unfit_reason();
+        // A *settling* node is still discovering its peers after a start or a stall.
         report.is_settling = self.leadership.is_settling(self.clock.now());
         report.is_new = !self.roster.is_established();
         report.origin = self.documents.fleet_id();
+        // The `knows_*` flags announce support for fleet IDs, the intermediate CA, spec files and rollouts.
         report.knows_origins = true;
         report.knows_issuers = true;
         report.knows_files = true;

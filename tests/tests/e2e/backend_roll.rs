@@ -194,6 +194,7 @@ fn rolls_all_servers_without_failed_requests() {
             .filter(|event| event["event"] == kind)
             .collect()
     };
+    // There is one `safe` event, a passed safety check, per batch of two servers.
     assert_eq!(
         (events_of_kind("safe").len(), events_of_kind("up").len()),
         (2, 4),

@@ -50,6 +50,7 @@ pub(crate) async fn serve(
     let incoming = incoming.map_err(|error| with_causes(&error))?;
     tracing::info!(address = %config.listen, tls = config.has_tls(), "listening for ELB API requests");
     let ec2 = ec2_factory(Ec2Settings {
+        // Skip the lookups of Auto Scaling and Spot states.
         lifecycle: false,
         ..Ec2Settings::default()
     });
@@ -67,7 +68,7 @@ struct ElbAdapter {
 #[async_trait]
 impl Elb for ElbAdapter {
     fn access_key(&self, id: &str) -> Option<AccessKey> {
-        // Access key IDs share the name type of certificates, because both are stored in the secrets document.
+        // The secrets document uses `CertificateName` for the names of all its entries, including access key IDs.
         let id = CertificateName::new(id).ok()?;
         self.api
             .fleet
@@ -95,6 +96,7 @@ impl Elb for ElbAdapter {
             endpoints: api.fleet.endpoints.newest().readable.endpoints,
             certificates: secrets.iter().map(|(name, _)| name.to_string()).collect(),
             address: node.address.to_string(),
+            // The agents that cannot parse the spec fields that release 0.3.0 added.
             outdated_nodes: api.fleet.nodes_without(Capability::Spec03),
         })
     }

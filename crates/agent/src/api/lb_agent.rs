@@ -147,6 +147,7 @@ impl LbAgentAdapter {
     }
 
     /// Writes `configuration` as the fleet's spec, retrying on conflicts, and waits until this node has applied it.
+    /// Fails if this node has a configuration of its own, or if no quorum stores the spec.
     async fn configure_fleet(
         &self,
         configuration: &str,
@@ -182,7 +183,7 @@ impl LbAgentAdapter {
     }
 
     /// Writes `configuration` as the fleet's spec, keeping the current [`Spec::preserved_sections`], such as DNS
-    /// records. The change skips the staged rollout, because lb-agent clients wait for it to take effect.
+    /// records. The change skips the staged rollout (`now`), because lb-agent clients wait for it to take effect.
     async fn write_spec(
         &self,
         configuration: &str,

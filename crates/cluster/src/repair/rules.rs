@@ -87,6 +87,7 @@ pub struct RepairState {
     target: Option<RepairTarget>,
     retry_at: Option<Instant>,
     backoff: Backoff,
+    /// The peers that were live at the last backfill.
     backfill_peers: Vec<NodeId>,
     /// The missing revisions that none of `backfill_peers` has any more.
     unobtainable: HashSet<RevisionId>,

@@ -33,6 +33,7 @@ impl RolloutPanel {
             };
         }
         let request = v1::GetRolloutRequest {
+            // Omit the diff.
             brief: true,
             ..Default::default()
         };
@@ -171,10 +172,11 @@ fn wave_progress(rollout: &v1::Rollout) -> String {
     format!("Wave {} of {total} ({waves}).{next}", rollout.wave)
 }
 
-/// Returns each metric's name, canary value and baseline value. A metric is a count and a total; a total of 0 omits the percentage.
+/// Returns each metric's name, canary value and baseline value.
 fn metric_rows(comparison: &v1::RolloutComparison) -> [(&'static str, String, String); 4] {
     let (canary_traffic, baseline_traffic) = (comparison.nodes, comparison.others);
     let groups = [canary_traffic, baseline_traffic].map(Option::unwrap_or_default);
+    // `metric` returns a count and its total. The count is also shown as a percentage, unless the total is 0.
     let row = |name, metric: fn(&RolloutTraffic) -> (u64, u64)| {
         let [canary, baseline] = groups.each_ref().map(|group| match metric(group) {
             (count, 0) => formatting::count(count),
@@ -196,7 +198,7 @@ fn metric_rows(comparison: &v1::RolloutComparison) -> [(&'static str, String, St
     ]
 }
 
-/// Formats `count` as a percentage of `total`: `0.4 %`.
+/// Formats `count` as a percentage of `total`, which must not be 0: `0.4 %`.
 fn percent(count: u64, total: u64) -> String {
     let tenths = count.saturating_mul(1_000) / total;
     format!("{}.{} %", tenths / 10, tenths % 10)
@@ -219,6 +221,7 @@ fn verdict(
     let elapsed = comparison.lasted.as_ref();
     let elapsed =
         formatting::format_seconds(elapsed.map_or(0, |elapsed| elapsed.seconds.unsigned_abs()));
+    // `suspicion` is an unconfirmed alarm. The canaries run the fleet's spec until they retry the candidate.
     if !comparison.suspicion.is_empty() {
         let alarm = &comparison.suspicion;
         return format!("Rolled back until a retry confirms this alarm: {alarm}.");

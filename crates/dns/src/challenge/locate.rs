@@ -20,7 +20,6 @@ pub(super) struct ZoneView {
     apex: String,
 }
 
-/// The result of locating a challenge record.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Location {
     /// The record's name, and its current TXT set.
@@ -124,6 +123,7 @@ impl ZoneView {
         self.is_complete || self.queried.contains(name)
     }
 
+    /// Returns whether `name` or any name below it has records.
     fn exists(&self, name: &str) -> bool {
         self.sets.keys().any(|key| is_in_zone(&key.name, name))
     }

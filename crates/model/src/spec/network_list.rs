@@ -93,7 +93,7 @@ impl NetworkList {
             }
             if list.text.len() > SpecFile::MAX_BYTES {
                 list.text.truncate(length_before_line);
-                // This problem matters most, so it goes first and is never truncated.
+                // This problem matters most, so it goes first and is always among those reported.
                 let problem = format!(
                     "line {number} and all following lines are skipped, because {}",
                     size_limit_message()

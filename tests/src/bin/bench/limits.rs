@@ -16,7 +16,8 @@ use crate::measurement::{Measurement, progress};
 const ITEMS: usize = 3_000;
 const RUNS: usize = 5;
 
-/// Measures the lists whose paths contain `path_filter`. Linear growth gives a ratio of 10, and 15 is the limit.
+/// Measures the lists whose paths contain `path_filter`. Each result is the ratio of the two times, which must stay
+/// below 15. Linear growth gives 10.
 pub(crate) fn measure(path_filter: &str) -> Vec<Measurement> {
     let (schema, scratch) = (Schema::of_spec(), ScratchDir::new());
     let startup_time = time_to_reject(&scratch, json!({"version": 1}));
