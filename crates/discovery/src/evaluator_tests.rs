@@ -338,9 +338,9 @@ fn services_become_backends_and_their_removal_is_guarded() {
             certificate: None,
         },
     };
-    let services_response = |services_response: Vec<Service>| {
+    let services_response = |services: Vec<Service>| {
         Ok(SourceResponse {
-            services: services_response,
+            services,
             ..SourceResponse::default()
         })
     };
