@@ -20,7 +20,8 @@ use crate::view::{LinkState, PeerObservation};
 /// How often a live member's last-seen time is persisted.
 const LAST_SEEN_PERSIST_INTERVAL: Duration = Duration::from_secs(600);
 
-/// How long a peer that refuses connections counts as dead, in gossip intervals. Gossip needs about five to notice.
+/// How long a peer that refuses connections counts as dead although gossip reports it as alive, in gossip intervals.
+/// Gossip notices a real failure in about five, so longer refusals must come from something like a firewall.
 const REFUSAL_PRECEDENCE_INTERVALS: u32 = 10;
 
 #[derive(Debug, Default)]
@@ -29,7 +30,6 @@ pub struct GossipState {
     nodes: BTreeMap<NodeId, GossipNode>,
 }
 
-/// The gossip state of one generation of a node.
 #[derive(Debug, Clone)]
 pub struct GossipNode {
     pub facts: Arc<Facts>,
@@ -73,7 +73,6 @@ impl GossipNode {
     }
 }
 
-/// The member list, which persists across restarts.
 #[derive(Debug)]
 pub(crate) struct Roster {
     storage: Arc<dyn Storage>,
@@ -295,7 +294,7 @@ fn link_state_for(id: &NodeId, status: Option<&LinkStatus>, now: Instant) -> Opt
     }
 }
 
-/// Returns the highest term in any peer's claim or revisions.
+/// Returns the highest term that any peer claims, or that appears in the revisions of its stored documents (`held`).
 pub(crate) fn highest_term(observations: &BTreeMap<NodeId, PeerObservation>) -> Term {
     let claims = observations
         .values()
@@ -419,7 +418,6 @@ mod tests {
         let store = Store::open(directory.path().join("state.redb")).unwrap();
         assert!(!load(&store).is_established());
         load(&store).establish().unwrap();
-        // An empty member list is never outdated.
         assert!(load(&store).is_established(), "a single node is a fleet");
         store_member(&store, RETENTION / 2);
         assert!(load(&store).is_established());

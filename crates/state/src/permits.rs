@@ -63,7 +63,6 @@ pub async fn parse_with_timeout<T: Send + 'static>(
 }
 
 impl Permits {
-    /// Creates a limiter that allows `count` concurrent requests.
     pub fn new(count: usize, work: &'static str) -> Self {
         Self {
             work,

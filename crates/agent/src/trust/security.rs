@@ -28,6 +28,7 @@ const STATUS_PROBLEM_IDS: [&str; 2] = ["elb-in-clear", "server-on-loopback"];
 /// The clock skew, in seconds, at which AWS and name servers start to reject signed requests.
 const CRITICAL_CLOCK_SKEW_S: u64 = 300;
 
+// Unix permission bits for users other than the owner and the group.
 const OTHERS_ANY_ACCESS: u32 = 0o007;
 const OTHERS_READ: u32 = 0o004;
 const OTHERS_SEARCH: u32 = 0o001;
@@ -246,6 +247,7 @@ impl SecurityChecker {
         Some(self.problem("haproxy-as-root", Level::Warning, texts))
     }
 
+    /// Detects a missing layer of the sandbox that validates specs: seccomp (`calls`) or Landlock (`files`).
     fn check_sandbox(&self, inspector: &Inspector) -> Option<Problem> {
         let (id, level, texts) = match inspector.sandbox().layers() {
             Ok(layers) if !layers.calls => (
@@ -309,7 +311,7 @@ impl SecurityChecker {
         Some(self.problem("revocation-missing", Level::Warning, texts))
     }
 
-    /// Detects a fleet that has a spec but no fleet ID (`origin`). Without a spec, it cannot have an ID yet.
+    /// Detects a node that stores (`held`) a spec but has no fleet ID (`origin`). A fleet without a spec has no ID yet.
     fn check_fleet_identity(&self, view: &View) -> Option<Problem> {
         let report = &view.local_member()?.report;
         if report.origin.is_some() || !report.held.contains_key(&DocumentKind::Spec) {

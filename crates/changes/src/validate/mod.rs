@@ -33,7 +33,6 @@ pub(crate) fn no_haproxy_error(reasons: &[String]) -> Failure {
     })
 }
 
-/// Validates specs for the whole fleet.
 #[derive(Clone)]
 pub(crate) struct Validator {
     pub(crate) fleet: Fleet,
@@ -97,15 +96,15 @@ impl Validator {
         })
     }
 
-    /// Validates `rendered`, the rendered form of `spec`, and runs its routing tests. A witness delegates to a peer.
+    /// Validates `rendered`, the rendered `spec_text`, and runs its routing tests. A witness delegates to a peer.
     pub(crate) async fn check_with_haproxy(
         &self,
         rendered: &RenderedSpec,
-        spec: &str,
+        spec_text: &str,
     ) -> Result<HaproxyReport, Failure> {
         let inspector = &self.renderer.inspector;
         if self.renderer.is_witness {
-            return self.check_on_peer(spec, !rendered.enforces_tests).await;
+            return self.check_on_peer(spec_text, !rendered.enforces_tests).await;
         }
         Ok(HaproxyReport {
             node: self.fleet.node.clone(),
@@ -116,14 +115,14 @@ impl Validator {
 
     async fn check_on_peer(
         &self,
-        spec: &str,
+        spec_text: &str,
         without_tests: bool,
     ) -> Result<HaproxyReport, Failure> {
         let mut reasons = Vec::new();
         for node in self.fleet.live_peers_with_haproxy() {
-            let files = self.files.new_files(spec);
+            let files = self.files.new_files(spec_text);
             match Peer::new(&self.fleet.cluster, &node)?
-                .check(spec, files, without_tests)
+                .check(spec_text, files, without_tests)
                 .await
             {
                 Ok(warnings) => {
@@ -140,15 +139,16 @@ impl Validator {
         Err(no_haproxy_error(&reasons))
     }
 
-    /// Returns warnings about changes in `spec` that a canary cannot evaluate reliably.
+    /// Warns about changes in `spec` that a canary cannot evaluate reliably. New restrictions on the
+    /// `accepted_frontends` are intended (`--accept`), and cause no warning.
     pub(crate) fn canary_warnings(
         &self,
         spec: &Spec,
-        accepted: &BTreeSet<String>,
+        accepted_frontends: &BTreeSet<String>,
     ) -> Vec<Diagnostic> {
         let newest = self.fleet.specs.newest();
         newest.map_or_else(Vec::new, |newest| {
-            canary_warnings(&newest.spec, spec, accepted)
+            canary_warnings(&newest.spec, spec, accepted_frontends)
         })
     }
 
@@ -164,11 +164,11 @@ impl Validator {
         rendered.port_conflicts(&self.renderer.inspector, newest)
     }
 
-    /// Rejects `rendered`, the rendered `spec`, if it binds a new port that another process is using on any node.
+    /// Rejects `rendered`, the rendered `spec_text`, if it binds a new port that another process is using on any node.
     pub(crate) async fn check_port_conflicts(
         &self,
         rendered: &RenderedSpec,
-        spec: &str,
+        spec_text: &str,
     ) -> Result<(), Failure> {
         let newest = self.renderer.current();
         if !rendered.adds_listeners_to(newest.as_ref()) {
@@ -184,8 +184,8 @@ impl Validator {
             ..v1::NodePlan::default()
         };
         let peers = self.fleet.live_peers_with_haproxy().into_iter();
-        let files = self.files.new_files(spec);
-        let plan_requests = peers.map(|node| Peer::plan(&self.fleet.cluster, node, spec, &files));
+        let files = self.files.new_files(spec_text);
+        let plan_requests = peers.map(|node| Peer::plan(&self.fleet.cluster, node, spec_text, &files));
         let plans = join_all(plan_requests).await;
         let diagnostics = plans.into_iter().chain([local_plan]).flat_map(|plan| {
             let node = plan.node_id;

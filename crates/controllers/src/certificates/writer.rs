@@ -49,7 +49,6 @@ pub(crate) enum CertificateChange {
 #[derive(Clone)]
 pub struct CertificateWriter {
     pub fleet: Fleet,
-    /// Validates certificates, and finds the frontends that use them.
     pub renderer: Renderer,
 }
 
@@ -65,7 +64,7 @@ impl CertificateWriter {
         let bundle_to_put = self.validate(change).await?;
         // An intermediate CA is replaced when it is compromised. Its key is stored in the secrets, so assume that the
         // attacker also has the key that encrypts them, and choose a new one.
-        let key = match change {
+        let key_choice = match change {
             CertificateChange::PutIntermediateCa { replace: true, .. } => KeyChoice::New,
             _ => KeyChoice::Current,
         };
@@ -84,7 +83,7 @@ impl CertificateWriter {
             CertificateChange::PutIntermediateCa { .. } => "put the intermediate CA".to_owned(),
         };
         let intent = WriteIntent::new(intent.author.clone(), comment, intent.force);
-        let written = self.edit(key, &intent, |secrets| {
+        let written = self.edit(key_choice, &intent, |secrets| {
             self.apply_change(secrets, (name, change), bundle_to_put.as_ref())
         });
         Ok(written.await?.with_warnings(warnings))
@@ -94,7 +93,7 @@ impl CertificateWriter {
     /// and is called again if a concurrent write intervenes. [`KeyChoice::New`] also replaces the ACME account key.
     pub(crate) async fn edit(
         &self,
-        key: KeyChoice,
+        key_choice: KeyChoice,
         intent: &WriteIntent,
         change: impl Fn(&mut Secrets) -> Result<bool, Failure>,
     ) -> Result<WriteResult, Failure> {
@@ -103,20 +102,20 @@ impl CertificateWriter {
             if !change(&mut secrets)? {
                 return Ok(None);
             }
-            if key == KeyChoice::New {
+            if key_choice == KeyChoice::New {
                 rotate_account_key(&mut secrets)?;
             }
-            let body = self.seal(&secrets, current, key)?;
+            let body = self.seal(&secrets, current, key_choice)?;
             Ok(Some(Draft::new(body.text.as_str(), intent.comment.clone())))
         };
         let secrets = &self.fleet.secrets.replicated;
-        let (_lock, mut latest) = (secrets.lock().await, None);
+        let (_lock, mut last_read) = (secrets.lock().await, None);
         let written = secrets.update(Author::from_intent(intent), |current| {
-            latest = current;
-            ready(draft(latest.as_deref()))
+            last_read = current;
+            ready(draft(last_read.as_deref()))
         });
         let written = written.await?;
-        match (written, latest) {
+        match (written, last_read) {
             (Some(written), _) => Ok(written.into()),
             (None, Some(current)) => {
                 Ok(
@@ -309,6 +308,7 @@ impl CertificateWriter {
         is_issued && orders.any(|order| order.name() == name.as_str())
     }
 
+    /// Serializes `secrets`, and encrypts them unless a live agent is too old to read encrypted secrets.
     fn seal(
         &self,
         secrets: &Secrets,
@@ -329,8 +329,8 @@ impl CertificateUsage {
         Self(renderer.all_current().collect())
     }
 
-    /// Returns the frontends whose binds list the certificate. If there are none, names the template or raw text that
-    /// references it.
+    /// Returns the *users* of the certificate: the frontends whose binds list it. If there are none but the rendered
+    /// configuration still references it, returns "template" or "raw text".
     pub(crate) fn users_of(&self, name: &CertificateName) -> Vec<String> {
         let mut users = Vec::new();
         for user in self.0.iter().flat_map(|rendered| users_in(rendered, name)) {

@@ -72,7 +72,6 @@ struct Hold {
 /// Tracks the grace periods of faults, and the hold that follows a step-down.
 #[derive(Debug)]
 pub(crate) struct FitnessRule {
-    /// The time at which each job started to fail.
     failing_since: BTreeMap<Job, Instant>,
     hold: Option<Hold>,
     /// The length of the next hold. It grows with each step-down, until the node leads without faults for a while.

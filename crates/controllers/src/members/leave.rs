@@ -46,7 +46,6 @@ pub struct LeaveOutcome {
 }
 
 impl LeaveSignal {
-    /// Waits until this node has left the fleet.
     pub async fn wait(&self) -> LeaveOutcome {
         let mut receiver = self.outcome.subscribe();
         let result = receiver.wait_for(Option::is_some).await;

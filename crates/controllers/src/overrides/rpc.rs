@@ -1,5 +1,5 @@
 //! RPC handlers that list and change overrides: `drain` and `undrain` a node, set a server's `state` or `weight`,
-//! `forget` (remove) a node, and `dismiss` a conflict. *Adoption* is the agent's takeover of a running HAProxy.
+//! `forget` (remove) a node, and `dismiss` a conflict.
 
 use std::time::Duration;
 
@@ -143,7 +143,7 @@ pub async fn dismiss(
 }
 
 /// Applies `write` to the overrides document. Fails unless this node is the leader. If `write` enables a server that
-/// was disabled in HAProxy before adoption, `disabled_before_adoption` is that server.
+/// was disabled before *adoption* (the agent's takeover of a running HAProxy), `disabled_before_adoption` names it.
 pub(crate) async fn write_override(
     local: &LocalNode,
     write: OverrideWrite,

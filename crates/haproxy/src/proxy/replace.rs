@@ -106,7 +106,6 @@ impl Proxy {
         .await
     }
 
-    /// Starts the process described by `next` and soft-stops the previous one.
     pub(super) async fn hand_over(
         &mut self,
         next: NextProcess<'_>,
@@ -145,7 +144,7 @@ impl Proxy {
             Some(old) => Some(self.prepare_handover(old, &next.text, None).await?),
             None => None,
         };
-        let may_fall_back = prepared.as_ref().is_some_and(|prepared| {
+        let may_retry_stopping_first = prepared.as_ref().is_some_and(|prepared| {
             let is_auto_mode = self.inspector.settings().handover == HandoverChoice::Auto;
             let passes_sockets = prepared.choice.strategy == Strategy::PassFds;
             is_auto_mode && passes_sockets && reuse_port_obstacle(&next.text).is_some()
@@ -164,7 +163,7 @@ impl Proxy {
         };
         // The new process could not inherit every socket, and `noreuseport` prevents it from binding its own. Retry
         // with a strategy that stops the old process first.
-        if may_fall_back
+        if may_retry_stopping_first
             && let Err(ApplyError::Start(StartError::Rejected(diagnostics))) = &result
             && let Some(old) = &old
         {
@@ -209,6 +208,7 @@ impl Proxy {
         };
         self.stopwatch.start("have the old process close its ports");
         let settle = self.inspector.settings().settle;
+        // The window must outlast `settle`, the wait for TCP handshakes in progress, and the closing of the sockets.
         let max_window = settle + ARM_TTL + CLOSE_TIMEOUT;
         let close_result = handover::close_sockets(
             old.process,
@@ -298,8 +298,8 @@ impl Proxy {
         self.current.send_replace(current);
     }
 
-    /// Returns the listeners of `rendered` that must be omitted because other programs use their ports. Ports that
-    /// HAProxy already holds are not checked.
+    /// Returns each listener of `rendered` whose port another program uses, with the reason. These listeners must be
+    /// omitted. Ports that HAProxy already holds are not checked.
     ///
     /// # Errors
     /// Fails if no listener would remain.

@@ -47,15 +47,15 @@ impl Proxy {
             self.inspector.check_cached(rendered).await?;
             self.stopwatch.start("write the configuration");
         }
-        let mut unsynced = self.write_aux_files(rendered)?;
+        let mut unsynced_writes = self.write_aux_files(rendered)?;
         if !is_on_disk {
             let files = self.inspector.files();
-            files.replace_config_deferred(&text, &mut unsynced)?;
+            files.replace_config_deferred(&text, &mut unsynced_writes)?;
         }
         self.stopwatch.start("tell the running process");
         let result = self.run_steps(&current, rendered, &plan.steps).await;
         self.stopwatch.start("note what runs");
-        unsynced.sync()?;
+        unsynced_writes.sync()?;
         if let Err(error) = result {
             if !is_on_disk {
                 self.restore_file();
@@ -66,7 +66,8 @@ impl Proxy {
                 ..Plan::without_steps(ApplyMethod::Reload, reason)
             });
         }
-        // Record what the process runs now, and persist it if anything has changed.
+        // Record what the process runs now, including the removed backends that it has not deleted yet
+        // (`leaving_backends`).
         let mut applied = updated_config(&current, rendered);
         for step in &plan.steps {
             if let Step::EditFile { name, .. } = step {
@@ -106,6 +107,7 @@ impl Proxy {
         }
         let socket = RuntimeSocket::new(&current.socket);
         let mut session = socket.session().await?;
+        // A new server is held back (marked down) until it passes a health check, if its backend has other servers.
         let awaiting_first_check =
             pending_servers::servers_to_hold(&mut session, steps, &self.pending_removals).await?;
         let (mut removed_servers, mut removed_backends) = (Vec::new(), BTreeSet::new());
@@ -129,6 +131,7 @@ impl Proxy {
         self.pending_removals
             .remove(&mut session, removed_servers, drain_timeout)
             .await?;
+        // A backend that still has servers or requests cannot be deleted yet, and stays pending.
         self.pending_removals.backends = socket.delete_backends(removed_backends).await?;
         if steps.iter().all(Step::is_immediate) {
             return Ok(());
@@ -193,9 +196,9 @@ fn updated_config(current: &ActiveProcess, rendered: &RenderedConfig) -> Arc<App
 
 /// Returns whether `rendered` is known to be valid, which saves a runtime change the cost of `haproxy -c`.
 ///
-/// Only two kinds of difference from the running configuration are allowed. One is a value that the Runtime API itself
-/// validates. The other is a server whose health check and *form* (the options that cannot change at runtime) HAProxy
-/// has already accepted in the same or an equivalent backend.
+/// It may differ from the running configuration only in values that the Runtime API itself validates, and in servers.
+/// HAProxy must already have accepted each server's health check and *form* (the options that cannot change at runtime)
+/// in the same or an equivalent backend.
 pub(super) fn is_known_valid(current: &ActiveProcess, rendered: &RenderedConfig) -> bool {
     let Some(applied) = &current.applied else {
         return false;

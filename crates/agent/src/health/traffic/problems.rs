@@ -38,7 +38,6 @@ struct Proxy<'a> {
     name: &'a str,
 }
 
-/// One node's report of failures at a proxy.
 struct Incident<'a> {
     member: &'a Member,
     failures: &'a ProxyFailures,
@@ -101,6 +100,7 @@ fn incident_problem(
     for Incident { failures, .. } in incidents {
         requests += Ratio {
             all: failures.requests,
+            // Despite its name, `unanswered` counts every failed request, including those with a 5xx response.
             failed: failures.unanswered,
         };
     }
@@ -184,8 +184,8 @@ struct Outlier<'a> {
     peer_latency_ms: Option<u64>,
 }
 
-/// Returns each undrained outlier node with its worst backend. Only nodes that run the fleet's spec and have requests
-/// for the same backend are compared, which excludes idle and newly started nodes.
+/// Returns each undrained outlier node with its worst backend. Nodes are compared only if they have requests for the
+/// same backend and run the fleet's spec, not a local `own_configuration`. This excludes idle and newly started nodes.
 fn find_outliers<'a>(snapshot: &'a HealthSnapshot<'_>) -> Vec<Outlier<'a>> {
     let mut backends: BTreeMap<&str, Vec<(&Member, &BackendPerformance)>> = BTreeMap::new();
     for member in serving_nodes(snapshot).filter(|member| member.report.own_configuration.is_none())
@@ -228,8 +228,9 @@ fn compare_with_peers<'a>(
     let has_more_failures = stats.failing_since_ms.is_some()
         && attempts.is_worse_than(peer_attempts)
         && attempts.fraction() >= OUTLIER_FACTOR as f64 * peer_attempts.fraction();
-    // Latency is only comparable within a zone. The node's lowest recent mean must exceed the peers' highest both by
-    // the factor and by `SLOW_MS`, so that small absolute differences do not count.
+    // Latency is only comparable within a zone. `times_ms` holds a node's lowest and highest recent mean. This node's
+    // lowest must exceed the peers' highest both by the factor and by `SLOW_MS`, so that small differences do not
+    // count.
     let same_zone = peers.iter();
     let same_zone = same_zone.filter(|(peer, _)| peer.report.zone == member.report.zone);
     let peer_max_times = same_zone

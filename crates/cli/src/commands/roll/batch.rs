@@ -260,7 +260,6 @@ impl Roll<'_> {
             }
         });
         let results = join_all(runs).await;
-        // The printer task exits once all senders are dropped.
         drop(output);
         let _ = printer_task.await;
         let mut succeeded = Vec::new();
@@ -440,6 +439,7 @@ impl Roll<'_> {
         }
     }
 
+    /// Sets the state of `server`, and ignores a failure if the server no longer exists.
     async fn set_state_if_present(
         &mut self,
         server: &str,
