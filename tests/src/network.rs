@@ -97,7 +97,6 @@ impl Network {
         self.update_unplugged("add", address);
     }
 
-    /// Undoes [`Self::unplug`].
     pub fn plug(&self, address: Ipv4Addr) {
         self.update_unplugged("delete", address);
     }
@@ -124,7 +123,6 @@ impl Network {
         self.update_partitions("add", &[(first, second), (second, first)]);
     }
 
-    /// Undoes [`Self::partition`].
     pub fn heal(&self, first: Ipv4Addr, second: Ipv4Addr) {
         self.update_partitions("delete", &[(first, second), (second, first)]);
     }
@@ -134,7 +132,6 @@ impl Network {
         self.update_partitions("add", &[(from, to)]);
     }
 
-    /// Undoes [`Self::partition_one_way`].
     pub fn heal_one_way(&self, from: Ipv4Addr, to: Ipv4Addr) {
         self.update_partitions("delete", &[(from, to)]);
     }

@@ -41,6 +41,7 @@ fn rate_limit_is_per_caller() {
     assert_eq!(status.code(), Code::ResourceExhausted);
     assert!(status.message().contains("limits.requests_per_second"));
     assert!(guard.shared.check_rate_limit(&user("bob")).is_ok());
+    // Nodes have a separate rate limit.
     assert_eq!(admitted_of_150(&node()), 150);
 }
 

@@ -49,7 +49,6 @@ impl Target {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Output {
     Format(Format),
-    /// The file that `update` writes.
     File(PathBuf),
 }
 

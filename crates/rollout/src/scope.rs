@@ -1,4 +1,5 @@
-//! The *proxies* (HAProxy frontends and backends) that a spec change can affect.
+//! The *proxies* (HAProxy frontends and backends) that a spec change can affect. A *route* is a backend together with
+//! the condition under which a frontend sends requests to it. A default backend has an empty condition.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -44,6 +45,7 @@ impl Scope {
     pub fn between(before: &Spec, after: &Spec) -> Self {
         let (old, new) = (Outline::from_spec(before), Outline::from_spec(after));
         let differs = |proxy: &&ProxyId| old.proxies.get(*proxy) != new.proxies.get(*proxy);
+        // Returns the proxies that only `outline` has, and the backends of the routes that only `outline` has.
         let only_in = |outline: &Outline<'_>, other: &Outline<'_>| -> BTreeSet<ProxyId> {
             let routes = outline.routes.iter();
             let routes = routes.filter(|(route, _)| !other.routes.contains_key(*route));
@@ -57,7 +59,7 @@ impl Scope {
             donors: only_in(&old, &new),
             ..Self::default()
         };
-        let modified: BTreeSet<_> = new.proxies.keys().filter(differs).cloned().collect();
+        let added_or_modified: BTreeSet<_> = new.proxies.keys().filter(differs).cloned().collect();
         let frontends = old.proxies.iter().filter(|(proxy, _)| proxy.is_frontend);
         let rebound = frontends.filter(|(proxy, definition)| {
             new.proxies
@@ -70,7 +72,7 @@ impl Scope {
         let (mut routed_backends, mut has_dynamic_route) = (BTreeSet::new(), false);
         for ((backend, _), frontends) in old.routes.iter().chain(&new.routes) {
             let frontends = frontends.iter().map(|name| ProxyId::frontend(name));
-            for frontend in frontends.filter(|frontend| modified.contains(frontend)) {
+            for frontend in frontends.filter(|frontend| added_or_modified.contains(frontend)) {
                 scope.is_global |= backend.contains("%[");
                 scope.watched.insert(ProxyId::backend(backend));
                 let names = scope
@@ -85,14 +87,14 @@ impl Scope {
             has_dynamic_route |= backend.contains("%[");
         }
         // A backend that no route leads to gets no requests, so it is only watched.
-        let affected = modified.iter().chain(&scope.gainers);
+        let affected = added_or_modified.iter().chain(&scope.gainers);
         for proxy in affected.filter(|proxy| new.proxies.contains_key(*proxy)) {
             match proxy.is_frontend || has_dynamic_route || routed_backends.contains(&*proxy.name) {
                 true => scope.changed.insert(proxy.clone()),
                 false => scope.watched.insert(proxy.clone()),
             };
         }
-        let added = modified
+        let added = added_or_modified
             .iter()
             .filter(|proxy| !old.proxies.contains_key(*proxy));
         let added_kinds: BTreeSet<_> = added.map(|proxy| proxy.is_frontend).collect();
@@ -102,8 +104,10 @@ impl Scope {
             .filter(|proxy| !new.proxies.contains_key(*proxy));
         let replaced = removed.filter(|proxy| added_kinds.contains(&proxy.is_frontend));
         scope.replaced = replaced.cloned().collect();
+        // A template can generate any text from the proxies, so with a template, any modified proxy makes the scope
+        // global.
         scope.is_global |= old.shared != new.shared
-            || (after.template.is_some() && !modified.is_empty())
+            || (after.template.is_some() && !added_or_modified.is_empty())
             || (&before.global, &before.defaults, &before.files)
                 != (&after.global, &after.defaults, &after.files)
             || (&before.template, &before.vars, &before.certificates)
@@ -142,6 +146,7 @@ enum Definition<'a> {
 }
 
 impl<'a> Definition<'a> {
+    /// Returns the proxy's structured `binds`, and the tokens of its `bind` lines in HAProxy syntax.
     fn binds_and_bind_lines(&self) -> (&'a [Bind], Vec<Vec<&'a str>>) {
         let (binds, mut lines): (&[Bind], Vec<_>) = match self {
             Self::Frontend(frontend) => (
@@ -199,7 +204,7 @@ impl<'a> Outline<'a> {
             let lines = std::iter::once(section.header.clone()).chain(lines);
             let lines: Vec<_> = lines.filter(|words| !words.is_empty()).collect();
             let name = section.name().unwrap_or_default();
-            let frontend_flags: &[bool] = match section.kind() {
+            let is_frontend_values: &[bool] = match section.kind() {
                 "frontend" => &[true],
                 "backend" => &[false],
                 "listen" => {
@@ -212,7 +217,7 @@ impl<'a> Outline<'a> {
                 }
             };
             lines.iter().for_each(|words| self.add_line(name, words));
-            for is_frontend in frontend_flags {
+            for is_frontend in is_frontend_values {
                 let definition = Definition::Text(lines.clone());
                 self.proxies
                     .insert(ProxyId::new(*is_frontend, name), definition);

@@ -12,7 +12,7 @@ use crate::deadline::wait_for;
 use crate::request::http_get_from;
 
 impl Fleet {
-    /// Starts backend servers on `ports` in the outside namespace. Each responds with `s<port>`.
+    /// Starts backend servers on `ports` in a network namespace outside the nodes. Each responds with `s<port>`.
     pub fn start_servers(&self, ports: impl IntoIterator<Item = u16>) -> Vec<BackendServer> {
         let server = |port| {
             let address = SocketAddr::from((OUTSIDE_ADDRESS, port));

@@ -15,7 +15,6 @@ const GLOBAL: &str = "global\n\tlog /dev/log\tlocal0\n\tchroot /var/lib/haproxy\
                       stats socket /run/haproxy/admin.sock mode 660 level admin\n\tuser haproxy\n\tgroup haproxy\n\tdaemon\n\n";
 const MANUAL_PAGE: &str = "docs/src/existing.md";
 
-/// The commands that the test ran, with their machines and their output.
 #[derive(Default)]
 struct Transcript {
     text: String,
@@ -46,6 +45,7 @@ impl Transcript {
         let output = machine.run("sh", &["-c", &script]).expect_code(code);
         let mut displayed = output.text.clone();
         if let Some(input) = input {
+            // Hide the input, and show an ellipsis after the join token prompt, which ends in "on lb1): ".
             displayed = displayed
                 .replace(input, "")
                 .replace("on lb1): ", "on lb1): …\n");

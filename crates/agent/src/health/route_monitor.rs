@@ -46,6 +46,7 @@ impl RouteMonitor {
         }
     }
 
+    /// Gossips `failure` among the node's conditions (`troubles` in its report), or clears the condition if `None`.
     fn report_failure(&mut self, failure: Option<String>) {
         if self.reported_failure == failure {
             return;

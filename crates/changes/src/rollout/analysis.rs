@@ -48,6 +48,7 @@ impl Rollouts {
         if *node == self.fleet.node {
             return Some(self.statistics.baseline());
         }
+        // A `PartRequest` selects the data that one node contributes to a fleet-wide query.
         let request = PartRequest {
             baseline: true,
             ..PartRequest::default()
@@ -103,6 +104,7 @@ impl Rollouts {
         accepted: &BTreeSet<String>,
     ) -> Assessment {
         let view = self.fleet.view();
+        // Witnesses run no HAProxy, and a node with an `own_configuration` does not run the fleet's spec.
         let runs_analysis = |member: &&Member| {
             let report = &member.report;
             report.capabilities.contains(&Capability::TrafficAnalysis)
@@ -120,7 +122,6 @@ impl Rollouts {
     }
 }
 
-/// Returns the proxies that the change from `before` to `after` affects.
 pub fn scope(before: &LoadedSpec, after: &LoadedSpec) -> Scope {
     block_in_place(|| Scope::between(&elb::expanded(&before.spec), &elb::expanded(&after.spec)))
 }

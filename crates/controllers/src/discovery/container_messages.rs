@@ -9,10 +9,8 @@ use hafleet_discovery::{
     Address, AddressKind, DiscoveredServer, Readiness, SkippedItem, SourceError, SourceResponse,
 };
 
-/// The number of characters of a container ID that an error message shows.
 const MAX_SHOWN_ID_CHARS: usize = 80;
 
-/// An invalid field in a node's container report.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid {field} in container {id:?}")]
 pub struct InvalidContainerError {

@@ -32,11 +32,11 @@ pub(super) async fn panel(
     let diff = context.session.fleet.call(call_diff).await?;
     let form = match context.has_role(Role::Admin) && target.revision != latest.revision {
         true => {
-            let lost = find_losses(context.session, latest, earlier.spec).await;
+            let service_losses = find_losses(context.session, latest, earlier.spec).await;
             Some(rollback_form(
                 &target,
                 latest,
-                &parts.live("losses", loss_warning(&lost)),
+                &parts.live("losses", loss_warning(&service_losses)),
             ))
         }
         false => None,
@@ -97,6 +97,7 @@ async fn find_losses(session: &Session, latest: &v1::RevisionInfo, after: String
         return Vec::new();
     };
     let mut lost = spec::service_losses(&before, &after);
+    // Also report the backends whose last serving server would be removed, which depends on the live server states.
     let removed_servers = spec::removed_servers(&before, &after);
     if let Some(expression) = losses::serving_servers_query(&removed_servers)
         && let Ok(evaluation) = session.fleet.evaluate(&expression).await

@@ -26,7 +26,6 @@ pub(crate) struct SourceWatcher {
 }
 
 impl SourceWatcher {
-    /// Starts a source for the servers under `PREFIX`.
     pub(crate) fn watch_servers(fixture: &EtcdFixture) -> Self {
         let etcd = Etcd::new(fixture.settings());
         Self::spawn(etcd.servers(&fixture.query(PREFIX), SETTINGS))

@@ -64,7 +64,8 @@ struct MergeReport {
     remarks: Vec<String>,
 }
 
-/// Merges the nodes' local configurations into one spec, applies it, and switches those nodes to it.
+/// Merges the nodes' local configurations into one spec, applies it, and switches those nodes to it. The files that the
+/// configurations refer to are copied into the spec, unless `leave_files` is set.
 pub(super) async fn merge(
     skip_prompt: bool,
     leave_files: bool,
@@ -134,6 +135,7 @@ pub(super) async fn merge(
         "merge the nodes' local configurations",
     )
     .await?;
+    // `FollowFleet` makes a node run the fleet's spec instead of its local configuration.
     for node in &nodes {
         let request = client.request(v1::FollowFleetRequest {
             node_id: node.clone(),
@@ -141,13 +143,13 @@ pub(super) async fn merge(
         into_message(client.admin.follow_fleet(request).await)?;
     }
     let status_after = wait_for_revision(&mut client, &nodes, &revision).await?;
-    let pid = |status: &v1::FleetStatus, id: &String| {
+    let haproxy_pid = |status: &v1::FleetStatus, id: &String| {
         let node = status.nodes.iter().find(|node| node.id == *id)?;
         Some(node.haproxy.as_ref()?.pid)
     };
     let reloaded = nodes
         .iter()
-        .filter(|node| pid(&status_before, node) != pid(&status_after, node));
+        .filter(|node| haproxy_pid(&status_before, node) != haproxy_pid(&status_after, node));
     let report = MergeReport {
         revision,
         places: template.difference_count(),
@@ -159,7 +161,6 @@ pub(super) async fn merge(
     printer.print(&report, |report| format_report(report, &nodes))
 }
 
-/// Resolves the given differences and applies the resulting spec.
 pub(super) async fn settle(
     settlements: &[Settlement],
     target: &Target,
@@ -253,7 +254,6 @@ async fn fleet_status(client: &mut Client) -> Result<v1::FleetStatus, Failure> {
     into_message(client.admin.get_status(request).await)
 }
 
-/// Fetches the local haproxy.cfg of `node`, if it has one.
 async fn fetch_local_config(
     client: &mut Client,
     node: &str,
@@ -297,7 +297,6 @@ fn to_spec_files(
     (entries, contents)
 }
 
-/// Fetches the fleet's spec and its revision, if it has one.
 async fn current_spec(client: &mut Client) -> Result<(Option<Spec>, Option<String>), Failure> {
     let request = client.request(v1::GetSpecRequest::default());
     match client.admin.get_spec(request).await {
@@ -312,8 +311,9 @@ async fn current_spec(client: &mut Client) -> Result<(Option<Spec>, Option<Strin
     }
 }
 
-/// Applies `merged` as the fleet's spec and returns the new revision, keeping the [`Spec::preserved_sections`] of
-/// `current`. `files` and `contents` come from [`to_spec_files`]. Fails if the fleet's revision is not `expected`.
+/// Applies `merged` without a rollout and returns the new revision. Keeps the DNS records, VIPs and other
+/// [`Spec::preserved_sections`] of `current`. `files` and `contents` come from [`to_spec_files`]. Fails if the fleet's
+/// revision is not `expected`.
 async fn apply_merged(
     client: &mut Client,
     merged: &MergedTemplate,

@@ -18,7 +18,6 @@ use crate::failure::{Exit, Failure};
 use crate::options::Target;
 use crate::print::{self, Printer, note, plain};
 
-/// The prefix of users in [`Admission::holder`].
 const USER_PREFIX: &str = "person/";
 
 pub(super) async fn list(target: &Target, printer: Printer) -> Result<(), Failure> {
@@ -152,7 +151,7 @@ impl RevocationReport {
         }
     }
 
-    /// Prints the report after `summary`. In JSON, its fields are added to those of `published`.
+    /// Prints `summary` and the report. JSON output merges the report with `published`, the revocation's response.
     pub(super) fn print(
         &self,
         published: &v1::PublishRevocationsResponse,
@@ -212,7 +211,7 @@ impl RevocationReport {
     }
 }
 
-/// Returns the valid admissions that `users` granted, directly or through admins whom they admitted.
+/// Returns the unexpired, unrevoked admissions that `users` granted, directly or through holders that they admitted.
 fn admitted_by(users: &[UserName], admissions: &[Admission]) -> Vec<Admission> {
     let mut admitters_to_visit: Vec<_> = users
         .iter()

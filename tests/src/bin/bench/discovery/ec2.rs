@@ -17,7 +17,7 @@ use crate::measurement::{Measurement, percentile_ms, progress};
 const FIRST_PORT: u16 = 8101;
 const P99_LIMIT_MS: f64 = 500.0;
 
-/// Launches `rounds` instances sequentially.
+/// Launches `rounds` instances sequentially in moto, a mock of the AWS API.
 pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
     let name = "EC2 change until served by all nodes, excluding the poll interval";
     match run_rounds(rounds) {
@@ -25,11 +25,11 @@ pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
             let durations_of =
                 |time: fn(&ChangeTiming) -> Duration| timings.iter().map(time).collect::<Vec<_>>();
             let response_times = durations_of(|timing| timing.ec2_response);
-            let total = percentile_ms(&durations_of(|timing| timing.since_change), 50);
+            let since_change_p50 = percentile_ms(&durations_of(|timing| timing.since_change), 50);
             let [p50, p99] = [50, 99].map(|percent| percentile_ms(&response_times, percent));
             let note = format!(
                 "includes moto's response time: p50 {p50:.0}, p99 {p99:.0} ms; with the wait for \
-                 the poll (1 s): p50 {total:.0} ms"
+                 the poll (1 s): p50 {since_change_p50:.0} ms"
             );
             percentile_results(
                 name,
