@@ -146,7 +146,6 @@ fn write(path: &Path, contents: &ReloadLogFile) -> std::io::Result<()> {
     file::write(path, &serde_json::to_vec(contents)?, file::PRIVATE)
 }
 
-/// Enforces the minimum interval between reloads.
 #[derive(Debug)]
 pub struct ReloadLimiter {
     interval: Duration,

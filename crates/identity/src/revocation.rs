@@ -189,7 +189,6 @@ impl RevocationList {
         self.digest
     }
 
-    /// Returns the original signed encoding.
     pub fn der(&self) -> &[u8] {
         &self.der
     }

@@ -65,7 +65,6 @@ impl Fleet {
         self.network.unplug(self.node(number).address());
     }
 
-    /// Undoes [`Fleet::unplug`].
     pub fn plug(&self, number: usize) {
         self.network.plug(self.node(number).address());
     }
@@ -90,7 +89,6 @@ impl Fleet {
         Node::new(settings, namespace)
     }
 
-    /// Partitions every node from every other node.
     pub fn partition_all(&self) {
         for (index, node) in self.nodes.iter().enumerate() {
             self.nodes[index + 1..]

@@ -28,8 +28,7 @@ async fn sets_with_identifier(harness: &Harness) -> Vec<RecordSet> {
     records
 }
 
-/// Runs *rounds* (passes of the publisher) until no health check work is pending. Pending work schedules the next round
-/// within a second.
+/// Runs the publisher until no health check work is pending. Pending work schedules its next round within a second.
 async fn run_until_settled(publisher: &mut Publisher, input: &PublicationInput) -> RoundReport {
     wait_for("health checks to settle", async || {
         let round = publisher.run_round(input).await;

@@ -251,8 +251,7 @@ impl RenderedConfig {
             .then(|| Diagnostic::new("certificates", message))
     }
 
-    /// Attaches the spec's files. A file without a `usage` cannot be updated at runtime, so it is added to the
-    /// [`ReloadSignature`].
+    /// Attaches the spec's files. Those without a `usage` cannot change at runtime, so the signature covers them.
     pub(super) fn set_spec_files(&mut self, spec_files: Vec<RenderedSpecFile>) {
         let startup_files = spec_files.iter().filter(|file| file.usage().is_none());
         self.reload_signature

@@ -11,14 +11,12 @@ use super::diagnostic::{Diagnostic, Diagnostics};
 use super::positions::{Node, Positions};
 use super::{Spec, schema_errors, syntax_errors, validate};
 
-/// The maximum size of a spec's text.
 pub const MAX_SPEC_BYTES: usize = 16 * 1024 * 1024;
 
 /// The maximum number of *values* (YAML nodes) in a spec, counting lists, mappings, keys and scalars. For example, a
 /// server with a name, an address, a port and `check` has nine.
 pub const MAX_SPEC_VALUES: usize = 600_000;
 
-/// The maximum nesting depth of lists and mappings.
 const MAX_DEPTH: usize = 64;
 
 /// The maximum total size of a spec's scalars after its aliases are expanded.

@@ -264,8 +264,7 @@ impl<'p> World<'p> {
             self.schedule_at(at, Event::Start { node });
         }
         if let (Some(at), Some(joining)) = (self.plan.late_join_at, self.machines.last_mut()) {
-            // A late joiner starts without the fleet's revocation list, and a revoked node immediately contacts it
-            // (I11).
+            // A late joiner lacks the fleet's revocation list, and a revoked node immediately contacts it (I11).
             joining.has_revocation_list = false;
             self.schedule_at(
                 at,

@@ -23,7 +23,6 @@ pub(super) struct Variant {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Segment {
-    /// Text that all nodes share.
     Common(String),
     /// A conditional with one variant per group of nodes.
     Difference(Vec<Variant>),

@@ -42,7 +42,6 @@ use crate::{prompt, systemd};
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 const RECOVERY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The JSON output of `adopt`.
 #[derive(Serialize)]
 struct AdoptionReport {
     name: String,

@@ -32,11 +32,11 @@ impl Validator<'_> {
                     "set either `ip` (a VIP in the nodes' subnet) or `elastic_ip` (an AWS allocation ID)",
                 ),
             }
+            // The VRRP router ID is `id`, or by default the last byte of the VIP.
             let Some((ip, router_id)) = address.virtual_router() else {
                 continue;
             };
             if let Some(message) = vip_error(ip) {
-                // The VRRP router ID is `id`, or by default the last byte of the VIP.
                 self.error(format!("{path}.ip"), message);
             }
             if router_id == 0 {

@@ -241,6 +241,7 @@ impl Validator<'_> {
             self.error(path, format!("unknown backend {name:?}; {hint}"));
             return;
         };
+        // The mode of a backend in a raw section is unknown, and so is not checked.
         if let Some(backend_mode) =
             backend_mode.filter(|backend_mode| *backend_mode != frontend_mode)
         {
