@@ -10,7 +10,7 @@ use hafleet_model::{FleetId, RevisionId};
 /// The parts of a node's report that identify its fleet.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct NodeFleetState {
-    /// The fleet ID, once a quorum has stored it.
+    /// The fleet ID, once it is *committed*, which means that a quorum has stored it.
     pub(crate) fleet_id: Option<FleetId>,
     /// The node's newest spec.
     pub(crate) spec: Option<RevisionId>,
@@ -66,11 +66,11 @@ impl<F: Fn(RevisionId) -> bool> FleetIdInputs<'_, F> {
                 false => FleetIdDecision::Switch(Some(majority_fleet_id)),
             };
         }
-        let same_fleet = self
+        let same_fleet_peers = self
             .peers
             .iter()
             .filter(|other| other.fleet_id == Some(local_fleet_id));
-        if self.is_majority(same_fleet.count() + 1) {
+        if self.is_majority(same_fleet_peers.count() + 1) {
             return FleetIdDecision::Keep;
         }
         // The majority may be a fleet that has no ID yet and whose documents are unrelated to the local ones.
@@ -135,8 +135,8 @@ impl<F: Fn(RevisionId) -> bool> FleetIdInputs<'_, F> {
         }
     }
 
-    /// Returns the highest ID among the peers, if all nodes are live and no majority shares the local documents.
-    /// A fleet without an ID then yields to one that has an ID.
+    /// Returns the highest ID among the peers, to which this node's fleet yields because it has no ID. Returns `None`
+    /// if a node is down, or if this node and the ID-less peers that share its history form a majority.
     fn highest_peer_fleet_id(&self) -> Option<FleetId> {
         let are_all_live = self.peers.len() + 1 == self.member_count;
         let peers_sharing_history = self.peers.iter().filter(|peer| {

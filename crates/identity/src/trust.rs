@@ -1,8 +1,9 @@
-//! The trust anchors: the root CAs in `ca.pem`, and the fleet-wide intermediate CAs that they signed.
+//! The trust anchors: the root CAs in `ca.pem`, and the *fleet-wide* intermediate CAs, which nodes share to issue
+//! certificates.
 //!
-//! A fleet-wide intermediate CA is recognised by its subject, which the root CA assigns to nothing else. It is itself a
-//! trust anchor, so the certificates that it signed verify without a chain. RPCs forwarded to the leader need this,
-//! because they carry only the caller's leaf certificate. The trust ends when a root CA revokes the intermediate CA.
+//! A root CA signs such a CA, with a subject that it assigns to nothing else. The CA is itself a trust anchor, so the
+//! certificates that it signed verify without a chain. RPCs forwarded to the leader need this, because they carry only
+//! the caller's leaf certificate. The trust ends when a root CA revokes the intermediate CA.
 
 use std::sync::Arc;
 
@@ -75,8 +76,7 @@ impl TrustStore {
         let unrevoked = unrevoked.filter(|ca| !revocations.is_revoked(&ca.revocation_key));
         let unrevoked: Vec<_> = unrevoked.map(|ca| ca.certificate.clone()).collect();
         let mut roots = RootCertStore::clone(&material.roots);
-        // `KnownIntermediate::verify` has already parsed these certificates, so the count of unparsable ones is
-        // ignored.
+        // `KnownIntermediate::verify` has parsed these certificates, so the count of unparsable ones is ignored.
         let (added_count, _) = roots.add_parsable_certificates(unrevoked.iter().cloned());
         let roots = Arc::new(roots);
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider());

@@ -245,15 +245,15 @@ fn haproxy_metrics_match_the_built_in_exporter() {
 /// Decodes the spans in `file`, to which the OTLP receiver writes one hex-encoded request per line.
 fn read_spans(file: &Path) -> Vec<Span> {
     let text = fs::read_to_string(file).unwrap_or_default();
-    let lines = text.lines().map(|line| {
+    let requests = text.lines().map(|line| {
         let bytes = (0..line.len()).step_by(2);
         let bytes =
             bytes.map(|offset| u8::from_str_radix(&line[offset..offset + 2], 16).expect("hex"));
         let bytes: Vec<_> = bytes.collect();
         ExportTraceServiceRequest::decode(&*bytes).expect("an OTLP message")
     });
-    let scopes = lines.flat_map(|message| message.resource_spans);
-    let scopes = scopes.flat_map(|resource| resource.scope_spans);
+    let resources = requests.flat_map(|message| message.resource_spans);
+    let scopes = resources.flat_map(|resource| resource.scope_spans);
     scopes.flat_map(|scope| scope.spans).collect()
 }
 

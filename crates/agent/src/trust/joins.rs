@@ -110,7 +110,7 @@ impl Enrollment {
         request: &v1::CreateJoinTokenRequest,
         author: &Caller,
     ) -> Result<v1::CreateJoinTokenResponse, Failure> {
-        let certificate = certificate::parse_der(&author.certificate)
+        let author_certificate = certificate::parse_der(&author.certificate)
             .map_err(|error| Failure::Internal(error.to_string()))?;
         let now = Timestamp::now();
         let node = parse_node_id(&request.node_id)?;
@@ -131,8 +131,8 @@ impl Enrollment {
             addresses,
             expires_at_ms: expires_at.as_millisecond(),
             author: author.identity.principal.to_string(),
-            author_serial: certificate.serial.to_string(),
-            author_held_since_ms: certificate.held_since.as_millisecond(),
+            author_serial: author_certificate.serial.to_string(),
+            author_held_since_ms: author_certificate.held_since.as_millisecond(),
             used_by: None,
             revoked_up_to_ms: self.revoked_up_to_ms(),
         };
@@ -191,7 +191,7 @@ impl Enrollment {
         result
     }
 
-    /// Renews a certificate only in the last third of its lifetime, so a stolen key cannot renew it earlier.
+    /// Renews a non-temporary certificate, but only in the last third of its lifetime, so a thief cannot renew earlier.
     fn try_renew(&self, caller: &Caller, csr: &[u8]) -> Result<String, Failure> {
         let details = certificate::parse_der(&caller.certificate)
             .map_err(|error| Failure::Internal(error.to_string()))?;
@@ -263,14 +263,15 @@ impl Enrollment {
         }
         let requested_id = parse_node_id(&request.node_id)
             .map_err(|error| JoinError::InvalidRequest(error.to_string()))?;
-        let (id, secret) = (&request.token_id, &request.secret);
-        let token = self.tokens.check(id, secret, requested_id.as_ref(), now)?;
+        let (token_id, secret) = (&request.token_id, &request.secret);
+        let token = self.tokens.check(token_id, secret, requested_id.as_ref(), now)?;
         let revocations = self.credentials.revocations();
         if token.is_cancelled(&revocations) {
             return Err(JoinTokenError::Cancelled.into());
         }
         let node = self.resolve_node_id(&token, requested_id)?;
-        // A token cannot readmit a node that was revoked after the token was created.
+        // Revoking a node sets a *cutoff* time, which invalidates its earlier certificates. A token cannot readmit a
+        // node whose cutoff is later than every cutoff that was known when the token was created.
         let revoked_before = revocations.revoked_before(&Holder::Node(node.clone()));
         if revoked_before.is_some_and(|at| at.as_millisecond() > token.revoked_up_to_ms) {
             return Err(JoinTokenError::Revoked(node).into());
@@ -288,7 +289,7 @@ impl Enrollment {
                 .map_err(JoinError::Internal)?;
         }
         // Redeem the token last, so that a failed request does not consume it.
-        match self.tokens.redeem(id, secret, &node, now) {
+        match self.tokens.redeem(token_id, secret, &node, now) {
             Ok(Ok(())) => Ok((node, certificate_pem)),
             Ok(Err(error)) => Err(error.into()),
             Err(error) => Err(JoinError::Internal(format!(
@@ -331,7 +332,7 @@ impl Enrollment {
         Ok(node)
     }
 
-    /// Returns the time, in Unix milliseconds, of the latest known revocation of a user or node, or 0 if there is none.
+    /// Returns the latest known revocation cutoff of any user or node, in Unix milliseconds, or 0 if there is none.
     fn revoked_up_to_ms(&self) -> i64 {
         let latest = self.credentials.revocations().latest_cutoff();
         latest.map_or(0, Timestamp::as_millisecond)
@@ -494,7 +495,6 @@ fn token_expiry(
     Timestamp::from_second(expires_at).map_err(|error| Failure::Internal(error.to_string()))
 }
 
-/// The gRPC service of the join listener.
 pub(crate) struct JoinService {
     enrollment: Arc<Enrollment>,
     invalid_tokens: KeyedRateLimiter<SourceKey>,

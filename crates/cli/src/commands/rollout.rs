@@ -253,7 +253,7 @@ pub(super) async fn fetch_unpromoted_rollout(
     Ok(rollout.filter(|rollout| !is_last_wave(rollout)))
 }
 
-/// Waits until no live node runs the aborted `canary`.
+/// Waits until no live node runs the candidate of the aborted `canary`, and then until the latest spec is applied.
 pub(super) async fn wait_for_rollback(
     client: &mut Client,
     canary: &v1::Rollout,
@@ -264,7 +264,7 @@ pub(super) async fn wait_for_rollback(
     while Instant::now() < deadline {
         let request = client.request(v1::GetStatusRequest {});
         let status = into_message(client.admin.get_status(request).await)?;
-        // Stop if no live node runs a candidate (`tries` is its digest), or if the next rollout has started.
+        // `node.tries` is the digest of the candidate that the node runs, or empty if it runs none.
         let has_next_rollout = status
             .rollout
             .is_some_and(|next| next.digest != canary.digest);
@@ -296,7 +296,7 @@ async fn wait_for_rollback_or_warn(client: &mut Client, rollout: &v1::Rollout) {
     }
 }
 
-/// Waits until the canaries run the new spec. With `wait`, also waits for the verdict.
+/// Waits until the canaries run the new spec. With `wait`, also waits for the leader's verdict on their traffic.
 async fn follow_canary(
     client: &mut Client,
     started: &v1::Rollout,
@@ -349,8 +349,8 @@ async fn follow_canary(
                     break;
                 }
             }
-            // After a suspected regression, the leader suspends the canaries until a retry confirms or clears the
-            // suspicion. Keep extending the deadline until that result, even beyond `wait`.
+            // On a suspected regression, the leader reverts the canaries and later retries the candidate. Wait for that
+            // result even beyond `wait`, by keeping the deadline later than the next poll.
             has_suspected_regression |= !comparison.suspicion.is_empty();
             if has_suspected_regression {
                 deadline = deadline.max(Instant::now() + 2 * POLL_INTERVAL);
@@ -381,9 +381,9 @@ fn rollback_error(
     digest: &str,
     started_at: Option<Timestamp>,
 ) -> Option<Failure> {
-    let last = response.taken_back.as_ref();
-    let last = last.filter(|last| last.digest == digest && !is_before(last.at, started_at))?;
-    let reason = print::sanitize_line(&last.reason);
+    let rollback = response.taken_back.as_ref();
+    let rollback = rollback.filter(|rollback| rollback.digest == digest && !is_before(rollback.at, started_at))?;
+    let reason = print::sanitize_line(&rollback.reason);
     Some(Failure::new(Exit::Failed, format!("rolled back: {reason}")))
 }
 

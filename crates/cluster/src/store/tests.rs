@@ -261,7 +261,7 @@ fn store_of_another_node_is_rejected() {
     assert_eq!(store.begin_generation(&node("a"), EPOCH_MS).unwrap(), 2);
 }
 
-/// The clock keeps generations increasing if the store is lost, and the store does if the clock is set back.
+/// Generations keep increasing: through the clock if the store is lost, and through the store if the clock is set back.
 #[test]
 fn generations_increase_despite_clock_changes() {
     let directory = tempfile::tempdir().unwrap();
@@ -341,7 +341,6 @@ fn erased_bodies_leave_no_trace_in_the_file() {
     assert_eq!(body(&unencrypted), None);
     assert_eq!(body(&encrypted).as_deref(), Some("sealed"));
     assert!(store.begin_generation(&node("b"), 5).is_err());
-    // No temporary file remains.
     assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
 }
 
@@ -415,7 +414,7 @@ fn attached_files_are_deduplicated_and_garbage_collected() {
     assert_eq!(file_count(&store), 2);
 }
 
-/// Closes the database, as a disk error would.
+/// Closes the database, as a disk error would. The store's next operation tries to reopen the file.
 fn simulate_disk_error(store: &Store) {
     drop(store.database.write().take());
 }

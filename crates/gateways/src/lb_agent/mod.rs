@@ -68,7 +68,6 @@ pub struct PostedConfig {
     /// A complete haproxy.cfg.
     pub configuration: String,
     pub author: String,
-    /// The comment for the spec history.
     pub comment: String,
 }
 
@@ -120,7 +119,7 @@ fn router(
     settings: Settings,
     body_timeout: Duration,
 ) -> Router {
-    let shared = Arc::new(ListenerState {
+    let state = Arc::new(ListenerState {
         agent,
         authenticator: Authenticator::new(auth_config, gate.credentials()),
         gate,
@@ -128,10 +127,10 @@ fn router(
         body_timeout,
         reload_permits: Semaphore::new(MAX_RELOADS),
     });
-    let reload = || post(reload).fallback(|method: Method| wrong_method(method, "POST"));
+    let reload_route = || post(reload).fallback(|method: Method| wrong_method(method, "POST"));
     Router::new()
-        .route("/reloadHaproxy", reload())
-        .route("/reload", reload())
+        .route("/reloadHaproxy", reload_route())
+        .route("/reload", reload_route())
         .route(
             "/getBackends",
             get(get_backends)
@@ -139,7 +138,7 @@ fn router(
                 .fallback(|method: Method| wrong_method(method, "GET, POST")),
         )
         .fallback(|uri: Uri| async move { RequestError::unknown_path(uri.path()).into_json() })
-        .with_state(shared)
+        .with_state(state)
 }
 
 async fn wrong_method(method: Method, allowed: &'static str) -> JsonResponse {
@@ -147,25 +146,25 @@ async fn wrong_method(method: Method, allowed: &'static str) -> JsonResponse {
 }
 
 async fn reload(
-    State(shared): State<Arc<ListenerState>>,
+    State(state): State<Arc<ListenerState>>,
     Extension(peer): Extension<HttpPeer>,
     uri: Uri,
     headers: HeaderMap,
     body: Body,
 ) -> JsonResponse {
-    let result = shared.reload(&peer, &uri, &headers, body).await;
+    let result = state.reload(&peer, &uri, &headers, body).await;
     result.map_or_else(RequestError::into_json, |()| {
         JsonResponse::success("Haproxy up to date".into())
     })
 }
 
 async fn get_backends(
-    State(shared): State<Arc<ListenerState>>,
+    State(state): State<Arc<ListenerState>>,
     Extension(peer): Extension<HttpPeer>,
     uri: Uri,
     headers: HeaderMap,
 ) -> JsonResponse {
-    match shared.list_servers(&peer, &uri, &headers).await {
+    match state.list_servers(&peer, &uri, &headers).await {
         Ok(message) => JsonResponse::success(message),
         Err(error) => error.into_json(),
     }
@@ -179,13 +178,13 @@ impl ListenerState {
         headers: &HeaderMap,
         body: Body,
     ) -> Result<(), RequestError> {
-        let method = match self.settings.scope {
+        let access_method = match self.settings.scope {
             Scope::Fleet => access::RELOAD_FLEET,
             Scope::ThisNode => access::RELOAD_NODE,
         };
         let caller = self.authenticate(peer, uri, headers)?;
         // Authorize first, so that a rejected caller does not upload megabytes.
-        self.gate.authorize(&caller, method)?;
+        self.gate.authorize(&caller, access_method)?;
         let local_user = self.authenticator.authorize_change(peer, headers);
         let local_user = self.audit_rejection(peer, uri, local_user)?;
         let Ok(_permit) = self.reload_permits.try_acquire() else {
@@ -212,7 +211,7 @@ impl ListenerState {
             audit.set_revision(revision);
             Ok(())
         };
-        Ok(self.gate.run_audited(caller, method, &audit, apply).await?)
+        Ok(self.gate.run_audited(caller, access_method, &audit, apply).await?)
     }
 
     async fn list_servers(
@@ -230,9 +229,9 @@ impl ListenerState {
         let gathered = self
             .gate
             .run_audited(caller, access::GET_BACKENDS, &audit, gather);
-        let mut instances = backends::instances(backend, &gathered.await?, self.settings.states)?;
-        instances.retain(|instance| instance.instance_id.starts_with(&self.settings.only_prefix));
-        serde_json::to_value(instances)
+        let mut servers = backends::instances(backend, &gathered.await?, self.settings.states)?;
+        servers.retain(|instance| instance.instance_id.starts_with(&self.settings.only_prefix));
+        serde_json::to_value(servers)
             .map_err(|error| RequestError::from(Failure::Internal(error.to_string())))
     }
 

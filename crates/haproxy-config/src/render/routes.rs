@@ -31,7 +31,6 @@ const MAX_ENTRIES: usize = 100_000;
 pub struct RenderedMap {
     /// The file name without `.map`, such as `web.paths`.
     pub name: String,
-    /// Keys and values, in file order.
     pub entries: Vec<(String, String)>,
     /// Whether order matters, as in a suffix map, where the first matching key wins.
     pub is_ordered: bool,
@@ -84,7 +83,7 @@ fn route_matches(route: &Route, host: &str, path: &str) -> bool {
 struct Rule<'a> {
     host: Option<HostPattern>,
     prefix: String,
-    /// The map value; see [`strip::target`].
+    /// The map value: the backend's name, followed by the prefix length if the route strips its prefix.
     target: Cow<'a, str>,
 }
 
@@ -157,7 +156,7 @@ fn compile(routes: &[Route], max_entries: usize) -> Option<Tables> {
         let mut candidates: Vec<_> = matching.chain(host_rules).copied().collect();
         candidates.sort_unstable();
         let belongs_to_group = |rule: &Rule<'_>| matches!(rule.host, Some(HostPattern::Exact(_)));
-        let previous_len = tables.paths.len();
+        let previous_path_count = tables.paths.len();
         append_group_table(
             &rules,
             &candidates,
@@ -165,7 +164,7 @@ fn compile(routes: &[Route], max_entries: usize) -> Option<Tables> {
             host,
             &mut tables.paths,
         );
-        if tables.paths.len() > previous_len {
+        if tables.paths.len() > previous_path_count {
             tables.hosts.push(((*host).to_owned(), (*host).to_owned()));
         }
         if tables.paths.len() > max_entries {
@@ -223,14 +222,15 @@ fn append_group_table(
             included.push(rule);
         }
     }
-    let mut prefixes = BTreeSet::new();
+    // Drop a rule if an earlier rule's prefix covers it. Every prefix ends in a slash, so test at each slash.
+    let mut earlier_prefixes = BTreeSet::new();
     for rule in included.into_iter().rev() {
         let is_shadowed = rule
             .prefix
             .match_indices('/')
-            .any(|(slash, _)| prefixes.contains(&rule.prefix[..=slash]));
+            .any(|(slash, _)| earlier_prefixes.contains(&rule.prefix[..=slash]));
         if !is_shadowed {
-            prefixes.insert(rule.prefix.as_str());
+            earlier_prefixes.insert(rule.prefix.as_str());
             entries.push((format!("{group}{}", rule.prefix), rule.target.to_string()));
         }
     }

@@ -1,4 +1,4 @@
-//! A node's X25519 key pair. Other nodes encrypt the shared fleet key with its public key, the [`Recipient`].
+//! A node's X25519 key pair. Peers use its public key, the [`Recipient`], to send it the key to the fleet's secrets.
 
 use hafleet_kit::file;
 use std::fmt;

@@ -1,4 +1,4 @@
-//! Inspects the running HAProxy and collects the problems that block its adoption. This module changes nothing.
+//! Inspects a running HAProxy for problems that block its *adoption*, in which hafleet takes it over. Changes nothing.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -34,14 +34,13 @@ pub(super) struct Inspection {
     /// The content of all configuration `files`, joined into one text.
     pub(super) joined_config: SpecFile,
     pub(super) files: Vec<PathBuf>,
-    /// The configuration with the lines in `added` inserted.
+    /// The joined configuration with the lines in `added` inserted.
     pub(super) text: String,
-    /// The lines inserted for hitless reloads. Each group has the number of the original line that it follows.
+    /// The lines inserted for hitless reloads, in groups. Each number is the original line that its group follows.
     pub(super) added: Vec<(usize, Vec<String>)>,
     pub(super) version: String,
     /// The HAProxy binary, if it differs from the one that the agent would find by default.
     pub(super) binary: Option<PathBuf>,
-    /// The method of reloading HAProxy.
     pub(super) process_mode: ProcessMode,
     pub(super) files_dir: FilesDir,
     /// The problems that prevent adoption, each with its remedy.
@@ -188,7 +187,7 @@ impl Inspection {
     /// Validates the configuration as hafleet would render it, and returns the rendered file. If HAProxy rejects it,
     /// adds a blocker and returns an empty string.
     pub(super) async fn validate(&mut self, config: &Config) -> Result<String, Failure> {
-        // The symlink is created only after confirmation, so use its target for now.
+        // A container's paths resolve on the host through a symlink that does not exist yet, so use its target for now.
         let text = match &self.files_dir.link {
             Some((link, link_target)) => {
                 let name = |path: &Path| path.display().to_string();
@@ -262,6 +261,7 @@ fn has_directives(path: &Path) -> bool {
 struct Binaries {
     running: Version,
     installed: Binary,
+    /// The path of the running executable. `None` in a container, or if the file no longer exists.
     executable_path: Option<PathBuf>,
 }
 

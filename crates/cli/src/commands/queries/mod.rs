@@ -129,7 +129,7 @@ pub(crate) fn build_check(command: CheckCommand) -> Check {
                     .map_or(MAX_EXPIRY_WARNING / 3, |days| DAY * days)
                     .into(),
             ),
-            // Unless the user sets a threshold, scale both down for short-lived certificates.
+            // Unless the user sets a threshold, scale both by the lifetime of short-lived certificates.
             by_life: days.is_none() && critical_days.is_none(),
         }),
         CheckCommand::Security => Check::Security(v1::SecurityCheck {}),
@@ -185,7 +185,6 @@ async fn evaluate_once(args: &QueryArgs, target: &Target) -> Result<Evaluation, 
     querier.evaluate(&expression).await
 }
 
-/// Compiles and type-checks an expression before any request is sent.
 fn compile_expression(text: &str, must_be_bool: bool) -> Result<Expression, Failure> {
     let expression = Expression::compile(text).map_err(Failure::invalid)?;
     if must_be_bool && !expression.is_bool() {
@@ -253,6 +252,7 @@ impl WaitState {
     }
 }
 
+/// Polls until the expression is true enough times in a row. Exits with 0 if so, 1 on timeout, and 3 if it is unknown.
 async fn wait(args: &QueryArgs, timeout: Duration, target: &Target, printer: Printer) -> ExitCode {
     let must_be_bool = true;
     let expression = match compile_expression(&args.expression, must_be_bool) {

@@ -20,7 +20,7 @@ use crate::options::WriteArgs;
 use crate::print::{self, Printer};
 use crate::progress::Progress;
 
-/// How long to wait for the leader to record a rollout's outcome. The record is late if another spec replaced it.
+/// How long to wait for the leader to record a rollout's outcome, which is late if another spec replaced the rollout.
 const OUTCOME_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Options of `apply` for fleets with `rollout`.
@@ -51,10 +51,10 @@ impl WavesArgs {
     }
 }
 
-/// Sends `request`. If another rollout is in progress, waits up to `wait` for it to end, and then sends the request
-/// again.
+/// Sends `request`. If another rollout is in progress, waits up to `wait` for it to end, and then retries.
 ///
-/// The repeated request carries `base_revision`, so that the leader rejects it if it would undo a later revision.
+/// `base_revision` is the latest revision that the user can have seen. A retry carries it, so that the leader rejects a
+/// spec that would undo a later revision.
 pub(crate) async fn apply_queued(
     client: &mut Client,
     mut request: v1::ApplySpecRequest,
@@ -152,7 +152,7 @@ async fn follow(
         canary_names(started)
     ));
     let deadline = Instant::now() + write.wait.unwrap_or(DEFAULT_WAIT);
-    let since = started
+    let started_at = started
         .provenance
         .as_ref()
         .and_then(|provenance| provenance.since);
@@ -166,7 +166,7 @@ async fn follow(
             else {
                 // The rollout has ended. `Exit::Failed` means that it was rolled back.
                 drop(progress);
-                let outcome = wait_for_outcome(client, &started.digest, since).await;
+                let outcome = wait_for_outcome(client, &started.digest, started_at).await;
                 if outcome
                     .as_ref()
                     .is_err_and(|failure| failure.exit == Exit::Failed)
@@ -220,14 +220,14 @@ async fn follow(
     ))
 }
 
-/// Returns the verdict of the finished rollout with `digest`. Records from before its start time, `since`, are ignored.
+/// Returns the verdict of the finished rollout with `digest`. Records from before `started_at` are ignored.
 ///
 /// # Errors
 /// Fails unless there is evidence that the rollout's spec was promoted.
 async fn wait_for_outcome(
     client: &mut Client,
     digest: &str,
-    since: Option<Timestamp>,
+    started_at: Option<Timestamp>,
 ) -> Result<v1::TrafficAnalysis, Failure> {
     let deadline = Instant::now() + OUTCOME_TIMEOUT;
     while Instant::now() < deadline {
@@ -239,7 +239,7 @@ async fn wait_for_outcome(
             .and_then(|spec| spec.revision)
             .is_some_and(|info| info.digest == digest);
         if let Ok(response) = fetch_rollout(client).await {
-            if let Some(result) = recorded_outcome(&response, digest, since) {
+            if let Some(result) = recorded_outcome(&response, digest, started_at) {
                 return result;
             }
             if is_current_spec
@@ -259,14 +259,14 @@ async fn wait_for_outcome(
 fn recorded_outcome(
     response: &v1::GetRolloutResponse,
     digest: &str,
-    since: Option<Timestamp>,
+    started_at: Option<Timestamp>,
 ) -> Option<Result<v1::TrafficAnalysis, Failure>> {
-    if let Some(failure) = rollback_error(response, digest, since) {
+    if let Some(failure) = rollback_error(response, digest, started_at) {
         return Some(Err(failure));
     }
     let promotion = response.promotion.as_ref();
     let promotion = promotion
-        .filter(|promotion| promotion.digest == digest && !super::is_before(promotion.at, since));
+        .filter(|promotion| promotion.digest == digest && !super::is_before(promotion.at, started_at));
     promotion.map(|promotion| Ok(promotion.analysis.clone().unwrap_or_default()))
 }
 
@@ -281,7 +281,7 @@ pub(crate) async fn wait_for_guard(
     revision: &v1::RevisionInfo,
     deadline: Instant,
 ) -> Result<Option<v1::TrafficAnalysis>, Failure> {
-    let (digest, since) = (revision.digest.as_str(), revision.written_at);
+    let (digest, started_at) = (revision.digest.as_str(), revision.written_at);
     let guards_revision = |rollout: &v1::Rollout| rollout.digest == digest && is_last_wave(rollout);
     let retry_deadline = deadline.min(Instant::now() + OUTCOME_TIMEOUT);
     let response = loop {
@@ -300,7 +300,7 @@ pub(crate) async fn wait_for_guard(
         }
     };
     if !response.rollout.as_ref().is_some_and(guards_revision) {
-        return recorded_outcome(&response, digest, since).transpose();
+        return recorded_outcome(&response, digest, started_at).transpose();
     }
     let _progress = (Instant::now() < deadline).then(|| Progress::start("analysing traffic"));
     while Instant::now() + POLL_INTERVAL < deadline {
@@ -309,7 +309,7 @@ pub(crate) async fn wait_for_guard(
             .await
             .is_ok_and(|response| !response.rollout.as_ref().is_some_and(guards_revision))
         {
-            return wait_for_outcome(client, digest, since).await.map(Some);
+            return wait_for_outcome(client, digest, started_at).await.map(Some);
         }
     }
     let reason = "--wait expired; the fleet continues the analysis, and rolls back if it fails";
