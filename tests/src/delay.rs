@@ -124,7 +124,6 @@ fn create_device(namespace: &Namespace, device_name: &str) -> Arc<SyncDevice> {
     Arc::new(device)
 }
 
-/// Forwards packets in one direction until `stop` is set.
 fn forward_packets(
     from: &SyncDevice,
     to: &SyncDevice,

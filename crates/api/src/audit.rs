@@ -60,7 +60,6 @@ pub(crate) struct PendingRecord {
 }
 
 impl PendingRecord {
-    /// Starts a record for a call by `caller` to the method at `path`.
     pub(crate) fn new(caller: &Caller, path: &str) -> Self {
         let method = path.strip_prefix("/hafleet.v1.Admin/").unwrap_or(path);
         Self {

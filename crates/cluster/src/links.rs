@@ -76,7 +76,6 @@ pub(crate) struct Links {
     pub(crate) duplicates: DuplicateTracker,
     /// Receives the gossip that peers send on outgoing connections.
     inbox: OnceLock<Inbox>,
-    /// Notified whenever a link's state changes.
     changed: Arc<Notify>,
     stop: CancellationToken,
 }

@@ -391,7 +391,6 @@ fn server_at(id: &str, socket_addr: &str) -> DiscoveredServer {
     }
 }
 
-/// Returns a response with a server for each pair of ID and socket address.
 fn response_at(addresses: &[(&str, &str)]) -> Result<SourceResponse, SourceError> {
     let servers = addresses
         .iter()

@@ -286,7 +286,6 @@ fn stops_at_the_first_failure_and_resumes() {
         "{provenance:?}"
     );
 
-    // Starting the roll again without `--resume` is rejected.
     let restarted = fixture.roll(&args).expect_code(3);
     restarted.expect_stderr(&["1 done; it left s8102 out of service", "--resume"]);
 

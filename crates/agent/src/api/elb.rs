@@ -24,7 +24,6 @@ use super::AdminApi;
 use crate::config::LimitsConfig;
 use crate::ports::Port;
 
-/// The time to wait for the leader's write to be replicated to this node.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 const EC2_TIMEOUT: Duration = Duration::from_secs(5);

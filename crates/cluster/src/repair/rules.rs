@@ -17,7 +17,6 @@ use crate::write::rules::live_peers;
 
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
-/// The caller's next action for a document.
 #[derive(Debug)]
 pub enum RepairAction {
     /// Perform this fetch, then call [`RepairState::on_fetch_finished`].

@@ -11,7 +11,6 @@ use crate::change::canaries_run;
 use crate::formatting;
 use crate::page::{Confirmation, PageContext};
 
-/// How long the page waits for the leader's traffic analysis.
 const ANALYSIS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The current rollout, and the confirmation dialogs for the actions that the user may take.

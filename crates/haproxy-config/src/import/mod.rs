@@ -143,7 +143,6 @@ fn section_at_path(spec: &Value, path: &str) -> SectionName {
     }
 }
 
-/// Returns an import that keeps the whole `text` as `haproxy_cfg`.
 fn import_verbatim(text: &str, reason: &str) -> Import {
     Import {
         spec: json!({"version": spec::Spec::VERSION, "haproxy_cfg": text}),

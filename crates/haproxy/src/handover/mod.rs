@@ -103,7 +103,6 @@ pub enum HandoverChoice {
 }
 
 impl HandoverChoice {
-    /// Returns the explicitly configured strategy, or `None` for `Auto`.
     pub(crate) fn strategy(self) -> Option<Strategy> {
         match self {
             Self::Auto => None,
@@ -134,7 +133,6 @@ impl fmt::Display for SelectedHandover {
     }
 }
 
-/// A failure to prepare or perform a handover.
 #[derive(Debug, thiserror::Error)]
 pub enum HandoverError {
     /// The configured strategy is unavailable, and nothing was changed. Permanent until the machine or the

@@ -238,7 +238,6 @@ pub struct OtherIssuer {
 }
 
 impl AcmeDirectory {
-    /// Returns the name that identifies the CA in output.
     pub fn name(&self) -> &str {
         match self {
             Self::Known(KnownIssuer::LetsEncrypt) => "letsencrypt",

@@ -27,7 +27,6 @@ use crate::part::{GatheredParts, PartRequest};
 
 use budget::Budget;
 
-/// The maximum length of an expression, in bytes.
 pub const MAX_BYTES: usize = 4_096;
 /// The maximum nesting depth of parentheses, lists and conditionals.
 const MAX_DEPTH: u16 = 48;
