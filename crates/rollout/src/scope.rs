@@ -104,8 +104,7 @@ impl Scope {
             .filter(|proxy| !new.proxies.contains_key(*proxy));
         let replaced = removed.filter(|proxy| added_kinds.contains(&proxy.is_frontend));
         scope.replaced = replaced.cloned().collect();
-        // A template can generate any text from the proxies, so with a template, any modified proxy makes the scope
-        // global.
+        // A template can generate any text from the proxies, so any modified proxy then makes the scope global.
         scope.is_global |= old.shared != new.shared
             || (after.template.is_some() && !added_or_modified.is_empty())
             || (&before.global, &before.defaults, &before.files)

@@ -311,9 +311,8 @@ async fn current_spec(client: &mut Client) -> Result<(Option<Spec>, Option<Strin
     }
 }
 
-/// Applies `merged` without a rollout and returns the new revision. Keeps the DNS records, VIPs and other
-/// [`Spec::preserved_sections`] of `current`. `files` and `contents` come from [`to_spec_files`]. Fails if the fleet's
-/// revision is not `expected`.
+/// Applies `merged` without a rollout, keeping the [`Spec::preserved_sections`] of `current`, and returns the new
+/// revision. `files` and `contents` come from [`to_spec_files`]. Fails if the fleet's revision is not `expected`.
 async fn apply_merged(
     client: &mut Client,
     merged: &MergedTemplate,
