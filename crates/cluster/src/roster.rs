@@ -418,6 +418,7 @@ mod tests {
         let store = Store::open(directory.path().join("state.redb")).unwrap();
         assert!(!load(&store).is_established());
         load(&store).establish().unwrap();
+        // An empty member list is never outdated.
         assert!(load(&store).is_established(), "a single node is a fleet");
         store_member(&store, RETENTION / 2);
         assert!(load(&store).is_established());

@@ -23,9 +23,7 @@ const MAX_CHARS_IN_ERROR: usize = 200;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ownership {
     pub fleet: FleetName,
-    /// The term of the last writer.
     pub term: Term,
-    /// The leader that made the last write.
     pub leader: NodeId,
     /// A counter that each write increments.
     pub sequence: u64,

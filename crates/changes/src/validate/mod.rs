@@ -185,7 +185,8 @@ impl Validator {
         };
         let peers = self.fleet.live_peers_with_haproxy().into_iter();
         let files = self.files.new_files(spec_text);
-        let plan_requests = peers.map(|node| Peer::plan(&self.fleet.cluster, node, spec_text, &files));
+        let plan_requests =
+            peers.map(|node| Peer::plan(&self.fleet.cluster, node, spec_text, &files));
         let plans = join_all(plan_requests).await;
         let diagnostics = plans.into_iter().chain([local_plan]).flat_map(|plan| {
             let node = plan.node_id;

@@ -271,15 +271,9 @@ impl CertificateWriter {
                 let result = secrets.put_access_key(name.clone(), key.clone());
                 result.map_err(|error| Failure::invalid("access_key_id", error.to_string()))?
             }
-            (
-                CertificateChange::PutIntermediateCa {
-                    ca_key: issuer,
-                    replace,
-                },
-                _,
-            ) => {
+            (CertificateChange::PutIntermediateCa { ca_key, replace }, _) => {
                 let should_store = *replace || secrets.intermediate_ca().is_none();
-                let result = should_store.then(|| secrets.put_intermediate_ca(issuer.clone()));
+                let result = should_store.then(|| secrets.put_intermediate_ca(ca_key.clone()));
                 let result = result
                     .transpose()
                     .map_err(|error| Failure::invalid("certificate_pem", error.to_string()))?;

@@ -1,5 +1,5 @@
 //! Tests of the `Provider` methods and the publisher with dynamic updates, against a real Knot DNS server. In a
-//! publisher's round, `held_back` has the reasons why a name was not updated, and `rival` is a newer leader.
+//! publisher's round, `held_back` has the reasons why a name was not updated, and `rival` is a competing leader.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

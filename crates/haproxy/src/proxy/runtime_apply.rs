@@ -66,8 +66,7 @@ impl Proxy {
                 ..Plan::without_steps(ApplyMethod::Reload, reason)
             });
         }
-        // Record what the process runs now, including the removed backends that it has not deleted yet
-        // (`leaving_backends`).
+        // Record what the process runs now, including `leaving_backends`: removed backends that still await deletion.
         let mut applied = updated_config(&current, rendered);
         for step in &plan.steps {
             if let Step::EditFile { name, .. } = step {

@@ -229,8 +229,7 @@ fn compare_with_peers<'a>(
         && attempts.is_worse_than(peer_attempts)
         && attempts.fraction() >= OUTLIER_FACTOR as f64 * peer_attempts.fraction();
     // Latency is only comparable within a zone. `times_ms` holds a node's lowest and highest recent mean. This node's
-    // lowest must exceed the peers' highest both by the factor and by `SLOW_MS`, so that small differences do not
-    // count.
+    // lowest must exceed the peers' highest both by the factor and by `SLOW_MS`, to ignore small differences.
     let same_zone = peers.iter();
     let same_zone = same_zone.filter(|(peer, _)| peer.report.zone == member.report.zone);
     let peer_max_times = same_zone

@@ -260,6 +260,7 @@ impl Roll<'_> {
             }
         });
         let results = join_all(runs).await;
+        // The printer task exits once all senders are dropped.
         drop(output);
         let _ = printer_task.await;
         let mut succeeded = Vec::new();
