@@ -1,9 +1,8 @@
-//! The trust anchors: the root CAs in `ca.pem`, and the *fleet-wide* intermediate CAs, which nodes share to issue
-//! certificates.
+//! The trust anchors: the root CAs in `ca.pem`, and the *fleet-wide* intermediate CAs, which all nodes share.
 //!
-//! A root CA signs such a CA, with a subject that it assigns to nothing else. The CA is itself a trust anchor, so the
-//! certificates that it signed verify without a chain. RPCs forwarded to the leader need this, because they carry only
-//! the caller's leaf certificate. The trust ends when a root CA revokes the intermediate CA.
+//! A root CA signs each fleet-wide CA, with a subject reserved for that purpose. The fleet-wide CA is itself a trust
+//! anchor, so the certificates that it signed verify without a chain. RPCs forwarded to the leader need this, because
+//! they carry only the caller's leaf certificate. The trust ends when a root CA revokes the fleet-wide CA.
 
 use std::sync::Arc;
 

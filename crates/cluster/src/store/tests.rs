@@ -341,6 +341,7 @@ fn erased_bodies_leave_no_trace_in_the_file() {
     assert_eq!(body(&unencrypted), None);
     assert_eq!(body(&encrypted).as_deref(), Some("sealed"));
     assert!(store.begin_generation(&node("b"), 5).is_err());
+    // No temporary file remains.
     assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
 }
 

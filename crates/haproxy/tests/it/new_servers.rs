@@ -81,8 +81,7 @@ fn a_new_server_waits_for_its_first_check_while_others_serve() {
         let ready_port = spawn_app("ready").await.port();
         let two = [("old", old_port), ("ready", ready_port)];
         let added = apply(&mut proxy, &spec(10, &two), 2).await;
-        // `generation` numbers the HAProxy processes. Older versions need a reload to add a server, which starts a
-        // second.
+        // `generation` numbers the HAProxy processes. Older versions reload to add a server, which starts process 2.
         let generation = 1 + u64::from(added.change == ApplyMethod::Reload);
         assert_eq!(
             server_stats(&socket(&home, generation), "ready")

@@ -185,6 +185,7 @@ async fn evaluate_once(args: &QueryArgs, target: &Target) -> Result<Evaluation, 
     querier.evaluate(&expression).await
 }
 
+/// Compiles and type-checks an expression before any request is sent.
 fn compile_expression(text: &str, must_be_bool: bool) -> Result<Expression, Failure> {
     let expression = Expression::compile(text).map_err(Failure::invalid)?;
     if must_be_bool && !expression.is_bool() {
