@@ -131,8 +131,9 @@ impl Changes {
             .await?;
         let text = resolved.text.as_str();
 
-        // Check whether the spec undoes other users' changes. The check holds only for the current revision, so if the
-        // caller gave a base revision, the write must expect the current revision.
+        // Check whether the spec undoes other users' changes since its base revision, if it has one. The result is
+        // valid only for the current revision, so the write then expects that revision, unless the caller expects a
+        // specific one.
         let checked_spec = proposal.base_revision.and(self.fleet.specs.document());
         let expected = proposal
             .expected
@@ -151,13 +152,14 @@ impl Changes {
             Delivery::InProgress(current, rollout) => {
                 return staged_response(&current, &rollout, None, warnings);
             }
-            Delivery::Waves(current, new) => {
-                let last_wave = self.fleet.promoted_rollout();
+            Delivery::Waves(current, new_rollout) => {
+                // A new rollout interrupts the previous one, if its last wave is still being monitored.
+                let previous_rollout = self.fleet.promoted_rollout();
                 let (rollout, written, rollout_warnings) =
-                    rollouts.start(text, origin, expected, *new).await?;
-                if let Some(last_wave) = last_wave {
+                    rollouts.start(text, origin, expected, *new_rollout).await?;
+                if let Some(previous_rollout) = previous_rollout {
                     let ending = RolloutEnding::interrupted_by(author);
-                    store.interrupt_last_wave(&last_wave, author, &ending).await;
+                    store.interrupt_last_wave(&previous_rollout, author, &ending).await;
                 }
                 return staged_response(
                     &current,
@@ -166,6 +168,7 @@ impl Changes {
                     [rollout_warnings, warnings].concat(),
                 );
             }
+            // The caller has resubmitted the current spec, which aborts the running rollout.
             Delivery::Aborts(rollout) => {
                 warnings.push(store.abort_for_current_spec(&rollout, author).await?);
                 None

@@ -86,7 +86,6 @@ struct TrackedList {
     is_approved: bool,
     /// Whether an operator has also approved entries that could cause a lockout, with `node reload --force-lists`.
     is_forced: bool,
-    /// The reason why the latest version is held back.
     hold_reason: Option<String>,
     /// A description of the invalid, skipped or dangerous lines.
     line_errors: Option<String>,
@@ -102,7 +101,6 @@ struct FileFingerprint {
 }
 
 impl ListsCache {
-    /// Creates a cache that persists its copies under `data_dir`, where it also finds those of earlier runs.
     pub(crate) fn new(
         data_dir: &Path,
         guard: impl Fn() -> LockoutGuard + Send + Sync + 'static,
@@ -176,7 +174,7 @@ impl ListsCache {
         }
     }
 
-    /// Accepts the files that are held back for having shrunk. With `force`, also accepts the entries that were skipped as dangerous.
+    /// Accepts the deny lists that are held back for having shrunk. With `force`, also accepts the dangerous entries.
     pub(crate) fn approve(&self, force: bool) {
         let mut state = self.state.lock();
         for tracked in state
@@ -267,6 +265,7 @@ impl TrackedList {
         let content = fingerprint.clone().and_then(|_| read(&list.path));
         let accepted = content.and_then(|content| match list.is_deny_list {
             true => self.convert_deny_list(&content, &guard()),
+            // `convert` returns `None` if HAProxy can read the allow list as it is.
             false => Ok(NetworkList::convert(&content)?.unwrap_or(content)),
         });
         self.last_read = Some(fingerprint);
@@ -322,12 +321,13 @@ impl TrackedList {
         let digest = Digest::of(content.as_bytes());
         let denies_the_same =
             |text| NetworkList::leading_networks(text).eq(NetworkList::leading_networks(previous));
-        // Only the first read after a start can find a copy that an older agent wrote.
+        // Only the first read after a start can find such a copy. Older agents read just the network at the start of
+        // each line, so their copy equals the `leading_networks` of `content`.
         if self.last_read.is_none() && denies_the_same(content) && !denies_the_same(&parsed.text) {
             self.read_by_old_agent = Some(digest);
         }
         self.read_by_old_agent
-            .take_if(|known| *known != digest || self.is_forced);
+            .take_if(|recorded_digest| *recorded_digest != digest || self.is_forced);
         self.read_by_old_agent.is_some()
     }
 }

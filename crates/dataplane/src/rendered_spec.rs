@@ -178,7 +178,8 @@ impl RenderedSpec {
         &self.rendered
     }
 
-    /// Rejects a preview that changes a file which HAProxy evaluates. Data files, such as maps and lists, may change.
+    /// Rejects a preview that changes a file which HAProxy evaluates as code or configuration, because the caller may
+    /// not apply specs. Data files, such as maps and lists, may change.
     fn check_evaluated_files(&self, current: Option<&Spec>) -> Result<(), Failure> {
         let renderings = [&self.rendered].into_iter().chain(&self.without_endpoints);
         let files = renderings.flat_map(RenderedConfig::spec_files);
@@ -292,13 +293,11 @@ impl RenderedSpec {
         Some(warnings.chain(self.locate(cached)).collect())
     }
 
-    /// Plans the steps that would apply this spec to the local HAProxy.
     pub async fn plan(&self, inspector: &Inspector) -> Result<Plan, String> {
         let plan = inspector.plan(&self.rendered).await;
         plan.map_err(|error| with_causes(&error))
     }
 
-    /// Returns whether this spec has a listener that `current` does not have.
     pub fn adds_listeners_to(&self, current: Option<&Self>) -> bool {
         let existing = current.map_or(&[][..], |current| current.rendered.listeners());
         let mut desired = self.rendered.listeners().iter();

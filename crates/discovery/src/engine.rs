@@ -1,4 +1,4 @@
-//! Runs the sources of a spec on the leader and computes the fleet's endpoints from their responses.
+//! Runs the discovery sources of a spec on the leader and computes the fleet's endpoints from their responses.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -52,7 +52,6 @@ struct RunningSource {
 }
 
 impl Engine {
-    /// Creates an engine with an empty spec and no sources.
     pub fn new(fleet: impl Into<String>, factory: Arc<dyn SourceFactory>) -> Self {
         let fleet = fleet.into();
         Self {
@@ -94,8 +93,8 @@ impl Engine {
         self.publish(node.clone(), Ok(SourceResponse::default()));
     }
 
-    /// Approves the removals that the [guard](crate::guard) has deferred for `name`, which is a backend or
-    /// [`crate::evaluator::SERVICES`]. Returns whether any removals were deferred.
+    /// Approves the server removals that the [guard](crate::guard) has deferred because they would remove too many at
+    /// once. `name` is a backend or [`crate::evaluator::SERVICES`]. Returns whether any removals were deferred.
     pub fn approve(&mut self, name: &str) -> bool {
         let state = self.evaluation.backends.get(name);
         let is_deferred = matches!(state, Some(crate::evaluator::BackendState::Deferred(_)));
@@ -122,12 +121,11 @@ impl Engine {
             .evaluator
             .evaluate(&self.spec, &self.states, current, now);
         let endpoints = self.evaluation.endpoints.clone();
-        // New etcd services may need DNS sources.
+        // Services that were just discovered in etcd may refer to host names, which need DNS sources of their own.
         self.reconcile_sources(&endpoints);
         &self.evaluation
     }
 
-    /// Returns the status of all sources and backends as of the last evaluation.
     pub fn status(&self) -> Status {
         status(&self.spec, &self.fleet, &self.states, &self.evaluation)
     }
@@ -147,7 +145,8 @@ impl Engine {
         }
     }
 
-    /// Starts missing sources and stops those that are no longer needed.
+    /// Starts missing sources, stops those that are no longer needed, and restarts those whose poll interval has
+    /// changed.
     fn reconcile_sources(&mut self, endpoints: &Endpoints) {
         let queries = bindings::queries(&self.spec, &endpoints.services, &self.fleet);
         let interval = self.spec.discovery.poll_interval.duration();

@@ -25,7 +25,8 @@ use crate::scope::Scope;
 const MIN_ANALYSIS_DURATION: Duration = Duration::from_secs(10);
 const ANALYSIS_TIMEOUT: Duration = Duration::from_secs(30);
 const MIN_IDLE_ANALYSIS_DURATION: Duration = Duration::from_secs(3);
-/// Only alarms that begin this soon after a revision are attributed to it, because no retry can confirm them.
+/// The latest onset of an alarm that is blamed on the revision. Unlike a canary, it cannot be rerun to confirm a later
+/// one.
 const ONSET_SECONDS: f64 = 5.0;
 /// An incident that begins within this time after a change of its proxy is attributed to the change.
 const ATTRIBUTION_WINDOW: Duration = Duration::from_secs(60);
@@ -39,6 +40,8 @@ const OUTAGE_FRACTION: f64 = 0.9;
 /// An entry of `traffic.json`: a proxy, its usual failure ratio, and its incident.
 pub type SavedIncident = (ProxyId, Ratio, Incident);
 
+/// A proxy's incident detectors. `errors` counts 5xx responses, and its incidents have `counts_responses` set.
+/// `unanswered` counts requests that got no response from a server.
 #[derive(Debug, Default)]
 struct ProxyHealth {
     unanswered: Detector,
@@ -207,12 +210,13 @@ impl Monitor {
         health.errors.observe(&interval, policy);
     }
 
-    /// Returns the analysis of the revision that HAProxy runs.
     pub fn change_report(&self) -> Option<&ChangeReport> {
         self.change.as_ref().map(|change| &change.report)
     }
 
-    /// Returns the open incidents for gossip, worst first.
+    /// Returns the open incidents for gossip, worst first. In the released field names, `watched` is the revision whose
+    /// analysis has finished, `failing` lists the 5xx incidents, and an entry's `unanswered` counts its failed
+    /// requests.
     pub fn report(&self) -> TrafficFailures {
         let mut incidents = self.incidents();
         incidents.sort_by_key(|(.., incident)| Reverse(incident.requests.failed));
@@ -269,6 +273,7 @@ impl ChangeAnalysis {
         if std::mem::replace(&mut self.is_past_first_interval, true) || interval.is_partial {
             self.analysis.observe(interval, &[]);
         }
+        // Only this node is under analysis, hence the count of 1.
         let suspects = self.analysis.suspects(1);
         let alarms = suspects.iter().filter(|suspect| suspect.is_alarm);
         self.report.alarms = alarms.map(|alarm| self.to_traffic_alarm(alarm)).collect();
@@ -308,20 +313,20 @@ pub fn combine(
     reports: &[(&NodeId, Option<&ChangeReport>)],
     accepted: &BTreeSet<String>,
 ) -> Assessment {
-    let current = reports
+    let received = reports
         .iter()
         .filter_map(|(id, report)| Some((*id, (*report)?)));
-    let current: Vec<_> = current
+    let revision_reports: Vec<_> = received
         .filter(|(_, report)| report.revision == revision)
         .collect();
-    let total_load: u64 = current.iter().map(|(_, report)| report.load).sum();
+    let total_load: u64 = revision_reports.iter().map(|(_, report)| report.load).sum();
     let mut unconfirmed_alarm = None;
-    for (id, report) in &current {
+    for (id, report) in &revision_reports {
         for alarm in &report.alarms {
             let is_same = |other: &TrafficAlarm| {
                 other.is_attributable && other.names.first() == alarm.names.first()
             };
-            let agreeing_nodes = current
+            let agreeing_nodes = revision_reports
                 .iter()
                 .filter(|(_, report)| report.alarms.iter().any(is_same));
             // One node may just have a bad client. Require an outage, a node with over 3/4 of the load, or two nodes.
@@ -345,7 +350,7 @@ pub fn combine(
         return Assessment::Pending(format!("{id} is still analysing its traffic"));
     }
     // Prefer a node that passed, and then the busiest node.
-    let concluded = current.iter().filter_map(|(id, report)| {
+    let concluded = revision_reports.iter().filter_map(|(id, report)| {
         let conclusion = report.conclusion.as_ref()?;
         Some((
             conclusion.verdict == Verdict::Passed,

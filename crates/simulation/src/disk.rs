@@ -24,12 +24,12 @@ pub struct DiskFaults {
     pub writes_until_power_loss: Option<u64>,
     /// Whether the interrupted write takes effect.
     pub keeps_interrupted_write: bool,
-    /// Whether writes fail for lack of space.
     pub is_full: bool,
 }
 
 #[derive(Debug, Clone, Default)]
 struct DocumentTables {
+    /// Keyed by the revision's term and sequence number.
     history: BTreeMap<(u64, u64), HistoryRecord>,
     conflicts: BTreeMap<RevisionId, Conflict>,
     bodies: BTreeMap<RevisionId, String>,
@@ -201,7 +201,7 @@ impl DocumentTables {
                 self.insert_conflict(header, *reason, change.now_ms);
             }
         }
-        // Ancestors of the new revision enter the history, with their headers if those are known.
+        // Ancestors of the new revision (`between`) enter the history, with their headers if those are known.
         for revision_id in &change.between {
             let conflict = self.conflicts.remove(revision_id);
             let existing = self.history.get(&history_key(*revision_id));

@@ -33,7 +33,6 @@ use crate::trust::security::SecurityChecker;
 
 const EMPTY_STATS_PAGE: &str = "# pxname,svname,type\n";
 
-/// Evaluates checks and expressions over the parts from this node and its peers.
 #[derive(Clone)]
 pub(crate) struct QueryApi {
     pub(crate) fleet: Fleet,
@@ -371,7 +370,8 @@ fn part_from_report(view: &View, member: &Member) -> v1::NodePart {
             .unwrap_or_default()
     };
     let stored_spec = report.held.get(&DocumentKind::Spec);
-    // A canary (`tries` is set) reports its candidate in `own_configuration`, the field for a node-local configuration.
+    // On a canary (`tries` is set), `own_configuration` describes the candidate. Otherwise it is a node-local
+    // configuration that replaces the fleet's spec, which counts as an apply error.
     let apply_error = match (&report.own_configuration, &report.apply) {
         (Some(local_config), _) if report.tries.is_some() => {
             local_config.error.clone().unwrap_or_default()

@@ -67,13 +67,13 @@ impl FileState {
     /// Writes the file of `certificate` unless it already has the right content.
     fn ensure_written(&mut self, certificate: &InstalledCertificate) -> Result<(), FileError> {
         let path = Path::new(certificate.path());
-        let fingerprint = || {
+        let read_fingerprint = || {
             fs::metadata(path)
                 .ok()
                 .map(|metadata| FileFingerprint::from_metadata(&metadata))
         };
         let cached = self.files.get(certificate.path());
-        if fingerprint()
+        if read_fingerprint()
             .is_some_and(|fingerprint| cached == Some(&(certificate.digest(), fingerprint)))
         {
             return Ok(());
@@ -82,7 +82,7 @@ impl FileState {
         if text.is_none_or(|text| text != certificate.pem().expose()) {
             files::write(path, certificate.pem().expose())?;
         }
-        if let Some(fingerprint) = fingerprint() {
+        if let Some(fingerprint) = read_fingerprint() {
             let entry = (certificate.digest(), fingerprint);
             self.files.insert(certificate.path().to_owned(), entry);
         }
@@ -226,7 +226,7 @@ impl Certificates {
         Arc::new(installed)
     }
 
-    /// Writes `pem` to a temporary file, so that HAProxy can check it before it is stored.
+    /// Writes `pem` to a temporary *candidate* file, so that HAProxy can check it before it is stored.
     pub(crate) fn write_candidate(
         &self,
         pem: &Confidential,
