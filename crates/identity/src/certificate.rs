@@ -76,9 +76,9 @@ pub struct CertificateDetails {
     pub serial: Serial,
     /// The issuer's distinguished name.
     pub issuer: String,
-    /// The start of the first certificate in this one's series of renewals, and never later than `not_before`. Revoking
-    /// a holder sets a *cutoff* time, and revokes its certificates whose `held_since` is earlier. A renewal by an
-    /// intermediate CA inherits the value, so that it cannot evade the cutoff. Any other certificate uses `not_before`.
+    /// The `not_before` of the original certificate, if an intermediate CA renewed this one, and otherwise its own.
+    /// Revoking a node or user records a cutoff time. Its certificates with an earlier `held_since` are revoked, so a
+    /// renewal cannot evade the revocation.
     pub held_since: Timestamp,
     /// Whether the holder's access expires at `not_after`. Such a certificate is never renewed.
     pub is_temporary: bool,
@@ -177,7 +177,7 @@ pub fn parse_der(der: &CertificateDer<'_>) -> Result<CertificateDetails, Certifi
         })
     };
     let not_before = time(certificate.validity().not_before.timestamp())?;
-    // Both extensions hold the same time. The portable one has an OID that Go can parse.
+    // Two custom extensions can hold `held_since`, with the same value. The portable one has an OID that Go can parse.
     let held_since_der = Extension::PortableHeldSince
         .value(certificate.extensions())
         .or_else(|| Extension::HeldSince.value(certificate.extensions()));

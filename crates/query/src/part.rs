@@ -19,9 +19,10 @@ const MAX_LISTED_MISSING_NODES: usize = 5;
 /// The data that a query needs from each load balancer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PartRequest {
-    /// A backend whose servers to count by state.
+    /// A backend to *tally*, which means counting its servers by state.
     pub backend: Option<String>,
-    /// Servers, as `SERVER` or `BACKEND/SERVER`, whose backends to count with and without them.
+    /// Servers, as `SERVER` or `BACKEND/SERVER`, whose removal to assess. Their backends are tallied with and without
+    /// them.
     pub servers: Vec<String>,
     /// Whether to include the connection count, the request rate and the error count.
     pub counters: bool,
@@ -130,7 +131,6 @@ impl PartRequest {
     }
 }
 
-/// Returns some backend names, as suggestions for an unknown backend.
 pub(crate) fn backend_suggestions(stats: &Statistics) -> Vec<String> {
     let names = stats
         .rows_of_kind(RowKind::Backend)
@@ -173,7 +173,8 @@ impl Part {
         Some(current_process_connections.saturating_add(self.message.old_connections))
     }
 
-    /// Builds this node's verdict from a Nagios status and a message (`standing` and `words` in the protobuf message).
+    /// Builds this node's check result from a Nagios status (`Standing`: OK, warning and so on) and a message
+    /// (`words`).
     pub(crate) fn verdict(&self, (standing, message): (Standing, String)) -> Verdict {
         Verdict {
             node_id: self.message.node_id.clone(),

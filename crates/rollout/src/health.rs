@@ -20,16 +20,16 @@ const WINDOW_REQUESTS: u64 = 50;
 const INCIDENT_SCORE: f64 = 15.0;
 /// Both counts of the usual failure ratio are halved above this many requests, so that old traffic weighs less.
 const MAX_USUAL_REQUESTS: u64 = 50_000;
-/// Recovery is evaluated on the newest requests: enough to expect this many failures at the incident's failure rate.
+/// Recovery is judged on just enough of the newest requests to contain this many failures at the incident's rate.
 const RECOVERY_FAILURES: f64 = 12.0;
 
 /// Connection failures are *steady* if this many intervals have some, spread over at least [`STEADY_TIME`]. Health
 /// checks remove a dead server sooner than that.
 const STEADY_FAILURES: usize = 5;
 const STEADY_TIME: Duration = Duration::from_secs(25);
-/// HAProxy averages response times over this many requests.
+/// Response times are sampled once per this many requests, so that HAProxy's moving average has been renewed.
 const REQUESTS_PER_MEAN: u64 = 512;
-/// The number of successive means that must agree. A few slow responses distort one or two.
+/// The number of recent response time samples whose range is reported. A few slow responses distort only one or two.
 const REQUIRED_MEANS: usize = 4;
 
 #[derive(Debug, Clone, Copy)]
@@ -50,7 +50,7 @@ pub struct Incident {
     pub(crate) change: Option<Revision>,
     /// The requests in the detector's window, as of the latest failure.
     pub(crate) requests: Ratio,
-    /// Whether the failures are 5xx responses from any source, rather than unanswered requests.
+    /// Whether the failures are 5xx responses from any source, rather than requests to which no server responded.
     #[serde(default)]
     pub(crate) counts_responses: bool,
 }
@@ -62,7 +62,7 @@ impl Incident {
     }
 }
 
-/// Detects incidents of one kind at one proxy.
+/// Detects incidents of one kind at one proxy. `usual` is its baseline: failed and total requests outside incidents.
 #[derive(Debug, Default)]
 pub(crate) struct Detector {
     pub(crate) usual: Ratio,
@@ -79,7 +79,6 @@ struct WindowEntry {
     requests: Ratio,
 }
 
-/// How a [`Detector`] treats an interval.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct DetectorPolicy {
     pub(crate) counts_responses: bool,
@@ -121,16 +120,18 @@ impl Detector {
         }
     }
 
+    /// Adds the latest interval's `ratio` to the score, and opens an incident if score and failed fraction are high.
     fn detect(&mut self, ratio: Ratio, seconds: f64, policy: DetectorPolicy) {
-        let default_odds = Metric::Errors.prior();
+        // Odds are failures per success. Evidence is positive if the interval's odds are far above the tolerated odds.
+        let prior_odds = Metric::Errors.prior();
         let knows_usual_ratio = self.usual.all >= WINDOW_REQUESTS;
         let baseline_odds = if policy.is_frontend {
             self.usual.odds()
         } else if policy.counts_responses && !knows_usual_ratio {
-            default_odds
+            prior_odds
         } else {
-            // A high failure ratio never becomes normal, however long it lasts.
-            self.usual.odds().min(default_odds)
+            // For a backend, a high failure ratio never becomes the baseline, however long it lasts.
+            self.usual.odds().min(prior_odds)
         };
         let evidence = ratio.evidence(DEFAULT_FACTOR * baseline_odds + Metric::Errors.slack());
         self.score.add(evidence, seconds);
@@ -147,6 +148,7 @@ impl Detector {
             (false, Some(_)) => 0.01,
         };
         if self.score.0 == 0.0 {
+            // Nothing is suspicious, so the window's requests become part of the baseline.
             self.window.clear();
             self.add_to_usual(requests);
         } else if self.score.0 >= INCIDENT_SCORE && requests.fraction() >= min_fraction {
@@ -157,23 +159,24 @@ impl Detector {
                 counts_responses: policy.counts_responses,
             });
         }
+        // Cap the score, so that it falls back quickly if no incident opens.
         self.score.0 = self.score.0.min(INCIDENT_SCORE);
     }
 
     /// Closes `incident` if failures are under a quarter of its rate or near the usual rate, or else updates it.
     fn update_incident(&mut self, mut incident: Incident, policy: DetectorPolicy) {
-        let rate = incident.requests.fraction();
+        let incident_rate = incident.requests.fraction();
         let mut newest_requests = Ratio::default();
         let has_enough_requests = self.window.iter().rev().any(|entry| {
             newest_requests += entry.requests;
-            newest_requests.all as f64 * rate >= RECOVERY_FAILURES
+            newest_requests.all as f64 * incident_rate >= RECOVERY_FAILURES
         });
-        let (total, usual) = (
+        let (total, usual_rate) = (
             self.total(),
             self.usual.fraction().min(PRIOR_ERROR_FRACTION),
         );
-        let has_recovered = (has_enough_requests && newest_requests.fraction() < rate / 4.0)
-            || (total.all >= WINDOW_REQUESTS && total.fraction() <= 1.5 * usual);
+        let has_recovered = (has_enough_requests && newest_requests.fraction() < incident_rate / 4.0)
+            || (total.all >= WINDOW_REQUESTS && total.fraction() <= 1.5 * usual_rate);
         // Without requests, a backend's state is unknown. A frontend's missing route, however, is still missing.
         if has_recovered || (self.window.is_empty() && !policy.is_frontend) {
             *self = Self {
@@ -185,7 +188,8 @@ impl Detector {
             .back()
             .is_some_and(|newest| newest.requests.failed > 0)
         {
-            // After an agent restart the window starts empty, so keep the stored counts until it has enough data.
+            // After an agent restart the window starts empty. Keep the stored counts until it has enough failures or is
+            // nearly full.
             if total.failed >= incident.requests.failed.min(WINDOW_REQUESTS)
                 || self.is_window_nearly_full()
             {
@@ -224,7 +228,7 @@ pub(crate) struct Reachability {
 }
 
 impl Reachability {
-    pub(crate) fn observe(&mut self, interval: &ProxyInterval, mean_ms: u64) {
+    pub(crate) fn observe(&mut self, interval: &ProxyInterval, mean_response_ms: u64) {
         if interval.counts.attempts().all > 0 {
             self.intervals.push_back(*interval);
         }
@@ -235,12 +239,13 @@ impl Reachability {
             .saturating_add(interval.counts.requests);
         if self.requests_since_mean >= REQUESTS_PER_MEAN {
             self.requests_since_mean = 0;
-            self.means_ms.push_back(mean_ms);
+            self.means_ms.push_back(mean_response_ms);
             if self.means_ms.len() > REQUIRED_MEANS {
                 self.means_ms.pop_front();
             }
         }
         let since_ms = self.steady_failures_since();
+        // While failures stay steady, keep their original start, which may have left the window.
         self.failing_since_ms = since_ms.map(|since| self.failing_since_ms.unwrap_or(since));
     }
 

@@ -84,7 +84,6 @@ impl HaproxyConfig {
         configured.unwrap_or_else(|| data_dir.join("haproxy"))
     }
 
-    /// Returns how HAProxy is started and reloaded.
     pub fn process(&self) -> ProcessMode {
         match self.process {
             ProcessKind::Own => ProcessMode::Own,

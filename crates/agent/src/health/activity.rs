@@ -35,7 +35,6 @@ struct HistoryState {
     timings_at_last_sample: BackendTimings,
 }
 
-/// The timing of each backend, by name.
 type BackendTimings = BTreeMap<String, BackendTiming>;
 
 #[derive(Debug, Clone, Copy)]
@@ -50,7 +49,6 @@ impl ActivityHistory {
         self.0.lock().samples.iter().copied().collect()
     }
 
-    /// Records the response times in the backend rows of `statistics`.
     pub(crate) fn record_timings(&self, statistics: &Statistics) {
         let timings = statistics.rows_of_kind(RowKind::Backend).map(|row| {
             let number = |name| row.number(name).unwrap_or_default();

@@ -78,7 +78,8 @@ impl SpecWriter {
         self.validator.validate(text, origin, stopwatch).await
     }
 
-    /// Makes `spec` the fleet's newest spec. The numbered writes must keep their order; [`crate::Changes::apply`] gives the reasons.
+    /// Makes `spec` the fleet's newest spec. The numbered writes keep their order, because the leader may fail between
+    /// any two of them (see [`crate::Changes::apply`]).
     pub(crate) async fn commit(
         &self,
         mut spec: ValidatedSpec<'_>,
@@ -87,14 +88,14 @@ impl SpecWriter {
         intent: WriteIntent,
     ) -> Result<WriteResult, Failure> {
         let (text, author) = (spec.text(), intent.author.as_str());
-        let (current, promoted_rollout) =
+        let (current, last_wave_rollout) =
             (self.fleet.specs.document(), self.fleet.promoted_rollout());
         let edits = match cause {
             CommitCause::Edits(edits) if !edits.is_empty() => Some(edits),
             _ => None,
         };
         // 1a. Write the edited candidate to the overrides.
-        let effect = match current.as_ref().zip(edits) {
+        let candidate_effect = match current.as_ref().zip(edits) {
             Some((current, edits)) => self.edit_candidate(current, text, edits, &intent).await?,
             None => CandidateEffect::None,
         };
@@ -107,9 +108,9 @@ impl SpecWriter {
             WriteResult::confirm_existing(&self.fleet.cluster, &current, author).await
         } else {
             spec.stopwatch.start("store it on a majority");
-            // 1b. A stored candidate is tied to one spec text. Unless it was just edited, roll back any stale candidate
-            // that writing this text would reactivate.
-            if let CandidateEffect::None = effect {
+            // 1b. A stored candidate is active whenever the spec has the text that it was based on. Unless it was just
+            // edited, roll back any stale candidate that writing this text would reactivate.
+            if let CandidateEffect::None = candidate_effect {
                 spec.warnings.extend(
                     self.store
                         .prepare_spec_write(text, Author::from_intent(&intent))
@@ -135,7 +136,7 @@ impl SpecWriter {
                 .await
                 .map_err(write_failure)?;
             // 4a. Record the end of a canary whose candidate could not be edited.
-            if let CandidateEffect::Ends(ending) = effect {
+            if let CandidateEffect::Ends(ending) = candidate_effect {
                 spec.warnings.push(self.end_canary(ending, author).await);
             }
             self.traces
@@ -144,8 +145,8 @@ impl SpecWriter {
         };
         // 4b. Record the end of a last wave, unless its spec is still current or the caller is reverting it.
         let revision = Some(written.header.stamp.revision);
-        let promoted_rollout = promoted_rollout.filter(|_| !matches!(cause, CommitCause::Revert));
-        if let Some(rollout) = promoted_rollout.filter(|rollout| rollout.promoted() != revision) {
+        let last_wave_rollout = last_wave_rollout.filter(|_| !matches!(cause, CommitCause::Revert));
+        if let Some(rollout) = last_wave_rollout.filter(|rollout| rollout.promoted() != revision) {
             let ending = match edits {
                 Some(_) => RolloutEnding::interrupted_by(author),
                 None => {

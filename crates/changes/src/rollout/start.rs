@@ -60,10 +60,10 @@ impl Rollouts {
             .await?;
         let (files, mut warnings) = (validated.files, validated.warnings);
         if let Ok(candidate) = self.fleet.specs.read_text(spec) {
-            let accepted_by_plan = new_rollout.plan.as_ref().map(|plan| plan.accept.clone());
+            let exempt_proxies = new_rollout.plan.as_ref().map(|plan| plan.accept.clone());
             warnings.extend(
                 self.validator
-                    .canary_warnings(&candidate.spec, &accepted_by_plan.unwrap_or_default()),
+                    .canary_warnings(&candidate.spec, &exempt_proxies.unwrap_or_default()),
             );
         }
         let patch = block_in_place(|| SpecPatch::between(base.body(), spec));
@@ -90,6 +90,7 @@ impl Rollouts {
             plan,
             provenance,
         };
+        // Set the deadline of a planned rollout.
         rollout.renew(now_ms());
         let rollout = Arc::new(rollout);
         let undiscovered = self.undiscovered_backends(&base, spec);
@@ -106,7 +107,7 @@ impl Rollouts {
                 .await?;
             self.wait_for_endpoints(&undiscovered).await;
         }
-        let written = self
+        let receipt = self
             .writer
             .store_candidate(&rollout, &files, expected)
             .await?;
@@ -115,7 +116,7 @@ impl Rollouts {
         {
             warnings.push(Diagnostic::new("", canary_ended_message(&previous)));
         }
-        Ok((rollout, written, warnings))
+        Ok((rollout, receipt, warnings))
     }
 
     /// Returns the nodes in `names` or, if `names` is empty, the node whose traffic best covers the change to `spec`.
@@ -194,8 +195,8 @@ impl Rollouts {
     }
 }
 
-/// Returns the reason why `member` cannot be a canary, if any. A local configuration (`own_configuration`) rules it
-/// out, unless `tries` is also set: a node that is already a canary reports both.
+/// Returns the reason why `member` cannot be a canary, if any. A node that runs a local configuration instead of the
+/// spec (`own_configuration`) is ineligible. A current canary reports that field too, but also its candidate (`tries`).
 pub(crate) fn ineligibility(member: &Member) -> Option<Failure> {
     let report = &member.report;
     let id = &report.id;

@@ -1,4 +1,5 @@
-//! Tests of appending, adopting and evicting revisions. In a header, `stamp` is the revision ID, `origin` the fleet ID.
+//! Tests of appending local revisions, *adopting* those of peers, and evicting old ones. In a header, `stamp` is the
+//! revision ID and `origin` the fleet ID. `Adopted { lost }` counts the local revisions that became conflicts.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,7 @@ use super::*;
 use crate::store::{ConflictReason, Store};
 
 const KIND: DocumentKind = DocumentKind::Spec;
-// Values for the `is_final` argument of `Documents::adopt`.
+// Values for `is_final` in `Documents::adopt`: whether the peer has sent all the ancestors that it can supply.
 const FINAL_ANCESTRY: bool = true;
 const EXTENDABLE_ANCESTRY: bool = false;
 const HISTORY_LIMIT: usize = 10;

@@ -57,7 +57,7 @@ impl MembersController {
             .clock
             .is_stable_for(self.retention, Instant::now(), now_ms());
         let is_clock_in_sync = !clocks::skews(&view).contains_key(&self.fleet.node);
-        // With an unreliable clock, no dead node expires.
+        // A node *expires* when it has been dead for `retention`. With an unreliable clock, no node may expire.
         let retention = match is_clock_stable && is_clock_in_sync {
             true => self.retention,
             false => Duration::MAX,
@@ -135,7 +135,8 @@ impl LeaderTask for MembersController {
         // Fetch the view again. `observe` may have consumed the notification of a change that the passed-in view lacks.
         let view = self.fleet.view();
         if view.lacks_admitted_members() {
-            // Most members are live, but too many of them are new nodes that the fleet has not admitted yet.
+            // Most members are live, but too many are new nodes, which cannot form a quorum until the fleet admits
+            // them.
             return self.recover_quorum().await;
         }
         if !view.has_quorum() {
@@ -147,6 +148,7 @@ impl LeaderTask for MembersController {
         let Some(change) = self.plan_change().await else {
             return Outcome::Done;
         };
+        // Change one member at a time: a quorum must store the previous change first.
         if !self.fleet.overrides.ensure_committed(&self.author()).await {
             return Outcome::defer(
                 UNCOMMITTED_RETRY_DELAY,

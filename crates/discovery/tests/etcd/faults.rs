@@ -55,7 +55,6 @@ async fn frozen_member_is_an_error_until_it_resumes() {
     watcher.stop().await;
 }
 
-/// Starts a source that connects to the cluster through `proxy`.
 fn watch_through(
     proxy: &TcpProxy,
     fixture: &EtcdFixture,

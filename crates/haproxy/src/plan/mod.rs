@@ -109,7 +109,6 @@ impl FrontendState {
     }
 }
 
-/// A frontend as the process reports it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RunningFrontend {
     pub name: String,
@@ -118,7 +117,6 @@ pub struct RunningFrontend {
     pub limit: Option<u32>,
 }
 
-/// A map as the process reports it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RunningMap {
     /// The ID used in commands, which is stable for the lifetime of the process.
@@ -149,7 +147,6 @@ impl Plan {
         }
     }
 
-    /// Appends runtime `steps` and their `reason`.
     #[must_use]
     pub(crate) fn with_steps(mut self, steps: Vec<Step>, reason: &str) -> Self {
         self.reason = match self.change {
@@ -174,7 +171,6 @@ impl Plan {
     }
 }
 
-/// The steps and drift collected while planning.
 #[derive(Debug, Default)]
 struct PlanBuilder {
     steps: Vec<Step>,
@@ -202,7 +198,6 @@ impl PlanBuilder {
         }
     }
 
-    /// Adds the steps that remove a backend and its `servers`.
     fn remove_backend<'s>(&mut self, name: &str, servers: impl Iterator<Item = &'s str>) {
         self.steps.push(Step::RemoveBackend(name.to_owned()));
         let servers = servers.map(|server| Step::RemoveServer(ServerRef::new(name, server)));
@@ -297,6 +292,7 @@ fn collect_steps(
     raw_servers::compare(&mut builder, running, applied, desired)?;
     maps::compare(&mut builder, &running.maps, desired, is_unchanged)?;
     backends::remove(&mut builder, running, applied, desired);
+    // `given` has the digests of the map and list files that were attached to the applied spec.
     files::compare(
         &mut builder,
         &applied.given,

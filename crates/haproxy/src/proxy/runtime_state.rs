@@ -143,12 +143,11 @@ async fn server_limits(
     Ok(limits.collect())
 }
 
-/// Returns the session limit in `row`, or `None` if there is no limit.
+/// Returns the `maxconn` in `row`, which HAProxy calls the session limit (`slim`), if there is one.
 fn session_limit(row: Row<'_>) -> Option<u32> {
     row.field("slim")?.parse().ok()
 }
 
-/// Queries the entries of the route maps of `rendered`, keyed by map name.
 async fn maps(
     socket: &RuntimeSocket,
     rendered: &RenderedConfig,

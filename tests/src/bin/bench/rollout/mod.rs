@@ -41,8 +41,8 @@ struct Topology {
     is_active_passive: bool,
 }
 
-/// Runs the parts whose names contain any comma-separated item of `filter`. `scale` maps a full round count to the
-/// count for this run.
+/// Runs the parts whose names contain any comma-separated item of `filter`. `scale` reduces a full run's count or
+/// duration for a quick run.
 pub(crate) fn measure(scale: impl Fn(u32) -> u32, filter: &str) -> Vec<Measurement> {
     let is_selected = |name: &str| filter.split(',').any(|part| name.contains(part));
     let (bad_runs, good_runs, replays) = (scale(3 * BAD.len() as u32), scale(10), scale(4_000));
@@ -103,7 +103,8 @@ struct BadRun {
     impact: Impact,
     /// The command exited with status 1, and clients were served again.
     was_rolled_back: bool,
-    /// The longest time that any node ran the spec before its first rollback.
+    /// The longest time that any node ran the bad spec before its first rollback, or the command's duration if none ran
+    /// it.
     exposure: Duration,
     lost: u64,
     /// Requests lost on nodes that never ran the spec.
@@ -111,11 +112,11 @@ struct BadRun {
 }
 
 fn measure_bad_changes(run_count: u32) -> Vec<Measurement> {
-    let runs = on_each_topology(|shop, clients, topology| {
+    let runs = on_each_topology(|shop, clients, topology_index| {
         let markers = MarkerRecorder::start(&shop.fleet);
         sleep_for(Duration::from_secs(5));
         let runs = (0..run_count as usize)
-            .map(|run| run_bad_change(shop, &clients, &markers, run, topology));
+            .map(|run| run_bad_change(shop, &clients, &markers, run, topology_index));
         runs.collect()
     });
     let missed = runs.iter().filter(|run| !run.was_rolled_back);
@@ -169,7 +170,7 @@ fn run_bad_change(
     clients: &Clients,
     markers: &MarkerRecorder,
     run: usize,
-    topology: usize,
+    topology_index: usize,
 ) -> BadRun {
     let (fleet, marker) = (&shop.fleet, format!("bad{run}"));
     let (name, impact, edit) = BAD[run % BAD.len()];
@@ -204,7 +205,7 @@ fn run_bad_change(
         .iter()
         .filter(|((number, _), _)| active_period(*number).is_none());
     let result = BadRun {
-        name: format!("{name} on {} nodes", TOPOLOGIES[topology].nodes),
+        name: format!("{name} on {} nodes", TOPOLOGIES[topology_index].nodes),
         impact,
         was_rolled_back,
         exposure: exposure.unwrap_or(applied.elapsed),
@@ -212,6 +213,7 @@ fn run_bad_change(
         lost_elsewhere: elsewhere.map(|(_, lost)| lost).sum(),
     };
     let mut lines = applied.stderr.lines();
+    // The command prints its error as a JSON line with the key `exit_status`.
     let reason = lines
         .find(|line| line.contains("exit_status"))
         .unwrap_or(&applied.stderr);
@@ -230,14 +232,15 @@ struct GoodRun {
 }
 
 fn measure_good_changes(run_count: u32) -> Vec<Measurement> {
-    let runs = on_each_topology(|shop, clients, topology| {
+    let runs = on_each_topology(|shop, clients, topology_index| {
         let mut clients = Some(clients);
         let run = |run: u32| {
             // The last change is applied to an idle fleet.
             if clients.take_if(|_| run + 1 == run_count).is_some() {
                 sleep_for(WARM_UP);
             }
-            let (name, edit) = GOOD[(run as usize + 2 * topology) % GOOD.len()];
+            // Each topology starts at a different change, so that together they cover all of `GOOD`.
+            let (name, edit) = GOOD[(run as usize + 2 * topology_index) % GOOD.len()];
             let spec = edit(&shop::spec(&shop.fleet, "old")) + ROLLOUT;
             let applied = shop
                 .fleet
