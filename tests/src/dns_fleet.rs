@@ -78,6 +78,7 @@ impl DnsFleet {
         adjust: impl Fn(usize, &mut AgentSettings),
     ) -> Self {
         let mut fleet = Fleet::builder().named(name).nodes(nodes).prepare();
+        // `outside` is the clients' network namespace, which the nodes can reach, so the recorder listens there.
         let address = fleet.outside_address().into();
         let listener = fleet.outside().run(|| Route53Recorder::bind(address));
         let endpoint = service.recorder.serve(listener);
@@ -129,7 +130,6 @@ impl DnsFleet {
         &self.service.recorder
     }
 
-    /// Sets how the recorder handles the Route 53 calls of node `number`.
     pub fn set_mode(&self, number: usize, mode: ForwardingMode) {
         let address = self.fleet.node(number).address();
         self.recorder().set_mode(address, mode);
@@ -247,7 +247,6 @@ impl DnsFleet {
         })
     }
 
-    /// Waits until the output of `hafleet dns` on node `number` satisfies `condition`.
     #[track_caller]
     pub fn wait_dns_list(
         &self,
@@ -272,7 +271,6 @@ impl DnsFleet {
         )
     }
 
-    /// Waits until the recorder is holding a batch from node `number`.
     #[track_caller]
     pub fn wait_batch_held(&self, number: usize) {
         let address = self.fleet.node(number).address();
@@ -284,7 +282,6 @@ impl DnsFleet {
         });
     }
 
-    /// Waits until Route 53 has rejected a batch from node `number`.
     #[track_caller]
     pub fn wait_batch_rejected(&self, number: usize) {
         let address = self.fleet.node(number).address();

@@ -6,7 +6,7 @@ use crate::aws::{AwsFault, FaultProxy, MockAws, REGION, Route53Recorder};
 use crate::fleet::FLEET_TIMEOUT;
 use crate::{Fleet, wait_for};
 
-/// A fleet, and a mock EC2 in the clients' network namespace. Each agent reaches EC2 through its own [`FaultProxy`].
+/// A fleet, and a mock EC2 in `outside`, the clients' network namespace. Each agent has its own [`FaultProxy`] to EC2.
 pub struct ElasticIpFleet {
     pub fleet: Fleet,
     pub allocation_ids: Vec<String>,
@@ -104,19 +104,16 @@ impl ElasticIpFleet {
         format!("{spec}addresses: [{}]\n", addresses.join(", "))
     }
 
-    /// Creates a Route 53 hosted zone in the AWS mock.
     pub fn add_zone(&self, name: &str) {
         self.fleet
             .outside()
             .run(|| self.cloud.route53().add_zone(name));
     }
 
-    /// Injects `fault` into the EC2 calls of node `number`.
     pub fn set_fault(&self, number: usize, fault: AwsFault) {
         self.proxies[number - 1].set_fault(fault);
     }
 
-    /// Returns how many times node `number` has called `action`.
     pub fn call_count(&self, number: usize, action: &str) -> usize {
         self.proxies[number - 1].call_count(action)
     }

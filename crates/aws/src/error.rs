@@ -121,7 +121,8 @@ impl SourceError {
         }
     }
 
-    /// Classifies an error response by its AWS `code` (or "") and HTTP `status`. Unknown codes mean an invalid request.
+    /// Classifies an error response by its AWS `code` (or "") and HTTP `status`. Other codes mean a misconfigured
+    /// source.
     pub fn from_response(what: String, code: &str, status: u16, reason: String) -> Self {
         if THROTTLING_CODES.contains(&code) || status == 429 {
             Self::Throttled { what, reason }
@@ -142,7 +143,6 @@ impl SourceError {
 mod tests {
     use super::*;
 
-    /// Classifies a response with the AWS error `code` and the HTTP `status`.
     fn classify(code: &str, status: u16) -> SourceError {
         SourceError::from_response("EC2".into(), code, status, String::new())
     }

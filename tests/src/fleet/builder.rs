@@ -1,4 +1,5 @@
-//! Builds a fleet: issues certificates, creates namespaces, starts the agents and waits until they form a cluster.
+//! Builds a fleet: issues certificates, creates network namespaces, starts the agents and waits until they form a
+//! cluster. Each node has its own namespace; clients and backend servers share the namespace `outside`.
 
 use std::net::Ipv4Addr;
 use std::process::Command;
@@ -43,13 +44,11 @@ impl Default for FleetBuilder {
 }
 
 impl FleetBuilder {
-    /// Sets the fleet's name. The default is `shop`.
     pub fn named(mut self, name: &str) -> Self {
         name.clone_into(&mut self.name);
         self
     }
 
-    /// Sets the number of nodes. The default is three.
     pub fn nodes(mut self, nodes: u8) -> Self {
         self.nodes = nodes;
         self

@@ -31,10 +31,12 @@ pub(crate) struct AgentResources {
     pub(crate) lb_agent: Option<(lb_agent::Settings, Port)>,
     pub(crate) elb: Option<(elb::Settings, Port)>,
     pub(crate) http: Option<(HttpConfig, Port)>,
+    /// The tokens with which new nodes join, and the port that accepts them.
     pub(crate) joins: (TokenStore, Port),
     pub(crate) ports: Ports,
     pub(crate) local_config: LocalConfigStore,
     pub(crate) audit: AuditLog,
+    /// This node's keys, which encrypt and decrypt the secrets document.
     pub(crate) vault: Vault,
     pub(crate) cluster: Cluster,
     pub(crate) peers: PeerServer,
@@ -50,6 +52,7 @@ impl AgentResources {
     pub(crate) async fn open(config: &Config) -> Result<Self, AgentError> {
         let credentials = Arc::new(load_or_renew_credentials(config)?);
         let revocations = open_revocations(config, &credentials)?;
+        // Refuse to start if another machine is already running with this node's ID.
         let address_file = config.data_dir.join("address");
         let duplicate =
             find_duplicate_node(&credentials, config.address(), &config.seeds, &address_file).await;
@@ -80,12 +83,13 @@ impl AgentResources {
         let cluster_config = ClusterConfig {
             addresses: addresses.clone(),
             instance: instance.clone(),
+            // The public key with which peers encrypt secrets for this node.
             sealing_key: Some(vault.recipient().to_string()),
             key_provider: Some(Arc::new(vault.clone())),
             ..cluster_config(config)
         };
-        let joined = Cluster::start(cluster_config, store, Arc::clone(&credentials));
-        let (cluster, peers) = joined.await?;
+        let starting = Cluster::start(cluster_config, store, Arc::clone(&credentials));
+        let (cluster, peers) = starting.await?;
         Ok(Self {
             credentials,
             revocations,
@@ -114,7 +118,7 @@ impl AgentResources {
     }
 }
 
-/// Loads the node certificate. If it expired while the agent was down, renews it with a stored intermediate CA.
+/// Loads the node certificate. If it has expired, renews it locally with a stored intermediate CA and its key.
 fn load_or_renew_credentials(config: &Config) -> Result<Credentials, AgentError> {
     let error = match node_certificate::load(config) {
         Err(error) if error.is_fixed_by_renewal() => error,
@@ -152,7 +156,6 @@ fn load_or_renew_credentials(config: &Config) -> Result<Credentials, AgentError>
     }
 }
 
-/// Reads and decrypts the secrets from the local store.
 fn stored_secrets(config: &Config) -> Result<Secrets, String> {
     let store = open_store(config).map_err(|error| with_causes(&error))?;
     let newest = store.newest(DocumentKind::Secrets);
@@ -218,7 +221,8 @@ fn open_revocations(
     })
 }
 
-/// Validates the intermediate CA in this node's own files, if any. Returns the join tokens and the join port.
+/// Validates the intermediate CA in this node's own files, if any. Returns the join tokens and the join port. The
+/// configuration and `AgentError` call that CA, and the join service that uses it, `issuer`.
 fn open_joins(
     config: &Config,
     credentials: &Credentials,

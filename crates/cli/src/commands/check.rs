@@ -50,7 +50,6 @@ struct ValidationReport {
     warnings: Vec<Diagnostic>,
     /// The number of routing tests that passed.
     tests: usize,
-    /// The reason that validation by HAProxy was skipped, if it was.
     #[serde(skip)]
     skip_reason: Option<&'static str>,
 }
@@ -62,7 +61,8 @@ pub(crate) async fn validate(
 ) -> Result<(), Failure> {
     let file = &SpecFile::read(files)?;
     let mut loaded = file.load()?;
-    // The proposal checks exempt whatever the fleet's current spec already has. Locally, that spec is unknown (`None`).
+    // `check_proposal` rejects likely mistakes unless the fleet's current spec has them too. Locally, that spec is
+    // unknown (`None`). `FEATURES` rejects fields that this binary was built without support for.
     let report = if target.endpoint.is_empty() {
         spec::check_proposal(&loaded, SpecPermission::Apply, None)
             .and_then(|()| crate::FEATURES.check(&loaded))
@@ -146,7 +146,7 @@ async fn validate_locally(
         loaded,
         &local_node_context(None, DEFAULT_CERTIFICATE_DIR, [127, 0, 0, 1].into())?,
     )?;
-    let skipped_report = |reason, passed_tests, warnings| {
+    let report_without_haproxy_check = |reason, passed_tests, warnings| {
         Ok(ValidationReport {
             valid: true,
             checked_by: "its form alone",
@@ -156,14 +156,14 @@ async fn validate_locally(
         })
     };
     let needs_node_certificates = uses_node_certificates(loaded);
-    let skip_reason = "the certificates are on the nodes";
+    let certificates_reason = "the certificates are on the nodes";
     if needs_node_certificates && loaded.spec.tests.is_empty() {
-        return skipped_report(skip_reason, 0, Vec::new());
+        return report_without_haproxy_check(certificates_reason, 0, Vec::new());
     }
     let binary = match Binary::find(None).await {
         Ok(binary) => binary,
         Err(BinaryError::Missing { .. }) => {
-            return skipped_report(NOT_INSTALLED, 0, Vec::new());
+            return report_without_haproxy_check(NOT_INSTALLED, 0, Vec::new());
         }
         Err(error) => return Err(anyhow::Error::from(error).into()),
     };
@@ -171,7 +171,7 @@ async fn validate_locally(
     if needs_node_certificates {
         // HAProxy cannot load the full configuration without the certificates, but the routing tests do not need them.
         let warnings = haproxy.run_routing_tests(file, loaded).await?;
-        return skipped_report(skip_reason, loaded.spec.tests.len(), warnings);
+        return report_without_haproxy_check(certificates_reason, loaded.spec.tests.len(), warnings);
     }
     let checker = haproxy.checker();
     let result = checker.check(&haproxy.rendered, SpecPermission::Apply);
@@ -357,7 +357,6 @@ pub(crate) async fn render(
     printer.print_file(&rendering, &rendering.haproxy_cfg)
 }
 
-/// Builds the node context for rendering without a fleet.
 pub(super) fn local_node_context(
     node: Option<NodeId>,
     certificate_dir: &str,

@@ -1,4 +1,4 @@
-//! Tests of the publisher with the Route 53 provider.
+//! Tests of the publisher with the Route 53 provider. In each *round*, the publisher reconciles the DNS records once.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -155,6 +155,7 @@ async fn records_and_aliases_follow_nodes_for_each_routing() {
     let round = publisher.run_round(&input).await;
     assert_eq!(held_back(&round), "");
     assert_eq!(values(&harness, "each.example.com").await.len(), 2);
+    // Releasing deletes a name's records. The empty list selects all names.
     publisher.release(&input, &[]).await.unwrap();
     assert_eq!(values(&harness, "www.example.com").await, [""; 0]);
 }
@@ -183,6 +184,7 @@ async fn stale_leader_changes_nothing() {
 
 #[tokio::test]
 async fn records_converge_after_outages_and_throttling() {
+    // The mock allows two change batches per second, and keeps the zone busy for 300 ms after each.
     let harness = Harness::start(&[("STRICT_R53_RPS", "2"), ("STRICT_R53_PRIOR_MS", "300")]);
     harness.create_zone("example.com", false).await;
     let records = vec![published_name("www.example.com", Routing::Simple)];

@@ -1,4 +1,5 @@
-//! Actions that register and deregister instances, or enable and disable whole zones and subnets.
+//! ELB API actions that register and deregister instances, or enable and disable whole zones and subnets. Instances
+//! that match a load balancer's `except_*` lists receive no traffic, even if discovery finds them.
 
 use std::collections::BTreeSet;
 

@@ -74,7 +74,6 @@ impl RunMode {
     }
 }
 
-/// An HAProxy process, as described by `/proc`.
 #[derive(Debug)]
 pub(super) struct HaproxyProcess {
     pub(super) id: ProcessId,
@@ -109,8 +108,9 @@ impl HaproxyProcess {
         self.has_any_flag(&["-W", "-Ws"]) || !workers(self.id, binary).is_empty()
     }
 
-    /// Returns whether the process runs in the foreground of a live parent, which may restart it. That excludes a
-    /// daemon, which leads its own session, and a process that a shell has left behind and PID 1 has adopted.
+    /// Returns whether the process runs in the foreground of a live parent, which may restart it. A daemon does not: it
+    /// has `-D`, or leads its own session without a foreground flag (`-db`, `-d`). Nor does an orphan, which PID 1 has
+    /// adopted from another session.
     fn is_supervised(&self) -> bool {
         let is_daemon = self.has_any_flag(&["-D"])
             || (!self.has_any_flag(&["-db", "-d"]) && self.session_id == self.id.pid);

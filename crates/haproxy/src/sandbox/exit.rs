@@ -17,7 +17,6 @@ pub(crate) struct ResourceLimits {
     pub(crate) time: u64,
 }
 
-/// The reason why a child exited.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ExitReason {
     /// The child exited by itself, successfully or not.
@@ -29,7 +28,6 @@ pub(crate) enum ExitReason {
 }
 
 impl ExitReason {
-    /// Classifies the exit `status` of a child that ran under `limits` and wrote `stderr`.
     pub(crate) fn classify(status: ExitStatus, stderr: &str, limits: ResourceLimits) -> Self {
         if status.code() == Some(EXIT_SETUP_FAILED.into()) {
             return Self::SetupFailed(stderr.trim().to_owned());
@@ -38,6 +36,7 @@ impl ExitReason {
             return Self::Normal;
         };
         let is_one_of = |signals: &[Signal]| signals.iter().any(|other| other.as_raw() == signal);
+        // The kernel sends SIGXCPU at the soft CPU limit, and SIGKILL at the hard limit.
         if is_one_of(&[Signal::XCPU, Signal::KILL]) {
             let time = limits.time;
             return Self::LimitExceeded(format!(

@@ -21,8 +21,8 @@ const VICTIM_DIR_VAR: &str = "HAFLEET_TEST_VICTIM";
 const STRATEGY_VAR: &str = "HAFLEET_TEST_STRATEGY";
 const APP_PORT_VAR: &str = "HAFLEET_TEST_APPLICATION";
 
-/// The times at which the agent is signalled, in milliseconds after the reload starts. A reload takes about 300 ms, of
-/// which 150 ms is the settle time (`Settings::settle`), so these times cover every step from validation to cleanup.
+/// The times at which the agent is signalled, in milliseconds after the reload starts. A reload takes about 300 ms,
+/// including a 150 ms wait for TCP handshakes (`Settings::settle`), so these times cover all of its steps.
 const CRASH_DELAYS_MS: [u64; 9] = [5, 40, 80, 110, 150, 190, 230, 260, 290];
 
 const CLIENTS: usize = 4;
@@ -126,6 +126,7 @@ async fn crash_at_every_step(strategy: &str, signal: Signal) {
         })
         .await;
     }
+    // After all the crashes, a normal reload must still work. The changed client timeout forces one.
     let mut proxy = Proxy::open(settings(home.path(), strategy)).await.unwrap();
     let applied = apply(&mut proxy, &spec(app_port, 99), 3).await;
     // A handover's description reports any problem after "; but ".
@@ -144,7 +145,6 @@ fn count_haproxy_processes() -> usize {
     pids.filter(is_haproxy).count()
 }
 
-/// Defines a test for each combination of handover strategy and signal.
 macro_rules! crash_tests {
     ($($name:ident: $strategy:literal, $signal:ident;)+) => {$(
         #[test]

@@ -1,6 +1,7 @@
 //! Rollouts on a simulated node: the leader's API and control loop, and each node's choice between the spec and the
 //! candidate. A simulated spec is plain text, to which a candidate adds the line `try ID` and an edit adds `edit ID`.
-//! The `injector` can enable a deliberate bug to test the checker. Otherwise its hooks select the correct behaviour.
+//! The `injector` can enable a deliberate bug, to test that the simulation detects it. Without a bug, its predicates
+//! return `true` and `canary_inputs` returns its arguments unchanged.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,7 +29,7 @@ pub(crate) const OBSERVATION_PERIOD: Millis = 2_000;
 pub(super) struct RolloutState {
     overrides_id: Option<RevisionId>,
     overrides: Arc<Overrides>,
-    /// The last overrides that this node wrote, and the nodes that stored them.
+    /// The revision of the overrides that this node wrote last, and the nodes that acknowledged that write.
     last_write: Option<(RevisionId, BTreeSet<NodeId>)>,
     /// The spec to write once the overrides have been written.
     pending_spec: Option<PendingSpec>,
@@ -130,6 +131,7 @@ impl NodeProcess {
             patch.apply(body)
         });
         let mut expect = Expect::Revision(spec.revision());
+        // The injected bug promotes a candidate even if the spec that it is based on has been replaced.
         if *command == RolloutCommand::Promote && !injector.checks_base_on_promotion() {
             candidate = candidate.or_else(|| self.rollout_state.last_candidate.clone());
             expect = Expect::Any;
@@ -138,9 +140,9 @@ impl NodeProcess {
             (RolloutCommand::Start { nodes, ttl }, ..) => {
                 let candidate = format!("{body}\ntry {write_id}");
                 self.rollout_state.last_candidate = Some(candidate.clone());
-                let rollout_with_candidate =
+                let started_rollout =
                     new_rollout(write_id, body, &candidate, *nodes, now, *ttl);
-                overrides.rollout = Some(Arc::new(rollout_with_candidate));
+                overrides.rollout = Some(Arc::new(started_rollout));
                 None
             }
             (RolloutCommand::Edit, rollout, candidate) => {
@@ -184,7 +186,9 @@ impl NodeProcess {
             expect,
             needs_commit: matches!(command, RolloutCommand::Replace { .. }),
         });
-        // Before an earlier spec is restored, a quorum must store the end of its rollout, or a node could resume it.
+        // `Replace` may restore the spec that a rolled-back rollout was based on. A quorum must store the rollback
+        // first, or a node could resume that rollout. So even unchanged overrides are rewritten unless they are
+        // committed.
         let may_skip_overrides_write = !matches!(command, RolloutCommand::Replace { .. })
             || !injector.rolls_back_before_restore()
             || self
@@ -237,7 +241,6 @@ impl NodeProcess {
         }
     }
 
-    /// Writes the spec that is pending for `write_id`, if there is one.
     fn write_pending_spec(&mut self, write_id: u64) {
         let Some(pending) = self
             .rollout_state
@@ -261,12 +264,12 @@ impl NodeProcess {
     pub(super) fn advance_rollout(&mut self, now: Millis) {
         let stored = self.overrides();
         let spec = self.documents.newest(DocumentKind::Spec);
-        let active = spec.as_ref().and_then(|spec| {
+        let active_rollout = spec.as_ref().and_then(|spec| {
             let rollout = stored.rollout_for(spec.revision_id().digest)?;
             let patch = rollout.patch_for(spec.revision_id().digest)?;
             Some((rollout, rollout.plan.as_ref()?, patch.apply(spec.body())?))
         });
-        let (Some((rollout, plan, candidate)), Some(spec)) = (active, &spec) else {
+        let (Some((rollout, plan, candidate)), Some(spec)) = (active_rollout, &spec) else {
             self.rollout_state.observed_wave = None;
             return;
         };
@@ -305,6 +308,7 @@ impl NodeProcess {
                 if let Some(plan) = &mut rollout.plan {
                     plan.wave = wave;
                 }
+                // Extend the rollout's deadline for the new wave.
                 rollout.renew(signed_millis(now));
                 let mut overrides = Overrides::clone(&stored);
                 overrides.rollout = Some(Arc::new(rollout));
@@ -359,6 +363,7 @@ fn new_rollout(
 ) -> Rollout {
     let patch = SpecPatch::between(spec, candidate);
     let mut rollout = Rollout {
+        // Both `given` and `makes` are the candidate's digest.
         given: patch.makes,
         changes: vec![patch],
         nodes: node_ids(canary_mask),
@@ -374,7 +379,8 @@ fn new_rollout(
     rollout
 }
 
-/// Returns a plan of three waves: the canaries, half of the nodes, and all nodes.
+/// Returns a plan of three waves: one node, half of the nodes, and all nodes. `settle` and `patience` are the minimum
+/// and maximum time for which a wave is analysed.
 fn wave_plan() -> RolloutPlan {
     let period = TimeSpan::from_millis(u32::try_from(OBSERVATION_PERIOD).unwrap_or(u32::MAX));
     RolloutPlan::new(RolloutRules {

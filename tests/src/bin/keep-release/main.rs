@@ -1,8 +1,8 @@
 //! Records this tree's interfaces and stored formats as a release in `tests/released`, against which later versions are
 //! tested.
 //!
-//! The interface lists come from the sources and from the binary's help. The archived fleets are created by the binary,
-//! and the recorded responses come from agents that are restarted from those archives.
+//! The interface lists come from the sources and from the binary's help. For the stored formats, the binary creates
+//! fleets, whose files are archived. Agents are then restarted from those archives, and their responses are recorded.
 
 #![allow(clippy::expect_used, reason = "a command-line tool for developers")]
 
@@ -28,7 +28,7 @@ const SAME_VALUE_COMMANDS: [&[&str]; 5] = [
     &["certificate", "list"],
 ];
 
-/// Commands for which later releases must return the same fields and types.
+/// Commands for which later releases must return the same fields and types. `@DIR@` is the restored fleet's directory.
 const SAME_SHAPE_COMMANDS: [&[&str]; 18] = [
     &["status"],
     &["nodes"],

@@ -32,7 +32,6 @@ const REQUIRED_CONFIRMATIONS: usize = 5;
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The JSON output of `adopt --undo`.
 #[derive(Serialize)]
 struct UndoReport {
     name: String,
@@ -55,7 +54,8 @@ pub(super) async fn run(
             "the hafleet agent is running; stop and disable it first",
         ));
     }
-    // Determine what the undo would discard, and ask for confirmation. The adoption joined all files into the first.
+    // Find what the undo would discard, and ask for confirmation. The adoption concatenated all configuration files
+    // into the first one, which the agent manages. `record.text` is that file's content at the time of the adoption.
     let Some((managed_file, backup)) = record.files.first() else {
         return Err(Failure::invalid("the adoption record lists no files"));
     };
@@ -118,9 +118,10 @@ pub(super) async fn run(
             restore_server_states(&original_config, &haproxy, out_of_service).await;
         }
     }
-    // Remove everything else that the adoption installed.
-    let (agent_config_path, agent_config_text) = &record.agent_file;
-    agent_config::write(agent_config_path, agent_config_text)?;
+    // Revert the adoption's other changes: the agent configuration, the systemd drop-ins, the agent's HAProxy files,
+    // and the symlink that made a container's paths resolve on the host.
+    let (agent_config_path, original_agent_config) = &record.agent_file;
+    agent_config::write(agent_config_path, original_agent_config)?;
     if let Some(drop_in) = &record.drop_in {
         file::remove(drop_in).with_context(|| drop_in.display().to_string())?;
         systemd::restore_vrrp_user()?;

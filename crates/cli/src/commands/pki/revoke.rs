@@ -37,7 +37,7 @@ struct CrlOutput {
     holders: Vec<RevokedHolder>,
 }
 
-/// A revocation by name, which covers all of the holder's certificates whose validity starts before `before`.
+/// A revocation by holder name. It covers every certificate of the holder whose validity starts before `before`.
 #[derive(Serialize)]
 struct RevokedHolder {
     holder: String,
@@ -137,6 +137,7 @@ async fn revoke_in_fleet(
     args.consent.confirm(impact, printer)?;
     let (published, summary) =
         merge_and_publish(root_ca, directory, &local_crls, &request, &mut fleet).await?;
+    // Revoked users also lose their unused join tokens. `build_request` has already checked their names.
     let report = fleet
         .cancel_tokens_and_report(&args.person)
         .await
@@ -199,8 +200,8 @@ fn create_crl(
         .map_err(Failure::invalid)
 }
 
-/// Builds the revocation request for `args`. Holders are revoked by name. Older agents do not support names, so the
-/// holders' serial numbers are added from the [`ledger`], the root CA's local record of issued certificates.
+/// Builds the revocation request for `args`. It lists each holder by name. Older agents do not support names, so it
+/// also lists the holder's serial numbers from the [`ledger`], the root CA's local record of issued certificates.
 async fn build_request(
     args: &RevokeArgs,
     directory: &Path,
@@ -359,7 +360,6 @@ pub(super) async fn publish(
     .await
 }
 
-/// Fetches the fleet's active CRLs from the CA that signed `list`.
 async fn fetch_active_crls(
     caller: &Credentials,
     list: &RevocationList,

@@ -23,6 +23,7 @@ pub(super) enum ValueType {
     Region,
     Tags,
     Text,
+    /// Mako's `loop` variable inside a `% for` block.
     Loop,
     /// A sequence of (group name, instances) pairs.
     Pairs,
@@ -404,6 +405,7 @@ impl Parser<'_> {
         if let Some(constant) = constant {
             return Ok(Expr::new(constant.to_owned(), ValueType::Other));
         }
+        // The latest definition of a name shadows earlier ones.
         let variables = self.scope.variables.iter().rev();
         if let Some((_, kind)) = variables.clone().find(|(variable, _)| variable == name) {
             return Ok(Expr::new(format!("{VARIABLE_PREFIX}{name}"), *kind));
@@ -498,12 +500,12 @@ fn translate_method_call(base: &Expr, name: &str, arguments: &[Expr]) -> Result<
             format!("({text}[{0}] if {0} in {text} else none)", key.text),
             ValueType::Other,
         ),
-        ("get", [key, other]) if is_mapping => (
+        ("get", [key, default]) if is_mapping => (
             format!(
                 "({text}[{0}] if {0} in {text} else {1})",
-                key.text, other.text
+                key.text, default.text
             ),
-            other.kind,
+            default.kind,
         ),
         ("has_key", [key]) if is_mapping => (format!("({} in {text})", key.text), ValueType::Other),
         ("items" | "iteritems", []) if base.kind == ValueType::Groups => {
