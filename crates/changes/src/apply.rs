@@ -131,9 +131,8 @@ impl Changes {
             .await?;
         let text = resolved.text.as_str();
 
-        // Check whether the spec undoes other users' changes since its base revision, if it has one. The result is
-        // valid only for the current revision, so the write then expects that revision, unless the caller expects a
-        // specific one.
+        // If the caller gave a base revision, check whether the spec undoes other users' later changes. The result
+        // holds only for the current revision, so the write expects that revision unless the caller specified one.
         let checked_spec = proposal.base_revision.and(self.fleet.specs.document());
         let expected = proposal
             .expected

@@ -40,7 +40,6 @@ impl SpecOrigin {
         }
     }
 
-    /// Returns the permission that determines what HAProxy may read in the sandbox.
     fn permission(self) -> SpecPermission {
         match self {
             Self::Stored | Self::Untested => SpecPermission::Apply,

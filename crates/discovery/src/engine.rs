@@ -93,8 +93,8 @@ impl Engine {
         self.publish(node.clone(), Ok(SourceResponse::default()));
     }
 
-    /// Approves the server removals that the [guard](crate::guard) has deferred because they would remove too many at
-    /// once. `name` is a backend or [`crate::evaluator::SERVICES`]. Returns whether any removals were deferred.
+    /// Approves the removals that the [guard](crate::guard) has deferred because a source may be faulty. `name` is a
+    /// backend, or [`crate::evaluator::SERVICES`] for the etcd services. Returns whether any removals were deferred.
     pub fn approve(&mut self, name: &str) -> bool {
         let state = self.evaluation.backends.get(name);
         let is_deferred = matches!(state, Some(crate::evaluator::BackendState::Deferred(_)));
@@ -145,8 +145,7 @@ impl Engine {
         }
     }
 
-    /// Starts missing sources, stops those that are no longer needed, and restarts those whose poll interval has
-    /// changed.
+    /// Starts missing sources, stops unneeded ones, and restarts those whose poll interval has changed.
     fn reconcile_sources(&mut self, endpoints: &Endpoints) {
         let queries = bindings::queries(&self.spec, &endpoints.services, &self.fleet);
         let interval = self.spec.discovery.poll_interval.duration();

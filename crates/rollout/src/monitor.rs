@@ -25,8 +25,7 @@ use crate::scope::Scope;
 const MIN_ANALYSIS_DURATION: Duration = Duration::from_secs(10);
 const ANALYSIS_TIMEOUT: Duration = Duration::from_secs(30);
 const MIN_IDLE_ANALYSIS_DURATION: Duration = Duration::from_secs(3);
-/// The latest onset of an alarm that is blamed on the revision. Unlike a canary, it cannot be rerun to confirm a later
-/// one.
+/// Alarms that begin later than this are not blamed on the revision, because it cannot be rerun to confirm them.
 const ONSET_SECONDS: f64 = 5.0;
 /// An incident that begins within this time after a change of its proxy is attributed to the change.
 const ATTRIBUTION_WINDOW: Duration = Duration::from_secs(60);
@@ -41,7 +40,7 @@ const OUTAGE_FRACTION: f64 = 0.9;
 pub type SavedIncident = (ProxyId, Ratio, Incident);
 
 /// A proxy's incident detectors. `errors` counts 5xx responses, and its incidents have `counts_responses` set.
-/// `unanswered` counts requests that got no response from a server.
+/// `unanswered` counts requests that matched no route or got no response from a server.
 #[derive(Debug, Default)]
 struct ProxyHealth {
     unanswered: Detector,
@@ -214,9 +213,8 @@ impl Monitor {
         self.change.as_ref().map(|change| &change.report)
     }
 
-    /// Returns the open incidents for gossip, worst first. In the released field names, `watched` is the revision whose
-    /// analysis has finished, `failing` lists the 5xx incidents, and an entry's `unanswered` counts its failed
-    /// requests.
+    /// Returns the open incidents for gossip, worst first. In the released names, `watched` is the revision whose
+    /// analysis has finished, `failing` lists 5xx incidents, and an entry's `unanswered` counts its failed requests.
     pub fn report(&self) -> TrafficFailures {
         let mut incidents = self.incidents();
         incidents.sort_by_key(|(.., incident)| Reverse(incident.requests.failed));

@@ -37,7 +37,6 @@ pub struct Peer {
     admin: AdminClient<Channel>,
 }
 
-/// Returns the gRPC channel to `node`.
 pub(crate) fn channel(cluster: &Cluster, node: &NodeId) -> Result<Channel, Failure> {
     cluster.channel(node).map_err(|error| Failure::NoLeader {
         reason: error.to_string(),
