@@ -76,9 +76,9 @@ pub struct CertificateDetails {
     pub serial: Serial,
     /// The issuer's distinguished name.
     pub issuer: String,
-    /// The `not_before` of the original certificate, if an intermediate CA renewed this one, and otherwise its own.
-    /// Revoking a node or user records a cutoff time. Its certificates with an earlier `held_since` are revoked, so a
-    /// renewal cannot evade the revocation.
+    /// The `not_before` of the original certificate if an intermediate CA renewed this one, and otherwise its own. It
+    /// is never later than `not_before`. Revoking a node or user records a cutoff time. That holder's certificates with
+    /// an earlier `held_since` are revoked, so a renewal cannot evade the revocation.
     pub held_since: Timestamp,
     /// Whether the holder's access expires at `not_after`. Such a certificate is never renewed.
     pub is_temporary: bool,

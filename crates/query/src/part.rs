@@ -21,8 +21,7 @@ const MAX_LISTED_MISSING_NODES: usize = 5;
 pub struct PartRequest {
     /// A backend to *tally*, which means counting its servers by state.
     pub backend: Option<String>,
-    /// Servers, as `SERVER` or `BACKEND/SERVER`, whose removal to assess. Their backends are tallied with and without
-    /// them.
+    /// Servers, as `SERVER` or `BACKEND/SERVER`. Their backends are tallied both with and without these servers.
     pub servers: Vec<String>,
     /// Whether to include the connection count, the request rate and the error count.
     pub counters: bool,
@@ -173,8 +172,7 @@ impl Part {
         Some(current_process_connections.saturating_add(self.message.old_connections))
     }
 
-    /// Builds this node's check result from a Nagios status (`Standing`: OK, warning and so on) and a message
-    /// (`words`).
+    /// Builds this node's check result from a Nagios status (`Standing`, such as OK) and a message (`words`).
     pub(crate) fn verdict(&self, (standing, message): (Standing, String)) -> Verdict {
         Verdict {
             node_id: self.message.node_id.clone(),

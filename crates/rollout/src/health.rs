@@ -188,8 +188,7 @@ impl Detector {
             .back()
             .is_some_and(|newest| newest.requests.failed > 0)
         {
-            // After an agent restart the window starts empty. Keep the stored counts until it has enough failures or is
-            // nearly full.
+            // A restart empties the window. Keep the stored counts until it has enough failures or is nearly full.
             if total.failed >= incident.requests.failed.min(WINDOW_REQUESTS)
                 || self.is_window_nearly_full()
             {

@@ -135,8 +135,7 @@ impl LeaderTask for MembersController {
         // Fetch the view again. `observe` may have consumed the notification of a change that the passed-in view lacks.
         let view = self.fleet.view();
         if view.lacks_admitted_members() {
-            // Most members are live, but too many are new nodes, which cannot form a quorum until the fleet admits
-            // them.
+            // Most members are live, but too many are new nodes, which form no quorum until the fleet admits them.
             return self.recover_quorum().await;
         }
         if !view.has_quorum() {

@@ -103,8 +103,7 @@ struct BadRun {
     impact: Impact,
     /// The command exited with status 1, and clients were served again.
     was_rolled_back: bool,
-    /// The longest time that any node ran the bad spec before its first rollback, or the command's duration if none ran
-    /// it.
+    /// The longest time that a node ran the bad spec before its first rollback; if none did, the command's duration.
     exposure: Duration,
     lost: u64,
     /// Requests lost on nodes that never ran the spec.
