@@ -216,7 +216,6 @@ impl DnsFleet {
         sets
     }
 
-    /// Returns the addresses that [`DNS_NAME`] resolves to.
     pub fn addresses(&self) -> Vec<String> {
         self.service
             .route53

@@ -95,7 +95,6 @@ impl ElasticIpFleet {
         }
     }
 
-    /// Returns a spec that lists all Elastic IPs.
     pub fn spec(&self) -> String {
         let addresses = self.allocation_ids.iter();
         let addresses = addresses.map(|id| format!("{{elastic_ip: {id}}}"));

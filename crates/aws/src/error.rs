@@ -84,7 +84,6 @@ impl SourceError {
         }
     }
 
-    /// Classifies the SDK error of the call that `what` names.
     pub fn from_sdk_error<E>(what: &str, error: &SdkError<E>) -> Self
     where
         E: ProvideErrorMetadata + Error + 'static,
@@ -121,8 +120,7 @@ impl SourceError {
         }
     }
 
-    /// Classifies an error response by its AWS `code` (or "") and HTTP `status`. Other codes mean a misconfigured
-    /// source.
+    /// Classifies an error response by its AWS `code` (or "") and HTTP `status`. Other codes count as `Unconfigured`.
     pub fn from_response(what: String, code: &str, status: u16, reason: String) -> Self {
         if THROTTLING_CODES.contains(&code) || status == 429 {
             Self::Throttled { what, reason }

@@ -21,7 +21,6 @@ fn parse_or_panic(line: &str) -> String {
     format!("{command} {:?} {:?}", cli.target, cli.output)
 }
 
-/// Asserts that the two command lines of each pair parse to the same options.
 fn assert_equivalent(pairs: &[(&str, &str)]) {
     for (line_a, line_b) in pairs {
         assert_eq!(parse_or_panic(line_a), parse_or_panic(line_b), "{line_a}");

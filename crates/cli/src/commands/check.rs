@@ -37,7 +37,6 @@ const DEFAULT_CERTIFICATE_DIR: &str = "/etc/hafleet/certificates";
 /// The time limit for validation by HAProxy. A backend of 20,000 servers takes about 6 s.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The reason for skipping validation by HAProxy if there is no local binary.
 const NOT_INSTALLED: &str = "it is not installed on this machine";
 
 /// The JSON output of `spec validate`.

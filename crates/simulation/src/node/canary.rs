@@ -140,8 +140,7 @@ impl NodeProcess {
             (RolloutCommand::Start { nodes, ttl }, ..) => {
                 let candidate = format!("{body}\ntry {write_id}");
                 self.rollout_state.last_candidate = Some(candidate.clone());
-                let started_rollout =
-                    new_rollout(write_id, body, &candidate, *nodes, now, *ttl);
+                let started_rollout = new_rollout(write_id, body, &candidate, *nodes, now, *ttl);
                 overrides.rollout = Some(Arc::new(started_rollout));
                 None
             }
@@ -187,8 +186,7 @@ impl NodeProcess {
             needs_commit: matches!(command, RolloutCommand::Replace { .. }),
         });
         // `Replace` may restore the spec that a rolled-back rollout was based on. A quorum must store the rollback
-        // first, or a node could resume that rollout. So even unchanged overrides are rewritten unless they are
-        // committed.
+        // first, or a node could resume that rollout. So uncommitted overrides are rewritten even if unchanged.
         let may_skip_overrides_write = !matches!(command, RolloutCommand::Replace { .. })
             || !injector.rolls_back_before_restore()
             || self
