@@ -18,7 +18,7 @@ BUILD_PROGRAMS := cc:gcc protoc:protobuf-compiler /usr/include/google/protobuf/d
 RUN_PROGRAMS := $(BUILD_PROGRAMS) haproxy:haproxy iptables:iptables nft:nftables ip:iproute2
 # Tests preload libfaketime to shift an agent's wall clock.
 FAKETIME := /usr/lib/$(shell uname -m)-linux-gnu/faketime/libfaketimeMT.so.1:libfaketime
-TEST_PROGRAMS := $(RUN_PROGRAMS) $(FAKETIME) etcd:etcd-server dockerd:docker.io openssl:openssl curl:curl python3:python3 knotd:knot keepalived:keepalived prometheus:prometheus chromedriver:chromium-driver
+TEST_PROGRAMS := $(RUN_PROGRAMS) $(FAKETIME) etcd:etcd-server dockerd:docker.io openssl:openssl curl:curl python3:python3 knotd:knot unbound:unbound keepalived:keepalived prometheus:prometheus chromedriver:chromium-driver
 
 # GiB of memory needed to build the EC2 SDK: 8 for its compiler process, and 2 for the others.
 BUILD_MEMORY := 10

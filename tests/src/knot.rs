@@ -92,8 +92,10 @@ impl Knot {
     fn start_with(ip: Ipv4Addr, options: &StartOptions) -> Self {
         let directory = Arc::new(tempfile::tempdir().unwrap());
         for zone in ZONES {
+            // Resolvers may cache the absence of a record for this many seconds.
+            let negative_ttl = if zone == ZONES[0] { 60 } else { 3_600 };
             let records = format!(
-                "{zone}. 60 SOA ns.{zone}. root.{zone}. 1 60 60 60 60\n\
+                "{zone}. {negative_ttl} SOA ns.{zone}. root.{zone}. 1 60 60 60 {negative_ttl}\n\
                  {zone}. 60 NS ns.{zone}.\nns.{zone}. 60 A {ip}\n\
                  mail.{zone}. 60 MX 10 ns.{zone}.\n"
             );

@@ -1,6 +1,7 @@
 //! A fleet with its own DNS server, two mock CAs and an adjustable clock.
 
 use std::cell::Cell;
+use std::path::PathBuf;
 use std::process::Command;
 
 use hafleet_api::v1;
@@ -19,6 +20,8 @@ pub struct AcmeFleet {
     pub ca: MockCa,
     /// The CA that `SECOND` stands for.
     pub second_ca: MockCa,
+    /// The file that the agents see as `/etc/resolv.conf`.
+    pub resolv_conf: PathBuf,
     clock_offset: Cell<SignedDuration>,
 }
 
@@ -53,6 +56,7 @@ impl AcmeFleet {
             second_ca: MockCa::start(fleet.outside(), outside),
             fleet,
             knot,
+            resolv_conf,
             clock_offset: Cell::default(),
         };
         started.point_at_fleet("www");

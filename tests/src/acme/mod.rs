@@ -1,10 +1,12 @@
-//! Fixtures for ACME tests that Pebble cannot serve, because they need a misbehaving CA or a shifted clock.
+//! Fixtures for ACME tests that Pebble cannot serve, because they need a misbehaving CA, a shifted clock or a DNS cache.
 
 mod fleet;
 mod http;
 mod mock_ca;
 pub mod rate_limits;
+mod unbound;
 
 pub use fleet::AcmeFleet;
 pub use http::{Request, Response};
 pub use mock_ca::{CAA_IDENTITY, CaState, IssuedCertificate, MockCa, TERMS_URL};
+pub use unbound::Unbound;

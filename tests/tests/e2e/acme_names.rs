@@ -1,8 +1,9 @@
 //! A fleet's certificates when DNS is late, wrong, delegated, or behind a CDN.
 
+use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use hafleet_tests::acme::{AcmeFleet, CAA_IDENTITY};
+use hafleet_tests::acme::{AcmeFleet, CAA_IDENTITY, Unbound};
 use hafleet_tests::backend::BackendServer;
 use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::pebble::Pebble;
@@ -57,6 +58,24 @@ fn all_failing_names_are_reported_and_issued_once_dns_arrives() {
 
 #[test]
 #[ignore = "needs root"]
+fn late_name_is_noticed_although_the_resolver_caches_its_absence() {
+    let acme = AcmeFleet::start(1);
+    let (node, address) = (
+        acme.fleet.node(1),
+        SocketAddr::from((Ipv4Addr::LOCALHOST, 53)),
+    );
+    let _unbound = Unbound::start(node.namespace(), address, &acme.knot, acme.fleet.scratch());
+    std::fs::write(&acme.resolv_conf, "nameserver 127.0.0.1\n").unwrap();
+    acme.apply(&["names: [late.example.test]"]);
+    acme.wait_problem("no A or AAAA record");
+    // Unbound now caches the negative response for an hour.
+    acme.knot
+        .set_records_in("example.test", "late", &[&format!("A {}", node.address())]);
+    acme.wait_served("late.example.test", None);
+}
+
+#[test]
+#[ignore = "needs root"]
 fn preflight_prevents_futile_orders() {
     let acme = AcmeFleet::start(1);
     let outside = acme.fleet.outside_address();
@@ -107,8 +126,10 @@ fn preflight_follows_redirects_and_tolerates_missing_ipv6() {
 /// it for `server_name` and all challenge records are removed.
 fn assert_pebble_issues(acme: &AcmeFleet, fields: &str, sections: &str, server_name: &str) {
     let fleet = &acme.fleet;
+    let resolver = SocketAddr::from((fleet.outside_address(), 5353));
+    let _unbound = Unbound::start(fleet.outside(), resolver, &acme.knot, fleet.scratch());
     let pebble = Pebble::start_with_resolver(
-        acme.knot.address(),
+        resolver,
         fleet.outside(),
         fleet.outside_address(),
         fleet.scratch(),

@@ -33,6 +33,12 @@ pub(super) struct ManagedCertificate {
     /// Whether a certificate is needed regardless of the renewal schedule.
     pub(super) needs_replacement: bool,
     jitter: Jitter,
+    /// When the stored certificate should be renewed, or `None` if a new one is needed immediately.
+    pub(super) renewal_time: Option<Timestamp>,
+    /// When a third of the stored certificate's lifetime is left.
+    renewal_deadline: Option<Timestamp>,
+    /// The digest of the spec entry and its CAs, to compare with the one in the progress.
+    settings: String,
     /// The part of this state that survives a leader change.
     pub(super) progress: OrderProgress,
     /// Whether the secrets contain the key of the pending order, so that the order may be finalized.
@@ -71,6 +77,9 @@ impl ManagedCertificate {
             stored: None,
             needs_replacement: true,
             jitter: Jitter::new("", ""),
+            renewal_time: None,
+            renewal_deadline: None,
+            settings: String::new(),
             progress: OrderProgress::default(),
             is_key_stored: true,
             issued: None,
@@ -93,10 +102,12 @@ impl ManagedCertificate {
         issuers: Vec<Issuer>,
         now: Timestamp,
     ) {
-        let ca_ids: Vec<_> = issuers.iter().map(|issuer| &issuer.ca.id).collect();
-        let settings = Digest::of(json!([order, ca_ids]).to_string().as_bytes()).short();
-        (self.order, self.issuers) = (Arc::new(order.clone()), issuers);
-        if self.progress.settings == settings {
+        if *self.order != *order || self.issuers != issuers {
+            let ca_ids: Vec<_> = issuers.iter().map(|issuer| &issuer.ca.id).collect();
+            self.settings = Digest::of(json!([order, ca_ids]).to_string().as_bytes()).short();
+            (self.order, self.issuers) = (Arc::new(order.clone()), issuers);
+        }
+        if self.progress.settings == self.settings {
             return;
         }
         let (progress, request) = (&mut self.progress, order.request());
@@ -122,7 +133,8 @@ impl ManagedCertificate {
         if let Some(running) = &mut self.running {
             running.is_outdated |= !is_same_request;
         }
-        (progress.request, progress.settings, progress.early_retries) = (request, settings, 0);
+        (progress.request, progress.settings, progress.early_retries) =
+            (request, self.settings.clone(), 0);
         self.preflight.reset();
         self.caa_failures.clear();
     }
@@ -151,6 +163,13 @@ impl ManagedCertificate {
         if stored.is_none() || self.progress.failing_since.is_some() {
             self.users = spec.certificate_users(self.name.as_str());
         }
+        self.renewal_deadline = stored.map(|stored| stored.validity().renewal_deadline());
+        self.reschedule();
+    }
+
+    /// Recomputes the renewal time, after the stored certificate or the CA's advice has changed.
+    pub(super) fn reschedule(&mut self) {
+        self.renewal_time = self.compute_renewal_time();
     }
 
     /// Returns the record of the order that produced the stored certificate.
@@ -164,8 +183,7 @@ impl ManagedCertificate {
         stored.map_or(DEFAULT_LIFETIME, |stored| stored.validity().lifetime())
     }
 
-    /// Returns when the stored certificate should be renewed, or `None` if a new one is needed immediately.
-    pub(super) fn renewal_time(&self) -> Option<Timestamp> {
+    fn compute_renewal_time(&self) -> Option<Timestamp> {
         let validity = self
             .stored
             .as_ref()
@@ -193,14 +211,13 @@ impl ManagedCertificate {
     /// Returns whether the fleet should be working on a new certificate.
     pub(super) fn is_due(&self, now: Timestamp) -> bool {
         self.issued.is_none()
-            && (self.progress.pending.is_some()
-                || self.renewal_time().is_none_or(|time| time <= now))
+            && (self.progress.pending.is_some() || self.renewal_time.is_none_or(|time| time <= now))
     }
 
     /// Returns whether at most a third of the stored certificate's lifetime is left.
     pub(super) fn is_urgent(&self, now: Timestamp) -> bool {
-        let stored = self.stored.as_ref();
-        stored.is_some_and(|stored| stored.validity().renewal_deadline() <= now)
+        self.renewal_deadline
+            .is_some_and(|deadline| deadline <= now)
     }
 
     /// Updates the parts of the progress that depend on the time.

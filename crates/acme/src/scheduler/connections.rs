@@ -54,7 +54,7 @@ impl Ca {
 }
 
 /// An entry in a certificate's `issuers`.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Issuer {
     pub(super) name: String,
     pub(super) ca: Arc<Ca>,

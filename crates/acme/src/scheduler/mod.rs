@@ -126,6 +126,7 @@ impl Scheduler {
             TaskResult::RenewalInfo { name, result } => {
                 if let Some(certificate) = self.certificates.get_mut(&name) {
                     certificate.renewal_info.record(result, now);
+                    certificate.reschedule();
                 }
             }
         }

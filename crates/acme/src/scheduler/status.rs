@@ -40,7 +40,7 @@ impl ManagedCertificate {
         };
         let renewal_info = self.renewal_info.latest.as_ref();
         CertificateStatus {
-            renewal_time: self.renewal_time(),
+            renewal_time: self.renewal_time,
             explanation_url: renewal_info.and_then(|info| info.explanation_url.clone()),
             is_running: self.running.is_some() || self.issued.is_some(),
             is_waiting: !message.is_empty() && !self.has_failed(connections, now),

@@ -458,8 +458,9 @@ fn nothing_optional_delays_an_urgent_renewal() {
     leader.world.is_forbidden_by_caa = true;
     let (start, end) = (leader.now + DAY * 88, leader.now + DAY * 89);
     leader.world.window = Some(RenewalWindow { start, end });
-    leader.run_for(DAY * 60, HOUR);
-    leader.run_for(MINUTE, MINUTE);
+    leader.run_for(HOUR, MINUTE);
+    leader.now += DAY * 60;
+    leader.run_for(MINUTE, SignedDuration::from_secs(10));
     assert_eq!(
         (leader.ordered_from(), leader.count("issue")),
         (vec![FIRST], 1)
