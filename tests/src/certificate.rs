@@ -107,7 +107,6 @@ impl TestCertificate {
         path.to_str().expect("path should be UTF-8").to_owned()
     }
 
-    /// Returns the certificate, chain and key as one PEM bundle for HAProxy.
     pub fn pem(&self) -> String {
         let read = |name: &str| {
             std::fs::read_to_string(self.path(name)).expect("PEM file should be readable")

@@ -233,7 +233,6 @@ impl AuditContext {
         }
     }
 
-    /// Records the trace ID of the revision that the call created.
     pub fn set_trace_id(&self, trace_id: String) {
         self.0.lock().trace_id = trace_id;
     }
@@ -313,7 +312,8 @@ where
             if is_forwarded && let Ok(response) = &mut response {
                 audit.write_to_headers(response.headers_mut());
             }
-            // Methods with an optional spec are audited only if the caller sent one, which sets the subject.
+            // Some methods take an optional spec, and are audited only if the caller sent one. Their handlers signal
+            // this by setting the subject.
             let record =
                 record.filter(|_| method.is_audited() || !audit.0.lock().subject.is_empty());
             if let (Some(mut record), Ok(response)) = (record, &response) {

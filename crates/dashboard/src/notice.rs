@@ -87,7 +87,8 @@ impl Notices {
     }
 }
 
-/// Renders a notice. For a new spec, it includes how many nodes run that revision.
+/// Renders a notice. For a new spec, it includes how many nodes run that revision. Witnesses, which run no HAProxy, are
+/// not counted.
 pub(crate) fn render(notice: &Notice, snapshot: &Snapshot) -> Markup {
     let progress = notice.revision.as_ref().map(|revision| {
         let nodes = snapshot.status.nodes.iter().filter(|node| !node.witness);

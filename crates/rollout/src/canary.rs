@@ -26,8 +26,9 @@ const MAX_SUSPENSION_SECONDS: f64 = 60.0;
 const ROLLBACK_TIME: Duration = Duration::from_secs(2);
 /// The wave fails if a suspension has not produced a baseline after this time.
 const SUSPENSION_TIMEOUT: Duration = Duration::from_secs(120);
-/// A new alarm confirms an earlier one within a window after the retry. The window lasts at least this long, and is
-/// otherwise the ratio below times the time that the earlier alarm took to appear.
+/// A new alarm confirms an earlier one if it appears within a *confirmation window* after the retry. The window is the
+/// earlier alarm's detection time multiplied by the ratio below, capped at the analysis deadline, but at least this
+/// long.
 const CONFIRMATION_SECONDS: f64 = 30.0;
 const CONFIRMATION_TO_DETECTION_RATIO: f64 = 3.0;
 /// The wave fails at this many alarms, even if none confirms another.
@@ -72,6 +73,7 @@ struct CanaryNode {
     baseline: Baseline,
     /// Set once the node has run the new spec in this attempt.
     analysis: Option<Analysis>,
+    /// Whether the node ran the new spec at the previous poll.
     was_candidate: bool,
     started_at: Option<Duration>,
     /// The traffic on the old spec during a suspension. It becomes the recent part of the baseline.
@@ -98,7 +100,8 @@ struct Suspension {
     required_seconds: f64,
 }
 
-/// A past alarm. A new alarm confirms it by naming one of the same `proxies` within `window_seconds` of a retry.
+/// A past alarm. A new alarm confirms it by blaming one of the same `proxies` (HAProxy frontends or backends) within
+/// `window_seconds` of a retry.
 #[derive(Debug)]
 struct Alarm {
     proxies: BTreeSet<ProxyId>,
@@ -183,7 +186,7 @@ impl Canary {
         now: Duration,
         id: &NodeId,
         observation: Observation,
-        peers: &Interval,
+        peer_traffic: &Interval,
     ) {
         let Observation::Running {
             is_candidate,
@@ -224,10 +227,11 @@ impl Canary {
         });
         match interval {
             Some(interval) if self.is_finished => analysis.totals.add(&interval),
-            Some(interval) => analysis.observe(&interval, &[peers, &self.peers.totals]),
+            Some(interval) => analysis.observe(&interval, &[peer_traffic, &self.peers.totals]),
             None => {}
         }
         let down = degraded.into_iter().find(|backend| {
+            // `accepted` names the proxies that are exempt from the analysis.
             let is_accepted = self.rules.accepted.contains(&backend.backend);
             is_mostly_down(backend) && self.peers.has_servers(&backend.backend) && !is_accepted
         });
@@ -235,7 +239,8 @@ impl Canary {
         node.servers_down = down.map(|backend| (since, backend));
     }
 
-    /// Updates the assessment, or suspends the wave at an alarm. A confirmed or `MAX_ALARMS`th alarm fails the wave.
+    /// Suspends the wave at an alarm, or fails it if the alarm confirms an earlier one or reaches `MAX_ALARMS`. Without
+    /// an alarm, updates the assessment.
     fn check_alarms(&mut self, now: Duration) -> Option<CanaryAction> {
         let node_count = self.nodes.len();
         let alarm = self.nodes.iter().find_map(|(id, node)| {
@@ -317,8 +322,8 @@ impl Canary {
             (node.analysis, node.started_at, node.servers_down) = (None, None, None);
         }
         // The retry must last long enough for a new alarm to confirm the last one.
-        let window = self.alarms.last().map_or(0.0, |alarm| alarm.window_seconds);
-        self.rules.min_duration = self.rules.min_duration.max(Duration::from_secs_f64(window));
+        let window_seconds = self.alarms.last().map_or(0.0, |alarm| alarm.window_seconds);
+        self.rules.min_duration = self.rules.min_duration.max(Duration::from_secs_f64(window_seconds));
         self.peers.totals = Interval::default();
         (self.suspension, self.is_finished) = (None, false);
         Some(CanaryAction::Retry)
@@ -356,7 +361,9 @@ impl Canary {
     }
 }
 
-/// Returns the counts of all frontends, including the failures of their backends. `unanswered` holds only failed TCP connections.
+/// Returns the counts of all frontends, including the failures of their backends. `unanswered` is replaced by the
+/// number of failed TCP connections. For a backend, those are the connections that closed without data
+/// (`Metric::Empty`).
 fn client_totals(interval: &Interval) -> Counts {
     let (mut totals, backends) = (interval.frontend_total(), interval.backend_total());
     totals.errors = totals.errors.saturating_add(backends.errors);

@@ -102,7 +102,7 @@ impl InvariantChecker {
         self.check_documents(node, process)
     }
 
-    /// Checks a node's term, claim and canary after it has handled an event.
+    /// Checks a node's term, its leadership claim and the rollout invariants after it has handled an event.
     pub(crate) fn check_step(
         &mut self,
         node: usize,
@@ -158,6 +158,7 @@ impl InvariantChecker {
         fleet_size: usize,
         now: Millis,
     ) -> CheckResult {
+        // A node that was leaderless at any time during the election may have supported it.
         let leaderless = self
             .leaderless_at
             .values()
@@ -215,7 +216,7 @@ impl InvariantChecker {
         let mut committed = committed.map(|write| write.revision_id);
         let lost = committed
             .find(|revision_id| previous.contains(revision_id) && !lineage.contains(revision_id));
-        // Ignore foreign revisions that were already in the lineage: the fleet adopted them before it had an ID.
+        // Ignore foreign revisions that were already in the lineage: the fleet adopted them before it had a `FleetId`.
         let mut adopted = lineage.intersection(foreign_revisions);
         match (lost, adopted.find(|foreign| !previous.contains(foreign))) {
             (Some(lost), Some(foreign)) if node != *foreign_node => Err((
@@ -234,7 +235,8 @@ impl InvariantChecker {
     }
 
     /// Records an acknowledged write. If it is committed, checks that it descends from all writes committed before it
-    /// started (I4). Endpoints (`is_observed`) and simulations with forced writes are exempt.
+    /// started (I4). Endpoints (`is_observed`) and simulations with forced writes are exempt. `stamp` is the revision
+    /// ID.
     pub(crate) fn check_write(
         &mut self,
         write_id: u64,
@@ -376,7 +378,6 @@ impl InvariantChecker {
     }
 }
 
-/// Returns the lineage: the IDs of the newest revision and its ancestors.
 fn lineage(documents: &Documents, kind: DocumentKind) -> BTreeSet<RevisionId> {
     let newest = documents.newest(kind).map(|newest| newest.revision_id());
     let ancestry = newest.map_or_else(Vec::new, |newest| documents.ancestry(kind, newest));

@@ -27,7 +27,6 @@ pub struct TrafficTotals {
 }
 
 impl TrafficTotals {
-    /// The kinds of rows from which the totals are computed.
     pub const KINDS: [RowKind; 2] = [RowKind::Frontend, RowKind::Backend];
 
     /// Computes the totals of a page, which must include the rows in [`Self::KINDS`].
@@ -57,7 +56,6 @@ impl TrafficTotals {
         }
     }
 
-    /// Adds the totals of another process.
     pub fn add(&mut self, other: Self) {
         self.connections = self.connections.saturating_add(other.connections);
         self.request_rate = self.request_rate.saturating_add(other.request_rate);

@@ -24,7 +24,6 @@ fn start_load(fleet: &Fleet, rate: u32) -> Load {
     Load::start(fleet.outside(), LoadPlan { targets, rate })
 }
 
-/// Waits until node `number` reports its HAProxy as up, and returns that status.
 fn wait_haproxy_up(fleet: &Fleet, number: usize) -> v1::HaproxyStatus {
     wait_for("the node reports HAProxy as up", FLEET_TIMEOUT, || {
         let status = fleet.status_of(number)?;

@@ -1,4 +1,4 @@
-//! An agent that runs as a non-root user with only the two capabilities that its systemd unit grants.
+//! An agent that runs as a non-root user with only the two Linux capabilities that its systemd unit grants.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
@@ -162,8 +162,8 @@ fn request_proxied_by_a_root_haproxy_is_not_trusted_as_root() {
         "defaults\n    mode http\n    timeout connect 5s\n    timeout client 30s\n    timeout server 30s\n\
          listen open\n    bind {address}:8081\n    server agent 127.0.0.1:6666\n"
     );
-    // This HAProxy runs as root and forwards to the agent's lb-agent API. The agent cannot inspect a root process's
-    // sockets.
+    // The agent's lb-agent API (port 6666) trusts local root processes. This HAProxy runs as root and forwards a remote
+    // request there. The agent must reject it, although it cannot inspect a root process's sockets.
     let mut root_haproxy = Command::new("haproxy");
     root_haproxy
         .args(["-db", "-f"])

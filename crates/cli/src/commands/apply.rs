@@ -17,8 +17,8 @@ use crate::print::{self, Printer};
 use crate::prompt;
 use crate::spec_file::SpecFile;
 
-/// Applies a spec file. The file may also be a haproxy.cfg, which inherits fleet settings from the current spec. In
-/// that case, the write fails if the current spec changes in the meantime.
+/// Applies a spec file. The file may also be a haproxy.cfg, which takes the settings that it cannot express, such as
+/// DNS, from the current spec. In that case, the write fails if the current spec changes in the meantime.
 pub(crate) async fn apply(
     args: &ApplyArgs,
     target: &Target,
@@ -80,7 +80,6 @@ pub(super) fn apply_failure(file: &SpecFile, status: &Status) -> Failure {
     with_skip_tests_hint(file.rpc_failure(status), status)
 }
 
-/// Adds the `--without-tests` hint to `failure` if `status` reports a failed routing test.
 pub(super) fn with_skip_tests_hint(failure: Failure, status: &Status) -> Failure {
     let is_test = |diagnostic: &Diagnostic| diagnostic.path.starts_with("tests[");
     match diagnostics(status).iter().any(is_test) {
@@ -165,6 +164,7 @@ async fn abort_rollout_instead(
         force_without_majority: write.force_without_majority,
     });
     let aborted = into_message(client.admin.abort_rollout(request).await)?;
+    // Report the abort as a write that left the spec unchanged.
     let response = v1::WriteSpecResponse {
         revision: current,
         stored_by: aborted.stored_by,
@@ -264,7 +264,8 @@ pub(crate) async fn finish(
         }
         let is_change_failure = |failure: &Failure| failure.exit == Exit::Failed;
         if result.as_ref().is_err_and(is_change_failure) {
-            // Fails if the fleet has already rolled the change back. The deadline is now, so this call does not wait.
+            // The leader may *guard* a change: analyse its traffic and roll it back on failure. This call fails if the
+            // leader has already rolled the change back. The deadline is now, so the call does not wait.
             let revision = response.revision.clone().unwrap_or_default();
             waves::wait_for_guard(&mut client, &revision, tokio::time::Instant::now()).await?;
         }
@@ -292,7 +293,6 @@ fn ensure_committed(response: &v1::WriteSpecResponse, write: &WriteArgs) -> Resu
     )
 }
 
-/// Adds the command that rolls back the write in `response` to `failure`.
 fn with_rollback_hint(failure: &Failure, response: &v1::WriteSpecResponse) -> Failure {
     let parent = response
         .revision

@@ -10,7 +10,6 @@ use crate::failure::Failure;
 use crate::options::Target;
 use crate::print::{self, Printer, Tone, plain};
 
-/// The state of a backend on one load balancer.
 #[derive(Debug, Serialize)]
 struct BackendState {
     load_balancer: String,

@@ -135,6 +135,7 @@ fn hold_doubles_and_resets_after_healthy_period() {
     }
     fixture.faults.clear();
     fixture.unfit_reason_at(now);
+    // Leading for 60 s without faults resets the hold.
     fixture.unfit_reason_at(now + 60);
     fixture.faults = faults;
     fixture.unfit_reason_at(now + 61);

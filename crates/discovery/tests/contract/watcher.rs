@@ -1,4 +1,4 @@
-//! Runs a source and records its updates.
+//! Runs a discovery source and records its updates. Fixtures identify their servers by number.
 
 use hafleet_discovery::source::SourceUpdate;
 use hafleet_discovery::{DiscoveredServer, ResponseSender, Source, SourceError};
@@ -68,7 +68,6 @@ impl SourceWatcher {
         }
     }
 
-    /// Waits for a response with exactly these servers.
     pub(crate) async fn wait_for_servers<F: Fixture>(
         &mut self,
         numbers: &[u8],

@@ -1,9 +1,10 @@
-//! Sends batches of DNS changes, and finds the name that causes a batch to be rejected.
+//! Sends batches of DNS changes, and finds the DNS name that causes a batch to be rejected.
 //!
-//! Every change is fenced: its batch also swaps the name's ownership record, and fails if another leader wrote first.
-//! Names share batches until the provider rejects one. That batch's names are then *isolated*: their *removals*
-//! (changes that only unpublish nodes) go first in one batch, and each other change in a batch of its own. The
-//! reconciler plans again from the current records after a rejection, so the rejected batch need not be stored.
+//! Every change is *fenced*: its batch also replaces the name's *ownership record*, which identifies the last writer,
+//! and fails if another leader wrote first. Names share batches until the provider rejects one. That batch's names are
+//! then *isolated*: their *removals* (changes that only unpublish nodes) go first in one batch, and each other change
+//! in a batch of its own. After a rejection, the reconciler plans a new *round* from the current records, so the
+//! rejected batch need not be stored.
 
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
@@ -47,7 +48,8 @@ impl Borrow<NameChanges> for Attempt {
 }
 
 impl ZoneReconciler {
-    /// Executes `decisions`, each through the client that the spec configures for its name.
+    /// Executes `decisions`, each through the client that the spec configures for its name. Clients are told apart by
+    /// their *identity*, the key that authorises their changes.
     pub(super) async fn write(
         &mut self,
         input: &PublicationInput,
@@ -284,7 +286,8 @@ impl ZoneReconciler {
         if is_ownership_only {
             state.suspend_ownership_writes(until);
         }
-        // A removal or lease renewal is retried unchanged and may fail again, so keep it in a separate batch.
+        // A removal or a write of only the ownership record is retried unchanged and may fail again, so keep it in a
+        // separate batch.
         state.isolation = if is_ownership_only || decision.is_removal() {
             Isolation::SeparateBatch
         } else {
@@ -369,7 +372,8 @@ impl ZoneReconciler {
         })
     }
 
-    /// Returns the ownership that replaces `current`, with a fresh nonce.
+    /// Returns the ownership that replaces `current`, with a fresh nonce and the fingerprint of the fleet's first root
+    /// CA.
     pub(super) fn next_ownership(
         &mut self,
         current: Option<&Ownership>,

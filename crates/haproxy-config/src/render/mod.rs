@@ -2,7 +2,7 @@
 //!
 //! Rendering is deterministic: the same spec and node produce the same bytes, so equal digests imply equal behaviour.
 //! Each line records its *spec path*, such as `frontends[0].binds[1]`, so that HAProxy's errors can point at the spec.
-//! Values that the Runtime API can change are left out of the [`ReloadSignature`].
+//! The [`ReloadSignature`] shows whether a change needs a reload, so it omits values that the Runtime API can change.
 //!
 //! The result is the *body* of `haproxy.cfg`. hafleet's own `global` section, the [`Prelude`], is added only when the
 //! file is written. This module does no I/O, and delegates template expansion to a [`TemplateEngine`].
@@ -166,10 +166,6 @@ pub fn render(
     render_on(spec, node, HaproxyPlatform::default(), engine)
 }
 
-/// Renders `spec` for `node` on `platform`.
-///
-/// # Errors
-/// See [`render`].
 pub fn render_on(
     spec: &Spec,
     node: &NodeContext,
@@ -214,11 +210,11 @@ pub fn render_with(
         rendered.set_spec_files(spec_files);
     }
     // Find the fleet certificates that the body or a crt-list references.
-    let lists = rendered.aux_files.iter().map(|file| file.text.as_str());
+    let aux_texts = rendered.aux_files.iter().map(|file| file.text.as_str());
     let spec_files = rendered.spec_files.iter();
     let spec_files = spec_files.filter(|file| file.is_certificate_list());
-    let lists = lists.chain(spec_files.map(|file| &**file.text()));
-    let texts: Vec<_> = lists
+    let list_texts = aux_texts.chain(spec_files.map(|file| &**file.text()));
+    let texts: Vec<_> = list_texts
         .chain([rendered.body_without_servers.as_str()])
         .collect();
     rendered.certificates = certificates.used_in(&texts);
@@ -232,7 +228,8 @@ pub fn render_with(
     Ok(rendered)
 }
 
-/// Renders the body from the spec's `haproxy_cfg` text or Jinja `template`, or else from its structured sections.
+/// Renders the body from the spec's `haproxy_cfg` text or Jinja `template`, or else from its structured sections. Also
+/// returns the registry that resolves references to the spec's `files`.
 fn render_text(
     spec: &Spec,
     node: &NodeContext,
@@ -295,10 +292,10 @@ fn render_text(
     let frontends = spec.frontends.iter();
     let routed_backends = frontends.flat_map(Frontend::backends).collect();
     let mut backends = Vec::new();
-    let previous = previous
+    let previous_rendered_backends = previous
         .into_iter()
         .flat_map(|previous| previous.backends.iter());
-    let previous_backends: BTreeMap<_, _> = previous
+    let previous_backends: BTreeMap<_, _> = previous_rendered_backends
         .map(|previous| (previous.name.as_str(), previous))
         .collect();
     // HAProxy's `agent-check` (unrelated to hafleet's agent) lets a server set its own weight and state.
@@ -338,7 +335,7 @@ fn render_text(
     let mut built = lines.finish().map_err(Diagnostics)?;
     let file_registry = std::mem::take(&mut built.file_registry);
     let frontends = spec.frontends.iter();
-    // A `maxconn` in a raw line overrides the field.
+    // Record each frontend's `maxconn` field, unless a `maxconn` in a raw line overrides it.
     let frontends =
         frontends.filter(|frontend| !frontend.raw.iter().any(|line| line.contains("maxconn")));
     let limits = frontends.filter_map(|frontend| Some((frontend.name.clone(), frontend.maxconn?)));

@@ -87,8 +87,8 @@ impl<'a> RouteRun<'a> {
         maps: &[RenderedMap; 3],
         backends: &BTreeSet<&str>,
     ) {
-        // HAProxy does not validate backend names in maps, and hafleet knows only the backends under `backends`. A rule
-        // that never matches makes HAProxy check that each other backend exists.
+        // HAProxy does not validate backend names in maps, and hafleet knows only the backends under `backends`. For
+        // each backend from `raw` text, a rule that never matches makes HAProxy check that it exists.
         let raw_targets = self
             .indexed()
             .filter(|(_, route)| !backends.contains(route.backend.as_str()));
@@ -112,6 +112,7 @@ impl<'a> RouteRun<'a> {
     ) {
         let has_host = self.routes.iter().any(|route| route.host.is_some());
         let matches_only_host_and_path = self.routes.iter().all(Route::matches_only_host_and_path);
+        // Routes that match only on host and path are rendered as rules if their maps would be too large.
         let needs_host = mode == Mode::Http && (has_host || matches_only_host_and_path);
         // This rule never matches. It only stores the host in a variable, for the rules that follow.
         if needs_host && let Some(first_route) = self.routes.first() {
@@ -124,9 +125,10 @@ impl<'a> RouteRun<'a> {
         }
         for (index, route) in self.indexed() {
             let path = format!("{}[{index}]", self.path);
-            let clients = (!route.networks.is_empty())
+            let client_networks = (!route.networks.is_empty())
                 .then(|| frontend_maps.add_networks(&format!("route:{index}"), &route.networks));
-            // An SNI route needs one rule per sample fetch. Other routes loop once, with a value that is not used.
+            // An SNI route needs one rule per sample fetch. Other routes need one rule, so they get one unused
+            // placeholder.
             let fetches: &[&'static str] = match &route.sni {
                 Some(_) => &sni_fetches.0,
                 None => &["if"],
@@ -139,8 +141,8 @@ impl<'a> RouteRun<'a> {
                     None => line,
                 };
                 let line = append_request_conditions(line, &path, route);
-                let line = match &clients {
-                    Some(clients) => clients.append_condition(line, ListMembership::In),
+                let line = match &client_networks {
+                    Some(client_networks) => client_networks.append_condition(line, ListMembership::In),
                     None => line,
                 };
                 let line = match route.share {
@@ -196,8 +198,9 @@ fn append_value_condition<'l>(
     }
 }
 
-/// Appends a condition that matches `percent` of the requests: it draws a number below 100, and tests whether `percent`
-/// minus that number is positive. `percent` is stored in a map, and each route draws independently.
+/// Appends a condition that matches `percent` of the requests. It draws a number below 100, randomly or by hashing the
+/// client address, and tests whether `percent` minus that number is positive. `percent` is stored in a map, and each
+/// route draws independently.
 fn append_percentage<'l>(
     line: Line<'l>,
     route_index: usize,

@@ -113,7 +113,6 @@ pub(crate) fn client_connection_counts(processes: &[ProcessId]) -> Vec<u32> {
     counts.collect()
 }
 
-/// Parses the ephemeral port range, falling back to the kernel's default.
 fn parse_ephemeral_ports(range: &str) -> RangeInclusive<u16> {
     let mut bounds = range.split_whitespace().map(str::parse);
     match (bounds.next(), bounds.next()) {

@@ -268,7 +268,8 @@ fn every_example_applies_and_serves_requests() {
             }
             home.write_certificate("any.pem", "any");
             let _servers = HttpServers::start(&home, &spec);
-            // Servers start before the first health check. Those of `postgres` share HAProxy's port, and start later.
+            // Start servers before the first health check. Those of `postgres` share HAProxy's port, so they start
+            // after HAProxy.
             if name != "postgres" {
                 start_tcp_servers(&spec);
             }

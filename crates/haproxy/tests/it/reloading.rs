@@ -113,7 +113,7 @@ struct TrafficOutcome {
     successes: u64,
 }
 
-/// Reloads five times, with the handover method `choice`, while clients send requests.
+/// Reloads five times under traffic. `choice` selects the *handover*: how the new process takes over the ports.
 async fn reload_under_traffic(choice: HandoverChoice) -> TrafficOutcome {
     let home = Home::new();
     let mut settings = home.settings();

@@ -43,6 +43,7 @@ fn lb_record(part: &Part, dependencies: &Dependencies) -> Value {
         ("zone", &node.zone),
         ("address", &node.address),
         ("agent_version", &node.agent_version),
+        // The newest spec revision that the node has stored.
         ("held_revision", &node.held_revision),
         ("applied_revision", &node.applied_revision),
         ("applied_endpoints", &node.applied_endpoints),
@@ -158,7 +159,7 @@ fn row_fields(row: Row<'_>, record_name: &str) -> Fields {
     fields
 }
 
-/// Yields a value under its name and, if the field was renamed, under its alias.
+/// Yields a value under its name and its `alias`, which is the field's name in other HAProxy versions.
 fn with_alias(name: &str, alias: Option<&str>, value: Value) -> impl Iterator<Item = (Key, Value)> {
     let alias = alias.map(|alias| (key(alias), value.clone()));
     [(key(name), value)].into_iter().chain(alias)

@@ -126,6 +126,7 @@ pub(crate) struct ProcessConfig {
     pub(crate) detection_timeout: Millis,
     /// A number that identifies this process among those of all nodes. Unlike the generation, it is never stored.
     pub(crate) epoch: u64,
+    /// Enables a deliberate bug, to test that the simulation detects it.
     pub(crate) injector: FlawInjector,
     pub(crate) has_revocation_list: bool,
     pub(crate) is_traced: bool,
@@ -146,6 +147,7 @@ pub(crate) struct NodeProcess {
     /// The term in which this leader last brought each document up to date from a quorum.
     prepared_terms: [Option<Term>; KINDS.len()],
     writes: [Option<ActiveWrite>; KINDS.len()],
+    /// The schedule on which each document's missed revisions are fetched from peers.
     repairs: Vec<RepairState>,
     fetches: [Option<RevisionFetch>; KINDS.len()],
     /// Schedules the fetching of conflicts from peers.
@@ -363,14 +365,14 @@ impl NodeProcess {
         self.view = Arc::new(view);
     }
 
-    /// Returns whether this node is not yet a confirmed member of the fleet.
+    /// Returns whether this node has not been *admitted* yet, that is, confirmed as a member of the fleet.
     pub(crate) fn is_unadmitted(&self) -> bool {
         self.view
             .local_member()
             .is_none_or(|member| member.report.is_new)
     }
 
-    /// Handles a request with an implausible term from `caller`.
+    /// Simulates a request from `caller` that carries [`IMPLAUSIBLE_TERM`], which the node must not store (I12).
     pub(crate) fn receive_implausible_term(&mut self, caller: usize) {
         if self.config.injector.accepts_implausible_terms() {
             self.store_implausible_term();
@@ -420,7 +422,7 @@ impl NodeProcess {
         });
     }
 
-    /// Fails `call` with a timeout if it is still pending.
+    /// Fails `call` if it is still pending. The error reports `FETCH_TIMEOUT`, whatever the call's own timeout was.
     pub(crate) fn on_timeout(&mut self, call: u64) {
         self.on_reply(
             call,
@@ -428,7 +430,6 @@ impl NodeProcess {
         );
     }
 
-    /// Passes the result of `call` to the operation that is waiting for it.
     pub(crate) fn on_reply(&mut self, call: u64, reply: Reply) {
         let Some(pending) = self.calls.remove(&call) else {
             return;
@@ -569,11 +570,11 @@ impl NodeProcess {
     }
 
     pub(super) fn on_revocations_reply(&mut self, id: NodeId, reply: Reply) {
-        let result = reply.and_then(|result| match result {
+        let response = reply.and_then(|response| match response {
             Response::Revocations(has_list) => Ok(has_list),
             _ => Err(unexpected_response()),
         });
-        if let Ok(has_list) = result {
+        if let Ok(has_list) = response {
             self.has_revocation_list |= has_list;
             self.revocation_query
                 .record_response(id, self.config.clock.now());
