@@ -143,7 +143,6 @@ impl Node {
             .collect()
     }
 
-    /// Waits until the node has exactly one HAProxy process, and returns it.
     pub fn wait_single_haproxy(&self) -> Process {
         wait_for(
             "the node has exactly one HAProxy process",
@@ -155,12 +154,10 @@ impl Node {
         )
     }
 
-    /// Returns the last `lines` lines of the agent's log.
     pub fn log_tail(&self, lines: usize) -> String {
         log_tail(&self.settings.log_path(), lines)
     }
 
-    /// Waits until the agent's log contains `fragment`.
     pub fn wait_logged(&self, fragment: &str) {
         let timeout = Duration::from_secs(30);
         wait_for("the agent logs the expected message", timeout, || {

@@ -69,14 +69,12 @@ pub struct Observation {
     pub is_majority_connected: bool,
 }
 
-/// A node's role in the election.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Role {
-    /// This node leads the given term.
     Leader(Term),
-    /// The given node leads the given term.
     Follower(NodeId, Term),
-    /// No leader is known yet, or this node is about to claim or resume leadership.
+    /// No leader is known yet, or this node is about to claim or resume leadership. This is broader than `is_settling`,
+    /// which only means that a node has recently started or stalled.
     Settling { reason: &'static str },
     /// No leader is known, and this node is ineligible.
     Unfit { reason: String },
@@ -92,7 +90,6 @@ pub enum Decision {
     StepDown,
 }
 
-/// One node's election state.
 #[derive(Debug)]
 pub struct Leadership {
     local_id: NodeId,
@@ -197,7 +194,8 @@ impl Leadership {
         })
     }
 
-    /// Returns whether to start a succession attempt because no leader is reachable.
+    /// Returns whether to start a succession attempt: this node could lead, and has known a leader but now reaches
+    /// none.
     ///
     /// The caller must call this after each [`Leadership::observe`], and pass the attempt's result to
     /// [`Leadership::on_succession_finished`].
@@ -284,6 +282,7 @@ impl Leadership {
             self.timing.election_delay
         };
         self.stale_until = self.stale_until.max(Some(now + recovery_delay));
+        // Restart any vacancy, because this node could not have seen a claim during the stall.
         self.vacant_since = self.vacant_since.map(|_| now);
     }
 
@@ -354,8 +353,8 @@ impl Leadership {
             return Decision::NoChange;
         }
         // Nodes claim in ID order: each waits one extra delay for every peer with a lower ID. A settling peer would
-        // miss its turn, so it is not counted. It is still counted if all nodes have responded, because it may then
-        // claim early too, or if this node was itself settling during the vacancy, as in a newly started fleet.
+        // miss its turn, so it is skipped, with two exceptions. If all nodes have responded, that peer may claim early
+        // too. If this node was itself settling during the vacancy, as in a newly started fleet, it also waits.
         let was_settled = !self.is_settling(now) && vacant_since >= self.settled_at;
         let skip_settling = was_settled && !observation.have_all_responded;
         let contenders = observation.peers.iter().filter(|peer| {
@@ -387,7 +386,8 @@ impl Leadership {
         let Some(unreachable_since) = self.leader_unreachable_since(now, observation) else {
             return (due, reason);
         };
-        // The connection may have failed long ago, so also require a vacancy of half of `unreachable_delay`.
+        // Claim earlier if a majority has lost the leader. The connection may have failed long ago, so also require
+        // leadership to have been vacant for half of `unreachable_delay`.
         let unreachable_delay = self.timing.unreachable_election_delay;
         let early_due =
             (unreachable_since + unreachable_delay).max(vacant_since + unreachable_delay / 2);

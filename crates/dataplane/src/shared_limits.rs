@@ -34,7 +34,7 @@ impl SharedLimits {
         }
     }
 
-    /// Returns the number of load balancers in service, always including this one.
+    /// Returns the number of load balancers in service, by which limits are divided. It always includes this one.
     pub fn share_count(&self) -> u32 {
         let view = Arc::clone(&self.view.borrow());
         count_and_remember(&view, &self.overrides, &self.last_count)
@@ -94,7 +94,8 @@ fn count_and_remember(view: &View, overrides: &OverridesCache, last_count: &Atom
     current
 }
 
-/// Counts the live, undrained members, and always this node. Removed nodes and witnesses (no HAProxy) do not count.
+/// Counts the live, undrained members, and always this node. Witnesses (no HAProxy) and removed nodes (for which
+/// `is_counted` is false) are skipped.
 ///
 /// Without a leader, the view is unreliable, so the `previous` count is returned. If there is none (`NO_COUNT`), all
 /// non-witness members and unreached seeds count: an agent that has just started must not claim the whole limit.

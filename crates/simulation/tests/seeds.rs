@@ -1,4 +1,4 @@
-//! Runs a few hundred seeds, and the regression seeds of past bugs.
+//! Runs the simulation with a few hundred RNG seeds, and with the seeds that exposed past bugs.
 
 use std::thread;
 
@@ -119,10 +119,8 @@ fn simulation_is_deterministic() {
     }
 }
 
-/// Nodes 3 and 4 join the leader, node 0, at the moment when it is partitioned from nodes 1 and 2. The fleet's members
-/// are still nodes 0 to 2, so the leader's side must not have a quorum.
-///
-/// The plan is written out because a seed stops reproducing its fault when the simulation changes.
+/// The plan is written out because a seed stops reproducing its fault when the simulation changes. Sets of nodes are
+/// bit masks, and times are in milliseconds.
 #[test]
 fn joining_nodes_do_not_give_a_minority_a_quorum() {
     let majority = (1 << 1) | (1 << 2);

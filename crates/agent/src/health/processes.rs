@@ -50,6 +50,7 @@ fn haproxy_down_problem(report: &NodeReport, level: Level) -> Problem {
     }
 }
 
+/// Reports a crash loop. In the node's report, `ends` describes the recent exits, and `how` is the last exit status.
 fn repeated_exits_problem(report: &NodeReport, level: Level) -> Option<Problem> {
     let exits = report.data_plane.ends.as_ref()?;
     let last_exit = match exits.how.as_str() {
@@ -102,7 +103,7 @@ pub(crate) fn outdated_haproxy_problem<'a>(
 }
 
 impl HealthSnapshot<'_> {
-    /// Reports a fleet with no load balancer in service, then the HAProxy problems of each node.
+    /// Reports a fleet in which drains leave no load balancer in service, then the HAProxy problems of each node.
     pub(super) fn haproxy_problems(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
         let balancers: Vec<_> = self.live_balancers().collect();
@@ -202,7 +203,7 @@ impl HealthSnapshot<'_> {
                 ..problem("own-configuration", level, sentence)
             });
         }
-        let newest = self.spec?.stamp.revision;
+        let newest_revision = self.spec?.stamp.revision;
         if let ApplyState::Failed {
             revision,
             error,
@@ -240,7 +241,7 @@ impl HealthSnapshot<'_> {
         let written_at_ms = self.spec?.written_at_ms;
         let spec_age_ms = self.now_ms.saturating_sub(written_at_ms);
         let running = report.apply.running();
-        (running != Some(newest) && spec_age_ms > MAX_APPLY_LAG_MS).then(|| {
+        (running != Some(newest_revision) && spec_age_ms > MAX_APPLY_LAG_MS).then(|| {
             let state = running.map_or("runs no spec".to_owned(), |running| {
                 format!("still runs spec {running}")
             });
@@ -251,7 +252,7 @@ impl HealthSnapshot<'_> {
                     "node-behind",
                     Level::Warning,
                     format!(
-                        "{id} {state}; {newest} is {} old",
+                        "{id} {state}; {newest_revision} is {} old",
                         format_duration_ms(spec_age_ms)
                     ),
                 )

@@ -218,7 +218,7 @@ fn crls_are_fetched_from_peers_that_may_have_missing_ones() {
         }
         local.revocations()
     });
-    let mut merged = BTreeSet::new();
+    let mut merged_digests = BTreeSet::new();
     let source_count = |local: &Revocations, peer: &Revocations, merged: &BTreeSet<Digest>| {
         crl_sources(
             &view_with_peer(peer, PeerReports::NumbersAndDigests),
@@ -227,21 +227,21 @@ fn crls_are_fetched_from_peers_that_may_have_missing_ones() {
         )
         .len()
     };
-    assert_eq!(source_count(&none, &lb3, &merged), 1);
-    assert_eq!(source_count(&lb3, &none, &merged), 0);
-    assert_eq!(source_count(&lb3, &lb3, &merged), 0);
-    // The numbers are equal, but the digests differ.
-    assert_eq!(source_count(&lb3, &lb4, &merged), 1);
-    assert_eq!(source_count(&lb3, &both, &merged), 1);
+    assert_eq!(source_count(&none, &lb3, &merged_digests), 1);
+    assert_eq!(source_count(&lb3, &none, &merged_digests), 0);
+    assert_eq!(source_count(&lb3, &lb3, &merged_digests), 0);
+    // The CRL numbers are equal, but the digests of the CRLs differ.
+    assert_eq!(source_count(&lb3, &lb4, &merged_digests), 1);
+    assert_eq!(source_count(&lb3, &both, &merged_digests), 1);
     // A digest that was already merged is not fetched again, even though the local digest differs.
-    merged.extend(lb3.digests().into_values());
-    assert_eq!(source_count(&both, &lb3, &merged), 0);
-    // A peer that reports only numbers is queried only if its number is higher.
+    merged_digests.extend(lb3.digests().into_values());
+    assert_eq!(source_count(&both, &lb3, &merged_digests), 0);
+    // A peer that reports no digests is queried only if its CRL number is higher than the local one.
     assert_eq!(
         crl_sources(
             &view_with_peer(&lb3, PeerReports::NumbersOnly),
             &none,
-            &merged
+            &merged_digests
         )
         .len(),
         1
@@ -250,7 +250,7 @@ fn crls_are_fetched_from_peers_that_may_have_missing_ones() {
         crl_sources(
             &view_with_peer(&lb4, PeerReports::NumbersOnly),
             &lb3,
-            &merged
+            &merged_digests
         )
         .len(),
         0

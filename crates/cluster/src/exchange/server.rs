@@ -84,7 +84,8 @@ impl Peer for PeerService {
         Ok(Response::new(stream))
     }
 
-    /// Promises the term to the calling leader. Returns the *head* (newest revision ID) of each kind the caller knows.
+    /// Promises the term to the calling leader. Returns the *head* (newest revision ID) of each document, except for
+    /// document kinds that the caller does not know.
     async fn heads(
         &self,
         request: Request<proto::HeadsRequest>,
@@ -150,15 +151,15 @@ impl Peer for PeerService {
                 "the first part must be the document",
             ));
         };
-        let (mut attachments, mut bytes) = (Vec::new(), 0);
+        let (mut attachments, mut total_bytes) = (Vec::new(), 0);
         while let Some(part) = parts.message().await? {
             let Some(Content::Text(text)) = part.content else {
                 return Err(Status::invalid_argument(
                     "every part after the first must be a file",
                 ));
             };
-            bytes += text.len();
-            if bytes > Attachments::MAX_BYTES {
+            total_bytes += text.len();
+            if total_bytes > Attachments::MAX_BYTES {
                 let message = format!("the attached files exceed {} bytes", Attachments::MAX_BYTES);
                 return Err(Status::invalid_argument(message));
             }
@@ -314,6 +315,7 @@ impl PeerService {
                 "the opening's address is not in the certificate",
             ));
         }
+        // Another agent uses this node's ID. Record its address so that the duplicate can be reported.
         if self.links.is_self(&caller) {
             self.links.duplicates.record(address);
             return Err(Status::already_exists(format!(

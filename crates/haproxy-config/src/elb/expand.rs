@@ -231,9 +231,9 @@ fn build_frontend(spec: &Spec, port: u16, positions: &[ListenerPosition]) -> Fro
 
 fn build_backend(spec: &Spec, position: ListenerPosition) -> Backend {
     let (balancer, listener) = position.resolve(spec);
-    let protocol = listener.instance_protocol();
+    let instance_protocol = listener.instance_protocol();
     let is_http = listener.protocol.is_http();
-    let tls = protocol.is_tls().then_some(ServerTls {
+    let server_tls = instance_protocol.is_tls().then_some(ServerTls {
         verify: false,
         ca: None,
         server_name: None,
@@ -254,7 +254,7 @@ fn build_backend(spec: &Spec, position: ListenerPosition) -> Backend {
         weight: Server::DEFAULT_WEIGHT,
         backup: false,
         maxconn: None,
-        tls: tls.clone(),
+        tls: server_tls.clone(),
         send_proxy,
         send_proxy_v2: false,
         check: true,
@@ -278,12 +278,12 @@ fn build_backend(spec: &Spec, position: ListenerPosition) -> Backend {
             None => {}
         }
     }
-    let ec2_sources = |source: Ec2Source| {
+    let with_subnet_exclusion = |source: Ec2Source| {
         let source = Ec2Source {
             port: Some(listener.instance_port),
             ..source
         };
-        // Instances in `except_subnets` get weight 0. Their source comes first, because the first match wins.
+        // Weight 0 marks instances in `except_subnets` as excluded. Their source is first, as the first match wins.
         let excluded_subnets_source = (!balancer.except_subnets.is_empty()).then(|| {
             let subnets = ("subnet-id".to_owned(), balancer.except_subnets.clone());
             Ec2Source {
@@ -304,13 +304,13 @@ fn build_backend(spec: &Spec, position: ListenerPosition) -> Backend {
     };
     ec2_ids.sort();
     let by_id = ec2_ids.chunks(MAX_FILTER_VALUES).flat_map(|chunk| {
-        ec2_sources(Ec2Source {
+        with_subnet_exclusion(Ec2Source {
             filters: [("instance-id".to_owned(), chunk.to_vec())].into(),
             ..Ec2Source::default()
         })
     });
     let by_group = balancer.auto_scaling_group.iter().flat_map(|group| {
-        ec2_sources(Ec2Source {
+        with_subnet_exclusion(Ec2Source {
             auto_scaling_groups: vec![group.clone()],
             ..Ec2Source::default()
         })
@@ -328,8 +328,8 @@ fn build_backend(spec: &Spec, position: ListenerPosition) -> Backend {
             check: Some(seconds(check.timeout)),
             ..Timeouts::default()
         },
-        health_check: check.target().map(|(protocol, port, path)| HealthCheck {
-            check_type: match protocol.is_http() {
+        health_check: check.target().map(|(check_protocol, port, path)| HealthCheck {
+            check_type: match check_protocol.is_http() {
                 true => HealthCheckType::Http,
                 false => HealthCheckType::Tcp,
             },
@@ -337,15 +337,15 @@ fn build_backend(spec: &Spec, position: ListenerPosition) -> Backend {
             method: None,
             host: None,
             user: None,
-            expect_status: protocol.is_http().then(|| "200".to_owned()),
+            expect_status: check_protocol.is_http().then(|| "200".to_owned()),
             interval: seconds(check.interval),
             rise: check.healthy_threshold,
             fall: check.unhealthy_threshold,
             slow_start: None,
             port: Some(port).filter(|port| *port != listener.instance_port),
-            // By default, a check uses TLS if the server does and the check uses its port. `tls` overrides that.
-            tls: (protocol.is_tls() != (tls.is_some() && port == listener.instance_port))
-                .then_some(protocol.is_tls()),
+            // By default, a check uses TLS if it uses the port of a TLS server. Set `tls` only to override that.
+            tls: (check_protocol.is_tls() != (server_tls.is_some() && port == listener.instance_port))
+                .then_some(check_protocol.is_tls()),
         }),
         drain_timeout: balancer
             .attributes
@@ -354,7 +354,7 @@ fn build_backend(spec: &Spec, position: ListenerPosition) -> Backend {
         cookie,
         sources: by_id.chain(by_group).collect(),
         discovered: DiscoveredServers {
-            tls: tls.clone(),
+            tls: server_tls.clone(),
             send_proxy,
             ..DiscoveredServers::default()
         },

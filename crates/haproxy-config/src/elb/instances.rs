@@ -228,7 +228,6 @@ fn retain_allowed_instances(
     }
 }
 
-/// Returns the listeners, keyed by the name of their backend.
 fn listeners_by_backend(spec: &Spec) -> BTreeMap<String, (&LoadBalancer, &Listener)> {
     let balancers = spec.load_balancers.iter();
     let listeners = balancers.flat_map(|balancer| {

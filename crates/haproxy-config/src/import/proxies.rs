@@ -65,7 +65,8 @@ fn split_lines<'t>(section: &Section<'t>) -> Vec<(&'t str, Vec<String>)> {
         .collect()
 }
 
-/// Converts a frontend. The note reports binds that stay raw or lose names. An error says why the section stays raw.
+/// Returns a frontend's spec value, and a note for the user if binds stay raw or lose their names. An error is the
+/// reason why the whole section stays raw.
 pub(super) fn convert_frontend(
     section: &Section<'_>,
     inherited: &InheritedSettings,
@@ -142,7 +143,7 @@ pub(super) fn convert_frontend(
     Ok((finish_section(fields, timeouts, raw), note))
 }
 
-/// Converts a backend. The note reports servers that stay raw. An error is the reason why the whole section stays raw.
+/// Like [`convert_frontend`], but for a backend. The note reports servers that stay raw.
 pub(super) fn convert_backend(
     section: &Section<'_>,
     inherited: &InheritedSettings,
@@ -274,6 +275,7 @@ impl ServerFields {
                 return Err("their health checks differ or some have none, but structured servers share one check per backend".to_owned());
             }
             let server_cookie = server.options.get("cookie");
+            // The spec gives each server its name as cookie value if the backend has a cookie, and otherwise none.
             if server_cookie != cookie.map(|_| &server.name) {
                 return Err(format!(
                     "the `cookie` of server {} differs from its name, so its sticky sessions would be lost",
@@ -282,6 +284,7 @@ impl ServerFields {
             }
         }
         self.cookie = cookie.and_then(|line| cookie_field(&split_literal(line)));
+        // Equal weights can be left out, unless they are 0, which stops traffic.
         let write_weights = self.always_write_weights
             || first.weight() == 0
             || servers

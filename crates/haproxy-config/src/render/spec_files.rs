@@ -31,7 +31,6 @@ struct Content {
     is_known_valid: bool,
 }
 
-/// How HAProxy uses a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FilePurpose {
     /// A map or ACL list, whose entries can be changed at runtime.
@@ -142,9 +141,9 @@ pub(super) struct FileRegistry {
 
 impl FileRegistry {
     pub(super) fn for_spec(spec: &Spec) -> Self {
-        let registry = spec.files.keys().map(|name| (name.clone(), None));
+        let purposes = spec.files.keys().map(|name| (name.clone(), None));
         Self {
-            purposes: registry.collect(),
+            purposes: purposes.collect(),
         }
     }
 
@@ -255,7 +254,7 @@ impl FileRegistry {
 
 fn may_run_lua(text: &str) -> bool {
     let lines = text.lines().map(str::trim_start);
-    // A fast filter for lines that could start with `lua-load`. A `$` counts, because a variable may expand to it.
+    // Parse only lines that could start with `lua-load`, even if it is quoted, escaped or comes from a variable.
     let mut lines = lines.filter(|line| line.starts_with(['l', '"', '\'', '\\', '$']));
     lines.any(|line| {
         let first = split(line).into_iter().next().unwrap_or_default();
@@ -268,7 +267,8 @@ fn may_run_lua(text: &str) -> bool {
 fn quoted_path_after(before: &str, name: &str) -> String {
     let path = spec_file_path(name);
     let (outer_quote, last_char) = (open_quote(before), before.chars().next_back());
-    // A converter's argument is parsed again and ends at a comma, so it needs inner quotes. `set-map(…)` needs none.
+    // A converter's argument is parsed again and ends at a comma, so it needs inner quotes. The arguments of actions
+    // such as `set-map(…)` and `add-acl(…)` need none.
     let follows_escaped_quote = before.ends_with("\\\"") || before.ends_with("\\'");
     let is_inner_quote = |last_char| "\"'".contains(last_char) && outer_quote != Some(last_char);
     let has_inner_quotes = follows_escaped_quote || last_char.is_some_and(is_inner_quote);

@@ -170,12 +170,12 @@ fn paste_artifact_hint(line: &str) -> Option<String> {
 /// script that is named last is at fault.
 fn locate_in_spec_file(message: &str, rendered: &RenderedConfig) -> Option<Diagnostic> {
     let candidates = rendered.file_names().filter_map(|name| {
-        let (before, digits) = match message.split_once(&format!(" of file '{name}'")) {
+        let (before, from_line_number) = match message.split_once(&format!(" of file '{name}'")) {
             Some((before, _)) => before.rsplit_once(" at line ")?,
             None => message.split_once(&format!("{name}:"))?,
         };
-        let end = digits.find(|c: char| !c.is_ascii_digit());
-        let (line, after) = digits.split_at(end.unwrap_or(digits.len()));
+        let end = from_line_number.find(|c: char| !c.is_ascii_digit());
+        let (line, after) = from_line_number.split_at(end.unwrap_or(from_line_number.len()));
         let line: usize = line.parse().ok()?;
         let detail = match after.trim_start_matches([':', ' ']) {
             "" => before.rsplit(" : ").next()?,

@@ -18,7 +18,6 @@ use crate::options::Target;
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// A connection to one agent, through which `pki` commands reach the fleet.
 pub(super) struct PkiClient {
     client: Client,
 }
@@ -29,7 +28,7 @@ impl PkiClient {
         Ok(Self { client })
     }
 
-    /// Fetches the agent's active CRLs from the CA `ca_id`, in DER.
+    /// Fetches the agent's active CRLs from the CA `ca_id`, in DER: the latest `list`, then `others` still in force.
     pub(super) async fn fetch_crls(&mut self, ca_id: &CaId) -> Result<Vec<Vec<u8>>, Failure> {
         let ca_id = ca_id.to_string();
         let request = self
@@ -73,7 +72,7 @@ impl PkiClient {
         record.unwrap_or_default().admissions
     }
 
-    /// Cancels the unused join tokens of the revoked `users`, and reports whom they admitted.
+    /// Cancels the unused join tokens that the revoked `users` created, and reports who joined with their other tokens.
     pub(super) async fn cancel_tokens_and_report(
         &mut self,
         users: &[UserName],

@@ -1,5 +1,6 @@
-//! Measures the false-alarm rate by replaying whole rollouts over recorded counters. Nothing changed during the recording, so every
-//! failed or retried rollout is a false alarm.
+//! Measures the false-alarm rate by replaying whole rollouts over recorded counters. Nothing changed during the
+//! recording, so every failure or retry is a false alarm. In a *retry*, the analysis reverts the canary and then
+//! applies the candidate to it again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -101,7 +102,7 @@ impl Replay {
     fn run(&self, seed: u64) -> Outcome {
         let mut rng = StdRng::seed_from_u64(seed);
         let start = rng.random_range(MIN_HISTORY_SECS..self.samples.len() - MAX_REPLAY_SECS);
-        let (node, has_peers) = (rng.random_range(0..NODES), rng.random_bool(0.5));
+        let (canary_index, has_peers) = (rng.random_range(0..NODES), rng.random_bool(0.5));
         let scope = &self.scopes[rng.random_range(0..self.scopes.len())];
         let defaults = RolloutRules::default();
         let rules = AnalysisRules {
@@ -111,18 +112,17 @@ impl Replay {
             accepted: BTreeSet::new(),
         };
         let baselines = [(
-            self.node_ids[node].clone(),
-            self.monitor(node, start).baseline(),
+            self.node_ids[canary_index].clone(),
+            self.monitor(canary_index, start).baseline(),
         )];
         let mut canary = Canary::new(Arc::new(scope.clone()), rules, baselines.into());
         let (mut outcome, mut is_candidate) = (Outcome::default(), true);
         for (second, (now, samples)) in self.samples.iter().enumerate().skip(start) {
-            // Without peers, the analysis sees only the canary.
-            let polled = (0..NODES).filter(|other| has_peers || *other == node);
+            let polled = (0..NODES).filter(|other| has_peers || *other == canary_index);
             let observations: BTreeMap<_, _> = polled
                 .map(|other| {
                     let observation = Observation::Running {
-                        is_candidate: other == node && is_candidate,
+                        is_candidate: other == canary_index && is_candidate,
                         sample: samples[other].clone(),
                         degraded: Vec::new(),
                     };
@@ -134,13 +134,13 @@ impl Replay {
                     outcome.failure = Some(format!("at {start} s: {reason}"));
                     break;
                 }
-                // The analysis reverts the canary or retries the candidate on it.
+                // `Suspend` reverts the canary, and `Retry` applies the candidate again. Both count as a retry.
                 Some(action) => {
                     (outcome.was_retried, is_candidate) = (true, action == CanaryAction::Retry);
                 }
                 None if matches!(canary.progress(*now).assessment, Assessment::Done(_)) => {
                     outcome.failure = has_peers
-                        .then(|| self.last_wave_failure(node, second, scope))
+                        .then(|| self.last_wave_failure(canary_index, second, scope))
                         .flatten();
                     break;
                 }
@@ -150,7 +150,7 @@ impl Replay {
         outcome
     }
 
-    /// Returns the monitor of `node` with its history up to `second`.
+    /// Returns a monitor that has sampled `node` every `IDLE_INTERVAL` seconds up to `second`.
     fn monitor(&self, node: usize, second: usize) -> Monitor {
         let (mut monitor, is_canary) = (Monitor::default(), false);
         let history = &self.samples[second.saturating_sub(MAX_HISTORY_SECS)..=second];
