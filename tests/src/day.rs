@@ -1,5 +1,4 @@
-//! A day's worth of spec changes to a fleet with 60 services, as deployments, autoscalers and operators would make
-//! them.
+//! A day's worth of spec changes to a fleet with 60 services, as deployments, autoscalers and operators make them.
 //!
 //! The seed is fixed, so that versions can be compared on the same sequence. About 57% of the changes replace, add or
 //! remove a server, 15% change a weight, 12% a route, 8% a limit, 7% add or remove a service, and 1% change a timeout.
@@ -76,26 +75,26 @@ impl DailyChanges {
              maxconn: {}\n  timeouts: {{client: {}s}}\n  routes:\n",
             self.frontend_maxconn, self.timeout_secs
         );
-        let mut line =
+        let mut push_line =
             |line: String| writeln!(text, "{line}").expect("writing to a String cannot fail");
         for Service { name, paths, .. } in &self.services {
             let route = format!("host: {name}.example.com, backend: {name}");
             for path in paths {
-                line(format!("  - {{path_prefix: /v{path}, {route}}}"));
+                push_line(format!("  - {{path_prefix: /v{path}, {route}}}"));
             }
-            line(format!("  - {{{route}}}"));
+            push_line(format!("  - {{{route}}}"));
         }
-        line("backends:".to_owned());
+        push_line("backends:".to_owned());
         for service in &self.services {
             let limit = service
                 .server_maxconn
                 .map(|limit| format!(", maxconn: {limit}"));
             let limit = limit.unwrap_or_default();
             let servers = service.servers.iter().map(|Server { id: number, weight }| {
-                let (high, low) = (number / 250, number % 250 + 1);
-                format!("{{name: i{number}, address: 10.9.{high}.{low}, port: 8080, weight: {weight}{limit}}}")
+                let (third_octet, fourth_octet) = (number / 250, number % 250 + 1);
+                format!("{{name: i{number}, address: 10.9.{third_octet}.{fourth_octet}, port: 8080, weight: {weight}{limit}}}")
             });
-            line(format!(
+            push_line(format!(
                 "- {{name: {}, {}, servers: [{}]}}",
                 service.name,
                 service.settings,
@@ -157,8 +156,7 @@ impl DailyChanges {
                 "weight changed"
             }
             72..84 => {
-                // Removes the path with the same remainder modulo 3, or else adds one. A service thus has at most three
-                // paths.
+                // Limits a service to three paths: removes the path with the same remainder modulo 3, or else adds one.
                 match service.paths.iter().position(|path| path % 3 == random % 3) {
                     Some(index) => drop(service.paths.remove(index)),
                     None => service.paths.push(random),

@@ -61,8 +61,7 @@ pub fn without_comment(line: &str) -> &str {
     }
 }
 
-/// Splits a line into words as HAProxy does: drops the comment, removes quotes and resolves escapes. Variables are not
-/// expanded.
+/// Splits a line into words as HAProxy does: drops the comment and quotes, and resolves escapes but not variables.
 pub fn split(line: &str) -> Vec<String> {
     raw_words(line).map(unescape).collect()
 }
@@ -91,8 +90,7 @@ fn unescape(word: &str) -> String {
     unescaped
 }
 
-/// Consumes the escape sequence after a backslash, and appends its character to `word`. An unknown sequence keeps its
-/// backslash.
+/// Consumes the escape after a backslash, and appends its character to `word`. Unknown escapes keep the backslash.
 fn push_escape(word: &mut String, rest: &mut std::str::Chars<'_>) {
     let mut lookahead = rest.clone();
     let decoded = match lookahead.next() {

@@ -67,9 +67,9 @@ impl History {
             let entry = baseline.proxies.entry(proxy.clone());
             entry.or_insert_with(ProxyBaseline::unbounded).history += *counts;
         }
-        for (newer_buckets, bucket) in self.buckets.iter().rev().enumerate() {
+        for (age_in_buckets, bucket) in self.buckets.iter().rev().enumerate() {
             if bucket.seconds >= BUCKET_SECONDS {
-                baseline.update_minimums(bucket, newer_buckets < RATE_BUCKETS);
+                baseline.update_minimums(bucket, age_in_buckets < RATE_BUCKETS);
             }
         }
         baseline.set_recent(&self.recent.sum());
@@ -80,10 +80,11 @@ impl History {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct ProxyBaseline {
+    /// The total counts of all buckets.
     pub(crate) history: Counts,
     /// The counts of the *recent period*: the last seconds before the change.
     pub(crate) recent: Counts,
-    /// Requests served per second in that period.
+    /// Requests served per second in the recent period.
     pub(crate) rate: f64,
     /// The lowest request rate in the last minute.
     pub(crate) min_rate: f64,

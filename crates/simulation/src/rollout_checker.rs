@@ -40,7 +40,7 @@ pub(crate) struct RolloutChecker {
     /// When each rollout was rolled back, replaced or promoted.
     ended_at: BTreeMap<u64, Millis>,
     faults_end_at: Millis,
-    /// The highest revisions of the spec and of the overrides that a leader held when it committed a write.
+    /// The highest revisions that a leader held when it *committed* a write, which means that a quorum stored it.
     committed: Option<Heads>,
 }
 
@@ -86,7 +86,7 @@ impl RolloutChecker {
             .insert(write_id, (command.clone(), rollout_id));
     }
 
-    /// Records an acknowledged write, and the end of the rollout that it may cause. Checks it if it is a promotion.
+    /// Records an acknowledged write, and whether it ends a rollout. If the write promotes a candidate, checks I17.
     pub(crate) fn check_write(
         &mut self,
         write_id: u64,
@@ -244,14 +244,14 @@ impl RolloutChecker {
     ) -> CheckResult {
         for process in processes {
             let spec = process.documents.newest(DocumentKind::Spec);
-            let spec = spec.map(|spec| spec.revision_id().digest);
+            let spec_digest = spec.map(|spec_digest| spec_digest.revision_id().digest);
             let overrides = process.overrides();
             let Some(rollout) = &overrides.rollout else {
                 continue;
             };
             let cleanup_cutoff =
                 i64::try_from(now.saturating_sub(CLEANUP_LIMIT)).unwrap_or(i64::MAX);
-            let matches_spec = spec.is_some_and(|spec| rollout.patch_for(spec).is_some());
+            let matches_spec = spec_digest.is_some_and(|spec| rollout.patch_for(spec).is_some());
             let is_waiting = rollout.plan.is_none()
                 && matches_spec
                 && rollout.provenance.is_active(cleanup_cutoff);

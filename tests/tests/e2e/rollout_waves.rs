@@ -12,7 +12,8 @@ use hafleet_tests::{Fleet, wait_for};
 const EXIT_FAILED: i32 = 1;
 const EXIT_REJECTED: i32 = 3;
 
-/// Adds a two-wave rollout policy to `spec`, in which each wave is observed for `settle_seconds`.
+/// Adds a two-wave rollout policy to `spec`. Each wave is observed (`settle`) for `settle_seconds`, and waits equally
+/// long for enough traffic (`patience`).
 fn with_rollout_policy(spec: &str, settle_seconds: u32) -> String {
     format!(
         "{spec}rollout: {{waves: [1, 100%], settle: {settle_seconds}s, patience: {settle_seconds}s}}\n"
@@ -77,6 +78,7 @@ fn change_reaches_one_node_before_the_others() {
     assert_eq!(outcome.failed(), 0, "{outcome}");
     let history = fleet.client().run(&["spec", "history"]).expect_code(0);
     assert!(history.stdout.contains("a change"), "{history}");
+    // `taken_back` is the last rollback.
     assert_eq!(rollout(&fleet).taken_back, None);
 }
 

@@ -117,8 +117,7 @@ impl LeaderTask for ExpiryController {
     }
 }
 
-/// Returns why the rollout in `overrides` is stale, or `None` if `spec` is still the spec that the rollout started from
-/// or the result of promoting its candidate.
+/// Returns why the rollout is stale, or `None` if `spec` is the rollout's base spec or its promoted candidate.
 fn stale_rollout_reason(overrides: &Overrides, spec: Option<&Document>) -> Option<String> {
     let (rollout, spec) = (overrides.rollout.as_ref()?, spec?);
     let header = spec.header();
@@ -128,8 +127,7 @@ fn stale_rollout_reason(overrides: &Overrides, spec: Option<&Document>) -> Optio
     (!is_current).then(|| format!("{author} wrote spec {revision}"))
 }
 
-/// Removes the expired entries from `stored`, and a rollout that `spec` has made stale. Returns `None` if nothing
-/// changes.
+/// Removes expired entries, and a rollout that `spec` has made stale. Returns `None` if `stored` has neither.
 fn remove_expired(stored: &Overrides, spec: Option<&Document>) -> Option<OverridesUpdate> {
     let now_ms = now_ms();
     let all_nodes = stored.nodes.iter();
@@ -140,6 +138,7 @@ fn remove_expired(stored: &Overrides, spec: Option<&Document>) -> Option<Overrid
     let stale_reason = stale_rollout_reason(stored, spec);
     let ended_rollout =
         rollout.filter(|rollout| stale_reason.is_some() || !rollout.provenance.is_active(now_ms));
+    // In the released wording, "what X tried" is the rollout that X started, and "over" means expired.
     let expired = expired_nodes
         .map(|(node, _)| node.to_string())
         .chain(expired_servers.map(|(path, _)| path.to_string()))
@@ -209,7 +208,7 @@ mod tests {
             };
             Document::new(header, text).unwrap()
         };
-        let stored = |until_ms| Overrides {
+        let overrides_with_deadline = |until_ms| Overrides {
             rollout: Some(Arc::new(Rollout {
                 changes: vec![hafleet_model::rollout::SpecPatch::between("a", "b")],
                 given: hafleet_model::Digest::of(b"b"),
@@ -228,7 +227,7 @@ mod tests {
         // The rollout changes the spec "a" to "b", and `text` is the current spec. Returns `None` if the rollout
         // continues, and `Some(None)` if it ends without a rollback. `tried` is the record of the last rollback.
         let rollback_reason = |until_ms, text| {
-            let update = remove_expired(&stored(until_ms), Some(&spec(text)))?;
+            let update = remove_expired(&overrides_with_deadline(until_ms), Some(&spec(text)))?;
             assert_eq!(update.comment, "over: what ada (admin) tried");
             assert_eq!(update.overrides.rollout, None);
             Some(update.overrides.tried.map(|tried| tried.reason))

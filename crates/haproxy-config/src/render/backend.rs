@@ -1,4 +1,6 @@
 //! Renders a `backend` section: the balancing algorithm, the health check and the servers.
+//!
+//! The *signature* is the part of the configuration that cannot change at runtime. Changing it forces a reload.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,7 +18,7 @@ use super::server_keys::{ServerHashKey, derive_server_ids};
 use super::{HaproxyPlatform, global_defaults, strip, validate_name};
 use crate::render::AdminState;
 
-/// In a backend with at least this many servers, each server is written with the ID that HAProxy would assign. Without
+/// From this many servers in a backend, each server line specifies the ID that HAProxy would assign anyway. Without
 /// IDs, HAProxy compares all pairs of names, and takes seconds to start with 10,000 servers.
 const EXPLICIT_IDS_THRESHOLD: usize = 500;
 
@@ -54,8 +56,8 @@ impl RenderedBackend {
         u64::try_from(serving.count()).unwrap_or(u64::MAX)
     }
 
-    /// Returns whether this backend is dynamic and has the same server settings as `other`, apart from its name. No
-    /// other backend setting affects whether HAProxy accepts a server.
+    /// Returns whether this backend is dynamic and has the same server settings as `other`, ignoring the backend name.
+    /// No other backend setting affects whether HAProxy accepts a server.
     pub fn accepts_same_servers(&self, other: &Self) -> bool {
         let settings = ServerSettings {
             backend: Arc::clone(&other.server_settings.backend),
@@ -120,7 +122,7 @@ pub(super) fn write_backend(
         .end();
     }
     global_defaults::write_timeouts(lines, path, &backend.timeouts);
-    // Error page files are named after their owner. With one owner for all backends, equal pages can share a template.
+    // Error page files are named after their owner. A common owner lets backends with equal pages share a template.
     let page_owner = match context.platform.supports_dynamic_backends {
         true => "backends",
         false => &backend.name,
@@ -192,8 +194,7 @@ pub(super) fn write_backend(
     }
 }
 
-/// Returns the spec indices of the servers, sorted by server name. If only one server was appended, the `previous`
-/// order is reused.
+/// Returns the spec indices of the servers, sorted by name. Skips the sort if only one server was appended.
 fn indices_by_name(backend: &Backend, previous: Option<&RenderedBackend>) -> Vec<usize> {
     let servers = &backend.servers;
     let sort_key = |index: &usize| (servers.get(*index).map(|server| &server.name), *index);
@@ -241,7 +242,7 @@ fn write_servers(
         .filter(|previous| previous.server_settings == *settings);
     // IDs for consistent hashing depend on all other servers, so lines with such IDs cannot be reused.
     let previous = previous.filter(|_| hash_ids.is_empty());
-    let mut previous = previous
+    let mut cached_servers = previous
         .into_iter()
         .flat_map(|previous| &previous.servers)
         .peekable();
@@ -257,8 +258,8 @@ fn write_servers(
             !Arc::ptr_eq(&cached.source, source) && *cached.name < *source.name
         };
         // Both lists are sorted by name, so cached servers before this one no longer exist.
-        while previous.next_if(is_before).is_some() {}
-        let server = match previous.next_if(|cached| cached.source == *source) {
+        while cached_servers.next_if(is_before).is_some() {}
+        let server = match cached_servers.next_if(|cached| cached.source == *source) {
             Some(cached) => Arc::clone(cached),
             None => {
                 let preceding_server = rendered.last().map(Arc::as_ref);
@@ -341,8 +342,8 @@ pub fn algorithm(balance: &str) -> &str {
     balance.split([' ', '(']).next().unwrap_or_default()
 }
 
-/// Returns whether the algorithm supports weight changes at runtime. The other algorithms are static unless hashing is
-/// consistent (Configuration Manual, section 4.2, `balance`), and need a reload.
+/// Returns whether the algorithm supports weight changes at runtime (Configuration Manual, section 4.2, `balance`). A
+/// raw line may override the algorithm, in which case the result is `false`.
 fn has_dynamic_weights(backend: &Backend) -> bool {
     let algorithm = algorithm(&backend.balance);
     let is_overridden = backend
@@ -374,7 +375,7 @@ fn health_check_digest(check: &HealthCheck) -> Digest {
     Digest::of(text.as_bytes())
 }
 
-/// Writes the health check. If `can_toggle`, its lines are left out of the *signature*, whose changes force a reload.
+/// Writes the health check. If `can_toggle`, its lines are left out of the signature.
 fn write_health_check(lines: &mut Lines, path: &str, check: &HealthCheck, can_toggle: bool) {
     let end_line = |line: Line<'_>| {
         if can_toggle {

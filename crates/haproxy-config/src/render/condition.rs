@@ -97,8 +97,7 @@ impl<'a> Condition<'a> {
     }
 }
 
-/// Appends a condition that the path starts with none of `paths`, matching whole segments. The line must already have
-/// its `if`.
+/// Appends a condition that the path starts with none of `paths` (whole segments). The line must have its `if`.
 pub(super) fn except_paths<'l>(line: Line<'l>, paths: &[String]) -> Line<'l> {
     if paths.is_empty() {
         return line;

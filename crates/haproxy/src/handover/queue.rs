@@ -50,10 +50,10 @@ pub(super) struct SynQueue {
 }
 
 impl SynQueue {
-    /// Binds the queue number `first`, or the next free one. Fails if the kernel lacks NFQUEUE or denies access.
-    pub(super) fn open(first: u16) -> io::Result<Self> {
+    /// Binds the queue number `first_number`, or the next free one. Fails if the kernel lacks NFQUEUE or denies access.
+    pub(super) fn open(first_number: u16) -> io::Result<Self> {
         let mut last_error = io::Error::from(io::ErrorKind::AddrInUse);
-        for number in first..first.saturating_add(MAX_BIND_ATTEMPTS) {
+        for number in first_number..first_number.saturating_add(MAX_BIND_ATTEMPTS) {
             match bind(number) {
                 Ok(socket) => return Ok(Self { socket, number }),
                 Err(error) => last_error = error,
@@ -105,7 +105,7 @@ impl SynQueue {
 
     fn drain(&self) {
         let mut buffer = [0_u8; 4096];
-        // An overrun (ENOBUFS) is reported once and is harmless: the packets are still held.
+        // ENOBUFS reports once that notifications were lost. That is harmless: the packets are still held.
         loop {
             match rustix::net::recv(&self.socket, &mut buffer[..], RecvFlags::DONTWAIT) {
                 Ok(_) | Err(rustix::io::Errno::NOBUFS | rustix::io::Errno::INTR) => {}

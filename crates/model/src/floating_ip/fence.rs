@@ -1,11 +1,5 @@
-//! The rules that decide when a leader may move an Elastic IP (invariant I21).
-//!
-//! Two leaders can exist during a partition, and each sees the other's moves only through EC2. A leader with a quorum
-//! therefore waits briefly before it moves an address that another client has just moved. A leader without a quorum
-//! that sees such a move stops moving all addresses until it regains a quorum.
-//!
-//! A leader also renews *ownership records* in DNS, which are leases. Without a quorum, it must hold all of them, and
-//! must wait one lease TTL after both the loss of the quorum and the address's last change.
+//! A leader also renews *ownership records* in DNS, which are leases. Without a quorum, it may move an address only if
+//! it holds all of them, and a lease TTL has passed since both the loss of quorum and the address's last change.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -17,7 +11,7 @@ const FOREIGN_MOVE_HOLD: Duration = Duration::from_secs(10);
 /// How long EC2 may report the association from before a move (Amazon EC2 Developer Guide, "Eventual consistency").
 const MAX_STALENESS: Duration = Duration::from_secs(10);
 
-/// The Elastic IP associations (links to instances, identified by `A`) that a leader has observed during its term.
+/// Decides when a leader may move each Elastic IP. `A` identifies an *association*, an address's link to an instance.
 #[derive(Debug)]
 pub struct Fence<A> {
     addresses: BTreeMap<String, Observation<A>>,

@@ -84,6 +84,7 @@ impl NodeProcess {
         let now_ms = self.config.clock.now_ms();
         let (injector, term) = (self.config.injector, self.view.leadership.term);
         let view = injector.view_for_write(&self.view);
+        // A term is *prepared* once the leader has brought this document up to date from a quorum in that term.
         let prepared_term = injector.prepared_term(self.prepared_terms[kind_index], term);
         let started = PendingWrite::begin(&self.id, request, &view, prepared_term, now_ms);
         match started {
@@ -105,7 +106,7 @@ impl NodeProcess {
         }
     }
 
-    /// Rewrites the spec if its header has no fleet ID (`origin`) yet, as the real leader does.
+    /// Writes the spec again, unchanged, if it has no fleet ID (`origin`), so that the write generates one.
     pub(super) fn ensure_fleet_id(&mut self) {
         let is_due = self.is_leader()
             && !self.is_writing(DocumentKind::Spec)
@@ -154,7 +155,7 @@ impl NodeProcess {
             }
             WriteStep::Fetch { from } => {
                 let target = self.linked_peer(&from);
-                let no_holder_step = active.write.on_fetched(Err(RepairError::NoHolder));
+                let step_if_unreachable = active.write.on_fetched(Err(RepairError::NoHolder));
                 self.writes[kind_index] = Some(active);
                 match target {
                     Some(peer_index) => {
@@ -165,7 +166,7 @@ impl NodeProcess {
                         let pending = PendingCall::FetchForWrite { kind_index };
                         self.call_peer(peer_index, request, PUSH_TIMEOUT, pending);
                     }
-                    None => self.advance_write(kind_index, no_holder_step),
+                    None => self.advance_write(kind_index, step_if_unreachable),
                 }
             }
             WriteStep::Reject { error, later_term } => {
@@ -196,7 +197,7 @@ impl NodeProcess {
         self.prepared_terms[kind_index] = Some(active.write.term());
         let view = self.config.injector.view_for_write(&self.view);
         let still_leads = |term| view.leadership.role == Role::Leader(term);
-        // Seeds the fleet ID if this write generates one. The call ID is used because it is deterministic.
+        // The entropy for a new fleet ID. It comes from the call counter, to keep the simulation deterministic.
         let entropy = u128::from(self.next_call) << 64;
         let document = match active.write.append(&self.documents, entropy, still_leads) {
             Ok(document) => document,
@@ -297,7 +298,7 @@ impl NodeProcess {
         {
             let receipt = active.write.finish(&document, &view, active.stored_by);
             if self.config.injector.commits_fleet_id() {
-                // After a disk error, the next write retries.
+                // Persists the spec's fleet ID as this node's own. After a disk error, the next write retries.
                 let _ = active.write.commit_fleet_id(&self.documents, &receipt);
             }
             self.record_overrides_write(&receipt);

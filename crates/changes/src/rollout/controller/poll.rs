@@ -68,7 +68,7 @@ impl Poller {
         }
     }
 
-    /// Returns whether all canaries now run the candidate of `rollout`, but did not at the previous poll.
+    /// Returns whether all canaries run the candidate now, although at least one did not at the previous poll.
     pub(super) fn all_just_started_candidate(&self, view: &View, rollout: &Rollout) -> bool {
         !self.all_ran_candidate && self.all_run_candidate(view, rollout)
     }
@@ -118,6 +118,7 @@ impl Poller {
     }
 }
 
+/// Returns a request for only HAProxy's PID.
 pub(super) fn pid_request() -> PartRequest {
     PartRequest {
         info: Columns::Some(["Pid".to_owned()].into()),
@@ -142,19 +143,21 @@ pub(super) fn observation(
                 degraded: degraded.unwrap_or_default(),
             }
         }
+        // `is_reported` means that the agent itself returned the error, so the node is reachable.
         Err(error) if error.is_reported => Observation::HaproxyDown(error.message),
         Err(_) => Observation::Unreachable,
     }
 }
 
 fn runs_candidate(member: Option<&Member>, rollout: &Rollout) -> bool {
-    // `tries` is the released name of a node's canary state. `runs` is set once its HAProxy runs the candidate.
+    // `tries` is the released name of a node's canary state: `spec` is the candidate's digest, and `runs` is set once
+    // HAProxy runs it.
     let canary = member.and_then(|member| member.report.tries);
     canary.is_some_and(|canary| canary.runs && rollout.has_candidate(canary.spec))
 }
 
-/// Returns the error with which the node's HAProxy rejects the candidate. A canary reports its candidate, including any
-/// error, in `own_configuration`.
+/// Returns the error with which the node's HAProxy rejects the candidate. The error is in `own_configuration`, which
+/// describes any configuration that a node uses instead of the fleet's spec, including a candidate.
 fn rejection_error(member: Option<&Member>, rollout: &Rollout) -> Option<String> {
     let report = &member?.report;
     let canary = report

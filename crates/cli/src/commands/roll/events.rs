@@ -1,4 +1,5 @@
-//! Reports the progress of `hafleet backend roll` (a *roll*), with one text line, JSON line or YAML document per event.
+//! Prints the progress of a *roll* (`hafleet backend roll`), which drains each server of a backend in turn, runs a
+//! user's command for it, and returns it to service. Each event is one text line, JSON line or YAML document.
 
 use serde::Serialize;
 
@@ -7,8 +8,7 @@ use crate::options::Format;
 use crate::print::{self, Printer};
 use crate::progress::Progress;
 
-/// A step in the progress of a roll. Variant and field names are released JSON names: `left_alone` means skipped, and
-/// `put_back` means restored.
+/// A step of a roll. The names are released JSON names: `left_alone` means skipped, and `put_back` means restored.
 #[derive(Debug, Serialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub(super) enum Event<'a> {
