@@ -106,7 +106,6 @@ impl Systemd {
         self.run("systemctl", arguments)
     }
 
-    /// Runs a program on the machine and waits for it to exit.
     pub fn run(&self, program: &str, arguments: &[&str]) -> Output {
         run_in_machine(&self.init, program, arguments)
     }

@@ -118,7 +118,6 @@ impl Session {
         ))
     }
 
-    /// Undrains a node, unless its drain has changed since the form was rendered.
     async fn undrain_node(&self, fields: &Fields) -> Result<Notice, RequestError> {
         let node = fields.text("node");
         if self.drain_version(node, None).await? != fields.text("since") {

@@ -40,7 +40,8 @@ impl Renderer {
         {
             return Some((Arc::clone(cached), rollout));
         }
-        // `stamp` is the revision ID, `origin` the fleet ID, and `kept` lists the attachments, which the overrides document carries.
+        // `stamp` is the revision ID and `origin` the fleet ID. `kept` lists the candidate's attached files, which are
+        // replicated with the overrides document.
         let overrides = self.fleet.overrides.document();
         let provenance = &rollout.provenance;
         let header = Header {

@@ -24,7 +24,6 @@ use crate::host::hafleet_binary;
 use crate::namespace::Namespace;
 use crate::scratch::ScratchDir;
 
-/// The archive that contains a release's fleet.
 pub const FLEET_ARCHIVE: &str = "fleet.tar.gz";
 /// The archive of a fleet created by `hafleet init`.
 pub const INIT_ARCHIVE: &str = "by-init.tar.gz";

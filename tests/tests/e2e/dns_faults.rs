@@ -1,6 +1,9 @@
 //! DNS publication under faults of the leader, the network and Route53. DNS converges on the nodes in service, and no
-//! write of a superseded leader is ever applied. A *batch* is one Route53 change request. The *owner* of a name is the
-//! term and leader in its ownership TXT record. A change is *held back* if the leader has deferred it.
+//! write of a superseded leader is ever applied.
+//!
+//! A *batch* is one Route53 change request. A proxy, the *recorder*, logs the batches and can *hold* them in transit. A
+//! change is instead *held back* if the leader itself has deferred it. The *owner* of a name is the term and leader in
+//! its ownership TXT record; `wait_owner` waits for an owner with a term above the given one.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -22,7 +22,8 @@ const CLOCK_FILE: &str = "/srv/clock";
 /// The number of the machine that `assert_works` joins to the fleet, destroys and removes on each simulated day.
 const TEMPORARY_NODE: u8 = 4;
 
-/// A fleet's machines and name server, with a simulated date.
+/// A fleet's machines and name server (Knot DNS), with a simulated date. All machines see the site's shared directory
+/// as `/srv`.
 struct AgingFleet {
     machines: Vec<SiteMachine>,
     knot: Knot,

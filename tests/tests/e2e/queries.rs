@@ -182,7 +182,6 @@ fn checks_and_queries_aggregate_all_nodes() {
 
     assert_queries_on_healthy_fleet(&fleet);
 
-    // Both checks and queries report a stopped server.
     drop(servers.remove(1));
     let result = wait_check(&fleet, &["up", "app"], WARNING);
     wait_for("all nodes report the server as down", FLEET_TIMEOUT, || {

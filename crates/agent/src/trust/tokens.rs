@@ -31,8 +31,8 @@ pub(crate) struct StoredToken {
     pub(crate) expires_at_ms: i64,
     pub(crate) author: String,
     pub(crate) used_by: Option<NodeId>,
-    /// The latest revocation cutoff that was known when the token was created. A *cutoff* revokes all certificates that
-    /// a node or user obtained before it. A later cutoff for the joining node invalidates the token.
+    /// The latest revocation cutoff that was known when the token was created. Revoking a node or user sets a *cutoff*
+    /// time, and its earlier certificates become invalid. A later cutoff for the joining node invalidates the token.
     #[serde(default)]
     pub(crate) revoked_up_to_ms: i64,
     /// The serial number of the author's certificate. Empty in tokens that were created before 0.4.0.
@@ -88,7 +88,6 @@ pub(crate) enum JoinTokenError {
     Cancelled,
 }
 
-/// This node's join tokens, backed by a JSON file.
 pub(crate) struct TokenStore {
     path: PathBuf,
     tokens: Mutex<Vec<StoredToken>>,
@@ -170,15 +169,15 @@ impl TokenStore {
     /// Fails if the file cannot be written.
     pub(crate) fn remove(&self, id: &str, now: Timestamp) -> std::io::Result<bool> {
         let mut tokens = self.tokens.lock();
-        let exists = tokens
+        let has_valid_token = tokens
             .iter()
             .any(|token| token.id == id && is_valid(token, now));
-        if exists {
+        if has_valid_token {
             let mut updated = without_long_expired(&tokens, now);
             updated.retain(|token| token.id != id);
             self.persist(&mut tokens, updated)?;
         }
-        Ok(exists)
+        Ok(has_valid_token)
     }
 
     /// Returns all tokens, used or not, except those that expired more than [`RETENTION`] ago.
@@ -215,10 +214,10 @@ fn is_valid(token: &StoredToken, now: Timestamp) -> bool {
 }
 
 fn without_long_expired(tokens: &[StoredToken], now: Timestamp) -> Vec<StoredToken> {
-    let cutoff_ms = now.as_millisecond() - i64::try_from(RETENTION.as_millis()).unwrap_or(i64::MAX);
+    let retention_start_ms = now.as_millisecond() - i64::try_from(RETENTION.as_millis()).unwrap_or(i64::MAX);
     let recent = tokens
         .iter()
-        .filter(|token| token.expires_at_ms > cutoff_ms);
+        .filter(|token| token.expires_at_ms > retention_start_ms);
     recent.cloned().collect()
 }
 

@@ -27,7 +27,8 @@ pub(crate) async fn certify(
     let role: Role = required("role", &request.role)?;
     let principal = Principal::User { name, role };
     audit.set_subject(principal.to_string());
-    // A node may request a user certificate only from its own agent, where a caller with its key is already root.
+    // A node may request a user certificate only from its own agent. That grants nothing new, because a caller with the
+    // node's key is already root on this machine.
     if caller
         .identity
         .node_id()

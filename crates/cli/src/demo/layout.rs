@@ -46,7 +46,6 @@ impl DemoNode {
     }
 }
 
-/// The paths and addresses of a demo fleet.
 pub(super) struct Layout {
     root: PathBuf,
     /// The temporary directory, if `--dir` was not given.

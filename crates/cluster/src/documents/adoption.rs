@@ -1,7 +1,8 @@
 //! Adopts revisions from peers. Each revision either enters the local history or becomes a conflict.
 //!
 //! A revision arrives with its *ancestry*: the IDs of its ancestors, newest first. A header's `stamp` is its revision
-//! ID, and `origin` its fleet ID. The endpoints are *observed*, not written by users, so they keep no conflicts.
+//! ID, and `origin` its fleet ID. A *foreign* revision belongs to another fleet. The *head* is the newest local
+//! revision. The endpoints are *observed*, not written by users, so they keep no conflicts.
 
 use hafleet_model::{Document, DocumentKind, Header, RevisionId};
 
@@ -118,6 +119,8 @@ impl Documents {
         }
     }
 
+    /// Makes `document` the head. `adoption.between` lists its ancestors that the history lacks, and `adoption.lost`
+    /// the local revisions that it does not descend from.
     fn apply_adoption(
         &self,
         history: &mut History,

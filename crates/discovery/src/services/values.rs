@@ -1,4 +1,4 @@
-//! Parsers for the values of a service's keys. Each takes trimmed text, and returns a message if the text is invalid.
+//! Parsers for the etcd values that define a service. Each takes trimmed text, and returns a message if it is invalid.
 
 use std::net::SocketAddr;
 

@@ -36,7 +36,6 @@ pub enum ProcessMode {
     },
     /// Custom commands, each a program with its arguments. No shell is involved.
     Command {
-        /// Reloads the configuration of a running HAProxy.
         reload: Vec<String>,
         /// Starts HAProxy. Defaults to `reload`.
         start: Option<Vec<String>>,
@@ -166,8 +165,8 @@ pub(crate) fn reload_master(processes: &[ProcessId]) -> Result<(), ServiceError>
     let mut candidates = processes.iter();
     let master = candidates.find(|process| !is_child(process) && has_children(process));
     let master = master.ok_or(ServiceError::NoMaster)?;
-    let result = master.signal(Signal::USR2);
-    match result {
+    let was_signalled = master.signal(Signal::USR2);
+    match was_signalled {
         Ok(true) => Ok(()),
         Ok(false) => Err(ServiceError::NoMaster),
         Err(source) => Err(ServiceError::Run {

@@ -114,8 +114,8 @@ fn imported_spec_behaves_like_original_configuration() {
                 .map(|trace| (trace.frontend.clone(), trace.to_string()))
                 .collect()
         };
-        let actual = outcomes(&original_spec).await;
-        assert_eq!(actual, outcomes(&imported_spec).await);
+        let original_outcomes = outcomes(&original_spec).await;
+        assert_eq!(original_outcomes, outcomes(&imported_spec).await);
         let expected = [
             "backend site",
             "status 200 in backend api",
@@ -123,7 +123,7 @@ fn imported_spec_behaves_like_original_configuration() {
             "status 200",
         ];
         assert_eq!(
-            actual
+            original_outcomes
                 .iter()
                 .map(|(_, outcome)| outcome)
                 .collect::<Vec<_>>(),

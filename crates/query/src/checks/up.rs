@@ -75,6 +75,8 @@ fn evaluate_with_thresholds(tally: &Tally, check: &UpCheck) -> (Standing, String
 pub(super) fn evaluate(tally: &Tally) -> (Standing, String) {
     use ServerState::{GoingDown, GoingUp, Unchecked, Untested, Up};
     let (up, total) = (tally.up(), tally.total());
+    // HAProxy's `UP 1/3` is `GoingDown`, `DOWN 1/2` is `GoingUp` and `no check` is `Unchecked`. An `Untested` server
+    // awaits its first check.
     let serving = up + count(&tally.active, GoingDown);
     let unchecked = count(&tally.active, Unchecked);
     let untested = count(&tally.active, Untested);

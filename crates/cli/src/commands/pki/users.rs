@@ -98,6 +98,7 @@ pub(super) async fn revoke(
             },
         }
     }
+    // A name that the fleet has no record of may be a typo. It is revoked too, but reported separately.
     let (unrecorded_users, recorded_users): (Vec<_>, Vec<_>) = args
         .person
         .iter()

@@ -31,7 +31,6 @@ const MIN_UPTIME_FOR_IMMEDIATE_RESTART: Duration = Duration::from_secs(3);
 /// How long keepalived may take to release its VIPs before it is killed.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// An error that stops the VRRP supervisor.
 #[derive(Debug, thiserror::Error)]
 pub enum VrrpError {
     #[error("another `hafleet agent vrrp` is already running for {0}; stop it first")]
@@ -120,7 +119,6 @@ async fn watch_haproxy(files: &VrrpFiles, mut haproxy: LivenessProbe) {
     }
 }
 
-/// The supervised keepalived child process.
 struct Keepalived {
     files: VrrpFiles,
     /// The process and the last configuration that it was given.

@@ -1,5 +1,6 @@
-//! The nftables firewall. A rule matches only while its port is in the set `armed`, whose elements the kernel expires
-//! (nft(8), "Sets"). To *arm* the rules is to add the ports to that set.
+//! The nftables rules that drop or queue SYNs while a new HAProxy replaces the old one. A rule matches only while its
+//! port is in the set `armed`, whose elements the kernel expires (nft(8), "Sets"). To *arm* the rules is to add the
+//! ports to that set.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
