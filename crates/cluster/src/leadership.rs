@@ -194,8 +194,7 @@ impl Leadership {
         })
     }
 
-    /// Returns whether to start a succession attempt: this node could lead, and has known a leader but now reaches
-    /// none.
+    /// Returns whether to start a succession attempt: this node could lead, and had a leader but now reaches none.
     ///
     /// The caller must call this after each [`Leadership::observe`], and pass the attempt's result to
     /// [`Leadership::on_succession_finished`].
@@ -353,8 +352,8 @@ impl Leadership {
             return Decision::NoChange;
         }
         // Nodes claim in ID order: each waits one extra delay for every peer with a lower ID. A settling peer would
-        // miss its turn, so it is skipped, with two exceptions. If all nodes have responded, that peer may claim early
-        // too. If this node was itself settling during the vacancy, as in a newly started fleet, it also waits.
+        // miss its turn, so it is skipped. It does count if all nodes have responded, because it may then claim early
+        // too. It also counts if this node was itself settling during the vacancy, as in a newly started fleet.
         let was_settled = !self.is_settling(now) && vacant_since >= self.settled_at;
         let skip_settling = was_settled && !observation.have_all_responded;
         let contenders = observation.peers.iter().filter(|peer| {

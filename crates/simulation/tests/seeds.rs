@@ -119,6 +119,9 @@ fn simulation_is_deterministic() {
     }
 }
 
+/// Nodes 3 and 4 join the leader, node 0, at the moment when it is partitioned from nodes 1 and 2. The fleet's members
+/// are still nodes 0 to 2, so the leader's side must not have a quorum.
+///
 /// The plan is written out because a seed stops reproducing its fault when the simulation changes. Sets of nodes are
 /// bit masks, and times are in milliseconds.
 #[test]

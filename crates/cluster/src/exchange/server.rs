@@ -38,7 +38,6 @@ enum StoreResult {
     NeedsAttachments(Vec<Digest>),
 }
 
-/// The gRPC service that a node offers to its peers.
 #[derive(Debug)]
 pub struct PeerService {
     pub(crate) documents: Arc<Documents>,

@@ -23,7 +23,6 @@ const WAN_LINK: LinkConditions = LinkConditions {
 const PAUSE_INTERVAL: Duration = Duration::from_secs(10);
 const PAUSE_DURATION: Duration = Duration::from_secs(1);
 
-/// A fleet and the leaders that its nodes have reported.
 struct MonitoredFleet {
     fixture: DnsFixture,
     /// The number of DNS batches that were applied before the test.
