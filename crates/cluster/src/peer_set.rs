@@ -57,8 +57,8 @@ impl PeerSet {
             return Self::All;
         }
         let eligible = peers.iter().chain([local]).filter(|node| node.can_lead);
-        let order: BTreeSet<&NodeId> = eligible.map(|node| &node.id).collect();
-        let lowest_ids = order.into_iter().take(HUB_COUNT);
+        let sorted_ids: BTreeSet<&NodeId> = eligible.map(|node| &node.id).collect();
+        let lowest_ids = sorted_ids.into_iter().take(HUB_COUNT);
         let hubs: HashSet<&NodeId> = lowest_ids.chain(leader).collect();
         if hubs.contains(&local.id) {
             return Self::All;

@@ -101,7 +101,8 @@ impl Session {
         Ok(self.assemble(&context, parts, &title, &content))
     }
 
-    /// Builds the page: puts any notice above `content`, counts critical problems in the title, and registers the timestamp part.
+    /// Builds the page: puts any notice above `content`, counts critical problems in the title, and registers `seen`,
+    /// the timestamp part.
     pub(crate) fn assemble(
         &self,
         context: &PageContext<'_>,
@@ -109,6 +110,7 @@ impl Session {
         title: &str,
         content: &Markup,
     ) -> Page {
+        // After an action, the query parameter `done` holds the ID of the notice that reports its result.
         let notice_id = context.query.text("done").parse().ok();
         let notice = notice_id.and_then(|id| self.notices.get(id));
         let critical = critical_count(context.snapshot);
@@ -188,6 +190,8 @@ pub(crate) fn layout(
             }
         }
         main #main {
+            // `#silence` is shown if the browser loses contact with the dashboard, and `#unanswered` if the page
+            // failed.
             div.notice.is-bad #away role="alert" hidden[error_message.is_none()] {
                 p #silence hidden[error_message.is_some()] { (with_commands(browser.offline_message)) }
                 p #unanswered hidden[error_message.is_none()] { (error_message.as_deref().unwrap_or_default()) }
@@ -249,7 +253,6 @@ pub(crate) struct Confirmation {
     pub(crate) label: String,
     /// The action in the form's URL, `do/{action}`.
     pub(crate) action: &'static str,
-    /// The form's hidden fields.
     pub(crate) fields: Vec<(&'static str, String)>,
     /// A description of the action's consequences.
     pub(crate) effect: Markup,

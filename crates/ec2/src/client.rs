@@ -1,4 +1,4 @@
-//! The top-level client, which fans a query out to its regions and roles and merges the results.
+//! The top-level client, which fans a query out to its regions and IAM roles and merges the results.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -78,7 +78,8 @@ fn common_prefix_len(left: impl Iterator<Item = char>, right: impl Iterator<Item
 /// A rollout in progress: a candidate spec, the nodes that run it, and its deadline.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rollout {
-    /// The patches that produce the candidate: one at first, and up to two after [`Self::with_edit`].
+    /// The patches that produce the candidate: one at first, up to two after an edit, and none if the canary was
+    /// skipped.
     pub changes: Vec<SpecPatch>,
     /// The digest of the candidate as submitted. It identifies the rollout even after edits have changed the candidate.
     pub given: Digest,
@@ -119,7 +120,7 @@ pub struct RolloutPlan {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Verdict {
-    /// Every changed proxy served enough requests, and no metric became worse.
+    /// Every changed frontend and backend served enough requests, and no metric became worse.
     Passed,
     /// The change caused a regression.
     Failed,
@@ -167,7 +168,7 @@ pub struct Promotion {
 
 /// How long a paused rollout waits for a user before it expires.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
-/// The time by which a rollout's deadline exceeds the longest analysis of a wave.
+/// The time by which a rollout's deadline exceeds the analysis time of a wave.
 const DEADLINE_MARGIN: Duration = Duration::from_secs(60);
 
 impl RolloutPlan {
@@ -183,7 +184,8 @@ impl RolloutPlan {
         }
     }
 
-    /// Returns how long the rollout remains active if the leader does not renew it.
+    /// Returns how long the rollout stays active without a renewal. A promoted spec is monitored only for the minimum
+    /// time.
     fn ttl(&self) -> Duration {
         let min_analysis_time = self.rules.settle;
         let max_analysis_time = min_analysis_time.max(self.rules.patience);
@@ -289,6 +291,7 @@ pub struct RollbackRecord {
     /// Whether the fleet rolled back automatically because of a regression.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub does_harm: bool,
+    /// Whether a user aborted the rollout.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_aborted: bool,
     /// The author and comment of the rollout.

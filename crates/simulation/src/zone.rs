@@ -1,7 +1,7 @@
 //! A model of a Route 53 zone, as AWS documents it: batches are atomic, and a deletion must match the record exactly.
 //!
-//! The zone also checks every applied batch against invariants I8, I9 and I21. Each batch must update the name's
-//! *ownership record*, which identifies the leader that wrote it and renews that leader's lease.
+//! The zone also checks every applied batch against invariants I8, I9 and I21. Each batch must update the *ownership
+//! record* of the fleet's DNS name. That record identifies the leader that wrote it and renews that leader's lease.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -114,9 +114,9 @@ impl Zone {
         Ok(())
     }
 
-    /// Returns the node that has held the name since before `since`, if its lease has not expired.
-    pub(crate) fn lease_holder(&self, since: Millis, now: Millis) -> Option<&NodeId> {
+    /// Returns the leader that wrote last, if it took over the name before `cutoff` and its lease has not expired.
+    pub(crate) fn lease_holder(&self, cutoff: Millis, now: Millis) -> Option<&NodeId> {
         let holder = self.holder.as_ref()?;
-        (holder.since < since && holder.has_lease(now)).then_some(&holder.ownership.leader)
+        (holder.since < cutoff && holder.has_lease(now)).then_some(&holder.ownership.leader)
     }
 }

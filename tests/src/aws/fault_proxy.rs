@@ -15,7 +15,6 @@ const ACCEPT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The server's time under [`AwsFault::ClockSkew`].
 const SKEWED_DATE: &str = "Thu, 01 Jan 2099 12:00:00 GMT";
 
-/// A fault that the proxy injects into API calls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AwsFault {
     /// Calls are forwarded unchanged.
@@ -79,7 +78,6 @@ impl AwsFault {
 pub struct RecordedCall {
     /// The API action, such as `DescribeInstances`.
     pub action: String,
-    /// The time at which the complete request had arrived.
     pub received_at: Instant,
     /// The time until the response, or `None` if there has been none.
     pub response_time: Option<Duration>,
@@ -247,7 +245,6 @@ fn accept(listener: &TcpListener, shared: &Arc<Shared>) {
             return;
         }
         match accepted {
-            // Dropping the connection closes it.
             Ok(_) if state.fault == AwsFault::Down => {}
             Ok((connection, _)) => {
                 state.connections.extend(connection.try_clone());

@@ -1,5 +1,7 @@
 //! `hafleet adopt` brings an already running HAProxy under the agent's control, and `adopt --undo` reverts that. These
-//! tests run both commands under load: on Debian, on Red Hat and in a container.
+//! tests run both commands at 300 requests per second: on Debian, on Red Hat and in a container. A [`Site`] is a
+//! network with two backend servers. Booting a machine in it returns `None`, which skips the test, if the host cannot
+//! boot systemd.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -48,15 +50,15 @@ fn debian_haproxy_is_adopted_and_restored_under_load() {
     };
     let rejected = machine.hafleet(&["adopt", "--yes"]).expect_code(3);
     rejected.expect_output(&["not part of a fleet yet", "hafleet init --join"]);
-    let issue = "cd /root && hafleet pki issue --person eve --out eve";
-    let missing = machine.run("sh", &["-c", issue]).expect_code(2);
-    missing.expect_output(&["./pki", "/etc/hafleet/authority", "--authority"]);
+    let issue_certificate = "cd /root && hafleet pki issue --person eve --out eve";
+    let without_ca = machine.run("sh", &["-c", issue_certificate]).expect_code(2);
+    without_ca.expect_output(&["./pki", "/etc/hafleet/authority", "--authority"]);
     // `init` rejects a binary in a world-writable directory, because the service would run it as root.
     let init_from_tmp = "cp /usr/local/bin/hafleet /tmp && /tmp/hafleet init --fleet shop";
     let rejected = machine.run("sh", &["-c", init_from_tmp]).expect_code(2);
     rejected.expect_output(&["/tmp is writable by other users", "/usr/local/bin/hafleet"]);
     init_fleet(&machine);
-    machine.run("sh", &["-c", issue]).expect_code(0);
+    machine.run("sh", &["-c", issue_certificate]).expect_code(0);
 
     // `adopt` rejects a file with edits that HAProxy has not loaded yet. The edit changes the 50000 ms timeouts.
     machine

@@ -19,7 +19,6 @@ use crate::config::Config;
 
 /// The longest that the readiness notification waits for the agent's port to open, once HAProxy has started.
 const READY_TIMEOUT: Duration = Duration::from_secs(5);
-/// The interval between checks of the HAProxy process.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum delay between attempts to join the fleet.
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(2);

@@ -19,7 +19,6 @@ use crate::prompt::ConfirmArgs;
 
 /// The time to wait for a node's new state to spread through gossip.
 const GOSSIP_TIMEOUT: Duration = Duration::from_secs(5);
-/// The width of the label column in `node show`.
 const LABEL_WIDTH: usize = 13;
 
 pub(crate) async fn show(
@@ -170,6 +169,7 @@ fn format_node(detail: &v1::NodeDetail) -> String {
         format!("haproxy      {}", haproxy.version),
         format!("traffic IP   {}", node.data_address),
         format!("connections  {connections}"),
+        // `handover` describes how a reload passes the listening sockets to the new process.
         format!("next reload  {}", haproxy.handover),
     ];
     let mut sections = vec![

@@ -19,7 +19,6 @@ pub(crate) use writer::Writer;
 /// The precondition of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Expect {
-    /// The write is unconditional.
     Any,
     /// The document must not exist yet.
     Absent,
@@ -102,7 +101,6 @@ pub struct ConfirmedRevision {
 /// The reason why nothing was written.
 #[derive(Debug, thiserror::Error)]
 pub enum WriteError {
-    /// Another node is the leader, or there is none.
     #[error("this node is not the leader: {reason}")]
     NotLeader {
         /// The leader to which the write should be sent, if known.

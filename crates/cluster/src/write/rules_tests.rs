@@ -156,8 +156,9 @@ fn revision_fetched_by_a_majority_is_not_committed() {
         handlers::fetch(&a, DocumentKind::Spec, Some(first.revision_id())).unwrap();
     crate::repair::rules::adopt_fetched(&c, document, &ancestry).unwrap();
     let ids = |names: &[&str]| names.iter().map(|name| id(name)).collect::<BTreeSet<_>>();
-    let status = replication_status(&first_view, &ids(&["a"]), &ids(&["a", "c"]));
-    assert_eq!((status.nodes.len(), status.is_committed), (2, false));
+    // Only `a` has acknowledged the write (the first set), although `a` and `c` both have it (the second set).
+    let late_fetch_status = replication_status(&first_view, &ids(&["a"]), &ids(&["a", "c"]));
+    assert_eq!((late_fetch_status.nodes.len(), late_fetch_status.is_committed), (2, false));
     // The later leader's write wins, and the first write becomes a conflict on the nodes that have it.
     let later = begin_write_as(&id("b"), &fleet_view(&names, Term(2)));
     let later = later.append(&b, ENTROPY, still_leads).unwrap();
@@ -173,6 +174,7 @@ fn revision_fetched_by_a_majority_is_not_committed() {
 fn revision_in_history_is_served_with_the_nodes_current_fleet_id() {
     let directory = tempfile::tempdir().unwrap();
     let [a, b] = ["a", "b"].map(|name| open_documents(&directory, name));
+    // A revision is written with one fleet ID and stored by a node that later takes another ID, which `b` shares.
     let (local_fleet_id, foreign_fleet_id) = (FleetId::generate(3, 0), FleetId::generate(1, 0));
     let foreign = begin_write(&fleet_view(&["a", "b"], Term(1))).append(&a, ENTROPY, still_leads);
     let foreign = (*foreign.unwrap()).clone().with_fleet_id(foreign_fleet_id);

@@ -232,14 +232,14 @@ fn parse_listeners(form: &Form, fleet: &FleetSnapshot) -> Result<Vec<Listener>, 
 }
 
 fn parse_listener(form: &Form, fleet: &FleetSnapshot) -> Result<Listener, ElbError> {
-    let protocol = |text: &str| {
+    let parse_protocol = |text: &str| {
         Protocol::parse(text).ok_or_else(|| {
             let truncated: String = text.chars().take(40).collect();
             let message = format!("{truncated:?} is no protocol: HTTP, HTTPS, TCP and SSL are");
             ElbError::new(400, "UnsupportedProtocol", message)
         })
     };
-    let client_protocol = protocol(form.required_text("Protocol")?)?;
+    let client_protocol = parse_protocol(form.required_text("Protocol")?)?;
     let certificate = form.text("SSLCertificateId");
     if client_protocol.is_tls() {
         let Some(certificate) = certificate else {
@@ -249,7 +249,7 @@ fn parse_listener(form: &Form, fleet: &FleetSnapshot) -> Result<Listener, ElbErr
         };
         check_certificate_exists(certificate, fleet)?;
     }
-    let instance_protocol = form.text("InstanceProtocol").map(protocol).transpose()?;
+    let instance_protocol = form.text("InstanceProtocol").map(parse_protocol).transpose()?;
     let listener = Listener {
         port: form.required_value("LoadBalancerPort")?,
         protocol: client_protocol,

@@ -145,7 +145,7 @@ impl ReloadSignature {
     }
 }
 
-/// Appends a clause such as `frontend web and backend app changed`, naming at most four sections.
+/// Appends a clause such as `frontend web and backend app changed`. A list of five or more sections is abbreviated.
 fn append_clause(description: &mut String, verb: &str, headers: &[String]) {
     const NAMED_IF_ABBREVIATED: usize = 3;
     let Some((last, others)) = headers.split_last() else {

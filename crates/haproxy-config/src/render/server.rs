@@ -57,7 +57,7 @@ pub struct RenderedServer {
     pub slow_start: Option<Duration>,
     /// Whether the Runtime API can add and remove the server, in HAProxy versions with dynamic servers.
     pub is_dynamic: bool,
-    /// Whether `add server` rejects [`NO_AUTO_SNI`], which is the case in HAProxy 3.3.
+    /// Whether [`NO_AUTO_SNI`] is valid only in the configuration file. In HAProxy 3.3, `add server` rejects it.
     is_auto_sni_file_only: bool,
     pub(super) source: Arc<Server>,
     pub(super) line: ServerLine,
@@ -152,6 +152,7 @@ pub(super) fn render_server(
     let line = lines.line(path, "server").word(&server.name);
     let name_end = line.text().len();
     let line = match (address, socket) {
+        // `id_slot` marks the position at which an `id` option can be inserted later.
         (Some(address), _) => line.runtime_value(SocketAddr::new(address, port)).id_slot(),
         (None, Some(socket)) => line.word(format!("unix@{socket}")),
         (None, None) => line
@@ -217,8 +218,8 @@ pub(super) fn render_server(
         weight_end..maxconn_start,
         maxconn_end..text.len(),
     ];
-    let options = kept_ranges.map(|part| text.get(part).unwrap_or_default());
-    let options = options.concat();
+    let kept_parts = kept_ranges.map(|part| text.get(part).unwrap_or_default());
+    let options = kept_parts.concat();
     let check_options = text
         .get(check_start..)
         .filter(|_| settings.can_toggle_checks);

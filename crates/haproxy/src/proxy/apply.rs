@@ -35,7 +35,6 @@ pub struct ApplyOutcome {
     pub duration: Duration,
     /// The handover strategy and the reason for it, or `None` if no process was replaced.
     pub handover: Option<String>,
-    /// The PID of the active process.
     pub pid: u32,
 }
 
@@ -96,6 +95,7 @@ impl Proxy {
         let current = self.inspector.live_process()?;
         let last_applied = self.inspector.shared.last_applied.lock();
         let (process, previous) = last_applied.as_ref()?;
+        // Pending removals, unfinished slow starts and parts omitted at startup all need a query of the process.
         let is_state_known = self.is_in_sync
             && !self.needs_recovery
             && current.process == *process
@@ -155,6 +155,7 @@ impl Proxy {
         let mut handover = None;
         if plan.change == ApplyMethod::Nothing || plan.change == ApplyMethod::Runtime {
             plan = self.apply_at_runtime(rendered, revision, plan).await?;
+            // The process now matches `rendered`, unless the plan was escalated to a reload.
             self.is_in_sync = plan.change <= ApplyMethod::Runtime;
         }
         // Not an `else`: a failed runtime change has replaced `plan` with a reload.
@@ -229,13 +230,14 @@ impl Proxy {
         Ok(rendered.file(&prelude))
     }
 
+    /// Writes the maps and attached files that `rendered` refers to, without syncing them to disk.
     pub(super) fn write_aux_files(
         &self,
         rendered: &RenderedConfig,
     ) -> Result<UnsyncedFiles, ApplyError> {
         let files = self.inspector.files();
         // Attached files that have not changed are hard-linked from the previous configuration's directory.
-        let previous_files = match rendered.spec_files().is_empty() {
+        let previous_dir_and_files = match rendered.spec_files().is_empty() {
             true => None,
             false => {
                 let applied = self.inspector.shared.last_applied.lock();
@@ -243,7 +245,7 @@ impl Proxy {
                 previous.map(|previous| (files.maps_dir(previous), previous.spec_files().to_vec()))
             }
         };
-        Ok(files.write_maps(rendered, previous_files.as_ref())?)
+        Ok(files.write_maps(rendered, previous_dir_and_files.as_ref())?)
     }
 
     /// Removes the sockets and PID files of exited processes. Here, a generation is the number of an HAProxy process.
@@ -295,7 +297,8 @@ impl Proxy {
         self.old.reap();
     }
 
-    /// Writes `applied.json` for `current`, whose configuration file is `text`, unless its configuration is unknown.
+    /// Writes `applied.json` for `current`, whose configuration file is `text`, unless its configuration is unknown. In
+    /// that format, `by_hand` lists the servers that were taken out of service outside hafleet.
     pub(super) fn persist_state(
         &self,
         current: &ActiveProcess,

@@ -27,7 +27,6 @@ pub(super) use recent::RecentRules;
 /// How long armed rules match unless they are disarmed or re-armed. The kernel enforces this limit.
 pub(crate) const ARM_TTL: Duration = Duration::from_secs(2);
 
-/// The time limit for one run of `iptables` or `nft`.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_STDERR_CHARS: usize = 500;
 const QUEUE_RANGE_START: u16 = 0x6000;
