@@ -87,8 +87,7 @@ impl Notices {
     }
 }
 
-/// Renders a notice. For a new spec, it includes how many nodes run that revision. Witnesses, which run no HAProxy, are
-/// not counted.
+/// Renders a notice. For a new spec, counts the nodes that run it, excluding *witnesses* (nodes without HAProxy).
 pub(crate) fn render(notice: &Notice, snapshot: &Snapshot) -> Markup {
     let progress = notice.revision.as_ref().map(|revision| {
         let nodes = snapshot.status.nodes.iter().filter(|node| !node.witness);

@@ -27,8 +27,7 @@ const ROLLBACK_TIME: Duration = Duration::from_secs(2);
 /// The wave fails if a suspension has not produced a baseline after this time.
 const SUSPENSION_TIMEOUT: Duration = Duration::from_secs(120);
 /// A new alarm confirms an earlier one if it appears within a *confirmation window* after the retry. The window is the
-/// earlier alarm's detection time multiplied by the ratio below, capped at the analysis deadline, but at least this
-/// long.
+/// earlier alarm's detection time times the ratio below, capped at the analysis deadline, but at least this long.
 const CONFIRMATION_SECONDS: f64 = 30.0;
 const CONFIRMATION_TO_DETECTION_RATIO: f64 = 3.0;
 /// The wave fails at this many alarms, even if none confirms another.
@@ -362,8 +361,7 @@ impl Canary {
 }
 
 /// Returns the counts of all frontends, including the failures of their backends. `unanswered` is replaced by the
-/// number of failed TCP connections. For a backend, those are the connections that closed without data
-/// (`Metric::Empty`).
+/// number of failed TCP connections. For a backend, these are the `Empty` connections, which closed without data.
 fn client_totals(interval: &Interval) -> Counts {
     let (mut totals, backends) = (interval.frontend_total(), interval.backend_total());
     totals.errors = totals.errors.saturating_add(backends.errors);

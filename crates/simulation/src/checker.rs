@@ -235,8 +235,7 @@ impl InvariantChecker {
     }
 
     /// Records an acknowledged write. If it is committed, checks that it descends from all writes committed before it
-    /// started (I4). Endpoints (`is_observed`) and simulations with forced writes are exempt. `stamp` is the revision
-    /// ID.
+    /// started (I4). Endpoints (`is_observed`) and simulations with forced writes are exempt. `stamp` is a revision ID.
     pub(crate) fn check_write(
         &mut self,
         write_id: u64,

@@ -75,7 +75,6 @@ pub(crate) async fn apply(
     finish(client, &response, &args.write, watcher, printer).await
 }
 
-/// Converts a rejected write of `file` to an error, with a hint if a routing test failed.
 pub(super) fn apply_failure(file: &SpecFile, status: &Status) -> Failure {
     with_skip_tests_hint(file.rpc_failure(status), status)
 }

@@ -286,8 +286,7 @@ impl ZoneReconciler {
         if is_ownership_only {
             state.suspend_ownership_writes(until);
         }
-        // A removal or a write of only the ownership record is retried unchanged and may fail again, so keep it in a
-        // separate batch.
+        // A removal or ownership-only write is retried unchanged and may fail again, so keep it in a separate batch.
         state.isolation = if is_ownership_only || decision.is_removal() {
             Isolation::SeparateBatch
         } else {
@@ -372,8 +371,7 @@ impl ZoneReconciler {
         })
     }
 
-    /// Returns the ownership that replaces `current`, with a fresh nonce and the fingerprint of the fleet's first root
-    /// CA.
+    /// Returns the ownership that replaces `current`, with a fresh nonce and the fingerprint of the first root CA.
     pub(super) fn next_ownership(
         &mut self,
         current: Option<&Ownership>,

@@ -229,7 +229,7 @@ pub fn render_with(
 }
 
 /// Renders the body from the spec's `haproxy_cfg` text or Jinja `template`, or else from its structured sections. Also
-/// returns the registry that resolves references to the spec's `files`.
+/// returns the registry of how the body uses the spec's `files`.
 fn render_text(
     spec: &Spec,
     node: &NodeContext,

@@ -127,8 +127,7 @@ impl<'a> RouteRun<'a> {
             let path = format!("{}[{index}]", self.path);
             let client_networks = (!route.networks.is_empty())
                 .then(|| frontend_maps.add_networks(&format!("route:{index}"), &route.networks));
-            // An SNI route needs one rule per sample fetch. Other routes need one rule, so they get one unused
-            // placeholder.
+            // An SNI route needs one rule per sample fetch. Other routes need one rule, and ignore the placeholder.
             let fetches: &[&'static str] = match &route.sni {
                 Some(_) => &sni_fetches.0,
                 None => &["if"],

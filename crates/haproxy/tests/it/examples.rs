@@ -139,9 +139,8 @@ async fn tcp_exchange(from: &str, port: u16, payload: &[u8]) -> Option<String> {
 /// Runs `curl` and returns the status, the redirect location and the body.
 fn curl_summary(arguments: &str) -> String {
     let mut arguments: Vec<_> = arguments.split(' ').collect();
-    // Resolve all hostnames to this machine.
-    let connect_to = ["--connect-to", "::127.0.0.1:"];
-    arguments.splice(0..0, connect_to);
+    let resolve_to_loopback = ["--connect-to", "::127.0.0.1:"];
+    arguments.splice(0..0, resolve_to_loopback);
     let response = curl(&arguments);
     let location = response.headers.get("location").map_or("", String::as_str);
     format!("{} {location}{}", response.status, response.body)
@@ -268,8 +267,7 @@ fn every_example_applies_and_serves_requests() {
             }
             home.write_certificate("any.pem", "any");
             let _servers = HttpServers::start(&home, &spec);
-            // Start servers before the first health check. Those of `postgres` share HAProxy's port, so they start
-            // after HAProxy.
+            // Start servers before the first health check, except those of `postgres`: HAProxy binds their port first.
             if name != "postgres" {
                 start_tcp_servers(&spec);
             }

@@ -570,11 +570,11 @@ impl NodeProcess {
     }
 
     pub(super) fn on_revocations_reply(&mut self, id: NodeId, reply: Reply) {
-        let response = reply.and_then(|response| match response {
+        let result = reply.and_then(|response| match response {
             Response::Revocations(has_list) => Ok(has_list),
             _ => Err(unexpected_response()),
         });
-        if let Ok(has_list) = response {
+        if let Ok(has_list) = result {
             self.has_revocation_list |= has_list;
             self.revocation_query
                 .record_response(id, self.config.clock.now());
