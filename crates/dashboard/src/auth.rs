@@ -65,7 +65,6 @@ pub trait SessionProvider: Send + Sync + 'static {
     fn offline_message(&self) -> &'static str;
 }
 
-/// Signs browsers in and authenticates their requests.
 pub struct Authenticator {
     provider: Arc<dyn SessionProvider>,
     /// Whether the dashboard is served over TLS. Without TLS, only loopback hostnames are accepted.

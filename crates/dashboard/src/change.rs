@@ -383,7 +383,6 @@ pub(crate) fn spec_notice(response: v1::WriteSpecResponse, message: &str) -> Not
     }
 }
 
-/// Formats warnings as sentences to append to a notice.
 pub(crate) fn format_warnings(warnings: &[v1::Finding]) -> String {
     let sentences = warnings.iter().map(|warning| match warning.path.as_str() {
         "" => format!(" {}.", warning.message),

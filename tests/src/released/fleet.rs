@@ -246,7 +246,6 @@ pub fn add_vip_subnet(namespace: &Namespace) {
     }
 }
 
-/// Replaces `from` with `to` in all text files below `directory`.
 pub fn replace_in_files(directory: &Path, from: &str, to: &str) {
     for entry in fs::read_dir(directory)
         .expect("directory should be accessible")

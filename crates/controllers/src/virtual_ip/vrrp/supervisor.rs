@@ -245,7 +245,6 @@ impl Keepalived {
         }
     }
 
-    /// Records which VIPs the machine holds, if that has changed.
     fn record_held_vips(&mut self) {
         let now = jiff::Timestamp::now().as_millisecond();
         let addresses = self.files.ranked_addresses().into_iter();
