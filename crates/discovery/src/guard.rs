@@ -14,13 +14,13 @@ use tokio::time::Instant;
 const MAX_REAPPEARANCES: usize = 2;
 const FLAP_WINDOW_INTERVALS: u32 = 30;
 
-/// The thresholds that determine whether a removal is deferred.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GuardLimits {
     /// The largest percentage of items that may be removed immediately within one interval.
     pub max_shrink: u8,
     /// The number of consecutive polls that must agree on a deferred removal.
     pub required_polls: u32,
+    /// The time between polls of the sources.
     pub interval: Duration,
 }
 
@@ -52,7 +52,6 @@ pub struct DeferredRemoval<K: Ord> {
     pub items: BTreeSet<K>,
     /// The number of consecutive polls that have agreed so far.
     pub polls: u32,
-    /// The number of polls after which the removal takes effect.
     pub required_polls: u32,
 }
 
@@ -83,7 +82,6 @@ pub struct RemovalGuard<K: Ord> {
     last_poll: Option<Instant>,
     /// The times at which each missing item reappeared.
     reappearances: BTreeMap<K, VecDeque<Instant>>,
-    /// The time at which each recently removed item was removed.
     removed_at: BTreeMap<K, Instant>,
     is_approved: bool,
 }
@@ -116,7 +114,8 @@ impl<K: Ord + Clone> RemovalGuard<K> {
     }
 
     /// Decides which items of `current` to keep although they are missing from `desired`, which the sources now report.
-    /// `is_poll` is true if every source has responded since the last poll. Only such a check can confirm a removal.
+    /// `is_poll` is true if this check completes a *poll*, a round in which every source responds. Only polls confirm a
+    /// removal.
     pub fn check(
         &mut self,
         current: &BTreeSet<K>,
@@ -191,10 +190,10 @@ impl<K: Ord + Clone> RemovalGuard<K> {
 
     /// Counts a poll for each `missing` item, and drops the counts of all other items.
     fn count_poll(&mut self, missing: &BTreeSet<K>, is_poll: bool, now: Instant) {
-        let is_interval_elapsed = self
+        let is_spacing_elapsed = self
             .last_poll
             .is_none_or(|last| now.duration_since(last) >= self.limits.min_poll_spacing());
-        let is_counted = is_poll && is_interval_elapsed;
+        let is_counted = is_poll && is_spacing_elapsed;
         if is_counted {
             self.last_poll = Some(now);
         }

@@ -25,7 +25,6 @@ const MAX_KNOWN_SOURCES: usize = 4_096;
 pub struct ConnectionLimits {
     /// Concurrent handshakes. Unknown addresses can use at most three quarters of them.
     pub handshakes: usize,
-    /// Concurrent handshakes from one address.
     pub handshakes_per_address: usize,
     /// New handshakes per second from one address. Bursts can be twice as large.
     pub handshakes_per_second: NonZeroU32,
@@ -33,7 +32,6 @@ pub struct ConnectionLimits {
     pub connections: usize,
     /// Open connections from one address. An IPv6 /64 counts as one address.
     pub connections_per_address: usize,
-    /// Open connections of one node or user.
     pub connections_per_identity: usize,
 }
 
@@ -200,6 +198,7 @@ pub(crate) struct ConnectionPermit {
 }
 
 #[derive(Debug)]
+// `is_unknown` records whether the handshake counts against the quota for unknown addresses.
 enum Stage {
     Handshake { is_unknown: bool },
     Authenticated { identity: Identity },

@@ -132,12 +132,13 @@ impl LiveCredentials {
         true
     }
 
-    /// Revokes each removed node's certificates that were valid before its timestamp in `nodes`, and their renewals.
-    pub(crate) fn set_removed_nodes(&self, nodes: BTreeMap<NodeId, Timestamp>) {
+    /// Revokes the certificates of removed nodes. `cutoffs` has a time for each node. A certificate is revoked if its
+    /// validity began before that time, or if it is a renewal of such a certificate.
+    pub(crate) fn set_removed_nodes(&self, cutoffs: BTreeMap<NodeId, Timestamp>) {
         {
             let mut state = self.state.write();
             let revocations = Revocations::clone(&state.revocations);
-            state.revocations = Arc::new(revocations.with_removed_nodes(nodes));
+            state.revocations = Arc::new(revocations.with_removed_nodes(cutoffs));
         }
         self.close_revoked_connections();
     }
@@ -149,7 +150,7 @@ impl LiveCredentials {
     }
 
     /// Registers a connection and returns its guard. The guard closes the connection when a certificate in the peer's
-    /// `chain` is revoked, or when the fleet-wide intermediate CA that signed such a certificate is revoked.
+    /// `chain` is revoked. Revoking the fleet-wide intermediate CA that signed one of them has the same effect.
     ///
     /// A user's connection also closes when the certificate expires. A node's connection does not, because nodes stay
     /// connected across many renewals, and a failed renewal would otherwise cost the fleet its quorum.
@@ -201,9 +202,9 @@ impl LiveCredentials {
         if presented.iter().any(|key| revocations.is_revoked(key)) {
             return Err(TlsRejection::Revoked);
         }
-        // Comparing issuer names is enough here, because chain verification proved that the named issuer made the
-        // signature. A per-node intermediate CA never has the subject of a root or fleet-wide CA, since the root CA
-        // assigns subjects.
+        // Only a root or fleet-wide CA may certify users. Comparing issuer names is enough, because chain verification
+        // proved that the named issuer signed `leaf`. A per-node CA cannot have the name of such a CA, because the root
+        // CA assigns the names.
         let may_certify_users = certificate::is_issued_by(leaf, &self.material().root_cas)
             || intermediate_ca::is_issued_by_fleet_ca(leaf, &self.fleet);
         match identity.principal {
@@ -298,7 +299,6 @@ pub(crate) struct RevocationGuard {
     certificates: Vec<RevocationKey>,
     token: CancellationToken,
     closed: Pin<Box<WaitForCancellationFutureOwned>>,
-    /// Fires when the peer's certificate expires.
     expiry: Option<Pin<Box<Sleep>>>,
 }
 
@@ -319,7 +319,6 @@ impl RevocationGuard {
         self.closed.as_mut().poll(context).map(|()| closed_error())
     }
 
-    /// Returns an error if the connection must close.
     pub(crate) fn check(&self) -> std::io::Result<()> {
         if self.token.is_cancelled() {
             Err(closed_error())

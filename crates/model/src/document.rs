@@ -80,7 +80,6 @@ impl FromStr for DocumentKind {
     }
 }
 
-/// The metadata of a revision.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Header {
     pub kind: DocumentKind,

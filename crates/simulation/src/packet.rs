@@ -30,6 +30,7 @@ pub(crate) enum Packet {
         is_reply: bool,
     },
     Request {
+        /// The ID that matches the request with its reply.
         call: u64,
         request: Request,
     },
@@ -45,6 +46,7 @@ pub(crate) enum Request {
     Heads {
         term: Term,
     },
+    /// Pushes a revision from the leader. `ancestry` lists the revisions that it descends from.
     Store {
         term: Term,
         fleet_id: Option<FleetId>,
@@ -59,7 +61,9 @@ pub(crate) enum Request {
     Conflicts {
         kind: DocumentKind,
     },
+    /// Asks whether the peer has the certificate revocation list.
     Revocations,
+    /// Asks which leader the peer can reach, if any.
     ReachableLeader,
 }
 
@@ -69,7 +73,6 @@ pub(crate) enum Response {
     Pushed(PushOutcome),
     Document(Box<Document>, Vec<RevisionId>),
     Conflicts(Vec<RevisionId>),
-    /// Whether the peer has the revocation list.
     Revocations(bool),
     Leader(Option<NodeId>),
 }
@@ -85,7 +88,8 @@ pub(crate) fn to_call_error(error: HandlerError) -> PeerCallError {
     }
 }
 
-/// A call to Route 53 or EC2: reads DNS and the Elastic IP, changes DNS records, or moves the Elastic IP to node `to`.
+/// A call to AWS. `Read` returns the DNS records and the Elastic IP's association, `Change` changes DNS records, and
+/// `Move` moves the Elastic IP to the node with index `to`.
 #[derive(Debug, Clone)]
 pub(crate) enum CloudRequest {
     Read,
@@ -103,7 +107,7 @@ pub(crate) enum CloudRequest {
 /// The data from which the invariant checker decides whether the requesting leader could have had a quorum.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct QuorumContext {
-    /// The start of the period in which a quorum had to confirm the term.
+    /// The start of the leader's term (for DNS) or round (for the Elastic IP). A quorum must confirm the term after it.
     pub(crate) since: Millis,
     /// The number of fleet members that the leader knows.
     pub(crate) members: usize,

@@ -40,6 +40,7 @@ fn collect_command_lines(
         .iter()
         .flat_map(HelpOption::spellings)
         .collect();
+    // One spelling of each global option suffices here.
     let global_spellings: Vec<String> = global_options
         .iter()
         .filter_map(|option| option.spellings().pop())
@@ -60,6 +61,7 @@ fn collect_command_lines(
             lines,
         );
     }
+    // A command that requires a subcommand cannot be invoked by itself.
     if !help.contains(" <COMMAND>") {
         lines.extend(usage_examples(command_path, &help));
     }
@@ -93,7 +95,7 @@ fn usage_examples(command_path: &[String], help: &str) -> [String; 2] {
         .split(' ')
         .skip(1 + command_path.len());
     let tokens: Vec<_> = match command_path.join(" ").as_str() {
-        // One of several options is required.
+        // These commands require one of several options, so their usage lines cannot simply be filled in.
         "pki issue" => vec!["--out", "<DIR>", "--node", "<ID>"],
         "pki revoke" => vec!["--node", "<ID>"],
         // The argument is optional only with `--all` or `--account-key`.

@@ -40,7 +40,8 @@ pub async fn run(config: Config, features: Features) -> Result<(), AgentError> {
     let stop = CancellationToken::new();
 
     notify::spawn_watchdog();
-    // Start HAProxy first, so that traffic never depends on the fleet. Then wait for the resources that joining needs.
+    // Start HAProxy first, so that traffic never depends on the fleet. It runs standalone until the agent has opened
+    // the resources that it needs to join, such as the store. `resources` is `None` if a signal arrives first.
     let mut standalone = Standalone::start(&config).await?;
     let resources = {
         let mut open_resources = std::pin::pin!(standalone.run_until_ready(&config, &stop));
@@ -105,6 +106,7 @@ pub async fn run(config: Config, features: Features) -> Result<(), AgentError> {
         tracing::error!("graceful shutdown timed out; aborting the remaining tasks");
     }
     drop(tasks);
+    // A witness is a node without HAProxy.
     if result?.is_some_and(|leave_outcome| leave_outcome.stops_haproxy) && !config.witness {
         stop_haproxy(&config, HAPROXY_GRACE).await?;
     }

@@ -2,7 +2,7 @@
 //!
 //! Only the node itself can observe these *conditions*, and it would look healthy to its peers. It therefore gossips
 //! them in its report's `troubles`. Among their released names, `Path` is an unreachable peer, `Twin` a duplicate node
-//! ID and `Clear` a missing TLS setup.
+//! ID, `Clear` a missing TLS setup, and `Lists` and `Lines` are faults in the spec's address lists, such as deny lists.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -82,14 +82,14 @@ impl HostMonitor {
 
     /// Describes the ports that the agent or HAProxy cannot bind, and the processes that use them.
     fn missing_ports(&self) -> Option<String> {
-        let unbound = self.inspector.omitted();
-        let unbound = (!unbound.is_empty())
-            .then(|| format!("HAProxy is running without {}", unbound.join(", ")));
+        let omitted_binds = self.inspector.omitted();
+        let omitted_binds = (!omitted_binds.is_empty())
+            .then(|| format!("HAProxy is running without {}", omitted_binds.join(", ")));
         let missing: Vec<_> = self
             .ports
             .bind_errors()
             .into_iter()
-            .chain(unbound)
+            .chain(omitted_binds)
             .collect();
         (!missing.is_empty()).then(|| missing.join(", "))
     }
@@ -99,11 +99,11 @@ impl HostMonitor {
         let mut addresses = self.addresses.iter();
         let lost = addresses.find(|address| !is_local_address(**address))?;
         let peers = view.members.iter().filter(|member| !member.is_self);
-        let current = peers
+        let source_address = peers
             .filter_map(|member| source_for(member.report.address))
-            .find(|current| current != lost);
-        let suffix = current.map_or_else(String::new, |current| {
-            format!("; its address is now {current}")
+            .find(|source_address| source_address != lost);
+        let suffix = source_address.map_or_else(String::new, |source_address| {
+            format!("; its address is now {source_address}")
         });
         Some(format!(
             "{lost} is no longer assigned to this machine{suffix}"
@@ -141,6 +141,7 @@ fn config_conditions(config: &Config) -> BTreeMap<NodeCondition, String> {
 /// Describes a full disk. Without this check, an idle node would notice only when it fails to store the next change.
 fn full_disk(data_dir: &Path) -> Option<String> {
     let disk = block_in_place(|| rustix::fs::statvfs(data_dir)).ok()?;
+    // Only root can use the reserved blocks, which `f_bfree` includes.
     let free = match rustix::process::geteuid().is_root() {
         true => disk.f_bfree,
         false => disk.f_bavail,

@@ -40,7 +40,8 @@ pub(crate) fn apply_edits(
     edits: &[v1::SpecEdit],
     parse: impl Fn(&str) -> Result<Arc<LoadedSpec>, Diagnostics>,
 ) -> Result<Option<String>, Failure> {
-    // An excerpt (two list items) is faster to patch, and works for nearly all specs. Fall back to the whole text.
+    // An excerpt (two list items, see `Excerpt`) is faster to patch, and works for nearly all specs. Fall back to the
+    // whole text.
     if let Ok(result) = try_apply_edits(text, spec, edits, &parse, PatchScope::Excerpt) {
         return Ok(result);
     }
@@ -103,8 +104,8 @@ fn try_apply_edits(
 ) -> Result<Option<String>, Failure> {
     let use_excerpts = scope == PatchScope::Excerpt;
     let mut desired = spec.clone();
-    // A spec may also be JSON. `patched` then ignores the edits, and `edit_json` rewrites the text after the loop.
-    // For YAML this is `None`. The attempt is cheap, because it fails at the first character or unquoted word.
+    // A spec may also be JSON. Patches of JSON text do nothing, and `edit_json` rewrites it after the loop. For YAML,
+    // `json` is `None`: parsing fails cheaply, at the first character or unquoted word.
     let json = serde_json::from_str(text).ok();
     let mut patched = SpecText::from(text.to_owned());
     patched.is_json = json.is_some();
@@ -115,8 +116,8 @@ fn try_apply_edits(
         if !edit.load_balancer.is_empty() {
             let change = ItemEdit::parse(edit, &edit.load_balancer)?;
             let list = &mut desired.load_balancers;
-            let lines = |indices| item_line_range(&patched.text, LoadBalancer::LIST, indices);
-            match Excerpt::extract(&patched.text, list, change.name, lines).filter(|_| use_excerpts)
+            let line_range_of = |indices| item_line_range(&patched.text, LoadBalancer::LIST, indices);
+            match Excerpt::extract(&patched.text, list, change.name, line_range_of).filter(|_| use_excerpts)
             {
                 Some(mut excerpt) => {
                     change.apply(list, &root, &mut excerpt.text)?;
@@ -136,8 +137,8 @@ fn try_apply_edits(
         let Some(backend) = desired.backends.get_mut(index) else {
             continue;
         };
-        let lines = |servers| server_line_range(&patched.text, index, servers);
-        match Excerpt::extract(&patched.text, &backend.servers, &edit.server, lines)
+        let line_range_of = |servers| server_line_range(&patched.text, index, servers);
+        match Excerpt::extract(&patched.text, &backend.servers, &edit.server, line_range_of)
             .filter(|_| use_excerpts)
         {
             Some(mut excerpt) => {
@@ -150,7 +151,6 @@ fn try_apply_edits(
             }
         }
     }
-    // If anything changed, produce the final text and verify that it parses to the edited spec.
     if desired == *spec {
         return Ok(None);
     }
@@ -176,23 +176,24 @@ struct Excerpt {
 }
 
 impl Excerpt {
-    /// Extracts the item `name` and a neighbour, or the last two items if `name` is absent. `lines` maps item indices
-    /// to line numbers.
+    /// Extracts the item `name` and a neighbour, or the last two items if `name` is absent. `line_range_of` maps item
+    /// indices to line numbers. Returns `None` if the list has fewer than two items or their lines are not found.
     fn extract<T: NamedItem>(
         text: &str,
         list: &[T],
         name: &str,
-        lines: impl Fn(Range<usize>) -> Option<Range<usize>>,
+        line_range_of: impl Fn(Range<usize>) -> Option<Range<usize>>,
     ) -> Option<Self> {
         let position = list.iter().position(|item| item.name() == name);
-        // The neighbour is the preceding item, except for the first item of the list.
+        // The exclusive end of the pair. The neighbour precedes the item, except that the first item pairs with the
+        // second.
         let end_index = position.map_or(list.len(), |index| usize::max(index + 1, 2));
         let start_index = end_index
             .checked_sub(2)
             .filter(|_| end_index <= list.len())?;
-        let lines = lines(start_index..end_index)?;
+        let lines = line_range_of(start_index..end_index)?;
         let head = format!("{}:\n", T::LIST);
-        // Convert the line numbers to byte offsets.
+        // Convert the zero-based line numbers to byte offsets. The second `nth` continues where the first one stopped.
         let mut line_ends = text.match_indices('\n').map(|(offset, _)| offset + 1);
         let start = match lines.start.checked_sub(1) {
             Some(previous_line) => line_ends.nth(previous_line)?,
@@ -211,7 +212,6 @@ impl Excerpt {
         })
     }
 
-    /// Returns the full text with the edited excerpt in place.
     fn into_full_text(self) -> String {
         let lines = self.text.text.strip_prefix(self.head.as_str());
         let lines = lines.unwrap_or(&self.text.text).trim_end_matches('\n');
@@ -331,6 +331,7 @@ impl<'a> ItemEdit<'a> {
                 list.remove(index);
                 text.remove(parent, T::LIST, index, list.is_empty())
             }
+            // `Add` and `Put` create a missing item. `Set` and `Put` change an existing item.
             (Action::Add | Action::Put, None) => {
                 let mut item = Fields::from_iter([("name".to_owned(), self.name.into())]);
                 item.extend(self.fields);
@@ -358,6 +359,7 @@ impl<'a> ItemEdit<'a> {
                 if let Some(item) = list.get_mut(index) {
                     *item = changed;
                 }
+                // If `text` is an excerpt, its list lacks the first `skipped_items` items.
                 let item_route =
                     parent.with_keys([key(T::LIST), Component::Index(index - text.skipped_items)]);
                 let mut fields = self.fields.iter();
@@ -370,8 +372,8 @@ impl<'a> ItemEdit<'a> {
 /// Describes the fields in which `existing` differs from `requested`.
 fn differences<T: NamedItem>(existing: &T, requested: &T) -> String {
     let (existing, requested) = (to_fields(existing), to_fields(requested));
-    let new = requested.keys().filter(|key| !existing.contains_key(*key));
-    let keys = existing.keys().chain(new);
+    let added_keys = requested.keys().filter(|key| !existing.contains_key(*key));
+    let keys = existing.keys().chain(added_keys);
     let keys = keys.filter(|key| existing.get(*key) != requested.get(*key));
     let value =
         |fields: &Fields, key: &str| fields.get(key).map_or("absent".to_owned(), format_flow);

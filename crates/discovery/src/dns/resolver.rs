@@ -22,7 +22,6 @@ use crate::response::SourceError;
 
 const DNS_PORT: u16 = 53;
 
-/// The upper bound of the timeout for one name server.
 const MAX_SERVER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A list of name servers with failover. Queries use UDP, and fall back to TCP if the reply is truncated.

@@ -1,5 +1,5 @@
-//! The JSON responses of lb-agent: `{"success":true,"message":…}` and `{"success":false,"error":…}`. Unlike lb-agent,
-//! errors also have a matching HTTP status. Error messages keep their released wording.
+//! The JSON responses of the lb-agent emulation: `{"success":true,"message":…}` and `{"success":false,"error":…}`.
+//! Unlike in the original tool, errors also have a matching HTTP status. Their messages keep the released wording.
 
 use std::time::Duration;
 

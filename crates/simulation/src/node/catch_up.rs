@@ -10,7 +10,6 @@ use super::{Effect, FETCH_TIMEOUT, KINDS, NodeProcess, PendingCall, unexpected_r
 use crate::packet::{Reply, Request, Response};
 
 impl NodeProcess {
-    /// Starts the repairs and conflict syncs that are due.
     pub(super) fn catch_up(&mut self) {
         for kind_index in 0..KINDS.len() {
             if self.fetches[kind_index].is_none() {
@@ -31,9 +30,10 @@ impl NodeProcess {
     /// Returns whether a *flaw*, a bug that was injected to test the invariant checks, suppresses `fetch`.
     fn skips_fetch(&self, fetch: &RevisionFetch) -> bool {
         let injector = self.config.injector;
-        let missing_revisions = || self.documents.missing(fetch.kind()).unwrap_or_default();
+        // A gap is a revision that is known only by its ID. Gaps are looked up only if a flaw is injected.
+        let history_gaps = || self.documents.missing(fetch.kind()).unwrap_or_default();
         injector.0.is_some()
-            && injector.skips_repair(missing_revisions().contains(&fetch.revision_id()))
+            && injector.skips_repair(history_gaps().contains(&fetch.revision_id()))
     }
 
     pub(super) fn fetch_from_next_holder(&mut self, kind_index: usize) {
@@ -71,6 +71,7 @@ impl NodeProcess {
         }
     }
 
+    /// Stores the revision that a repair has fetched. `Effect::Refresh` then starts any work that has become due.
     pub(super) fn adopt_reply(&mut self, reply: Reply) -> Result<(), RepairError> {
         match reply? {
             Response::Document(document, ancestry) => {

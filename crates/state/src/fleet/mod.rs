@@ -28,7 +28,6 @@ pub struct Fleet {
     pub cluster: Cluster,
     /// The spec. Only `hafleet-changes` writes it.
     pub specs: SpecCache,
-    /// The servers that discovery found.
     pub endpoints: EndpointsCache,
     /// The overrides and the current rollout.
     pub overrides: OverridesCache,
@@ -37,7 +36,6 @@ pub struct Fleet {
 }
 
 impl Fleet {
-    /// Opens the documents of `cluster`.
     pub fn new(
         name: FleetName,
         node: NodeId,
@@ -74,6 +72,7 @@ impl Fleet {
         let mut rollout =
             Rollout::clone(&*rollout.filter(|rollout| rollout.is_promoted_to(spec_id))?);
         if let Some(plan) = &mut rollout.plan {
+            // The overrides may not record the promotion yet, so record it in this copy.
             plan.promoted = Some(spec_id.revision);
         }
         Some(rollout)

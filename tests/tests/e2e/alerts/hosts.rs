@@ -64,8 +64,8 @@ pub(crate) const LOST_ADDRESS: &[Scenario] = &[
     .with_client_probe(|fixture| fixture.fails_on(&[1, 2], 8080)),
 ];
 
-/// Manual overrides that have lasted for over a day. `drain-forgotten` advances the clocks by 25 hours for the whole
-/// group, so the 1510-minute drain of `drain-ends` then has ten minutes left.
+/// Manual overrides that have lasted for over a day. These scenarios run together, and `drain-forgotten` advances all
+/// clocks by 25 hours (1500 minutes). The 1510-minute drain of `drain-ends` then has ten minutes left.
 pub(crate) const OVERRIDES: &[Scenario] = &[
     scenario("server-forgotten", |fixture| {
         let server = |name| format!("{{name: {name}, address: 192.0.2.1, port: 80}}");
