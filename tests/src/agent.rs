@@ -167,7 +167,6 @@ impl Agent {
         });
     }
 
-    /// Sends SIGCONT.
     pub fn resume(&self) {
         self.process().signal(Signal::CONT);
     }

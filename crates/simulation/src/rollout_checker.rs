@@ -244,14 +244,14 @@ impl RolloutChecker {
     ) -> CheckResult {
         for process in processes {
             let spec = process.documents.newest(DocumentKind::Spec);
-            let spec_digest = spec.map(|spec_digest| spec_digest.revision_id().digest);
+            let spec_digest = spec.map(|spec| spec.revision_id().digest);
             let overrides = process.overrides();
             let Some(rollout) = &overrides.rollout else {
                 continue;
             };
             let cleanup_cutoff =
                 i64::try_from(now.saturating_sub(CLEANUP_LIMIT)).unwrap_or(i64::MAX);
-            let matches_spec = spec_digest.is_some_and(|spec| rollout.patch_for(spec).is_some());
+            let matches_spec = spec_digest.is_some_and(|base| rollout.patch_for(base).is_some());
             let is_waiting = rollout.plan.is_none()
                 && matches_spec
                 && rollout.provenance.is_active(cleanup_cutoff);

@@ -83,7 +83,6 @@ struct InitOutput {
 /// The result of creating or joining a fleet.
 struct NodeSetup {
     credentials: Credentials,
-    /// The contents of `agent.toml`.
     agent_config: String,
     next_steps: Vec<String>,
 }

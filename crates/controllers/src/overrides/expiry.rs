@@ -88,6 +88,7 @@ impl LeaderTask for ExpiryController {
             stale_rollout_reason(&self.overrides_cache.newest().value, spec.as_deref());
         let since = self.stale_since.unwrap_or_else(Instant::now);
         self.stale_since = stale_reason.map(|_| since);
+        // Only `lead` sets the timer, so it never fires on a follower.
         self.due = None;
     }
 

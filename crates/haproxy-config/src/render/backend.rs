@@ -18,7 +18,7 @@ use super::server_keys::{ServerHashKey, derive_server_ids};
 use super::{HaproxyPlatform, global_defaults, strip, validate_name};
 use crate::render::AdminState;
 
-/// From this many servers in a backend, each server line specifies the ID that HAProxy would assign anyway. Without
+/// In backends with at least this many servers, each server line has the ID that HAProxy would assign anyway. Without
 /// IDs, HAProxy compares all pairs of names, and takes seconds to start with 10,000 servers.
 const EXPLICIT_IDS_THRESHOLD: usize = 500;
 
@@ -342,8 +342,8 @@ pub fn algorithm(balance: &str) -> &str {
     balance.split([' ', '(']).next().unwrap_or_default()
 }
 
-/// Returns whether the algorithm supports weight changes at runtime (Configuration Manual, section 4.2, `balance`). A
-/// raw line may override the algorithm, in which case the result is `false`.
+/// Returns whether the algorithm supports weight changes at runtime, and no raw line may override it. Unlisted
+/// algorithms need a reload, unless hashing is consistent (Configuration Manual, section 4.2, `balance`).
 fn has_dynamic_weights(backend: &Backend) -> bool {
     let algorithm = algorithm(&backend.balance);
     let is_overridden = backend

@@ -1,3 +1,9 @@
+//! The rules that decide when a leader may move an Elastic IP (invariant I21).
+//!
+//! Two leaders can exist during a partition, and each sees the other's moves only through EC2. A leader with a quorum
+//! therefore waits briefly before it moves an address that another client has just moved. A leader without a quorum
+//! that sees such a move stops moving all addresses until it regains a quorum.
+//!
 //! A leader also renews *ownership records* in DNS, which are leases. Without a quorum, it may move an address only if
 //! it holds all of them, and a lease TTL has passed since both the loss of quorum and the address's last change.
 

@@ -150,8 +150,7 @@ pub(super) fn observation(
 }
 
 fn runs_candidate(member: Option<&Member>, rollout: &Rollout) -> bool {
-    // `tries` is the released name of a node's canary state: `spec` is the candidate's digest, and `runs` is set once
-    // HAProxy runs it.
+    // `tries` is the released name of a node's canary state. `runs` is set once its HAProxy runs the candidate.
     let canary = member.and_then(|member| member.report.tries);
     canary.is_some_and(|canary| canary.runs && rollout.has_candidate(canary.spec))
 }
