@@ -84,7 +84,6 @@ impl ResponseSender {
         )
     }
 
-    /// Makes the sender notify `notify` after each update.
     pub(crate) fn with_notify(self, notify: Arc<Notify>) -> Self {
         Self {
             notify: Some(notify),
@@ -92,7 +91,6 @@ impl ResponseSender {
         }
     }
 
-    /// Replaces the latest update with `result`.
     pub fn send(&self, result: Result<SourceResponse, SourceError>) {
         self.latest.send_modify(|update| {
             let count = update.as_ref().map_or(0, |update| update.count) + 1;

@@ -143,6 +143,7 @@ impl Files {
             let is_referenced = configs.iter().any(|text| match text {
                 Ok(Some(text)) => text
                     .lines()
+                    // The prelude, hafleet's first lines in the file, names the map directory.
                     .take(crate::render::Prelude::LINES)
                     .any(|line| line.contains(name.to_string_lossy().as_ref())),
                 Ok(None) => false,

@@ -1,7 +1,9 @@
-//! Analyses one change on one node, and combines several nodes' analyses into a verdict. A proxy is compared with its
-//! *references*: its own earlier counts, and its counts on *peers*, the nodes that still run the old spec. A *gainer*
-//! is a proxy that is new or gained a route, and a *donor* was removed or lost one. Each interval yields *evidence* per
-//! metric, which is positive if the metric looks worse. A *score* sums that evidence (see [`crate::metric`]).
+//! Analyses one change on one node, and combines several nodes' analyses into a verdict.
+//!
+//! A proxy (a frontend or backend) is compared with its *references*: its own earlier counts, and its counts on
+//! *peers*, the nodes that still run the old spec. A *gainer* is a proxy that is new or gained a route, and a *donor*
+//! was removed or lost one. Each interval yields *evidence* per metric, which is positive if the metric looks worse. A
+//! *score* sums that evidence (see [`crate::metric`]). A score that is high enough to fail the change is an *alarm*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,9 +25,9 @@ const MIN_REFERENCE_REQUESTS: u64 = 10;
 const SUSPICIOUS_SCORE: f64 = 3.0;
 /// A suspicious score delays the verdict until it has not risen for this long, even beyond a shorter `timeout`.
 const SUSPICION_SECONDS: f64 = 20.0;
-/// Clients with open connections stay with the old process for a moment after a reload.
+/// Frontend traffic is not scored for this long after a reload, while clients still use the old process.
 const RELOAD_SECONDS: f64 = 3.0;
-/// Multiplies [`Metric::slack`] for [`Scope::watched`] proxies, which are many and easily disturbed by one client.
+/// Multiplies the tolerated failure odds ([`Metric::slack`]) of unchanged proxies, which one client easily disturbs.
 const WATCHED_SLACK: f64 = 4.0;
 // `latency_evidence` explains the next four limits.
 const TOLERATED_LATENCY_FACTOR: f64 = 3.0;
@@ -198,14 +200,14 @@ impl Analysis {
 
     /// Returns all counts that `proxy` may be compared with. The most lenient reference applies.
     fn references(&self, proxy: &ProxyId, peers: &[&Interval]) -> Vec<Counts> {
-        // A gainer is also compared with the sum of its donors, once per period: history, recent, and each of `peers`.
+        // A gainer is also compared with the sum of its donors: one sum for history, one for recent, and one per peer.
         let mut references = vec![Counts::default(); 2 + peers.len()];
-        let inherits = self.scope.gainers.contains(proxy);
-        let donors = self.scope.donors.iter().filter(|_| inherits);
+        let is_gainer = self.scope.gainers.contains(proxy);
+        let donors = self.scope.donors.iter().filter(|_| is_gainer);
         let donors = donors.filter(|donor| donor.is_frontend == proxy.is_frontend);
         let references_for = |proxy: &ProxyId| {
             let baseline = self.baseline.get(proxy);
-            let peers = peers.iter().map(|period| period.get(proxy));
+            let peers = peers.iter().map(|peer| peer.get(proxy));
             Vec::from_iter([baseline.history, baseline.recent].into_iter().chain(peers))
         };
         for donor in donors {
@@ -271,7 +273,7 @@ impl Analysis {
     }
 
     /// Returns the evidence that `proxy` serves only 1/16 of its usual traffic. Half of the usual traffic is tolerated.
-    /// `taken_over` requests count as served, because they may just have moved to another proxy.
+    /// `taken_over` requests count as served, because they may just have moved. They include a gainer's own requests.
     fn traffic_evidence(
         &self,
         proxy: &ProxyId,
@@ -283,6 +285,7 @@ impl Analysis {
         let baseline = self.baseline.get(proxy);
         let expected = match proxy.is_frontend {
             true if self.totals.seconds < RELOAD_SECONDS => return 0.0,
+            // A frontend can lose clients only if its `bind` lines changed, which `rebound` records.
             true if !self.scope.rebound.contains(proxy) => return 0.0,
             true => baseline.min_rate * seconds,
             // Take the lower estimate: the share allows for a drop in all traffic, the rate for a burst elsewhere.
@@ -352,7 +355,8 @@ impl Analysis {
                 true => self.scope.changed.len(),
                 false => covered_count.max(1),
             };
-            // About one false alarm in a thousand, shared among all proxies and the four metrics that usually have data.
+            // Allows about one false alarm in 1,000, shared among all nodes, proxies and the four usually active
+            // metrics.
             let threshold = (4_000.0 * (proxy_count * nodes) as f64).ln();
             Suspect {
                 proxy: proxy.clone(),
@@ -432,14 +436,14 @@ impl Analysis {
         format!("{failed} of {all} {failure} at {proxy}{before}")
     }
 
-    /// Returns a proxy whose failures were tolerated only because it has no baseline.
+    /// Returns a proxy with over 1% errors that were tolerated only because it has no baseline.
     fn unexplained_failures(&self) -> Option<&ProxyId> {
         let mut proxies = self.totals.proxies.iter();
         let unexplained = proxies.find(|(proxy, counts)| {
-            let is_known = |counts: &Counts| counts.completed >= MIN_REFERENCE_REQUESTS;
+            let is_large_enough = |counts: &Counts| counts.completed >= MIN_REFERENCE_REQUESTS;
             self.scope.covers(proxy)
                 && Metric::Errors.ratio(counts).fraction() > 0.01
-                && !self.references(proxy, &[]).iter().any(is_known)
+                && !self.references(proxy, &[]).iter().any(is_large_enough)
         });
         unexplained.map(|(proxy, _)| proxy)
     }
@@ -449,7 +453,7 @@ fn response_seconds(counts: &Counts) -> f64 {
     counts.busy_ms as f64 / 1000.0 / counts.requests.max(1) as f64
 }
 
-/// Returns a passed, inconclusive or pending result for all nodes that have run a change for `seconds` with no alarm.
+/// Returns the result for nodes that have run a change for `seconds` with no alarm: passed, inconclusive or pending.
 pub(crate) fn assess(analyses: &[&Analysis], rules: &AnalysisRules, seconds: f64) -> Assessment {
     let first = analyses.first();
     let Some(first) = first.filter(|_| seconds >= rules.min_duration.as_secs_f64()) else {

@@ -34,6 +34,7 @@ pub(crate) struct Machine {
     disk: Disk,
     wall_offset_ms: Arc<AtomicI64>,
     pub(crate) process: Option<NodeProcess>,
+    /// The process is frozen, and handles no events, until this time.
     pub(crate) stalled_until: Millis,
     /// The start and end of the period in which the disk is unresponsive.
     pub(crate) disk_hang: Option<(Millis, Millis)>,
@@ -92,7 +93,6 @@ impl Machine {
         }
     }
 
-    /// Returns whether the power has failed during a write.
     pub(crate) fn has_lost_power(&self) -> bool {
         match &self.disk {
             Disk::Memory(storage) => storage.has_lost_power(),

@@ -100,7 +100,7 @@ fn heal(fleet: &Fleet, leader: usize, partition: Partition) {
     }
 }
 
-/// Partitions the leader once, or ten times in `make test-long`, where every fifth partition lasts three leases.
+/// Partitions the leader once, or ten times in `make test-long`, where every fifth partition lasts three lease TTLs.
 fn partition_repeatedly(partition: Partition) {
     let (elastic, route53) = ElasticIpFleet::start_with_route53(ELASTIC_IP_COUNT, ZONE);
     let (fleet, elastic_ip) = (&elastic.fleet, &elastic.allocation_ids[0]);

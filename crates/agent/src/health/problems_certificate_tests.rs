@@ -1,4 +1,4 @@
-//! Tests of certificate problems.
+//! Tests of certificate problems. A problem's `next` is its remedy, and "ends" or "ending" in a name means expiry.
 
 use super::*;
 

@@ -1,4 +1,5 @@
-//! Tests of the problems that are derived from node reports.
+//! Tests of the problems that are derived from node reports. A problem's `sentence` is its summary, and `next` is its
+//! remedy. In a report, `troubles` holds the node's conditions, and `ends` describes a crash loop.
 #[path = "problems_certificate_tests.rs"]
 mod certificates;
 
@@ -358,6 +359,7 @@ fn rollback_is_reported_for_a_day_or_until_next_spec() {
     };
     let reported_sentence = |spec: &Header, rollback| {
         let overrides = Overrides {
+            // `tried` is the record of the last rollout that was rolled back.
             tried: Some(rollback),
             ..Overrides::default()
         };

@@ -12,7 +12,6 @@ use tonic::{Request, Response, Status};
 use super::served::ServedCertificates;
 use super::writer::{CertificateChange, CertificateUsage, CertificateWriter};
 
-/// A parsed certificate bundle, or the parse error.
 pub type ParsedBundle = Result<Bundle, String>;
 
 pub async fn list(

@@ -39,6 +39,7 @@ const RECHECK_DELAY: Duration = Duration::from_millis(500);
 /// How long the leader waits for a quorum to respond before it removes an unreachable node.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The problems that this task reports: DNS names without records, and records that differ from the spec.
 const CONDITIONS: &[NodeCondition] = &[NodeCondition::Unpublished, NodeCondition::Names];
 
 pub struct DnsController {
@@ -187,7 +188,6 @@ impl DnsController {
         nodes
     }
 
-    /// Collects the publisher's input for this round.
     async fn publication_input(
         &self,
         term_state: &TermState,
@@ -315,7 +315,8 @@ impl DnsController {
         let Some(rival) = rival else {
             return Ok(());
         };
-        // A rival with the same term is reported as the next term. Both leaders then claim again; the lowest ID wins.
+        // A rival whose term is not higher is reported with the term after its own. If the terms were equal, both
+        // leaders then claim again, and the lowest ID wins.
         let term = match rival.term > term_state.term {
             true => rival.term,
             false => rival.term.next(),
@@ -343,6 +344,7 @@ fn holds_all_leases(round: &RoundReport, claimant: &Claimant) -> bool {
     let mut ownerships = round.names.iter().filter_map(|name| name.holder.as_ref());
     round.zone_errors.is_empty()
         && ownerships
+            // `owns` is true for any record of this fleet, whichever leader wrote it.
             .all(|ownership| !claimant.owns(ownership) || ownership.leader == claimant.node)
 }
 
@@ -381,7 +383,6 @@ async fn handle_request(
     }
 }
 
-/// Responds to a request when the spec has no DNS records.
 fn respond_without_records(request: DnsRequest) {
     match request {
         DnsRequest::Plan(reply) => drop(reply.send(Ok(Vec::new()))),

@@ -133,6 +133,7 @@ fn restarted_agent_is_uncertain_with_a_spec_and_out_of_service_without() {
     };
     let mut with_spec = without_spec.clone();
     let report = Arc::make_mut(&mut with_spec.report);
+    // `held` lists the revision of each document that the node has stored.
     report.held.insert(DocumentKind::Spec, revision_id);
     let state_of = |member: Member| {
         publication_state(&leader_state(vec![member]), "a", ProbeResult::Succeeded)

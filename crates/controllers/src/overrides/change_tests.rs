@@ -139,7 +139,6 @@ fn dismiss_requires_conflict_and_is_idempotent() {
     );
 }
 
-/// Returns overrides in which the server `name` is draining until `until_ms`.
 fn draining(name: &str, until_ms: Option<i64>) -> Overrides {
     let drain = ServerOverride {
         state: Some(AdminState::Drain),

@@ -133,7 +133,6 @@ impl EtcdFixture {
         self.send_v2_request("PUT", key, "dir=true");
     }
 
-    /// Deletes a v2 key like `etcdctl rm`.
     pub(crate) fn remove_v2(&self, key: &str) {
         self.send_v2_request("DELETE", key, "");
     }
@@ -225,7 +224,6 @@ impl EtcdFixture {
         self.members[index].signal("STOP");
     }
 
-    /// Compacts the history up to the current revision.
     pub(crate) async fn compact(&self) {
         let mut client = self.wait_for_client().await;
         let response = client.get(PREFIX, None).await.unwrap();

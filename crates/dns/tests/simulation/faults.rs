@@ -1,8 +1,8 @@
 //! A seeded simulation of competing leaders that stall, lose connectivity, lose responses and are throttled.
 //!
-//! On every applied batch, the zone checks that no leader writes after its successor, that no ownership value repeats,
-//! and that no name is emptied. After the faults stop, the zone must converge to the desired state of the leader with
-//! the highest term. In every third seed, that leader's spec omits one name.
+//! On every applied batch of changes, the zone checks that no leader writes after its successor, that no value of an
+//! ownership record repeats, and that no name is emptied. After the faults stop, the zone must converge to the desired
+//! state of the leader with the highest term. In every third seed, that leader's spec omits one name.
 //!
 //! A failure reports its seed. Set `SEED=17` to run one seed, or `SEEDS=5000` to run more.
 
@@ -77,7 +77,7 @@ fn superseded_leader_never_overwrites_its_successor() {
 }
 
 #[test]
-fn invariant_checks_detect_provider_without_exact_deletes() {
+fn invariant_checks_detect_provider_without_preconditions() {
     let failing_seeds = (0..40).filter(|seed| {
         let zone = Arc::new(Zone::without_preconditions());
         simulate(*seed, &zone);
@@ -147,8 +147,8 @@ struct Leader {
 }
 
 impl Leader {
-    /// Starts leading after a random delay, and continues even after detecting a rival, so that only the fence stops
-    /// its writes. Returns the number of rounds, and the number of rounds that detected a rival.
+    /// Leads after a random delay, and ignores rival leaders, so that only the *fence* (the compare-and-swap on
+    /// ownership records) stops its writes. Returns the number of rounds, and how many of them detected a rival.
     async fn lead(mut self) -> (usize, usize) {
         let seed = self.rng.next_u64();
         let zones = Arc::new(SingleZone(self.client.clone()));

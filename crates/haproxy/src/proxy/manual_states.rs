@@ -79,6 +79,7 @@ impl Proxy {
         }
         let imported = match self.inspector.live_process() {
             Some(current) => self.manual_states_of_managed(&current).await,
+            // hafleet has configured this node before, so there is no unmanaged HAProxy to import from.
             None if self.was_applied => BTreeMap::new(),
             None => self.manual_states_of_unmanaged().await,
         };
@@ -98,7 +99,7 @@ impl Proxy {
         }
     }
 
-    /// Ends the takeover. Forgets the servers that `rendered` lacks, and those that a raw `server` line disables.
+    /// Ends the takeover. Forgets the servers that `rendered` lacks or whose verbatim (*raw*) `server` line disables.
     pub(super) fn prune_manual_states(&mut self, rendered: &RenderedConfig) {
         self.has_taken_over = true;
         let manual_states = self.inspector.manual_states();

@@ -343,7 +343,7 @@ fn copied_directory_does_not_steal_haproxy_from_running_agent() {
     });
 }
 
-/// The directory has mode 0700, so HAProxy cannot access it after dropping root.
+/// The agent's directory has mode 0700, so HAProxy cannot access it after dropping root.
 #[test]
 #[ignore = "needs root"]
 fn haproxy_drops_root_without_losing_features() {

@@ -75,7 +75,7 @@ impl Roll<'_> {
         }
         self.select_servers(args, &snapshot)?;
         let skipped = self.servers_to_skip(&snapshot).await?;
-        // An earlier run's command may have replaced servers while they were out of service. Count those as done.
+        // `record.out` lists the servers that an earlier run left out of service. Any that were replaced count as done.
         let out_of_service = self.journal.record.out.clone();
         self.complete_replaced(&out_of_service).await?;
         let remaining = self.remaining_servers(&snapshot, &skipped);
@@ -96,9 +96,9 @@ impl Roll<'_> {
             let (idle, serving): (Vec<_>, Vec<_>) = remaining
                 .into_iter()
                 .partition(|server| snapshot.is_out_of_rotation(server));
-            let next = if idle.is_empty() { serving } else { idle };
+            let candidates = if idle.is_empty() { serving } else { idle };
             let size = usize::try_from(size).unwrap_or(usize::MAX);
-            let batch: Vec<_> = next.into_iter().take(size).collect();
+            let batch: Vec<_> = candidates.into_iter().take(size).collect();
             if let Err(reason) = self.run_batch_if_safe(&batch, &snapshot).await {
                 let snapshot = self.fleet.snapshot().await.unwrap_or(snapshot);
                 let remaining = self.remaining_servers(&snapshot, &skipped);

@@ -120,7 +120,6 @@ fn drain_and_remove() -> Result<(u64, String), String> {
     Ok((lost as u64, note))
 }
 
-/// Returns a spec with `servers`, each given as its name, address and weight.
 fn spec(servers: &[(&str, SocketAddr, u16)]) -> String {
     let servers = servers.iter().map(|(name, endpoint, weight)| {
         let (address, port) = (endpoint.ip(), endpoint.port());
