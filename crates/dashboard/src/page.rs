@@ -101,8 +101,7 @@ impl Session {
         Ok(self.assemble(&context, parts, &title, &content))
     }
 
-    /// Builds the page: puts any notice above `content`, counts critical problems in the title, and registers `seen`,
-    /// the timestamp part.
+    /// Puts any notice above `content`, counts critical problems in the title, and registers the timestamp part `seen`.
     pub(crate) fn assemble(
         &self,
         context: &PageContext<'_>,
@@ -190,8 +189,7 @@ pub(crate) fn layout(
             }
         }
         main #main {
-            // `#silence` is shown if the browser loses contact with the dashboard, and `#unanswered` if the page
-            // failed.
+            // `#silence` reports a lost connection to the dashboard, and `#unanswered` a page that failed to render.
             div.notice.is-bad #away role="alert" hidden[error_message.is_none()] {
                 p #silence hidden[error_message.is_some()] { (with_commands(browser.offline_message)) }
                 p #unanswered hidden[error_message.is_none()] { (error_message.as_deref().unwrap_or_default()) }

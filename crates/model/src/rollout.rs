@@ -78,8 +78,7 @@ fn common_prefix_len(left: impl Iterator<Item = char>, right: impl Iterator<Item
 /// A rollout in progress: a candidate spec, the nodes that run it, and its deadline.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rollout {
-    /// The patches that produce the candidate: one at first, up to two after an edit, and none if the canary was
-    /// skipped.
+    /// The patches that produce the candidate: one at first, up to two after an edit, and none without a canary.
     pub changes: Vec<SpecPatch>,
     /// The digest of the candidate as submitted. It identifies the rollout even after edits have changed the candidate.
     pub given: Digest,
@@ -184,8 +183,7 @@ impl RolloutPlan {
         }
     }
 
-    /// Returns how long the rollout stays active without a renewal. A promoted spec is monitored only for the minimum
-    /// time.
+    /// Returns how long the rollout stays active without a renewal. A promoted spec gets only the minimum analysis.
     fn ttl(&self) -> Duration {
         let min_analysis_time = self.rules.settle;
         let max_analysis_time = min_analysis_time.max(self.rules.patience);

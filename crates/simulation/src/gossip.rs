@@ -132,8 +132,7 @@ impl Gossip {
             .is_some_and(|last| now.saturating_sub(last) < window)
     }
 
-    /// Returns the local node's view of its peers. `injector` may add a deliberate bug, to test the simulation's
-    /// checks.
+    /// Returns the local node's view of its peers. `injector` may add a deliberate bug, to test the simulation.
     pub(crate) fn snapshot(&self, now: Millis, injector: FlawInjector) -> GossipState {
         let mut state = GossipState::default();
         let mut previous_node = None;

@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 
 use super::http::{self, Message};
 
-/// How often the listener polls for connections and for shutdown.
 const ACCEPT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The server's time under [`AwsFault::ClockSkew`].
@@ -245,6 +244,7 @@ fn accept(listener: &TcpListener, shared: &Arc<Shared>) {
             return;
         }
         match accepted {
+            // Dropping the connection closes it.
             Ok(_) if state.fault == AwsFault::Down => {}
             Ok((connection, _)) => {
                 state.connections.extend(connection.try_clone());

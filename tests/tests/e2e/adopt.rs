@@ -1,7 +1,6 @@
 //! `hafleet adopt` brings an already running HAProxy under the agent's control, and `adopt --undo` reverts that. These
 //! tests run both commands at 300 requests per second: on Debian, on Red Hat and in a container. A [`Site`] is a
-//! network with two backend servers. Booting a machine in it returns `None`, which skips the test, if the host cannot
-//! boot systemd.
+//! network with two backend servers. If the host cannot boot systemd, `boot_*` returns `None` to skip the test.
 
 use std::collections::BTreeMap;
 use std::fs;

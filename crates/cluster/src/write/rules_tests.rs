@@ -157,8 +157,8 @@ fn revision_fetched_by_a_majority_is_not_committed() {
     crate::repair::rules::adopt_fetched(&c, document, &ancestry).unwrap();
     let ids = |names: &[&str]| names.iter().map(|name| id(name)).collect::<BTreeSet<_>>();
     // Only `a` has acknowledged the write (the first set), although `a` and `c` both have it (the second set).
-    let late_fetch_status = replication_status(&first_view, &ids(&["a"]), &ids(&["a", "c"]));
-    assert_eq!((late_fetch_status.nodes.len(), late_fetch_status.is_committed), (2, false));
+    let status = replication_status(&first_view, &ids(&["a"]), &ids(&["a", "c"]));
+    assert_eq!((status.nodes.len(), status.is_committed), (2, false));
     // The later leader's write wins, and the first write becomes a conflict on the nodes that have it.
     let later = begin_write_as(&id("b"), &fleet_view(&names, Term(2)));
     let later = later.append(&b, ENTROPY, still_leads).unwrap();

@@ -249,7 +249,10 @@ fn parse_listener(form: &Form, fleet: &FleetSnapshot) -> Result<Listener, ElbErr
         };
         check_certificate_exists(certificate, fleet)?;
     }
-    let instance_protocol = form.text("InstanceProtocol").map(parse_protocol).transpose()?;
+    let instance_protocol = form
+        .text("InstanceProtocol")
+        .map(parse_protocol)
+        .transpose()?;
     let listener = Listener {
         port: form.required_value("LoadBalancerPort")?,
         protocol: client_protocol,

@@ -25,12 +25,10 @@ use crate::process::{AppliedState, ProcessId, find_managed, reap_daemons, write_
 use crate::render::RenderedConfig;
 use crate::runtime::RuntimeSocket;
 
-/// The result of a successful apply.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ApplyOutcome {
     /// The kind of change made. A runtime change is escalated to a reload if HAProxy rejects a command.
     pub change: ApplyMethod,
-    /// The plan that was executed.
     pub plan: Plan,
     pub duration: Duration,
     /// The handover strategy and the reason for it, or `None` if no process was replaced.
