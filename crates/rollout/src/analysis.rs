@@ -25,9 +25,9 @@ const MIN_REFERENCE_REQUESTS: u64 = 10;
 const SUSPICIOUS_SCORE: f64 = 3.0;
 /// A suspicious score delays the verdict until it has not risen for this long, even beyond a shorter `timeout`.
 const SUSPICION_SECONDS: f64 = 20.0;
-/// Frontend traffic is not scored for this long after a reload, while clients still use the old process.
+/// Frontend traffic is not scored for this long after a reload, because open connections stay with the old process.
 const RELOAD_SECONDS: f64 = 3.0;
-/// Multiplies the tolerated failure odds ([`Metric::slack`]) of unchanged proxies, which one client easily disturbs.
+/// Multiplies the tolerated failure odds of unchanged proxies, which are many and easily disturbed by one client.
 const WATCHED_SLACK: f64 = 4.0;
 // `latency_evidence` explains the next four limits.
 const TOLERATED_LATENCY_FACTOR: f64 = 3.0;
@@ -355,8 +355,8 @@ impl Analysis {
                 true => self.scope.changed.len(),
                 false => covered_count.max(1),
             };
-            // Allows about one false alarm in 1,000, shared among all nodes, proxies and the four usually active
-            // metrics.
+            // About one false alarm in 1,000, shared among all nodes, proxies and the four metrics that usually have
+            // data.
             let threshold = (4_000.0 * (proxy_count * nodes) as f64).ln();
             Suspect {
                 proxy: proxy.clone(),

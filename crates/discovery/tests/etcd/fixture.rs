@@ -124,7 +124,6 @@ impl EtcdFixture {
         self.is_v2_enabled = false;
     }
 
-    /// Writes a v2 key like `etcdctl set`.
     pub(crate) fn set_v2(&self, key: &str, value: &str) {
         self.send_v2_request("PUT", key, &format!("value={value}"));
     }

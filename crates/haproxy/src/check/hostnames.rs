@@ -20,7 +20,6 @@ const INVALID_ADDRESS: &str = "invalid address: '";
 /// HAProxy's message when the sandbox keeps it from reaching a nameserver.
 const NAMESERVER_UNREACHABLE: &str = "can't connect socket for nameserver";
 
-/// Resolves and caches the hostnames of one check.
 pub(super) struct HostnameResolver {
     /// Whether real DNS queries are made. Otherwise every valid hostname gets the placeholder address.
     queries_dns: bool,
