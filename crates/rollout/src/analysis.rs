@@ -355,8 +355,7 @@ impl Analysis {
                 true => self.scope.changed.len(),
                 false => covered_count.max(1),
             };
-            // About one false alarm in 1,000, shared among all nodes, proxies and the four metrics that usually have
-            // data.
+            // About 1 false alarm in 1,000, shared by all nodes, proxies and the 4 metrics that usually have data.
             let threshold = (4_000.0 * (proxy_count * nodes) as f64).ln();
             Suspect {
                 proxy: proxy.clone(),
