@@ -197,8 +197,8 @@ pub(crate) struct ConnectionPermit {
     stage: Stage,
 }
 
+/// A connection's progress. `is_unknown` is set if the handshake counts against the unknown addresses' quota.
 #[derive(Debug)]
-// `is_unknown` records whether the handshake counts against the quota for unknown addresses.
 enum Stage {
     Handshake { is_unknown: bool },
     Authenticated { identity: Identity },

@@ -30,7 +30,6 @@ pub(crate) enum Packet {
         is_reply: bool,
     },
     Request {
-        /// The ID that matches the request with its reply.
         call: u64,
         request: Request,
     },

@@ -197,7 +197,6 @@ impl HelpOption {
     }
 }
 
-/// Returns a valid value for the placeholder `value_name`.
 fn example_value(value_name: &str) -> &'static str {
     match value_name {
         "BACKEND" => "app",

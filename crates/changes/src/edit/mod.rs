@@ -40,8 +40,7 @@ pub(crate) fn apply_edits(
     edits: &[v1::SpecEdit],
     parse: impl Fn(&str) -> Result<Arc<LoadedSpec>, Diagnostics>,
 ) -> Result<Option<String>, Failure> {
-    // An excerpt (two list items, see `Excerpt`) is faster to patch, and works for nearly all specs. Fall back to the
-    // whole text.
+    // An `Excerpt` (two list items) is faster to patch, and works for nearly all specs. Fall back to the whole text.
     if let Ok(result) = try_apply_edits(text, spec, edits, &parse, PatchScope::Excerpt) {
         return Ok(result);
     }
@@ -116,8 +115,10 @@ fn try_apply_edits(
         if !edit.load_balancer.is_empty() {
             let change = ItemEdit::parse(edit, &edit.load_balancer)?;
             let list = &mut desired.load_balancers;
-            let line_range_of = |indices| item_line_range(&patched.text, LoadBalancer::LIST, indices);
-            match Excerpt::extract(&patched.text, list, change.name, line_range_of).filter(|_| use_excerpts)
+            let line_range_of =
+                |indices| item_line_range(&patched.text, LoadBalancer::LIST, indices);
+            match Excerpt::extract(&patched.text, list, change.name, line_range_of)
+                .filter(|_| use_excerpts)
             {
                 Some(mut excerpt) => {
                     change.apply(list, &root, &mut excerpt.text)?;
@@ -185,8 +186,7 @@ impl Excerpt {
         line_range_of: impl Fn(Range<usize>) -> Option<Range<usize>>,
     ) -> Option<Self> {
         let position = list.iter().position(|item| item.name() == name);
-        // The exclusive end of the pair. The neighbour precedes the item, except that the first item pairs with the
-        // second.
+        // `end_index` is exclusive. An item pairs with its predecessor, but the first item pairs with the second.
         let end_index = position.map_or(list.len(), |index| usize::max(index + 1, 2));
         let start_index = end_index
             .checked_sub(2)
@@ -369,7 +369,6 @@ impl<'a> ItemEdit<'a> {
     }
 }
 
-/// Describes the fields in which `existing` differs from `requested`.
 fn differences<T: NamedItem>(existing: &T, requested: &T) -> String {
     let (existing, requested) = (to_fields(existing), to_fields(requested));
     let added_keys = requested.keys().filter(|key| !existing.contains_key(*key));
