@@ -31,7 +31,6 @@ struct PageStream {
     sent: BTreeMap<String, String>,
     pending: VecDeque<Event>,
     is_first_poll: bool,
-    /// The snapshot from which the parts were last rendered.
     last_snapshot: Option<Arc<Snapshot>>,
 }
 

@@ -1,7 +1,8 @@
 //! The control loop that applies the spec, endpoints and overrides to the local HAProxy, and reports the result.
 //!
-//! Each round selects the spec (`desired_document`), renders it, plans the change and executes the plan. A local configuration or a
-//! rollout's candidate may replace the fleet's spec as its *substitute*. Most timer rounds only check HAProxy's health.
+//! Each round selects the spec (`desired_document`), renders it, plans the change and executes the plan. Most timer
+//! rounds only check HAProxy's health. A *substitute* may run instead of the fleet's spec: either a rollout's
+//! candidate, or a *local configuration*, which an operator has set for this node only.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,7 +49,6 @@ pub struct DataPlaneLoop {
     overrides: watch::Receiver<Option<Arc<Document>>>,
     local_config: LocalConfigStore,
     local_config_changes: watch::Receiver<Option<Arc<LocalConfig>>>,
-    /// The most recently built rollout candidate, cached between rounds.
     candidate: Option<Arc<Document>>,
     /// The digest of the candidate that HAProxy runs, if any.
     running_candidate: Option<Digest>,
@@ -182,6 +182,7 @@ impl DataPlaneLoop {
         );
     }
 
+    /// Logs the result of a restart and adds it to the `ReloadLog`, which assigns the ID. `Ok(None)` means no restart.
     fn record_restart(
         &self,
         at_ms: i64,
@@ -269,8 +270,7 @@ impl DataPlaneLoop {
         }
     }
 
-    /// Executes `plan`, and records its metrics, trace and reload (`ReloadLog` assigns the ID). Returns `None` if
-    /// HAProxy rejected the endpoints.
+    /// Executes `plan`, and records its metrics, trace and reload. Returns `None` if HAProxy rejected the endpoints.
     async fn execute_plan(&mut self, revision: Revision, plan: Plan) -> Option<Outcome> {
         let desired = self.composer.desired()?;
         let started_at = Instant::now();
@@ -340,6 +340,7 @@ impl DataPlaneLoop {
             return self.record_failure(revision, reason);
         }
         Outcome::Deferred {
+            // The extra millisecond ensures that the next round finds the timeout exceeded.
             until: since + KEY_TIMEOUT + Duration::from_millis(1),
             reason: "waiting for the certificate encryption key from other nodes",
         }
@@ -572,9 +573,10 @@ impl Reconcile for DataPlaneLoop {
             self.restore_omitted_parts().await;
             self.refresh_certificates().await;
         }
-        // A burst of changes must not cause more health checks than the timer would.
-        let is_same_process = skip_drift_check && self.observed_process == self.proxy.process();
-        let can_skip_health_check = is_same_process
+        // After a routine change (no drift check, same process), reuse a recent health check. A burst of changes then
+        // causes no more health checks than the timer would.
+        let is_routine_change = skip_drift_check && self.observed_process == self.proxy.process();
+        let can_skip_health_check = is_routine_change
             && outcome == Outcome::Done
             && is_recent(self.last_health_check, SCHEDULE.interval);
         if can_skip_health_check {
@@ -601,7 +603,6 @@ fn was_reload(outcome: &Result<ApplyOutcome, ApplyError>) -> bool {
     }
 }
 
-/// Logs that HAProxy was restarted with its last configuration, and any parts that had to be omitted.
 pub fn log_restart(restart: &RestoreOutcome) {
     let revision = restart.revision.map(|revision| revision.to_string());
     tracing::info!(

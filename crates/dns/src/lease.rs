@@ -37,7 +37,7 @@ pub enum Lease {
     Held,
     /// The name has no owner.
     Free,
-    /// The claimant may take over from the last writer.
+    /// The claimant may take over: its term is higher than the last writer's, and it has a quorum or the lease expired.
     Acquirable,
     /// The claimant has no quorum, and may take over only if the holder writes nothing for this much longer.
     Wait(Duration),

@@ -130,6 +130,7 @@ pub fn select_nodes(
         published.len(),
         retained.join(", ")
     );
+    // A drained node that stays published must keep its weight.
     let draining = draining.difference(&previous_members).cloned().collect();
     published.extend(previous_members);
     NodeSelection {

@@ -105,7 +105,6 @@ impl<S: AsyncRead + Unpin, P: Unpin> AsyncRead for PeerStream<S, P> {
         }
         let filled_before = buffer.filled().len();
         let result = Pin::new(&mut this.stream).poll_read(context, buffer);
-        // The deadline is lifted once enough bytes have arrived.
         let Some(read_deadline) = &mut this.read_deadline else {
             return result;
         };

@@ -16,7 +16,6 @@ use crate::site::{Distribution, Site, SiteMachine, WITNESS_NUMBER};
 use page::{Action, Step, matches_pattern, parse_steps};
 use shell::{LineResult, Shell, WORKING_DIR};
 
-/// The time allowed for the fleet to report the expected status.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(60);
 /// The host names of the initial fleet.
 pub const FLEET_HOSTS: [&str; 3] = ["lb1", "lb2", "lb3"];

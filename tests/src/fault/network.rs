@@ -81,12 +81,10 @@ impl Fault for Partition {
     }
 }
 
-/// The direction in which a one-way partition drops packets.
+/// The direction in which a one-way partition drops packets, from the affected node's point of view.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Direction {
-    /// Packets from the node.
     Outbound,
-    /// Packets to the node.
     Inbound,
 }
 

@@ -1,4 +1,4 @@
-//! Discovery from a real etcd: of one backend's servers, and of *services*, whose keys also define routes and ports.
+//! Discovery from a real etcd. Keys define either one backend's servers, or whole *services* with routes and ports.
 
 use std::net::TcpListener;
 
@@ -11,6 +11,7 @@ use hafleet_tests::etcd::Etcd;
 use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::server_list::spec_with_source;
 
+/// Returns whether a source skipped an invalid entry. `left_out` lists such entries, and `what` names each one.
 fn has_skipped_entry(sources: &v1::ListSourcesResponse) -> bool {
     sources
         .sources
@@ -39,7 +40,7 @@ fn etcd_key_becomes_a_server_on_all_nodes() {
     fleet.apply(1, &spec_with_source("etcd: {}", &[&etcd_line]));
     fleet.wait_routes_to(&fleet.node_numbers(), &servers[..3]);
 
-    let haproxy = fleet.node(2).wait_single_haproxy();
+    let original_process = fleet.node(2).wait_single_haproxy();
     etcd.put(&server_key(&servers[3]), &servers[3].address().to_string());
     fleet.wait_routes_to(&fleet.node_numbers(), &servers);
     etcd.delete(&server_key(&servers[0]));
@@ -55,7 +56,7 @@ fn etcd_key_becomes_a_server_on_all_nodes() {
     }
     assert_eq!(
         fleet.node(2).wait_single_haproxy(),
-        haproxy,
+        original_process,
         "HAProxy must not reload"
     );
 }
@@ -201,7 +202,7 @@ fn service_certificate_is_stored_in_the_fleet() {
         });
     };
     wait_for_name("first.test");
-    let haproxy = fleet.node(3).wait_single_haproxy();
+    let original_process = fleet.node(3).wait_single_haproxy();
     put_field("cert", &generate("second", "second.test").pem());
     wait_for_name("second.test");
 
@@ -218,7 +219,7 @@ fn service_certificate_is_stored_in_the_fleet() {
     fleet.assert_routes_to(3, &servers);
     assert_eq!(
         fleet.node(3).wait_single_haproxy(),
-        haproxy,
+        original_process,
         "HAProxy must not reload"
     );
 }

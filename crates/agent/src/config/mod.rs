@@ -104,6 +104,7 @@ pub struct Config {
     pub log: LogConfig,
     #[serde(default)]
     pub audit: AuditConfig,
+    /// The listener that issues certificates to joining nodes.
     #[serde(default)]
     pub issuer: IssuerConfig,
     /// The lb-agent compatibility listener.
@@ -207,18 +208,17 @@ impl Config {
             .map_or(MEMBER_RETENTION, TimeSpan::duration)
     }
 
-    /// Returns the advertised address of the `[issuer]` listener, which issues certificates to joining nodes.
+    /// Returns the advertised address of the `[issuer]` listener.
     pub fn issuer_address(&self) -> SocketAddr {
         SocketAddr::new(self.address, self.issuer.port)
     }
 
-    /// Returns the listen address of the `[issuer]` listener.
     pub fn issuer_listen(&self) -> SocketAddr {
         SocketAddr::new(self.listen, self.issuer.port)
     }
 
-    /// Returns the addresses to publish in DNS, or none for a witness. An unconfigured kind defaults to HAProxy's
-    /// address if the IP version matches: IPv6 for `ipv6`, and IPv4 for `public` and `private`.
+    /// Returns the public, private and IPv6 addresses to publish in DNS, or none for a witness. An address that is not
+    /// configured defaults to HAProxy's address, if that has the right IP version (IPv4 for `public` and `private`).
     pub fn addresses(&self) -> BTreeMap<NodeAddress, ValueSource<IpAddr>> {
         let haproxy_address = self.haproxy.address;
         let configured = [

@@ -33,7 +33,6 @@ pub(crate) struct HealthSnapshot<'a> {
     pub(crate) find_change: &'a dyn Fn(&str, i64) -> Option<Header>,
     /// Specs that were superseded in a conflict, newest first.
     pub(crate) conflicts: &'a [Header],
-    /// The VIPs in the spec.
     pub(crate) vips: &'a [IpAddr],
     /// Whether the fleet has an intermediate CA to renew node certificates.
     pub(crate) has_intermediate_ca: bool,
@@ -128,6 +127,7 @@ impl<'a> HealthSnapshot<'a> {
         let (live, known) = self.view.quorum_counts();
         let quorum = quorum_size(known);
         let mut missing = node_ids(&dead);
+        // A new node counts each seed that it has never reached as a dead member.
         missing.extend(self.view.unreached_seeds.iter().cloned());
         if live < quorum {
             let sentence = format!(
@@ -172,7 +172,8 @@ impl<'a> HealthSnapshot<'a> {
         problems
     }
 
-    /// Returns this node's ID and the reason, if a peer rejects this node's certificate.
+    /// Returns this node's ID and the reason, if a `dead` peer is unreachable because it rejects this node's
+    /// certificate.
     fn certificate_rejection(&self, dead: &[&'a Member]) -> Option<(&'a NodeId, &'a str)> {
         let rejection = dead.iter().find_map(|member| match &member.link {
             Some(LinkState::Unreachable {
@@ -185,6 +186,7 @@ impl<'a> HealthSnapshot<'a> {
         Some((&self.view.local_member()?.report.id, rejection?))
     }
 
+    /// Reports one unreachable node. If this node rejects its certificate (`Local`), the remedy is to join again.
     fn unreachable_node(&self, member: &Member) -> Problem {
         let id = &member.report.id;
         let reason = match &member.liveness {
@@ -249,11 +251,11 @@ impl<'a> HealthSnapshot<'a> {
         }
         for member in self.live_members() {
             let report = &member.report;
-            let unsent = [
+            let send_errors = [
                 ("metrics-not-sent", "metrics", &report.unsent_figures),
                 ("traces-not-sent", "traces", &report.unsent_traces),
             ];
-            for (problem_id, telemetry_kind, error) in unsent {
+            for (problem_id, telemetry_kind, error) in send_errors {
                 let Some(error) = error else { continue };
                 let id = &report.id;
                 problems.push(Problem {

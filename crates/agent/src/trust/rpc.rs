@@ -39,8 +39,8 @@ pub(crate) async fn publish_revocations(
     Ok(Response::new(published))
 }
 
-/// Adds a CRL and waits briefly for the peers to receive it. The peers then reject the revoked certificates before the
-/// next write, which may contain a new private key.
+/// Adds the DER-encoded CRL `list`, and waits briefly for the peers to receive it. The caller's next write may contain
+/// a new private key, so the peers should already reject the revoked certificates by then.
 pub(crate) async fn publish_crl(
     trust: &TrustApi,
     list: &[u8],
@@ -88,9 +88,10 @@ pub(crate) async fn create_token(
     trust: &TrustApi,
     request: Request<v1::CreateJoinTokenRequest>,
 ) -> RpcResult<v1::CreateJoinTokenResponse> {
-    let (audit, author) = (audit_context(&request), caller(&request)?.clone());
-    if trust.confirm_caller(&author).await?.is_temporary {
-        // A join token yields a node key, which would turn temporary access into permanent admin access.
+    let (audit, creator) = (audit_context(&request), caller(&request)?.clone());
+    if trust.confirm_caller(&creator).await?.is_temporary {
+        // A temporary certificate is never renewed. With a join token, its holder could get a node key, and thus
+        // permanent admin access.
         return Err(Failure::TemporaryCertificate("cannot create join tokens").into());
     }
     let request = request.into_inner();
@@ -101,7 +102,7 @@ pub(crate) async fn create_token(
     audit.set_subject(node.as_str());
     let may_create_here = request.issuer.is_empty() || request.issuer == trust.fleet.node.as_str();
     let created = match may_create_here && trust.enrollment.signing_ca().is_ok() {
-        true => trust.enrollment.create_token(&request, &author).await?,
+        true => trust.enrollment.create_token(&request, &creator).await?,
         false => trust.create_token_on_peer(request).await?,
     };
     if let Some(info) = &created.info {
@@ -110,7 +111,6 @@ pub(crate) async fn create_token(
     Ok(Response::new(created))
 }
 
-/// Lists the join tokens of all nodes, or only of this node.
 pub(crate) async fn list_tokens(
     trust: &TrustApi,
     request: Request<v1::ListJoinTokensRequest>,
@@ -274,7 +274,8 @@ impl TrustApi {
         peer.create_token(request).await
     }
 
-    /// Returns the live peers whose join listener is open, because they have their own CA files or a valid token.
+    /// Returns the live peers whose join listener is open. A node opens it if it has an intermediate CA in local files,
+    /// or while it stores a valid join token.
     fn peers_accepting_joins(&self) -> Vec<NodeId> {
         let view = self.fleet.cluster.view();
         let view = view.borrow();

@@ -1,4 +1,5 @@
-//! Shows and triggers the renewal of ACME certificates, for `hafleet certificate list` and `renew`.
+//! Shows and triggers the renewal of ACME certificates, for `hafleet certificate list` and `renew`. An *order* is the
+//! renewal state of one such certificate. Its `names` are domains, and its `issuers` are the ACME CAs to try, in order.
 
 use std::collections::BTreeMap;
 
@@ -79,7 +80,7 @@ pub(super) fn table(list: &v1::ListCertificatesResponse) -> String {
     let orders = list.orders.iter().map(|order| (order.name.as_str(), order));
     let mut orders: BTreeMap<_, _> = orders.collect();
     let now = Timestamp::now();
-    let notes: String = list.orders.iter().map(format_problems).collect();
+    let problem_lines: String = list.orders.iter().map(format_problems).collect();
     let mut rows: Vec<_> = list
         .certificates
         .iter()
@@ -113,13 +114,14 @@ pub(super) fn table(list: &v1::ListCertificatesResponse) -> String {
     }));
     rows.sort_by(|left, right| left[0].0.cmp(&right[0].0));
     let table = print::table(&["name", "domains", "expires", "renewal", "used by"], rows);
-    match notes.is_empty() {
+    match problem_lines.is_empty() {
         true => table,
-        false => format!("{table}\n{notes}"),
+        false => format!("{table}\n{problem_lines}"),
     }
 }
 
-/// Formats an order's error, the CA's explanation URL and any pending revocation, which are too long for a table cell.
+/// Formats the details that are too long for a table cell: the order's error (`problem`), the CA's explanation URL, and
+/// the reason why a revocation is still pending (`unrevoked`). Empty fields are omitted.
 fn format_problems(order: &v1::CertificateOrder) -> String {
     let name = &order.name;
     let next_attempt = order.next_attempt.as_ref().and_then(to_timestamp);

@@ -1,9 +1,10 @@
-//! Decides whether this node is fit to lead. A leader has *jobs*: it must be able to write to its disk, check the
-//! validity period of certificates, and access external *resources* (discovery sources, DNS zones and Elastic IPs).
+//! Decides whether this node is fit to lead. A leader has *jobs*: to write to its disk, to authenticate callers
+//! (`Job::Identity`, which needs a correct clock), and to access *resources* (discovery sources, DNS zones and Elastic
+//! IPs).
 //!
-//! A leader that cannot do a job steps down, and stays unfit for a period called the *hold*. It steps down only if
-//! another node can do better, because an impaired leader is better than none. However, a binary that lacks a feature
-//! which the spec needs never leads.
+//! If a job still fails after a grace period, the leader steps down, and stays unfit for a period called the *hold*. It
+//! steps down only if another node can do better, because an impaired leader is better than none. However, a binary
+//! that lacks a feature which the spec needs never leads.
 
 pub mod features;
 pub mod resources;
@@ -125,7 +126,7 @@ fn leadership_state(view: &View) -> rule::LeadershipState {
     }
 }
 
-/// Returns the disk condition that this node already reports, without writing to the disk.
+/// Returns the disk error among the conditions (`troubles`) that this node already reports. Does not access the disk.
 fn disk_condition(view: &View) -> Option<String> {
     let conditions = &view.local_member()?.report.troubles;
     conditions.get(&NodeCondition::Disk).cloned()
@@ -197,8 +198,8 @@ fn check_disk_space(data_dir: &Path) -> Option<JobFault> {
     )))
 }
 
-/// Checks for spare file descriptors by opening some. With only one or two left, a leader would pass the disk check but
-/// reject every spec, because it could not run HAProxy.
+/// Checks for spare file descriptors by opening `data_dir` once and duplicating it. With only one or two left, a leader
+/// would pass the disk check but reject every spec, because it could not run HAProxy.
 fn check_descriptors(data_dir: &Path) -> Option<JobFault> {
     let opened = File::open(data_dir).and_then(|file| {
         let duplicates = (1..SPARE_DESCRIPTORS).map(|_| file.try_clone());

@@ -1,4 +1,4 @@
-//! Tests that the source reports changes to etcd keys.
+//! Tests that the etcd discovery source reports key changes. It also repeats its last response every 500 ms or so.
 
 use std::time::Duration;
 

@@ -250,6 +250,7 @@ pub(crate) struct Faults {
     pub(crate) stall_percent: u8,
     /// The maximum latency in each direction.
     pub(crate) delay: Duration,
+    /// Whether requests to manage Route 53 health checks are denied.
     pub(crate) are_checks_denied: bool,
     /// The time after a change during which the zone throttles further changes.
     pub(crate) busy_period: Duration,
@@ -277,7 +278,6 @@ impl FaultyClient {
         *self.faults.lock().unwrap() = faults;
     }
 
-    /// Returns and clears the call log.
     pub(crate) fn take_calls(&self) -> Vec<&'static str> {
         std::mem::take(&mut self.calls.lock().unwrap())
     }

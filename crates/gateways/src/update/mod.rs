@@ -60,7 +60,6 @@ pub struct Outcome {
     /// The number of instances per group, keyed by the ID or name given on the command line.
     pub groups: BTreeMap<String, usize>,
     pub config: PathBuf,
-    /// Whether the contents of the file changed.
     pub changed: bool,
     #[serde(flatten)]
     pub process: ProcessChange,
@@ -119,7 +118,7 @@ impl Updater {
         let binary = binary.map_err(UpdateError::invalid)?;
         let target = Target::lock(&settings.config_file)?;
 
-        // A `.regions` file beside the configuration lists the regions that supplied servers, which may not be skipped.
+        // A `.regions` file lists the regions that supplied servers last time. The query fails rather than skip one.
         let recorded_regions = target.read_regions()?;
         let previous_regions = recorded_regions.clone().unwrap_or_default();
         let inventory = tokio::time::timeout(
@@ -170,16 +169,16 @@ impl Updater {
             return Ok(outcome(inventory, &target, changed, ProcessChange::Kept));
         }
         // The file changed, or an earlier reload is still pending. Run all checks before replacing the file.
-        let candidate = match changed {
+        let staged_file = match changed {
             true => Some(target.stage(&text)?),
             false => None,
         };
-        if let Some(candidate) = &candidate {
-            candidate.check(&binary.path, target.path()).await?;
+        if let Some(staged_file) = &staged_file {
+            staged_file.check(&binary.path, target.path()).await?;
         }
         let run_mode = RunMode::find(settings, &binary.path, target.path()).await?;
-        if let Some(candidate) = candidate {
-            target.replace(candidate)?;
+        if let Some(staged_file) = staged_file {
+            target.replace(staged_file)?;
         }
         record_regions()?;
         let process_change =

@@ -67,18 +67,19 @@ pub(super) struct RestartBackoff {
 }
 
 impl RestartBackoff {
-    /// Returns whether the backoff after the last attempt has elapsed at `now`.
+    /// Returns whether the backoff has elapsed at `now`. The first attempt is followed by the initial delay, number 0.
     fn is_ready(&self, now: Instant) -> bool {
         let delay =
             Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF).delay(self.consecutive.saturating_sub(1));
-        self.elapsed(now).is_none_or(|since| since >= delay)
+        self.elapsed(now).is_none_or(|elapsed| elapsed >= delay)
     }
 
-    /// Records an attempt at `now`. An attempt long after the last one resets the backoff.
+    /// Records an attempt at `now`. A gap of over twice the maximum backoff shows that HAProxy was stable, and resets
+    /// it.
     fn record_attempt(&mut self, now: Instant) {
         let is_first = self
             .elapsed(now)
-            .is_none_or(|since| since > 2 * MAX_BACKOFF);
+            .is_none_or(|elapsed| elapsed > 2 * MAX_BACKOFF);
         self.consecutive = if is_first { 1 } else { self.consecutive + 1 };
         self.last = Some(now);
     }
@@ -246,6 +247,7 @@ impl Proxy {
                 Err(error) => first_error = first_error.or(Some(error)),
             }
         }
+        // Every attempt failed, so restore the original file.
         let files = self.inspector.files();
         if files.read_config()?.as_ref() != Some(&last.text) {
             files.overwrite_config(&last.text)?;
@@ -314,9 +316,9 @@ impl Proxy {
         Err(StartError::from_stderr(&stderr, &config, &rendered).into())
     }
 
-    /// Starts HAProxy through the service. The complete configuration is tried first, because the init system may be
-    /// starting it at the same time. If that fails, unavailable parts are omitted. HAProxy's error output is not
-    /// available in this mode.
+    /// Starts HAProxy through the service, which hides HAProxy's error output. The complete configuration is tried
+    /// first, because the init system may be starting it at the same time. If that fails, unavailable parts are
+    /// omitted. The paths in the file are updated only if the socket has moved.
     async fn start_service(&mut self, last: &LastConfig) -> Result<ActiveProcess, ApplyError> {
         let files = self.inspector.files();
         let settings = self.inspector.settings();

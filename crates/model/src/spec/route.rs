@@ -46,7 +46,6 @@ pub struct Route {
 }
 
 impl Route {
-    /// Returns whether the route has no conditions other than a host and a path prefix.
     pub fn matches_only_host_and_path(&self) -> bool {
         let without_other_conditions = Self {
             host: self.host.clone(),

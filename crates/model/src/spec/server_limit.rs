@@ -41,7 +41,6 @@ impl ServerLimit {
         }
     }
 
-    /// Returns the fleet-wide limit, or `None` for a limit per load balancer.
     pub fn fleet_total(self) -> Option<u32> {
         match self {
             Self::Each(_) => None,

@@ -1,4 +1,5 @@
-//! The settings of a *roll*, which drains a backend's servers in batches and runs a command for each server.
+//! The settings of a *roll*, which drains a backend's servers in batches and runs a command for each server. The
+//! *active* servers are those that are not backup servers.
 
 use std::fmt;
 use std::str::FromStr;
@@ -46,8 +47,8 @@ impl FromStr for BatchSize {
             )
         };
         if text.ends_with('%') {
-            let share: Percentage = text.parse().map_err(|_| invalid())?;
-            let millionths = Some(share.millionths()).filter(|share| *share > 0);
+            let percentage: Percentage = text.parse().map_err(|_| invalid())?;
+            let millionths = Some(percentage.millionths()).filter(|millionths| *millionths > 0);
             return Ok(Self::Share {
                 millionths: millionths.ok_or_else(invalid)?,
             });
@@ -69,7 +70,7 @@ impl fmt::Display for BatchSize {
     }
 }
 
-/// The settings of a roll, saved so that it can resume. Fields that are `None` default by the number of servers.
+/// The settings of a roll, saved so that it can resume. For `None`, the default depends on the active server count.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Plan {
     at_a_time: Option<BatchSize>,

@@ -132,6 +132,7 @@ fn each_rule_is_reported_at_its_path() {
     }
 }
 
+/// The top-level `addresses` section defines VIPs. A record publishes them with the address kind `moving`.
 #[test]
 fn vips_cannot_be_combined_with_other_options() {
     let error_text = |record: &str, addresses: &str| {
