@@ -114,7 +114,7 @@ impl<K: Ord + Clone> RemovalGuard<K> {
     }
 
     /// Decides which items of `current` to keep although they are missing from `desired`, which the sources now report.
-    /// `is_poll` is true if this check ends a *poll*, a round in which all sources respond. Only polls confirm removals.
+    /// `is_poll` is set if this check ends a *poll*, in which all sources respond. Only polls confirm removals.
     pub fn check(
         &mut self,
         current: &BTreeSet<K>,
