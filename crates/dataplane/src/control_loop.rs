@@ -49,6 +49,7 @@ pub struct DataPlaneLoop {
     overrides: watch::Receiver<Option<Arc<Document>>>,
     local_config: LocalConfigStore,
     local_config_changes: watch::Receiver<Option<Arc<LocalConfig>>>,
+    /// The most recently built rollout candidate, cached between rounds.
     candidate: Option<Arc<Document>>,
     /// The digest of the candidate that HAProxy runs, if any.
     running_candidate: Option<Digest>,
@@ -573,8 +574,7 @@ impl Reconcile for DataPlaneLoop {
             self.restore_omitted_parts().await;
             self.refresh_certificates().await;
         }
-        // After a routine change (no drift check, same process), reuse a recent health check. A burst of changes then
-        // causes no more health checks than the timer would.
+        // Reuse a recent health check, so that a burst of changes causes no more checks than the timer would.
         let is_routine_change = skip_drift_check && self.observed_process == self.proxy.process();
         let can_skip_health_check = is_routine_change
             && outcome == Outcome::Done

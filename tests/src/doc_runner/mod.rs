@@ -17,7 +17,6 @@ use page::{Action, Step, matches_pattern, parse_steps};
 use shell::{LineResult, Shell, WORKING_DIR};
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(60);
-/// The host names of the initial fleet.
 pub const FLEET_HOSTS: [&str; 3] = ["lb1", "lb2", "lb3"];
 /// The spec that is applied before the page is executed.
 const INITIAL_SPEC: &str = "\

@@ -172,8 +172,7 @@ impl<'a> HealthSnapshot<'a> {
         problems
     }
 
-    /// Returns this node's ID and the reason, if a `dead` peer is unreachable because it rejects this node's
-    /// certificate.
+    /// Returns this node's ID and the reason, if one of the `dead` peers rejects this node's certificate.
     fn certificate_rejection(&self, dead: &[&'a Member]) -> Option<(&'a NodeId, &'a str)> {
         let rejection = dead.iter().find_map(|member| match &member.link {
             Some(LinkState::Unreachable {

@@ -90,8 +90,7 @@ pub(crate) async fn create_token(
 ) -> RpcResult<v1::CreateJoinTokenResponse> {
     let (audit, creator) = (audit_context(&request), caller(&request)?.clone());
     if trust.confirm_caller(&creator).await?.is_temporary {
-        // A temporary certificate is never renewed. With a join token, its holder could get a node key, and thus
-        // permanent admin access.
+        // The caller's access is meant to expire, but a join token yields a node key, and thus permanent admin access.
         return Err(Failure::TemporaryCertificate("cannot create join tokens").into());
     }
     let request = request.into_inner();

@@ -1,6 +1,5 @@
-//! Decides whether this node is fit to lead. A leader has *jobs*: to write to its disk, to authenticate callers
-//! (`Job::Identity`, which needs a correct clock), and to access *resources* (discovery sources, DNS zones and Elastic
-//! IPs).
+//! Decides whether this node is fit to lead. A leader has *jobs*: write to its disk, authenticate callers, which needs
+//! a correct clock (`Job::Identity`), and access *resources* (discovery sources, DNS zones and Elastic IPs).
 //!
 //! If a job still fails after a grace period, the leader steps down, and stays unfit for a period called the *hold*. It
 //! steps down only if another node can do better, because an impaired leader is better than none. However, a binary

@@ -74,8 +74,7 @@ impl RestartBackoff {
         self.elapsed(now).is_none_or(|elapsed| elapsed >= delay)
     }
 
-    /// Records an attempt at `now`. A gap of over twice the maximum backoff shows that HAProxy was stable, and resets
-    /// it.
+    /// Records an attempt at `now`. A gap longer than any backoff shows that HAProxy was stable, and resets the count.
     fn record_attempt(&mut self, now: Instant) {
         let is_first = self
             .elapsed(now)
