@@ -139,7 +139,6 @@ impl CliClient<'_> {
     }
 }
 
-/// Returns the fleet status from the first of `endpoints` that responds.
 async fn fetch_status(
     credentials: &Credentials,
     endpoints: &[String],

@@ -1,10 +1,6 @@
-//! A node's view of the fleet, which combines gossip with the state of its connection (*link*) to each peer.
-//!
-//! Gossip declares a node dead only after a long silence. A connection gives faster evidence: a refused connection
-//! proves that the process has exited, and an open one proves that it is running. This module performs no I/O.
-//!
 //! A node's *seeds* are the peer addresses in its `agent.toml`. A node is *new* until it founds a fleet together with
-//! most of its seeds, or a leader *admits* it as a member.
+//! most of its seeds, or a leader *admits* it as a member. In a report, `origin` is the fleet ID, and `held` has the ID
+//! of each document's newest revision.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -245,7 +241,7 @@ impl View {
         }
     }
 
-    /// Returns the fleet ID (`origin` in reports), if this node knows that a quorum has stored it.
+    /// Returns the fleet ID, if this node knows that a quorum has stored it.
     pub fn fleet_id(&self) -> Option<FleetId> {
         self.local_member()?.report.origin
     }
@@ -254,8 +250,8 @@ impl View {
     ///
     /// If only `member` has an ID, this node may simply not have learned it yet: a fleet gets its ID at its first
     /// unforced write, and nodes learn it one by one. The member is then foreign only if a majority *opposes* it and
-    /// some live node without an ID has a spec. All live nodes without an ID oppose it. The live nodes with the most
-    /// common ID also oppose it, unless that is the member's ID.
+    /// some live node without an ID has a spec. The opposing nodes are the live nodes without an ID, plus those with
+    /// the most common ID if that differs from the member's.
     pub(crate) fn is_foreign(&self, local_fleet_id: Option<FleetId>, member: &Member) -> bool {
         let member_fleet_id = member.report.origin;
         if local_fleet_id.is_some() || member_fleet_id.is_none() {

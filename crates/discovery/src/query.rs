@@ -8,9 +8,7 @@ use hafleet_aws::InstanceQuery;
 use hafleet_model::Spec;
 use hafleet_model::spec::{DnsRecord, Resolver, Source};
 
-/// A request for servers from one source.
-///
-/// Its `Display` form identifies the source in `hafleet source list` and in the endpoints document.
+/// A request for servers. Its `Display` form identifies the source in `hafleet source list` and the endpoints document.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Query {
     /// An EC2 `DescribeInstances` call with these filters.

@@ -1,4 +1,4 @@
-//! Conversions between query types and their protobuf messages.
+//! Conversions between query types and their protobuf messages. A *part* is one node's contribution to a query.
 
 use jiff::Timestamp;
 

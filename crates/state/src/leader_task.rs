@@ -56,7 +56,7 @@ impl<T: LeaderTask> LeaderLoop<T> {
         }
     }
 
-    /// Returns whether a live node has a newer spec than this node.
+    /// Returns whether a live node has a newer spec than this node. `held` has a node's newest revision IDs.
     fn is_behind(&self, view: &View) -> bool {
         let revisions = view
             .live()

@@ -1,5 +1,6 @@
 //! The RPC handlers that start, show, promote, pause and abort rollouts. Among the released field names, `lasting` is a
-//! duration, `given` is the candidate's digest, and `tried` and `taken_back` are the last rollback.
+//! duration, `given` is the candidate's digest, and `tried` and `taken_back` are the last rollback. `next` is the next
+//! wave's earliest start, `waits` the reason for its delay, and `accept` lists proxies that the analysis ignores.
 
 use std::time::Duration;
 
@@ -95,7 +96,7 @@ pub async fn get(
     let status = status.filter(|status| status.candidate_digest == rollout.given);
     let mut rollout = Rollout::clone(&rollout);
     if let Some(status) = &status {
-        // The stored rollout names no nodes while it is suspended for a retry.
+        // While a rollout is suspended for a retry, its stored node list is empty, so use the list from the status.
         rollout.nodes.clone_from(&status.nodes);
     }
     let diff = match request.brief {
@@ -168,8 +169,8 @@ pub async fn pause(
         comment => format!("{author} paused it: {comment}"),
     };
     let expected = &request.expected_digest;
-    let written = rollouts.set_paused(&author, &reason, expected, Some(&reason), &audit);
-    Ok(written.await?.into_response(&audit))
+    let write_future = rollouts.set_paused(&author, &reason, expected, Some(&reason), &audit);
+    Ok(write_future.await?.into_response(&audit))
 }
 
 pub async fn resume(
@@ -182,8 +183,8 @@ pub async fn resume(
         text => text,
     };
     let expected = &request.expected_digest;
-    let written = rollouts.set_paused(&author, comment, expected, None, &audit);
-    Ok(written.await?.into_response(&audit))
+    let write_future = rollouts.set_paused(&author, comment, expected, None, &audit);
+    Ok(write_future.await?.into_response(&audit))
 }
 
 pub async fn abort(
@@ -201,6 +202,6 @@ pub async fn abort(
         name: &author,
         force,
     };
-    let written = rollouts.abort(author, reason, &request.expected_digest, &audit);
-    Ok(written.await?.into_response(&audit))
+    let write_future = rollouts.abort(author, reason, &request.expected_digest, &audit);
+    Ok(write_future.await?.into_response(&audit))
 }

@@ -105,8 +105,8 @@ async fn save(
             revision: response.revision.clone().unwrap_or_default().revision,
             name: name.clone(),
         });
-        let file = into_message(client.admin.get_spec_files(request).await)?.files;
-        let file = file.into_iter().next().unwrap_or_default();
+        let files = into_message(client.admin.get_spec_files(request).await)?.files;
+        let file = files.into_iter().next().unwrap_or_default();
         write_file(name, &file.content)?;
     }
     write_file("spec.yaml", &response.spec)?;

@@ -22,7 +22,7 @@ pub enum PeerCallError {
     /// The RPC timed out, but the peer may have executed it.
     #[error("no response within {0:?}")]
     TimedOut(Duration),
-    /// The peer has seen a later term, or promised the caller's to another leader. Claim a term above the given one.
+    /// The peer has seen a later term, or promised the caller's term to another leader. Claim a term above this value.
     #[error("the peer has already seen term {0}")]
     LaterTerm(Term),
     #[error("not found on the peer")]

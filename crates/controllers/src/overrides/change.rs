@@ -85,6 +85,7 @@ pub(crate) fn rewrite(
             require_managed_weight(server, *weight, &targets.servers)?;
             context.set_server(&mut active, server, ServerSetting::Weight(*weight), *ttl)?
         }
+        // `Forget` removes a dead node on an operator's request. With `Leave`, a node removes itself.
         OverrideChange::Forget { node } => match targets.node(node) {
             _ if active.removed.contains_key(node) => false,
             None => return Err(unknown_node(node, targets)),
@@ -113,10 +114,10 @@ pub(crate) fn rewrite(
             if revision_ids.is_empty() {
                 return Err(unknown_conflict(*kind, *revision, targets));
             }
-            let mut is_new = false;
+            let mut has_new_dismissal = false;
             for revision_id in revision_ids {
                 if active.dismissal(*kind, revision_id).is_none() {
-                    is_new = true;
+                    has_new_dismissal = true;
                     active.dismiss(Dismissal {
                         kind: *kind,
                         stamp: revision_id,
@@ -124,7 +125,7 @@ pub(crate) fn rewrite(
                     });
                 }
             }
-            is_new
+            has_new_dismissal
         }
     };
     Ok(is_changed.then(|| OverridesUpdate::new(active, comment(write))))
@@ -197,6 +198,7 @@ impl WriteContext<'_> {
                 return Err(conflicting_expiry(path, other_setting));
             }
             provenance.until_ms = existing.provenance.until_ms;
+            // A setting that is only cleared leaves the remaining one with its original author and comment.
             if !is_set {
                 provenance = existing.provenance.clone();
             } else if provenance.comment.is_empty() {

@@ -64,7 +64,7 @@ async fn connect(settings: &Route53Settings) -> Client {
     let endpoint = settings.endpoint.as_deref();
     let loader = loader(region, settings.timeout, endpoint, settings.key.as_ref()).await;
     let base = Box::pin(loader.load()).await;
-    // Credential providers keep the retry settings of `base`.
+    // Disable the SDK's retries for Route 53 requests only. Credential providers keep the retry settings of `base`.
     let config = aws_sdk_route53::config::Builder::from(&base)
         .retry_config(RetryConfig::disabled())
         .interceptor(ResponseInterceptor);
@@ -86,7 +86,7 @@ where
 }
 
 /// Refines a generic AWS error with Route 53's error `code` (Amazon Route 53 API Reference, `ChangeResourceRecordSets`,
-/// "Errors").
+/// "Errors"). The generic classification reports every code that it does not know as `Unconfigured`.
 fn classify_error(code: &str, error: SourceError) -> ProviderError {
     match error {
         SourceError::Unconfigured { what, reason } => match code {

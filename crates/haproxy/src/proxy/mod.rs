@@ -1,12 +1,7 @@
-//! Starts or adopts an HAProxy, applies configurations to it, and monitors it.
-//!
-//! [`Proxy`] has a single owner and takes `&mut self` for changes, which serializes them. [`Inspector`] is a shared
-//! handle that can validate and plan a candidate while a change is in progress. Queueing, rate limits and retries are
-//! left to the agent.
-//!
 //! The *active* (or *current*) process accepts new connections. A reload *soft-stops* it with SIGUSR1, which makes it
 //! an *old* process that only drains its connections. Processes are numbered by *generation*. They are started by the
-//! agent or by a *service*, such as a systemd unit. The *prelude* is hafleet's own part of the configuration file.
+//! agent or by a *service*, such as a systemd unit. A *stray* is a process left by an agent that died while starting
+//! it.
 
 mod adopt;
 mod apply;
@@ -218,10 +213,6 @@ impl Proxy {
         self.inspector.node()
     }
 
-    /// Renders this node's configuration for `spec`.
-    ///
-    /// # Errors
-    /// See [`Inspector::render`].
     pub fn render(&self, spec: &Spec) -> Result<RenderedConfig, RenderError> {
         self.inspector.render(spec.clone())
     }
@@ -256,8 +247,8 @@ impl Proxy {
 
     /// Reports HAProxy's health: whether it responds on its runtime socket and still holds its listening sockets.
     ///
-    /// This also advances slow starts, admits new servers and terminates overdue old processes. It never restarts
-    /// HAProxy.
+    /// This also advances slow starts, marks new servers as up once they pass a check, and terminates overdue old
+    /// processes. It never restarts HAProxy.
     pub async fn observe(&mut self) -> DataPlane {
         self.inspector.old_stats().release_drained().await;
         self.old.reap();
@@ -277,6 +268,7 @@ impl Proxy {
             version: Some(self.binary().version.to_string()),
             old_processes: self.old.count(),
             handover,
+            // `ends` is the released name for recent crashes.
             ends: self.exits.crash_loop(),
             ..DataPlane::default()
         };
@@ -327,8 +319,8 @@ impl Proxy {
         }
     }
 
-    /// Stops processes whose start an agent never completed, and describes the next reload's handover. Both require a
-    /// scan of the whole host, so the scan is repeated only periodically or when the active process changes.
+    /// Stops strays, and returns a description of the next reload's handover. Both require a scan of the whole host, so
+    /// the scan is repeated only periodically or when the active process changes.
     async fn scan_host(&mut self) -> String {
         let process = self.process();
         let is_recent =

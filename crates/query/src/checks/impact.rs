@@ -1,4 +1,5 @@
-//! The `restart-impact` check: whether backends stay up if the given servers restart at the same time.
+//! The `restart-impact` check: whether backends stay up if the given servers restart at the same time. A `Part` is one
+//! load balancer's data, a `Standing` is a Nagios status, and a tally's `remaining_*` counts exclude the given servers.
 
 use super::{from_verdicts, pluralize, unknown_answer};
 use crate::answer::{Answer, Datum, Standing, Verdict};

@@ -32,7 +32,7 @@ fn find_node(client: &CliClient<'_>, id: &str) -> Option<v1::NodeStatus> {
     status.nodes.into_iter().find(|node| node.id == id)
 }
 
-/// Returns the certificate that the agent of node `number` reports as in use.
+/// Returns the certificate that node `number` reports as in use. Its `ending` field means that it expires soon.
 fn wait_for_certificate(fleet: &Fleet, number: usize) -> v1::NodeCertificate {
     let id = fleet.node(number).id().to_owned();
     wait_for("the agent reports its certificate", FLEET_TIMEOUT, || {
