@@ -58,6 +58,7 @@ pub(crate) fn carry_over(
     let raw_admin_states = raw_server_admin_states(applied, desired);
     let mut carried = format!("1\n# {column_names}\n");
     let mut options_by_backend: BTreeMap<&str, BTreeMap<&str, &str>> = BTreeMap::new();
+    let desired_checks = desired.health_check_digests();
     for line in lines {
         let mut row: Vec<&str> = line.split_whitespace().collect();
         let (Some(backend), Some(name)) =
@@ -89,7 +90,7 @@ pub(crate) fn carry_over(
             .entry(&server.backend)
             .or_insert_with(|| applied.servers.forms(&server.backend));
         let has_same_check =
-            applied.checks.get(backend) == desired.health_check_digests().get(backend);
+            applied.checks.get(backend) == desired_checks.get(backend);
         let has_same_options = applied_options.get(name) == Some(&&*server.fixed_options);
         if !has_same_check || !has_same_options || !columns.matches_server(&row, server) {
             continue;
