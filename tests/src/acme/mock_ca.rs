@@ -340,7 +340,7 @@ impl CaState {
             self.failed_validations
                 .push((authorization.name.clone(), now));
         }
-        Response::new(200, json!({}))
+        Response::new(200, &self.authorization(id)["challenges"][1])
     }
 
     fn finalize(&mut self, id: usize, csr: &Value) -> Response {
