@@ -24,8 +24,8 @@ use crate::query::Query;
 use crate::response::SkippedItem;
 use crate::states::{SourceState, SourceStates};
 
-/// A pseudo-backend whose items are the [etcd services](crate::services) (backends that are defined in
-/// etcd), so that their removal is guarded too. It is also the source name of the servers that a service lists.
+/// The name under which the list of [etcd services](crate::services) (backends defined in etcd) is guarded, as if it
+/// were a backend. It is also the source name of the servers that a service lists.
 pub const SERVICES: &str = "services";
 
 /// A container's source name is this prefix followed by the ID of its node.
@@ -71,7 +71,7 @@ pub(crate) struct Evaluator {
 #[derive(Debug)]
 struct BackendGuard {
     removals: RemovalGuard<String>,
-    /// The update count of each source at the last poll. A higher count shows that the source has responded since.
+    /// The number of responses and errors of each source at the last poll. A higher number shows a new update.
     update_counts: BTreeMap<Query, u64>,
 }
 
@@ -156,8 +156,8 @@ impl Evaluator {
                 DesiredServers::Ready(mut discovered) => {
                     mapping::keep_names(&mut discovered, stored);
                     let discovered = merge(discovered);
-                    // After the sources were replaced, `current` is empty and an empty response would bypass the guard.
-                    // Compare such a response with all stored servers instead.
+                    // After the sources were replaced, no server is guarded, so an empty response would empty the
+                    // backend. Guard all stored servers in that case.
                     let current = match discovered.is_empty() && current.is_empty() {
                         true => stored.to_vec(),
                         false => current,
@@ -346,7 +346,7 @@ impl Evaluation {
         mapped.endpoints
     }
 
-    /// Records the loopback `servers` whose source does not set `loopback: true`, which older releases did not require.
+    /// Records the loopback `servers` whose source lacks `loopback: true`. Older releases accepted such servers.
     fn record_loopback(
         &mut self,
         spec: &Spec,
@@ -390,7 +390,7 @@ fn filter_by_name(servers: Vec<Endpoint>, names: &BTreeSet<String>) -> Vec<Endpo
         .collect()
 }
 
-/// Returns the stored servers whose source the backend still has. Other servers are removed without the guard.
+/// Returns the stored servers whose source the backend still has. Only these are protected by the guard.
 fn current_servers(
     stored: &[Endpoint],
     bindings: &[SourceBinding],

@@ -108,7 +108,6 @@ fn items_by_key(response: &SourceResponse) -> BTreeMap<ItemKey<'_>, Item<'_>> {
 }
 
 impl SourceStates {
-    /// Drops the state of every source that is not in `queries`.
     pub(crate) fn retain(&mut self, queries: &BTreeSet<Query>) {
         self.by_query.retain(|query, _| queries.contains(query));
     }

@@ -152,8 +152,8 @@ impl Dialer {
         Self::with_config(config, Some(credentials.live()), target)
     }
 
-    /// Creates a dialer with a custom TLS configuration. If `live_credentials` is set, a connection closes when they
-    /// receive a revocation of the peer's certificate.
+    /// Creates a dialer with a custom TLS configuration. `live_credentials` track revocations: if they are given, a
+    /// connection closes as soon as the peer's certificate is revoked.
     pub(crate) fn with_config(
         config: Arc<ClientConfig>,
         live_credentials: Option<Arc<LiveCredentials>>,
@@ -247,9 +247,9 @@ impl Dialer {
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
         let revocation_guard = self.live_credentials.as_ref().map(|live| live.guard(chain));
         let certificate = chain.first();
-        let holder =
+        let parsed_identity =
             certificate.and_then(|certificate| certificate::parse_identity(certificate).ok());
-        let (peer, _addresses) = holder.ok_or_else(|| ConnectError::RejectedLocally {
+        let (peer, _addresses) = parsed_identity.ok_or_else(|| ConnectError::RejectedLocally {
             target: self.target.to_string(),
             rejection: TlsRejection::Missing,
         })?;

@@ -14,15 +14,14 @@ use rustix::fs::OFlags;
 use crate::block_in_place;
 use crate::location::Location;
 
-/// The mode of world-readable files.
 pub const PUBLIC: u32 = 0o644;
-/// The mode of files that only their owner may read.
 pub const PRIVATE: u32 = 0o600;
 
 /// A temporary file that has been written but not yet moved to its destination. Dropping it deletes the file.
 #[derive(Debug)]
 pub struct StagedFile {
     file: File,
+    /// The open directory and the file's name in it.
     location: Location,
     path: PathBuf,
 }
@@ -141,11 +140,11 @@ pub fn write_unsynced(path: &Path, content: &[u8], mode: u32) -> io::Result<Unsy
     })
 }
 
-/// Like [`write()`], but copies the owner, group and permissions from `template`.
-pub fn write_like(path: &Path, content: &[u8], template: &Metadata) -> io::Result<()> {
+/// Like [`write()`], but copies the owner, group and permissions from the metadata of another file.
+pub fn write_like(path: &Path, content: &[u8], other: &Metadata) -> io::Result<()> {
     block_in_place(|| {
         let staged = StagedFile::in_directory(parent_directory(path), content, PRIVATE)?;
-        staged.copy_owner_and_mode(template)?;
+        staged.copy_owner_and_mode(other)?;
         staged.replace(path)
     })
 }

@@ -28,7 +28,7 @@ pub const MAX_OVERRIDES: usize = 10_000;
 /// a node returns after its entry was evicted, it counts as a new node.
 pub const MAX_RETAINED: usize = 1_000;
 
-/// The JSON keys of the last completed rollout, the current rollout and the last rollback (released as `tried`).
+/// The JSON keys of the last completed rollout, the current rollout and the last rollback.
 const PROMOTION_KEY: &str = "promotion";
 const ROLLOUT_KEY: &str = "rollout";
 const ROLLBACK_KEY: &str = "tried";
@@ -118,7 +118,6 @@ pub struct NodeDrain {
 /// A fleet-wide override of one server's state or weight.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerOverride {
-    /// The state that replaces the server's own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state: Option<AdminState>,
     /// The weight that replaces the server's own, 0 to 256.
@@ -175,6 +174,7 @@ pub struct Dismissal {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Overrides {
+    /// The drained nodes.
     pub nodes: BTreeMap<NodeId, NodeDrain>,
     pub servers: BTreeMap<ServerPath, ServerOverride>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -185,7 +185,7 @@ pub struct Overrides {
     /// cannot make the whole document invalid. Such a value is treated as absent, and is preserved in `others`.
     #[serde(skip)]
     pub rollout: Option<Arc<Rollout>>,
-    /// The record of the last rollout that was rolled back.
+    /// The record of the last rollout that was rolled back. `tried` is its released JSON key.
     #[serde(skip)]
     pub tried: Option<RollbackRecord>,
     /// The record of the last rollout that completed.
@@ -280,7 +280,8 @@ impl Overrides {
         dismissed.find(|dismissal| dismissal.kind == kind && dismissal.stamp == id)
     }
 
-    /// Ends the current rollout and records the rollback, so that all nodes run the spec again.
+    /// Ends the current rollout, so that all nodes run the spec again. Records the rollback with the digest of the
+    /// submitted candidate (`given`), and without a cause: neither a regression (`does_harm`) nor an abort.
     pub fn roll_back(&mut self, reason: String, now_ms: i64) {
         // A promoted candidate is already the spec, so there is no rollback to record.
         let rollout = self.rollout.clone();
@@ -490,6 +491,7 @@ mod tests {
 
     #[test]
     fn rollback_is_recorded() {
+        // `patch.of` is the digest of the spec "a", and `patch.makes` that of the candidate "b".
         let patch = crate::rollout::SpecPatch::between("a", "b");
         let rollout = Rollout {
             given: patch.makes,

@@ -15,7 +15,7 @@ use crate::vault::{KeyChoice, Vault, VaultError, all_support_sealing};
 /// The loop's schedule. Retries are frequent, because a node without the key cannot serve TLS.
 pub const SCHEDULE: Schedule = Schedule::every_ms(30_000).backoff_ms(200, 5_000);
 
-/// The interval between erasure passes while earlier revisions are still being fetched.
+/// The retry delay for erasing plaintext revisions from the store, while earlier revisions are still being fetched.
 const ERASE_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The prefix of every sealed body that this version writes. Matching it avoids parsing each revision in the history.
@@ -33,16 +33,17 @@ pub struct SealingLoop {
     /// The cluster state in the last round.
     last_inputs: SealingInputs,
     /// The number of conflicts when the store last had no plaintext revision. A new conflict may be plaintext, so a
-    /// different number triggers another erasure pass.
+    /// different number triggers erasure again. `None` always triggers it.
     conflicts_when_clean: Option<usize>,
 }
 
 /// The parts of the cluster view whose changes trigger a round.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct SealingInputs {
-    /// The term that this node leads. A write that a new leader superseded is retried in this node's next term.
+    /// The term that this node leads. If a new leader supersedes a write, this node retries when it leads again.
     leader_term: Option<Term>,
     all_support_sealing: bool,
+    /// A node that becomes live may have a key that this node lacks.
     live_count: usize,
 }
 
@@ -121,12 +122,12 @@ impl SealingLoop {
             }
             Err(error) => return Err(error),
         };
-        let (key_name, recipient) = (id.to_string(), self.vault.recipient().to_string());
-        let accept = |sealed: &str| self.vault.import_key(&id, sealed);
+        let (key_name, own_public_key) = (id.to_string(), self.vault.recipient().to_string());
+        let import_key = |sealed: &str| self.vault.import_key(&id, sealed);
         Ok(self
             .fleet
             .cluster
-            .request_key(&key_name, &recipient, accept)
+            .request_key(&key_name, &own_public_key, import_key)
             .await)
     }
 

@@ -63,7 +63,7 @@ pub(crate) async fn run_backend(
     submit_edit(edit, &args, target, printer).await
 }
 
-/// Submits `edit` and reports the result. Prompts for confirmation first if the edit affects clients.
+/// Submits `edit` and reports the result. Without `--yes`, prompts first if a removal or zero weight affects clients.
 pub(super) async fn submit_edit(
     edit: v1::SpecEdit,
     EditArgs {

@@ -238,7 +238,6 @@ fn prerequisite_error(problem: &str, remedy: &str) -> Failure {
     )
 }
 
-/// Adds `path` to the message of an I/O error.
 fn with_path<T>(path: &Path, result: std::io::Result<T>) -> anyhow::Result<T> {
     result.with_context(|| path.display().to_string())
 }

@@ -41,10 +41,10 @@ async fn challenge_zone(server: &SharedServer, fleet: &str) -> ChallengeZone {
     opened.unwrap()
 }
 
-async fn start(sets: &[(&str, RecordType, &str)]) -> (Knot, SharedServer) {
+async fn start(initial_records: &[(&str, RecordType, &str)]) -> (Knot, SharedServer) {
     let knot = Knot::start();
     let server = Arc::new(name_server(&knot));
-    let batch: Vec<_> = sets
+    let batch: Vec<_> = initial_records
         .iter()
         .map(|(name, kind, value)| Change::Upsert(record_set(name, kind.clone(), &[value])))
         .collect();
@@ -159,6 +159,7 @@ async fn sweep_removes_only_stale_values_of_own_fleet() {
         .put(&challenges(&[("example.com", &[4])]))
         .await
         .unwrap();
+    // `sweep` keeps the given digests, and returns the number of names that it cleaned.
     let swept = new_leader.sweep(&[digest(4)].into()).await.unwrap();
     assert_eq!(swept, 2);
     let values = txt_values(&server).await;

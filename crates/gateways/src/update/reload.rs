@@ -195,8 +195,8 @@ impl<F: Fn() -> Vec<ProcessId>> WorkerWatch<F> {
 }
 
 /// Returns the number of failed reloads. Up to HAProxy 3.0, a master whose reload fails re-executes itself in wait
-/// mode, and records the count in its environment. Later versions record a failure only at the next reload, so this
-/// returns 0.
+/// mode. Its environment then lists its processes, and its own entry (`type=m`) has the count. Later versions record a
+/// failure only at the next reload, so this returns 0.
 fn failed_reloads(master: ProcessId) -> u32 {
     let bytes = fs::read(format!("/proc/{}/environ", master.pid)).unwrap_or_default();
     let text = String::from_utf8_lossy(&bytes);

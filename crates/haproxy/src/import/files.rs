@@ -173,7 +173,6 @@ impl ImportedFiles {
     }
 }
 
-/// Returns the extension for a file of `kind` whose name has none.
 fn default_extension(kind: FileKind) -> &'static str {
     match kind {
         FileKind::Map => "map",

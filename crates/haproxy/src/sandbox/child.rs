@@ -26,7 +26,7 @@ use crate::template::{Template, TemplateError};
 pub struct SandboxLayers {
     /// Whether Landlock (Linux 5.13) restricts file access, in addition to file permissions.
     pub files: bool,
-    /// Whether seccomp filters system calls. Without it, the agent checks specs only for users who may also apply them.
+    /// Whether seccomp filters system calls. Without it, only users who may apply a spec can have it validated.
     pub calls: bool,
 }
 
@@ -95,7 +95,7 @@ fn write_response(response: &impl Serialize) -> Result<(), Error> {
     Ok(serde_json::to_writer(io::stdout().lock(), response)?)
 }
 
-/// Executes `haproxy -c` in the sandbox. Returns only on failure.
+/// Executes `haproxy -c` in the sandbox, where it can read only the files in `check.reach`. Returns only on failure.
 fn exec_check(check: &CheckRequest) -> Result<(), Error> {
     rustix::stdio::dup2_stdin(File::open("/dev/null")?)?;
     let mut haproxy = check.haproxy_command();
@@ -110,7 +110,8 @@ fn exec_check(check: &CheckRequest) -> Result<(), Error> {
     Err(exec_error(check, &error))
 }
 
-/// Binds the sockets, which the sandbox forbids, and executes HAProxy for the routing tests. Returns only on failure.
+/// Executes HAProxy for the routing tests, and returns only on failure. Binds its sockets first, because the sandbox
+/// forbids binding.
 fn exec_dry_run(dry_run: &DryRunRequest) -> Result<(), Error> {
     rustix::stdio::dup2_stdin(File::open("/dev/null")?)?;
     let check = &dry_run.checking;

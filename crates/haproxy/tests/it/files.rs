@@ -159,8 +159,8 @@ fn file_fields_accept_spec_files() {
         assert_eq!(served_by(web(), "x", "/a").await, "403");
         assert_eq!(served_by(web(), "x", "/b").await, "403");
         assert_eq!(curl(&["https://127.0.0.1:8444/"]).body, "x");
-        let key = home.path().join("certs/a.pem").display().to_string();
-        assert_eq!(curl(&["--cert", &key, "https://127.0.0.1:8443/"]).body, "x");
+        let client_cert = home.path().join("certs/a.pem").display().to_string();
+        assert_eq!(curl(&["--cert", &client_cert, "https://127.0.0.1:8443/"]).body, "x");
     });
 }
 
@@ -263,6 +263,7 @@ fn file_changes_lose_no_requests_and_maps_need_no_reload() {
             .await;
             traffic.wait_for_responses(20).await;
         }
+        // `stop` returns the failed requests.
         assert_eq!(traffic.stop().await, Vec::<String>::new());
         assert_eq!(keep_alive.stop().await, Vec::<String>::new());
     });

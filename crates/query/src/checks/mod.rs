@@ -46,7 +46,6 @@ impl Check {
             Self::RollingRestart(RollingRestartCheck { backend, .. })
             | Self::Up(UpCheck { backend, .. }) => request.backend = Some(backend.clone()),
             Self::RestartImpact(check) => request.servers.clone_from(&check.servers),
-            // These checks need no optional data.
             Self::Converged(_) | Self::Health(_) => {}
             Self::Connections(_) => request.counters = true,
             Self::Certificates(check) => {
@@ -91,7 +90,7 @@ fn unknown_answer(summary: impl Into<String>) -> Answer {
     Answer::unknown("", summary)
 }
 
-/// Builds a result with the worst status of `verdicts`, which it lists from most to least severe.
+/// Builds a result with the worst status of `verdicts`, which it sorts worst first. `performance` is Nagios perfdata.
 fn from_verdicts(mut verdicts: Vec<Verdict>, summary: String, performance: Vec<Datum>) -> Answer {
     let standing = verdicts
         .iter()
@@ -110,7 +109,7 @@ fn from_verdicts(mut verdicts: Vec<Verdict>, summary: String, performance: Vec<D
     }
 }
 
-/// Applies `evaluate` to each node's server counts for `backend`. Fails with an UNKNOWN result if no node has it.
+/// Applies `evaluate` to each node's server counts for `backend`. Fails with UNKNOWN if no node has the backend.
 fn backend_verdicts(
     gathered: &GatheredParts,
     backend: &str,

@@ -1,4 +1,4 @@
-//! CEL's standard operators and functions, with their cost charged to the budget.
+//! CEL's standard operators and functions. Each charges the query's [`Budget`], which limits its work and memory.
 
 use std::sync::{Arc, LazyLock};
 

@@ -87,7 +87,7 @@ fn spec_secrets_are_redacted_and_the_rest_is_kept() {
             "{expected:?} is missing in\n{output}"
         );
     }
-    // HAProxy may quote secrets in its error messages.
+    // HAProxy may quote secrets in its errors. The scrubber removes the secrets that `redactor` has seen from any text.
     let scrubber = redactor.scrubber().unwrap();
     let log = "'http-request set-header': unknown 'Basic geheim-basic', at geheim-bob: refused";
     let output = scrubber.scrub_text(log);

@@ -82,13 +82,13 @@ fn add_server_latency(rounds: u32) -> Result<Vec<Measurement>, String> {
     ])
 }
 
-/// Removes the new server and adds it again. `before` and `after` are markers for [`large_spec`]: if they differ, the addition reloads.
-fn readd_server(helper: &mut Helper, before: &str, after: &str) -> Result<ApplyOutcome, String> {
+/// Removes the new server and adds it again. Different markers (see [`large_spec`]) make the addition reload HAProxy.
+fn readd_server(helper: &mut Helper, old_marker: &str, new_marker: &str) -> Result<ApplyOutcome, String> {
     helper.apply(&HelperRequest::Apply {
-        spec: large_spec(before, WITHOUT_NEW_SERVER),
+        spec: large_spec(old_marker, WITHOUT_NEW_SERVER),
     })?;
     helper.apply(&HelperRequest::ApplyAndWait {
-        spec: large_spec(after, WITH_NEW_SERVER),
+        spec: large_spec(new_marker, WITH_NEW_SERVER),
         address: (Ipv4Addr::LOCALHOST, TRAFFIC_PORT).into(),
         body: NEW_SERVER_NAME.to_owned(),
     })
