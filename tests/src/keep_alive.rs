@@ -167,7 +167,6 @@ async fn read_response(stream: &mut TcpStream) -> Result<HttpResponse, RequestEr
     loop {
         let length = stream.read_buf(&mut bytes).await?;
         match parse_response(&bytes) {
-            // The response is incomplete, so keep reading.
             Err(RequestError::Truncated) if length > 0 => {}
             result => return result,
         }

@@ -36,7 +36,6 @@ const MAX_HEADERS_LEN: u32 = 16 * 1024;
 const MAX_CALLERS: usize = 1_000;
 
 impl RequestLimits {
-    /// Returns a server builder with the HTTP/2 limits applied.
     pub(crate) fn server(&self) -> Server {
         Server::builder()
             .max_concurrent_streams(self.streams_per_connection)

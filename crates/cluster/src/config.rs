@@ -27,7 +27,6 @@ pub trait KeyProvider: Debug + Send + Sync {
     fn share(&self, id: &str, recipient: &str) -> Option<String>;
 }
 
-/// The settings with which a node joins a cluster.
 #[derive(Debug, Clone)]
 pub struct ClusterConfig {
     /// The fleet name, which must match the certificate.

@@ -17,6 +17,7 @@ fn digest(text: &str) -> Digest {
 }
 
 /// Returns overrides in which lb3 is a manually chosen canary for the change from `OLD` to `NEW`, until `until_ms`.
+/// `given` is the digest of the candidate as submitted, which later edits do not change.
 fn canary_until(until_ms: i64) -> Overrides {
     let provenance = Provenance {
         author: "ada (admin)".into(),
@@ -36,7 +37,7 @@ fn canary_until(until_ms: i64) -> Overrides {
     }
 }
 
-/// Returns the spec text that a node should run, unless a local configuration overrides the fleet's spec.
+/// Returns the spec text that a node without a local configuration should run.
 fn desired_text(node_id: &str, spec: &str, overrides: &Overrides, now_ms: i64) -> String {
     match desired_config(false, digest(spec), overrides, now_ms, &node(node_id)) {
         DesiredConfig::Candidate(patch) => patch.apply(spec).unwrap(),
@@ -174,7 +175,7 @@ struct Snapshot {
 }
 
 /// Performs `operation` on the last snapshot, and appends one snapshot per write in the order in which a leader writes.
-/// Starts and edits add a line that contains `index` to the text, so that the test can trace them.
+/// `Start` and `Edit` add a line that contains `index` to the text, so that the test can trace them.
 fn perform(history: &mut Vec<Snapshot>, index: usize, operation: Operation) {
     let mut state = history.last().unwrap().clone();
     let spec_digest = digest(&state.spec);
@@ -220,6 +221,7 @@ fn perform(history: &mut Vec<Snapshot>, index: usize, operation: Operation) {
         (Operation::Abort | Operation::Promote, None) => {}
         (Operation::Revert, _) => {
             let next_spec = history[0].spec.clone();
+            // An old rollout that started from the initial spec would become active again, so roll it back first.
             if next_spec != state.spec && state.overrides.rollout_for(digest(&next_spec)).is_some()
             {
                 state
@@ -304,5 +306,6 @@ fn promoted_rollout_has_no_canaries() {
     let mut overrides = canary_until(DEADLINE_MS);
     overrides.rollout = Some(Arc::new(rollout));
     overrides.roll_back("the rollout was aborted".into(), BEFORE_DEADLINE_MS);
+    // A promoted rollout is removed without leaving a rollback record (`tried`).
     assert_eq!((overrides.rollout, overrides.tried), (None, None));
 }

@@ -10,7 +10,7 @@ use crate::v1::ServerStatus;
 /// The maximum number of servers that a tally lists as not up.
 const MAX_LISTED_SERVERS: usize = 5;
 
-/// Returns the number of servers in `state`, given counts by [`ServerState::key`].
+/// Returns the number of servers in `state`. `servers` maps each [`ServerState::key`] to a count.
 pub fn count(servers: &HashMap<String, u32>, state: ServerState) -> u32 {
     servers.get(state.key()).copied().unwrap_or_default()
 }
@@ -20,8 +20,8 @@ pub fn total(servers: &HashMap<String, u32>) -> u32 {
 }
 
 impl Tally {
-    /// Counts the servers of `backend`, or returns `None` if the backend does not exist. The `remaining_*` counts omit
-    /// the servers for which `is_excluded` returns true.
+    /// Counts the servers of `backend`, or returns `None` if it does not exist. `active` and `backup` count all
+    /// servers. The `remaining_*` counts show what would be left without the servers that match `is_excluded`.
     pub fn from_statistics(
         stats: &Statistics,
         backend: &str,
@@ -64,7 +64,7 @@ impl Tally {
         Some(tally)
     }
 
-    /// Returns the number of active servers that are confirmed up.
+    /// Returns the number of active (non-backup) servers that are confirmed up.
     pub fn up(&self) -> u32 {
         count(&self.active, ServerState::Up)
     }

@@ -24,7 +24,6 @@ use zeroize::Zeroizing;
 pub enum VaultError {
     #[error(transparent)]
     Sealing(#[from] SealingError),
-    /// The plaintext is not a valid secrets document.
     #[error(transparent)]
     Secrets(#[from] SecretsError),
 }

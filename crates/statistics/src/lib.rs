@@ -57,14 +57,12 @@ pub enum StatisticsError {
     NoHeader(String),
     #[error("missing column {0}")]
     MissingColumn(&'static str),
-    /// A row has fewer columns than the header.
     #[error("row {row} has {found} of {expected} columns; the page is truncated")]
     Truncated {
         row: usize,
         found: usize,
         expected: usize,
     },
-    /// A row has an undocumented `type`.
     #[error("row {row} has type {found:?}; expected 0 to 3")]
     UnknownKind { row: usize, found: String },
     #[error("invalid CSV: {0}")]

@@ -86,7 +86,6 @@ impl MockAws {
         &self.moto
     }
 
-    /// Makes the endpoint unreachable.
     pub fn start_outage(&self) {
         self.proxy.set_fault(AwsFault::Down);
     }

@@ -15,7 +15,8 @@ fn addresses(servers: &[BackendServer]) -> impl Iterator<Item = std::net::Socket
     servers.iter().map(BackendServer::address)
 }
 
-/// Starts three nodes that discover four servers from a file. `discovery_settings` are extra lines for the spec.
+/// Starts three nodes that discover four servers, `s8101` to `s8104` after their ports, from a file.
+/// `discovery_settings` are extra lines for the spec's `discovery` section.
 fn start_fleet(discovery_settings: &[&str]) -> (Fleet, ServerListFile, Vec<BackendServer>) {
     let fleet = Fleet::builder().start();
     let servers = fleet.start_servers(8101..8105);
@@ -78,7 +79,7 @@ fn discovered_server_reaches_all_nodes_without_a_reload() {
     list.write(addresses(&servers));
     fleet.wait_routes_to(&fleet.node_numbers(), &servers);
 
-    // Removing two of six servers stays below `max_shrink`, above which a removal is held for confirmation.
+    // Removing two of six servers stays below `max_shrink`. A larger removal would be *held*: delayed until confirmed.
     list.write(addresses(&servers).skip(2));
     fleet.wait_routes_to(&fleet.node_numbers(), &servers[2..]);
     load.stop_expecting_no_errors();

@@ -293,6 +293,7 @@ impl<'t> Tables<'t> {
         })
     }
 
+    /// Returns the digests of the newest revision's attachments, which are therefore already stored.
     fn newest_attachments(&self) -> Result<Vec<Digest>, TransactionError> {
         let kind = kind_code(self.kind);
         let mut history = self.history.range((kind, 0, 0)..(kind + 1, 0, 0))?;

@@ -107,6 +107,7 @@ pub(crate) async fn page(
             }
         }
     };
+    // Each heading has a CSS class. Columns with `less` or `minor` are hidden on narrow screens.
     let columns = [
         ("Name", ""),
         ("Domains", "less"),

@@ -1,4 +1,5 @@
-//! The Fleet page: problems and their remedies, recent changes, traffic and nodes.
+//! The Fleet page: problems and their remedies, recent changes, traffic and nodes. The CSS class `less` hides a column
+//! on narrow screens, `skip` is text for screen readers, and `is-hand` marks an override, such as a drain.
 
 use std::collections::BTreeMap;
 

@@ -42,7 +42,7 @@ enum Event {
     KeyCount(Result<(usize, i64), SourceError>),
 }
 
-/// Whether to send a response that equals the previous one.
+/// Whether to send a response that equals the previous one. Periodic repeats show that the source still works.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Repeat {
     Send,
@@ -247,8 +247,8 @@ impl PrefixSource {
             .map_err(|error| member.error(&error))
     }
 
-    /// Waits until nearly one interval after `sent_at`, then returns the key count and the revision. A broken watch
-    /// looks like an idle one, so the caller compares this quorum read with its own keys to detect missed changes.
+    /// Waits for one poll interval after `sent_at`, minus jitter, then returns the key count and revision from etcd. A
+    /// broken watch looks like an idle one, so the caller compares this quorum read with its own keys.
     async fn count_after_interval(
         &self,
         member: &Member,

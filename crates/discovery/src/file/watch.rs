@@ -73,7 +73,6 @@ impl DirectoryWatch {
                 warn!(%error, "cannot watch {directory}; falling back to polling");
                 self.has_logged_failure = true;
             }
-            // The failure has already been logged.
             Err(_) => {}
         }
     }

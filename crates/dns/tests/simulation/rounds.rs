@@ -79,6 +79,7 @@ pub(crate) fn status_of<'a>(round: &'a RoundReport, name: &str) -> &'a NameStatu
         .unwrap()
 }
 
+/// Returns the reasons for which the round deferred changes, joined for all names.
 pub(crate) fn held_back(round: &RoundReport) -> String {
     let reasons: Vec<_> = round
         .names
@@ -204,7 +205,7 @@ async fn rejected_record_does_not_block_other_names() {
     assert!(status_of(&round, "w4.test").held_back[0].contains("w4.test A has an invalid value"));
     let calls = harness.client.take_calls();
     assert!(calls.len() <= 13, "{calls:?}");
-    // The rejected records are not retried yet, but the name's lease is renewed with the others.
+    // The rejected records are not retried yet, but the lease of `w4.test` is renewed along with the other leases.
     harness.run_for(&input, Duration::from_secs(100)).await;
     let mut calls = harness.client.take_calls();
     calls.retain(|call| *call != "status");

@@ -125,22 +125,22 @@ impl<'a> ServerStats<'a> {
 
     /// Returns whether an instance being removed still has connections, or is still in service in HAProxy.
     fn is_still_in_use(&self, instance: &str) -> bool {
-        let mut servers = self.entries_for(instance).iter();
-        servers.any(|(state, connections)| {
+        let mut entries = self.entries_for(instance).iter();
+        entries.any(|(state, connections)| {
             *connections > 0 || is_serving(*state) || *state == ServerState::Untested
         })
     }
 
     /// Returns the worst state of a registered instance across all nodes and backends.
     fn worst_health(&self, instance: &str) -> InstanceHealth {
-        let servers = self.entries_for(instance);
+        let entries = self.entries_for(instance);
         let is_reported =
-            |state: &ServerState| servers.iter().any(|(reported, _)| reported == state);
+            |state: &ServerState| entries.iter().any(|(reported, _)| reported == state);
         let mut worst_first = ServerState::ALL.into_iter().rev();
         match worst_first.find(|state| is_reported(state) && !is_serving(*state)) {
             Some(state) => InstanceHealth::from_server_state(state),
             // Some node has not added the server yet.
-            None if servers.len() < self.expected_entries => InstanceHealth::registering(),
+            None if entries.len() < self.expected_entries => InstanceHealth::registering(),
             None => InstanceHealth::from_server_state(ServerState::Up),
         }
     }

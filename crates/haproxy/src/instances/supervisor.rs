@@ -17,7 +17,6 @@ pub enum Supervisor {
     Unit(String),
     /// A container runtime, with the container ID if it is known.
     Container(Option<String>),
-    /// A hafleet agent.
     Agent,
     /// An init script, another supervisor, or a manual start.
     Unknown,

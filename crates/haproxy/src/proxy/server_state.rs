@@ -78,6 +78,7 @@ impl Proxy {
                 return nothing_carried;
             }
         };
+        // The file also stores the addresses of servers with a host name, which may have changed since.
         let text =
             state_file::with_addresses(&text, &resolve_all(state_file::host_names(&text)).await);
         if let Err(error) = files::write(&self.inspector.files().server_state_path(), &text) {

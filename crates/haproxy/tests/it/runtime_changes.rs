@@ -1,4 +1,4 @@
-//! Changes that need no reload: servers, routes and drift repair.
+//! Changes that need no reload: servers, routes and drift repair. The last argument of `apply` is the spec's revision.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -34,6 +34,7 @@ fn server(name: &str, address: SocketAddr) -> String {
     )
 }
 
+/// Returns the runtime socket of the `generation`th HAProxy process. Each reload starts a new generation.
 fn socket(home: &Home, generation: u64) -> RuntimeSocket {
     RuntimeSocket::new(home.path().join(format!("run/haproxy-{generation}.sock")))
 }

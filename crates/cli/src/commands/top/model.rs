@@ -44,7 +44,6 @@ impl Action {
 pub(super) enum Mode {
     Browse,
     Filter,
-    /// Waiting for the user to confirm the action.
     Confirm(Action),
 }
 

@@ -71,17 +71,17 @@ impl Departure {
     }
 
     /// Updates the DNS progress from the leader's status at `now`.
-    pub(super) fn observe_dns(&mut self, list: &v1::ListDnsResponse, now: Instant) {
-        if list.names.is_empty() {
+    pub(super) fn observe_dns(&mut self, dns_status: &v1::ListDnsResponse, now: Instant) {
+        if dns_status.names.is_empty() {
             self.dns = DnsProgress::NothingPublished;
             return;
         }
         let mut progress = DnsProgress::Removed;
-        for name in list.names.iter().filter(|name| has_addresses(name)) {
+        for name in dns_status.names.iter().filter(|name| has_addresses(name)) {
             let name_progress = self.observe_name(name, now);
             progress = progress.slowest(name_progress);
         }
-        let is_in_service = list.nodes.iter().any(|node| {
+        let is_in_service = dns_status.nodes.iter().any(|node| {
             node.id == self.node && node.standing() == v1::dns_node::Standing::InService
         });
         self.dns = match is_in_service {
@@ -93,6 +93,7 @@ impl Departure {
     fn observe_name(&mut self, name: &v1::DnsName, now: Instant) -> DnsProgress {
         let key = (name.zone.clone(), name.name.clone());
         let history = self.history.entry(key).or_default();
+        // `wanted` has the desired record sets, and `held_back` the reasons why they are not published yet.
         let sets = name.published.iter().chain(&name.wanted);
         let ttls = sets.filter(|set| is_address(set)).map(|set| set.ttl);
         let ttl = Duration::from_secs(ttls.max().unwrap_or(0).into());
@@ -162,6 +163,7 @@ impl Departure {
             && self.connections == ConnectionCount::Open(0)
     }
 
+    /// Returns the progress for the API. `out_of_dns` also requires that the node holds no floating IP.
     pub(super) fn message(&self) -> v1::Departure {
         v1::Departure {
             node_id: self.node.clone(),
@@ -241,7 +243,7 @@ impl DnsProgress {
     }
 }
 
-/// Returns whether `name` can contain node addresses. A name with only alias records cannot.
+/// Returns whether `name` can contain node addresses: it has an A or AAAA record that is no alias, or no records yet.
 fn has_addresses(name: &v1::DnsName) -> bool {
     let mut sets = name.published.iter().chain(&name.wanted).peekable();
     sets.peek().is_none() || sets.any(is_address)
