@@ -254,7 +254,6 @@ impl Site {
         self.boot_with_services(number, &[agent_unit.service(&agent_unit.files())])
     }
 
-    /// Waits until the machine's HAProxy responds to requests.
     pub fn wait_served(&self, machine: &SiteMachine) {
         wait_until("HAProxy serves", HAPROXY_START_TIMEOUT, || {
             http_get_from(

@@ -55,7 +55,6 @@ pub(crate) fn is_active(unit: &str) -> bool {
     ["active", "activating", "reloading"].contains(&&*property(unit, "ActiveState"))
 }
 
-/// Runs `systemctl` with `arguments`. On failure, the error includes its stderr.
 pub(crate) fn systemctl(arguments: &[&str]) -> Result<(), Failure> {
     let mut command = Command::new("systemctl");
     let output = command.args(arguments).stdin(Stdio::null()).output();

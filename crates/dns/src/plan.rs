@@ -13,7 +13,6 @@ use crate::fence::Ownership;
 use crate::provider::Change;
 use crate::record::{RecordData, RecordKey, RecordSet, RecordType, RoutingPolicy, normalize_name};
 
-/// The records that currently exist for one name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CurrentRecords {
     /// The TXT record set that should hold the ownership record.
@@ -117,7 +116,7 @@ pub fn delegation<'a>(name: &str, records: &'a [RecordSet]) -> Option<&'a str> {
     ancestors.get(1).copied()
 }
 
-/// Returns the names whose ownership records satisfy `is_own`.
+/// Returns the published names whose ownership records satisfy `is_own`.
 pub fn owned_names(is_own: impl Fn(&Ownership) -> bool, records: &[RecordSet]) -> BTreeSet<String> {
     let is_txt = |set: &&RecordSet| set.key.record_type == RecordType::Txt;
     let owned_name = |set: &RecordSet| {
@@ -213,6 +212,7 @@ pub fn diff_records(
     Ok(changes)
 }
 
+/// Returns whether `set` has the fleet's identifier prefix (or no identifier) and a supported routing policy.
 fn is_managed_by(set: &RecordSet, fleet: &FleetName) -> bool {
     let prefix = identifier_prefix(fleet);
     let identifier = set.key.identifier.as_ref();

@@ -52,7 +52,6 @@ impl<'a> Author<'a> {
         Self { name, force: false }
     }
 
-    /// Returns the author of a caller's request.
     pub fn from_intent(intent: &'a WriteIntent) -> Self {
         let (name, force) = (intent.author.as_str(), intent.force);
         Self { name, force }
@@ -67,7 +66,6 @@ pub struct Draft {
 }
 
 impl Draft {
-    /// Returns a draft without files.
     pub fn new(body: impl Into<Arc<str>>, comment: String) -> Self {
         let (body, attachments) = (body.into(), Attachments::default());
         Self {

@@ -226,11 +226,12 @@ impl RenewalLoop {
         self.credentials.set_removed_nodes(removed.collect());
     }
 
-    /// Renews the certificate if it is due, or if the fleet's intermediate `ca` did not sign it. Without `ca`, requests
-    /// the renewal from another node, unless a root CA issued the certificate directly.
+    /// Renews the certificate with the fleet's intermediate `ca` if it is due or `ca` did not sign it. Without `ca`,
+    /// another node renews a due certificate, unless a root CA issued it directly.
     async fn renew_if_due(&mut self, ca: Option<&IntermediateCa>) -> Result<(), String> {
         let details = self.credentials.certificate_details();
         let now = Timestamp::now();
+        // A certificate that is not valid yet, for example after a clock step, is also due.
         let is_due = now >= details.renewable_from() || now < details.not_before;
         let ca_serial = ca.map(|ca| ca.details().serial.clone());
         // Rate-limit renewals by the same CA. The wall clock is used so that a clock jump triggers a new check.

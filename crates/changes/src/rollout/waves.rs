@@ -34,7 +34,6 @@ pub(crate) struct ApplyOptions {
     pub(crate) accepted_proxies: BTreeSet<String>,
 }
 
-/// How far [`Rollouts::advance`] moves a rollout.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Advance {
     NextWave,
@@ -108,7 +107,8 @@ impl Rollouts {
         if !options.client_supports_rollouts {
             return Err(Failure::ClientLacksRollouts);
         }
-        // A candidate that failed or was aborted needs `--again`. `tried` is the released name of the last rollback.
+        // A candidate that caused a regression (`does_harm`) or was aborted needs `--again`. `tried` is the last
+        // rollback.
         let rollback = self.fleet.overrides.newest().value.tried.clone();
         let rejected = rollback.filter(|rollback| rollback.does_harm || rollback.is_aborted);
         if let Some(rollback) =
@@ -219,7 +219,7 @@ impl Rollouts {
         Ok(None)
     }
 
-    /// Restores the spec revision that preceded the promotion of `rollout`. Fails if the spec has changed again since.
+    /// Restores the spec revision that preceded the promotion of `rollout`. Fails if the spec has changed since.
     pub(crate) async fn revert(
         &self,
         rollout: &Rollout,

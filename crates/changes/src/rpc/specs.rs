@@ -28,6 +28,7 @@ pub async fn check(
     request: Request<v1::CheckSpecRequest>,
 ) -> RpcResult<v1::CheckSpecResponse> {
     let caller = caller(&request)?;
+    // The permit limits concurrent validations by callers who may only preview specs.
     let permit = changes.permits.acquire_for_validation(caller).await?;
     let origin = SpecOrigin::Proposed(access::spec_permission(caller));
     let v1::CheckSpecRequest {
@@ -66,7 +67,7 @@ pub async fn check(
     }))
 }
 
-/// Marks a call for the audit log if the caller submitted a `spec`. An empty `spec` refers to the stored spec.
+/// Marks a call for the audit log if the caller submitted a `spec`, which is empty to select the stored spec.
 pub(crate) fn audit_proposal<T>(request: &Request<T>, spec: &str) {
     if !spec.is_empty() {
         audit_context(request).set_subject("a proposed spec");
@@ -174,6 +175,7 @@ pub async fn rollback(
     let expect = expect.map_or(Expect::Any, Expect::Revision);
     changes.fleet.require_leader()?;
     let earlier = changes.fleet.revision(Some(revision))?;
+    // The earlier spec refers to its files by digest, so make their contents available again.
     changes.fleet.specs.register_files(earlier.attachments());
     let comment = match request.comment.as_str() {
         "" => format!("roll back to {revision}"),

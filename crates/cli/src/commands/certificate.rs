@@ -134,7 +134,7 @@ fn uncovered_names(mut names: Vec<String>, certified_names: &[String]) -> Vec<St
     names.retain(|name| {
         let wildcard = name.split_once('.').map(|(_, rest)| format!("*.{rest}"));
         !(certified_names.contains(name)
-            || wildcard.is_some_and(|name| certified_names.contains(&name)))
+            || wildcard.is_some_and(|wildcard| certified_names.contains(&wildcard)))
     });
     names
 }
@@ -226,7 +226,6 @@ fn format_list(list: &v1::ListCertificatesResponse) -> String {
 }
 
 fn format_certificates(list: &v1::ListCertificatesResponse) -> String {
-    // If the fleet orders certificates through ACME, use the table that also shows those orders.
     if !list.orders.is_empty() {
         return orders::table(list);
     }

@@ -1,8 +1,9 @@
-//! `hafleet source list` and `hafleet source approve`: shows the state of service discovery, and approves pending
-//! server removals.
+//! `hafleet source list` and `hafleet source approve`: shows the state of service discovery, and approves server
+//! removals.
 //!
 //! If a source suddenly reports far fewer servers, their removal stays *pending* until enough polls confirm it or a
-//! user approves it. In the protobuf messages, `held` is the pending removal, and `going` lists its servers.
+//! user approves it. In the protobuf messages, `held` is the pending removal, `going` lists its servers, and `waiting`
+//! is the reason why a backend's servers differ from its sources' results.
 
 use hafleet_api::v1;
 use jiff::Timestamp;

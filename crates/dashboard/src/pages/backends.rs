@@ -162,8 +162,8 @@ fn search<'b>(backends: &'b BackendCounts, substring: &str) -> Vec<(&'b String, 
     matching
 }
 
-/// Returns the URL of a backend if it is the only match of a search. Otherwise, if the query has no `name`, returns
-/// that of the least healthy match. With `name` in the URL, live updates and forms never switch to another backend.
+/// Returns the URL of the backend to redirect to: the only match of a search or, if the query has no `name`, the least
+/// healthy match. With `name` in the URL, live updates and forms never switch to another backend.
 pub(crate) fn redirect_target(snapshot: &Snapshot, query: &Fields) -> Option<String> {
     let (name, find) = (query.text("name"), query.text("find"));
     let backends = count_servers(snapshot);
@@ -335,6 +335,7 @@ fn row_label(row: &Row, weakest_column: Option<usize>, may_change: bool) -> Mark
     }
 }
 
+/// Renders a server's state. The CSS classes `going`, `odd` and `hand` mean transitioning, outlier and overridden.
 fn render_cell(cell: &Cell) -> Markup {
     match cell.state {
         CellState::Up => html! { td.cell { small { (cell.status) } (cell.sessions) } },

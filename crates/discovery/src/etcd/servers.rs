@@ -90,7 +90,6 @@ fn parse_server(name: &[u8], value: &[u8]) -> Result<DiscoveredServer, String> {
     })
 }
 
-/// Parses an IP address with an optional port.
 pub(crate) fn parse_address(text: &str) -> Result<(IpAddr, Option<u16>), String> {
     let with_port = |socket_addr: SocketAddr| (socket_addr.ip(), Some(socket_addr.port()));
     let unbracketed = text

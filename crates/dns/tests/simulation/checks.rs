@@ -1,5 +1,6 @@
 //! The DNS provider's health checks are created and deleted in the background, without delaying record changes.
-//! `publication_input("a", 1)` has leader `a` in term 1, and the healthy nodes `n1` to `n3`.
+//! `publication_input("a", 1)` has leader `a` in term 1, and the healthy nodes `n1` to `n3`. `held_back` gives the
+//! reasons why changes were deferred.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -84,17 +84,17 @@ async fn connect_times_during_reload(
 
     match applied {
         Ok(applied) => {
-            let message = applied.handover.unwrap();
+            let handover_description = applied.handover.unwrap();
             assert!(
-                !message.contains("; but "),
-                "the handover had a problem: {message}"
+                !handover_description.contains("; but "),
+                "the handover had a problem: {handover_description}"
             );
             Some(durations)
         }
         Err(error @ ApplyError::Handover(HandoverError::Firewall(_))) => {
-            let message = with_causes(&error);
+            let handover_description = with_causes(&error);
             assert!(firewall == FirewallChoice::Nft && handover == HandoverChoice::HoldSyn);
-            eprintln!("skipped: this kernel's nft has no queues: {message}");
+            eprintln!("skipped: this kernel's nft has no queues: {handover_description}");
             None
         }
         Err(error) => panic!("{error}"),

@@ -31,6 +31,7 @@ pub(super) fn check(
         dependencies: Dependencies::default(),
     };
     let ty = checker.type_of(root)?;
+    // The result is returned whole, so all fields of its records are needed.
     checker.dependencies.add_all_fields(&ty);
     Ok(Checked {
         ty,
@@ -105,6 +106,7 @@ impl<'a> Checker<'a> {
                         );
                         return Err(self.error(&entry.key, message));
                     }
+                    // The value type may become `dyn`, whose field accesses are not tracked, so request all fields.
                     self.dependencies.add_all_fields(&value);
                     key_type = key_type.join(&key).unwrap_or(Type::Dyn);
                     value_type = value_type.join(&value).unwrap_or(Type::Dyn);

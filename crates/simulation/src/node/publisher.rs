@@ -31,11 +31,10 @@ pub(super) struct Publisher {
     is_confirmed: bool,
     vote: Option<(TermVote, AfterVote)>,
     publication: Publication,
-    /// Decides whether the Elastic IP may move, given that a rival leader may exist.
+    /// Decides whether the Elastic IP may move, given that a rival leader may exist and hold a [`LEASE`] on it.
     fence: Fence<Association>,
 }
 
-/// The step to take when the vote has finished.
 #[derive(Debug)]
 enum AfterVote {
     Read,
@@ -201,10 +200,11 @@ impl NodeProcess {
         self.plan_move(association, unreachable);
     }
 
-    /// Moves the Elastic IP to this node if its current holder is out of service.
+    /// Starts moving the Elastic IP to this node, unless its holder responds to probes or is live in gossip.
     fn plan_move(&mut self, mut from: Option<Association>, unreachable: &BTreeSet<usize>) {
         let (has_quorum, now) = (self.view.has_quorum(), self.config.clock.now());
         let fence = &mut self.publisher.fence;
+        // `observe` corrects `from` if EC2's report predates this leader's own move.
         fence.observe(ALLOCATION_ID, &mut from, has_quorum, now);
         let is_holder_in_service = from.is_some_and(|Association { node, .. }| {
             let mut live = self.view.live();
@@ -243,6 +243,8 @@ impl NodeProcess {
         }
     }
 
+    /// Returns the data from which the invariant checker decides whether a quorum could have confirmed the term after
+    /// `since`.
     fn quorum_context(&self, since: Millis) -> QuorumContext {
         QuorumContext {
             since,

@@ -9,11 +9,12 @@ use crate::node::{NodeProcess, ProcessConfig, WriteMode};
 use crate::plan::{Action, LastNode, NetworkQuality};
 
 impl World<'_> {
-    /// Starts the process of `node`, unless it is already running, or is the plan's last node and due to join later.
+    /// Starts the process of `node` unless it is running or is due to join later. A hung disk postpones the start.
     pub(super) fn start(&mut self, node: usize) -> StepResult {
         if self.machines[node].process.is_some() {
             return Ok(());
         }
+        // The fleet's name is a valid constant, so it is always present.
         let Some(fleet) = self.fleet.clone() else {
             return Ok(());
         };
@@ -190,6 +191,7 @@ impl World<'_> {
             Action::StepClock { node, by_ms } => self.machines[*node].step_wall_clock(*by_ms),
             Action::FillDisk { node, is_full } => {
                 self.machines[*node].is_disk_full = *is_full;
+                // Rearm the disk, which takes its "full" fault from `is_disk_full`.
                 self.machines[*node].set_disk_faults(DiskFaults::default());
             }
             Action::SendImplausibleTerm { node } => {
