@@ -1,4 +1,5 @@
-//! The status of sources and backends, as shown by `hafleet source list`.
+//! The discovery status that `hafleet source list` shows. A *source* is an external system, such as DNS or EC2, that
+//! supplies a backend's servers. Each source is identified by the [`Query`] that is sent to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -53,11 +54,11 @@ pub struct BackendStatus {
 
 pub(crate) fn status(
     spec: &Spec,
-    fleet: &str,
+    fleet_name: &str,
     states: &SourceStates,
     evaluation: &Evaluation,
 ) -> Status {
-    let bindings = bindings::source_bindings(spec, &evaluation.endpoints.services, fleet);
+    let bindings = bindings::source_bindings(spec, &evaluation.endpoints.services, fleet_name);
     let mut backends_by_query: BTreeMap<&Query, BTreeSet<String>> = BTreeMap::new();
     for binding in &bindings {
         backends_by_query

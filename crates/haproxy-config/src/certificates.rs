@@ -178,8 +178,7 @@ impl InstalledCertificates {
         installed.cloned().collect()
     }
 
-    /// Returns the directory prefix of the certificate paths, plus its quoted form if the directory has special
-    /// characters.
+    /// Returns the certificates' directory prefix, and also its quoted form if it has special characters.
     fn path_prefixes(&self) -> Vec<String> {
         if self.by_name.is_empty() {
             return Vec::new();

@@ -41,6 +41,7 @@ pub(crate) struct BackendMonitor {
     backends: BTreeMap<String, BackendSnapshot>,
     failure_starts: FailureStarts,
     poll_count: u32,
+    /// The revisions and HAProxy process at the last poll. A change starts a period of fast polling.
     running: RunningState,
     fast_poll_until: Instant,
     last_poll: Instant,
@@ -164,8 +165,7 @@ impl BackendMonitor {
         let existing: std::collections::BTreeSet<_> = backends().map(Row::proxy).collect();
         self.backends
             .retain(|name, _| existing.contains(name.as_str()));
-        // Forget recovered backends, but not during fast polling: a new process shows servers as UP until it has
-        // checked them.
+        // Forget recovered backends, except during fast polling: a new process shows unchecked servers as UP.
         if Instant::now() >= self.fast_poll_until {
             let snapshots = &self.backends;
             let is_failing = |name: &str| {
@@ -193,8 +193,8 @@ impl BackendMonitor {
         self.backends.insert(backend.proxy().to_owned(), snapshot);
     }
 
-    /// Returns whether as many servers are serving as the spec expects or, failing a count from the spec, as the
-    /// snapshot's `full_capacity`. If so, the server rows need not be fetched.
+    /// Returns whether the expected number of servers are serving, so that the server rows need not be fetched. That
+    /// number comes from the spec if possible, and otherwise from the snapshot's `full_capacity`.
     fn is_at_full_capacity(&self, backend: Row<'_>) -> bool {
         let expected = self.inspector.expected_servers(backend.proxy());
         let expected = expected.filter(|expected| *expected > 0).or_else(|| {
@@ -302,7 +302,7 @@ fn backend_failure(
         tier.filter(|(_, state)| is_serving(*state) || is_down(*state))
     };
     let primary_servers = || enabled_servers(false);
-    // `up` counts the primary servers that are up or, if there are none, the backup servers that are up.
+    // `up` counts the serving primary servers, or else the serving backups. `wanted` counts enabled primaries.
     let is_primary_up = primary_servers().any(|(_, state)| is_serving(*state));
     let up = enabled_servers(!is_primary_up).filter(|(_, state)| is_serving(*state));
     let state_age_s = |row: Row<'_>| row.number("lastchg").unwrap_or_default();

@@ -101,6 +101,7 @@ impl BackendFailures<'_> {
             ),
             (false, false) => ("server-down", format_names(&node_ids(&nodes))),
         };
+        // `wanted` is the number of servers that should be up.
         let fewest_up = failures().map(|failure| (failure.up, failure.wanted)).min();
         let (up, expected) = fewest_up.unwrap_or_default();
         let verb = match self.reports.first().map(|(_, failure)| failure.down.len()) {

@@ -120,6 +120,7 @@ impl CheckInvocation<'_> {
         })
     }
 
+    /// Builds the sandbox request. `must_filter` makes the seccomp filter mandatory, for all users but admins.
     pub(crate) fn check_request(&self) -> CheckRequest {
         CheckRequest {
             binary: self.checker.binary.path.clone(),
@@ -188,8 +189,7 @@ impl CheckInvocation<'_> {
         Ok(child)
     }
 
-    /// Returns the resource limits. Admins get at least half of the machine's memory, which a large configuration may
-    /// need.
+    /// Returns the resource limits. Admins get at least half of the machine's memory, for large configurations.
     fn limits(&self) -> ResourceLimits {
         let memory = match self.grant {
             None => {

@@ -208,8 +208,7 @@ fn restore_line_numbers(stderr: &str, config: &Path, original_lines: &[usize]) -
 }
 
 impl LogEntry {
-    /// Returns a substitute entry for a response that HAProxy sends before any rule and does not log, as for
-    /// `monitor-uri`.
+    /// Returns a substitute entry for an unlogged response that precedes all rules, such as that of `monitor-uri`.
     fn unlogged(frontend: &str) -> Self {
         Self {
             state: LOCAL_RESPONSE_STATE.to_owned(),
@@ -283,8 +282,8 @@ impl RouteTracer<'_> {
             let rule = line.and_then(|line| self.rule_at(line));
             // A `use_backend %[…]` expression may name no existing backend, so `default_backend` may have decided too.
             let is_dynamic = |rule: &Diagnostic| rule.message.contains("use_backend %[");
-            let default_rule = rule.as_ref().filter(|rule| is_dynamic(rule));
-            let default_rule = default_rule
+            let dynamic_rule = rule.as_ref().filter(|rule| is_dynamic(rule));
+            let default_rule = dynamic_rule
                 .and_then(|_| self.rule_at(self.dry_run.default_backend_line(&frontend)?));
             rules.extend(rule.map(|rule| self.narrow_to_route(rule, backend, test, target)));
             rules.extend(default_rule);
@@ -292,6 +291,7 @@ impl RouteTracer<'_> {
         if is_local_response && other_rule_line > 0 {
             rules.extend(self.rule_at(other_rule_line));
         }
+        // List the rules of these proxies that behave differently in a dry run than in production.
         let proxies = [frontend.as_str(), backend.as_deref().unwrap_or_default()];
         let differences_by_line = self.dry_run.differences(proxies);
         let differences: Vec<(Diagnostic, DryRunDifference)> = differences_by_line

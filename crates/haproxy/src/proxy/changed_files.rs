@@ -101,6 +101,7 @@ fn list_update_steps(changed: &ExternalFiles, rendered: &RenderedConfig) -> Opti
         let usages = references
             .filter(|file| file.name == name)
             .map(|file| cidr_list_usage(&file));
+        // Every reference must use the file as a CIDR list. Otherwise this yields `None`.
         let usages: Option<Vec<_>> = usages.collect();
         let usage = *usages?.first()?;
         let content: Arc<str> = fs::read_to_string(&name).ok()?.into();

@@ -131,7 +131,6 @@ impl Inspector {
         &self.shared.files
     }
 
-    /// Returns the fleet's certificates stored on this node.
     pub fn certificates(&self) -> &Certificates {
         &self.shared.certificates
     }
@@ -328,9 +327,9 @@ impl Inspector {
         })
     }
 
-    /// Returns the directories and environment with which an external service manager starts HAProxy. They are empty if
-    /// the agent starts HAProxy, or if `rendered` has no raw lines, which alone can depend on them. Variables that
-    /// belong to the service manager or to HAProxy itself are excluded.
+    /// Returns the directories and environment with which an external service manager starts HAProxy, without the
+    /// variables of the service manager and of HAProxy itself. Only raw lines can depend on these values. The result is
+    /// therefore empty if `rendered` has none, and also if the agent starts HAProxy.
     fn service_environment(&self, rendered: &RenderedConfig) -> StartContext {
         if !self.settings().process.is_service() || !rendered.has_verbatim() {
             return StartContext::default();
@@ -544,7 +543,7 @@ impl Inspector {
         &self.shared.old_stats
     }
 
-    /// Returns the attached files of the configuration that this agent last applied to `process`.
+    /// Returns the spec's `files` from the configuration that this agent last applied to `process`.
     fn attached_files_of(&self, process: ProcessId) -> Vec<RenderedSpecFile> {
         let applied = self.shared.last_applied.lock();
         let applied = applied

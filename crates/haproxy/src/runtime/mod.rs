@@ -79,9 +79,7 @@ const SHOW_SERVER_STATS: &str = "show stat -1 4 -1";
 /// The kind of listener behind a runtime socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum SocketKind {
-    /// A worker process on a UNIX socket.
     Unix,
-    /// A worker process on a TCP socket.
     Tcp(SocketAddr),
     /// The master CLI (`-S`), which forwards commands to a worker (Management Guide, section 9.4).
     Master,

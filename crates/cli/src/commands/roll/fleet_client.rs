@@ -111,6 +111,7 @@ impl<'a> FleetClient<'a> {
         }
     }
 
+    /// Makes one attempt to set the override. `lasting: None` means that the override never expires.
     async fn try_set_state(&self, server: &str, state: ServerState) -> Result<(), Failure> {
         let mut client = Client::connect(self.target).await?;
         let request = client.request(v1::SetServerStateRequest {
