@@ -109,7 +109,6 @@ impl FleetClient {
         self.connector.denial_reason()
     }
 
-    /// Returns the cached snapshot, or fetches a new one if it has expired.
     pub(crate) async fn snapshot(&self) -> Result<Arc<Snapshot>, RequestError> {
         if let Some(reason) = self.denial_reason() {
             return Err(reason.into());

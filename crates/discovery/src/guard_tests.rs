@@ -197,7 +197,7 @@ fn removal_of_a_flapping_item_is_deferred() {
         ("abcd".into(), Some(DeferralReason::Flapping))
     );
     assert_eq!(fixture.poll("abc"), ("abc".into(), None));
-    // The flap window is 30 intervals.
+    // An item flaps if it reappears more than twice within 30 intervals, so wait longer than that.
     fixture.now += INTERVAL * 40;
     fixture.poll("abcd");
     assert_eq!(

@@ -47,7 +47,7 @@ pub enum BinaryError {
 pub struct Binary {
     pub path: PathBuf,
     pub version: Version,
-    /// Whether the binary supports [`IDLE_CLOSE`].
+    /// Whether the binary supports [`IDLE_CLOSE`], which is `option idle-close-on-response`.
     pub has_idle_close: bool,
 }
 

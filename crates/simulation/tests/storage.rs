@@ -98,8 +98,8 @@ fn change_moves_revisions_between_history_and_conflicts() {
         let body = storage.body(KIND, second.revision_id()).unwrap();
         assert_eq!(body.as_deref(), Some("two"));
 
-        // `between` lists ancestors that enter the history. A listed conflict returns to the history, and a revision
-        // that was never stored is recorded by its ID only.
+        // `between` adds ancestors of a fetched revision to the history. The conflict `second` returns to the history.
+        // `unknown` was never stored, so it is recorded by its ID only, without a header.
         let unknown = document(1, 3, "unseen");
         let change = StoreChange {
             between: vec![second.revision_id(), unknown.revision_id()],
@@ -113,7 +113,7 @@ fn change_moves_revisions_between_history_and_conflicts() {
             .map(|record| record.header.is_some())
             .collect();
         assert_eq!(has_header, [true, true, false, true]);
-        // A listed revision may be stored already, because a failed change may have been persisted. It keeps its header.
+        // `between` may name a stored revision, because a failed change may have been persisted. Its header is kept.
         let repeated = StoreChange {
             between: vec![first.revision_id()],
             ..StoreChange::default()

@@ -8,7 +8,6 @@ const ELLIPSIS: char = '…';
 /// An action on one host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Step {
-    /// The line number in the page.
     pub(super) line: usize,
     pub(super) host: String,
     pub(super) action: Action,
@@ -171,7 +170,6 @@ pub(super) fn matches_pattern(line: &str, expected: &str) -> bool {
 mod tests {
     use super::*;
 
-    /// Summarizes each step as its line, host and action.
     fn summarize(page: &str) -> Vec<String> {
         let format_step = |step: Step| format!("{} {} {:?}", step.line, step.host, step.action);
         parse_steps(page).into_iter().map(format_step).collect()

@@ -32,7 +32,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// The node's traffic monitor, shared with the API, which reads the traffic history from before a change.
 pub(crate) type SharedMonitor = Arc<Mutex<Monitor>>;
 
-/// The traffic fields of the node's report. In gossip, `failures` is named `answers` and `performance` is `paces`.
+/// The traffic fields of the node's report, which names `failures` as `answers` and `performance` as `paces`.
 #[derive(PartialEq)]
 struct TrafficReport {
     failures: TrafficFailures,
@@ -40,7 +40,6 @@ struct TrafficReport {
     analysis: Option<ChangeReport>,
 }
 
-/// Feeds the traffic [`Monitor`] with samples of HAProxy's statistics, and saves and gossips its results.
 pub(crate) struct TrafficTracker {
     cluster: Cluster,
     specs: SpecCache,
@@ -51,7 +50,7 @@ pub(crate) struct TrafficTracker {
     saved_incidents: Vec<SavedIncident>,
     /// The revision that HAProxy runs, and its spec if that is readable.
     running: Option<(Revision, Option<Arc<LoadedSpec>>)>,
-    /// The digest of the candidate spec that HAProxy last ran as a canary. `NodeReport::tries` reports that candidate.
+    /// The digest of the candidate spec that HAProxy last ran as a canary.
     canary: Option<Digest>,
     last_published: Option<(Instant, TrafficReport)>,
 }
@@ -107,6 +106,7 @@ impl TrafficTracker {
             self.track_revision(revision, report);
         }
         let sample = block_in_place(|| Sample::parse(statistics, pid.unwrap_or_default().into()));
+        // `tries` is the rollout's candidate spec, and is set only on a canary.
         let is_canary = report.tries.is_some();
         (self.monitor.lock()).observe(self.started.elapsed(), now_ms(), sample, is_canary);
         self.save_incidents_if_changed();
@@ -171,29 +171,30 @@ impl TrafficTracker {
         let degraded = peer_stats.filter(|stats| stats.is_degraded());
         let degraded_on_peers = degraded.map(|stats| stats.backend.as_str()).collect();
         let monitor = self.monitor.lock();
-        let new = TrafficReport {
+        let current = TrafficReport {
             failures: monitor.report(),
             performance: monitor.backend_reports(&degraded_on_peers),
             analysis: monitor.change_report().cloned(),
         };
         drop(monitor);
-        if let Some((reported_at, old)) = &self.last_published {
+        if let Some((reported_at, published)) = &self.last_published {
             let is_due = reported_at.elapsed() >= REPORT_INTERVAL;
             let only_numbers_differ =
-                (&new.analysis, new.subjects()) == (&old.analysis, old.subjects());
-            if new == *old || (only_numbers_differ && !is_due) {
+                (&current.analysis, current.subjects()) == (&published.analysis, published.subjects());
+            if current == *published || (only_numbers_differ && !is_due) {
                 return;
             }
         }
         self.cluster.update_report(|report| {
-            report.answers = Some(new.failures.clone());
-            report.paces.clone_from(&new.performance);
-            report.analysis.clone_from(&new.analysis);
+            report.answers = Some(current.failures.clone());
+            report.paces.clone_from(&current.performance);
+            report.analysis.clone_from(&current.analysis);
         });
-        self.last_published = Some((Instant::now(), new));
+        self.last_published = Some((Instant::now(), current));
     }
 }
 
+/// An entry of a report without its counters. A change to the set of subjects is gossiped immediately.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Subject<'a> {
     Incident { proxy: &'a str, since_ms: i64 },
@@ -203,6 +204,7 @@ enum Subject<'a> {
 impl TrafficReport {
     /// Returns which incidents and backends the report covers, without their counters.
     fn subjects(&self) -> BTreeSet<Subject<'_>> {
+        // `unanswered` lists requests with no route or no response, and `failing` lists 5xx responses.
         let incidents = self
             .failures
             .unanswered

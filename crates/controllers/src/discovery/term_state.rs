@@ -64,8 +64,8 @@ impl TermState {
         self.engine.publish(node, result);
     }
 
-    /// Approves the server removals of `backend` that await confirmation, and returns the names of those servers. Fails
-    /// if `expected` is neither empty nor the same set of names.
+    /// Approves the deferred server removals of `backend`, and returns the names of those servers. Discovery defers
+    /// removals that look like a faulty source. Fails if `expected` is not empty and lists different servers.
     pub(super) fn confirm(
         &mut self,
         backend: &str,
@@ -83,7 +83,7 @@ impl TermState {
             });
         };
         let removals: Vec<_> = match &backend_status.state {
-            BackendState::Deferred(held) => held.items.iter().cloned().collect(),
+            BackendState::Deferred(deferred) => deferred.items.iter().cloned().collect(),
             BackendState::InSync | BackendState::Waiting(_) => Vec::new(),
         };
         let to_set = |servers: &[String]| servers.iter().cloned().collect::<BTreeSet<_>>();
@@ -114,7 +114,7 @@ impl TermState {
     }
 }
 
-/// Returns the EC2 sources that deny this node or do not respond to it. Another node may have access to them.
+/// Returns the EC2 sources that deny or time out this node's requests. Another node may have access to them.
 pub(super) fn inaccessible_sources(status: &Status) -> BTreeMap<String, JobFault> {
     let sources = status.sources.iter().filter(|source| source.kind == EC2);
     let inaccessible = sources.filter_map(|source| {

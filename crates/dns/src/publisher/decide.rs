@@ -1,8 +1,8 @@
 //! Decides what to do with each name in a DNS zone. Performs no I/O and takes the time as an input.
 //!
 //! A name's *ownership record* is a TXT record that identifies the last leader to write the name. That leader holds a
-//! *lease* on the name, and renews it by rewriting the record. To *release* a name is to delete its records and its
-//! ownership record. *Drift* is a change made outside hafleet.
+//! *lease* on the name, and renews it by rewriting the record. The *claimant* is this leader. To *release* a name is to
+//! delete its records and its ownership record. *Drift* is a change made outside hafleet.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -30,7 +30,7 @@ use crate::service::{NodeObservation, NodeSelection, select_nodes};
 
 pub(super) struct DecisionContext<'a> {
     pub(super) input: &'a PublicationInput,
-    /// The spec's names in this zone.
+    /// The spec's names in this zone. Each entry has a *main name*, and may have aliases that point to it.
     pub(super) spec_names: &'a [PublishedName],
     /// Whether every zone in the spec has been looked up. Until then no name is released, because `spec_names` may be
     /// incomplete.
@@ -346,11 +346,12 @@ impl DecisionContext<'_> {
                 .map(describe_repeated_drift),
         );
         let is_write_due = match lease {
+            // `Acquirable` means that this leader may take the name over from an earlier one, which requires a write.
             Lease::Held => !changes.is_empty() || self.is_renewal_due(state),
             Lease::Acquirable => true,
             _ => !changes.is_empty(),
         };
-        // After the provider rejects a write of the ownership record alone, such as a renewal, those writes pause.
+        // Writes without record changes, such as renewals, pause after the provider has rejected such a write.
         let is_suspended = changes.is_empty() && state.are_ownership_writes_suspended(self.now);
         let action = match may_write && is_write_due && !is_suspended {
             true => Action::Write {
@@ -371,8 +372,9 @@ impl DecisionContext<'_> {
         }
     }
 
-    /// Returns the changes to make now, and whether they are only `removals`. Removals are sent on their own if no
-    /// other change is possible, or if the provider recently rejected a change to the name.
+    /// Chooses between all `changes` and `removals`, which only remove addresses, and returns `true` with the latter.
+    /// It chooses `removals` if no other change is possible or a recent change was rejected, unless they were rejected
+    /// too.
     fn prioritize_removals(
         &self,
         state: &NameState,

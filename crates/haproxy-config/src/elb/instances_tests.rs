@@ -104,7 +104,7 @@ fn literal_loopback_is_kept_but_resolved_loopback_is_removed() {
     let (address, error) = compose_instance("127.0.0.5", 8080);
     assert_eq!(address.as_deref(), Some("127.0.0.5"));
     assert!(error.contains("127.0.0.5:8080 is on each"), "{error}");
-    // The backend `app` has `web1` on port 9000, which does not allow its loopback address on port 8080.
+    // Loopback is allowed only on a port that a backend uses: `web1` has port 9000, not 8080.
     assert!(compose_instance("web1", 8080).1.contains("127.0.0.21:8080"));
     for (name, expected) in [
         ("here.example.com", "127.0.0.1:8080 is on each"),

@@ -21,6 +21,7 @@ pub(super) struct ParsedServer {
     /// The options that the Runtime API's `add server` also accepts. Flags have an empty value. If an option is
     /// repeated, its last value wins.
     pub(super) options: BTreeMap<String, String>,
+    /// The words of all remaining options, none of which has a spec field.
     pub(super) other_words: Vec<String>,
 }
 
@@ -227,6 +228,7 @@ impl ParsedServer {
             Some(sni) => Some(literal_sni(sni)?),
             None => None,
         };
+        // The spec has one `server_name` for the SNI, certificate verification and health checks.
         if value("verifyhost").is_some() || (self.is_checked() && value("check-sni") != sni_name) {
             return None;
         }

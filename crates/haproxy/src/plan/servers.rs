@@ -6,6 +6,7 @@ use crate::render::{RawServer, RenderedBackend, RenderedConfig, RenderedServer};
 use crate::runtime::{AdminState, ServerState};
 
 /// Adds the steps that reconcile the running servers with `desired`, or returns the reason why a reload is required.
+/// `applied` is what the agent last applied, and any difference between it and `running` is reported as *drift*.
 pub(super) fn compare(
     builder: &mut PlanBuilder,
     running: &RuntimeState,
@@ -68,11 +69,11 @@ pub(super) fn compare(
 /// Returns a reload reason unless runtime changes leave the backup servers in the desired order. HAProxy appends each
 /// added server, and the plan adds them in name order.
 fn check_backup_order(applied: &AppliedConfig, desired: &RenderedBackend) -> Result<(), String> {
-    let Some(applied) = &applied.backups else {
+    let Some(applied_by_backend) = &applied.backups else {
         // An older agent did not record the order.
         return Ok(());
     };
-    let applied = applied.get(&desired.name).map_or(&[][..], Vec::as_slice);
+    let applied = applied_by_backend.get(&desired.name).map_or(&[][..], Vec::as_slice);
     let retained = applied.iter().filter(|name| desired.backups.contains(name));
     let mut added: Vec<_> = desired.backups.iter().collect();
     added.retain(|name| !applied.contains(name));
@@ -146,7 +147,7 @@ struct ServerHistory {
     is_unchanged: bool,
     /// Whether the agent is ramping up the server's weight.
     is_in_slow_start: bool,
-    /// The admin state that was last requested.
+    /// The admin state (ready, drain or maintenance) that the agent last requested.
     admin: AdminState,
 }
 

@@ -40,8 +40,8 @@ pub(super) enum ServiceAction {
 }
 
 impl Proxy {
-    /// Starts or reloads the service with the new configuration. Returns a description of the *handover*: the way in
-    /// which the listening sockets passed from the old process to the new one.
+    /// Starts or reloads the service with the new configuration. If there was an `old` process, returns a description
+    /// of the *handover*: the way in which the listening sockets passed from that process to the new one.
     pub(super) async fn replace_by_service(
         &mut self,
         next: &NextProcess<'_>,
@@ -102,6 +102,7 @@ impl Proxy {
         if old.process != process {
             self.retire(old.process, old.generation);
         }
+        // The service stops the old process itself, so the agent does not wait for its listeners to close.
         let listeners_closed = Ok(true);
         Ok(Some(describe_handover(
             &prepared,
@@ -122,6 +123,7 @@ impl Proxy {
             return Ok(());
         };
         let settings = self.inspector.settings();
+        // The window lasts at most as long as all steps of the reload, plus the lifetime of the firewall rules.
         let max_window = ARM_TTL + CLOSE_TIMEOUT + settings.start_timeout + settings.verify_timeout;
         window.open(max_window).await?;
         let sockets = listening(old.process).unwrap_or_default();
@@ -183,7 +185,6 @@ impl Proxy {
         }
     }
 
-    /// Verifies the process that loaded the new configuration, and records it as active.
     async fn verify_and_activate(
         &mut self,
         next: &NextProcess<'_>,
@@ -299,7 +300,6 @@ impl Inspector {
         }
     }
 
-    /// Returns whether HAProxy runs in a different network namespace.
     pub(super) fn is_in_another_network(&self) -> bool {
         self.container_process()
             .is_some_and(|process| !process.shares("net"))

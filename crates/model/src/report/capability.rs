@@ -54,8 +54,8 @@ impl Capability {
 }
 
 impl NodeReport {
-    /// Returns whether the node's agent has `capability`. Version numbers are unreliable (0.3.0 reports itself as 0.2.0),
-    /// so the two spec capabilities are inferred from flags of the same release.
+    /// Returns whether the node's agent has `capability`. Version numbers are unreliable (0.3.0 reports itself as
+    /// 0.2.0), so `Spec02` and `Spec03` are inferred from unrelated `knows_*` flags that the same releases introduced.
     pub fn supports(&self, capability: Capability) -> bool {
         match capability {
             Capability::Spec02 => self.knows_origins,

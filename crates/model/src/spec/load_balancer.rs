@@ -155,7 +155,6 @@ pub struct Listener {
 }
 
 impl Listener {
-    /// Returns the protocol used to connect to instances, applying the default.
     pub fn instance_protocol(&self) -> Protocol {
         self.instance_protocol
             .unwrap_or(match self.protocol.is_http() {
@@ -313,7 +312,6 @@ impl Attributes {
 }
 
 impl LoadBalancer {
-    /// Returns the health check, applying the default.
     pub fn effective_health_check(&self) -> InstanceCheck {
         let port = self
             .listeners

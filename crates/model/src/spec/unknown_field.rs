@@ -264,7 +264,6 @@ pub(super) fn remedy(path: &str, name: &str, fields: &[&str]) -> String {
     }
 }
 
-/// Converts `name` to snake case, the style of spec fields.
 fn normalize(name: &str) -> String {
     name.to_ascii_lowercase().replace('-', "_")
 }

@@ -1,4 +1,4 @@
-//! The functions that hafleet adds to CEL. They read *parts*: each load balancer contributes one part to a query.
+//! The functions that hafleet adds to CEL. They read *parts*: a part is one load balancer's statistics and status.
 
 use std::sync::Arc;
 
@@ -95,8 +95,8 @@ pub(super) fn call(
     }
 }
 
-/// Runs a built-in check and converts its Nagios status to a bool, or to an error if it is UNKNOWN. Checks read server
-/// counts rather than statistics, so `count_servers` derives those from each node's statistics.
+/// Runs a built-in check and converts its Nagios status (`Standing`) to a bool, or to an error if it is UNKNOWN. Checks
+/// read server counts (*tallies*), which `count_servers` derives from each part's statistics (`table`).
 fn run_check(
     check: &Check,
     gathered: &GatheredParts,
@@ -126,7 +126,7 @@ fn run_check(
         newest_endpoints: gathered.newest_endpoints.clone(),
         at: gathered.at,
     };
-    // `Expression::answer` has already enforced the limit on missing nodes.
+    // Allow any number of missing nodes, because `Expression::answer` has already enforced that limit.
     let answer = check.answer(&gathered, u32::MAX);
     match answer.standing() {
         Standing::Ok => Ok(Value::Bool(true)),

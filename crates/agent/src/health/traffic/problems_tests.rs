@@ -1,4 +1,5 @@
-//! Tests of traffic problems. In a report, `answers` holds the failures and `paces` the backend performance.
+//! Tests of traffic problems. In a report, `answers` holds the failures and `paces` the backend performance. Failures
+//! are listed as `unanswered` (no route or no response) or `failing` (5xx). `tries` counts connection attempts.
 use std::sync::Arc;
 
 use hafleet_cluster::machines::blank_report;

@@ -93,7 +93,6 @@ fn trim_filter_is_applied() {
     }
 }
 
-/// Generates random sequences of template fragments, mixed with arbitrary characters.
 fn arbitrary_template() -> impl Strategy<Value = String> {
     let fragments = prop::sample::select(vec![
         "${",

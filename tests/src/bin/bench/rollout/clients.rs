@@ -60,6 +60,7 @@ impl Clients {
             Arc::clone(&losses),
             Arc::clone(&stop),
         );
+        // `outside` is the network namespace of clients and backend servers.
         let thread = Some(
             fleet
                 .outside()
