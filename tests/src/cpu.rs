@@ -179,7 +179,6 @@ pub struct CpuHog {
 }
 
 impl CpuHog {
-    /// Starts one busy loop per CPU.
     pub fn on_all_cpus() -> Self {
         let count = std::thread::available_parallelism().map_or(2, usize::from);
         let spin = || {

@@ -11,11 +11,9 @@ pub struct RecordSet {
     pub data: RecordData,
     /// The routing policy that selects among the sets with the same name and type.
     pub policy: RoutingPolicy,
-    /// The ID of the associated health check.
     pub health_check: Option<String>,
 }
 
-/// Identifies a record set within a zone.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RecordKey {
     /// The name in lower case, without a trailing dot.
@@ -81,7 +79,6 @@ impl RoutingPolicy {
 }
 
 impl RecordKey {
-    /// Creates a key without a set identifier.
     pub fn new(name: &str, record_type: RecordType) -> Self {
         Self {
             name: normalize_name(name),
@@ -99,7 +96,6 @@ impl RecordKey {
 }
 
 impl RecordSet {
-    /// Creates a set with simple routing and no health check.
     pub fn simple(
         name: &str,
         record_type: RecordType,

@@ -22,7 +22,6 @@ impl Features {
         self.ec2.unwrap_or(DisabledEc2::connect)
     }
 
-    /// Returns whether the binary has all integrations.
     pub fn is_complete(self) -> bool {
         self.ec2.is_some()
     }

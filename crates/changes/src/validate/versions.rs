@@ -48,7 +48,7 @@ enum Verdict {
 impl Validator {
     /// Validates `candidate`, the rendered form of `spec`, with the local HAProxy and one node of every other version.
     /// Fails if any version rejects the spec. If the spec is already stored, other versions only add warnings. `permit`
-    /// limits concurrent validations here. It is released after the local check; other nodes have their own.
+    /// limits concurrent validations on this node, so it is released after the local check.
     pub(crate) async fn check_all_versions(
         &self,
         candidate: &RenderedSpec,
@@ -61,7 +61,8 @@ impl Validator {
             drop(permit);
             report
         };
-        // A witness runs no HAProxy and delegates the local check. Only its result shows which version is covered.
+        // A witness has no HAProxy, so another node runs its local check. The report names that node, whose version is
+        // then skipped.
         let (mut report, other_checks) = match self.renderer.is_witness {
             true => {
                 let report = local_check.await?;
@@ -78,8 +79,9 @@ impl Validator {
         Ok(report)
     }
 
-    /// Validates `spec` on one node of each version other than that of `checked_node`. Agents that predate rollouts are
-    /// skipped, because they would forward the request or fail to parse the spec.
+    /// Validates `spec` on one node of each version other than that of `checked_node`. Only counted (voting) members
+    /// are asked. Agents that predate rollouts would forward the request or fail to parse the spec, so they are
+    /// skipped.
     async fn check_other_versions(&self, checked_node: &NodeId, spec: &str) -> Vec<VersionCheck> {
         let view = self.fleet.view();
         let checked_version = view.member(checked_node).and_then(effective_version);

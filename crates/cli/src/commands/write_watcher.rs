@@ -56,8 +56,8 @@ impl WriteWatcher {
     }
 
     /// Waits until every live node has applied the write, and then watches the health checks of the changed backends.
-    /// Finally waits for the traffic analysis, if the leader *guards* the revision (analyses it unasked, and rolls it
-    /// back on failure) or if `write` needs a verdict.
+    /// Finally waits for the traffic analysis if `write` asks for its verdict, or if the leader *guards* the revision,
+    /// which means that the leader analyses it anyway and rolls it back on failure.
     pub(crate) async fn watch(
         &self,
         client: &mut Client,
@@ -255,6 +255,7 @@ impl ApplyProgress {
         for node in status
             .nodes
             .iter()
+            // A witness node only votes. It runs no HAProxy, so it applies nothing.
             .filter(|node| node.liveness() == node_status::Liveness::Live && !node.witness)
         {
             // `tries` is the protobuf name for the digest of the candidate spec that a canary runs.

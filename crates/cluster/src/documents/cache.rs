@@ -22,7 +22,7 @@ pub(super) struct DocumentCache {
     /// The size of each revision whose body is stored.
     pub(super) sizes: Mutex<BTreeMap<RevisionId, RevisionSize>>,
     /// The revisions in the history of which only the ID is known. `None` means that the list must be read from the
-    /// store. It is cached because the repairer, which fetches these revisions, needs it after every change, and the
+    /// store. The repairer, which fetches these revisions, needs the list after every change. It is cached because the
     /// history may be long.
     pub(super) missing: Mutex<Option<Vec<RevisionId>>>,
     /// Whether a store write has failed since loading, so that the history on disk may differ.

@@ -1,9 +1,9 @@
 //! The provider for name servers that support dynamic updates (RFC 2136) and zone transfers (RFC 5936), with TSIG
 //! authentication (RFC 8945).
 //!
-//! The zone is read with a transfer, which also finds names that are no longer in the spec. Prerequisites turn an
-//! update into the compare-and-swap that the fence needs, because the server checks and applies them atomically (RFC
-//! 2136 section 3.7). All messages use TCP.
+//! The zone is read with a transfer, which also finds names that are no longer in the spec. Each update is a
+//! compare-and-swap, which stops a replaced leader from writing (see `fence`): the server checks the update's
+//! prerequisites and applies it atomically (RFC 2136 section 3.7). All messages use TCP.
 
 mod axfr;
 mod connection;
@@ -96,8 +96,8 @@ impl NameServer {
         }
     }
 
-    /// Converts an error response code (RFC 2136 section 2.2). Only after `SERVFAIL` or an unexpected code is it
-    /// unknown whether the update was applied.
+    /// Converts an error response code (RFC 2136 section 2.2). After `SERVFAIL` or an unexpected code, the update may
+    /// have been applied. After any other code, it has not.
     fn response_error(&self, response: &Message) -> ProviderError {
         use ResponseCode as C;
         let what = self.id.clone();

@@ -1,4 +1,5 @@
 //! A dead node is removed from DNS even if other changes fail, and no name is ever left without nodes (invariant I8).
+//! `held_back` has the reasons why a round left changes unwritten. A *foreign* record set belongs to another program.
 
 use std::time::Duration;
 
@@ -9,7 +10,8 @@ use crate::fixtures::{id, node, nodes, publication, publication_input, published
 use crate::rounds::{Harness, held_back, status_of, with_dead_node};
 use crate::zone::REJECTED_ADDRESS;
 
-/// Returns an input with 120 nodes and only the name `each.test`.
+/// Returns an input with 120 nodes and only the name `each.test`, which has one record set per node (multivalue
+/// routing).
 fn large_fleet() -> PublicationInput {
     let mut input = publication_input("a", 1);
     input.nodes = nodes(&[true; 120]);

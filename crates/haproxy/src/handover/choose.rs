@@ -8,10 +8,11 @@ use super::{HandoverChoice, HandoverError, SelectedHandover, Strategy};
 pub(crate) struct HandoverObstacles {
     /// Why the old process cannot pass its sockets.
     pub(crate) pass_fds: Option<String>,
-    /// Why the two processes cannot listen on the same ports (`SO_REUSEPORT`).
+    /// Why the two processes cannot listen on the same ports (`SO_REUSEPORT`). Migration needs this too.
     pub(crate) reuse_port: Option<String>,
     /// Why the kernel cannot move pending connections from a closing socket to the new process.
     pub(crate) migrate: Option<String>,
+    /// Why SYNs cannot be queued (NFQUEUE) while the old process closes its sockets.
     pub(crate) hold_syn: Option<String>,
     pub(crate) drop_syn: Option<String>,
 }

@@ -34,6 +34,7 @@ fn reading(id: &str) -> NodeReading {
     }
 }
 
+/// Simulates a query: collects from each node in `ids` its *part*, the data that `expression` refers to.
 fn gather(expression: &Expression, ids: &[&str]) -> GatheredParts {
     let request = expression.part_request();
     GatheredParts {
@@ -219,13 +220,13 @@ fn only_referenced_data_is_requested() {
 
 #[test]
 fn unknown_inputs_and_runtime_errors_yield_no_value() {
-    let unknown = |source: &str| eval(source).unwrap_err();
-    assert!(unknown("up('solo')").contains("cannot determine"));
-    assert!(unknown("up('missing')").contains("unknown backend \"missing\""));
-    assert!(unknown("lbs.all(lb, lb.servers.all(s, s.slim > 0))").contains("no slim"));
-    assert!(unknown("1 / 0").contains("division by zero"));
-    assert!(unknown("lbs[7].id").contains("out of range"));
-    assert!(unknown("max([])").contains("empty list"));
+    let error_of = |source: &str| eval(source).unwrap_err();
+    assert!(error_of("up('solo')").contains("cannot determine"));
+    assert!(error_of("up('missing')").contains("unknown backend \"missing\""));
+    assert!(error_of("lbs.all(lb, lb.servers.all(s, s.slim > 0))").contains("no slim"));
+    assert!(error_of("1 / 0").contains("division by zero"));
+    assert!(error_of("lbs[7].id").contains("out of range"));
+    assert!(error_of("max([])").contains("empty list"));
     let expression = Expression::compile("size(lbs) > 0").unwrap();
     let mut gathered = gather(&expression, &["lb1"]);
     gathered.missing.push(Missing {
@@ -294,8 +295,8 @@ fn expensive_expressions_exhaust_the_budget() {
             .collect();
         format!("{loops}{body}{}", ")".repeat(8))
     };
-    let doubled = |first: &str, step: &str| format!("[{first}]{}", step.repeat(60));
-    let lists = doubled("0", ".map(a,[a,a])");
+    let repeat_step = |first: &str, step: &str| format!("[{first}]{}", step.repeat(60));
+    let lists = repeat_step("0", ".map(a,[a,a])");
     for source in [
         // Nested loops over literal lists: each level multiplies the work by 13.
         nested_loops("all", "true"),
@@ -305,10 +306,10 @@ fn expensive_expressions_exhaust_the_budget() {
         lists.clone(),
         format!("{lists} == {lists}"),
         format!("{lists} in [{lists}]"),
-        doubled("0", ".map(a,{'x':a,'y':a})"),
-        doubled("[0]", ".map(a,a+a)"),
-        doubled("[0]", ".map(a,flatten([a,a]))"),
-        doubled("'text'", ".map(a,a+a)"),
+        repeat_step("0", ".map(a,{'x':a,'y':a})"),
+        repeat_step("[0]", ".map(a,a+a)"),
+        repeat_step("[0]", ".map(a,flatten([a,a]))"),
+        repeat_step("'text'", ".map(a,a+a)"),
         // Functions that scan all rows.
         nested_loops("all", "up('app')"),
         nested_loops("all", "converged()"),
@@ -397,18 +398,18 @@ fn type_size_and_result_depth_are_bounded() {
 fn longest_and_deepest_expressions_terminate() {
     let fits = |text: &str| text.len() <= MAX_BYTES;
     let chain = vec!["1"; 2_000].join("+");
-    let selects = format!("lbs{}", ".a".repeat(2_000));
+    let field_accesses = format!("lbs{}", ".a".repeat(2_000));
     let ands = vec!["true"; 680].join("&&");
-    let brackets = format!("{}1{}", "(".repeat(2_000), ")".repeat(2_000));
+    let parentheses = format!("{}1{}", "(".repeat(2_000), ")".repeat(2_000));
     let lists = format!("{}1{}", "[".repeat(45), "]".repeat(45));
     let minus = format!("{}1", "- ".repeat(2_000));
-    for text in [&chain, &selects, &ands, &brackets, &lists, &minus] {
+    for text in [&chain, &field_accesses, &ands, &parentheses, &lists, &minus] {
         assert!(fits(text), "{}", text.len());
     }
     assert_eq!(eval(&chain), Ok(json!(2_000)));
     assert_eq!(eval(&ands), Ok(json!(true)));
-    assert!(eval(&selects).is_err());
-    assert!(eval(&brackets).is_err());
+    assert!(eval(&field_accesses).is_err());
+    assert!(eval(&parentheses).is_err());
     // These two only have to terminate without a stack overflow.
     let _ = eval(&lists);
     let _ = eval(&minus);

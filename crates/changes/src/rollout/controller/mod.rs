@@ -29,7 +29,7 @@ use poll::Poller;
 /// The loop's schedule. Changes to the overrides wake the loop; the timer only retries failed writes.
 pub const SCHEDULE: Schedule = Schedule::every_ms(30_000).backoff_ms(1_000, 5_000);
 
-/// The maximum time for which a rollout may list no nodes. It exceeds the initial wait for new discovery sources.
+/// How long a rollout may stay *unassigned* (list no nodes). It exceeds the initial wait for new discovery sources.
 const UNASSIGNED_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub struct RolloutController {
@@ -42,7 +42,7 @@ pub struct RolloutController {
     previous_rollout: Option<Arc<Rollout>>,
     /// The monitoring of a candidate that has just been promoted to all nodes.
     last_wave: Option<LastWave>,
-    /// The time since which a rollout that this node is not analysing has had no nodes.
+    /// When this node first saw that the rollout is unassigned, without analysing a wave of it.
     unassigned_since: Option<Instant>,
     next_poll: Option<Instant>,
 }
@@ -132,6 +132,7 @@ impl RolloutController {
         Ok(())
     }
 
+    /// Returns the stored rollout, if it has not expired and was started against the current spec.
     fn current_canary(&self) -> Option<Arc<Rollout>> {
         let fleet = &self.rollouts.fleet;
         let spec_digest = fleet.specs.document()?.revision_id().digest;
@@ -161,9 +162,9 @@ impl RolloutController {
         }
     }
 
-    /// Recovers a rollout that has listed no nodes for too long: advances it if it has a plan, and rolls back a manual
-    /// canary. The list is empty while new discovery sources are polled and while a wave is suspended. If the leader
-    /// fails at such a time, the list stays empty.
+    /// Recovers a rollout that has been unassigned for too long, which happens if the leader fails while it polls new
+    /// discovery sources or while a wave is suspended. A rollout with a plan of waves advances; a manual canary, which
+    /// has no plan, is rolled back.
     async fn recover_unassigned_rollout(&mut self, rollout: &Arc<Rollout>) -> Result<(), Failure> {
         let since = *self.unassigned_since.get_or_insert_with(Instant::now);
         if since.elapsed() < UNASSIGNED_TIMEOUT {
