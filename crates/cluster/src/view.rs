@@ -1,3 +1,8 @@
+//! A node's view of the fleet, which combines gossip with the state of its connection (*link*) to each peer.
+//!
+//! Gossip declares a node dead only after a long silence. A connection gives faster evidence: a refused connection
+//! proves that the process has exited, and an open one proves that it is running. This module performs no I/O.
+//!
 //! A node's *seeds* are the peer addresses in its `agent.toml`. A node is *new* until it founds a fleet together with
 //! most of its seeds, or a leader *admits* it as a member. In a report, `origin` is the fleet ID, and `held` has the ID
 //! of each document's newest revision.

@@ -1,7 +1,12 @@
+//! Starts or adopts an HAProxy, applies configurations to it, and monitors it.
+//!
+//! [`Proxy`] has a single owner and takes `&mut self` for changes, which serializes them. [`Inspector`] is a shared
+//! handle that can validate and plan a candidate while a change is in progress. Queueing, rate limits and retries are
+//! left to the agent.
+//!
 //! The *active* (or *current*) process accepts new connections. A reload *soft-stops* it with SIGUSR1, which makes it
 //! an *old* process that only drains its connections. Processes are numbered by *generation*. They are started by the
-//! agent or by a *service*, such as a systemd unit. A *stray* is a process left by an agent that died while starting
-//! it.
+//! agent or by a *service*, such as a systemd unit. A *stray* is a process whose start an agent never completed.
 
 mod adopt;
 mod apply;
@@ -213,6 +218,10 @@ impl Proxy {
         self.inspector.node()
     }
 
+    /// Renders this node's configuration for `spec`.
+    ///
+    /// # Errors
+    /// See [`Inspector::render`].
     pub fn render(&self, spec: &Spec) -> Result<RenderedConfig, RenderError> {
         self.inspector.render(spec.clone())
     }

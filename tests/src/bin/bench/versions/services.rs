@@ -35,7 +35,7 @@ pub(super) fn measure(haproxy_binary: &Path, scale: impl Fn(u32) -> u32) -> Vec<
         let fleet = super::start_fleet(haproxy_binary);
         let mut api = ApiClient::new(&fleet);
         fleet.apply_and_wait(1, &spec(&fleet, backends, NO_NEW_SERVICES));
-        let first_response_times: Vec<_> = (1..=scale(100))
+        let times: Vec<_> = (1..=scale(100))
             .map(|number| {
                 let elapsed = time_first_response(&fleet, &mut api, backends, 1..number + 1);
                 progress("add a service", number, scale(100), "served");
@@ -47,11 +47,11 @@ pub(super) fn measure(haproxy_binary: &Path, scale: impl Fn(u32) -> u32) -> Vec<
         );
         let note = format!(
             "p50 {:.1} ms, p99 {:.1} ms",
-            percentile_ms(&first_response_times, 50),
-            percentile_ms(&first_response_times, 99)
+            percentile_ms(&times, 50),
+            percentile_ms(&times, 99)
         );
         let result =
-            Measurement::must_be_below(&name, percentile_ms(&first_response_times, percentile), "ms", limit_ms);
+            Measurement::must_be_below(&name, percentile_ms(&times, percentile), "ms", limit_ms);
         results.push(result.with_note(note));
         results.push(match backends {
             SMALL_SPEC_BACKENDS => service_churn(&fleet, &mut api, scale(100)),
