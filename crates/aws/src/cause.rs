@@ -203,7 +203,6 @@ fn code_and_status<E: ProvideErrorMetadata>(
     Some((code.to_owned(), service.raw().status().as_u16()))
 }
 
-/// Returns the first error of type `T` in the source chain.
 fn find_source<'a, T: Error + 'static>(error: &'a (dyn Error + 'static)) -> Option<&'a T> {
     let mut next = Some(error);
     while let Some(error) = next {

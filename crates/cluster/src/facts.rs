@@ -29,7 +29,8 @@ const MAX_KEY_CHARS_IN_ERROR: usize = 64;
 /// The bytes reserved per node condition for its name, quotes and JSON escapes.
 const CONDITION_OVERHEAD: usize = 40;
 
-// Gossip keys and report fields keep their released names, such as `paces`. The constant's name gives the meaning.
+// Gossip keys and report fields keep their released names, such as `paces`. The constant's name gives the meaning. A
+// `knows_…` field means that the agent supports a feature, and an *issuer* is an intermediate CA.
 const DATA_ADDRESS: &str = "data_address";
 const ADDRESSES: &str = "addresses";
 const WEIGHT: &str = "weight";
@@ -71,6 +72,7 @@ const CLOCK_OFFSET: &str = "clock";
 const UNSENT_METRICS: &str = "unsent_figures";
 const UNSENT_TRACES: &str = "unsent_traces";
 const CONDITIONS: &str = "troubles";
+/// The key prefixes for each document's newest revision and for the digest of its conflicts.
 const HEAD_PREFIX: &str = "held.";
 const CONFLICTS_PREFIX: &str = "lost.";
 const LEFT: &str = "left";
@@ -241,7 +243,7 @@ pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
     let optional = optional.map(|(key, value)| (key, value.unwrap_or_default()));
     let values = always_set.into_iter().chain(optional);
     let mut values: BTreeMap<_, _> = values.map(|(key, value)| (key.to_owned(), value)).collect();
-    // The mere presence of the next two keys tells peers that this agent supports the feature.
+    // The mere presence of the next two keys tells peers that this agent supports fleet IDs and rollouts.
     if report.knows_origins {
         let fleet_id = report.origin.map(|fleet_id| fleet_id.to_string());
         values.insert(FLEET_ID.to_owned(), fleet_id.unwrap_or_default());
@@ -560,7 +562,6 @@ fn invalid_value(key: &str, reason: &str) -> FactsError {
     }
 }
 
-/// Encodes a value whose serialization cannot fail.
 fn json(value: &impl Serialize) -> String {
     serde_json::to_string(value).unwrap_or_default()
 }
@@ -622,7 +623,7 @@ fn truncate_certificate(certificate: &CertificateState) -> CertificateState {
     }
 }
 
-/// Truncates the handover message and three short strings so that together they fit in one value.
+/// Truncates the reload handover message, both HAProxy versions and the last exit status (`ends.how`) to fit one value.
 fn truncate_data_plane(data_plane: &DataPlane) -> DataPlane {
     let shorten = |text: &String| truncate_to(text, MAX_SHORT_TEXT_LEN);
     DataPlane {

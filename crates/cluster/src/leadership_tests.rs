@@ -1,6 +1,7 @@
-//! Tests of the election state machine with simulated time. The gossip interval is 1 s. The *full* election delay is
-//! 10 s. The delay is 6 s if the leader is unreachable, and 1.5 s (*fast*) if it has exited or all nodes responded. A
-//! change is noticed at the next 100 ms step, so a leader that exits at 30,000 ms is replaced at 31,600 ms.
+//! Tests of the election state machine with simulated time. The gossip interval is 1 s. The *full* election delay is 10
+//! s. The delay is 6 s if the leader is unreachable, and 1.5 s (*fast*) if it has exited or all nodes responded. Each
+//! live peer with a lower ID adds 1.5 s. A change is noticed at the next 100 ms step, so a leader that exits (`Gone`)
+//! at 30,000 ms is replaced at 31,600 ms. A `Silent` peer has merely stopped sending heartbeats.
 //!
 //! A node *stalls* if `now` jumps ahead without a step. After a start or a stall, it is *settling* and does not yet
 //! replace a failed leader. In a *succession*, a node skips the delay because a quorum can reach no leader.
@@ -569,7 +570,7 @@ fn promised_term_is_discarded_after_a_higher_claim() {
 }
 
 #[test]
-fn election_winner_follows_a_leader_that_appeared_meanwhile() {
+fn succession_winner_follows_a_leader_that_appeared_meanwhile() {
     let mut fixture = with_unresponsive_leader(Presence::Gone);
     fixture.step();
     assert!(

@@ -1,4 +1,5 @@
 //! Tests for carrying server state across reloads. A `reply` is the old process's output of `show servers state`.
+//! `EMPTY` is the two-line header with which replies and state files start.
 use hafleet_model::spec::load;
 
 use super::*;
@@ -148,6 +149,7 @@ fn new_server_starts_down_if_another_is_up() {
     let second_server = ", {name: b, address: 192.0.2.2, port: 81}]";
     let with_two_servers = rendered(&SPEC.replacen(']', second_server, 1));
     let up_row = ROW.replace(".1 0 0 7 7", ".1 2 0 7 7");
+    // The reply and the carried-over state are identical here, and list only server `a`.
     let pending_rows = |row: &str| {
         let state = format!("{EMPTY}{row}\n");
         pending_server_rows(&state, &state, &with_two_servers)

@@ -136,7 +136,6 @@ impl Route53Recorder {
         batches.find(|batch| batch.is_applied)
     }
 
-    /// Returns whether a batch from `address` is being held.
     pub fn is_holding(&self, address: impl Into<IpAddr>) -> bool {
         self.shared.state().held.contains(&address.into())
     }
@@ -245,7 +244,6 @@ impl RecordedChange {
     }
 }
 
-/// Asserts that the ownership value `after` may replace `before`.
 #[track_caller]
 fn assert_valid_successor(before: &str, after: &str) {
     let numeric_field = |text: &str, name: &str| {

@@ -17,7 +17,6 @@ const AGGREGATES: [&str; 2] = [SERVERS_BY_STATE, SERVERS_BY_CHECK_RESULT];
 const SERVERS_BY_STATE: &str = "haproxy_backend_agg_server_status";
 const SERVERS_BY_CHECK_RESULT: &str = "haproxy_backend_agg_check_status";
 
-/// Returns the status metric of a row kind and its possible states.
 fn status_metric(kind: RowKind) -> (&'static str, &'static [&'static str]) {
     match kind {
         RowKind::Server => ("haproxy_server_status", &SERVER_STATES),
@@ -239,7 +238,6 @@ fn write_extra_counters(
     }
 }
 
-/// Returns the text of a column if it is an integer.
 fn integer_field<'s>(row: Row<'s>, position: usize) -> Option<&'s str> {
     row.field_at(position).filter(|text| {
         let digits = text.strip_prefix('-').unwrap_or(text);

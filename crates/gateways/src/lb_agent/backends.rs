@@ -1,5 +1,5 @@
-//! `/getBackends`: the states of a backend's servers, on one node or across the fleet. States use HAProxy's names, as
-//! lb-agent did, or ELB's (Elastic Load Balancing API, `InstanceState`).
+//! `/getBackends` of the emulated lb-agent API: the states of a backend's servers, on one node or across the fleet.
+//! States use HAProxy's names, as lb-agent did, or ELB's (Elastic Load Balancing API, `InstanceState`).
 //!
 //! A server is in service if HAProxy sends it new traffic. For the fleet, that must hold on every node, and the request
 //! fails if any node does not respond.
@@ -179,7 +179,7 @@ impl ServerReport {
     }
 }
 
-/// One node's view of the backend.
+/// One node's view of the backend. It is unrelated to the gossiped report of the same name.
 struct NodeReport<'a> {
     node_id: &'a str,
     has_backend: bool,

@@ -1,8 +1,8 @@
 //! Plans a change by comparing two configurations, without querying HAProxy.
 //!
 //! With 10,000 servers, a state query blocks HAProxy for tens of milliseconds. For common changes (servers, weights,
-//! admin states, certificates and entries of attached files) the old and new configuration suffice. Drift is not
-//! detected here; the full comparison that follows within seconds finds it.
+//! admin states, certificates and entries of the spec's map and list files) the old and new configuration suffice.
+//! Drift is not detected here; the full comparison that follows within seconds finds it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -94,6 +94,7 @@ fn compare_backend(
         return None;
     }
     let mut old_servers = previous.servers.iter().peekable();
+    // Only a *dynamic* backend can add and remove servers at runtime. Any other backend needs the full plan.
     let remove_if_dynamic = |builder: &mut PlanBuilder, server: &RenderedServer| {
         builder
             .steps

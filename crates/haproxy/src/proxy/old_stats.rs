@@ -79,6 +79,7 @@ impl OldStats {
             let Some(counters) = query_traffic(&mut session).await else {
                 continue;
             };
+            // Keep the session if the process has not been soft-stopped yet, or still has clients.
             if !is_stopping || counters.connections > 0 {
                 state.sessions.push((process, session));
                 continue;

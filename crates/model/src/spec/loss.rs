@@ -23,7 +23,7 @@ pub fn service_losses(before: &Spec, after: &Spec) -> Vec<String> {
     lost
 }
 
-/// Returns the listening ports, or `None` if a template determines them.
+/// Returns the listening ports, or `None` if the spec generates `haproxy.cfg` from its own Jinja `template`.
 fn listening_ports(spec: &Spec) -> Option<BTreeSet<u16>> {
     if spec.template.is_some() {
         return None;

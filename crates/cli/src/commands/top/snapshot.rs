@@ -6,7 +6,6 @@ use hafleet_query::Missing;
 use hafleet_query::overview::{Overview, ServerView, Traffic};
 use serde::Serialize;
 
-/// The state of the fleet at one refresh.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub(super) struct Snapshot {
     pub(super) nodes: Vec<Node>,

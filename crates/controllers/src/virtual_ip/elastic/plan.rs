@@ -54,7 +54,6 @@ pub(super) struct Ec2Snapshot {
     pub(super) private_addresses: Vec<PrivateAddress>,
 }
 
-/// A planned move of an Elastic IP to a private address of `node`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Move {
     pub(super) address: ElasticIp,
@@ -108,6 +107,7 @@ impl Ec2Snapshot {
         let holders: BTreeMap<_, _> = holders.collect();
         let hosts = nodes.iter().map(|(id, node)| {
             let held_count = holders.values().filter(|holder| *holder == id).count();
+            // A node with uncertain health receives no new address, so its capacity is what it already holds.
             let capacity = match node.status {
                 PublicationState::Uncertain(_) => held_count,
                 _ => self.targets(node).count(),
@@ -132,6 +132,7 @@ impl Ec2Snapshot {
         let mut used_targets = BTreeSet::new();
         let rankings = floating_ip::plan(&hosts, &holders).into_iter();
         let moves = rankings.filter_map(|(allocation_id, ranking)| {
+            // `cause` is `None` if the address need not move. The first ranked node is the desired holder.
             let (move_reason, node) = (ranking.cause?, ranking.nodes.into_iter().next()?);
             let is_free = |target: &&PrivateAddress| {
                 !self.is_taken(target)
@@ -189,7 +190,7 @@ impl Ec2Snapshot {
                 let reason = "the account has no such Elastic IP in the load balancers' region";
                 (id.clone(), reason.to_owned())
             });
-        // `None` if EC2 did not report the node's primary address.
+        // Whether a node's instance has a public IP of its own; `None` if EC2 did not report its primary address.
         let has_public_ip = |node: &Node| {
             let instance = &node.instance.as_ref()?.id;
             let mut private_addresses = self.private_addresses.iter();

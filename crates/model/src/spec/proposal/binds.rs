@@ -10,7 +10,7 @@ use hafleet_haproxy_text::{RawBind, raw_binds};
 use super::Spec;
 use crate::spec::{BindAddress, Diagnostic};
 
-/// A port that a frontend bind or a load balancer listener declares.
+/// A port that a frontend bind or a listener of an emulated ELB (the spec's `load_balancers`) declares.
 struct DeclaredPort {
     path: String,
     /// The index of the frontend; `None` for a load balancer's listener.

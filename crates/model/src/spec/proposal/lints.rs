@@ -176,7 +176,7 @@ impl ServedUrls {
     }
 }
 
-/// Finds load balancer names that collide in DNS, and references to unknown security policies.
+/// Finds emulated ELBs (`load_balancers`) whose names collide in DNS, or that refer to unknown TLS security policies.
 fn elb_name_mistakes(spec: &Spec) -> Vec<Diagnostic> {
     let mut mistakes = Vec::new();
     let mut by_name = BTreeMap::new();
