@@ -52,8 +52,8 @@ pub enum Failure {
     /// Some live nodes run a version that does not support the request. The string lists those nodes.
     #[error("some agents run an older version that does not support this: upgrade {0} first")]
     Outdated(String),
-    /// The caller's certificate is not renewable, and the call would extend their access. The string completes the
-    /// message.
+    /// The caller has a temporary certificate (issued with `--expires-in`), and the call would extend their access. The
+    /// string completes the message.
     #[error(
         "your certificate was issued with --expires-in and {0}: ask an admin for another certificate"
     )]
@@ -67,6 +67,7 @@ pub enum Failure {
         "the fleet renews a certificate only in the last third of its lifetime, which starts at \
          {from}; `hafleet pki renew` with the root CA's key works at any time"
     )]
+    /// It is too early to renew the certificate. Renewal is possible starting at `from`.
     NotRenewable { from: jiff::Timestamp },
     #[error("there is no join token {0}; `hafleet pki token list` shows the valid tokens")]
     UnknownToken(String),
@@ -212,15 +213,11 @@ pub mod reason {
     /// There is no quorum. Metadata: `live`, `known`, `needed` and the human-readable `missing`.
     pub const NO_MAJORITY: &str = "NO_MAJORITY";
     pub const NO_LEADER: &str = "NO_LEADER";
-    /// The node is live, so it cannot be removed.
     pub const NODE_LIVE: &str = "NODE_LIVE";
     /// No node with HAProxy is available to validate the spec.
     pub const NO_HAPROXY: &str = "NO_HAPROXY";
-    /// Another spec is being rolled out.
     pub const ROLLOUT_UNDER_WAY: &str = "ROLLOUT_UNDER_WAY";
-    /// The last live node cannot leave the fleet.
     pub const LAST_NODE: &str = "LAST_NODE";
-    /// The certificate cannot be removed because the spec uses it.
     pub const CERTIFICATE_IN_USE: &str = "CERTIFICATE_IN_USE";
 }
 
@@ -336,7 +333,6 @@ pub fn is_no_leader(status: &Status) -> bool {
     has_reason(status, reason::NO_LEADER)
 }
 
-/// Returns whether a certificate was not removed because the spec uses it.
 pub fn is_certificate_in_use(status: &Status) -> bool {
     has_reason(status, reason::CERTIFICATE_IN_USE)
 }

@@ -190,6 +190,7 @@ impl Cluster {
             report.generation = before.generation;
             report.address = before.address;
             report.claim = before.claim;
+            // `held` is the newest stored revisions, `origin` the fleet ID, and `knows_…` the agent's feature flags.
             report.held = before.held.clone();
             report.is_witness = before.is_witness;
             report.is_settling = before.is_settling;
@@ -277,9 +278,9 @@ impl Cluster {
 
     /// Returns the replication status of `newest`, and tries to commit it if necessary.
     ///
-    /// If the revision is not known to be committed, the leader writes the same body again as `author`. The reason is
-    /// that, while a node is down, a revision from an earlier term counts as committed only once a descendant from the
-    /// current term is committed.
+    /// While a node is down, a revision from an earlier term counts as committed only after a descendant from the
+    /// current term is committed. If `newest` is not known to be committed, the leader therefore writes its body again
+    /// as `author`.
     pub async fn ensure_committed(
         &self,
         newest: &Document,

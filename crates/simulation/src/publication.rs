@@ -18,7 +18,6 @@ use hafleet_model::{FleetName, NodeId, Term};
 
 use crate::plan::Millis;
 
-/// The name that the fleet publishes.
 pub(crate) const NAME: &str = "www.test";
 /// The fingerprint of the fleet's root CA in the ownership record.
 const ROOT_CA: &str = "a1";
@@ -120,7 +119,8 @@ impl Publication {
         let Ok(changes) = diff_records(NAME, &current, sets, fleet) else {
             return DnsDecision::NoChange;
         };
-        // If nothing has changed, write only to renew the lease.
+        // If nothing has changed, write only to renew the lease. The `max` counts from the earlier of two times: when
+        // the current ownership record was first read, and when this leader last sent a batch.
         let time_since_renewal = unchanged_for.max(Duration::from_millis(now - self.last_write_at));
         if changes.is_empty() && self.is_held && time_since_renewal < renewal_interval(LEASE) {
             return DnsDecision::NoChange;

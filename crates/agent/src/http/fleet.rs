@@ -123,6 +123,7 @@ fn write_node(exposition: &mut Exposition, local_node: &v1::NodeStatus, status: 
             .metric(&catalog::HAPROXY_OLD_PROCESSES)
             .sample(&[], haproxy.old_processes);
     }
+    // Whether this node holds each virtual IP.
     exposition.metric(&catalog::ADDRESS_HELD);
     for address in &status.addresses {
         let mut holders = address.holders.iter();
@@ -289,6 +290,7 @@ fn write_discovery_and_dns(handles: &HttpHandles, exposition: &mut Exposition) {
         exposition.metric(&catalog::DNS_NAME_PUBLISHED);
         for name in &status.names {
             let labels = [("name", name.name.as_str()), ("zone", &name.zone)];
+            // `held_back` is the reason why the name is not published, or empty.
             exposition.sample(&labels, u8::from(name.held_back.is_empty()));
         }
     }

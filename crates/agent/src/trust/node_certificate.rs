@@ -10,7 +10,6 @@ use hafleet_identity::{Credentials, CredentialsError, Identity, IdentityFiles, c
 
 use crate::config::Config;
 
-/// The reason why this node's certificate cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeCertificateError {
     /// The certificate, key or root CA is unreadable or invalid.

@@ -20,7 +20,6 @@ use crate::rollout_store::canary_ended_message;
 
 /// The effect of spec edits on a running canary.
 pub(crate) enum CandidateEffect {
-    /// No canary is affected.
     None,
     /// The canary continues with the edited candidate.
     Continues,
@@ -34,9 +33,11 @@ pub(crate) struct CanaryEnding {
 }
 
 impl SpecWriter {
-    /// Applies `edits` to the candidate, before the edited spec `next` replaces the fleet's spec `current`. The
-    /// rollout's `changes` then hold two candidates, as patches to `current` and `next`. Each canary switches to the
-    /// edited candidate when it receives `next`.
+    /// Applies `edits` to the candidate, before the edited spec `next` replaces the fleet's spec `current`.
+    ///
+    /// A rollout stores candidates as patches, in its `changes` field. Afterwards that field holds two: the old
+    /// candidate as a patch to `current`, and the edited one as a patch to `next`. Each canary switches when it
+    /// receives `next`.
     pub(crate) async fn edit_candidate(
         &self,
         current: &Document,

@@ -36,7 +36,6 @@ const MAX_NAME_CHARS: usize = 120;
 /// The certificates that the local HAProxy had at the last check.
 pub type ServedCertificates = watch::Sender<Arc<[LoadedCertificate]>>;
 
-/// A certificate that HAProxy has loaded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LoadedCertificate {
     /// The name that binds use, or the file path.
@@ -188,7 +187,7 @@ fn find_problems(
         *host = truncate(host);
     }
     CertificateWarnings {
-        // The report calls these two lists `ending` and `nameless`.
+        // The report's released names are `ending` for expiring certificates and `nameless` for uncovered hosts.
         ending: expiring,
         nameless: uncovered,
     }

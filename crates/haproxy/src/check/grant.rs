@@ -106,6 +106,7 @@ impl Grant {
                     Some(keys)
                 }
                 (FileKind::Authority, _) if keyword.starts_with("ca-") || keyword == "crl-file" => {
+                    // A CA file that also contains a private key is hidden, and the throwaway certificate replaces it.
                     (!self.allow_unless_secret(file.name)).then(|| throwaway_certificate.to_owned())
                 }
                 _ => None,

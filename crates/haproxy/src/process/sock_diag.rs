@@ -57,7 +57,7 @@ struct Query {
     extensions: u8,
 }
 
-/// A socket that a process holds.
+/// A socket that a process has open, as opposed to one that is closed and only lingers in the kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct HeldSocket {
     pub(crate) inode: u64,

@@ -86,6 +86,7 @@ pub(super) struct Adopted {
     pub(super) generation: u64,
     /// Whether any configuration was ever applied on this node.
     pub(super) was_applied: bool,
+    /// The server states that an operator set directly in HAProxy. The applied state calls them `by_hand`.
     pub(super) manual_states: BTreeMap<String, AdminState>,
     /// Whether the previous agent died during an apply. That apply may have changed some server states.
     pub(super) was_interrupted: bool,
@@ -245,6 +246,7 @@ pub(super) fn hard_stop_after(files: &Files) -> Option<Duration> {
     limits?.into_iter().max()
 }
 
+/// Returns the last process in `managed` that responds and is not stopping. Its configuration is unknown.
 async fn newest_serving(files: &Files, managed: &[ManagedProcess]) -> Option<ActiveProcess> {
     for candidate in managed.iter().rev() {
         let socket = files.socket(candidate.generation);

@@ -16,7 +16,6 @@ use crate::process::ProcessId;
 use crate::render::BLOCKLIST_MAP;
 use crate::runtime::{PatternRef, RuntimeError, RuntimeSocket};
 
-/// A failure to apply the blocklist.
 #[derive(Debug, thiserror::Error)]
 pub enum BlockError {
     #[error(

@@ -1,5 +1,6 @@
 //! Prepares a *handover*, which moves traffic from the old HAProxy process to the new one during a reload. Without
-//! affecting traffic, it chooses a strategy, enables kernel socket migration and installs inactive firewall rules.
+//! affecting traffic, it chooses a strategy, installs inactive firewall rules and enables *migration*, with which the
+//! kernel moves a closed listener's queued connections to another listener on the same port.
 //!
 //! An *obstacle* is the reason why a strategy cannot be used. The *window* is the period in which the rules are active
 //! and hold or drop new connections. A *marker file* lists the firewalls with such rules, for cleanup after a crash.

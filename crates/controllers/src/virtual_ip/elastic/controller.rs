@@ -152,7 +152,6 @@ impl ElasticIpController {
         Ok(term_state)
     }
 
-    /// Runs one round: evaluates the nodes, refreshes the snapshot if needed, moves addresses and reports the result.
     async fn run_round(
         &mut self,
         term_state: &mut TermState,
@@ -214,8 +213,9 @@ impl ElasticIpController {
         }
     }
 
-    /// Queries EC2 for the Elastic IPs and their possible targets. EC2 is eventually consistent, so the fence replaces
-    /// any association that predates this leader's last move. It also records each association.
+    /// Queries EC2 for the Elastic IPs and the private addresses that can hold them. EC2 is eventually consistent, so
+    /// the fence replaces any association that predates this leader's last move. The fence also records each
+    /// association.
     async fn fetch_snapshot(
         &self,
         term_state: &mut TermState,
