@@ -173,6 +173,7 @@ async fn run(cli: Cli, printer: Printer) -> Result<(), Failure> {
             write,
             wait,
         }) => {
+            // Both `lasting` fields stand for `--for`, the time after which the drain expires.
             let drain = commands::node_drain::NodeDrainOptions {
                 node,
                 expires_in: lasting.lasting.0,

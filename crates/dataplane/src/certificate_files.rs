@@ -12,7 +12,6 @@ use hafleet_model::{Document, RevisionId, Secrets};
 use hafleet_state::{SecretStore, Vault, VaultError};
 use parking_lot::Mutex;
 
-/// A failure to sync the certificate files with the latest secrets.
 #[derive(Debug, thiserror::Error)]
 pub enum CertificateSyncError {
     /// The secrets cannot be decrypted or parsed.

@@ -22,7 +22,6 @@ use tokio::sync::watch;
 /// The loop also wakes on every change of the membership view, so the interval can be long.
 pub(crate) const SCHEDULE: Schedule = Schedule::every_ms(30_000).backoff_ms(1_000, 30_000);
 
-/// The timeout for fetching one peer's CRLs during the startup check.
 const STARTUP_FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time that publishing a CRL waits for the peers to receive it.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -125,6 +124,8 @@ impl RevocationStore {
         };
         self.persist(list.signer(), updated.lists_from(list.signer().as_str()))?;
         let was_applied = self.credentials.add_crl(list.der())?;
+        // `revoked` counts single certificates. `holders` counts identities whose certificates are revoked up to a
+        // cutoff.
         tracing::info!(
             authority = %list.signer(),
             number = list.number(),
@@ -162,14 +163,14 @@ impl RevocationStore {
         for entry in files.into_iter().flatten().flatten() {
             let has_prefix = entry.file_name().to_string_lossy().starts_with(&prefix);
             if has_prefix && !current_paths.contains(&entry.path()) {
-                // Ignore a failure: the obsolete file is harmless, and storing the next CRL of this CA retries the
-                // removal.
+                // Ignore a failure: the obsolete file is harmless, and this CA's next CRL retries the removal.
                 let _ = file::remove(&entry.path());
             }
         }
         Ok(())
     }
 
+    /// Gossips the number (a CRL's sequence number) and the digest of this node's CRLs from each CA.
     pub(crate) fn announce(&self, cluster: &Cluster) {
         let revocations = self.credentials.revocations();
         let (numbers, digests) = (revocations.numbers(), revocations.digests());

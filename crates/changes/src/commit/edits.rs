@@ -34,7 +34,8 @@ pub(crate) struct PendingEdit {
 }
 
 impl SpecWriter {
-    /// Applies `edits` to the newest spec, which must be the revision `expected` if one is given.
+    /// Applies `edits` to the newest spec, which must be the revision `expected` if one is given. `origin` selects the
+    /// checks that the edited spec must pass.
     pub(crate) async fn edit(
         &self,
         edits: &Arc<[v1::SpecEdit]>,

@@ -97,6 +97,7 @@ pub struct Store {
     open: Box<DatabaseOpener>,
     /// `None` while the database cannot be reopened after a disk error.
     database: RwLock<Option<Database>>,
+    /// Remembers this run's node, generation and term, to verify that a reopened file is still the same store.
     reopen_guard: ReopenGuard,
 }
 
@@ -446,8 +447,7 @@ impl From<serde_json::Error> for TransactionError {
     }
 }
 
-/// The size of redb's page cache. It is small because current documents are already in memory, and others are rarely
-/// read.
+/// The size of redb's page cache. It is small: current documents are in memory, and others are rarely read.
 const CACHE_BYTES: usize = 4 * 1024 * 1024;
 
 fn builder() -> Builder {
@@ -545,7 +545,7 @@ fn read_promises(
     let number = |key| -> Result<Option<u64>, TransactionError> {
         Ok(integer_meta.get(key)?.map(|number| number.value()))
     };
-    let last = match (number(PROMISED_TERM)?, text_meta.get(PROMISED_TO)?) {
+    let last_promise = match (number(PROMISED_TERM)?, text_meta.get(PROMISED_TO)?) {
         (Some(term), Some(leader)) => {
             let leader = NodeId::new(leader.value().to_owned()).ok();
             leader.map(|leader| (Term(term), leader))
@@ -554,7 +554,7 @@ fn read_promises(
     };
     Ok(Promises {
         highest_term: Term(number(TERM)?.unwrap_or_default()),
-        last_promise: last,
+        last_promise: last_promise,
     })
 }
 

@@ -63,7 +63,6 @@ type Batch = (ChangeId, BTreeMap<String, BTreeSet<String>>);
 /// The current TXT set and the digests to add or remove, keyed by record name.
 type Targets<'p> = BTreeMap<String, (Option<RecordSet>, BTreeSet<&'p String>)>;
 
-/// A failure to write or remove challenge records.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChallengeError {
     #[error(transparent)]
@@ -140,6 +139,7 @@ impl ChallengeZone {
         names: &BTreeSet<String>,
     ) -> Result<BTreeMap<String, String>, ChallengeError> {
         let (mut view, mut retries) = (ZoneView::default(), Retries::new());
+        // `view` holds the records read so far. Each pass reads the names that `locate` still needs to follow CNAMEs.
         loop {
             let (mut targets, mut unread) = (BTreeMap::new(), BTreeSet::new());
             for name in names {
@@ -177,10 +177,10 @@ impl ChallengeZone {
             return Err(ChallengeError::InvalidDigest { found });
         }
         let batches = self.edit(challenges, Edit::Put).await?;
-        let at = Instant::now();
+        let written_at = Instant::now();
         Ok(WrittenChallenges {
             batches,
-            written_at: at,
+            written_at: written_at,
         })
     }
 

@@ -60,6 +60,7 @@ struct SectionState {
     last_backend: Option<String>,
     has_http_request_rules: bool,
     if_depth: usize,
+    /// Whether [`close_section`] has already run for this section.
     is_closed: bool,
 }
 
@@ -204,6 +205,8 @@ impl DryRun {
                 lines.copy(number, line);
             }
             ["use_backend", target, ..] => {
+                // `hafleet_drawn` is the variable in which a rendered traffic split stores the request's number from 0
+                // to 99.
                 if line.contains("rand(") || line.contains("hafleet_drawn") {
                     record_difference(DryRunDifference::Percentage);
                 }

@@ -1,4 +1,5 @@
-//! Aggregates traffic counters over all HAProxy processes, across reloads.
+//! Aggregates traffic counters over all HAProxy processes, across reloads. The *active* process accepts new
+//! connections, while *old* processes finish theirs. The *first query* is the agent's first reading of the counters.
 
 use std::collections::BTreeMap;
 

@@ -85,7 +85,6 @@ pub(crate) enum SandboxRequest {
     Try,
 }
 
-/// The parameters for running HAProxy on a configuration.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct CheckRequest {
     pub(crate) binary: PathBuf,
@@ -110,7 +109,6 @@ impl CheckRequest {
     }
 }
 
-/// The parameters for running HAProxy in a dry run.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct DryRunRequest {
     /// The binary, configuration and restrictions, which are the same as for `haproxy -c`.
@@ -251,7 +249,6 @@ pub(crate) enum SandboxError {
     /// The child could not be started, or its response was malformed.
     #[error("failed to run the sandbox process: {0}")]
     NotStarted(#[from] io::Error),
-    /// The child exited before it responded.
     #[error("{0}")]
     Exited(ExitReason),
 }

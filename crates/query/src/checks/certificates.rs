@@ -23,6 +23,7 @@ impl CertificatesCheck {
     }
 }
 
+/// Returns the check's result. Each verdict has a status (`Standing`) and a message (`words`) for one certificate.
 pub(super) fn answer(gathered: &GatheredParts, check: &CertificatesCheck) -> Answer {
     let (thresholds, scale_by_lifetime, now) = (check.thresholds(), check.by_life, gathered.at);
     // Each node's response (its *part*) lists only the certificates that are unreadable or expire within a threshold.

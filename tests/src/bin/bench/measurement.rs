@@ -14,7 +14,6 @@ pub(crate) struct Measurement {
     pub(crate) unit: &'static str,
     /// The limit that the value must meet, such as `< 1000`. `None` for a value that is only informational.
     pub(crate) must: Option<String>,
-    /// Whether the value meets the limit.
     pub(crate) ok: bool,
     /// Details for the last column of the table.
     #[serde(skip)]
@@ -57,7 +56,6 @@ impl Measurement {
         }
     }
 
-    /// Creates a measurement that is only informational.
     pub(crate) fn without_limit(name: &str, value: f64, unit: &'static str) -> Self {
         Self {
             name: name.to_owned(),
