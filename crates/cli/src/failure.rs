@@ -27,7 +27,6 @@ impl From<Exit> for ExitCode {
     }
 }
 
-/// A command's error message and exit status.
 #[derive(Debug)]
 pub(crate) struct Failure {
     pub exit: Exit,

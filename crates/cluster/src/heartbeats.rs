@@ -84,7 +84,6 @@ impl HeartbeatMonitor {
             })
     }
 
-    /// Returns whether `id` is both silent and among the `unreachable` addresses.
     pub(crate) fn is_dead(
         &self,
         id: &ChitchatId,

@@ -24,7 +24,7 @@ use crate::virtual_ip::elastic::read::check_access;
 
 /// The shortest interval between two probes of a resource by one node.
 const MIN_INTERVAL: Duration = Duration::from_secs(30);
-/// In a large fleet, the probe interval is this times the number of live nodes, because AWS rate-limits the account.
+/// The probe interval per live node. A large fleet probes less often, because AWS rate-limits the account.
 const INTERVAL_PER_NODE: Duration = Duration::from_secs(3);
 /// The delay between the first probes of consecutive nodes.
 const STAGGER: Duration = Duration::from_millis(200);

@@ -91,7 +91,6 @@ impl ExternalFiles {
         }
     }
 
-    /// Formats the first few paths for display.
     pub(crate) fn summary(&self) -> String {
         const MAX_SHOWN: usize = 3;
         hafleet_kit::abridged(self.0.keys().map(|path| path.display()), MAX_SHOWN)

@@ -104,7 +104,7 @@ pub struct IssueRequest {
     /// The time before which the holder's certificates are revoked ([`crate::Revocations::revoked_before`]), if any.
     /// The new certificate's validity starts no earlier than this cutoff, so that it is not revoked too.
     pub revoked_before: Option<Timestamp>,
-    /// For a renewal, the start of the first certificate in the chain of renewals ([`CertificateDetails::held_since`]).
+    /// For a renewal, the time at which the original certificate became valid ([`CertificateDetails::held_since`]).
     pub held_since: Option<Timestamp>,
     /// Whether the certificate must never be renewed. Applies only to users.
     pub is_temporary: bool,

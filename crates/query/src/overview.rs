@@ -25,7 +25,6 @@ pub struct NodeView {
     pub version: String,
     /// The reason why the node cannot apply the latest spec. Empty if there is none.
     pub problem: String,
-    /// Client connections, requests and errors.
     pub traffic: Traffic,
     pub backends: Vec<BackendView>,
     pub servers: Vec<ServerView>,
@@ -109,10 +108,8 @@ fn column_lookup(cells: &[String]) -> Option<impl Fn(&str) -> Option<u64>> {
 }
 
 impl Overview {
-    /// Returns the query whose result [`Overview::from_evaluation`] parses. Agents of all versions support it.
-    ///
-    /// # Errors
-    /// Fails only if a column has been renamed, which would be a bug.
+    /// Returns the query whose result [`Overview::from_evaluation`] parses. Agents of all versions support it, because
+    /// it omits the node's totals, which are then summed from the current process's rows.
     pub fn query() -> Result<Expression, ExpressionError> {
         let absent_node_totals = "'', '', ''";
         Self::query_with(absent_node_totals)

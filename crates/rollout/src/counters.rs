@@ -176,7 +176,7 @@ impl ProxyRow {
         let minus = |column, others: &[&str]| sum(&[column]).saturating_sub(sum(others));
         let is_frontend = row.kind() == RowKind::Frontend;
         let is_http = row.number("hrsp_5xx").is_some();
-        let (responses, open) = (sum(&RESPONSE_COLUMNS), sum(&["scur"]));
+        let (responses, current_sessions) = (sum(&RESPONSE_COLUMNS), sum(&["scur"]));
         let connections = minus("conn_tot", &["dcon", "dses"]);
         // `dcon` and `dses` are connections that a rule denied before any request. They count as rejected requests.
         let (requests, completed, routable) = match (is_http, is_frontend) {
@@ -219,10 +219,10 @@ impl ProxyRow {
             in_progress: match (is_http, is_frontend) {
                 (false, _) => 0,
                 (true, true) => requests.saturating_sub(completed),
-                (true, false) => open,
+                (true, false) => current_sessions,
             },
             // `slim` is the connection limit, or 0 without one.
-            is_saturated: is_frontend && (1..=open).contains(&sum(&["slim"])),
+            is_saturated: is_frontend && (1..=current_sessions).contains(&sum(&["slim"])),
             servers: sum(&["act", "bck"]),
             mean_ms: sum(&["qtime", "ctime", "rtime"]),
         }
@@ -232,6 +232,7 @@ impl ProxyRow {
         self.counts = self.counts.zip(earlier.counts, u64::saturating_sub);
         self.routable = self.routable.saturating_sub(earlier.routable);
         if !self.is_http {
+            // In TCP mode, `routable` includes connections whose TLS handshake failed, which never reached routing.
             self.routable = self.routable.saturating_sub(self.counts.failed_handshakes);
         }
         self
@@ -394,6 +395,7 @@ fn attribute_to_proxies(
             };
             row.in_progress = row.in_progress.min(excess_in_progress);
         }
+        // TCP has no status codes, so connections that did not fail count as successful if clients received data.
         if !row.is_http && counts.bytes_out > 0 {
             let lost = counts.failures().saturating_add(counts.rejections);
             counts.succeeded = counts.completed.saturating_sub(lost);

@@ -42,7 +42,7 @@ fn only_the_node_itself_can_announce_that_it_leaves() {
         let rejected = rejected.expect_err("a user cannot announce a leave");
         assert_eq!(rejected.code(), Code::PermissionDenied, "{rejected}");
     }
-    // Even a node cannot relay the user's call while it is not leaving. Agents of version 0.2.0 relay such calls.
+    // A node may relay the user's call, as agents of version 0.2.0 do, but only if that node is itself leaving.
     let node_client = RawPeer::new(
         fleet.node(FORGER),
         &fleet.node(FORGER).settings().identity_dir,

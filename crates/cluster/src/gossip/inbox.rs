@@ -90,7 +90,7 @@ impl Inbox {
         Some(self.receiver_for(peer, address))
     }
 
-    /// Returns a receiver for the frames that `peer` sends on an outgoing connection to `address`.
+    /// Returns a receiver for the frames of `peer`. Unlike [`Self::open`], does not announce the peer in `openings`.
     pub(crate) fn receiver_for(&self, peer: NodeId, address: SocketAddr) -> FrameReceiver {
         FrameReceiver {
             inbox: self.clone(),

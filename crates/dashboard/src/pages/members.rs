@@ -47,6 +47,7 @@ pub(crate) async fn page(context: &PageContext<'_>, parts: &mut LiveParts) -> (S
             }
         }
     };
+    // Each heading has a CSS class. Columns with `less` or `minor` are hidden on narrow screens.
     let columns = [
         ("Node", ""),
         ("State", ""),

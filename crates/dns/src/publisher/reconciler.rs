@@ -47,7 +47,7 @@ pub(super) struct ZoneReconciler {
     /// The time left on another leader's longest lease in any of the fleet's zones. Set only without a quorum.
     pub(super) rival_lease: Option<Duration>,
     pub(super) names: BTreeMap<String, NameState>,
-    /// Names that an operator released. They are not published again until they are adopted.
+    /// Names whose records an operator has deleted (*released*). They are not published again until they are adopted.
     pub(super) released: BTreeSet<String>,
     pub(super) retry: RetryState,
     pub(super) pending_changes: PendingChanges,
@@ -81,7 +81,8 @@ impl ZoneReconciler {
         }
     }
 
-    /// Runs one round unless the zone is backing off. An error starts a backoff and is stored in `retry`.
+    /// Runs one round unless the zone is backing off. An error starts a backoff and is stored in `retry`. Until
+    /// `all_zones_looked_up` is true, `spec_names` may be incomplete, so names that it lacks are not deleted.
     pub(super) async fn run_round(
         &mut self,
         input: &PublicationInput,
@@ -125,6 +126,7 @@ impl ZoneReconciler {
             .iter()
             .filter_map(|decision| match decision.lease {
                 Lease::Wait(remaining) => Some(remaining),
+                // A leader of the same or a higher term wrote last, so assume that its whole lease remains.
                 Lease::Tied { .. } | Lease::Superseded { .. } => {
                     Some(input.publication.lease_ttl.duration())
                 }
@@ -204,7 +206,7 @@ impl ZoneReconciler {
             // Decide again, so that the status is current and changes that waited for removals can follow.
             self.decide(input, spec_names, all_zones_looked_up);
         }
-        // Read back (re-read the names for status output) last, because writes are more urgent.
+        // Re-read the names for the status output (the *read-back*) last, because writes are more urgent.
         if self
             .next_read_back_at(input)
             .is_some_and(|at| at <= Instant::now())
@@ -290,6 +292,7 @@ impl ZoneReconciler {
                 state.observe_and_confirm_write(decision.current.ownership.as_ref(), read_at);
             }
             let now = Instant::now();
+            // Nothing is left to write or retry, so the name may share a batch with other names again.
             if decision.action == Action::Skip && !state.has_rejection(now) {
                 state.isolation = Isolation::ShareAll;
             }
@@ -348,8 +351,8 @@ impl ZoneReconciler {
     /// Returns the time at which this zone needs its next round.
     pub(super) fn next_round_at(&self, input: &PublicationInput) -> Instant {
         let now = Instant::now();
-        if let Some((at, _)) = self.retry.last_failure().filter(|(at, _)| *at > now) {
-            return at;
+        if let Some((retry_at, _)) = self.retry.last_failure().filter(|(retry_at, _)| *retry_at > now) {
+            return retry_at;
         }
         if self.is_unfinished {
             return now + MIN_ROUND_DELAY;

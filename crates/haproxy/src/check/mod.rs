@@ -52,7 +52,6 @@ pub enum ToolError {
     #[error("{} -c was not run: {reason}", binary.display())]
     SandboxFailed {
         binary: PathBuf,
-        /// The child's error message.
         reason: String,
     },
     /// The check timed out, for example because a hostname in the configuration resolves too slowly.
@@ -160,7 +159,7 @@ impl Checker<'_> {
             builder.prefix("candidate-");
             builder
         };
-        // Write the candidate configuration and its auxiliary files to temporary paths.
+        // Write the candidate and its auxiliary files to temporary paths. The *prelude* has the per-process settings.
         let aux_dir = temp_builder().tempdir_in(self.dir).map_err(write_error)?;
         let state_file = aux_dir.path().join("server-state");
         aux_files::write_transient(&state_file, EMPTY_STATE_FILE).map_err(write_error)?;
@@ -224,7 +223,6 @@ impl Checker<'_> {
     }
 }
 
-/// The result of a completed check.
 struct CheckOutcome {
     is_rejected: bool,
     /// All of HAProxy's messages. An alert does not always mean that the configuration is rejected.

@@ -1,5 +1,6 @@
 //! Plans runtime changes to raw servers, which are defined in HAProxy configuration text instead of the spec's fields.
 //! A [`TextServer`] is such a server's parsed line. Its state override, if any, is in `desired.raw_servers()`.
+//! `applied.text` has the raw servers of the last apply, by backend.
 //!
 //! Only lines that were changed, added or removed since the last apply produce steps. External runtime changes to these
 //! servers are not treated as drift.

@@ -49,7 +49,6 @@ fn settings(home: &Home, config: &Path, process: ProcessMode) -> Settings {
     settings
 }
 
-/// Starts a master that daemonizes.
 const START_DAEMON: &str = "exec haproxy -W -D -f \"$1\" -p master.pid -S \"$PWD/master.sock\"";
 
 /// Starts a master as systemd does (`Type=notify`): in the foreground, waiting for its readiness notification.
@@ -172,7 +171,6 @@ async fn assert_systemd_manages_master(start: &str) {
         (ApplyMethod::Nothing, worker)
     );
 
-    // A runtime change needs no reload.
     let reweighted = spec(port, 104, "").replace(
         &format!("port: {port}"),
         &format!("port: {port}, weight: 7"),

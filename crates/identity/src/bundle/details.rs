@@ -1,4 +1,4 @@
-//! Parsing of the certificates in a bundle.
+//! Parsing of the certificates in a *bundle*: a certificate with its chain and private key.
 
 use aws_lc_rs::digest::{Algorithm, SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
 use data_encoding::HEXLOWER;

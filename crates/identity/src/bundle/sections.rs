@@ -125,7 +125,6 @@ fn split<'t>(texts: impl Iterator<Item = &'t str>) -> Result<Vec<Section>, Bundl
                 (Some(section), None, None) if !line.is_empty() => {
                     section.lines.push(line.to_owned());
                 }
-                // Skip empty lines in a section, and any text between sections.
                 (Some(_), None, None) | (None, None, None) => {}
                 _ => return Err(BundleError::Truncated),
             }

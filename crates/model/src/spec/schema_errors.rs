@@ -117,7 +117,6 @@ impl Repairs {
         let expected = message
             .rsplit_once("expected ")
             .map_or("", |(_, expected)| expected);
-        // Substitute any value of the expected type.
         let substitute = match expected {
             "u8" | "u16" | "u32" | "u64" => Some(json!(1)),
             "a string" => Some(json!("x")),

@@ -24,7 +24,7 @@ use super::files::{VrrpFiles, read_address_map, write_if_changed};
 use super::keepalived::{UNRANKED_ADJUSTMENT, VrrpInstance, rank_adjustment, render_configuration};
 use crate::virtual_ip::status::holders_of;
 
-/// The interval bounds the delay before a VIP move is reported.
+/// The loop's polling interval bounds the delay before a VIP move is reported.
 pub const SCHEDULE: Schedule = Schedule::every_ms(500).backoff_ms(1_000, 10_000);
 /// How long keepalived's *supervisor* (`hafleet agent vrrp`) must run without a crash before VIPs are rebalanced here.
 const MIN_UPTIME_FOR_REBALANCE: Duration = Duration::from_secs(10);
@@ -143,7 +143,8 @@ impl VrrpController {
         write().map_err(|error| format!("{}: {error}", path.display()))
     }
 
-    /// Returns the VIPs that this machine holds, with the time and cause of each move.
+    /// Returns the VIPs that this machine holds, with the time and cause of each move. The supervisor records the time
+    /// in `held_file`. A `recorded` cause applies only if it has the same time, and so describes the same move.
     fn held_vips(
         &self,
         vips: &[VrrpInstance],
@@ -173,6 +174,7 @@ impl VrrpController {
     }
 
     /// Gossips the VIPs that this node holds or can hold (the report's `moving` field), and saves the causes of moves.
+    /// A node can hold a VIP once its supervisor has run for [`MIN_UPTIME_FOR_REBALANCE`].
     fn update_report(&self, vips: &[VrrpInstance]) {
         let is_stable = self
             .supervised_since
@@ -198,8 +200,8 @@ impl VrrpController {
         }
     }
 
-    /// Writes this node's rank for each VIP that has exactly one holder. With no holder or several, VRRP decides by the
-    /// existing ranks.
+    /// Writes this node's rank for each VIP that has exactly one holder, and remembers remote holders in `remote_vips`.
+    /// With no holder or several, VRRP decides by the existing ranks.
     fn update_ranks(
         &mut self,
         vips: &[VrrpInstance],
