@@ -67,7 +67,6 @@ pub enum Failure {
         "the fleet renews a certificate only in the last third of its lifetime, which starts at \
          {from}; `hafleet pki renew` with the root CA's key works at any time"
     )]
-    /// It is too early to renew the certificate. Renewal is possible starting at `from`.
     NotRenewable { from: jiff::Timestamp },
     #[error("there is no join token {0}; `hafleet pki token list` shows the valid tokens")]
     UnknownToken(String),

@@ -82,7 +82,6 @@ const SUCCESSOR: &str = "successor";
 
 /// The keys that affect leadership and liveness, whose changes are pushed to all peers immediately.
 const URGENT_KEYS: [&str; 5] = [CLAIM, UNFIT, LEFT, GONE, SUCCESSOR];
-/// The maximum number of nodes advertised as gone at one time.
 pub(crate) const MAX_GONE: usize = 8;
 /// The maximum number of new nodes admitted at one time.
 pub(crate) const MAX_ADMITTED: usize = 8;

@@ -1,5 +1,5 @@
-//! Tests of the election state machine with simulated time. The gossip interval is 1 s. The *full* election delay is 10
-//! s. The delay is 6 s if the leader is unreachable, and 1.5 s (*fast*) if it has exited or all nodes responded. Each
+//! Tests of the election state machine with simulated time. The gossip interval is 1 s. The *full* election delay is
+//! 10 s. It is 6 s if the leader is unreachable, and 1.5 s (*fast*) if the leader exited or all nodes responded. Each
 //! live peer with a lower ID adds 1.5 s. A change is noticed at the next 100 ms step, so a leader that exits (`Gone`)
 //! at 30,000 ms is replaced at 31,600 ms. A `Silent` peer has merely stopped sending heartbeats.
 //!

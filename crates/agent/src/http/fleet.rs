@@ -290,7 +290,7 @@ fn write_discovery_and_dns(handles: &HttpHandles, exposition: &mut Exposition) {
         exposition.metric(&catalog::DNS_NAME_PUBLISHED);
         for name in &status.names {
             let labels = [("name", name.name.as_str()), ("zone", &name.zone)];
-            // `held_back` is the reason why the name is not published, or empty.
+            // `held_back` lists the deferred changes to the name's records.
             exposition.sample(&labels, u8::from(name.held_back.is_empty()));
         }
     }
