@@ -392,7 +392,6 @@ impl SiteMachine {
         status.unwrap_or_else(|| panic!("{stat}")).to_owned()
     }
 
-    /// Sends `command` to the Runtime API socket `path` and returns the response.
     pub fn runtime_command(&self, path: &str, command: &str) -> String {
         // Socket paths are limited in length. This path through the machine's PID 1 is short enough.
         let path = self.systemd.host_path(path);

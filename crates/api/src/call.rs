@@ -55,7 +55,6 @@ pub fn caller<T>(request: &Request<T>) -> Result<&Caller, Status> {
     })
 }
 
-/// Returns the authenticated caller's name, for use as the author of a write.
 pub fn author<T>(request: &Request<T>) -> Result<String, Status> {
     Ok(caller(request)?.identity.principal.to_string())
 }
@@ -93,7 +92,6 @@ pub fn optional<T: std::str::FromStr<Err: std::fmt::Display>>(
         })
 }
 
-/// Parses a required request field, which must not be empty.
 pub fn required<T: std::str::FromStr<Err: std::fmt::Display>>(
     field: &'static str,
     text: &str,

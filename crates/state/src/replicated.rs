@@ -104,7 +104,6 @@ impl From<UpdateError> for Failure {
 }
 
 impl<T: Content> Replicated<T> {
-    /// Creates the cache, which has the `initial` content until a revision is loaded.
     pub(crate) fn new(cluster: Cluster, initial: T) -> Self {
         Self {
             cluster,

@@ -105,7 +105,6 @@ pub(crate) fn parse_address(text: &str) -> Result<(IpAddr, Option<u16>), String>
     })
 }
 
-/// Truncates `text` for use in an error message.
 pub(crate) fn excerpt(text: &str) -> String {
     text.chars().take(MAX_EXCERPT_CHARS).collect()
 }

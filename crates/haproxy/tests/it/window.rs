@@ -92,9 +92,9 @@ async fn connect_times_during_reload(
             Some(durations)
         }
         Err(error @ ApplyError::Handover(HandoverError::Firewall(_))) => {
-            let handover_description = with_causes(&error);
+            let error_message = with_causes(&error);
             assert!(firewall == FirewallChoice::Nft && handover == HandoverChoice::HoldSyn);
-            eprintln!("skipped: this kernel's nft has no queues: {handover_description}");
+            eprintln!("skipped: this kernel's nft has no queues: {error_message}");
             None
         }
         Err(error) => panic!("{error}"),

@@ -243,8 +243,7 @@ impl NodeProcess {
         }
     }
 
-    /// Returns the data from which the invariant checker decides whether a quorum could have confirmed the term after
-    /// `since`.
+    /// Returns the data with which the invariant checker decides whether this leader could have had a quorum.
     fn quorum_context(&self, since: Millis) -> QuorumContext {
         QuorumContext {
             since,
