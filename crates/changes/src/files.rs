@@ -224,7 +224,6 @@ impl SpecFiles {
     }
 }
 
-/// Returns the error message for a file whose content is unavailable.
 fn missing_content_message(name: &str, file: &KeptFile) -> String {
     match (&file.from, file.sha256) {
         (Some(from), _) => format!(

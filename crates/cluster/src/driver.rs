@@ -35,8 +35,8 @@ use crate::view::{LinkState, Member, View};
 const COALESCE_WINDOW: Duration = Duration::from_millis(2);
 /// The amount that each member adds to [`COALESCE_WINDOW`], because a refresh costs more in a larger fleet.
 const COALESCE_WINDOW_PER_NODE: Duration = Duration::from_micros(100);
-/// Multiplied by the number of members, the minimum time between the last refresh and a refresh caused by gossip. This
-/// batches the updates that all nodes send at the same time, such as after a write.
+/// The minimum delay, per member, between the last refresh and a refresh caused by gossip. This batches the updates
+/// that all nodes send at the same time, such as after a write.
 const GOSSIP_DEBOUNCE_PER_NODE: Duration = Duration::from_millis(2);
 
 /// How long an unreachable node stays listed in [`Facts::gone`], so that every node has time to try reaching it.
@@ -56,6 +56,7 @@ pub(crate) struct Driver {
     pub(crate) local_id: NodeId,
     pub(crate) gossip_interval: Duration,
     pub(crate) chitchat: Arc<ChitchatHandle>,
+    /// Validates incoming gossip, and remembers the findings that force this agent to exit.
     pub(crate) rules: FrameRules,
     pub(crate) links: Arc<Links>,
     pub(crate) seeds: Arc<Seeds>,
@@ -298,6 +299,7 @@ impl Driver {
             .map(|node| (node.id.clone(), node.address));
         self.links
             .set_peers(peers.clone(), peer_addresses.collect());
+        // Also connect to nodes that a hub reports as gone, so that this node can confirm the failure itself.
         let reported_gone = view.others().filter(|member| {
             let id_and_generation = (member.report.id.clone(), member.report.generation);
             is_large && self.gossip_reader.gone().contains(&id_and_generation)

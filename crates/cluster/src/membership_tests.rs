@@ -1,4 +1,5 @@
-//! Tests of admission, term plausibility and succession in [`Membership`].
+//! Tests of admission (being counted as a member by the leader), term plausibility and succession in [`Membership`]. In
+//! a report, `unfit` is why the node cannot lead, and `held` lists its newest revisions.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -218,7 +218,6 @@ impl PendingWrite {
         is_spec && !self.request.force && self.view.can_generate_fleet_id()
     }
 
-    /// Checks the precondition and builds the successor of `newest`.
     fn build_revision(
         &self,
         newest: Option<RevisionId>,
@@ -242,6 +241,7 @@ impl PendingWrite {
             .map_or(0, |current| current.sequence)
             .saturating_add(1);
         let revision = Revision::new(self.term, sequence);
+        // `stamp`, `origin` and `kept` are the released names of the revision ID, fleet ID and attachment digests.
         let document = Document::from_body(Arc::clone(&request.body), |digest| Header {
             kind: request.kind,
             stamp: RevisionId { revision, digest },
@@ -378,8 +378,8 @@ impl Push {
     }
 }
 
-/// Returns a revision's replication status. `acknowledged` are the nodes that stored it for the leader that wrote it,
-/// and `head_holders` are the nodes that report it as their newest revision.
+/// Returns a revision's replication status. `acknowledged` are the nodes that confirmed the leader's push, and
+/// `head_holders` are the nodes that report the revision as their newest.
 pub fn replication_status(
     view: &View,
     acknowledged: &BTreeSet<NodeId>,

@@ -81,7 +81,6 @@ impl EtcdCredentials {
         self.ca.is_some()
     }
 
-    /// Returns the user name and password.
     pub(super) fn login(&self) -> Option<(&str, &Confidential)> {
         let user = self.user.as_ref();
         user.map(|(name, password)| (name.as_str(), password))

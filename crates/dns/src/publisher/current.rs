@@ -33,7 +33,6 @@ pub(super) fn published_nodes(
     published.map(|(id, _)| id.clone()).collect()
 }
 
-/// Returns the IDs of the health checks that `sets` use.
 pub(super) fn attached_checks(
     sets: &[RecordSet],
     fleet: &FleetName,

@@ -28,8 +28,7 @@ pub struct Prelude {
 /// The environment variable that holds the maps directory. The prelude sets it.
 pub const MAPS_DIR_VAR: &str = "HAFLEET_MAPS";
 
-/// The environment variable that holds the access log target: a ring buffer that the agent reads through the Runtime
-/// API.
+/// The environment variable with the access log target: a ring buffer that the agent reads through the Runtime API.
 const LOG_TARGET_VAR: &str = "HAFLEET_LOGS";
 
 /// The first line of every generated file. Agents recognise their files by it, so it must never change.
@@ -99,8 +98,7 @@ impl Prelude {
         }
     }
 
-    /// Splits a file from this or an earlier release into its prelude and body. Returns `None` if the file has no
-    /// prelude.
+    /// Splits a file from this or an earlier release into its prelude and body, or returns `None` if it has no prelude.
     pub fn split_file(text: &str) -> Option<(&str, &str)> {
         let (prelude, _) = text.split_once("\n\n")?;
         let is_generated = prelude.starts_with(HEADER);

@@ -33,8 +33,7 @@ impl HealthChecks {
         })
     }
 
-    /// Adds the steps that enable or disable the health check of `server`, or returns the reason why a reload is
-    /// required.
+    /// Adds the steps that enable or disable the health check of `server`, or returns why a reload is required.
     pub(super) fn compare(
         self,
         builder: &mut PlanBuilder,

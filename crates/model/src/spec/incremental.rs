@@ -29,7 +29,7 @@ pub fn load_incremental(text: &str, previous: &LoadedSpec) -> Result<LoadedSpec,
     }
 }
 
-/// Returns the line indices that the range `servers` of one backend's servers occupies, excluding comments above them.
+/// Returns the line indices of the servers at the indices `servers` in one backend, excluding comments above them.
 /// Returns `None` unless the `backends` and `servers` lists are both in block style.
 pub fn server_line_range(
     text: &str,
@@ -160,6 +160,7 @@ fn with_changed_servers(text: &str, previous: &LoadedSpec) -> Option<(Spec, usiz
     if backend_servers.is_empty() || !validate::servers_are_valid(backend_servers, new_range) {
         return None;
     }
+    // The removed values are not subtracted, so this is an upper bound.
     let value_count = previous.value_count + added_values;
     (value_count <= MAX_SPEC_VALUES).then_some((spec, value_count))
 }
@@ -228,7 +229,6 @@ fn with_reused_backends(text: &str, previous: &LoadedSpec) -> Option<(Spec, usiz
     if parsed.len() != runs.len() || value_count > MAX_SPEC_VALUES {
         return None;
     }
-    // Expand each placeholder into the backends that it replaced.
     for (backend, run) in parsed.into_iter().zip(runs) {
         match (backend.name == PLACEHOLDER, run.is_empty()) {
             (true, false) => spec.backends.extend(run.into_iter().cloned()),

@@ -56,6 +56,7 @@ impl RolloutController {
         };
         let progress = wave.progress();
         wave.wait_reason.clear();
+        // A suspension is an alarm that holds the wave back.
         if plan.paused.is_some() || progress.suspension.is_some() {
             return Ok(());
         }
@@ -108,12 +109,13 @@ impl RolloutController {
         self.update_rollout(rollout, &pause_reason, pause).await
     }
 
-    /// Starts the next wave. `conclusion` is the verdict of the previous wave.
+    /// Starts the next wave, or promotes the candidate. `conclusion` is the verdict of the previous wave.
     pub(super) async fn advance(
         &mut self,
         rollout: &Arc<Rollout>,
         conclusion: Option<Conclusion>,
     ) -> Result<(), Failure> {
+        // Prepare the analysis of the last wave, in case this call promotes the candidate.
         self.last_wave = Some(LastWave::new(&self.view.borrow(), rollout, conclusion));
         let provenance = &rollout.provenance;
         let force = false;

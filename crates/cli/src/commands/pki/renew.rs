@@ -41,6 +41,7 @@ pub(super) async fn renew(
     if old.is_temporary {
         return Err(Failure::invalid(certificate::CertificateError::Temporary));
     }
+    // `authority` holds the options that locate the root CA.
     let new = match args.authority.find() {
         Some(_) => {
             let (root_ca, ca_dir) = args.authority.load()?;
@@ -107,6 +108,7 @@ pub(super) fn renew_with_root_ca(
     }
     let request = IssueRequest::renewal_of(old, valid_for).map_err(Failure::invalid)?;
     let revocations = crl_files::load(root_ca, ca_dir)?;
+    // Start the new validity period after any revocation cutoff of the holder, so that it is not revoked too.
     let request = IssueRequest {
         revoked_before: revocations.revoked_before(&Holder::from(&request.principal)),
         ..request

@@ -36,8 +36,7 @@ impl fmt::Display for Subject {
 pub(super) struct Column {
     pub(super) title: &'static str,
     pub(super) width: u16,
-    /// On a narrow terminal, the columns with the highest rank are hidden first. The column with rank 0 is never
-    /// hidden.
+    /// On a narrow terminal, the columns with the highest rank are hidden first. Rank 0 is never hidden.
     pub(super) rank: u8,
 }
 

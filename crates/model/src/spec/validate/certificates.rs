@@ -12,14 +12,14 @@ const MAX_NAMES: usize = 100;
 
 impl Validator<'_> {
     pub(super) fn check_certificates(&mut self) {
-        let mut indexes = BTreeMap::new();
+        let mut index_by_name = BTreeMap::new();
         let records = self.spec.dns.records.iter();
         let zones = records.map(|record| record.zone.trim_end_matches('.').to_ascii_lowercase());
         let zones: BTreeSet<_> = zones.collect();
         for (index, order) in self.spec.certificates.iter().enumerate() {
             let path = format!("certificates[{index}]");
             self.check_certificate_order(&path, order, &zones);
-            if let Some(first) = indexes.insert(order.name(), index) {
+            if let Some(first) = index_by_name.insert(order.name(), index) {
                 let message = format!(
                     "{:?} is already the name of certificates[{first}]: set a unique `name`",
                     order.name()

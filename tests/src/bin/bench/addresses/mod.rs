@@ -20,7 +20,6 @@ use crate::measurement::{Measurement, log_results, percentile_ms, progress};
 use clients::Clients;
 use holder_monitor::HolderMonitor;
 
-/// The VIP whose failover is measured.
 const VIP: IpAddr = IpAddr::V4(FREE_ADDRESSES[0]);
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
 /// A live machine responds within this time. A lost machine never responds.
