@@ -7,6 +7,7 @@
 //! The *active* (or *current*) process accepts new connections. A reload *soft-stops* it with SIGUSR1, which makes it
 //! an *old* process that only drains its connections. Processes are numbered by *generation*. They are started by the
 //! agent or by a *service*, such as a systemd unit. A *stray* is a process whose start an agent never completed.
+//! The *prelude* is hafleet's own part of the configuration file.
 
 mod adopt;
 mod apply;
