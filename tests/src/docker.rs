@@ -168,7 +168,6 @@ impl Docker {
         })
     }
 
-    /// Builds and imports the image `server`.
     fn import_image(&self) -> Result<(), String> {
         let source = self.path("server.c");
         fs::write(source, SERVER_SOURCE).map_err(|error| error.to_string())?;

@@ -18,7 +18,6 @@ pub enum RequestError {
     TimedOut,
     /// The connection closed before the response was complete.
     Truncated,
-    /// There is no route to the host or network.
     Unreachable,
     /// The response had a status other than 200.
     Status(u16),
@@ -168,7 +167,6 @@ impl KeepAliveConnection {
             let length = self.stream.read(&mut buffer)?;
             bytes.extend_from_slice(&buffer[..length]);
             match parse_response(&bytes) {
-                // The response is incomplete, so keep reading.
                 Err(RequestError::Truncated) if length > 0 => {}
                 result => return result,
             }

@@ -17,7 +17,6 @@ pub struct History {
 /// The relation of an incoming revision to a history.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Classification {
-    /// The revision is already in the history.
     Known,
     /// The revision predates the retained history, and may once have been part of it.
     Older,

@@ -68,8 +68,8 @@ pub(crate) struct Files {
 
 /// Rejects a directory in which runtime socket paths would be too long.
 pub(crate) fn check_runtime_dir(path: &Path) -> Result<(), FileError> {
-    let longest = "/haproxy-.sock".len() + GENERATION_DIGITS;
-    let length = path.as_os_str().len() + longest;
+    let longest_name_len = "/haproxy-.sock".len() + GENERATION_DIGITS;
+    let length = path.as_os_str().len() + longest_name_len;
     if length > MAX_SOCKET_PATH {
         return Err(FileError::SocketPathTooLong {
             path: path.to_owned(),
@@ -152,7 +152,7 @@ impl Files {
         self.dir.join("applied.json")
     }
 
-    /// Returns the path of the marker file that lists the firewalls that may contain handover rules.
+    /// Returns the path of a marker that lists the firewalls that may still have a reload's SYN-dropping rules.
     pub(crate) fn firewall_marker(&self) -> PathBuf {
         self.dir.join("drop-syn")
     }

@@ -155,8 +155,8 @@ impl Node {
     }
 
     /// Runs a canary without peers, with traffic `old` on the old spec and `new` on the candidate. Proxies named in
-    /// `accept` are not analysed. Returns the verdict, and the seconds until the first rollback, which may be followed
-    /// by a retry.
+    /// `accept` are not analysed. Returns the verdict, and the seconds until the first rollback, if any. After a
+    /// rollback, the canary may retry the candidate to rule out a coincidence.
     fn run_canary(
         &mut self,
         scope: Scope,

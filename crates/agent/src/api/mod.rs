@@ -108,6 +108,8 @@ macro_rules! rpc_table {
     };
 }
 
+// In these released names, `certificate_issuer` is an ACME CA, `issuer` the fleet's intermediate CA, `person` a user,
+// `found` the servers that a node has discovered, and `own_configuration` a local spec.
 rpc_table! {
     get_status(GetStatusRequest) -> FleetStatus: status::get(status);
     get_node(GetNodeRequest) -> NodeDetail: status::node(status);

@@ -188,7 +188,7 @@ pub(super) fn start(
         audit: resources.audit,
         traces,
     };
-    // Start HAProxy's loops before all others. A witness has no HAProxy.
+    // Start HAProxy's loops before all others. A *witness*, a node that only counts towards the quorum, has no HAProxy.
     if let Some(proxy) = proxy {
         spawn_haproxy_loops(&mut tasks, config, &api, proxy, stop);
     }
@@ -363,11 +363,11 @@ fn spawn_node_loops(tasks: &mut Tasks, config: &Config, api: &AdminApi, ports: P
     let (fleet, renderer) = (&api.fleet, &api.local.renderer);
     let resolver_loop = ResolverLoop::new(renderer.resolver.clone(), fleet.specs.clone());
     tasks.spawn_loop(resolver_loop, resolver::SCHEDULE);
-    let vrrp_condition = UnsupervisedVips::default();
-    let host_monitor = HostMonitor::new(config, ports, renderer, vrrp_condition.clone());
+    let unsupervised_vips = UnsupervisedVips::default();
+    let host_monitor = HostMonitor::new(config, ports, renderer, unsupervised_vips.clone());
     tasks.spawn_loop(host_monitor, conditions::SCHEDULE);
     if !config.witness {
-        let vrrp_controller = VrrpController::new(fleet.clone(), &config.data_dir, vrrp_condition);
+        let vrrp_controller = VrrpController::new(fleet.clone(), &config.data_dir, unsupervised_vips);
         tasks.spawn_loop(vrrp_controller, vrrp::controller::SCHEDULE);
     }
     let clock_loop = ClockLoop::new(fleet.clone(), config.data_dir.clone());

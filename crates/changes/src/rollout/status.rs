@@ -50,6 +50,7 @@ fn node_state(member: Option<&Member>, rollout: &Rollout) -> (v1::rollout_node::
     let Some(member) = member.filter(|member| member.liveness.is_live()) else {
         return (State::Silent, String::new());
     };
+    // A report's `tries` identifies the candidate that the node is to run, and says whether it `runs` yet.
     let (local_config, canary_state) = (&member.report.own_configuration, member.report.tries);
     let error = local_config
         .as_ref()
@@ -68,6 +69,7 @@ fn node_state(member: Option<&Member>, rollout: &Rollout) -> (v1::rollout_node::
 }
 
 /// Converts the traffic of the canaries (`nodes`) and of the nodes on the old spec (`others`) to its API message.
+/// `settled` means that there is a verdict, and `suspicion` is the alarm that suspended the wave until its retry.
 pub(crate) fn comparison_message(status: RolloutStatus) -> v1::RolloutComparison {
     let traffic = |counts: Counts| v1::RolloutTraffic {
         requests: counts.responses,

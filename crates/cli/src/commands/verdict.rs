@@ -79,7 +79,6 @@ pub(super) async fn wait(
             Err(_) => Some(v1::TrafficAnalysis::default()),
         };
         match analysis {
-            // Keep polling until the leader has a verdict.
             Some(analysis) if analysis.verdict() == Verdict::Unspecified => {}
             Some(analysis) if analysis.verdict() == Verdict::Failed => return analysis,
             // Even if the leader found no failure, a legacy agent may have.

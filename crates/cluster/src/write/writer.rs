@@ -90,9 +90,9 @@ impl Writer {
             return false;
         }
         let mut view = self.view.clone();
-        let changed = view.wait_for(|view| view.leadership.role != Role::Leader(term));
-        let changed = tokio::time::timeout_at(deadline, changed).await;
-        matches!(changed, Ok(Ok(view)) if view.leadership.is_leader())
+        let role_change = view.wait_for(|view| view.leadership.role != Role::Leader(term));
+        let new_view = tokio::time::timeout_at(deadline, role_change).await;
+        matches!(new_view, Ok(Ok(view)) if view.leadership.is_leader())
     }
 
     async fn write_once(
@@ -255,9 +255,9 @@ impl Writer {
     async fn append(&self, write: &Arc<PendingWrite>) -> Result<Arc<Document>, WriteError> {
         let (documents, write) = (Arc::clone(&self.documents), Arc::clone(write));
         let view = self.view.clone();
-        let entropy = rand::random();
+        let fleet_id_entropy = rand::random();
         let still_leads_term = move |term| view.borrow().leadership.role == Role::Leader(term);
-        let appended = offload(move || write.append(&documents, entropy, still_leads_term));
+        let appended = offload(move || write.append(&documents, fleet_id_entropy, still_leads_term));
         appended.await.ok_or(WriteError::Stopping)?
     }
 

@@ -154,14 +154,14 @@ fn chart(
 /// Returns the SVG path through `points`. The line bridges one missing bucket, and has a gap where more are missing.
 fn path(points: &[(i64, Option<f64>)], axis_max: f64) -> String {
     let mut path = String::new();
-    let mut last = None;
+    let mut previous_x = None;
     for (x, value) in points {
         let Some(value) = value else { continue };
-        let is_adjacent = last.is_some_and(|last| x - last <= 2 * STEP_SECS);
+        let is_adjacent = previous_x.is_some_and(|previous_x| x - previous_x <= 2 * STEP_SECS);
         let y = 100.0 - value / axis_max * 100.0;
         // Writing to a `String` cannot fail.
         let _ = write!(path, "{}{x} {y:.1}", if is_adjacent { "L" } else { "M" });
-        last = Some(*x);
+        previous_x = Some(*x);
     }
     path
 }

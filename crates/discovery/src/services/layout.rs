@@ -82,7 +82,6 @@ impl<'a> Layout<'a> {
             let section = parts.next().and_then(Section::from_key_segment);
             let (Some(section), Some(name), Some(field)) = (section, parts.next(), parts.next())
             else {
-                // The key is not of the form `<section>/<name>/<field>`.
                 continue;
             };
             let raw = services

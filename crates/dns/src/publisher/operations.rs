@@ -15,7 +15,6 @@ use crate::plan::{self, CurrentRecords, PlanError};
 use crate::provider::{Change, ProviderError};
 use crate::record::normalize_name;
 
-/// A failure to adopt or release a name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OperationError {
     #[error("{name} is not a DNS name in the spec, or its zone was not found")]

@@ -19,7 +19,6 @@ pub(super) struct ElbResponse {
     pub(super) result: Value,
 }
 
-/// An error response with an HTTP status and an AWS error code.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ElbError {
     status: u16,

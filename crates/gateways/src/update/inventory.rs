@@ -17,7 +17,6 @@ use super::{Settings, UpdateError, UpdateErrorKind};
 /// The region to query for the list of regions. Any region can list the others in its AWS partition.
 const BOOTSTRAP_REGION: &str = "us-east-1";
 
-/// The instances found in EC2, in a deterministic order.
 #[derive(Debug)]
 pub(super) struct Inventory {
     /// All instances, sorted by ID.
@@ -59,7 +58,8 @@ pub(super) async fn instances(
         ..InstanceQuery::default()
     };
     let has_region = !settings.regions.is_empty() || is_region_configured().await;
-    // `?` handles only errors that are ready to report. An error from EC2 itself stays in `query_result` until later.
+    // There are two kinds of errors. `?` returns an `UpdateError` that `query_all_regions` has already worded. A failed
+    // instance query stays in `query_result`, and is converted below.
     let (mut query_result, warning) = match has_region {
         true => (ec2.instances(&query).await, None),
         false => query_all_regions(ec2, &mut query, previous_regions).await?,

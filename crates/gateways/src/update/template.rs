@@ -20,7 +20,6 @@ pub struct Template {
     text: String,
 }
 
-/// The variables available to templates.
 #[derive(Debug, Serialize)]
 struct Context<'a> {
     instances: Vec<TemplateInstance<'a>>,

@@ -127,8 +127,8 @@ fn contains_name(text: &str, name: &str) -> bool {
     })
 }
 
-/// Returns whether `backend` has to be added to the process, or the reason why a reload is required. If it was applied
-/// earlier but is missing, it was removed outside hafleet, which is recorded in `builder.drift`.
+/// Returns whether `backend` has to be added to the process, or the reason why a reload is required. A backend that was
+/// applied earlier but is now missing was removed outside hafleet. This is recorded in `builder.drift`.
 pub(super) fn detect_missing(
     builder: &mut PlanBuilder,
     running: &RuntimeState,

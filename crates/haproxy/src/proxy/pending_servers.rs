@@ -98,6 +98,7 @@ impl CheckProgress {
             "DOWN" => Self::Pending,
             // For example, `DOWN 1/3` means that one of three required checks has passed.
             status if status.starts_with("DOWN ") && status.contains('/') => Self::Passed,
+            // `hold_back` drains a server before it marks the server down.
             status if status.starts_with("DRAIN") => Self::Pending,
             _ => Self::Settled,
         }
@@ -105,7 +106,7 @@ impl CheckProgress {
 }
 
 /// Returns the servers added by `steps` that must wait for their first check: those that have a check and whose backend
-/// keeps at least one other server in service. Servers in `pending_removals` are already out of service.
+/// already exists and keeps another server in service. Servers in `pending_removals` are already out of service.
 pub(super) async fn servers_to_hold(
     session: &mut Session,
     steps: &[Step],
