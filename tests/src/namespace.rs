@@ -46,7 +46,6 @@ impl Namespace {
         namespace
     }
 
-    /// Returns the name used by `ip netns`.
     pub fn name(&self) -> &str {
         &self.name
     }
@@ -121,7 +120,6 @@ fn enter(handle: &File) {
         .expect("setns should succeed");
 }
 
-/// Runs `ip` with `arguments` and returns its standard output.
 pub(crate) fn ip(arguments: &[&str]) -> String {
     let output = Command::new("ip")
         .args(arguments)

@@ -161,6 +161,7 @@ const ADMIN_METHODS: Methods = &[
     ("WatchDeparture", VIEWER, LOCAL),
     ("ForgetNode", ADMIN, LEADER_OVERRIDES),
     ("LeaveFleet", OPERATOR, NODE_IN_FIELD_1),
+    // The next two remove and return a node-local configuration, which overrides the spec.
     ("FollowFleet", OPERATOR, NODE_IN_FIELD_1),
     ("GetOwnConfiguration", ADMIN, NODE_IN_FIELD_1),
     ("ReloadNode", OPERATOR, NODE_IN_FIELD_1),
@@ -170,6 +171,7 @@ const ADMIN_METHODS: Methods = &[
         AccessRule::NodeOnBehalfOf(Role::Operator),
         LEADER_OVERRIDES,
     ),
+    // A node sends its Docker servers, and its rate-limit counters, to the leader.
     ("PublishFound", AccessRule::Node, LOCAL),
     ("ShareCounts", AccessRule::Node, LOCAL),
     ("GetTrace", VIEWER, LOCAL),

@@ -1,4 +1,5 @@
-//! Tests of the gossip encoding of node reports. [`NodeReport`] explains the released field names, such as `paces`.
+//! Tests of the gossip encoding of [`Facts`], a node's report plus its membership data. [`NodeReport`] explains the
+//! released field names, such as `paces`.
 
 use hafleet_model::report::{
     ApplyMethod, BackendPerformance, CanaryState, ClockOffset, DegradedBackend,

@@ -67,10 +67,7 @@ impl Budget {
         tokio::time::sleep_until(self.reserve_request_time()).await;
     }
 
-    /// Spends a token if one is available.
-    ///
-    /// # Errors
-    /// Returns the time until the next token is available.
+    /// Spends a token if one is available. Unlike [`Self::acquire`], it ignores the spacing after a throttling error.
     pub fn try_acquire(&self) -> Result<(), Duration> {
         let mut state = self.0.lock();
         let (full_at, wait) = state.rate.reserve(state.full_at, Instant::now());

@@ -51,8 +51,8 @@ fn published_name(routing: Routing) -> PublishedName {
     }
 }
 
-/// Returns the sets for published nodes a and b and draining node c, with weights 1 to 3 and two addresses each. The
-/// health check of node a is `hc-a`, and that of the primary nodes is `hc-p`.
+/// Returns the record sets for published nodes a and b and draining node c, with weights 1 to 3 and two addresses each.
+/// Node a has the health check `hc-a`, and the primary nodes share `hc-p`.
 fn desired_sets(routing: Routing) -> BTreeMap<String, Vec<RecordSet>> {
     let nodes = [(id("a"), node(1)), (id("b"), node(2)), (id("c"), node(3))].into();
     let selection = NodeSelection {

@@ -21,7 +21,6 @@ const DISASSOCIATE: &str = "DisassociateAddress";
 
 /// The error code of a successful dry run (Amazon EC2 API Reference, "Error codes").
 const DRY_RUN_SUCCEEDED: &str = "DryRunOperation";
-/// The error code for an address that already has an association.
 const ALREADY_ASSOCIATED: &str = "Resource.AlreadyAssociated";
 /// The error code for an association that no longer exists. EC2 may return it although the API Reference describes
 /// `DisassociateAddress` as idempotent.

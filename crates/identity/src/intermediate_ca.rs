@@ -296,7 +296,8 @@ impl IntermediateCa {
         };
         csr_params.params = leaf_params(&self.fleet, &request, now)?;
         let certificate = csr_params.signed_by(&self.signer()?)?;
-        // A renewal records when its holder got the first certificate, so that renewing cannot evade a revocation.
+        // A renewed certificate records when its holder was first certified, so that renewing cannot evade a
+        // revocation.
         let certificate = to_pem_with_held_since(&certificate, &request, &self.key)?;
         Ok(format!("{certificate}{}", self.certificate_pem))
     }

@@ -29,25 +29,25 @@ impl EligibleNode {
 }
 
 impl Scope {
-    /// Scores each node by how much of the change its traffic exercises. A proxy (frontend or backend) counts only if
-    /// the node has over a quarter of the busiest node's traffic for it, so health probes do not make a passive node a
-    /// canary. For n proxies, a changed proxy or a donor (one that lost a route) weighs n², and any other affected
-    /// proxy weighs n.
+    /// Scores each node by how much of the change its traffic exercises, as a sum over its proxies (frontends and
+    /// backends). A proxy counts only if the node has over a quarter of the busiest node's traffic for it, so health
+    /// probes do not make a passive node a canary. With n proxies, one that changed or lost a route (a *donor*) weighs
+    /// n², and any other affected one weighs n. One proxy thus outweighs all proxies of a lighter class.
     pub fn coverage(&self, baselines: &BTreeMap<NodeId, Baseline>) -> BTreeMap<NodeId, usize> {
-        let mut busiest = BTreeMap::new();
+        let mut max_rate_by_proxy = BTreeMap::new();
         for (proxy, baseline) in baselines.values().flat_map(|baseline| &baseline.proxies) {
-            let rate = busiest.entry(proxy).or_insert(0.0);
+            let rate = max_rate_by_proxy.entry(proxy).or_insert(0.0);
             *rate = baseline.rate.max(*rate);
         }
         let weight = |proxy| match self.changed.contains(proxy) || self.donors.contains(proxy) {
-            true => busiest.len() * busiest.len(),
-            false if self.covers(proxy) => busiest.len(),
+            true => max_rate_by_proxy.len() * max_rate_by_proxy.len(),
+            false if self.covers(proxy) => max_rate_by_proxy.len(),
             // Unaffected proxies break ties: a new proxy has no traffic yet, and is likely to get it on the nodes that
             // are busy.
             false => 1,
         };
         let coverage = baselines.iter().map(|(node, baseline)| {
-            let proxies = busiest.iter();
+            let proxies = max_rate_by_proxy.iter();
             let busy_proxies =
                 proxies.filter(|(proxy, max_rate)| baseline.get(proxy).rate * 4.0 > **max_rate);
             (

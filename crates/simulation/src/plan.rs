@@ -271,7 +271,7 @@ pub struct Plan {
 /// The fault-free period at the end of a simulation, within which the fleet must converge.
 pub const RECOVERY_PERIOD: Millis = 45_000;
 
-// A seed has one of these features if `seed % FEATURE_EVERY == FEATURE_REMAINDER`.
+// A seed has a feature such as `LATE_JOIN` if `seed % LATE_JOIN_EVERY == LATE_JOIN_REMAINDER`.
 const REAL_STORE_EVERY: u64 = 64;
 const REAL_STORE_REMAINDER: u64 = 63;
 const LATE_JOIN_EVERY: u64 = 16;
@@ -383,7 +383,6 @@ fn isolate_leader(seed: u64, after: Millis, actions: &mut Vec<(Millis, Action)>)
     at + rng.between(5_000, 45_000)
 }
 
-/// Returns when the last node joins, for the seeds in which it joins late.
 fn late_join_time(seed: u64, faults_end_at: Millis) -> Option<Millis> {
     let has_late_join = seed % LATE_JOIN_EVERY == LATE_JOIN_REMAINDER;
     has_late_join.then(|| Rng::new(seed ^ 0x0e3).between(3_000, faults_end_at))

@@ -15,7 +15,6 @@ use crate::spec_file::SpecFile;
 /// The exit status of `--exit-code` if the spec differs from the fleet's. [`Exit`] uses 1 to 4.
 const EXIT_HAS_CHANGES: u8 = 5;
 
-/// Prints the diff and the action that each node would take.
 pub(crate) async fn run(
     args: &PlanArgs,
     target: &Target,

@@ -86,7 +86,7 @@ fn backend_message(status: BackendStatus) -> v1::BackendStatus {
             let message = format!("no response yet from {}", sources.join(", "));
             (message, None)
         }
-        BackendState::Deferred(held) => (String::new(), Some(deferred_removal_message(held))),
+        BackendState::Deferred(removal) => (String::new(), Some(deferred_removal_message(removal))),
     };
     v1::BackendStatus {
         backend: status.name,
@@ -96,6 +96,7 @@ fn backend_message(status: BackendStatus) -> v1::BackendStatus {
     }
 }
 
+/// Describes a removal that waits for confirmation: its servers (`going`), and the polls `seen` and `needed`.
 fn deferred_removal_message(deferred: DeferredRemoval<String>) -> v1::HeldBack {
     let reason = match deferred.reason {
         DeferralReason::Empty => "all servers would be removed at once".to_owned(),
@@ -127,17 +128,17 @@ pub(crate) fn source_conditions(status: &Status) -> BTreeMap<NodeCondition, Stri
         let names = failing().map(|source| source.name.as_str());
         format!("{}: {error}", abridged(names, 1))
     });
-    let held = status
+    let deferred_counts = status
         .backends
         .iter()
         .filter_map(|backend| match &backend.state {
-            BackendState::Deferred(held) => Some((backend.name.as_str(), held.items.len())),
+            BackendState::Deferred(removal) => Some((backend.name.as_str(), removal.items.len())),
             BackendState::InSync | BackendState::Waiting(_) => None,
         });
-    let held: Vec<_> = held.collect();
-    let removals: usize = held.iter().map(|(_, removals)| removals).sum();
-    let deferral_message = (!held.is_empty()).then(|| {
-        let names = abridged(held.iter().map(|(name, _)| *name), 1);
+    let deferred_counts: Vec<_> = deferred_counts.collect();
+    let removals: usize = deferred_counts.iter().map(|(_, removals)| removals).sum();
+    let deferral_message = (!deferred_counts.is_empty()).then(|| {
+        let names = abridged(deferred_counts.iter().map(|(name, _)| *name), 1);
         format!("{names}: {removals} would be removed at once")
     });
     let messages = [

@@ -64,7 +64,7 @@ pub(crate) fn revisions(fleet: &Fleet) -> Revisions {
     })
 }
 
-/// Returns the fleet's spec and the rollout's candidate spec, if they exist.
+/// Returns the *active* specs: the fleet's spec and the rollout's candidate, if they exist.
 pub(crate) fn active_specs(fleet: &Fleet) -> impl Iterator<Item = Arc<LoadedSpec>> {
     let candidate = fleet.rollout();
     let candidate = candidate.and_then(|(_, text)| fleet.specs.read_text(&text).ok());

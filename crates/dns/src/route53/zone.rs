@@ -20,6 +20,7 @@ const MAX_CHARACTERS_PER_BATCH: usize = 32_000;
 #[derive(Debug, Clone)]
 pub struct Route53Zone {
     api: ApiClient,
+    /// The client for Route 53 health checks.
     pub(super) checks: HealthCheckClient,
     pub(super) id: String,
     page_size: u16,

@@ -81,7 +81,7 @@ async fn stale_client_cannot_steal_reassociated_address() {
             .unwrap()
             .is_some()
     );
-    // The paused leader resumes with its stale state, and cannot take the address.
+    // The paused leader resumes with its stale state. `Ok(None)` means that the address is already associated.
     ec2.disassociate(&associated).await.unwrap();
     assert_eq!(
         ec2.associate(&associated, &third_node_addresses[1]).await,

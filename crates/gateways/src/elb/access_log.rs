@@ -84,7 +84,8 @@ impl LogRecord {
                 }
                 false => "-1".to_owned(),
             };
-        // ELB logs the request, backend and response processing times. An unmeasured time is 0, the empty sum.
+        // ELB logs the request, backend and response processing times. A time that HAProxy does not measure is logged
+        // as 0, the sum of no timers. All times are -1 if the request reached no server.
         let (times, statuses, request_line, user_agent) = match &self.request {
             Some(http) => {
                 let listeners = balancer.listeners.iter();
@@ -148,7 +149,6 @@ fn escape_field(text: &str) -> String {
     escaped.collect()
 }
 
-/// The writer of this node's access logs.
 #[derive(Debug, Clone)]
 pub struct AccessLogs {
     /// The file that stores HAProxy's timestamp of the last line written, so that a restarted agent resumes there.

@@ -135,6 +135,7 @@ fn excluded_subnets_get_a_leading_zero_weight_source() {
             other => panic!("{other:?}"),
         })
         .collect();
+    // The instance list and the Auto Scaling group each get two sources. The first match wins, so weight 0 leads.
     let subnet_filter_and_weight = [(true, Some(0)), (false, None)];
     assert_eq!(
         sources,

@@ -47,11 +47,11 @@ impl fmt::Display for PatternEdit {
     }
 }
 
-/// Larger changes replace the whole file. Up to version 2.8, HAProxy scans the whole file for each changed entry, which
-/// takes a millisecond with 100,000 entries.
+/// The most entries that are edited one by one; a larger change replaces the whole file. Up to version 2.8, HAProxy
+/// scans the whole file for each changed entry, which takes a millisecond with 100,000 entries.
 const MAX_INCREMENTAL_ENTRIES: usize = 1_000;
 
-/// With at most this many changed keys, unchanged text is searched for them first, and only parsed on a match.
+/// Up to this many edited keys, a substring search for them decides whether unchanged text needs to be parsed.
 const MAX_SUBSTRING_SEARCHES: usize = 16;
 
 impl PatternEdit {

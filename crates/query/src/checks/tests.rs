@@ -409,6 +409,7 @@ fn converged_requires_the_latest_revision_on_every_node() {
         Standing::Warning
     );
     let mut canary = running("lb2", "", "");
+    // `tries` means that the node runs a rollout's candidate instead of the spec.
     canary.message.tries = true;
     assert_eq!(
         run_check(vec![converged(), canary], vec![]),

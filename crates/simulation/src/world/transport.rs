@@ -14,6 +14,7 @@ use crate::plan::Millis;
 const PEERS_PER_GOSSIP_ROUND: usize = 3;
 /// The mean time until the keep-alive detects a dead connection.
 const KEEP_ALIVE_TIMEOUT: Millis = 3_000;
+/// The chance of that detection on each tick.
 const KEEP_ALIVE_EXPIRY_PERCENT: u64 = 100 * TICK / KEEP_ALIVE_TIMEOUT;
 
 impl World<'_> {

@@ -30,8 +30,8 @@ const CONCURRENT_CALLERS: u32 = 20;
 const RELOAD_INTERVAL: Duration = Duration::from_secs(3);
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Runs the measurements whose names contain `part`. `scale` maps a full round count to the count for this run.
-pub(crate) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Measurement> {
+/// Runs the measurements whose names contain `name_filter`. `scale` maps a full round count to this run's count.
+pub(crate) fn measure(scale: impl Fn(u32) -> u32, name_filter: &str) -> Vec<Measurement> {
     // Nodes, servers, and the latency limit in milliseconds.
     let sizes = [
         (1, 1_000, 12.0),
@@ -42,7 +42,7 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Measurement
     let mut results = Vec::new();
     for (nodes, servers, limit) in sizes {
         let name = format!("{servers} servers, {nodes} nodes");
-        if !name.contains(part) {
+        if !name.contains(name_filter) {
             continue;
         }
         eprintln!("small changes: {name}");
@@ -70,7 +70,7 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Measurement
             results.push(added_latency(&fleet, &name, changes_per_second));
         }
     }
-    results.extend(files::measure(scale, part));
+    results.extend(files::measure(scale, name_filter));
     results
 }
 
@@ -278,7 +278,6 @@ pub(crate) fn sleep_briefly() {
     std::thread::sleep(Duration::from_micros(300));
 }
 
-/// Measures the changes per second of one sequential caller.
 fn sequential_throughput(fleet: &Fleet, rounds: u32) -> Measurement {
     let mut api = ApiClient::new(fleet);
     let started = Instant::now();
@@ -294,7 +293,6 @@ fn sequential_throughput(fleet: &Fleet, rounds: u32) -> Measurement {
     )
 }
 
-/// Measures the changes per second of concurrent callers.
 fn concurrent_throughput(fleet: &Fleet, rounds: u32) -> Measurement {
     let started = Instant::now();
     std::thread::scope(|scope| {

@@ -1,4 +1,4 @@
-//! Tests of the HTTP API against a mock agent.
+//! Tests of the emulated lb-agent HTTP API, which replaces `haproxy.cfg` and reports server states, on a mock agent.
 
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::PermissionsExt as _;

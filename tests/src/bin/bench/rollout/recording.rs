@@ -35,6 +35,7 @@ struct BackendTraffic {
 #[derive(Clone, Copy)]
 struct Scanner {
     rate: f64,
+    /// The index of the backend whose host name the scanner requests.
     host: usize,
     path: &'static str,
 }
@@ -132,8 +133,8 @@ fn traffic() -> impl FnMut(f64, usize, &mut StdRng) -> Option<Request> {
             None => {
                 let host = backends.iter().position(|backend| is_drawn(backend.rate))?;
                 match rng.random::<f64>() {
-                    drawn if drawn < backends[host].error_ratio => (host, "/broken"),
-                    drawn if drawn > 0.98 => (host, "/missing"),
+                    outcome if outcome < backends[host].error_ratio => (host, "/broken"),
+                    outcome if outcome > 0.98 => (host, "/missing"),
                     _ => (host, "/"),
                 }
             }
