@@ -124,8 +124,7 @@ impl RevocationStore {
         };
         self.persist(list.signer(), updated.lists_from(list.signer().as_str()))?;
         let was_applied = self.credentials.add_crl(list.der())?;
-        // `revoked` counts single certificates. `holders` counts identities whose certificates are revoked up to a
-        // cutoff.
+        // `revoked` counts single certificates. `holders` counts certificate owners, each revoked up to a cutoff time.
         tracing::info!(
             authority = %list.signer(),
             number = list.number(),

@@ -554,7 +554,7 @@ fn read_promises(
     };
     Ok(Promises {
         highest_term: Term(number(TERM)?.unwrap_or_default()),
-        last_promise: last_promise,
+        last_promise,
     })
 }
 

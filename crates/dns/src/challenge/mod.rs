@@ -180,7 +180,7 @@ impl ChallengeZone {
         let written_at = Instant::now();
         Ok(WrittenChallenges {
             batches,
-            written_at: written_at,
+            written_at,
         })
     }
 

@@ -205,8 +205,7 @@ impl DryRun {
                 lines.copy(number, line);
             }
             ["use_backend", target, ..] => {
-                // `hafleet_drawn` is the variable in which a rendered traffic split stores the request's number from 0
-                // to 99.
+                // A rendered traffic split assigns each request a number from 0 to 99, in the variable `hafleet_drawn`.
                 if line.contains("rand(") || line.contains("hafleet_drawn") {
                     record_difference(DryRunDifference::Percentage);
                 }
