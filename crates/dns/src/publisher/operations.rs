@@ -36,7 +36,7 @@ impl Publisher {
     /// Fails if a zone cannot be read.
     pub async fn plan(&mut self, input: &PublicationInput) -> Result<Vec<NamePlan>, ProviderError> {
         let spec_names = self.sync_zones_with_spec(input).await;
-        let all_zones_open = self.are_all_zones_open();
+        let are_all_zone_ids_known = self.are_all_zones_open();
         let no_names = Vec::new();
         let mut plans = Vec::new();
         for (zone, reconciler) in &mut self.reconcilers {
@@ -44,7 +44,7 @@ impl Publisher {
             reconciler.decide(
                 input,
                 spec_names.get(zone).unwrap_or(&no_names),
-                all_zones_open,
+                are_all_zone_ids_known,
             );
             for decision in &reconciler.decisions.names {
                 let changes = match &decision.action {
