@@ -41,7 +41,7 @@ pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
         assert_eq!(
             changes,
             NAMES * 3,
-            "each name loses one record set and replaces its ownership record"
+            "each name deletes one record set, and deletes and recreates its ownership record"
         );
         elapsed
     };
