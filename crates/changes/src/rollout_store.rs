@@ -2,8 +2,9 @@
 //!
 //! A stored candidate is a patch against one spec text, its *base*. The candidate is inactive once the spec changes,
 //! but writing the base again would *revive* it. In the *last wave*, the candidate has been promoted to the spec, and
-//! the leader still analyses its traffic. Among the stored fields, `tried` is the last rollback, `given` is the digest
-//! of the candidate as submitted, and `makes` is the digest of the text that a patch produces.
+//! the leader still analyses its traffic. Among the stored fields, `tried` is the last rollback, `does_harm` marks a
+//! rollback caused by a regression, `given` is the digest of the candidate as submitted, `changes` are its patches, and
+//! `makes` is the digest of the text that a patch produces.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,7 +21,8 @@ use hafleet_model::spec::Diagnostic;
 use hafleet_model::{Attachments, Digest, Document, NodeId, Overrides, Revision, RevisionId};
 use hafleet_state::{Author, Fleet, OverridesUpdate, now_ms, write_failure};
 
-/// How the last wave ended. Each `String` is the reason that is recorded with the rollback.
+/// How the last wave ended. Every variant except `Completed` is recorded as a rollback, with the `String` as its
+/// reason.
 #[derive(Debug, Clone)]
 pub(crate) enum RolloutEnding {
     /// The spec remains in place, with this verdict for the last wave.
@@ -300,7 +302,8 @@ impl RolloutStore {
     }
 
     /// Returns the verdict of a whole rollout, normally that of the last wave. If that wave did not pass, as with idle
-    /// nodes, the preceding wave's verdict applies, unless an alarm concerns a proxy outside `plan.accept`.
+    /// nodes, the preceding wave's verdict (`plan.conclusion`) applies instead, provided that no node reports an alarm.
+    /// An alarm is ignored if it names a proxy in `plan.accept`, which lists the proxies that may regress.
     fn overall_conclusion(&self, rollout: &Rollout, last_wave: &Conclusion) -> Conclusion {
         let Some(plan) = rollout
             .plan
@@ -325,7 +328,6 @@ impl RolloutStore {
     }
 }
 
-/// Fails with a conflict unless the `newest` spec has the `expected` revision.
 pub(crate) fn expect_spec(expected: Revision, newest: &Document) -> Result<(), Failure> {
     let current = newest.revision();
     match current == expected {

@@ -23,7 +23,6 @@ pub(crate) const DEFAULT_PORT: u16 = 7440;
 
 static STARTED_AT: LazyLock<Instant> = LazyLock::new(Instant::now);
 
-/// Records the command's start time for [`elapsed_since_start`].
 pub(crate) fn record_start_time() {
     LazyLock::force(&STARTED_AT);
 }
@@ -44,7 +43,7 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// Connects to the first reachable endpoint. Renews the caller's certificate if due, unless it is temporary.
+    /// Connects to the first reachable endpoint, and renews the caller's certificate if that is due and allowed.
     pub(crate) async fn connect(target: &Target) -> Result<Self, Failure> {
         // Report a missing endpoint before a missing identity.
         endpoints(target)?;
@@ -75,7 +74,6 @@ impl Client {
         Ok(client)
     }
 
-    /// Connects to the first reachable endpoint with `credentials`.
     pub(crate) async fn connect_as(
         credentials: &Credentials,
         target: &Target,

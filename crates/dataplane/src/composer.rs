@@ -104,6 +104,7 @@ impl Composer {
         }
     }
 
+    /// Returns a receiver that is notified when a peer provides a key that decrypts the secrets.
     pub(crate) fn watch_keys(&self) -> watch::Receiver<u64> {
         self.renderer.fleet.secrets.vault.watch_keys()
     }
@@ -134,7 +135,6 @@ impl Composer {
         self.active_overrides.next_expiry
     }
 
-    /// Forgets the rejected endpoints revisions, so that they are retried.
     pub(crate) fn clear_rejections(&mut self) {
         self.rejected.clear();
     }

@@ -43,7 +43,6 @@ pub enum Outcome {
 }
 
 impl Outcome {
-    /// Returns an outcome that defers the next round by `delay`.
     pub fn defer(delay: Duration, reason: &'static str) -> Self {
         let until = Instant::now() + delay;
         Self::Deferred { until, reason }

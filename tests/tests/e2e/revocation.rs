@@ -192,6 +192,7 @@ fn new_node_accepts_no_document_from_a_revoked_node() {
 #[ignore = "needs root"]
 fn node_that_missed_a_revocation_accepts_no_document_from_the_revoked_node() {
     let (fleet, revision) = Fleet::start_serving();
+    // The revoked node is n9. It runs no agent: the test sends its requests from the machine of node 3.
     let sender_machine = fleet.node(3);
     let identity = fleet
         .ca()

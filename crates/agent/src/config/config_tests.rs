@@ -201,6 +201,7 @@ fn tsig_keys_are_loaded_and_redacted() {
     let config = load(&text).unwrap();
     assert!(config.dns_keys.contains_key("update.example.com"));
     assert!(!format!("{config:?}").contains(secret));
+    // `hidden` lists the files that an HAProxy configuration must not refer to.
     assert!(
         crate::daemon::settings::haproxy_settings(&config)
             .hidden
@@ -232,6 +233,7 @@ fn audit_and_issuer_defaults_and_bounds() {
     let audit = load_with("[audit]\nfile = \"/var/log/audit.jsonl\"").unwrap();
     let audit = audit.audit;
     assert_eq!((audit.max_bytes(), audit.keep()), (10_000_000, 5));
+    // `[issuer]` configures the node's own intermediate CA and the listener for joining nodes.
     let issuer = "[issuer]\ncertificate = \"/i.pem\"\nkey = \"/k.pem\"\n";
     let with_local_ca = load_with(issuer).unwrap();
     assert_eq!(
@@ -320,7 +322,7 @@ fn lb_agent_callers_must_be_authenticated_or_local() {
         let error = load_with(section).unwrap_err();
         assert!(error.contains(expected), "{section}: {error}");
     }
-    // The listener cannot be configured on a witness.
+    // A witness, which is a node without HAProxy, cannot have an lb-agent listener.
     let witness = "witness = true\nnode_id";
     let text = VALID_CONFIG.replacen("node_id", witness, 1);
     let error = load(&format!(

@@ -95,7 +95,6 @@ impl Admissions {
         Ok(())
     }
 
-    /// Fetches the record of `node` and merges it into this node's record.
     pub(crate) async fn fetch_and_merge(
         &self,
         cluster: &Cluster,
@@ -134,9 +133,9 @@ impl Admissions {
 /// Adds `admissions` to `entries`. The result does not depend on their order, so all nodes converge.
 fn merged(mut entries: Entries, admissions: Vec<Admission>) -> Entries {
     let sort_key = |at: Option<pbjson_types::Timestamp>| at.map(|at| (at.seconds, at.nanos));
-    // Only a *temporary* certificate has `expires_at`. Any other is *renewable*, so its holder's access does not
-    // expire, even if a temporary one is issued later. A revocation in between would end that access, but the merge
-    // cannot see revocations, so it keeps the latest times. An entry may overstate access, but never understates it.
+    // A *temporary* certificate cannot be renewed, so its holder's access ends at `expires_at`. Any other certificate
+    // is *renewable* and has no `expires_at`. A merged entry expires only if both inputs do. The merge cannot see
+    // revocations, so it keeps the latest times: an entry may overstate access, but never understates it.
     let latest = |a, b| std::cmp::max_by_key(a, b, |at| sort_key(*at));
     for admission in admissions {
         if Holder::from_path(&admission.holder).is_none()

@@ -197,6 +197,7 @@ async fn poll_nodes(
     let status = into_message(client.admin.get_status(request).await)?;
     let (mut total, mut pending) = (0, Vec::new());
     for node in status.nodes {
+        // A witness runs no HAProxy, so it applies no overrides.
         if node.liveness() != Liveness::Live || node.witness {
             continue;
         }

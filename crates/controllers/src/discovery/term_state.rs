@@ -114,7 +114,7 @@ impl TermState {
     }
 }
 
-/// Returns the EC2 sources that deny or time out this node's requests. Another node may have access to them.
+/// Returns the EC2 sources that deny this node access or are unreachable from it. Another node may have access to them.
 pub(super) fn inaccessible_sources(status: &Status) -> BTreeMap<String, JobFault> {
     let sources = status.sources.iter().filter(|source| source.kind == EC2);
     let inaccessible = sources.filter_map(|source| {

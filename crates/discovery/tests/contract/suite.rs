@@ -1,4 +1,4 @@
-//! The contract that every source must meet.
+//! The contract that every discovery source must meet. Each fixture identifies its servers by number.
 
 use std::thread;
 

@@ -55,7 +55,7 @@ pub(crate) async fn trace_requests(
     traces.into_iter().map(Result::unwrap).collect()
 }
 
-/// A request that was sent to a real HAProxy, as a routing test for the dry run, and the result that it had.
+/// A request that was sent to a real HAProxy, and its result. `test` is the same request in the form of a dry run.
 pub(crate) struct ObservedRequest {
     pub(crate) test: RouteTest,
     result: ObservedResult,

@@ -115,9 +115,9 @@ impl Keyring {
         key.seal_to(recipient, &self.fleet)
     }
 
-    /// Returns the fleet key that encrypted `sealed`. If the keyring lacks the key, decrypts the copy that `sealed`
-    /// contains for this node, and stores it for later texts that have no such copy. A failure to store the key is only
-    /// logged, because the key will arrive again.
+    /// Returns the fleet key that encrypted `sealed`. A [`SealedText`] may carry a copy of its key, sealed to this
+    /// node. If the keyring lacks the key, this method decrypts that copy and stores it for later texts that carry
+    /// none. A failure to store the key is only logged, because the key will arrive again.
     ///
     /// # Errors
     /// Returns [`SealingError::UnknownKey`] if neither has the key, or another error if the copy cannot be decrypted.

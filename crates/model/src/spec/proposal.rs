@@ -141,7 +141,7 @@ fn is_valid_host(host: &str) -> bool {
     name.len() <= 253 && name.split('.').all(is_label)
 }
 
-/// A text that HAProxy or the template engine evaluates verbatim, as `(section or field name, text)`.
+/// A text that HAProxy or the template engine evaluates verbatim, such as a `raw` line, as `(section or field, text)`.
 pub(super) type Verbatim<'a> = (&'static str, &'a str);
 
 /// Returns all verbatim texts of `spec`, each preceded by its field path.
@@ -219,6 +219,7 @@ fn new_evaluated_content<'a>(spec: &'a Spec, newest: Option<&'a Spec>) -> Vec<Di
     let evaluated = |spec| verbatim_texts(spec).chain(hash_expressions(spec));
     let existing = newest.into_iter().flat_map(evaluated);
     let existing: BTreeSet<_> = existing.map(|(_, verbatim)| verbatim).collect();
+    // An `allow_file` or `deny_file` that names one of the spec's own `files` discloses nothing on the node.
     let names_file_in_spec =
         |(field, text): &Verbatim<'_>| field.ends_with("_file") && spec.files.contains_key(*text);
     let added = evaluated(spec);
@@ -257,9 +258,8 @@ fn changed_lua_files(spec: &Spec, newest: Option<&Spec>) -> Vec<Diagnostic> {
         .collect()
 }
 
-/// Rejects changes to the files that HAProxy evaluates, for a caller who is not an admin.
-///
-/// Only the rendered configuration shows how a file is used, so the caller supplies `is_evaluated`.
+/// Rejects changes to the files that HAProxy evaluates, for a caller who is not an admin. This is separate from
+/// [`check_proposal`], because only the rendered configuration shows how a file is used (`is_evaluated`).
 ///
 /// # Errors
 /// Returns a diagnostic for each such file that differs from the `newest` spec.
@@ -282,7 +282,7 @@ pub fn check_evaluated_files(
     }
 }
 
-/// Finds indented or quoted private keys in new or changed files. `load` accepts them, as stored specs may have them.
+/// Finds indented or quoted private keys in new or changed files. Parsing accepts them, as stored specs may have them.
 fn embedded_keys(spec: &Spec, newest: Option<&Spec>) -> Vec<Diagnostic> {
     changed_files(spec, newest)
         .filter_map(|(name, file)| {

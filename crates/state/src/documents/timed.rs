@@ -42,7 +42,6 @@ pub struct Timed<T> {
 }
 
 impl<T: Expiring> Timed<T> {
-    /// Returns the entries that have not expired.
     pub fn unexpired(&self) -> T {
         T::clone(&self.value).without_expired(self.clock.now_ms())
     }

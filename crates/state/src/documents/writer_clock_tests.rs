@@ -1,4 +1,5 @@
-//! Tests of [`WriterClock`], by which overrides expire, under clock skew, late delivery and restarts. Times are in ms.
+//! Tests of [`WriterClock`] under clock skew, late delivery and restarts. Overrides expire by this clock, which
+//! estimates the time of the leader that wrote them. A *checkpoint* saves its reading (`shown_ms`) for a restart.
 
 use hafleet_model::{Digest, DocumentKind, Header, Revision, Term};
 
