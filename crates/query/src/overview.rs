@@ -110,6 +110,9 @@ fn column_lookup(cells: &[String]) -> Option<impl Fn(&str) -> Option<u64>> {
 impl Overview {
     /// Returns the query whose result [`Overview::from_evaluation`] parses. Agents of all versions support it, because
     /// it omits the node's totals, which are then summed from the current process's rows.
+    ///
+    /// # Errors
+    /// Fails only if a column has been renamed, which would be a bug.
     pub fn query() -> Result<Expression, ExpressionError> {
         let absent_node_totals = "'', '', ''";
         Self::query_with(absent_node_totals)

@@ -351,7 +351,7 @@ impl ZoneReconciler {
     /// Returns the time at which this zone needs its next round.
     pub(super) fn next_round_at(&self, input: &PublicationInput) -> Instant {
         let now = Instant::now();
-        if let Some((retry_at, _)) = self.retry.last_failure().filter(|(retry_at, _)| *retry_at > now) {
+        if let Some((retry_at, _)) = self.retry.last_failure().filter(|(at, _)| *at > now) {
             return retry_at;
         }
         if self.is_unfinished {

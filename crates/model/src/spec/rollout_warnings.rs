@@ -75,7 +75,6 @@ fn changed_persistence_field(before: &Backend, after: &Backend) -> Option<&'stat
     }
 }
 
-/// Returns all raw HAProxy lines, with their paths.
 fn raw_lines(spec: &Spec) -> impl Iterator<Item = (String, &str)> {
     verbatim_texts(spec).flat_map(|(path, (_, text))| {
         let lines = text.lines().map(str::trim);
