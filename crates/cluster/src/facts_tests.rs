@@ -1,5 +1,4 @@
-//! Tests of the gossip encoding of [`Facts`], a node's report plus its membership data. [`NodeReport`] explains the
-//! released field names, such as `paces`.
+//! Tests how [`Facts`] (a node's report and more) are gossiped. [`NodeReport`] explains released names such as `paces`.
 
 use hafleet_model::report::{
     ApplyMethod, BackendPerformance, CanaryState, ClockOffset, DegradedBackend,

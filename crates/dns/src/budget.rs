@@ -68,6 +68,9 @@ impl Budget {
     }
 
     /// Spends a token if one is available. Unlike [`Self::acquire`], it ignores the spacing after a throttling error.
+    ///
+    /// # Errors
+    /// Returns the time until the next token is available.
     pub fn try_acquire(&self) -> Result<(), Duration> {
         let mut state = self.0.lock();
         let (full_at, wait) = state.rate.reserve(state.full_at, Instant::now());

@@ -296,8 +296,7 @@ impl IntermediateCa {
         };
         csr_params.params = leaf_params(&self.fleet, &request, now)?;
         let certificate = csr_params.signed_by(&self.signer()?)?;
-        // A renewed certificate records when its holder was first certified, so that renewing cannot evade a
-        // revocation.
+        // A renewal records when its holder was first certified, so that renewing cannot evade a revocation.
         let certificate = to_pem_with_held_since(&certificate, &request, &self.key)?;
         Ok(format!("{certificate}{}", self.certificate_pem))
     }

@@ -90,7 +90,6 @@ impl AdminState {
 pub struct Provenance {
     /// The caller, as named in their certificate.
     pub author: String,
-    /// The author's description. May be empty.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub comment: String,
     /// The creation time, in Unix milliseconds by the clock of the leader that wrote the document.
