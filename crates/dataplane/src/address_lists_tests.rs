@@ -1,7 +1,9 @@
+//! Tests of address list files. A suspicious update is *held back*: the old list stays in effect until it is approved.
 use hafleet_model::spec;
 
 use super::*;
 
+/// The argument of `approve`. Only a forced approval accepts a *lockout* entry, such as one that denies all clients.
 const FORCE: bool = true;
 const NO_FORCE: bool = false;
 

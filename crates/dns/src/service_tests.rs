@@ -1,7 +1,9 @@
+//! Tests of `select_nodes(nodes, previously_published, min_published)`, which chooses the nodes to publish in DNS.
 use proptest::prelude::*;
 
 use super::*;
 
+/// Returns a healthy node. The leader probes a node only if its agent reports no current HAProxy status.
 fn healthy() -> NodeObservation {
     NodeObservation {
         addresses: BTreeMap::new(),

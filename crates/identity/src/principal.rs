@@ -30,7 +30,6 @@ pub enum Role {
 impl Role {
     pub const ALL: [Self; 3] = [Self::Viewer, Self::Operator, Self::Admin];
 
-    /// Returns the name used in certificates and status output.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Viewer => "viewer",

@@ -132,14 +132,13 @@ fn canary_loses_no_requests_under_crashes_and_partitions() {
         assert_only_canary_changed_for(Duration::from_secs(1));
         assert_eq!(served_marker(&fleet, canary), candidate, "round {round}");
 
-        // A spec from bob replaces both the spec and the candidate. The end of the test checks that no write became a
-        // conflict.
+        // A spec from bob replaces both the spec and the candidate. No write may become a conflict (checked at the
+        // end).
         let next = format!("next-{round}");
         let bob = fleet.client_as("bob", &fleet.node_numbers());
         let applied = bob.apply(&fleet.spec(&next), &["--wait", "60s"]);
         let applied = applied.expect_code(0);
-        // The leader warns bob that he replaced the canary of ada, the default user. Release 0.3.0 words the warning
-        // differently.
+        // The leader's warning names ada, the default user, who started the canary. Release 0.3.0 words it differently.
         let names_author = applied.stderr.contains("the canary of ada (admin)")
             || (fleet.wait_leader() == old_version_node
                 && applied.stderr.contains("what ada (admin) tried"));

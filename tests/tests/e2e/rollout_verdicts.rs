@@ -57,11 +57,11 @@ fn start_load(fleet: &Fleet, nodes: &[usize]) -> Load {
     let rate_per_node = 60;
     let rate = rate_per_node * u32::try_from(nodes.len()).unwrap();
     let load = Load::start(fleet.outside(), LoadPlan { targets, rate });
-    let query = "sum(lbs.map(lb, sum(lb.backends.map(b, b.stot))))";
+    let total_sessions_query = "sum(lbs.map(lb, sum(lb.backends.map(b, b.stot))))";
     wait_until("the nodes have served requests", FLEET_TIMEOUT, || {
         let served = fleet
             .client()
-            .run(&["query", query])
+            .run(&["query", total_sessions_query])
             .stdout
             .trim()
             .parse::<f64>();
@@ -209,6 +209,7 @@ fn single_node_commits_immediately_and_rolls_back_automatically() {
             .client()
             .apply(&spec_with_rollout("", FAIL_WITH_503), &[]),
     );
+    // `taken_back` is the last rolled-back change, and `harmful` means that it caused a regression.
     wait_until("the change is rolled back", FLEET_TIMEOUT, || {
         rollout(&fleet).taken_back.is_some_and(|last| last.harmful)
     });

@@ -10,7 +10,6 @@ use super::exposition::FamilyFilter;
 /// A value of the `scope` parameter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Scope {
-    /// Process-wide metrics.
     Global,
     /// Frontends, backends, servers or listeners.
     Rows(RowKind),

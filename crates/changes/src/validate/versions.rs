@@ -79,9 +79,8 @@ impl Validator {
         Ok(report)
     }
 
-    /// Validates `spec` on one node of each version other than that of `checked_node`. Only counted (voting) members
-    /// are asked. Agents that predate rollouts would forward the request or fail to parse the spec, so they are
-    /// skipped.
+    /// Validates `spec` on one voting member of each version other than that of `checked_node`. Agents that predate
+    /// rollouts are skipped, because they would forward the request or fail to parse the spec.
     async fn check_other_versions(&self, checked_node: &NodeId, spec: &str) -> Vec<VersionCheck> {
         let view = self.fleet.view();
         let checked_version = view.member(checked_node).and_then(effective_version);

@@ -19,7 +19,6 @@ use crate::progress::Progress;
 /// The minimum timeout of `LeaveFleet`. A leadership handover can take longer than the default RPC timeout.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Drains a node and then removes it from the fleet.
 pub(crate) async fn leave(
     args: &LeaveArgs,
     target: &Target,
@@ -35,6 +34,7 @@ pub(crate) async fn leave(
     let id: NodeId = node.id.parse().map_err(Failure::invalid)?;
     args.consent
         .confirm(describe_impact(&id, &detail, args), printer)?;
+    // A witness only votes and serves no traffic, so it needs no drain.
     if !args.now && !node.witness {
         drain(&mut client, &id, args).await?;
     }

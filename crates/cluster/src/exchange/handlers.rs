@@ -80,6 +80,7 @@ pub fn store(
     }
     check_term(documents, term)?;
     let (kind, revision_id) = (document.kind(), document.revision_id());
+    // The leader may know more ancestors than it sent, so a revision missing from `ancestry` is not yet a conflict.
     let is_longest_available_ancestry = false;
     let adopted = documents.with_promise((id, term), || {
         match fleet_ids_differ(documents.effective_fleet_id(), fleet_id) {

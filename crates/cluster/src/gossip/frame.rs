@@ -124,7 +124,6 @@ impl FrameRules {
         self.local_version.fetch_max(version, Ordering::SeqCst);
     }
 
-    /// Returns a newer generation of this node, if a peer has reported one.
     pub(crate) fn newer_generation(&self) -> Option<u64> {
         Some(self.newer_generation.load(Ordering::SeqCst))
             .filter(|generation| *generation > self.generation)
@@ -159,7 +158,6 @@ impl FrameRules {
         result
     }
 
-    /// Checks each part of the frame, then deserializes it with chitchat.
     fn decode(&self, bytes: &[u8]) -> Result<ChitchatMessage, FrameError> {
         if bytes.len() > MAX_FRAME_LEN {
             return Err(FrameError::TooLarge { len: bytes.len() });

@@ -121,10 +121,9 @@ impl NameState {
             .push(UnconfirmedWrite { base, next });
     }
 
-    /// Records an applied write.
-    ///
-    /// `next` is `None` if the write *released* the name by deleting its ownership record. `sets` are the resulting
-    /// record sets, or `None` if the write changed only the ownership record and left undesired sets in place.
+    /// Records an applied write. `next` is `None` if the write *released* the name by deleting its ownership record.
+    /// `sets` are the resulting record sets, or `None` if the write changed only the ownership record and left
+    /// undesired sets in place.
     pub(super) fn record_write(
         &mut self,
         next: Option<Ownership>,
@@ -241,7 +240,8 @@ impl NameState {
         }
     }
 
-    /// Returns when a read can first show that the last writer's lease has expired, after `lease_ttl` without a change.
+    /// Returns when a read can first show that the last writer has lost its *lease* on the name. The lease expires once
+    /// the ownership record has been unchanged for `lease_ttl`.
     pub(super) fn lease_expiry(&self, lease_ttl: Duration) -> Option<Instant> {
         self.observed_since.map(|since| since + lease_ttl)
     }

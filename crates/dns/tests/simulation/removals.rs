@@ -10,8 +10,7 @@ use crate::fixtures::{id, node, nodes, publication, publication_input, published
 use crate::rounds::{Harness, held_back, status_of, with_dead_node};
 use crate::zone::REJECTED_ADDRESS;
 
-/// Returns an input with 120 nodes and only the name `each.test`, which has one record set per node (multivalue
-/// routing).
+/// Returns an input with 120 nodes and only the name `each.test`, which has one record set per node.
 fn large_fleet() -> PublicationInput {
     let mut input = publication_input("a", 1);
     input.nodes = nodes(&[true; 120]);

@@ -76,7 +76,7 @@ pub(super) fn convert_defaults<'t>(
     context: &DefaultsContext,
 ) -> Map<String, Value> {
     let (mut fields, mut raw, mut timeouts) = (Map::new(), RawLines::default(), Map::new());
-    let mut unset_options: Vec<_> = DEFAULT_OPTIONS.to_vec();
+    let mut unmentioned_options: Vec<_> = DEFAULT_OPTIONS.to_vec();
     let (mut mode, mut has_log_line) = ("tcp".to_owned(), false);
     for line in lines {
         let words = split_literal(line);
@@ -85,7 +85,7 @@ pub(super) fn convert_defaults<'t>(
             ["maxconn", number] if try_set_maxconn(number, &mut fields) => {}
             ["timeout", name, duration] if try_set_timeout(name, duration, &mut timeouts) => {}
             ["option", name] if DEFAULT_OPTIONS.contains(name) => {
-                unset_options.retain(|option| option != name);
+                unmentioned_options.retain(|option| option != name);
             }
             // hafleet always sets this option.
             ["option", "idle-close-on-response"] => {}
@@ -93,7 +93,7 @@ pub(super) fn convert_defaults<'t>(
             ["default-server", ..] if !context.has_raw_dependents => {}
             words => {
                 if let ["option", name, ..] | ["no", "option", name, ..] = words {
-                    unset_options.retain(|option| option != name);
+                    unmentioned_options.retain(|option| option != name);
                 }
                 has_log_line |= matches!(words, ["log", ..] | ["no", "log", ..]);
                 raw.keep(line);
@@ -102,7 +102,8 @@ pub(super) fn convert_defaults<'t>(
         }
         raw.discard_comments();
     }
-    for option in unset_options {
+    // Undo hafleet's defaults (these options, logging and `mode http`) where the original did not have them.
+    for option in unmentioned_options {
         raw.add(format!("no option {option}"));
     }
     if context.has_global_log && !has_log_line {

@@ -43,7 +43,7 @@ impl TextServer {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TextBackend {
-    /// Whether servers can be added and removed at runtime.
+    /// Whether servers can be added and removed at runtime, which needs a dynamic algorithm and no cookies.
     pub is_dynamic: bool,
     /// Whether weights can be changed at runtime.
     pub is_weighted: bool,
@@ -129,8 +129,9 @@ fn server_templates(text: &str) -> Vec<(&str, &str)> {
     templates
 }
 
-/// Removes the `server-template` slots without an address from `show stat` output, because they are placeholders rather
-/// than servers (Configuration Manual, section 4.2). `read_config` is called only if needed.
+/// Removes empty *slots* from `show stat` output. A `server-template` line creates numbered servers, its slots, which
+/// are mere placeholders until they get an address (Configuration Manual, section 4.2). `read_config` is called only if
+/// needed.
 pub fn without_empty_slots(statistics: String, read_config: impl FnOnce() -> String) -> String {
     const NO_ADDRESS: &str = ",MAINT (resolution),";
     if !statistics.contains(NO_ADDRESS) {

@@ -149,6 +149,7 @@ fn with_port_owner(mut diagnostic: Diagnostic) -> Diagnostic {
     if !diagnostic.message.contains("Address already in use") {
         return diagnostic;
     }
+    // HAProxy's message ends with the address in brackets, such as `[0.0.0.0:80]`.
     let port = diagnostic
         .message
         .rsplit_once(']')

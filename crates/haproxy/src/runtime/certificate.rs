@@ -179,7 +179,6 @@ fn field_value(reply: &str, label: &str) -> Option<String> {
     reply.lines().find_map(value)
 }
 
-/// Returns the DNS subject alternative names in `reply`, or the common name if there are none.
 fn host_names(reply: &str) -> Vec<String> {
     let alt_names = field_value(reply, "Subject Alternative Name:").unwrap_or_default();
     let alt_names = alt_names.split(", ");

@@ -45,6 +45,7 @@ async fn reconcile(proxy: &mut Proxy, client_timeout_secs: u16, sequence: u64) -
 fn manual_state_set_without_agent_persists_until_cleared() {
     sandboxed(async || {
         let home = Home::new();
+        // Each reload starts a process with the next generation number, and with its own runtime socket.
         let socket = |generation: u64| {
             RuntimeSocket::new(home.path().join(format!("run/haproxy-{generation}.sock")))
         };

@@ -1,3 +1,4 @@
+//! Tests of *sealing*: a fleet key encrypts the text, and is itself encrypted with each recipient's node key.
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 
@@ -98,11 +99,11 @@ fn encryption_is_randomised() {
 fn keyring_persists_across_restarts() {
     let directory = tempfile::tempdir().unwrap();
     let key = FleetKey::generate().unwrap();
-    let mut ring = open_keyring(directory.path());
-    assert!(ring.insert(key.clone()).unwrap());
-    assert!(!ring.insert(key.clone()).unwrap());
+    let mut keyring = open_keyring(directory.path());
+    assert!(keyring.insert(key.clone()).unwrap());
+    assert!(!keyring.insert(key.clone()).unwrap());
     let reopened = open_keyring(directory.path());
-    assert_eq!(reopened.recipient(), ring.recipient());
+    assert_eq!(reopened.recipient(), keyring.recipient());
     assert_eq!(reopened.get(&key.id()).unwrap().id(), key.id());
     for file in ["node.key", "fleet-keys.json"] {
         let mode = fs::metadata(directory.path().join(file)).unwrap();

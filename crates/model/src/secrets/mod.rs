@@ -78,6 +78,7 @@ pub struct Secrets {
 }
 
 #[derive(Serialize, Deserialize)]
+/// The stored format. `T` is `String` for parsing and `&str` for serializing.
 struct Body<T> {
     version: u32,
     certificates: BTreeMap<String, Entry<T>>,
@@ -105,6 +106,7 @@ impl Secrets {
             serde_json::from_str(body).map_err(|error| redact_error(&error))?;
         let mut secrets = Self::default();
         for (name, entry) in body.certificates {
+            // Entries that are not certificates hold their own encoding in `pem`, and are recognised by parsing it.
             if let Some(key) = AccessKey::parse(&entry.pem) {
                 secrets.access_keys.insert(CertificateName::new(name)?, key);
                 continue;
@@ -243,12 +245,10 @@ impl Secrets {
         Ok(previous != self.acme)
     }
 
-    /// Removes an access key. Returns whether it existed.
     pub fn remove_access_key(&mut self, id: &CertificateName) -> bool {
         self.access_keys.remove(id).is_some()
     }
 
-    /// Removes a certificate. Returns whether it existed.
     pub fn remove(&mut self, name: &CertificateName) -> bool {
         self.certificates.remove(name).is_some()
     }

@@ -32,7 +32,6 @@ impl Network {
         self.0.contains(&address)
     }
 
-    /// Returns whether the networks have an address in common.
     pub fn overlaps(&self, other: &Self) -> bool {
         self.0.contains(&other.0.addr()) || other.0.contains(&self.0.addr())
     }

@@ -357,7 +357,6 @@ impl<'f> Fixture<'f> {
         self.client().run(&args).expect_code(0);
     }
 
-    /// Appends the backend `name`, defined by `text`, to the spec.
     pub(crate) fn add_backend<'s>(&'s self, name: &'static str, text: &str) -> Undo<'s> {
         let apply = || {
             let backends: String = self.extra_backends.borrow().values().cloned().collect();

@@ -19,6 +19,7 @@ const EXIT_FAILED: i32 = 1;
 const EXIT_INVALID: i32 = 2;
 const EXIT_REJECTED: i32 = 3;
 
+/// Gives the node its own intermediate CA (an `issuer`), with which it certifies joining nodes.
 fn add_intermediate_ca(settings: &mut AgentSettings, lifetime: &str) {
     let ca_directory = settings.identity_dir.with_file_name("authority");
     let output = Command::new(hafleet_binary())

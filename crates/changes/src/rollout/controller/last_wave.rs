@@ -33,10 +33,10 @@ pub(super) struct LastWave {
 }
 
 impl LastWave {
-    /// Starts monitoring the live nodes that run the candidate or follow the fleet's spec. A node that already fails to
-    /// apply another revision is left out, unless it runs the candidate.
+    /// Starts monitoring the live nodes that run the candidate (`tries` in their report) or follow the fleet's spec. A
+    /// node that already fails to apply another revision is left out, unless it runs the candidate.
     pub(super) fn new(view: &View, rollout: &Rollout, conclusion: Option<Conclusion>) -> Self {
-        let is_healthy = |member: &&Member| {
+        let is_monitored = |member: &&Member| {
             let report = &member.report;
             let runs_fleet_spec = !report.is_witness && report.own_configuration.is_none();
             let fails_on_other_revision = matches!(report.apply, ApplyState::Failed { revision, .. }
@@ -44,7 +44,7 @@ impl LastWave {
             let runs_candidate = report.tries.is_some_and(|canary| canary.runs);
             (runs_fleet_spec && !fails_on_other_revision) || runs_candidate
         };
-        let nodes = view.live().filter(is_healthy);
+        let nodes = view.live().filter(is_monitored);
         Self {
             candidate_digest: rollout.given,
             conclusion,
@@ -97,6 +97,7 @@ impl RolloutController {
             self.last_wave = None;
             return Ok(());
         };
+        // Discard the state of an earlier rollout. `given` is the digest of the candidate.
         self.last_wave
             .take_if(|wave| wave.candidate_digest != rollout.given);
         let new_wave = || LastWave::new(&self.view.borrow(), &rollout, None);
@@ -127,11 +128,11 @@ impl RolloutController {
         };
         // Roll back after any failure. Otherwise complete the rollout once the analyses have a conclusion.
         let failure = wave.check_processes(&self.rollouts, revision).await;
-        let (elapsed, settle) = (wave.started_at.elapsed(), plan.rules.settle.duration());
+        let (elapsed, min_analysis_time) = (wave.started_at.elapsed(), plan.rules.settle.duration());
         let conclusion = match rollouts.assess_revision(revision, &plan.accept) {
             Assessment::Done(conclusion) => Some(conclusion),
             Assessment::Pending(reason) => {
-                (elapsed >= settle + GRACE_PERIOD).then(|| Conclusion::inconclusive(reason))
+                (elapsed >= min_analysis_time + GRACE_PERIOD).then(|| Conclusion::inconclusive(reason))
             }
         };
         let failed_conclusion = conclusion
@@ -145,7 +146,7 @@ impl RolloutController {
                 rollouts.revert(&rollout, &author, reason).await?;
                 RolloutEnding::Failed(reason.clone())
             }
-            (None, Some(conclusion)) if elapsed >= settle || rollout.skipped_canary() => {
+            (None, Some(conclusion)) if elapsed >= min_analysis_time || rollout.skipped_canary() => {
                 RolloutEnding::Completed(conclusion)
             }
             (None, _) => return Ok(()),

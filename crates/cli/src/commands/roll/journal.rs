@@ -202,7 +202,6 @@ mod tests {
             .unwrap_err()
             .to_string();
         assert!(message.contains("no roll of app to resume"), "{message}");
-        // An open journal is locked.
         let mut journal = open(home.path(), ResumeMode::New).unwrap();
         journal
             .update(|record| record.done.push("s1".into()))
