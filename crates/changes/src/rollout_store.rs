@@ -21,8 +21,7 @@ use hafleet_model::spec::Diagnostic;
 use hafleet_model::{Attachments, Digest, Document, NodeId, Overrides, Revision, RevisionId};
 use hafleet_state::{Author, Fleet, OverridesUpdate, now_ms, write_failure};
 
-/// How the last wave ended. Every variant except `Completed` is recorded as a rollback, with the `String` as its
-/// reason.
+/// How the last wave ended. All variants but `Completed` record a rollback, with the `String` as its reason.
 #[derive(Debug, Clone)]
 pub(crate) enum RolloutEnding {
     /// The spec remains in place, with this verdict for the last wave.

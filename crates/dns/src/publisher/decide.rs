@@ -372,9 +372,8 @@ impl DecisionContext<'_> {
         }
     }
 
-    /// Chooses between all `changes` and `removals`, which only remove addresses, and returns `true` with the latter.
-    /// It chooses `removals` if no other change is possible or a recent change was rejected, unless they were rejected
-    /// too.
+    /// Returns `(removals, true)` if no other change is possible or the provider recently rejected a change, unless it
+    /// also rejected the removals. Otherwise returns `(changes, false)`. `removals` only remove addresses.
     fn prioritize_removals(
         &self,
         state: &NameState,

@@ -1,5 +1,5 @@
-//! Tests of [`WriterClock`] under clock skew, late delivery and restarts. Overrides expire by this clock, which
-//! estimates the time of the leader that wrote them. A *checkpoint* saves its reading (`shown_ms`) for a restart.
+//! Tests of [`WriterClock`] under clock skew, late delivery and restarts. Overrides expire by this clock, which follows
+//! the leader that wrote them. A *checkpoint* saves its reading (`shown_ms`) for a restart. Times are in ms.
 
 use hafleet_model::{Digest, DocumentKind, Header, Revision, Term};
 
