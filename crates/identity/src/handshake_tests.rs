@@ -30,7 +30,6 @@ pub(crate) fn node(name: &str) -> Principal {
     Principal::Node(NodeId::new(name).unwrap())
 }
 
-/// Returns the admin user `ada`.
 pub(crate) fn ada() -> Principal {
     Principal::User {
         name: UserName::new("ada").unwrap(),

@@ -132,8 +132,7 @@ fn canary_loses_no_requests_under_crashes_and_partitions() {
         assert_only_canary_changed_for(Duration::from_secs(1));
         assert_eq!(served_marker(&fleet, canary), candidate, "round {round}");
 
-        // A spec from bob replaces both the spec and the candidate. No write may become a conflict (checked at the
-        // end).
+        // A spec from bob replaces both the spec and the candidate. It must not be lost as a conflict (checked below).
         let next = format!("next-{round}");
         let bob = fleet.client_as("bob", &fleet.node_numbers());
         let applied = bob.apply(&fleet.spec(&next), &["--wait", "60s"]);

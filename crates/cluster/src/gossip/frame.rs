@@ -369,7 +369,6 @@ fn read<T: Deserializable>(input: &mut &[u8]) -> Result<T, FrameError> {
     T::deserialize(input).map_err(malformed)
 }
 
-/// Consumes and decompresses the blocks of a delta.
 fn read_blocks(input: &mut &[u8]) -> Result<Vec<u8>, FrameError> {
     let mut decompressed = Vec::new();
     loop {

@@ -129,9 +129,8 @@ fn server_templates(text: &str) -> Vec<(&str, &str)> {
     templates
 }
 
-/// Removes empty *slots* from `show stat` output. A `server-template` line creates numbered servers, its slots, which
-/// are mere placeholders until they get an address (Configuration Manual, section 4.2). `read_config` is called only if
-/// needed.
+/// Removes empty *slots* from `show stat` output: the numbered servers of a `server-template` line that have no
+/// address, and so are placeholders (Configuration Manual, section 4.2). `read_config` is called only if needed.
 pub fn without_empty_slots(statistics: String, read_config: impl FnOnce() -> String) -> String {
     const NO_ADDRESS: &str = ",MAINT (resolution),";
     if !statistics.contains(NO_ADDRESS) {

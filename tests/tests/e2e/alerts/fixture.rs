@@ -340,7 +340,6 @@ impl<'f> Fixture<'f> {
         self.fleet.wait_formed();
     }
 
-    /// Runs `command_line` in the network namespace of node `number`.
     pub(crate) fn run_on_node(&self, number: usize, command_line: &str) {
         let mut args = command_line.split(' ');
         let mut command = Command::new(args.next().unwrap_or_default());

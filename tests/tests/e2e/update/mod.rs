@@ -140,7 +140,6 @@ frontend web
         assert_eq!(self.served_ids().unwrap(), sorted(ids));
     }
 
-    /// Returns the sorted names of the files in the configuration directory.
     fn files(&self) -> Vec<String> {
         let entries = fs::read_dir(self.path("")).unwrap().flatten();
         let mut names: Vec<_> = entries

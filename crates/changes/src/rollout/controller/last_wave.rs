@@ -128,11 +128,11 @@ impl RolloutController {
         };
         // Roll back after any failure. Otherwise complete the rollout once the analyses have a conclusion.
         let failure = wave.check_processes(&self.rollouts, revision).await;
-        let (elapsed, min_analysis_time) = (wave.started_at.elapsed(), plan.rules.settle.duration());
+        let (elapsed, settle) = (wave.started_at.elapsed(), plan.rules.settle.duration());
         let conclusion = match rollouts.assess_revision(revision, &plan.accept) {
             Assessment::Done(conclusion) => Some(conclusion),
             Assessment::Pending(reason) => {
-                (elapsed >= min_analysis_time + GRACE_PERIOD).then(|| Conclusion::inconclusive(reason))
+                (elapsed >= settle + GRACE_PERIOD).then(|| Conclusion::inconclusive(reason))
             }
         };
         let failed_conclusion = conclusion
@@ -146,7 +146,7 @@ impl RolloutController {
                 rollouts.revert(&rollout, &author, reason).await?;
                 RolloutEnding::Failed(reason.clone())
             }
-            (None, Some(conclusion)) if elapsed >= min_analysis_time || rollout.skipped_canary() => {
+            (None, Some(conclusion)) if elapsed >= settle || rollout.skipped_canary() => {
                 RolloutEnding::Completed(conclusion)
             }
             (None, _) => return Ok(()),
