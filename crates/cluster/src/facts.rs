@@ -561,6 +561,7 @@ fn invalid_value(key: &str, reason: &str) -> FactsError {
     }
 }
 
+/// Encodes a value whose serialization cannot fail.
 fn json(value: &impl Serialize) -> String {
     serde_json::to_string(value).unwrap_or_default()
 }

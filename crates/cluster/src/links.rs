@@ -110,6 +110,7 @@ struct Link {
     stop: CancellationToken,
 }
 
+/// The retry state of the introductions to a peer that the gossip library does not know yet.
 #[derive(Debug, Clone, Copy)]
 struct Introduction {
     due: Instant,

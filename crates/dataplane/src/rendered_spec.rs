@@ -40,6 +40,7 @@ impl SpecOrigin {
         }
     }
 
+    /// Returns the permission that determines what HAProxy may read in the sandbox.
     fn permission(self) -> SpecPermission {
         match self {
             Self::Stored | Self::Untested => SpecPermission::Apply,

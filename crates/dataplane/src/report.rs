@@ -4,6 +4,7 @@ use hafleet_cluster::View;
 use hafleet_model::Revision;
 use hafleet_model::report::{ApplyState, CanaryState};
 
+/// The maximum length of an error in gossip.
 const MAX_REASON_BYTES: usize = 800;
 
 /// Returns `state` as it is gossiped. A local configuration or a rollout's candidate is applied under the placeholder

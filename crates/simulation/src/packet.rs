@@ -72,6 +72,7 @@ pub(crate) enum Response {
     Pushed(PushOutcome),
     Document(Box<Document>, Vec<RevisionId>),
     Conflicts(Vec<RevisionId>),
+    /// Whether the peer has the revocation list.
     Revocations(bool),
     Leader(Option<NodeId>),
 }

@@ -166,6 +166,7 @@ pub fn render(
     render_on(spec, node, HaproxyPlatform::default(), engine)
 }
 
+/// Like [`render`], but for `platform`.
 pub fn render_on(
     spec: &Spec,
     node: &NodeContext,
