@@ -15,7 +15,7 @@
 //! ```
 //!
 //! The key is stored before finalization, so a leader that fails never loses an issued certificate. Each attempt uses
-//! one CA. A failure starts a backoff for that certificate at that CA, so the next attempt uses the next CA in the list.
+//! one CA. A failure starts a backoff for that certificate at that CA, so the next attempt uses the next listed CA.
 
 mod certificate;
 mod checks;
