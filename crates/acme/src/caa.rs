@@ -95,10 +95,10 @@ fn evaluate(
     context: &CaaContext<'_>,
 ) -> Result<(), String> {
     let tagged = |tag: &str| {
-        let tagged = properties
+        let matching = properties
             .iter()
             .filter(|(property_tag, _)| property_tag == tag);
-        tagged.map(|(_, value)| value.as_str()).collect::<Vec<_>>()
+        matching.map(|(_, value)| value.as_str()).collect::<Vec<_>>()
     };
     let wildcard_values = tagged("issuewild");
     let (tag, values) = match is_wildcard && !wildcard_values.is_empty() {

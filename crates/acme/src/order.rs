@@ -1,7 +1,7 @@
 //! Places an ACME order and advances it to a certificate (RFC 8555, section 7.4).
 //!
-//! The CA keeps the state of an order. [`CaClient::advance_order`] reads that state and does whatever comes next, so any
-//! node that knows the order's URL and key can resume it.
+//! The CA keeps the state of an order. [`CaClient::advance_order`] reads that state and does whatever comes next, so
+//! any node that knows the order's URL and key can resume it.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -23,14 +23,14 @@ use crate::renewal_info::certificate_id;
 use crate::transport::CaResponse;
 use crate::validation::ChallengeRecord;
 
-/// How long a new order waits for the CA's response to the preceding one.
+/// How long a new order waits at the [`OrderGate`] for the CA's response to the preceding order.
 const GATE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long one call polls the CA before it returns [`OrderState::Waiting`].
 const POLL_TIMEOUT: Duration = Duration::from_secs(30);
 const FIRST_POLL_DELAY: Duration = Duration::from_millis(200);
 
-/// Sends new orders one at a time, and holds the error that stopped them. Without it, concurrent orders would all run
-/// into the same account limit.
+/// A lock under which new orders are sent one at a time. It holds the account-wide error, if any, that blocks further
+/// orders. Without it, concurrent orders would all run into the same account limit.
 pub(crate) type OrderGate = Arc<Mutex<Option<AcmeError>>>;
 
 /// An order that the CA has accepted.

@@ -117,7 +117,8 @@ struct Prober {
 }
 
 impl Prober {
-    /// Resolves and probes `name`. Returns the result, and the addresses that were probed.
+    /// Resolves and probes `name`. Returns the result, and the addresses that were probed. Cached addresses may be
+    /// outdated, so a failed probe is repeated if the authoritative servers return different ones.
     async fn check_name(&self, name: &str) -> (Probe, BTreeSet<IpAddr>) {
         let Some(cached) = self.resolver.addresses(name).await else {
             return (Probe::NoResponse, BTreeSet::new());
@@ -154,8 +155,8 @@ impl Prober {
                     Ok(Err(_)) | Err(_) => Probe::NoResponse,
                 }
             });
-        let worst = join_all(probes).await.into_iter().max();
-        worst.unwrap_or_else(|| Probe::Failed("the name has no A or AAAA record".to_owned()))
+        let most_significant = join_all(probes).await.into_iter().max();
+        most_significant.unwrap_or_else(|| Probe::Failed("the name has no A or AAAA record".to_owned()))
     }
 
     /// Requests the dummy token from `address`, and follows redirects as a CA does (RFC 8555, section 8.3).

@@ -117,7 +117,7 @@ pub(crate) fn deactivated_error(detail: &str) -> AcmeError {
     AcmeError::new(AcmeErrorKind::AccountDeactivated, message)
 }
 
-/// Replaces the CA's message about paused names, which is written for clients that do not handle pausing.
+/// Returns the error for names that the CA has *paused*: it rejects their orders until a user opens `link`.
 fn paused_error(link: &str) -> AcmeError {
     AcmeError {
         // `unpause_link` has checked the link, and truncating the message would break it.

@@ -89,7 +89,7 @@ fn sign_binding(binding: &AccountBinding, jwk: &Value, url: &str) -> Result<Valu
 
 /// Moves the account at `account_url` from `former_key` to the key of `session` (RFC 8555, section 7.3.5).
 ///
-/// Fails only if the rollover should be retried, because registering the new key would abandon the account.
+/// Fails on transient errors, so that the caller retries instead of abandoning the account for a new one.
 pub(crate) async fn roll_over_key(
     session: &Session,
     directory: &Directory,

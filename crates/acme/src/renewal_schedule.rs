@@ -56,8 +56,8 @@ impl Jitter {
     }
 }
 
-/// Returns when to renew a certificate if the CA suggests no window: up to 1% of the lifetime before a third is left, or
-/// before half of a short lifetime is left.
+/// Returns when to renew a certificate if the CA suggests no window. The time is up to 1% of the lifetime before the
+/// renewal deadline or, if the lifetime is short, before its midpoint.
 pub(crate) fn default_time(validity: Validity, jitter: Jitter) -> Timestamp {
     let lifetime = validity.lifetime();
     let end = match lifetime < SHORT_LIFETIME {
@@ -68,7 +68,7 @@ pub(crate) fn default_time(validity: Validity, jitter: Jitter) -> Timestamp {
     pick_time(RenewalWindow { start, end }, validity, jitter)
 }
 
-/// Returns a time in the CA's `window`, but no later than the renewal deadline.
+/// Returns a time in the CA's `window`, cut off at the renewal deadline. If nothing is left, returns the default time.
 pub(crate) fn suggested_time(
     validity: Validity,
     window: RenewalWindow,
@@ -93,14 +93,15 @@ pub(crate) fn suggested_time(
 /// Picks the start of one of the fleet's batches in `window`. A window that is too short for that gets an exact time.
 fn pick_time(window: RenewalWindow, validity: Validity, jitter: Jitter) -> Timestamp {
     let length = window.end.duration_since(window.start);
-    let interval = (validity.lifetime() / 200).min(MAX_BATCH_INTERVAL);
-    if length <= interval || interval.as_secs() == 0 {
+    let batch_interval = (validity.lifetime() / 200).min(MAX_BATCH_INTERVAL);
+    if length <= batch_interval || batch_interval.as_secs() == 0 {
         return window.start + length.mul_f64(jitter.certificate);
     }
-    // Leave room for rounding up.
-    let earliest = (window.start + (length - interval).mul_f64(jitter.certificate)).as_second() + 1;
-    let phase = interval.mul_f64(jitter.fleet).as_secs();
-    let rounded = earliest + (phase - earliest).rem_euclid(interval.as_secs());
+    // Batches start `phase` seconds after each multiple of the interval. `earliest` is rounded up to a whole second and
+    // then to the next batch, so it is picked at least one interval before the end of the window.
+    let earliest = (window.start + (length - batch_interval).mul_f64(jitter.certificate)).as_second() + 1;
+    let phase = batch_interval.mul_f64(jitter.fleet).as_secs();
+    let rounded = earliest + (phase - earliest).rem_euclid(batch_interval.as_secs());
     Timestamp::from_second(rounded).unwrap_or(window.start)
 }
 

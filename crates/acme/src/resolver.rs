@@ -27,7 +27,7 @@ impl Resolver {
         TokioResolver::builder_tokio().ok()?.build().ok().map(Self)
     }
 
-    /// Returns the target of the CNAME record at `name`, if the system's resolver or the authoritative servers have one.
+    /// Returns the target of the CNAME record at `name`, from the system's resolver or the authoritative servers.
     pub async fn find_cname(&self, name: &str) -> Option<String> {
         match self.cname(name).await {
             Some(target) => Some(target),

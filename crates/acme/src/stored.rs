@@ -42,8 +42,8 @@ impl fmt::Display for ReplacementReason {
 }
 
 impl StoredCertificate {
-    /// Returns the certificate `name`, or `None` if it is missing or unreadable. Parsing is skipped if `previous` is the
-    /// same certificate.
+    /// Returns the certificate `name`, or `None` if it is missing or unreadable. Parsing is skipped if `previous` is
+    /// the same certificate.
     pub fn read(secrets: &Secrets, name: &CertificateName, previous: Option<Self>) -> Option<Self> {
         let pem = secrets.get(name)?;
         let leaf = match previous.filter(|previous| previous.pem == *pem) {

@@ -202,7 +202,8 @@ pub(crate) fn challenge_type(challenge: Challenge) -> &'static str {
     }
 }
 
-/// Combines the errors of all failed challenges, if there are any.
+/// Combines the errors of all failed challenges, if there are any. The CA's internal errors say nothing about the
+/// names, so on their own they count as `Rejected` instead of `ChallengeFailed`.
 fn combine_problems(authorizations: &[Authorization]) -> Option<AcmeError> {
     let (mut failures, mut problem_types) = (Vec::new(), Vec::new());
     for authorization in authorizations {

@@ -1,4 +1,4 @@
-//! Fixtures for ACME tests that Pebble cannot serve, because they need a misbehaving CA, a shifted clock or a DNS cache.
+//! Fixtures for ACME tests that need more than the test CA Pebble: a misbehaving CA, a shifted clock or a DNS cache.
 
 mod fleet;
 mod http;

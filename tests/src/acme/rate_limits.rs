@@ -1,6 +1,6 @@
 //! The rate limits of Let's Encrypt, for the mock CA. Each is a token bucket that refills at a constant rate.
 //!
-//! The limit of 50 certificates per registered domain is omitted, because each name in a test stands for its own domain.
+//! The limit of 50 certificates per registered domain is omitted, because each test name stands for its own domain.
 
 use std::collections::BTreeMap;
 
@@ -38,6 +38,7 @@ impl Limit {
         let full_at = uses.fold(None, |full_at: Option<Timestamp>, at| {
             Some(full_at.unwrap_or(at).max(at) + self.interval)
         });
+        // The first token is back `burst - 1` intervals before the bucket is full.
         full_at.map(|full_at| full_at - self.interval * (self.burst - 1))
     }
 }

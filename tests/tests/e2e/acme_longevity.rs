@@ -20,7 +20,7 @@ const EARLIER_ORDERS: usize = 100;
 const HOUR: SignedDuration = SignedDuration::from_hours(1);
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Returns whether certificate `number` is one of the tenth that can never be issued.
+/// Returns whether certificate `number` can never be issued, which applies to every tenth certificate.
 fn is_broken(number: usize) -> bool {
     number.is_multiple_of(10)
 }
@@ -117,7 +117,7 @@ fn good_certificates_never_expire_despite_outage_limits_and_leader_changes() {
     );
 }
 
-/// Waits until the leader reports on all certificates, and `is_done` holds for each. It gets the number and status.
+/// Waits until the leader reports all certificates as idle, and `is_done` accepts each one's number and status.
 fn wait_orders(acme: &AcmeFleet, is_done: impl Fn(usize, &v1::CertificateOrder) -> bool) {
     wait_for(
         "the leader has processed all certificates",

@@ -144,6 +144,7 @@ fn assert_pebble_issues(acme: &AcmeFleet, fields: &str, sections: &str, server_n
             .ok_or_else(|| format!("{:?}", acme.orders()))
     });
     let mut records = acme.knot.txt_records().into_iter();
+    // hafleet's marker records for challenges contain `,for=`.
     assert_eq!(records.find(|record| record.contains(",for=")), None);
 }
 

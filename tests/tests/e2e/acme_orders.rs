@@ -292,6 +292,7 @@ fn leader_failure_wastes_no_certificate_and_leaves_no_txt_records() {
             );
         }
         previous_sha256 = wait_for("the next leader completes the order", FLEET_TIMEOUT, || {
+            // Query the next node, because the leader's agent is down.
             let client = fleet.client_for(leader % 3 + 1);
             let args = ["certificate", "list", "--output", "json"];
             let listed = client.run(&args);

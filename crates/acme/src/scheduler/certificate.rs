@@ -19,12 +19,13 @@ use crate::renewal_schedule::{DEFAULT_LIFETIME, Jitter, default_time, suggested_
 
 /// No certificate is renewed automatically before it is this old, however short its lifetime.
 const MIN_AGE: SignedDuration = SignedDuration::from_mins(1);
-/// The minimum age of a certificate that was itself an early renewal. This stops a CA that always suggests immediate
-/// renewal from causing a loop. Let's Encrypt allows one duplicate certificate per 34 hours.
+/// The minimum age at which to renew a certificate that was itself an early renewal. This stops a CA that always
+/// suggests immediate renewal from causing a loop. Let's Encrypt allows one duplicate certificate per 34 hours.
 const MIN_AGE_AFTER_EARLY_RENEWAL: SignedDuration = SignedDuration::from_hours(36);
 
 pub(super) struct ManagedCertificate {
     pub(super) name: CertificateName,
+    /// The spec entry, which is distinct from the ACME orders that are placed for it.
     pub(super) order: Arc<CertificateOrder>,
     pub(super) issuers: Vec<Issuer>,
     /// The parts of the spec that reference the certificate. Filled only while it is missing or failing.
@@ -37,7 +38,7 @@ pub(super) struct ManagedCertificate {
     pub(super) renewal_time: Option<Timestamp>,
     /// When a third of the stored certificate's lifetime is left.
     renewal_deadline: Option<Timestamp>,
-    /// The digest of the spec entry and its CAs, to compare with the one in the progress.
+    /// The digest of the spec entry and its CAs. If `progress.settings` differs, the entry has changed.
     settings: String,
     /// The part of this state that survives a leader change.
     pub(super) progress: OrderProgress,
@@ -94,8 +95,8 @@ impl ManagedCertificate {
         }
     }
 
-    /// Adopts the spec entry `order`. Any change ends the fleet's own backoffs, because it may have fixed their cause. A
-    /// CA's `Retry-After` applies until the names change.
+    /// Adopts the spec entry `order`. Any change ends the fleet's own backoffs, because it may have fixed their cause.
+    /// A CA's `Retry-After` applies until the names change.
     pub(super) fn set_order(
         &mut self,
         order: &CertificateOrder,
@@ -195,12 +196,13 @@ impl ManagedCertificate {
             let earliest = validity
                 .not_before
                 .saturating_add(MIN_AGE_AFTER_EARLY_RENEWAL);
+            // Apply the minimum age, but never postpone the renewal beyond the default time for it.
             time = time.max(earliest.map_or(default_time, |earliest| earliest.min(default_time)));
         }
         Some(time.max(validity.not_before.saturating_add(MIN_AGE).unwrap_or(time)))
     }
 
-    /// Returns the renewal time that the CA suggests. Until this leader has asked, it uses that of the previous leader.
+    /// Returns the renewal time that the CA suggests, or the previous leader's value until this leader has asked.
     fn suggested_time(&self) -> Option<Timestamp> {
         let validity = self.stored.as_ref()?.validity();
         let latest = self.renewal_info.latest.as_ref();

@@ -19,8 +19,8 @@ use crate::{AcmeError, AcmeErrorKind, CaSettings, Registration};
 /// The bounds of a CA's backoff. A longer `Retry-After` still applies.
 const MIN_DELAY: SignedDuration = SignedDuration::from_secs(10);
 const MAX_DELAY: SignedDuration = SignedDuration::from_hours(1);
-/// A short `Retry-After` sets the pace for this many consecutive failures. Each failure causes a write of the secrets,
-/// so the delay then grows as usual.
+/// After a `Retry-After`, the fleet's own delay stays at [`MIN_DELAY`] for this many consecutive failures. Each failure
+/// causes a write of the secrets, so the delay then grows as usual.
 const MAX_FAILURES_AT_CA_PACE: u32 = 3;
 
 /// A CA, together with the settings and the account through which the fleet uses it.
@@ -229,7 +229,7 @@ impl Connections {
         }
     }
 
-    /// Records what the result of an order task, a failure with `error` or a success, reveals about the CA.
+    /// Updates the CA's backoff and connection state after an order task. `error` is `None` if the task succeeded.
     pub(super) fn record_order(&mut self, ca: &Ca, error: Option<&AcmeError>, now: Timestamp) {
         use AcmeErrorKind::{AccountDeactivated, AccountUnknown, Unreachable};
         // Tasks that were already running when a backoff started neither end nor extend it.

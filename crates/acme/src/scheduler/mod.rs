@@ -40,8 +40,8 @@ pub use connections::Ca;
 pub use status::CertificateStatus;
 pub use task::{OrderOutcome, OrderStep, OrderTask, Task, TaskResult};
 
-/// The limit on concurrent order tasks. A task stops counting after [`SLOW_ORDER_AGE`], so that orders that wait for DNS
-/// or for the CA do not hold up the others.
+/// The limit on concurrent order tasks. A task stops counting after [`SLOW_ORDER_AGE`], so that orders that wait for
+/// DNS or for the CA do not hold up the others.
 const MAX_ACTIVE_ORDERS: usize = 8;
 const SLOW_ORDER_AGE: SignedDuration = SignedDuration::from_secs(5);
 /// The limit on the names in all running preflight checks. Each name needs a few sockets.
@@ -186,8 +186,7 @@ impl Scheduler {
         tasks
     }
 
-    /// Starts order tasks first come, first served. Orders that are already placed come first,
-    /// then urgent renewals.
+    /// Starts order tasks: first for placed orders, then for urgent renewals, and otherwise first come, first served.
     fn start_orders(&mut self, now: Timestamp) -> Vec<Task> {
         let running = self
             .certificates

@@ -1,7 +1,8 @@
 //! Chooses the next task for one certificate.
 //!
 //! The preflight check, the CAA check and the staging environment exist only to avoid failed validations, which CAs
-//! limit. Each of them can be wrong, so none can hold up an urgent renewal. Backoffs always apply.
+//! limit. Each of them can be wrong, so none can hold up an *urgent* renewal, where at most a third of the lifetime is
+//! left. Backoffs always apply.
 
 use std::sync::Arc;
 
@@ -17,12 +18,14 @@ use crate::renewal_schedule::FAILURES_AT_MAX_DELAY;
 const PREFLIGHT_GRACE_PERIOD: SignedDuration = SignedDuration::from_mins(10);
 /// The same for an urgent or expedited order. It only gives HAProxy time to apply a new spec or account key.
 const SHORT_PREFLIGHT_GRACE_PERIOD: SignedDuration = SignedDuration::from_secs(5);
+/// After the grace period, CAA records are ignored until this many orders have failed at the CA.
 const MAX_ORDERS_DESPITE_CAA: u32 = 2;
 /// After this many consecutive failures to reach a CA, its pending order is abandoned if another CA is available.
 pub(super) const FAILURES_BEFORE_FALLBACK: u32 = 2;
 
 impl ManagedCertificate {
-    /// Returns whether to run a preflight check now. Checks continue during a backoff, so that a fix is noticed.
+    /// Returns whether to run a preflight check now. The first check is repeated only if it or a validation has failed.
+    /// Checks continue during a backoff, so that a fix is noticed.
     pub(super) fn needs_preflight(&self, now: Timestamp) -> bool {
         let is_idle = self.running.is_none()
             && self.progress.pending.is_none()
@@ -202,7 +205,7 @@ impl ManagedCertificate {
         ends.chain(next_caa_check).max().filter(|end| *end > now)
     }
 
-    /// Lifts the backoffs for a user's request. A `Retry-After` is overridden only if no CA would be available otherwise.
+    /// Lifts the backoffs at a user's request. Overrides a `Retry-After` only if no CA would be available otherwise.
     pub(super) fn expedite(&mut self, connections: &mut Connections, revoke: bool, now: Timestamp) {
         self.is_expedited = true;
         self.skips_caa_check = !std::mem::take(&mut self.caa_failures).is_empty();
@@ -233,7 +236,7 @@ impl ManagedCertificate {
         }
     }
 
-    /// Returns whether only a new account, and therefore a new account key, can prevent an outage.
+    /// Returns whether a missing or urgent certificate has no available CA, and a CA has deactivated the account.
     pub(super) fn needs_new_account(&self, connections: &Connections, now: Timestamp) -> bool {
         let mut backoffs = self
             .issuers

@@ -16,8 +16,8 @@ use crate::{AcmeError, new_account};
 const MAX_BATCH_DELAY: SignedDuration = SignedDuration::from_secs(60);
 /// The same for a backoff, or a certificate for which users are waiting.
 const MAX_PRIORITY_BATCH_DELAY: SignedDuration = SignedDuration::from_secs(2);
-/// The minimum interval between automatic replacements of the account key. A CA that also deactivates the new account
-/// presumably means it.
+/// The minimum interval between automatic replacements of the account key. If a CA also deactivates the new account,
+/// further accounts are unlikely to help.
 const KEY_REPLACEMENT_INTERVAL: SignedDuration = SignedDuration::from_hours(7 * 24);
 
 /// The PEM delimiter that ends a certificate. The first certificate in a stored bundle is the leaf.
@@ -118,7 +118,7 @@ impl Scheduler {
             .map_err(AcmeError::local)
     }
 
-    /// Records that the result of [`Self::write_to`] has been stored. Call [`Self::sync`] with it before the next round.
+    /// Records that the secrets from [`Self::write_to`] are stored. Pass them to [`Self::sync`] before the next round.
     pub fn mark_written(&mut self) {
         self.saved = self.progress();
         self.unsaved_since = None;
@@ -143,8 +143,8 @@ impl Scheduler {
 }
 
 impl ManagedCertificate {
-    /// Returns whether an earlier release ordered the certificate, and did not record the request. Recording it now lets
-    /// the fleet notice a later change of the profile.
+    /// Returns whether an earlier release ordered the certificate, and did not record the request. Recording it now
+    /// lets the fleet notice a later change of the profile.
     fn has_incomplete_record(&self) -> bool {
         !self.needs_replacement && self.record().is_some_and(|record| record.request.is_none())
     }

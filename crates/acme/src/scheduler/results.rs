@@ -16,7 +16,7 @@ use crate::{AcmeError, AcmeErrorKind};
 
 /// How long a CA may take to complete an order.
 const ORDER_TIMEOUT: SignedDuration = SignedDuration::from_hours(4);
-/// The interval between polls of a slow order, if the CA requests none.
+/// The interval between polls of a slow order, unless the CA requests a longer one.
 const DEFAULT_POLL_INTERVAL: SignedDuration = SignedDuration::from_secs(30);
 /// Some CAs request a day between polls, although they finish within minutes.
 const MAX_POLL_INTERVAL: SignedDuration = SignedDuration::from_hours(1);
@@ -37,7 +37,7 @@ impl ManagedCertificate {
         self.preflight.record(outcome, now);
         let progress = &mut self.progress;
         let outcome = self.preflight.outcome.as_ref();
-        let Some(changed) = outcome.filter(|outcome| outcome.summary() != progress.preflight)
+        let Some(changed_outcome) = outcome.filter(|outcome| outcome.summary() != progress.preflight)
         else {
             return;
         };
@@ -45,7 +45,7 @@ impl ManagedCertificate {
         let backoffs = backoffs
             .filter(|backoff| backoff.cause == BackoffCause::Validation && backoff.until > now);
         let backoffs: Vec<_> = backoffs.collect();
-        let max_early_retries = match changed {
+        let max_early_retries = match changed_outcome {
             PreflightOutcome::Confirmed => MAX_EARLY_RETRIES,
             PreflightOutcome::Inconclusive { .. } => MAX_INCONCLUSIVE_RETRIES,
             PreflightOutcome::Failed(_) | PreflightOutcome::Unknown => return,
@@ -144,6 +144,7 @@ impl ManagedCertificate {
             return self.record_waiting(Some(leaf.not_before), &reason, now);
         }
         let stored = self.stored.as_ref().filter(|_| !self.needs_replacement);
+        // A renewal is early if it comes within the first third of the predecessor's lifetime.
         let is_early_renewal = stored.is_some_and(|stored| {
             let validity = stored.validity();
             now < validity.not_before + validity.lifetime() / 3
@@ -209,10 +210,10 @@ impl ManagedCertificate {
             && now.duration_since(pending.placed_at) <= ORDER_TIMEOUT
         {
             pending.failed_polls = pending.failed_polls.saturating_add(1);
-            let own_choice = now + retry_delay(pending.failed_polls, lifetime);
+            let backoff_end = now + retry_delay(pending.failed_polls, lifetime);
             let poll_at = error
                 .retry_after
-                .map_or(own_choice, |at| at.max(own_choice));
+                .map_or(backoff_end, |at| at.max(backoff_end));
             pending.poll_at = Some(poll_at);
             self.next_poll = Some((poll_at, error.message.clone()));
             if pending.failed_polls < FAILURES_BEFORE_FALLBACK {

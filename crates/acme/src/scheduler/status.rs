@@ -100,10 +100,10 @@ impl ManagedCertificate {
         connections: &'a Connections,
         now: Timestamp,
     ) -> Option<&'a OrderBackoff> {
-        let of_ca = connections
+        let ca_backoff = connections
             .active_backoff(&issuer.ca, now)
             .or(connections.connect_failure(&issuer.ca));
-        of_ca.or(self.progress.backoffs.get(issuer.directory()))
+        ca_backoff.or(self.progress.backoffs.get(issuer.directory()))
     }
 
     fn has_failed(&self, connections: &Connections, now: Timestamp) -> bool {

@@ -176,7 +176,7 @@ fn renewal_info_is_retried_soon_and_not_queried_after_expiry() {
 }
 
 #[test]
-fn late_name_is_issued_within_two_minutes_even_after_days() {
+fn certificate_is_issued_soon_after_dns_is_fixed_even_after_days() {
     // The name first has no address, or points to a parked address that does not respond. The fixed name passes the
     // check, or cannot be checked from inside.
     for before in [no_address(), inconclusive("parked")] {
@@ -251,6 +251,7 @@ fn slow_orders_do_not_hold_up_the_queue() {
         }
         started
     };
+    // The first round only connects and runs preflight checks. The second round fills all order slots.
     assert_eq!(
         [(); 3].map(|()| start_orders(&mut leader)),
         [0, MAX_ACTIVE_ORDERS, 0]

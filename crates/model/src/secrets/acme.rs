@@ -82,6 +82,7 @@ pub struct PendingRevocation {
     pub until: i64,
 }
 
+/// The JSON form of [`AcmeAccount`]. `T` is `String` for parsing and `&str` for encoding.
 #[derive(Serialize, Deserialize)]
 struct StoredEntry<T> {
     acme: StoredAccount<T>,
@@ -118,8 +119,8 @@ impl AcmeAccount {
 
     /// Switches to the key of `new`. Each registration keeps its previous key until the rollover with its CA completes.
     pub fn rotate_key(&mut self, new: Self) {
-        let accounts = self.registrations.values_mut();
-        for registration in accounts.filter(|registration| registration.account.is_some()) {
+        let registrations = self.registrations.values_mut();
+        for registration in registrations.filter(|registration| registration.account.is_some()) {
             registration
                 .former_key
                 .get_or_insert_with(|| self.key.clone());

@@ -29,6 +29,7 @@ pub const SCHEDULE: Schedule = Schedule::every_ms(20_000).backoff_ms(1_000, 60_0
 /// The interval between rounds while a certificate is due, so that checks and retries start on time.
 const BUSY_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The conditions that this controller reports: a certificate is missing, or its renewal is overdue.
 const CONDITIONS: &[NodeCondition] = &[NodeCondition::Uncertified, NodeCondition::Unrenewed];
 
 /// The delay before a failed confirmation of the term is repeated.
@@ -164,7 +165,7 @@ impl AcmeController {
             |name: &&String| spec.certificates.iter().any(|order| order.name() == **name);
         let result = match names.iter().find(|name| !is_ordered(name)) {
             Some(unknown) => Err(RenewError::UnknownCertificate(unknown.clone())),
-            // Store the request before the order starts, or the stored flag could trigger a second order for it.
+            // Store the request first. If the order started earlier, the stored request could trigger a second order.
             None => self.store_renewal_request(&names, revoke, author).await,
         };
         if result.is_ok() {
@@ -233,7 +234,7 @@ impl LeaderTask for AcmeController {
             Err(error) => return Outcome::Failed(error.to_string()),
         };
         let state = self.term_state.take().filter(|state| state.term == term);
-        // The first round of a term deletes the challenge records of earlier leaders (invariant I21).
+        // A new `TermState` deletes the challenge records of earlier leaders, which needs a confirmed term (I21).
         let needs_quorum = !loaded.spec.certificates.is_empty();
         if needs_quorum && self.confirmed != Some(term) {
             if !self.cluster.confirm_term(term).await {

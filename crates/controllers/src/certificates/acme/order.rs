@@ -77,8 +77,8 @@ impl OrderJob {
         })
     }
 
-    /// Tries the validation in a staging environment. Only a failed challenge predicts a failure in production. Outages,
-    /// and CAA records that name the production account, do not.
+    /// Tries the validation in a staging environment. Only a failed challenge predicts a failure in production.
+    /// Outages, and CAA records that name the production account, do not.
     async fn validate_on_staging(&self, staging: &CaClient) -> Result<(), AcmeError> {
         let validation = async {
             let url = staging

@@ -18,7 +18,7 @@ use super::order::OrderJob;
 use super::zones::ChallengeZones;
 use crate::certificates::writer::CertificateWriter;
 
-/// Orders wait for their first preflight check, and checks share a limit, so none may run for long.
+/// The timeout of a preflight check. A slow check delays its order, and the checks that are queued behind it.
 const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The result of a background task.
@@ -53,16 +53,16 @@ impl TermState {
         zones: ChallengeZones,
         writer: CertificateWriter,
     ) -> Self {
-        let (zones, mut running, mut started) = (Arc::new(zones), JoinSet::new(), Vec::new());
+        let (zones, mut running, mut swept_zones) = (Arc::new(zones), JoinSet::new(), Vec::new());
         for zone in spec
             .certificates
             .iter()
             .flat_map(|order| spec.challenge_zones(order))
         {
-            if started.contains(&zone) {
+            if swept_zones.contains(&zone) {
                 continue;
             }
-            started.push(zone.clone());
+            swept_zones.push(zone.clone());
             let zones = Arc::clone(&zones);
             running.spawn(async move {
                 zones.sweep(&zone).await;

@@ -45,8 +45,8 @@ pub(super) struct ChallengeZones {
     owner: ChallengeOwner,
     /// Each zone is opened under its own lock, so that an unreachable zone does not delay the others.
     open: Mutex<HashMap<String, Arc<OnceCell<Arc<OpenZone>>>>>,
-    /// Whether each zone has been swept, by its provider's ID. A spec can name a zone in two ways, and a second sweep
-    /// would delete the records of running orders.
+    /// Whether each zone has been *swept* (cleared of earlier leaders' records), by its ID at the provider. A spec can
+    /// name a zone in two ways, and a second sweep would delete the records of running orders.
     swept: Mutex<HashMap<String, Arc<OnceCell<()>>>>,
     route53_writers: Arc<Semaphore>,
     published: Mutex<BTreeMap<CertificateName, RecordsByZone>>,
@@ -64,7 +64,7 @@ impl ChallengeZones {
         }
     }
 
-    /// Removes the challenge records of earlier leaders from `zone`. After a failure, the zone's first order does so.
+    /// Opens `zone`, which removes earlier leaders' challenge records. If that fails, the zone's first order retries.
     pub(super) async fn sweep(&self, zone: &WritableZone) {
         if let Err(error) = self.get_or_open(zone).await {
             tracing::warn!(
@@ -123,7 +123,7 @@ impl ChallengeZones {
             let values = digests.entry(record_name(&record.domain)).or_default();
             values.insert(record.value.clone());
         }
-        // The kind lets the scheduler retry as soon as the preflight check sees a fix.
+        // With `ChallengeFailed`, the scheduler retries as soon as the preflight check sees a fix.
         let by_zone = self.group_by_zone(digests, writable).await;
         let by_zone =
             by_zone.map_err(|reason| AcmeError::new(AcmeErrorKind::ChallengeFailed, reason))?;
@@ -236,8 +236,8 @@ impl ChallengeZones {
         Err(format!("the CNAME records at {name} form a loop"))
     }
 
-    /// Returns the first of the `writable` zones that contains `name`. Fails if there is none, but a zone that could not be
-    /// opened might contain it.
+    /// Returns the first of the `writable` zones that contains `name`. If none does, fails if a zone that might contain
+    /// the name could not be opened, and otherwise returns `None`.
     async fn zone_containing(
         &self,
         name: &str,
@@ -272,7 +272,7 @@ impl ChallengeZones {
             self.owner.clone(),
         )
         .await?;
-        let swept = Arc::clone(self.swept.lock().entry(client.id().to_owned()).or_default());
+        let sweep_once = Arc::clone(self.swept.lock().entry(client.id().to_owned()).or_default());
         let sweep = async || {
             let swept = client.sweep(&BTreeSet::new()).await?;
             if swept > 0 {
@@ -284,7 +284,7 @@ impl ChallengeZones {
             }
             Ok::<_, ChallengeError>(())
         };
-        swept.get_or_try_init(sweep).await?;
+        sweep_once.get_or_try_init(sweep).await?;
         let apex = match zone.name() {
             Some(name) => name,
             None => client.read_apex().await?,
