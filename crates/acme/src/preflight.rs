@@ -156,7 +156,8 @@ impl Prober {
                 }
             });
         let most_significant = join_all(probes).await.into_iter().max();
-        most_significant.unwrap_or_else(|| Probe::Failed("the name has no A or AAAA record".to_owned()))
+        most_significant
+            .unwrap_or_else(|| Probe::Failed("the name has no A or AAAA record".to_owned()))
     }
 
     /// Requests the dummy token from `address`, and follows redirects as a CA does (RFC 8555, section 8.3).

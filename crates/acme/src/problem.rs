@@ -118,6 +118,7 @@ pub(crate) fn deactivated_error(detail: &str) -> AcmeError {
 }
 
 /// Returns the error for names that the CA has *paused*: it rejects their orders until a user opens `link`.
+/// It replaces the CA's message, which is written for clients that do not handle pausing.
 fn paused_error(link: &str) -> AcmeError {
     AcmeError {
         // `unpause_link` has checked the link, and truncating the message would break it.

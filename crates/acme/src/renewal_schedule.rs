@@ -99,7 +99,8 @@ fn pick_time(window: RenewalWindow, validity: Validity, jitter: Jitter) -> Times
     }
     // Batches start `phase` seconds after each multiple of the interval. `earliest` is rounded up to a whole second and
     // then to the next batch, so it is picked at least one interval before the end of the window.
-    let earliest = (window.start + (length - batch_interval).mul_f64(jitter.certificate)).as_second() + 1;
+    let earliest =
+        (window.start + (length - batch_interval).mul_f64(jitter.certificate)).as_second() + 1;
     let phase = batch_interval.mul_f64(jitter.fleet).as_secs();
     let rounded = earliest + (phase - earliest).rem_euclid(batch_interval.as_secs());
     Timestamp::from_second(rounded).unwrap_or(window.start)

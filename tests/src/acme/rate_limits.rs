@@ -1,6 +1,6 @@
 //! The rate limits of Let's Encrypt, for the mock CA. Each is a token bucket that refills at a constant rate.
 //!
-//! The limit of 50 certificates per registered domain is omitted, because each test name stands for its own domain.
+//! The limit of 50 certificates per registered domain is omitted, because each name in a test stands for a domain.
 
 use std::collections::BTreeMap;
 

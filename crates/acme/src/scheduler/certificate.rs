@@ -196,7 +196,7 @@ impl ManagedCertificate {
             let earliest = validity
                 .not_before
                 .saturating_add(MIN_AGE_AFTER_EARLY_RENEWAL);
-            // Apply the minimum age, but never postpone the renewal beyond the default time for it.
+            // The minimum age never postpones the renewal beyond the default time.
             time = time.max(earliest.map_or(default_time, |earliest| earliest.min(default_time)));
         }
         Some(time.max(validity.not_before.saturating_add(MIN_AGE).unwrap_or(time)))

@@ -37,7 +37,8 @@ impl ManagedCertificate {
         self.preflight.record(outcome, now);
         let progress = &mut self.progress;
         let outcome = self.preflight.outcome.as_ref();
-        let Some(changed_outcome) = outcome.filter(|outcome| outcome.summary() != progress.preflight)
+        let Some(changed_outcome) =
+            outcome.filter(|outcome| outcome.summary() != progress.preflight)
         else {
             return;
         };
