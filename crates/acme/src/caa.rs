@@ -98,7 +98,9 @@ fn evaluate(
         let matching = properties
             .iter()
             .filter(|(property_tag, _)| property_tag == tag);
-        matching.map(|(_, value)| value.as_str()).collect::<Vec<_>>()
+        matching
+            .map(|(_, value)| value.as_str())
+            .collect::<Vec<_>>()
     };
     let wildcard_values = tagged("issuewild");
     let (tag, values) = match is_wildcard && !wildcard_values.is_empty() {

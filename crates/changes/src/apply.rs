@@ -158,7 +158,9 @@ impl Changes {
                     rollouts.start(text, origin, expected, *new_rollout).await?;
                 if let Some(previous_rollout) = previous_rollout {
                     let ending = RolloutEnding::interrupted_by(author);
-                    store.interrupt_last_wave(&previous_rollout, author, &ending).await;
+                    store
+                        .interrupt_last_wave(&previous_rollout, author, &ending)
+                        .await;
                 }
                 return staged_response(
                     &current,

@@ -75,9 +75,13 @@ pub enum Role {
     Follower(NodeId, Term),
     /// No leader is known yet, or this node is about to claim or resume leadership. This is broader than `is_settling`,
     /// which only means that a node has recently started or stalled.
-    Settling { reason: &'static str },
+    Settling {
+        reason: &'static str,
+    },
     /// No leader is known, and this node is ineligible.
-    Unfit { reason: String },
+    Unfit {
+        reason: String,
+    },
 }
 
 /// The action that the caller must take after an election step.

@@ -89,8 +89,7 @@ pub(crate) fn carry_over(
         let applied_options = options_by_backend
             .entry(&server.backend)
             .or_insert_with(|| applied.servers.forms(&server.backend));
-        let has_same_check =
-            applied.checks.get(backend) == desired_checks.get(backend);
+        let has_same_check = applied.checks.get(backend) == desired_checks.get(backend);
         let has_same_options = applied_options.get(name) == Some(&&*server.fixed_options);
         if !has_same_check || !has_same_options || !columns.matches_server(&row, server) {
             continue;

@@ -322,7 +322,10 @@ impl Canary {
         }
         // The retry must last long enough for a new alarm to confirm the last one.
         let window_seconds = self.alarms.last().map_or(0.0, |alarm| alarm.window_seconds);
-        self.rules.min_duration = self.rules.min_duration.max(Duration::from_secs_f64(window_seconds));
+        self.rules.min_duration = self
+            .rules
+            .min_duration
+            .max(Duration::from_secs_f64(window_seconds));
         self.peers.totals = Interval::default();
         (self.suspension, self.is_finished) = (None, false);
         Some(CanaryAction::Retry)

@@ -175,7 +175,8 @@ impl Detector {
             self.total(),
             self.usual.fraction().min(PRIOR_ERROR_FRACTION),
         );
-        let has_recovered = (has_enough_requests && newest_requests.fraction() < incident_rate / 4.0)
+        let has_recovered = (has_enough_requests
+            && newest_requests.fraction() < incident_rate / 4.0)
             || (total.all >= WINDOW_REQUESTS && total.fraction() <= 1.5 * usual_rate);
         // Without requests, a backend's state is unknown. A frontend's missing route, however, is still missing.
         if has_recovered || (self.window.is_empty() && !policy.is_frontend) {

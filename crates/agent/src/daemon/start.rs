@@ -367,7 +367,8 @@ fn spawn_node_loops(tasks: &mut Tasks, config: &Config, api: &AdminApi, ports: P
     let host_monitor = HostMonitor::new(config, ports, renderer, unsupervised_vips.clone());
     tasks.spawn_loop(host_monitor, conditions::SCHEDULE);
     if !config.witness {
-        let vrrp_controller = VrrpController::new(fleet.clone(), &config.data_dir, unsupervised_vips);
+        let vrrp_controller =
+            VrrpController::new(fleet.clone(), &config.data_dir, unsupervised_vips);
         tasks.spawn_loop(vrrp_controller, vrrp::controller::SCHEDULE);
     }
     let clock_loop = ClockLoop::new(fleet.clone(), config.data_dir.clone());

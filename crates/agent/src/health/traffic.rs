@@ -179,8 +179,8 @@ impl TrafficTracker {
         drop(monitor);
         if let Some((reported_at, published)) = &self.last_published {
             let is_due = reported_at.elapsed() >= REPORT_INTERVAL;
-            let only_numbers_differ =
-                (&current.analysis, current.subjects()) == (&published.analysis, published.subjects());
+            let only_numbers_differ = (&current.analysis, current.subjects())
+                == (&published.analysis, published.subjects());
             if current == *published || (only_numbers_differ && !is_due) {
                 return;
             }

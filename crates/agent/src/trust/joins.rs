@@ -264,7 +264,9 @@ impl Enrollment {
         let requested_id = parse_node_id(&request.node_id)
             .map_err(|error| JoinError::InvalidRequest(error.to_string()))?;
         let (token_id, secret) = (&request.token_id, &request.secret);
-        let token = self.tokens.check(token_id, secret, requested_id.as_ref(), now)?;
+        let token = self
+            .tokens
+            .check(token_id, secret, requested_id.as_ref(), now)?;
         let revocations = self.credentials.revocations();
         if token.is_cancelled(&revocations) {
             return Err(JoinTokenError::Cancelled.into());

@@ -214,7 +214,8 @@ fn is_valid(token: &StoredToken, now: Timestamp) -> bool {
 }
 
 fn without_long_expired(tokens: &[StoredToken], now: Timestamp) -> Vec<StoredToken> {
-    let retention_start_ms = now.as_millisecond() - i64::try_from(RETENTION.as_millis()).unwrap_or(i64::MAX);
+    let retention_start_ms =
+        now.as_millisecond() - i64::try_from(RETENTION.as_millis()).unwrap_or(i64::MAX);
     let recent = tokens
         .iter()
         .filter(|token| token.expires_at_ms > retention_start_ms);

@@ -104,7 +104,9 @@ impl Validator {
     ) -> Result<HaproxyReport, Failure> {
         let inspector = &self.renderer.inspector;
         if self.renderer.is_witness {
-            return self.check_on_peer(spec_text, !rendered.enforces_tests).await;
+            return self
+                .check_on_peer(spec_text, !rendered.enforces_tests)
+                .await;
         }
         Ok(HaproxyReport {
             node: self.fleet.node.clone(),

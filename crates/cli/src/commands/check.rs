@@ -170,7 +170,11 @@ async fn validate_locally(
     if needs_node_certificates {
         // HAProxy cannot load the full configuration without the certificates, but the routing tests do not need them.
         let warnings = haproxy.run_routing_tests(file, loaded).await?;
-        return report_without_haproxy_check(certificates_reason, loaded.spec.tests.len(), warnings);
+        return report_without_haproxy_check(
+            certificates_reason,
+            loaded.spec.tests.len(),
+            warnings,
+        );
     }
     let checker = haproxy.checker();
     let result = checker.check(&haproxy.rendered, SpecPermission::Apply);

@@ -382,7 +382,8 @@ fn rollback_error(
     started_at: Option<Timestamp>,
 ) -> Option<Failure> {
     let rollback = response.taken_back.as_ref();
-    let rollback = rollback.filter(|rollback| rollback.digest == digest && !is_before(rollback.at, started_at))?;
+    let rollback = rollback
+        .filter(|rollback| rollback.digest == digest && !is_before(rollback.at, started_at))?;
     let reason = print::sanitize_line(&rollback.reason);
     Some(Failure::new(Exit::Failed, format!("rolled back: {reason}")))
 }

@@ -257,7 +257,8 @@ impl Writer {
         let view = self.view.clone();
         let fleet_id_entropy = rand::random();
         let still_leads_term = move |term| view.borrow().leadership.role == Role::Leader(term);
-        let appended = offload(move || write.append(&documents, fleet_id_entropy, still_leads_term));
+        let appended =
+            offload(move || write.append(&documents, fleet_id_entropy, still_leads_term));
         appended.await.ok_or(WriteError::Stopping)?
     }
 

@@ -211,7 +211,10 @@ impl ListenerState {
             audit.set_revision(revision);
             Ok(())
         };
-        Ok(self.gate.run_audited(caller, access_method, &audit, apply).await?)
+        Ok(self
+            .gate
+            .run_audited(caller, access_method, &audit, apply)
+            .await?)
     }
 
     async fn list_servers(

@@ -328,25 +328,28 @@ fn build_backend(spec: &Spec, position: ListenerPosition) -> Backend {
             check: Some(seconds(check.timeout)),
             ..Timeouts::default()
         },
-        health_check: check.target().map(|(check_protocol, port, path)| HealthCheck {
-            check_type: match check_protocol.is_http() {
-                true => HealthCheckType::Http,
-                false => HealthCheckType::Tcp,
-            },
-            path: path.map(str::to_owned),
-            method: None,
-            host: None,
-            user: None,
-            expect_status: check_protocol.is_http().then(|| "200".to_owned()),
-            interval: seconds(check.interval),
-            rise: check.healthy_threshold,
-            fall: check.unhealthy_threshold,
-            slow_start: None,
-            port: Some(port).filter(|port| *port != listener.instance_port),
-            // By default, a check uses TLS if it uses the port of a TLS server. Set `tls` only to override that.
-            tls: (check_protocol.is_tls() != (server_tls.is_some() && port == listener.instance_port))
-                .then_some(check_protocol.is_tls()),
-        }),
+        health_check: check
+            .target()
+            .map(|(check_protocol, port, path)| HealthCheck {
+                check_type: match check_protocol.is_http() {
+                    true => HealthCheckType::Http,
+                    false => HealthCheckType::Tcp,
+                },
+                path: path.map(str::to_owned),
+                method: None,
+                host: None,
+                user: None,
+                expect_status: check_protocol.is_http().then(|| "200".to_owned()),
+                interval: seconds(check.interval),
+                rise: check.healthy_threshold,
+                fall: check.unhealthy_threshold,
+                slow_start: None,
+                port: Some(port).filter(|port| *port != listener.instance_port),
+                // By default, a check uses TLS if it uses the port of a TLS server. Set `tls` only to override that.
+                tls: (check_protocol.is_tls()
+                    != (server_tls.is_some() && port == listener.instance_port))
+                    .then_some(check_protocol.is_tls()),
+            }),
         drain_timeout: balancer
             .attributes
             .connection_draining

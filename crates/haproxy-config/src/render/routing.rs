@@ -141,7 +141,9 @@ impl<'a> RouteRun<'a> {
                 };
                 let line = append_request_conditions(line, &path, route);
                 let line = match &client_networks {
-                    Some(client_networks) => client_networks.append_condition(line, ListMembership::In),
+                    Some(client_networks) => {
+                        client_networks.append_condition(line, ListMembership::In)
+                    }
                     None => line,
                 };
                 let line = match route.share {

@@ -50,10 +50,7 @@ pub enum ToolError {
     Run { binary: PathBuf, source: io::Error },
     /// The sandboxed child could not restrict itself or execute HAProxy.
     #[error("{} -c was not run: {reason}", binary.display())]
-    SandboxFailed {
-        binary: PathBuf,
-        reason: String,
-    },
+    SandboxFailed { binary: PathBuf, reason: String },
     /// The check timed out, for example because a hostname in the configuration resolves too slowly.
     #[error("{} -c timed out after {} s", binary.display(), timeout.as_secs())]
     TimedOut { binary: PathBuf, timeout: Duration },

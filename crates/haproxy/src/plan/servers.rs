@@ -73,7 +73,9 @@ fn check_backup_order(applied: &AppliedConfig, desired: &RenderedBackend) -> Res
         // An older agent did not record the order.
         return Ok(());
     };
-    let applied = applied_by_backend.get(&desired.name).map_or(&[][..], Vec::as_slice);
+    let applied = applied_by_backend
+        .get(&desired.name)
+        .map_or(&[][..], Vec::as_slice);
     let retained = applied.iter().filter(|name| desired.backups.contains(name));
     let mut added: Vec<_> = desired.backups.iter().collect();
     added.retain(|name| !applied.contains(name));

@@ -160,7 +160,10 @@ fn file_fields_accept_spec_files() {
         assert_eq!(served_by(web(), "x", "/b").await, "403");
         assert_eq!(curl(&["https://127.0.0.1:8444/"]).body, "x");
         let client_cert = home.path().join("certs/a.pem").display().to_string();
-        assert_eq!(curl(&["--cert", &client_cert, "https://127.0.0.1:8443/"]).body, "x");
+        assert_eq!(
+            curl(&["--cert", &client_cert, "https://127.0.0.1:8443/"]).body,
+            "x"
+        );
     });
 }
 

@@ -32,8 +32,7 @@ impl NodeProcess {
         let injector = self.config.injector;
         // A gap is a revision that is known only by its ID. Gaps are looked up only if a flaw is injected.
         let history_gaps = || self.documents.missing(fetch.kind()).unwrap_or_default();
-        injector.0.is_some()
-            && injector.skips_repair(history_gaps().contains(&fetch.revision_id()))
+        injector.0.is_some() && injector.skips_repair(history_gaps().contains(&fetch.revision_id()))
     }
 
     pub(super) fn fetch_from_next_holder(&mut self, kind_index: usize) {

@@ -265,8 +265,9 @@ fn recorded_outcome(
         return Some(Err(failure));
     }
     let promotion = response.promotion.as_ref();
-    let promotion = promotion
-        .filter(|promotion| promotion.digest == digest && !super::is_before(promotion.at, started_at));
+    let promotion = promotion.filter(|promotion| {
+        promotion.digest == digest && !super::is_before(promotion.at, started_at)
+    });
     promotion.map(|promotion| Ok(promotion.analysis.clone().unwrap_or_default()))
 }
 

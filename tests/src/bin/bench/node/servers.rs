@@ -83,7 +83,11 @@ fn add_server_latency(rounds: u32) -> Result<Vec<Measurement>, String> {
 }
 
 /// Removes the new server and adds it again. Different markers (see [`large_spec`]) make the addition reload HAProxy.
-fn readd_server(helper: &mut Helper, old_marker: &str, new_marker: &str) -> Result<ApplyOutcome, String> {
+fn readd_server(
+    helper: &mut Helper,
+    old_marker: &str,
+    new_marker: &str,
+) -> Result<ApplyOutcome, String> {
     helper.apply(&HelperRequest::Apply {
         spec: large_spec(old_marker, WITHOUT_NEW_SERVER),
     })?;
