@@ -82,9 +82,13 @@ impl TestPki {
         else {
             return;
         };
-        let certificate_info = certificate::parse_pem(&pem).expect("failed to parse the issued certificate");
+        let certificate_info =
+            certificate::parse_pem(&pem).expect("failed to parse the issued certificate");
         assert_eq!(
-            certificate_info.identity.as_ref().and_then(Identity::node_id),
+            certificate_info
+                .identity
+                .as_ref()
+                .and_then(Identity::node_id),
             Some(&node)
         );
         assert_eq!(certificate_info.addresses, [address]);
