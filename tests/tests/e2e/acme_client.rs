@@ -130,12 +130,10 @@ fn bound_account_orders_and_rolls_its_key_despite_rejected_nonces() {
             .await
             .unwrap_err();
         assert_eq!(error.kind, AcmeErrorKind::ChallengeFailed, "{error}");
-        assert!(
-            error
-                .message
-                .starts_with("2 names fail: 127.0.0.2, 127.0.0.3."),
-            "{error}"
-        );
+        // Pebble lists the names in random order.
+        for fragment in ["2 names fail", "127.0.0.2: ", "127.0.0.3: "] {
+            assert!(error.message.contains(fragment), "{error}");
+        }
 
         // The second iteration simulates a leader that died before it recorded that the CA has the new key.
         account.registrations.get_mut(&directory).unwrap().account =

@@ -216,7 +216,8 @@ async fn dead_node_is_removed_despite_foreign_sets() {
     harness.put_foreign_set();
     harness.run_for(&input, Duration::from_secs(60)).await;
     harness.round(&with_dead_node(input, "n3")).await;
-    let remaining = ["192.0.2.1", "192.0.2.2", "198.51.100.1"];
+    // The values are ordered by set identifier, so the foreign set comes first.
+    let remaining = ["198.51.100.1", "192.0.2.1", "192.0.2.2"];
     assert_eq!(harness.zone.values("each.test"), remaining);
 }
 
