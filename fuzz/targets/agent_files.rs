@@ -30,7 +30,7 @@ mod identity;
 #[path = "../../crates/cli/src/commands/queries/netrc.rs"]
 mod netrc;
 
-use identity::{ProcessId, all};
+use identity::{ProcessId, all_processes};
 
 /// A stand-in for the production type. The files included above are private to their crates, and the items from here to
 /// `mod files` exist only to satisfy their imports.
@@ -197,10 +197,10 @@ fn write_private(path: &Path, content: &[u8]) -> std::io::Result<()> {
 
 fn check_applied_state(path: &Path) {
     let files = files::Files(path.to_owned());
-    if let Ok(applied::Restored::Applied(state)) = applied::read_applied(&files) {
+    if let Ok(applied::AppliedStateFile::Applied(state)) = applied::read_applied(&files) {
         applied::write_applied(&files, &state).expect("failed to write the applied state");
         match applied::read_applied(&files) {
-            Ok(applied::Restored::Applied(reparsed)) => assert_eq!(reparsed, state),
+            Ok(applied::AppliedStateFile::Applied(reparsed)) => assert_eq!(reparsed, state),
             other => panic!("applied state does not round-trip: {other:?}"),
         }
     }

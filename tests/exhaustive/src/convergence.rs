@@ -23,7 +23,7 @@ fn repair_until_stable(nodes: &mut [Node]) -> bool {
                     continue;
                 }
                 let has_fetched = node.repair(index, peer, other).is_some();
-                let has_copied_conflicts = node.gather(other).unwrap_or_default();
+                let has_copied_conflicts = node.copy_conflicts_from(other).unwrap_or_default();
                 is_stable &= !has_fetched && !has_copied_conflicts;
                 if let Some(slot) = nodes.get_mut(index) {
                     *slot = node;
