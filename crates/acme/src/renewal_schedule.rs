@@ -68,6 +68,18 @@ pub(crate) fn default_time(validity: Validity, jitter: Jitter) -> Timestamp {
     pick_time(RenewalWindow { start, end }, validity, jitter)
 }
 
+/// Like [`default_time`], for a certificate that a release before 0.4.0 ordered. An upgrade keeps the time that such a
+/// release announced: two thirds of the lifetime, or half of a short one, rounded up to ten minutes.
+pub(crate) fn legacy_time(validity: Validity) -> Timestamp {
+    const ROUNDING_SECS: i64 = 600;
+    let lifetime = validity.lifetime();
+    let at = match lifetime < SHORT_LIFETIME {
+        true => validity.not_after - lifetime / 2,
+        false => validity.renewal_deadline(),
+    };
+    at + SignedDuration::from_secs((-at.as_second()).rem_euclid(ROUNDING_SECS))
+}
+
 /// Returns a time in the CA's `window`, cut off at the renewal deadline. If nothing is left, returns the default time.
 pub(crate) fn suggested_time(
     validity: Validity,

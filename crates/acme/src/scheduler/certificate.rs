@@ -15,7 +15,9 @@ use serde_json::json;
 use super::checks::{PreflightCheck, RenewalInfoQuery};
 use super::connections::{Connections, Issuer};
 use crate::StoredCertificate;
-use crate::renewal_schedule::{DEFAULT_LIFETIME, Jitter, default_time, suggested_time};
+use crate::renewal_schedule::{
+    DEFAULT_LIFETIME, Jitter, default_time, legacy_time, suggested_time,
+};
 
 /// No certificate is renewed automatically before it is this old, however short its lifetime.
 const MIN_AGE: SignedDuration = SignedDuration::from_mins(1);
@@ -146,7 +148,9 @@ impl ManagedCertificate {
             .stored
             .as_ref()
             .map(|stored| stored.leaf.sha256.clone());
+        let previous_record = self.record().cloned();
         self.stored = StoredCertificate::read(secrets, &self.name, self.stored.take());
+        self.complete_record(previous_record);
         let sha256 = self.stored.as_ref().map(|stored| &stored.leaf.sha256);
         if sha256 != previous_sha256.as_ref() {
             self.renewal_info.reset();
@@ -166,6 +170,25 @@ impl ManagedCertificate {
         }
         self.renewal_deadline = stored.map(|stored| stored.validity().renewal_deadline());
         self.reschedule();
+    }
+
+    /// Adds the request to the record of a certificate that a release before 0.4.0 ordered, so that a later change of
+    /// the profile is noticed. The request is taken from the `previous` record, or else from a spec entry that matches.
+    fn complete_record(&mut self, previous: Option<IssuanceRecord>) {
+        let Some(stored) = &mut self.stored else {
+            return;
+        };
+        let matches_spec = stored.replacement_reason(&self.order).is_none();
+        let Some(record) = stored
+            .record
+            .as_mut()
+            .filter(|record| record.request.is_none())
+        else {
+            return;
+        };
+        let previous = previous.filter(|previous| previous.sha256 == record.sha256);
+        let known = previous.and_then(|previous| previous.request);
+        record.request = known.or_else(|| matches_spec.then(|| self.order.request()));
     }
 
     /// Recomputes the renewal time, after the stored certificate or the CA's advice has changed.
@@ -190,7 +213,10 @@ impl ManagedCertificate {
             .as_ref()
             .filter(|_| !self.needs_replacement)?
             .validity();
-        let default_time = default_time(validity, self.jitter);
+        let default_time = match self.record().and_then(|record| record.issued_at) {
+            Some(_) => default_time(validity, self.jitter),
+            None => legacy_time(validity),
+        };
         let mut time = self.suggested_time().unwrap_or(default_time);
         if self.record().is_some_and(|record| record.is_early_renewal) {
             let earliest = validity

@@ -43,7 +43,12 @@ impl Scheduler {
 
     /// Returns how long the unwritten changes may wait, or `None` if there are none.
     fn max_write_delay(&self, now: Timestamp) -> Option<SignedDuration> {
-        if self.connections.backoffs != self.saved.ca_backoffs
+        // While no certificate is due, a CA's backoff holds up no order, and is not worth a write.
+        let is_any_due = self
+            .certificates
+            .values()
+            .any(|certificate| certificate.is_due(now));
+        if (is_any_due && self.connections.backoffs != self.saved.ca_backoffs)
             || !self.connections.unsaved_registrations.is_empty()
             || self.should_replace_account_key(now)
         {
@@ -51,7 +56,6 @@ impl Scheduler {
         }
         let changed = self.certificates.values().filter(|certificate| {
             certificate.issued.is_some()
-                || certificate.has_incomplete_record()
                 || certificate.progress_to_store()
                     != self.saved.orders.get(certificate.name.as_str())
         });
@@ -143,16 +147,12 @@ impl Scheduler {
 }
 
 impl ManagedCertificate {
-    /// Returns whether an earlier release ordered the certificate, and did not record the request. Recording it now
-    /// lets the fleet notice a later change of the profile.
-    fn has_incomplete_record(&self) -> bool {
-        !self.needs_replacement && self.record().is_some_and(|record| record.request.is_none())
-    }
-
     fn write_to(&self, secrets: &mut Secrets, account: &mut AcmeAccount) -> Result<(), AcmeError> {
-        let stored_record = account.issued.get_mut(&self.name);
-        if let Some(record) = stored_record.filter(|_| self.has_incomplete_record()) {
-            record.request = Some(self.progress.request.clone());
+        // The request that `complete_record` has added is stored with the next write, but does not cause one.
+        if let (Some(in_secrets), Some(completed)) =
+            (account.issued.get_mut(&self.name), self.record())
+        {
+            in_secrets.request.clone_from(&completed.request);
         }
         let Some((bundle, record)) = &self.issued else {
             return Ok(());

@@ -100,8 +100,9 @@ fn upgrade_orders_nothing_but_later_profile_change_does() {
     };
     leader.secrets.put_acme(account).unwrap();
 
+    let writes = leader.writes;
     leader.restart();
-    assert_eq!(leader.count("issue"), 1);
+    assert_eq!((leader.count("issue"), leader.writes), (1, writes));
     leader.apply(&with_profile("tlsserver"));
     assert_eq!(leader.count("issue"), 2);
 }
