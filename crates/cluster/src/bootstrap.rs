@@ -18,10 +18,12 @@ pub(crate) struct SeedStatus {
 }
 
 impl SeedStatus {
+    /// Classifies the seeds. A seed is *reached* if its node is known, whether or not that node is still live.
     pub(crate) fn evaluate(
         observations: &BTreeMap<NodeId, PeerObservation>,
         inputs: &MembershipInputs,
     ) -> Self {
+        // Identify a seed by the node that responded there, because that node may advertise a different address.
         let observation_at = |address: SocketAddr| {
             let link = inputs.links.get(&address);
             let peer = link.and_then(|link| link.peer.as_ref());
@@ -35,15 +37,16 @@ impl SeedStatus {
             let is_peer_live = |observation: &PeerObservation| observation.liveness().is_live();
             is_local(address) || observation_at(address).is_some_and(is_peer_live)
         };
+
         let seed_count = inputs.seeds.len();
         let is_local_node_a_seed = inputs.seeds.unmatched(is_local).len() < seed_count;
         let unreachable = inputs.seeds.unmatched(is_live);
         // The list of seeds may omit this node, in which case this node is added to the total.
         let total = seed_count + usize::from(!is_local_node_a_seed);
+        let lacks_majority = unreachable.len() * 2 >= total;
         Self {
             unreached_seeds: inputs.seeds.unmatched(is_reached),
-            seed_shortfall: (unreachable.len() * 2 >= total)
-                .then_some(SeedShortfall { unreachable, total }),
+            seed_shortfall: lacks_majority.then_some(SeedShortfall { unreachable, total }),
         }
     }
 }

@@ -1,5 +1,5 @@
 //! The cluster's main loop. It collects gossip and connection state, *refreshes* (recomputes) [`Membership`] from them,
-//! and publishes the resulting [`View`] to this agent and this node's [`Facts`] to its peers.
+//! and publishes the resulting [`View`] to this agent and this node's [`Facts`] (its gossip state) to its peers.
 //!
 //! Chitchat is the gossip library, and a *link* is a persistent connection to a peer. A *large* fleet has more than
 //! [`MAX_FULL_MESH_NODES`] nodes. In such a fleet, only the *hubs* (the leader and its likely successors) have links to
@@ -190,7 +190,8 @@ impl Driver {
         self.refreshed_at = Instant::now();
         let local_id = self.local_id.clone();
         let unreachable = self.links.unreachable_addresses(Instant::now());
-        let (rules, reader) = (&self.frame_rules, &mut self.gossip_reader);
+        let rules = &self.frame_rules;
+        let reader = &mut self.gossip_reader;
         let gossip_state = self
             .chitchat
             .with_chitchat(|chitchat| {
@@ -207,6 +208,7 @@ impl Driver {
         let Some(mut update) = self.refresh_membership(inputs).await else {
             return;
         };
+
         let peers = self.reconcile_links(&update);
         update.facts.gone = self.gone_nodes(&update.view, &peers);
         // Update the view before gossiping, so that peers never learn of this node's new state before this agent does.
@@ -245,7 +247,8 @@ impl Driver {
 
     /// Asks a quorum, in the background, to replace the unreachable leader with this node (invariant I20).
     fn start_succession(&self) {
-        let (runner, stop) = (self.succession_runner.clone(), self.stop.clone());
+        let runner = self.succession_runner.clone();
+        let stop = self.stop.clone();
         let view = Arc::clone(&self.view.borrow());
         tokio::spawn(async move {
             tokio::select! {
@@ -270,7 +273,9 @@ impl Driver {
         let facts = hung_disk::degraded_facts(last_facts);
         self.publish(&facts).await;
         self.published_facts = Some(facts);
-        let (local_id, reader) = (self.local_id.clone(), &mut self.gossip_reader);
+
+        let local_id = self.local_id.clone();
+        let reader = &mut self.gossip_reader;
         // The membership is still locked, so derive the leader from gossip alone and ignore the state of the links.
         let no_unreachable_addresses = HashSet::new();
         let gossip_state = self
@@ -303,6 +308,7 @@ impl Driver {
             .map_or(PeerSet::All, |local_node| {
                 PeerSet::select(&local_node, &others, view.leadership.leader.as_ref())
             });
+
         // In a large fleet, most peers have no permanent link, so `Links` needs their addresses to connect on demand.
         let is_large = others.len() >= MAX_FULL_MESH_NODES; // `others` excludes this node.
         let peer_addresses = others
@@ -311,7 +317,9 @@ impl Driver {
             .map(|node| (node.id.clone(), node.address));
         self.links
             .set_peers(peers.clone(), peer_addresses.collect());
-        // Also connect to nodes that a hub reports as gone, so that this node can confirm the failure itself.
+
+        // Link to the selected peers and to unreached seeds. Also link to nodes that a hub reports as *gone* (unreachable),
+        // so that this node can confirm the failure itself.
         let gone_members = view.others().filter(|member| {
             let id_and_generation = (member.report.id.clone(), member.report.generation);
             is_large && self.gossip_reader.gone().contains(&id_and_generation)
@@ -327,6 +335,7 @@ impl Driver {
             })
             .copied()
             .collect();
+
         // Also connect to the peers that gossip with this node but have no link. `retain` keeps links that are in use.
         for address in desired.iter().chain(&self.links.take_unlinked_peers()) {
             self.links.ensure(*address);

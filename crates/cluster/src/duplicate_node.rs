@@ -57,21 +57,24 @@ pub async fn find_duplicate_node(
     let previous: Vec<SocketAddr> = previous
         .filter(|address| *address != local_address)
         .collect();
-    let resolved = join_all(seeds.iter().map(|seed| async move {
+    let lookups = join_all(seeds.iter().map(|seed| async move {
         let lookup = tokio::time::timeout(PROBE_TIMEOUT, tokio::net::lookup_host(seed)).await;
         lookup.ok()?.ok().map(Vec::from_iter)
     }));
-    let resolved = resolved.await.into_iter().flatten().flatten();
-    let candidates: BTreeSet<_> = resolved.chain(previous.iter().copied()).collect();
-    let probes = candidates
+    // Seeds that cannot be resolved in time are skipped.
+    let seed_addresses = lookups.await.into_iter().flatten().flatten();
+    let candidates: BTreeSet<_> = seed_addresses.chain(previous.iter().copied()).collect();
+
+    let remote_candidates = candidates
         .into_iter()
         .filter(|address| *address != local_address);
-    let probes = probes.map(|address| async move {
+    let probes = remote_candidates.map(|address| async move {
         let is_duplicate =
             tokio::time::timeout(PROBE_TIMEOUT, probe(credentials, local_address, address));
         is_duplicate.await.unwrap_or_default().then_some(address)
     });
     let duplicate = join_all(probes).await.into_iter().flatten().next();
+
     // The file lists one address per line, starting with the most recent.
     let is_recorded = contents.starts_with(&format!("{local_address}\n"));
     if duplicate.is_none() && !is_recorded {

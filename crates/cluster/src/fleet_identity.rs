@@ -3,6 +3,7 @@
 //! A fleet gets its ID from the first spec that a quorum stores, which *commits* the ID. A node adopts that ID once it
 //! holds the same documents.
 //!
+//! Fleets meet if, for example, a node first ran standalone and then joined other nodes.
 //! A node whose documents belong to a different fleet than the majority's turns them into conflicts and fetches the
 //! majority's. If all nodes are live and no ID has a majority, the highest ID wins as an arbitrary tie-break.
 //!
@@ -74,6 +75,7 @@ impl<F: Fn(RevisionId) -> bool> FleetIdInputs<'_, F> {
                 false => FleetIdDecision::Switch(Some(majority_fleet_id)),
             };
         }
+        // The local fleet may still be a majority if this node is counted.
         let same_fleet_peers = self
             .peers
             .iter()
@@ -81,6 +83,7 @@ impl<F: Fn(RevisionId) -> bool> FleetIdInputs<'_, F> {
         if self.is_majority(same_fleet_peers.count() + 1) {
             return FleetIdDecision::Keep;
         }
+
         // The majority may be a fleet that has no committed ID yet and whose documents are unrelated to the local ones.
         let is_unrelated = |peer: &&NodeFleetState| {
             let has_unknown_spec = peer.spec.is_some_and(|spec| !(self.is_in_history)(spec));
@@ -89,9 +92,11 @@ impl<F: Fn(RevisionId) -> bool> FleetIdInputs<'_, F> {
         if self.is_majority(self.peers.iter().filter(is_unrelated).count()) {
             return FleetIdDecision::Switch(None);
         }
+
         // No fleet has a majority. The highest ID wins, but only if every node is live and has a committed ID.
-        let fleet_ids: Option<Vec<_>> = self.peers.iter().map(|peer| peer.committed_id).collect();
-        let highest = fleet_ids
+        let ids_if_all_committed: Option<Vec<_>> =
+            self.peers.iter().map(|peer| peer.committed_id).collect();
+        let highest = ids_if_all_committed
             .filter(|_| self.are_all_live())
             .and_then(|fleet_ids| fleet_ids.into_iter().max());
         match highest.filter(|highest| *highest > local_fleet_id) {
@@ -101,6 +106,7 @@ impl<F: Fn(RevisionId) -> bool> FleetIdInputs<'_, F> {
     }
 
     fn decide_without_committed_id(&self) -> FleetIdDecision {
+        // If a peer with the same documents has a committed ID, that ID is this node's too.
         let shares_local_documents = |peer: &&NodeFleetState| {
             let has_id_of_local_spec = peer.committed_id == self.spec_fleet_id;
             let has_same_spec = self.local.spec.is_some() && peer.spec == self.local.spec;
@@ -114,6 +120,7 @@ impl<F: Fn(RevisionId) -> bool> FleetIdInputs<'_, F> {
         {
             return FleetIdDecision::Adopt(fleet_id);
         }
+
         // No peer with a committed ID shares the local documents. Find the fleet that this node would have to join.
         let Some(fleet_id) = self.majority_fleet_id().or_else(|| self.tie_break_winner()) else {
             return FleetIdDecision::Keep;
@@ -125,6 +132,7 @@ impl<F: Fn(RevisionId) -> bool> FleetIdInputs<'_, F> {
                 None => FleetIdDecision::Keep,
             };
         };
+
         // If that fleet has a newer spec, this node may only be lagging. Keep the documents until `Repairer` has
         // fetched that spec, whose ancestry shows whether it descends from the local spec. Waiting is pointless if the
         // local spec carries a different ID that was never committed.
@@ -152,10 +160,10 @@ impl<F: Fn(RevisionId) -> bool> FleetIdInputs<'_, F> {
             peer.committed_id.is_none() && spec.is_some_and(|spec| (self.is_in_history)(spec))
         });
         let has_local_majority = self.is_majority(peers_sharing_history.count() + 1);
-        let fleet_ids = self.peers.iter().filter_map(|peer| peer.committed_id);
-        fleet_ids
-            .max()
-            .filter(|_| self.are_all_live() && !has_local_majority)
+        if !self.are_all_live() || has_local_majority {
+            return None;
+        }
+        self.peers.iter().filter_map(|peer| peer.committed_id).max()
     }
 }
 

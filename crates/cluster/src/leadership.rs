@@ -187,6 +187,7 @@ impl Leadership {
         if self.stale_until.is_some() {
             return None;
         }
+
         let names_this_node = |peer: &ElectionPeer| {
             peer.successor.as_ref() == Some(&self.local_id)
                 && winning_peer_claim.is_some_and(|(_, id)| *id == peer.id)
@@ -194,7 +195,9 @@ impl Leadership {
         if observation.peers.iter().any(names_this_node) {
             return Some(observation.highest_term.next());
         }
-        // If a leader appeared during the succession attempt, keep it. That leader will claim a higher term itself.
+
+        // If a leader appeared during the succession attempt, keep that leader. Once it learns of the promised term, it
+        // claims a term above it.
         if responsive_leader(&observation.peers).is_some() {
             return None;
         }
@@ -280,6 +283,7 @@ impl Leadership {
         if gap <= self.timing.stall_threshold {
             return;
         }
+
         // A leader continues after a stall of under two gossip intervals, which is too short to elect a replacement.
         if self.claim.is_some() && gap < self.timing.gossip_interval * 2 {
             return;
@@ -318,6 +322,7 @@ impl Leadership {
         }
     }
 
+    /// Runs a step for a node that has claimed `term`. The node yields to a winning rival, and pauses after a stall.
     fn step_with_claim(
         &mut self,
         term: Term,
@@ -347,6 +352,7 @@ impl Leadership {
         Decision::NoChange
     }
 
+    /// Follows the winning peer. If no peer has a claim, waits for the election delay and then claims a new term.
     fn step_without_claim(
         &mut self,
         now: Instant,
@@ -363,6 +369,7 @@ impl Leadership {
             self.role = Role::Undecided { reason };
             return Decision::NoChange;
         }
+
         // Nodes claim in ID order: each waits one extra delay for every peer that is ahead of it.
         let nodes_ahead = self.count_nodes_ahead(now, vacant_since, observation);
         if now < due + self.timing.fast_election_delay.saturating_mul(nodes_ahead) {
@@ -449,7 +456,9 @@ impl Leadership {
 
     /// Returns how long leadership must be vacant regardless of connection failures, and the reason for waiting.
     fn vacancy_delay(&self, now: Instant, observation: &Observation) -> (Duration, &'static str) {
-        let last_leader = self.find_last_leader(observation);
+        let leader_presence = self
+            .find_last_leader(observation)
+            .map(|leader| leader.presence);
         if self.stale_until.is_some() {
             return (
                 self.timing.election_delay,
@@ -462,17 +471,14 @@ impl Leadership {
                 "all nodes have responded and none is the leader; electing a leader",
             );
         }
-        if last_leader.is_some_and(|last_leader| last_leader.presence != Presence::Live)
-            && now < self.startup_ends_at
-        {
+        let is_leader_down = matches!(leader_presence, Some(Presence::Silent | Presence::Gone));
+        if is_leader_down && now < self.startup_ends_at {
             return (
                 self.timing.election_delay,
                 "this agent has not been up for long enough to replace the leader",
             );
         }
-        if last_leader.is_some_and(|last_leader| {
-            last_leader.presence == Presence::Gone || last_leader.presence == Presence::Live
-        }) {
+        if matches!(leader_presence, Some(Presence::Gone | Presence::Live)) {
             // The leader has exited (`Gone`) or stepped down (`Live` without a claim), so it cannot merely be slow.
             return (
                 self.timing.fast_election_delay,

@@ -198,12 +198,15 @@ impl Membership {
             .collect();
         addresses.extend(self.roster.addresses());
         addresses.extend(inputs.seeds.addresses());
+
         // Decide whether this node may lead, and make the highest term durable before the election step.
         let seed_status = self.evaluate_seeds_and_establish(&observations, inputs);
         let has_implausible_term = self.filter_implausible_terms(&mut observations);
         self.reconcile_fleet_id(&observations, seed_status.unreached_seeds.len());
         self.deferral_reason = self.find_deferral_reason(&observations, has_implausible_term);
         let highest = self.sync_highest_term(&observations);
+
+        // Run one election step.
         let election_input = self.election_input(
             &observations,
             inputs,
@@ -220,6 +223,7 @@ impl Membership {
             Role::Leader(_) => Some(self.local_id.clone()),
             _ => responsive_leader(&election_input.peers),
         };
+
         // Build this node's gossip state and its view.
         let mut facts = self.local_facts();
         facts.successor = self.successor(&observations);
@@ -313,11 +317,16 @@ impl Membership {
             )
         });
         self.joining_since = joining.collect();
+
         let may_admit =
             self.roster.is_established() && view.leadership.is_leader() && view.has_quorum();
-        let due = self.joining_since.iter().filter(|(_, since)| {
-            may_admit && now.saturating_duration_since(**since) >= self.confirmation_delay
-        });
+        if !may_admit {
+            return BTreeSet::new();
+        }
+        let due = self
+            .joining_since
+            .iter()
+            .filter(|(_, since)| now.saturating_duration_since(**since) >= self.confirmation_delay);
         due.take(MAX_ADMITTED).map(|(id, _)| id.clone()).collect()
     }
 
@@ -413,8 +422,9 @@ impl Membership {
     ) -> FleetIdDecision {
         let removed = self.removed.nodes();
         // Removed nodes normally do not count. But the two sides of a partition may have removed each other's nodes, so
-        // this node's documents may list its current leader as removed. Only a leader can readmit nodes, so this node
-        // would never switch to the leader's documents. In that case, live removed nodes count too.
+        // this node's documents may list its current leader as removed. This node cannot undo the removals, because only
+        // a leader can readmit nodes. It would therefore never see a majority for the leader's fleet, and never switch to
+        // that fleet's documents. So if the leader is listed as removed, live removed nodes count too.
         let leader = self
             .reachable_leader
             .as_ref()
@@ -423,6 +433,7 @@ impl Membership {
         let is_counted = |(id, peer): &(&NodeId, &PeerObservation)| {
             !removed.contains(*id) || (is_leader_removed && peer.liveness().is_live())
         };
+
         let counted = || observations.iter().filter(is_counted);
         let live = counted().filter(|(_, peer)| peer.is_current && peer.liveness().is_live());
         let peers: Vec<_> = live
@@ -455,6 +466,7 @@ impl Membership {
     /// Removes implausibly high terms from `observations`, and returns whether this node's own term is implausible to
     /// the majority.
     ///
+    /// Terms never decrease, so a forged or corrupt term must not spread (invariant I12).
     /// A term that most live nodes know is always accepted, so that a new node can join any fleet.
     fn filter_implausible_terms(
         &mut self,
@@ -463,6 +475,8 @@ impl Membership {
         let Ok(local_term) = self.documents.highest_term() else {
             return false;
         };
+
+        // Find the highest term that a majority of the live, established nodes has reached.
         let live = observations
             .values()
             .filter(|peer| peer.liveness().is_live());
@@ -481,6 +495,8 @@ impl Membership {
             // Persist the majority's term, or this node would reject revisions of that term as implausible.
             self.raise_term(majority_term);
         }
+
+        // Drop the peers' implausible terms.
         for (id, observation) in &mut *observations {
             let reported_term = terms::highest_reported(&observation.report);
             if terms::strip_implausible(&mut observation.report, known_term)
@@ -491,6 +507,8 @@ impl Membership {
                 tracing::warn!(node = %id, term = %reported_term, known = %known_term, "ignoring an implausibly high term reported by a peer");
             }
         }
+
+        // Check this node's own term.
         if has_established_peers {
             return terms::is_far_above(local_term, majority_term);
         }
@@ -521,6 +539,7 @@ impl Membership {
         if inputs.gossip.has_admitted(&self.local_id) {
             return self.establish(seed_status);
         }
+
         // If a fleet is running, wait for admission: the live seeds could be on the minority side of a partition.
         let belongs_to_running_fleet = |peer: &PeerObservation| {
             let report = &peer.report;
@@ -531,6 +550,7 @@ impl Membership {
         if observations.values().any(belongs_to_running_fleet) {
             return seed_status;
         }
+
         // No fleet is running yet, so this node founds one as soon as most known nodes and seeds are live.
         let removed = self.removed.nodes();
         let counted = observations.iter().filter(|(id, _)| !removed.contains(*id));
@@ -586,7 +606,8 @@ impl Membership {
         match self.roster.establish() {
             Ok(()) => SeedStatus::default(),
             Err(error) => {
-                let (now, message) = (self.clock.now(), error.to_string());
+                let now = self.clock.now();
+                let message = error.to_string();
                 if self.throttle.should_log(now, "established", &message) {
                     tracing::error!(%error, "failed to persist that this node has joined the fleet");
                 }
@@ -628,7 +649,8 @@ impl Membership {
     }
 
     fn record_store_error(&mut self, error: &StoreError) {
-        let (now, message) = (self.clock.now(), error.to_string());
+        let now = self.clock.now();
+        let message = error.to_string();
         if self.throttle.should_log(now, "term", &message) {
             tracing::error!(%error, "failed to persist the term, so this node cannot lead");
         }

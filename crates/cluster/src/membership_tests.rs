@@ -1,4 +1,8 @@
-//! Tests of admission (being counted as a member by the leader), term plausibility and succession in [`Membership`].
+//! Tests of three rules in [`Membership`]:
+//!
+//! - A new node defers to the existing members until their leader *admits* it.
+//! - A term far above those of the other nodes is *implausible*, and is treated as forged.
+//! - A node that loses its link to the leader starts a *succession*: it asks its peers whether they can reach a leader.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -93,6 +97,8 @@ fn new_node_is_ineligible_until_admitted() {
         Some(UNFIT_NOT_ADMITTED)
     );
     assert!(!update.view.has_quorum(), "two seeds are missing");
+
+    // After the admission, the unreached seeds no longer count against the quorum.
     leader.admitted.insert(id("me"));
     let update = membership.refresh(&inputs_with(std::slice::from_ref(&leader)));
     assert!(!update.facts.report.is_new);
@@ -176,11 +182,14 @@ fn with_failed_leader_link(
     link_state: impl Fn(Instant) -> LinkState,
     has_recent_heartbeat: bool,
 ) -> FailedLinkFixture {
-    let (start_time, elapsed_ms) = (Instant::now(), Arc::new(AtomicU64::new(0)));
+    let start_time = Instant::now();
+    let elapsed_ms = Arc::new(AtomicU64::new(0));
     let clock_ms = Arc::clone(&elapsed_ms);
     let now = move || start_time + Duration::from_millis(clock_ms.load(Ordering::Relaxed));
     let unix_time_ms = || 0;
     let (mut membership, documents) = start_with_clock(directory, Clock::new(now, unix_time_ms));
+
+    // Follow `a`.
     let mut leader = peer_facts("a", 2, Some(Term(3)));
     leader.admitted.insert(id("me"));
     let mut inputs = inputs_with(std::slice::from_ref(&leader));
@@ -188,6 +197,8 @@ fn with_failed_leader_link(
     elapsed_ms.store(900, Ordering::Relaxed);
     let role = membership.refresh(&inputs).view.leadership.role;
     assert_eq!(role, Role::Follower(id("a"), Term(3)));
+
+    // Break the link. The node notices at its next refresh, which the caller runs.
     inputs.gossip = GossipState::default();
     inputs.gossip.add(GossipNode {
         facts: Arc::new(leader),
@@ -218,10 +229,12 @@ fn leader_is_kept_if_only_this_node_is_refused() {
     } = with_failed_leader_link(&directory, refused, has_recent_heartbeat);
     let reachable = || SuccessionOutcome::LeaderReachable(id("a"));
     assert!(membership.refresh(&inputs).should_start_succession);
+
     // A peer reports that the leader is reachable. This is ignored at first, as the peer may not have noticed an exit.
     let retry_delay = membership.on_succession_finished(reachable());
     assert!(!retry_delay.is_zero());
     assert_eq!(membership.reachable_leader().unwrap(), None);
+
     // After more than `succession_stagger` (250 ms), the same response outweighs the refused connection.
     elapsed_ms.store(1_300, Ordering::Relaxed);
     assert!(membership.refresh(&inputs).should_start_succession);
@@ -252,6 +265,7 @@ fn elected_node_claims_the_term_and_marks_the_old_leader_dead() {
     let update = membership.refresh(&inputs);
     assert!(update.should_start_succession);
     assert!(update.view.member(&id("a")).unwrap().liveness.is_live());
+
     // A successful succession attempt persists the promised term before it reports its outcome.
     documents.raise_term(Term(4)).unwrap();
     assert!(

@@ -1,4 +1,7 @@
 //! The fleet's member list, which merges the nodes that gossip reports with the members persisted in the store.
+//!
+//! A dead node stays a member, and counts towards the size of the quorum, until the overrides list it as *removed*.
+//! A *link* is this node's connection to a peer.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -256,6 +259,7 @@ impl Roster {
     ) -> Result<(), StoreError> {
         let now_ms = self.clock.now_ms();
         let is_old = |last_seen_ms, limit| is_older_than(last_seen_ms, limit, now_ms);
+
         let mut updated = Vec::new();
         for (id, observation) in observations
             .iter()
@@ -274,6 +278,7 @@ impl Roster {
                 });
             }
         }
+
         let past_retention = self.stored_members.iter().filter(|(id, known)| {
             removed.contains(*id) && is_old(known.last_seen_ms, self.member_retention)
         });
@@ -282,6 +287,7 @@ impl Roster {
             .map(|(id, _)| id.clone())
             .filter(|id| !contains_member(&updated, id))
             .collect();
+
         if updated.is_empty() && expired.is_empty() {
             return Ok(());
         }

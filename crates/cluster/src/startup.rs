@@ -101,12 +101,15 @@ impl Components {
         store: Arc<Store>,
         network: Arc<dyn Network>,
     ) -> Result<Self, ClusterError> {
-        let (wake_driver, stop) = (Arc::new(Notify::new()), CancellationToken::new());
-        let max_reconnect_backoff = config.timing.gossip_interval;
-        let (node, history_limit) = (config.node_id.clone(), config.history_limit);
+        let wake_driver = Arc::new(Notify::new());
+        let stop = CancellationToken::new();
+
+        let node = config.node_id.clone();
+        let history_limit = config.history_limit;
         let history_bytes = config.history_bytes;
         // Disk access blocks, so load the documents on another thread.
-        let (task_store, task_wake_driver) = (Arc::clone(&store), Arc::clone(&wake_driver));
+        let task_store = Arc::clone(&store);
+        let task_wake_driver = Arc::clone(&wake_driver);
         let load = offload(move || {
             let generation = task_store.begin_generation(&node, now_ms())?;
             let documents =
@@ -118,6 +121,8 @@ impl Components {
             Ok::<_, StoreError>((generation, documents))
         });
         let (generation, documents) = load.await.ok_or(ClusterError::Stopping)??;
+
+        let max_reconnect_backoff = config.timing.gossip_interval;
         let links = Links::new(
             Arc::clone(&network),
             config.address,

@@ -222,7 +222,7 @@ impl View {
         self.is_quorum(|member| member.liveness.is_live())
     }
 
-    /// Returns whether most members are live, but form no quorum because too few of them are established.
+    /// Returns whether most members are live, but form no quorum because too few of them are admitted (*established*).
     pub fn lacks_established_quorum(&self) -> bool {
         self.seed_shortfall.is_none() && self.are_most_live() && !self.has_quorum()
     }
@@ -250,16 +250,18 @@ impl View {
     ///
     /// - A majority of the nodes *opposes* the member's ID. Live nodes without an ID oppose it. So do the live nodes
     ///   with the most common ID, if that ID is not the member's.
-    /// - Some live node without an ID has a spec.
+    /// - Some live node without an ID has a spec, so there are documents that the member's could replace.
     pub(crate) fn is_foreign(&self, local_fleet_id: Option<FleetId>, member: &Member) -> bool {
         let member_fleet_id = member.report.fleet_id;
         if local_fleet_id.is_some() || member_fleet_id.is_none() {
             return fleet_ids_differ(local_fleet_id, member_fleet_id);
         }
+
         let live = || self.counted().filter(|other| other.liveness.is_live());
         let live_without_id = || live().filter(|other| other.report.fleet_id.is_none());
         let live_with_id =
             |fleet_id: FleetId| live().filter(move |other| other.report.fleet_id == Some(fleet_id));
+
         let fleet_ids: BTreeSet<_> = live().filter_map(|other| other.report.fleet_id).collect();
         let count_per_id = fleet_ids
             .into_iter()
@@ -269,6 +271,7 @@ impl View {
             _ => 0,
         };
         let opposing_count = live_without_id().count() + rival_count;
+
         let has_spec = |other: &Member| {
             other
                 .report
@@ -313,8 +316,8 @@ impl View {
             reason: "a seed that this node has never reached".to_owned(),
             last_seen_ago: None,
         });
-        // Seeds that are not live are usually among the dead members, so list them only if the members alone would have
-        // a majority.
+        // Seeds that are not live are usually listed above, as dead members. List them as seeds only if most members are
+        // live, because only the seeds can then explain the missing quorum.
         let shortfall = self.seed_shortfall.iter().filter(|_| self.are_most_live());
         let unreachable_seeds = shortfall
             .flat_map(|shortfall| &shortfall.unreachable)
@@ -371,7 +374,7 @@ pub(crate) struct PeerObservation {
     pub(crate) successor: Option<NodeId>,
     /// Whether gossip takes precedence over refused connections. This is the case once the peer's port has refused them
     /// for longer than gossip needs to detect a failure. If gossip still reports the peer as alive by then, something
-    /// like a firewall causes the refusals, and the peer has not exited.
+    /// like a firewall causes the refusals, and the peer has not exited. Also set for a leader that other nodes can reach.
     pub(crate) is_refusal_outweighed: bool,
     pub(crate) link: Option<LinkState>,
     pub(crate) conflict_digests: BTreeMap<DocumentKind, Digest>,

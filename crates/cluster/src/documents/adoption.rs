@@ -101,6 +101,8 @@ impl Documents {
                 known: highest_term,
             });
         }
+
+        // The revision is valid. Compare it with the local history.
         let mut history = self.lock_for_update(kind)?;
         if self.is_foreign(&history, document.header(), ancestry) {
             return self.store_foreign(document);
@@ -150,6 +152,7 @@ impl Documents {
             .map(|revision_id| (revision_id, conflict_reason(&new_history, revision_id)))
             .collect();
         let trimmed = new_history.trim(self.history_limit_for(kind));
+
         let conflict_count = match kind.is_observed() {
             true => 0,
             false => lost.len(),
@@ -160,6 +163,7 @@ impl Documents {
         {
             log_divergence(kind, *revision_id);
         }
+
         let change = StoreChange {
             evicted_bodies: self.bodies_to_evict(kind, &new_history, Some(&document)),
             put: Some(document.clone()),

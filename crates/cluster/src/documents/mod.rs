@@ -6,6 +6,9 @@
 //! A document's *head* is its newest revision, and a revision's *ancestry* lists the IDs of its predecessors.
 //! An *observed* document (the endpoints) can be rediscovered, so its losing revisions are dropped instead of being
 //! kept as conflicts.
+//!
+//! A revision consists of a *header* (its ID, parent and author) and a *body* (its text). The history can list a revision
+//! without its body, if the body was evicted or has not been fetched yet.
 
 mod adoption;
 mod cache;
@@ -377,8 +380,10 @@ impl Documents {
         // `None` invalidates the cached list, because a failed change may still have reached the disk.
         cache.update_missing(result.is_ok().then_some(change));
         result?;
+
         self.update_sizes(kind, change);
         let adds_conflicts = !change.lost.is_empty() || change.conflict.is_some();
+        // Any change can also remove existing conflicts, so reload them unless there are none.
         if !adds_conflicts && cache.conflicts.borrow().conflicts.is_empty() {
             return Ok(());
         }

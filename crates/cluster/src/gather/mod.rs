@@ -87,21 +87,22 @@ impl ConflictGatherer {
         sync.on_listed(peer.conflicts(sync.kind()).await?);
         while let Some(revision_id) = sync.next_revision(&self.documents) {
             let fetched = peer.fetch(sync.kind(), Some(revision_id)).await;
-            let fetched = match fetched {
-                Ok((document, _)) => {
+            let with_attachments = match fetched {
+                Ok((document, _ancestry)) => {
                     fetch_missing_attachments(&self.documents, &mut peer, document).await
                 }
                 Err(error) => Err(RepairError::Call(error)),
             };
             // Only RPC errors go to `on_fetched`, which skips a conflict that the peer no longer has.
-            let fetched = match fetched {
+            let rpc_result = match with_attachments {
                 Err(RepairError::Call(error)) => Err(error),
                 Err(RepairError::Store(error)) => return Err(GatherError::Store(error)),
                 Err(_) => return Err(GatherError::Stopping),
                 Ok(document) => Ok(document),
             };
-            let (documents, task_sync) = (Arc::clone(&self.documents), sync.clone());
-            let result = offload(move || task_sync.on_fetched(&documents, fetched)).await;
+            let documents = Arc::clone(&self.documents);
+            let task_sync = sync.clone();
+            let result = offload(move || task_sync.on_fetched(&documents, rpc_result)).await;
             result.ok_or(GatherError::Stopping)??;
         }
         Ok(())

@@ -1,6 +1,7 @@
 //! Validates *frames* (encoded gossip messages) before they reach chitchat, the gossip library.
 //!
 //! A *digest* lists the known nodes and their latest versions. A *delta* carries the values that the receiver lacks.
+//! One exchange has three messages: `Syn` (a digest), `SynAck` (a digest and a delta) and `Ack` (a delta).
 //!
 //! Chitchat trusts its peers. Some messages that it accepts later fail an assertion, which would stop this node's
 //! failure detection. Each message is therefore parsed here first, following chitchat's wire format (`message.rs`,

@@ -523,5 +523,5 @@ fn chitchat_survives(messages: Vec<ChitchatMessage>) -> bool {
 struct DiscardingSender;
 
 impl super::super::FrameSender for DiscardingSender {
-    fn send_frame(&self, _to: SocketAddr, _frame: bytes::Bytes, _is_opening: bool) {}
+    fn send_frame(&self, _to: SocketAddr, _frame: bytes::Bytes, _is_syn: bool) {}
 }

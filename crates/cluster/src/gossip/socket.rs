@@ -14,8 +14,9 @@ use crate::limits::MAX_FRAME_LEN;
 
 /// Sends frames to peers without blocking. A frame is dropped if the queue is full, as a datagram would be.
 pub(crate) trait FrameSender: Send + Sync + 'static {
-    /// Queues a frame for `to`. `is_opening` marks a `Syn`, which starts an exchange and may go to another peer.
-    fn send_frame(&self, to: SocketAddr, frame: Bytes, is_opening: bool);
+    /// Queues a frame for `to`. `is_syn` marks the first message of a gossip exchange. Any peer can respond to that
+    /// message, so the sender may redirect it.
+    fn send_frame(&self, to: SocketAddr, frame: Bytes, is_syn: bool);
 }
 
 /// A chitchat transport that can be opened only once.
@@ -63,7 +64,7 @@ struct GossipSocket<C> {
 #[async_trait]
 impl<C: FrameSender> Socket for GossipSocket<C> {
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
-        let is_opening = matches!(message, ChitchatMessage::Syn { .. });
+        let is_syn = matches!(message, ChitchatMessage::Syn { .. });
         let bytes = message.serialize_to_vec();
         if bytes.len() > MAX_FRAME_LEN {
             tracing::warn!(
@@ -72,7 +73,7 @@ impl<C: FrameSender> Socket for GossipSocket<C> {
             );
             return Ok(());
         }
-        self.sender.send_frame(to, Bytes::from(bytes), is_opening);
+        self.sender.send_frame(to, Bytes::from(bytes), is_syn);
         Ok(())
     }
 

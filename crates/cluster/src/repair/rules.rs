@@ -1,4 +1,5 @@
-//! The repair state machine, which decides what to fetch, from which peers, and when to retry.
+//! The state machine that *repairs* a node that has missed the leader's pushes. It decides which revisions to fetch, from
+//! which peers, and when to retry.
 //!
 //! A node first catches up with the newest revision that a peer reports. It then *backfills* its history: it fetches
 //! the older revisions of which it knows only the IDs.
@@ -133,6 +134,8 @@ impl RepairState {
             }
             return self.backfill(view, documents);
         };
+
+        // The grace period restarts whenever the needed revision changes.
         let first_seen_at = self
             .target
             .filter(|target| target.revision_id == revision_id)
@@ -142,7 +145,8 @@ impl RepairState {
             first_seen_at,
         });
         // Give the leader's push time to arrive before fetching the revision.
-        let due = (first_seen_at + self.push_grace_period).max(retry_at.unwrap_or(first_seen_at));
+        let grace_ends_at = first_seen_at + self.push_grace_period;
+        let due = retry_at.map_or(grace_ends_at, |retry_at| retry_at.max(grace_ends_at));
         if now < due {
             return RepairAction::Wait(Some(due - now));
         }

@@ -3,6 +3,8 @@
 //! The election ignores what each node has stored, so the winner may have missed revisions, for example during a
 //! restart. A write fetches those revisions itself, but only after its caller has read the outdated document. Without
 //! this step, the caller could wrongly conclude that there is nothing to change.
+//!
+//! A peer's *heads* are the IDs of its newest revision of each document.
 
 use futures_util::stream::StreamExt as _;
 use hafleet_model::{DocumentKind, NodeId, Term};
@@ -32,6 +34,8 @@ impl Writer {
             Role::Leader(term) if view.has_quorum() => term,
             _ => return,
         };
+
+        // Each term gets one attempt, so discard the progress of an earlier term.
         progress.take_if(|progress| progress.term != term);
         let progress = progress.get_or_insert_with(|| CatchUp {
             term,
@@ -41,6 +45,7 @@ impl Writer {
         if progress.is_finished {
             return;
         }
+
         let fetch = self.fetch_missed_revisions(&view, term);
         if tokio::time::timeout_at(progress.deadline, fetch)
             .await
@@ -69,8 +74,10 @@ impl Writer {
         }
     }
 
-    /// Returns the heads of the first peers that complete a quorum, which holds every committed revision. Retries
-    /// while a live peer is temporarily unavailable, and otherwise returns the heads of fewer peers.
+    /// Returns the peers' heads as soon as the responders and this node form a quorum. That is enough, because every
+    /// committed revision is on at least one node of any quorum.
+    ///
+    /// Without a quorum, retries while a live peer is temporarily unavailable, and otherwise returns the heads received.
     async fn heads_of_quorum(&self, view: &View, term: Term) -> Vec<(NodeId, HeadsResponse)> {
         loop {
             let mut requests = self.request_heads(&live_peers(&self.view()), term);

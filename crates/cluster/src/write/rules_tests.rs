@@ -1,5 +1,6 @@
 //! Tests of promises, commitment and the fleet ID in the write state machine. In `handlers::heads`, a node promises a
-//! term to a leader and returns its *heads* (newest revisions).
+//! term to a leader and returns its *heads* (newest revisions). A revision is *committed* once it is certain to stay in the
+//! history.
 
 use std::collections::BTreeMap;
 
@@ -68,7 +69,8 @@ fn begin_write_as(leader: &NodeId, view: &Arc<View>) -> PendingWrite {
         force: false,
         attachments: Attachments::default(),
     };
-    let (prepared_term, now_ms) = (None, 0);
+    let prepared_term = None;
+    let now_ms = 0;
     let (write, _first_step) =
         PendingWrite::begin(leader, request, view, prepared_term, now_ms).unwrap();
     write
@@ -143,11 +145,13 @@ fn revision_fetched_by_a_majority_is_not_committed() {
     let id = |name: &str| NodeId::new(name).unwrap();
     let [a, b, c] = ["a", "b", "c"].map(|name| open_documents(&directory, name));
     let names = ["a", "b", "c"];
+
     // The leader of term 1 writes, but its push reaches no peer.
     let first_view = fleet_view(&names, Term(1));
     let first = begin_write(&first_view)
         .append(&a, ENTROPY, still_leads)
         .unwrap();
+
     // `b` and `c` promise term 2 to `b`. Only afterwards does `c` fetch the write from `a`, so `b` never sees it.
     for documents in [&b, &c] {
         assert!(
@@ -159,16 +163,19 @@ fn revision_fetched_by_a_majority_is_not_committed() {
     let (document, ancestry) =
         handlers::fetch(&a, DocumentKind::Spec, Some(first.revision_id())).unwrap();
     crate::repair::rules::adopt_fetched(&c, document, &ancestry).unwrap();
+
     let ids = |names: &[&str]| names.iter().map(|name| id(name)).collect::<BTreeSet<_>>();
     // Only `a` has acknowledged the write (the first set), although `a` and `c` both have it (the second set).
     let status = replication_status(&first_view, &ids(&["a"]), &ids(&["a", "c"]));
     assert_eq!((status.nodes.len(), status.is_committed), (2, false));
+
     // The later leader's write wins, and the first write becomes a conflict on the nodes that have it.
     let later = begin_write_as(&id("b"), &fleet_view(&names, Term(2)));
     let later = later.append(&b, ENTROPY, still_leads).unwrap();
     let stored = handlers::store(&c, leader_of(&id("b"), Term(2)), (*later).clone(), &[]).unwrap();
     assert_eq!(stored, crate::documents::AdoptOutcome::Adopted { lost: 1 });
     assert!(c.is_conflict(DocumentKind::Spec, first.revision_id()));
+
     // A revision is committed if it is the newest on all nodes, or if a quorum acknowledged it to its leader.
     assert!(replication_status(&first_view, &ids(&["a"]), &ids(&names)).is_committed);
     assert!(replication_status(&first_view, &ids(&["a", "b"]), &ids(&["a"])).is_committed);
@@ -178,11 +185,12 @@ fn revision_fetched_by_a_majority_is_not_committed() {
 fn revision_in_history_is_served_with_the_nodes_current_fleet_id() {
     let directory = tempfile::tempdir().unwrap();
     let [a, b] = ["a", "b"].map(|name| open_documents(&directory, name));
-    // `serving_node` stores a revision with a foreign fleet ID. It then takes the local fleet ID, as does `b`.
     let (local_fleet_id, foreign_fleet_id) = (FleetId::generate(3, 0), FleetId::generate(1, 0));
     // Node `a` serves only to build the revision.
     let foreign = begin_write(&fleet_view(&["a", "b"], Term(1))).append(&a, ENTROPY, still_leads);
     let foreign = (*foreign.unwrap()).clone().with_fleet_id(foreign_fleet_id);
+
+    // `serving_node` accepts the revision while it has no fleet ID. Afterwards, it and `b` get the local fleet ID.
     let serving_node = open_documents(&directory, "other");
     let is_full_ancestry = true;
     serving_node
@@ -191,6 +199,7 @@ fn revision_in_history_is_served_with_the_nodes_current_fleet_id() {
     for documents in [&serving_node, &b] {
         documents.set_fleet_id(Some(local_fleet_id)).unwrap();
     }
+
     // `b` would not add the revision to its history if it arrived with the foreign ID.
     let (document, ancestry) = handlers::fetch(&serving_node, DocumentKind::Spec, None).unwrap();
     crate::repair::rules::adopt_fetched(&b, document, &ancestry).unwrap();
@@ -201,13 +210,15 @@ fn revision_in_history_is_served_with_the_nodes_current_fleet_id() {
 fn implausible_term_is_neither_promised_nor_learned() {
     let directory = tempfile::tempdir().unwrap();
     let documents = open_documents(&directory, "a");
-    let (implausible, forger) = (Term(1 << 50), NodeId::new("n9").unwrap());
+    let implausible = Term(1 << 50);
+    let forger = NodeId::new("n9").unwrap();
     documents.raise_term(Term(7)).unwrap();
     let promised = handlers::heads(&documents, &forger, implausible);
     assert!(
         matches!(promised, Err(HandlerError::Invalid(_))),
         "{promised:?}"
     );
+
     // A push in the implausible term is rejected too. The local write only provides a document to push.
     let written = begin_write(&single_node_view(Term(8))).append(&documents, ENTROPY, still_leads);
     let document = (*written.unwrap()).clone();
@@ -218,6 +229,7 @@ fn implausible_term_is_neither_promised_nor_learned() {
     );
     assert_eq!(documents.learn_term(implausible).unwrap(), Term(8));
     assert_eq!(documents.highest_term().unwrap(), Term(8));
+
     // A heads response with an implausible term counts as no response, and does not abort the write.
     let view = fleet_view(&["a", "b", "c"], Term(9));
     let responses = [
@@ -260,6 +272,7 @@ fn fleet_id_is_committed_by_a_quorum_write() {
         view_with_old_agents(&names, &[]),
         view_with_old_agents(&names, &["c"]),
     );
+
     // No ID is generated while an old agent is live.
     assert_eq!(fleet_id_of_write(&mixed, UNFORCED), None);
     assert_eq!(
@@ -270,6 +283,7 @@ fn fleet_id_is_committed_by_a_quorum_write() {
     let (first, document) = write(&upgraded, UNFORCED);
     let generated = document.header().fleet_id;
     assert!(generated.is_some());
+
     // The ID takes effect once a quorum has it, and no other ID is generated in the meantime.
     let uncommitted = first.finish(&document, &upgraded, Vec::new());
     first.commit_fleet_id(&documents, &uncommitted).unwrap();
@@ -279,6 +293,7 @@ fn fleet_id_is_committed_by_a_quorum_write() {
     let committed = second.finish(&document, &upgraded, vec![NodeId::new("b").unwrap()]);
     second.commit_fleet_id(&documents, &committed).unwrap();
     assert_eq!(documents.fleet_id(), generated);
+
     // Every later write carries the ID, even one that could not have generated it.
     assert_eq!(fleet_id_of_write(&mixed, FORCED), generated);
 }

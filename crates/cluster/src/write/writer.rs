@@ -1,7 +1,7 @@
 //! Performs the I/O of the leader's writes, as the state machine in [`super::rules`] directs.
 //!
 //! A node's *head* of a document is the ID of its newest revision. The `heads` RPC asks a peer to promise a term to
-//! this leader, and returns the peer's head of each document.
+//! this leader, and returns the peer's head of each document. A revision's *ancestry* lists the IDs of its predecessors.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -42,7 +42,7 @@ pub(crate) struct Writer {
     pub(crate) push_timeout: Duration,
     /// For each document, the term in which promises were last collected. The lock also serializes its writes.
     pub(crate) prepared_terms: [Mutex<Option<Term>>; DocumentKind::ALL.len()],
-    /// The lock makes concurrent requests wait for the same attempt to catch up.
+    /// A new leader's attempt to fetch the revisions that it missed. The lock makes concurrent requests share that attempt.
     pub(crate) catch_up: Mutex<Option<CatchUp>>,
     /// This node's last write of each document.
     pub(crate) acknowledged: parking_lot::Mutex<BTreeMap<DocumentKind, LastWrite>>,
@@ -128,11 +128,14 @@ impl Writer {
             };
         }
         *prepared_term = Some(write.term());
+
         let write = Arc::new(write);
         let document = self.append(&write).await?;
         let receipt = self.push(&write, &document).await;
+
         // The write has succeeded even if the fleet ID cannot be persisted, so that error is only logged.
-        let (documents, task_receipt) = (Arc::clone(&self.documents), receipt.clone());
+        let documents = Arc::clone(&self.documents);
+        let task_receipt = receipt.clone();
         let commit = offload(move || write.commit_fleet_id(&documents, &task_receipt));
         if let Some(Err(error)) = commit.await {
             tracing::error!(%error, "failed to persist the fleet identity");
@@ -147,7 +150,8 @@ impl Writer {
             return false;
         }
         // Starting the vote persists this node's own promise, so it must not block the runtime.
-        let (documents, local_id) = (Arc::clone(&self.documents), self.local_id.clone());
+        let documents = Arc::clone(&self.documents);
+        let local_id = self.local_id.clone();
         let start = move || TermVote::start(&local_id, &view, term, live_peers(&view), &documents);
         let mut vote = match offload(start).await {
             Some(Ok(vote)) => vote,
@@ -157,6 +161,7 @@ impl Writer {
             }
             Some(Err(_)) | None => return false,
         };
+
         let mut responses = self.request_heads(&vote.pending(), term);
         while vote.outcome().is_none()
             && let Some((id, response)) = responses.next().await
@@ -192,6 +197,7 @@ impl Writer {
         if local_head == Some(revision_id) {
             head_holders.insert(self.local_id.clone());
         }
+
         let acknowledged = self.acknowledged.lock();
         let matching_write = acknowledged
             .get(&kind)
@@ -246,7 +252,8 @@ impl Writer {
         term: Term,
     ) -> FuturesUnordered<impl Future<Output = (NodeId, HeadsResponse)> + use<>> {
         let requests = peers.iter().filter_map(|id| {
-            let (mut peer, id) = (self.peer(id)?, id.clone());
+            let mut peer = self.peer(id)?;
+            let id = id.clone();
             Some(async move { (id, peer.heads(term).await) })
         });
         requests.collect()
@@ -280,7 +287,8 @@ impl Writer {
     async fn push(&self, write: &PendingWrite, document: &Document) -> WriteReceipt {
         let deadline = Instant::now() + self.push_timeout;
         let view = self.view();
-        let (mut peers, mut stored) = (live_peers(&view), Vec::new());
+        let mut peers = live_peers(&view);
+        let mut stored = Vec::new();
         let receipt = loop {
             let round = self.push_round(peers, write.term(), document).await;
             stored.extend(round.stored);
@@ -313,7 +321,8 @@ impl Writer {
         let mut pushes: FuturesUnordered<_> = peers
             .into_iter()
             .filter_map(|id| {
-                let (peer, fleet_id) = (self.peer(&id)?, self.documents.fleet_id());
+                let peer = self.peer(&id)?;
+                let fleet_id = self.documents.fleet_id();
                 let push = Push::new(Arc::clone(&ancestry));
                 Some(async move {
                     let status = push_to(peer, &id, term, fleet_id, document, push).await;
@@ -321,6 +330,7 @@ impl Writer {
                 })
             })
             .collect();
+
         let mut round = PushRound::default();
         while let Some((status, id)) = pushes.next().await {
             match status {

@@ -86,6 +86,8 @@ async fn write_waits_for_a_starting_node_that_the_quorum_needs() {
     // The first write collects the promises, so the second one only pushes.
     fleet.node(&leader).write("one").await;
     fleet.kill(&followers[0]).await;
+
+    // Make the remaining follower reject pushes, as a starting node does until it has the certificate revocation lists.
     let startup = fleet.node(&followers[1]).cluster.revocation_check();
     startup.begin();
     let finish_startup = async {
@@ -121,6 +123,8 @@ async fn write_without_quorum_requires_force() {
         let elapsed = absent.last_seen_ago.unwrap();
         assert!(elapsed < Duration::from_secs(60), "{absent}");
     }
+
+    // A forced write succeeds, but is not *committed*: a write by another leader could still replace it.
     let receipt = survivor
         .cluster
         .write(forced_request("forced"))
@@ -147,6 +151,7 @@ async fn write_without_quorum_requires_force() {
         (status.nodes, status.known_members, status.is_committed),
         (vec![leader.clone()], 3, false)
     );
+
     fleet.start(&followers[0]).await;
     let survivor = fleet.node(&leader);
     survivor
@@ -156,6 +161,7 @@ async fn write_without_quorum_requires_force() {
         .await;
     let status = status_of(&survivor.cluster, short_wait).await;
     assert_eq!((status.nodes.len(), status.is_committed), (2, false));
+
     // `ensure_committed` writes the same body again. Committing the new revision also commits its parent.
     let confirmed = survivor
         .cluster
@@ -165,6 +171,7 @@ async fn write_without_quorum_requires_force() {
     assert_eq!(confirmed.header.parent, Some(revision_id));
     let rewritten = survivor.newest(DocumentKind::Spec).unwrap();
     assert_eq!(rewritten.body(), newest.body());
+
     // A second call finds the revision committed.
     let confirmed = survivor
         .cluster
