@@ -1,5 +1,7 @@
 //! Checks the invariants of ARCHITECTURE.md after each step and at the end of a simulation. A write is *acknowledged*
 //! when the client receives a success response, and *committed* if a quorum had stored it by then.
+//!
+//! The *plan* is the schedule of faults and requests. An *implausible* term is so high that nodes must treat it as forged.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -117,6 +119,7 @@ impl InvariantChecker {
         if !process.has_reachable_leader() {
             self.leaderless_at.insert(node, now);
         }
+
         let Ok(term) = process.documents.highest_term() else {
             // The disk has lost power, so the process is about to stop.
             return Ok(());
@@ -128,6 +131,7 @@ impl InvariantChecker {
                 format!("the term of n{node} decreased from {previous} to {term}"),
             ));
         }
+
         if !self.implausible_term_nodes.contains(&node) {
             if is_far_above(term, self.highest_term) {
                 let message = format!(
@@ -138,6 +142,7 @@ impl InvariantChecker {
             }
             self.highest_term = self.highest_term.max(term);
         }
+
         match process.claim() {
             Some(claim) => self.check_claim(node, claim, term),
             None => Ok(()),
@@ -195,6 +200,7 @@ impl InvariantChecker {
             let message = format!("n{node} accepted {kind} from a revoked node");
             return Err(("I11", message));
         }
+
         let previous = self.stored_revisions.entry((node, kind)).or_default();
         if let Some(lost) = previous.difference(&stored).next() {
             let message = format!(
@@ -219,9 +225,11 @@ impl InvariantChecker {
             .lineages
             .insert(node, lineage.clone())
             .unwrap_or_default();
+
+        // A violation needs both: a committed revision has left the lineage, and a foreign revision has entered it.
         let committed = self.acknowledged.iter().filter(|write| write.is_committed);
-        let mut committed = committed.map(|write| write.revision_id);
-        let lost = committed
+        let mut committed_ids = committed.map(|write| write.revision_id);
+        let lost = committed_ids
             .find(|revision_id| previous.contains(revision_id) && !lineage.contains(revision_id));
         // Ignore foreign revisions that were already in the lineage: the fleet adopted them before it had a `FleetId`.
         let mut foreign_in_lineage = lineage.intersection(foreign_revisions);
@@ -276,6 +284,7 @@ impl InvariantChecker {
                 return Err(("I4", message));
             }
         }
+
         if self.has_rollouts {
             self.rollouts.check_write(write_id, process, receipt, now)?;
         }
@@ -300,6 +309,7 @@ impl InvariantChecker {
         if leaders.len() != 1 {
             return Err(("I2", format!("{} leaders at the end", leaders.len())));
         }
+
         for process in processes {
             if process.leader() != first.leader() {
                 let message = format!("{} disagrees about the leader", process.id);
@@ -318,6 +328,7 @@ impl InvariantChecker {
             }
         }
         self.check_quorum(processes)?;
+
         for kind in KINDS {
             let newest_revision = |process: &NodeProcess| {
                 process

@@ -48,6 +48,8 @@ pub(crate) struct Machine {
 const START_UNIX_MS: i64 = 1_790_000_000_000;
 
 impl Machine {
+    /// Creates a stopped machine. It runs either the real store on a simulated block device, or a faster in-memory store.
+    /// Only the in-memory store supports `bug`, a deliberate data loss that the simulation must detect.
     pub(crate) fn new(has_real_store: bool, bug: Option<DurabilityBug>) -> Self {
         Self {
             disk: match has_real_store {
@@ -69,7 +71,8 @@ impl Machine {
             Disk::Memory(storage) => Ok(Arc::clone(storage) as _),
             Disk::Device(blocks) => {
                 let blocks = Arc::clone(blocks);
-                let (is_new, device) = (blocks.is_empty(), Arc::clone(&blocks));
+                let is_new = blocks.is_empty();
+                let device = Arc::clone(&blocks);
                 let store = Store::open_on("blocks", move || DeviceHandle(Arc::clone(&device)));
                 if is_new && store.is_err() {
                     // Discard the partial store, as production does: it renames a new store into place only once
@@ -130,11 +133,9 @@ impl Machine {
 
     /// Returns the machine's monotonic and wall clocks, which follow the simulated time in `now`.
     pub(crate) fn clock(&self, started_at: Instant, now: &Arc<AtomicU64>) -> Clock {
-        let (monotonic, wall, offset) = (
-            Arc::clone(now),
-            Arc::clone(now),
-            Arc::clone(&self.wall_offset_ms),
-        );
+        let monotonic = Arc::clone(now);
+        let wall = Arc::clone(now);
+        let offset = Arc::clone(&self.wall_offset_ms);
         Clock::new(
             move || started_at + Duration::from_millis(monotonic.load(Ordering::Relaxed)),
             move || {

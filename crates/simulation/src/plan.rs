@@ -244,7 +244,7 @@ fn format_node_set(bits: u16) -> String {
 pub enum LastNode {
     /// The node is an ordinary member, which starts with the others unless [`Plan::late_join_at`] is set.
     Founder,
-    /// The node replaces a decommissioned machine, and two of its three seed addresses no longer exist.
+    /// The node replaces a decommissioned machine, and two of its three configured peer addresses no longer exist.
     Replacement,
     /// The node previously ran as a single-node fleet, whose revisions are higher than this fleet's.
     FromOtherFleet,
@@ -275,6 +275,8 @@ pub struct Plan {
 /// The fault-free period at the end of a simulation, within which the fleet must converge.
 pub const RECOVERY_PERIOD: Millis = 45_000;
 
+const EARLIEST_WRITE_AT: Millis = 2_000;
+
 // A seed has a feature such as `LATE_JOIN` if `seed % LATE_JOIN_EVERY == LATE_JOIN_REMAINDER`.
 const REAL_STORE_EVERY: u64 = 64;
 const REAL_STORE_REMAINDER: u64 = 63;
@@ -296,6 +298,7 @@ impl Plan {
         // Most plans let the fleet form before the first fault; some inject faults from the start.
         let faults_start_at = if rng.chance(15) { 0 } else { 8_000 };
         let faults_end_at = faults_start_at + rng.between(10_000, 45_000);
+
         let may_force = rng.chance(30);
         let mut generator = ActionGenerator {
             nodes,
@@ -310,6 +313,7 @@ impl Plan {
         let mut separate_rng = Rng::new(!seed);
         generator.add_implausible_terms(&mut separate_rng);
         let last_node = random_last_node(&mut separate_rng);
+
         let mut actions = generator.actions;
         actions.extend(host_faults::generate_faults(
             seed,
@@ -332,6 +336,7 @@ impl Plan {
         // Isolating the leader extends the period of faults.
         let faults_end_at = maybe_isolate_leader(seed, faults_end_at, &mut actions);
         actions.sort_by_key(|(at, _)| *at);
+
         Self {
             seed,
             nodes,
@@ -424,10 +429,8 @@ fn blocklist_writes(
             kind: DocumentKind::Blocks,
             is_forced: false,
         };
-        (
-            rng.between(faults_start_at.max(2_000), faults_end_at),
-            action,
-        )
+        let at = rng.between(faults_start_at.max(EARLIEST_WRITE_AT), faults_end_at);
+        (at, action)
     };
     (0..count).map(write).collect()
 }
@@ -449,7 +452,7 @@ impl ActionGenerator {
             self.add_fault(rng, at, (at + duration).min(self.faults_end_at));
         }
         for _ in 0..rng.between(3, 25) {
-            let at = rng.between(2_000, self.faults_end_at);
+            let at = rng.between(EARLIEST_WRITE_AT, self.faults_end_at);
             let kind = match rng.chance(70) {
                 true => DocumentKind::Spec,
                 false => DocumentKind::Endpoints,

@@ -90,6 +90,8 @@ impl Publication {
             return DnsDecision::NoChange;
         };
         let local_id = local.report.id.clone();
+
+        // Check whether the lease allows this leader to write.
         let current = current_records(NAME, records);
         let unchanged_for = self.observe_ownership(current.ownership.as_ref(), now);
         let claimant = Claimant {
@@ -107,6 +109,8 @@ impl Publication {
         if !lease.may_write() {
             return DnsDecision::NoChange;
         }
+
+        // Compute the changes that publish the nodes in service.
         let nodes = node_observations(view, probe);
         let previously_published = published_nodes(&nodes, &current.sets);
         let name = published_name();
@@ -125,12 +129,15 @@ impl Publication {
         let Ok(changes) = diff_records(NAME, &current, desired, fleet) else {
             return DnsDecision::NoChange;
         };
+
         // Without changes, write only to renew the lease. The last renewal is dated to the earlier of two times: when
         // the current ownership record was first read, and when this leader last sent a batch.
         let time_since_renewal = unchanged_for.max(Duration::from_millis(now - self.last_write_at));
         if changes.is_empty() && self.is_held && time_since_renewal < renewal_interval(LEASE) {
             return DnsDecision::NoChange;
         }
+
+        // `with_fence` adds the new ownership record, and makes the batch fail if the old record has changed (I9).
         self.last_write_at = now;
         let next_ownership = match &current.ownership {
             Some(ownership) => ownership.successor(term, &local_id, nonce),

@@ -110,6 +110,7 @@ impl RolloutChecker {
         if let (Some(before), Some(after)) = (before, after) {
             self.check_promotion(before.body(), after.body(), now)?;
         }
+
         // Record the committed revisions. Keep the maximum, because a leader that was stalled acknowledges its write
         // late, with outdated revisions.
         if let Some(heads) = current_heads(process).filter(|_| receipt.committed) {
@@ -117,6 +118,8 @@ impl RolloutChecker {
             committed.spec = committed.spec.max(heads.spec);
             committed.overrides = committed.overrides.max(heads.overrides);
         }
+
+        // Record whether the client's command has ended a rollout.
         let Some((command, rollout_id)) = self.commands.get(&write_id) else {
             return Ok(());
         };
@@ -197,7 +200,10 @@ impl RolloutChecker {
         let Some(candidate) = process.running_candidate(now) else {
             return Ok(());
         };
-        let (node, rollout_id) = (&process.id, candidate.rollout_id);
+        let node = &process.id;
+        let rollout_id = candidate.rollout_id;
+
+        // Only canaries may run the candidate.
         let nodes = self
             .rollouts
             .get(&rollout_id)
@@ -208,6 +214,8 @@ impl RolloutChecker {
                 format!("{node} runs rollout {rollout_id}, whose canaries are {nodes:?}"),
             ));
         }
+
+        // A node must stop an ended rollout once it has the committed revisions, or when the time limit passes.
         let heads = current_heads(process).zip(self.committed_heads);
         let is_up_to_date = heads.is_some_and(|(local, committed)| {
             local.spec >= committed.spec && local.overrides >= committed.overrides
@@ -215,13 +223,13 @@ impl RolloutChecker {
         let is_overdue =
             |ended_at: &Millis| now > self.faults_end_at.max(*ended_at) + PROPAGATION_LIMIT;
         let ended_at = self.ended_at.get(&rollout_id);
-        // A node must stop an ended rollout once it has the committed revisions, or when the time limit passes.
         if ended_at.is_some_and(|ended_at| is_up_to_date || is_overdue(ended_at)) {
             return Err((
                 "I16",
                 format!("{node} runs rollout {rollout_id}, which has ended"),
             ));
         }
+
         let deadline = rollout.provenance.until_ms;
         if deadline.is_some_and(|deadline| i64::try_from(now).unwrap_or(i64::MAX) >= deadline) {
             return Err((
@@ -235,6 +243,8 @@ impl RolloutChecker {
                 format!("{node} runs rollout {rollout_id}, which is based on a different spec");
             return Err(("I16", message));
         };
+
+        // The candidate must contain every edit of the spec.
         let edits = candidate.spec.body().lines();
         let mut edits = edits.filter(|line| line.starts_with("edit "));
         match edits.find(|edit| !text.lines().any(|line| line == *edit)) {

@@ -74,6 +74,8 @@ impl Zone {
             return Err(("I8", format!("{NAME} was left without any address")));
         }
         self.was_published |= is_published;
+
+        // The ownership record must get a value that it never had, or a stale compare-and-swap could still succeed.
         let mut writes = changes
             .iter()
             .filter(|change| !matches!(change, Change::Delete(_)));
@@ -88,7 +90,9 @@ impl Zone {
         if !self.history.insert(ownership.to_string()) {
             return Err(("I9", format!("{ownership} was written twice")));
         }
-        let mut since = now;
+
+        // The writer must not have an earlier term than the holder, and needs a quorum to end the holder's lease early.
+        let mut held_since = now;
         if let Some(holder) = &self.holder {
             let Ownership { leader, term, .. } = &holder.ownership;
             if ownership.term < *term {
@@ -103,12 +107,12 @@ impl Zone {
                 return Err(("I21", message));
             }
             if *leader == ownership.leader {
-                since = holder.since;
+                held_since = holder.since;
             }
         }
         self.holder = Some(Holder {
             ownership,
-            since,
+            since: held_since,
             renewed_at: now,
         });
         Ok(())

@@ -73,11 +73,9 @@ fn established_flag_is_stored() {
 #[test]
 fn change_moves_revisions_between_history_and_conflicts() {
     for storage in implementations() {
-        let (first, second, fork) = (
-            document(1, 1, "one"),
-            document(1, 2, "two"),
-            document(2, 2, "other"),
-        );
+        let first = document(1, 1, "one");
+        let second = document(1, 2, "two");
+        let fork = document(2, 2, "other");
         // `fork` replaces `second`, which becomes a conflict and keeps its body.
         for document in [&first, &second] {
             let change = StoreChange {
@@ -122,6 +120,7 @@ fn change_moves_revisions_between_history_and_conflicts() {
             .collect();
         // The history is `first`, `second`, `unknown`, `fork`.
         assert_eq!(has_header, [true, true, false, true]);
+
         // `between` may name a stored revision, because a failed change may have been persisted. Its header is kept.
         let repeated = StoreChange {
             between: vec![first.revision_id()],
@@ -129,7 +128,8 @@ fn change_moves_revisions_between_history_and_conflicts() {
         };
         storage.apply(KIND, &repeated).unwrap();
         assert!(storage.history(KIND).unwrap()[0].header.is_some());
-        // After `unknown` is lost and `first` is trimmed, two revisions remain in the history.
+
+        // `unknown` loses a fork (`lost`) and `first` is pruned (`trimmed`), so two revisions remain in the history.
         let change = StoreChange {
             lost: vec![(unknown.revision_id(), ConflictReason::Fork)],
             trimmed: vec![first.revision_id()],

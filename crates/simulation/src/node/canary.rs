@@ -128,9 +128,12 @@ impl NodeProcess {
             self.log(|| format!("rejects write {write_id}"));
             return;
         }
+
+        // Find the unexpired rollout that is based on the current spec, and its candidate.
         let mut overrides = Overrides::clone(&stored);
-        let (body, digest, injector) =
-            (spec.body(), spec.revision_id().digest, self.config.injector);
+        let body = spec.body();
+        let digest = spec.revision_id().digest;
+        let injector = self.config.injector;
         let rollout = overrides.rollout_for(digest).cloned();
         let rollout = rollout.filter(|rollout| rollout.provenance.is_active(signed_millis(now)));
         let mut candidate = rollout.as_ref().and_then(|rollout| {
@@ -143,6 +146,7 @@ impl NodeProcess {
             candidate = candidate.or_else(|| self.rollout_state.last_candidate.clone());
             expect = Expect::Any;
         }
+
         // Apply the command to `overrides`, and compute the spec to write afterwards, if any.
         let new_spec = match (command, rollout, candidate) {
             (RolloutCommand::Start { nodes, ttl }, ..) => {
@@ -187,6 +191,7 @@ impl NodeProcess {
             // There is no active rollout to promote or abort.
             (RolloutCommand::Promote | RolloutCommand::Abort, ..) => return,
         };
+
         let is_replace = matches!(command, RolloutCommand::Replace { .. });
         self.rollout_state.pending_spec = new_spec.map(|body| PendingSpec {
             write_id,
@@ -194,6 +199,7 @@ impl NodeProcess {
             expect,
             needs_commit: is_replace,
         });
+
         // `Replace` may restore the spec that a rolled-back rollout was based on. A quorum must store the rollback
         // first, or a node could resume that rollout. So uncommitted overrides are rewritten even if unchanged.
         let must_commit_overrides = is_replace
@@ -257,7 +263,8 @@ impl NodeProcess {
         else {
             return;
         };
-        let (kind, body) = (DocumentKind::Spec, pending.body.to_string());
+        let kind = DocumentKind::Spec;
+        let body = pending.body.to_string();
         self.begin_conditional_write(write_id, kind, pending.expect, body, WriteMode::Normal);
     }
 
@@ -282,12 +289,14 @@ impl NodeProcess {
             return;
         };
         let injector = self.config.injector;
+
+        // Time the wave from when this node first saw it as the leader, so a new leader restarts the observation.
         let rollout_id = id_of_rollout(rollout);
         let observed = self
             .rollout_state
             .observed_wave
             .filter(|observed| observed.rollout_id == rollout_id && observed.wave == plan.wave);
-        // Only the injected bug makes this false.
+        // A leader always resumes a wave that it has not observed yet, unless the injected bug prevents that.
         let handles_wave = observed.is_some() || injector.resumes_rollout(plan.wave);
         if !self.is_leader() || !handles_wave {
             self.rollout_state.observed_wave = None;
@@ -304,6 +313,8 @@ impl NodeProcess {
         if is_still_observing || is_writing {
             return;
         }
+
+        // The wave has passed. Select the nodes of the next wave.
         let leader = self.view.leadership.leader.clone();
         // HAProxy versions and traffic are not simulated, so all nodes have the same `version` and `coverage`.
         let eligible = self.view.live().map(|member| EligibleNode {

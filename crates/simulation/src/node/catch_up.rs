@@ -10,6 +10,7 @@ use super::{Effect, FETCH_TIMEOUT, KINDS, NodeProcess, PendingCall, unexpected_r
 use crate::packet::{Reply, Request, Response};
 
 impl NodeProcess {
+    /// Starts the repairs and the conflict sync that are due. Each document has at most one repair in progress.
     pub(super) fn catch_up(&mut self) {
         for kind_index in 0..KINDS.len() {
             if self.fetches[kind_index].is_none() {
@@ -32,7 +33,8 @@ impl NodeProcess {
         let injector = self.config.injector;
         // A gap is a revision that is known only by its ID. Gaps are looked up only if a flaw is injected.
         let history_gaps = || self.documents.missing(fetch.kind()).unwrap_or_default();
-        injector.0.is_some() && injector.skips_repair(history_gaps().contains(&fetch.revision_id()))
+        let has_flaw = injector.0.is_some();
+        has_flaw && injector.skips_repair(history_gaps().contains(&fetch.revision_id()))
     }
 
     pub(super) fn fetch_from_next_holder(&mut self, kind_index: usize) {
@@ -53,7 +55,10 @@ impl NodeProcess {
                     PendingCall::Repair { kind_index },
                 );
             }
-            None => self.finish_fetch(kind_index, fetch, false),
+            None => {
+                let is_fetched = false;
+                self.finish_fetch(kind_index, fetch, is_fetched);
+            }
         }
     }
 
@@ -109,6 +114,7 @@ impl NodeProcess {
         }
     }
 
+    /// Handles the peer's list of conflicts, or one fetched conflict. Then requests the next conflict, or ends the sync.
     pub(super) fn on_conflict_sync_reply(&mut self, reply: Reply) {
         let Some(mut sync) = self.conflict_sync.take() else {
             return;
@@ -126,6 +132,7 @@ impl NodeProcess {
             Ok(_) => Err(unexpected_response().into()),
             Err(error) => sync.on_fetched(&self.documents, Err(error)),
         };
+
         let next = result.map(|()| sync.next_revision(&self.documents));
         let now = self.config.clock.now();
         match (next, self.linked_peer(sync.peer())) {

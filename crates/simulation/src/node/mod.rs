@@ -48,7 +48,7 @@ pub(crate) const KINDS: [DocumentKind; 4] = [
 ];
 /// Added to a node index to get the address of a decommissioned seed, at which no node listens.
 const DECOMMISSIONED_OFFSET: usize = 100;
-/// The number of nodes, starting at index 0, whose addresses are configured as seeds.
+/// The number of nodes, starting at index 0, that are *seeds*: the configured peers through which a node finds the fleet.
 pub(crate) const SEED_NODES: usize = 3;
 /// A term that no fleet can reach legitimately.
 const IMPLAUSIBLE_TERM: Term = Term(1 << 50);
@@ -159,6 +159,7 @@ pub(crate) struct NodeProcess {
     /// Schedules the fetching of conflicts from peers.
     gather_state: GatherState,
     conflict_sync: Option<ConflictSync>,
+    /// The leader's management of the DNS name and the Elastic IP.
     publisher: Publisher,
     rollout_state: canary::RolloutState,
     revocation_query: RevocationQuery,
@@ -168,6 +169,7 @@ pub(crate) struct NodeProcess {
     elected_term: Option<Term>,
     /// Whether the node has the revocation list, and so rejects connections from the simulation's one revoked node.
     pub(crate) has_revocation_list: bool,
+    /// The calls that await a reply, by call ID.
     calls: BTreeMap<u64, PendingCall>,
     next_call: u64,
     pub(crate) effects: Vec<Effect>,
@@ -201,7 +203,8 @@ impl NodeProcess {
             return Ok(None);
         };
         let clock = process_config.clock.clone();
-        let (started_at, has_revocation_list) = (clock.now(), process_config.has_revocation_list);
+        let started_at = clock.now();
+        let has_revocation_list = process_config.has_revocation_list;
         let generation = storage.begin_generation(&id, clock.now_ms())?;
         let documents = Documents::load(
             Arc::clone(storage),
@@ -213,6 +216,7 @@ impl NodeProcess {
         if !process_config.has_revocation_list && process_config.injector.checks_revocations() {
             documents.revocation_check().begin();
         }
+
         let report = NodeReport {
             is_settling: true,
             ..blank_report(id.clone(), generation, address(process_config.index))
@@ -234,8 +238,10 @@ impl NodeProcess {
             clock,
         )?;
         let view = Arc::new(membership.initial_view()?);
+
         let interval = timing.gossip_interval;
-        let (push_grace_period, poll_interval) = (interval / 4, interval * 2);
+        let push_grace_period = interval / 4;
+        let poll_interval = interval * 2;
         let repairs = KINDS.map(|kind| RepairState::new(kind, push_grace_period, poll_interval));
         let gossip = Gossip::new(
             process_config.index,
@@ -243,6 +249,7 @@ impl NodeProcess {
             local_report.snapshot(),
             process_config.detection_timeout,
         );
+
         let revocation_check_may_time_out = false;
         Ok(Some(Self {
             // The epoch keeps call IDs unique across restarts.
@@ -321,6 +328,7 @@ impl NodeProcess {
         if self.gossip.publish(update.facts) {
             self.gossip_to_live_peers();
         }
+
         let elected_term = self.elected_term.take();
         let leads_elected_term =
             elected_term.is_some_and(|term| Role::Leader(term) == self.view.leadership.role);
@@ -330,6 +338,7 @@ impl NodeProcess {
         if should_start_succession {
             self.start_succession();
         }
+
         self.query_revocations();
         self.ensure_fleet_id();
         self.remove_finished_rollout(now);

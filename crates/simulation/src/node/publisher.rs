@@ -4,6 +4,8 @@
 //! Elastic IP move, the leader holds a *vote*, in which a quorum confirms that its term is still current (I21).
 //!
 //! The `injector` can plant a deliberate bug, to test that the simulation finds it. Normally it changes nothing.
+//!
+//! A leader without a quorum may make changes too, but only after any rival has been inactive for the [`LEASE`] period.
 
 use std::collections::BTreeSet;
 
@@ -92,7 +94,8 @@ impl NodeProcess {
 
     /// Starts a vote, in the same way as `Cluster::confirm_term`, and takes the step `next` when it has finished.
     fn confirm_term(&mut self, next: AfterVote) {
-        let (term, view) = (self.publisher.term, &self.view);
+        let term = self.publisher.term;
+        let view = &self.view;
         if !self.config.injector.confirms_terms() {
             return self.finish_vote(next, view.has_quorum());
         }
@@ -104,6 +107,8 @@ impl NodeProcess {
             let is_won = false;
             return self.finish_vote(next, is_won);
         };
+
+        // A peer confirms the term by responding to `Heads`, which is the request for its promise.
         for peer in vote.pending() {
             match self.linked_peer(&peer) {
                 Some(to) => self.call_peer(
@@ -154,6 +159,7 @@ impl NodeProcess {
     }
 
     /// Handles a response from AWS. `unreachable` holds the nodes whose listeners do not respond to this node's probes.
+    /// `nonce` is a random value for the DNS name's next ownership record.
     ///
     /// A leader that was replaced in the meantime finishes its round, as a stalled agent would.
     pub(crate) fn on_cloud_reply(
@@ -181,6 +187,8 @@ impl NodeProcess {
             }
             CloudReply::Empty => return,
         };
+
+        // The reply is to a read. Update the DNS records first, and then the Elastic IP.
         let probe = |id: &NodeId| index_of(id).is_some_and(|index| !unreachable.contains(&index));
         let has_quorum = self.view.has_quorum() && self.publisher.is_confirmed;
         let leader = LeaderContext {
@@ -212,7 +220,8 @@ impl NodeProcess {
 
     /// Starts moving the Elastic IP to this node, unless its holder responds to probes or is live in gossip.
     fn plan_move(&mut self, mut from: Option<Association>, unreachable: &BTreeSet<usize>) {
-        let (has_quorum, now) = (self.view.has_quorum(), self.config.clock.now());
+        let has_quorum = self.view.has_quorum();
+        let now = self.config.clock.now();
         let fence = &mut self.publisher.fence;
         // `observe` corrects `from` if EC2's report predates this leader's own move.
         fence.observe(ALLOCATION_ID, &mut from, has_quorum, now);

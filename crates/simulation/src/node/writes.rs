@@ -72,9 +72,11 @@ impl NodeProcess {
         };
         if self.writes[kind_index].is_some() {
             self.log(|| format!("drops write {id}: another write is in progress"));
+            // A rollout command may have a spec write that waits for the dropped write.
             self.discard_pending_spec(id);
             return;
         }
+
         let request = WriteRequest {
             kind,
             body: body.into(),
@@ -85,7 +87,8 @@ impl NodeProcess {
             attachments: Attachments::default(),
         };
         let now_ms = self.config.clock.now_ms();
-        let (injector, term) = (self.config.injector, self.view.leadership.term);
+        let injector = self.config.injector;
+        let term = self.view.leadership.term;
         let view = injector.view_for_write(&self.view);
         // A term is *prepared* once the leader has brought this document up to date from a quorum in that term.
         let prepared_term = injector.prepared_term(self.prepared_terms[kind_index], term);
@@ -210,7 +213,8 @@ impl NodeProcess {
         let document = match active.write.append(&self.documents, entropy, still_leads) {
             Ok(document) => document,
             Err(error) => {
-                let (id, result) = (active.id, Err(error));
+                let id = active.id;
+                let result = Err(error);
                 self.effects.push(Effect::WriteFinished { id, result });
                 return;
             }
@@ -219,6 +223,7 @@ impl NodeProcess {
         self.log(|| format!("stores {} {revision_id}", document.kind()));
         self.effects.push(Effect::DocumentsChanged);
         self.effects.push(Effect::Refresh);
+
         let ancestry: Arc<[RevisionId]> =
             self.documents.ancestry(document.kind(), revision_id).into();
         let term = active.write.term();
@@ -279,11 +284,13 @@ impl NodeProcess {
         let Some(active) = &mut self.writes[kind_index] else {
             return;
         };
+
         let mut later_term = None;
         match (status, target, &active.pushed) {
             (PushStatus::Stored, _, _) => active.stored_by.push(peer),
             (PushStatus::Retry, Some(peer_index), Some((document, _))) => {
-                let (term, document) = (active.write.term(), Arc::clone(document));
+                let term = active.write.term();
+                let document = Arc::clone(document);
                 self.push(kind_index, peer_index, peer, term, &document, push);
                 return;
             }

@@ -30,6 +30,7 @@ impl World<'_> {
             self.schedule_at(disk_hang_ends_at, Event::Start { node });
             return Ok(());
         }
+
         let mut rng = self.rng.split();
         if self.machines[node].has_lost_power() {
             self.machines[node].restore_power(&mut rng);
@@ -59,6 +60,7 @@ impl World<'_> {
                     .map_err(|failure| self.violation(failure))?;
                 let epoch = process.epoch();
                 self.machines[node].process = Some(process);
+                // Start the process's periodic timers, each at a random phase.
                 for event in [
                     Event::Tick { node, epoch },
                     Event::Gossip { node, epoch },
@@ -207,7 +209,8 @@ impl World<'_> {
             return Ok(());
         }
         self.last_write_id += 1;
-        let (id, now) = (self.last_write_id, self.now());
+        let id = self.last_write_id;
+        let now = self.now();
         self.checker.record_write_start(id);
         if let Some(process) = self.machines[target].process.as_mut() {
             self.checker.rollouts.record_command(id, command, process);

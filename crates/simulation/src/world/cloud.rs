@@ -1,4 +1,7 @@
-//! Calls to Route 53 and EC2. Changes are checked against the real state of the network, not the caller's view of it.
+//! Executes the leaders' calls to the simulated Route 53 and EC2, and checks each change against invariant I21.
+//!
+//! A leader needs a quorum to make a change while a rival holds the *lease*, which each DNS write renews. The checks decide
+//! whether it had a quorum from the actual state of the network, not from the leader's own view.
 
 use std::collections::BTreeSet;
 
@@ -31,8 +34,8 @@ impl World<'_> {
                 let verb = if is_applied { "applies" } else { "rejects" };
                 self.log(|| format!("Route 53 {verb} the batch of n{node}"));
                 if is_applied {
-                    let (has_quorum, now) =
-                        (self.has_reached_quorum(node, quorum_context), self.now());
+                    let has_quorum = self.has_reached_quorum(node, quorum_context);
+                    let now = self.now();
                     let checked = self.zone.check(&changes, has_quorum, now);
                     checked.map_err(|failure| self.violation(failure))?;
                 }
@@ -55,6 +58,7 @@ impl World<'_> {
                 None => CloudReply::Empty,
             },
         };
+
         if self.machines[node].reaches_aws && !self.rng.chance(RESPONSE_LOSS_PERCENT) {
             let delay = self.rng.between(MIN_CLOUD_LATENCY, MAX_CLOUD_LATENCY);
             let event = Event::CloudReply {

@@ -1,4 +1,5 @@
 //! A node that ran as a single-node fleet before joining, and still has that fleet's documents.
+//! Those *foreign* revisions have a high term, and must still not replace the main fleet's (invariant I14).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,13 +16,15 @@ const FOREIGN_TERM: Term = Term(20);
 const FOREIGN_REVISIONS: u64 = 3;
 
 impl World<'_> {
+    /// Writes the other fleet's documents to the last node's disk, before that node first starts.
     pub(super) fn prepare_foreign_node(&mut self) -> StepResult {
         let foreign_node = self.plan.nodes - 1;
         let machine = &self.machines[foreign_node];
         let clock = machine.clock(self.started_at, &self.now);
         let entropy = u128::from(self.rng.next_u64()) << 64;
         let revisions = machine.open_storage().and_then(|storage| {
-            write_foreign_documents(storage, clock, FleetId::generate(1, entropy))
+            let fleet_size = 1;
+            write_foreign_documents(storage, clock, FleetId::generate(fleet_size, entropy))
         });
         let revisions = revisions.map_err(|error| {
             self.violation((
@@ -41,6 +44,7 @@ fn write_foreign_documents(
     fleet_id: FleetId,
 ) -> Result<BTreeSet<RevisionId>, StoreError> {
     storage.raise_term(FOREIGN_TERM)?;
+    // The node is a confirmed member of its own fleet, so it does not start as a new node.
     storage.establish()?;
     let documents = Documents::load(storage, clock, HISTORY_LIMIT, Arc::default())?;
     let mut revisions = BTreeSet::new();

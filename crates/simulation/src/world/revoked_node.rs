@@ -32,12 +32,14 @@ impl World<'_> {
         if self.now() < joins_at + PUSH_DURATION {
             self.schedule_after(PUSH_INTERVAL, Event::RevokedNodePush);
         }
+
         let machine = &self.machines[node];
         let process = machine.process.as_ref();
         let accepts_connection = process.is_some_and(|process| !process.has_revocation_list);
         if !accepts_connection || machine.stalled_until > self.now() {
             return Ok(());
         }
+
         let header = Header {
             kind: DocumentKind::Spec,
             id: pushed_revision_id(),
@@ -57,6 +59,10 @@ impl World<'_> {
             document: Arc::new(document),
             ancestry: Vec::new(),
         };
-        self.step(node, |process| process.on_request(REVOKED_NODE, 0, request))
+        // The reply is discarded, so the call ID does not matter.
+        let call_id = 0;
+        self.step(node, |process| {
+            process.on_request(REVOKED_NODE, call_id, request);
+        })
     }
 }

@@ -1,5 +1,8 @@
-//! Delivers packets between nodes and tracks the state of their connections. The network has two kinds of faults:
-//! closed ports (`can_connect`), and partitions in one direction (`reaches`) or either direction (`is_connected`).
+//! Delivers packets between nodes and tracks the state of their connections. The network is queried in three ways:
+//!
+//! - `can_connect(a, b)`: the port of `b` is open to `a`, regardless of partitions.
+//! - `reaches(a, b)`: no partition drops the packets from `a` to `b`.
+//! - `is_connected(a, b)`: `reaches` holds in both directions.
 
 use std::time::Duration;
 
@@ -57,6 +60,7 @@ impl World<'_> {
 
     pub(super) fn deliver(&mut self, from: usize, to: usize, packet: Packet) -> StepResult {
         let now = self.now();
+        // Record that a round trip works. The checks of DNS and Elastic IP changes use this to decide who had a quorum.
         if matches!(packet, Packet::Reply { .. }) || self.network.is_connected(from, to) {
             self.last_contact[to][from] = now;
         }
@@ -77,6 +81,7 @@ impl World<'_> {
                         process.effects.push(Effect::Send { to: from, packet });
                     }
                 })?;
+                // The receiver may have learned of another process that uses its node ID.
                 match newer_generation {
                     Some(generation) => self.on_newer_generation(to, generation),
                     None => Ok(()),
@@ -130,6 +135,7 @@ impl World<'_> {
                 (peer, machine.process.is_some(), is_connected, is_responsive)
             })
             .collect();
+
         let Some(process) = self.machines[node].process.as_mut() else {
             return;
         };
