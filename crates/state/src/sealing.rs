@@ -1,4 +1,6 @@
 //! The control loop that keeps the secrets *sealed* (encrypted with a fleet-wide key), and fetches that key from peers.
+//!
+//! Older agents cannot read sealed secrets, so a fleet may have plaintext revisions from before its upgrade.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -123,7 +125,8 @@ impl SealingLoop {
             Err(error) => return Err(error),
         };
         // A peer responds with the key encrypted for this node's public key.
-        let (key_name, own_public_key) = (key_id.to_string(), self.vault.recipient().to_string());
+        let key_name = key_id.to_string();
+        let own_public_key = self.vault.recipient().to_string();
         let import_key = |encrypted_key: &str| self.vault.import_key(&key_id, encrypted_key);
         Ok(self
             .fleet
@@ -178,7 +181,8 @@ impl Reconcile for SealingLoop {
     const NAME: &'static str = "sealing";
 
     async fn changed(&mut self) {
-        let (view, last_inputs) = (&mut self.view, self.last_inputs);
+        let view = &mut self.view;
+        let last_inputs = self.last_inputs;
         let inputs_changed = async {
             while view.changed().await.is_ok() {
                 if SealingInputs::from_view(&view.borrow_and_update()) != last_inputs {

@@ -51,7 +51,10 @@ impl Content for LatestEndpoints {
 
     fn load(&mut self, document: &Document, cluster: &Cluster) {
         match parse_revision(document) {
-            Ok(readable) => (self.readable, self.error) = (readable, None),
+            Ok(readable) => {
+                self.readable = readable;
+                self.error = None;
+            }
             Err(problem) => {
                 let revision = document.revision();
                 tracing::error!(%revision, problem, "ignoring an unreadable endpoints document");
@@ -77,7 +80,8 @@ impl EndpointsCache {
     ) -> Result<Option<Header>, String> {
         let draft = |_| {
             let newest = self.newest();
-            let (before, desired) = (Arc::clone(&newest.readable.endpoints), change(newest));
+            let before = Arc::clone(&newest.readable.endpoints);
+            let desired = change(newest);
             async move {
                 let Some(desired) = desired.await else {
                     return Ok(None);
@@ -88,11 +92,13 @@ impl EndpointsCache {
                 Ok::<_, UpdateError>(Some(Draft::new(body, summarize_change(&before, &desired))))
             }
         };
+
         let written = self.update(Author::named(author), draft).await;
         let Some(written) = written.map_err(|error| with_causes(&error))? else {
             return Ok(None);
         };
-        let (revision, change) = (written.header.id.revision, &written.header.comment);
+        let revision = written.header.id.revision;
+        let change = &written.header.comment;
         let stored_by = written.stored_by.len();
         tracing::info!(%revision, stored_by, change, "wrote new endpoints");
         Ok(Some(written.header))
@@ -107,6 +113,7 @@ impl PreviousEndpoints {
             return Self::Unknown;
         };
         let mut oldest = id;
+        // The history is ordered newest first.
         for header in history {
             if header.id.revision >= id.revision {
                 continue;

@@ -1,4 +1,7 @@
 //! The overrides document: server states and weights, drained and removed nodes, and the current rollout.
+//!
+//! The expiry times in a revision refer to the wall clock of its *writer*, the leader that wrote it. Another leader
+//! therefore converts them to its own clock before it writes the next revision.
 
 use std::collections::BTreeSet;
 use std::future::ready;
@@ -93,6 +96,7 @@ impl OverridesCache {
             let Some(mut update) = change(&stored)? else {
                 return Ok(None);
             };
+
             if author.force {
                 // A forced write has no quorum, so drop the rollout. The other side of a partition may have rolled it
                 // back, and this write would restore it when the partition heals.
@@ -109,6 +113,7 @@ impl OverridesCache {
             };
             Ok(Some(draft))
         };
+
         let _lock = self.lock().await;
         self.update(author, |current| ready(draft(current))).await
     }

@@ -22,8 +22,8 @@ pub struct StoredPart {
     pub text: Arc<str>,
     /// The author of the last change.
     pub author: String,
-    /// `None` if the part was written together with the spec. A timestamp would give that proposal a new digest on each
-    /// submission, and the digest identifies the proposal's rollout.
+    /// `None` if the part was submitted together with the spec. A rollout is identified by the digest of the submitted spec,
+    /// which covers its parts. With a timestamp, resubmitting the same files would give a different digest.
     pub changed_at: Option<Timestamp>,
     /// The spec revision that the last change was based on.
     pub previous: Option<Revision>,

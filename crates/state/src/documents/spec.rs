@@ -1,4 +1,7 @@
 //! A cache of parsed specs, so that control loops and RPC handlers do not parse the same text repeatedly.
+//!
+//! A stored spec text refers by digest to its *attachments*: its files, and one JSON file with all the teams' parts.
+//! Loading a spec inserts the files' contents and merges the parts.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
@@ -113,7 +116,7 @@ impl SpecCache {
         }
     }
 
-    /// Returns the parts that the stored or resolved spec `text` refers to.
+    /// Returns the parts that `text` refers to. `text` is a spec in its stored form, but need not be stored yet.
     pub fn parts(&self, text: &str) -> Result<StoredParts, Diagnostics> {
         match split_parts(text) {
             (_, Some(digest)) => block_in_place(|| parse_parts(self.file_content(digest))),
@@ -162,6 +165,7 @@ impl SpecCache {
             let stored = parse_parts(content.or_else(|| self.file_content(digest)))?;
             loaded = merge(loaded, stored, cached)?;
         }
+        // The spec's ELB load balancers expand into frontends and backends, which must not clash with the others.
         elb::check_conflicts(&loaded)?;
         Ok(loaded)
     }
@@ -199,7 +203,8 @@ fn merge(
     stored: StoredParts,
     cached: &RecentSpecs,
 ) -> Result<LoadedSpec, Diagnostics> {
-    let (mut parts, mut errors) = (BTreeMap::new(), Vec::new());
+    let mut parts = BTreeMap::new();
+    let mut errors = Vec::new();
     for (id, stored_part) in stored {
         let mut cached_versions = cached.iter().filter_map(|entry| entry.loaded.part(&id));
         let cached_part = cached_versions

@@ -1,4 +1,5 @@
-//! Documents whose entries expire: the overrides and the blocklist. Expiry is measured by a [`WriterClock`].
+//! Documents whose entries expire: the overrides and the blocklist. Expiry is measured by a [`WriterClock`], which
+//! follows the clock of the leader that wrote the revision, so that clock skew does not affect it.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -52,12 +53,15 @@ impl<T: Expiring> Content for Timed<T> {
     const CONTENTION_MESSAGE: &'static str = T::CONTENTION_MESSAGE;
 
     fn load(&mut self, document: &Document, _: &Cluster) {
-        let (kind, revision) = (T::KIND.as_str(), document.revision());
+        let kind = T::KIND.as_str();
+        let revision = document.revision();
         let clock = WriterClock::for_document(document, self.checkpoint.as_ref(), now_ms());
         match T::parse(document.body()) {
             Ok(value) => {
-                (self.revision, self.value) = (Some(revision), Arc::new(value));
-                (self.clock, self.checkpoint) = (clock, None);
+                self.revision = Some(revision);
+                self.value = Arc::new(value);
+                self.clock = clock;
+                self.checkpoint = None;
             }
             Err(error) => {
                 tracing::error!(%revision, %error, "ignoring an unreadable {kind} document");
@@ -91,7 +95,8 @@ impl<T: Expiring> Replicated<Timed<T>> {
 
     /// Saves the clock for the agent's next run, if any entry has an expiry time.
     pub(crate) fn save_clock(&self, data_dir: &Path) -> io::Result<()> {
-        let (newest, path) = (self.newest(), clock_file(data_dir, T::KIND));
+        let newest = self.newest();
+        let path = clock_file(data_dir, T::KIND);
         let has_expiring_entry = newest.value.next_expiry().is_some();
         match newest.clock.checkpoint(now_ms()) {
             Some(checkpoint) if has_expiring_entry => {

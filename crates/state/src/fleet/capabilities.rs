@@ -40,6 +40,7 @@ impl Fleet {
                 }
             }
         }
+
         let nodes = self.nodes_without(Capability::UnlimitedAliases).join(", ");
         if !nodes.is_empty() && block_in_place(|| needs_unlimited_aliases(text)) {
             let message = format!(
@@ -69,7 +70,8 @@ mod tests {
             capabilities.map(|capability| report.supports(capability)),
             [false, false, false]
         );
-        // Released agents advertise `knows_*` flags instead of a list of capabilities.
+        // Older agents advertise `supports_*` flags instead of a list of capabilities. `Spec02` and `Spec03` stand for the
+        // spec fields of releases 0.2 and 0.3.
         report.supports_fleet_ids = true;
         assert_eq!(
             capabilities.map(|capability| report.supports(capability)),

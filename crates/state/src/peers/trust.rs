@@ -15,6 +15,7 @@ impl Peer {
         let message = v1::GetRevocationsRequest { authority };
         let response = self.admin.get_revocations(default_request(message)).await;
         match response.map(tonic::Response::into_inner) {
+            // `list` is the latest CRL. `others` are earlier CRLs that revoke certificates missing from it.
             Ok(response) => Ok([vec![response.list], response.others].concat()),
             Err(status) if status.code() == Code::NotFound => Ok(Vec::new()),
             Err(status) => Err(status_message(&status)),
