@@ -40,11 +40,11 @@ fn emptied_backends<'s>(
     let emptied = serving_per_lb.iter().flat_map(|serving| {
         let (lost, remaining): (Vec<_>, Vec<_>) =
             serving.iter().partition(|server| removed.contains(server));
-        let [lost, remaining] = [lost, remaining].map(|servers| {
+        let [affected_backends, surviving_backends] = [lost, remaining].map(|servers| {
             let backends = servers.into_iter().map(|server| server.backend.as_str());
             backends.collect::<BTreeSet<_>>()
         });
-        &lost - &remaining
+        &affected_backends - &surviving_backends
     });
     emptied.collect()
 }

@@ -1,4 +1,6 @@
 //! A single query for every node's view of its backends and servers, which `hafleet top` and the dashboard display.
+//!
+//! The query is a CEL expression. It returns the cells of HAProxy's statistics as strings, which this module parses.
 
 use std::time::Duration;
 
@@ -127,6 +129,7 @@ const TIMING_COLUMNS: [&str; 5] = ["req_tot", "qtime", "ctime", "rtime", "lastse
 fn parse_counters(kind: RowKind, cells: &[String]) -> Option<Counters> {
     let number = column_lookup(cells)?;
     let value = |column| number(column).unwrap_or_default();
+    // Only HTTP rows have a value for `hrsp_5xx`, so `responses` is `None` in TCP mode.
     // For an HTTP server, `req_tot` counts responses, whereas `stot` also counts each retry.
     let responses = number("hrsp_5xx").and(number("req_tot"));
     let failures = value("econ").saturating_add(value("eresp"));

@@ -136,12 +136,15 @@ impl Counters {
             rate(self.requests, earlier.requests),
             rate(self.errors, earlier.errors),
         );
+
+        // Report a response time only if the server has been used recently.
         let new_responses = seconds.map_or(0, |_| self.responses - earlier.responses);
         let is_in_use = self.idle_for.is_some_and(|idle| idle <= MAX_AGE);
         if new_responses > 0 || (self.responses > 0 && is_in_use) {
-            let history = history_weight(earlier.responses, self.responses);
+            let earlier_weight = history_weight(earlier.responses, self.responses);
             let timers = self.timers_ms.into_iter().zip(earlier.timers_ms);
-            let means = timers.map(|(now, before)| recent_mean(now as f64, before as f64, history));
+            let means =
+                timers.map(|(now, before)| recent_mean(now as f64, before as f64, earlier_weight));
             performance.response_ms = Some(means.sum());
             // Without new responses, the time still needs a non-zero weight.
             performance.responses = new_responses.max(1) as f64;
@@ -238,6 +241,7 @@ fn measure_node(node: &mut NodeView, baseline: Option<&Sample>, now: Instant) {
         (None, None) => None,
     };
     let earlier = |backend: &str, server: &str| same_process?.counters.get(backend)?.get(server);
+
     let mut server_totals: HashMap<&str, Performance> = HashMap::new();
     for server in &mut node.servers {
         let earlier = earlier(&server.backend, &server.name);

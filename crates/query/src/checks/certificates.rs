@@ -5,7 +5,7 @@ use std::time::Duration;
 use hafleet_model::expiry::expiry_warning_period;
 use jiff::Timestamp;
 
-use super::{from_verdicts, pluralize, unknown_answer};
+use super::{from_verdicts, pluralize, unknown_result};
 use crate::answer::{CheckResult, CheckStatus, Datum};
 use crate::part::GatheredParts;
 use crate::v1::{CertificateEnd, CertificatesCheck};
@@ -25,7 +25,10 @@ impl CertificatesCheck {
 
 /// Returns the check's result. Each verdict has a status (`CheckStatus`) and a message (`words`) for one certificate.
 pub(super) fn answer(gathered: &GatheredParts, check: &CertificatesCheck) -> CheckResult {
-    let (thresholds, scale_by_lifetime, now) = (check.thresholds(), check.by_life, gathered.at);
+    let thresholds = check.thresholds();
+    let scale_by_lifetime = check.by_life;
+    let now = gathered.at;
+
     // Each node's response (its *part*) lists only the certificates that are unreadable or expire within a threshold.
     let verdicts: Vec<_> = gathered
         .parts
@@ -45,8 +48,9 @@ pub(super) fn answer(gathered: &GatheredParts, check: &CertificatesCheck) -> Che
     let [warn, _] = thresholds;
     let warn_days = i64::try_from(warn.as_secs()).unwrap_or(i64::MAX) / DAY_SECONDS;
     if total == 0 && !gathered.parts.is_empty() {
-        return unknown_answer("no node reported a certificate");
+        return unknown_result("no node reported a certificate");
     }
+
     let summary = match verdicts.len() {
         0 if scale_by_lifetime => {
             format!("none of {} expires soon", pluralize(total, "certificate"))
@@ -68,6 +72,8 @@ pub(super) fn answer(gathered: &GatheredParts, check: &CertificatesCheck) -> Che
             )
         }
     };
+
+    // Add the Nagios performance data. The number of days has no minimum, because it is negative after expiry.
     let certificates = gathered
         .parts
         .iter()
@@ -102,6 +108,7 @@ fn evaluate(
             format!("certificate {name} cannot be read"),
         );
     };
+
     let not_before = parse_timestamp(certificate.not_before).filter(|_| scale_by_lifetime);
     let lifetime = not_before
         .and_then(|not_before| Duration::try_from(not_after.duration_since(not_before)).ok());
@@ -112,6 +119,7 @@ fn evaluate(
             expiry_warning_period(lifetime, crit * 3) / 3,
         )
     });
+
     let expires_within = |limit: Duration| not_after <= now + limit;
     let days = pluralize(
         u64::try_from(days_until(not_after, now)).unwrap_or_default(),

@@ -5,6 +5,7 @@ use crate::answer::{CheckResult, CheckStatus, Datum};
 use crate::part::{GatheredParts, Part};
 use crate::v1::ConnectionsCheck;
 
+/// Compares the sum with the thresholds. A [`Part`] is one load balancer's data, and a *verdict* is its line in the result.
 pub(super) fn answer(gathered: &GatheredParts, check: &ConnectionsCheck) -> CheckResult {
     let (warn, crit) = (check.warn, check.crit);
     let connections = |part: &Part| part.connections().unwrap_or_default();
@@ -13,16 +14,18 @@ pub(super) fn answer(gathered: &GatheredParts, check: &ConnectionsCheck) -> Chec
         .iter()
         .map(connections)
         .fold(0, u64::saturating_add);
+
     // A threshold of 10 alerts outside the range 0 to 10, so 10 itself is OK (Monitoring Plugins Development
     // Guidelines, "Threshold and Ranges").
     let exceeds = |limit: Option<u64>| limit.is_some_and(|limit| sum > limit);
-    let standing = if exceeds(crit) {
+    let status = if exceeds(crit) {
         CheckStatus::Critical
     } else if exceeds(warn) {
         CheckStatus::Warning
     } else {
         CheckStatus::Ok
     };
+
     let verdicts = gathered.parts.iter().map(|part| {
         let total = pluralize(connections(part), "connection");
         let message = match part.message.old_connections {
@@ -32,8 +35,9 @@ pub(super) fn answer(gathered: &GatheredParts, check: &ConnectionsCheck) -> Chec
         // The thresholds apply only to the sum, so each node's own status is OK.
         part.verdict((CheckStatus::Ok, message))
     });
+
     let to_i64 = |limit: Option<u64>| limit.map(|limit| i64::try_from(limit).unwrap_or(i64::MAX));
-    let datum = Datum {
+    let perfdata = Datum {
         warn: to_i64(warn),
         crit: to_i64(crit),
         ..Datum::count("current", sum)
@@ -43,9 +47,9 @@ pub(super) fn answer(gathered: &GatheredParts, check: &ConnectionsCheck) -> Chec
         pluralize(sum, "connection"),
         pluralize(gathered.parts.len() as u64, "load balancer")
     );
-    let answer = from_verdicts(verdicts.collect(), summary, vec![datum]);
+    let answer = from_verdicts(verdicts.collect(), summary, vec![perfdata]);
     CheckResult {
-        standing: standing.into(),
+        standing: status.into(),
         ..answer
     }
 }

@@ -1,21 +1,23 @@
 //! The `converged` check: whether every node runs the latest spec and endpoints.
 
-use super::{count_standing, from_verdicts, pluralize, unknown_answer};
+use super::{count_with_status, from_verdicts, pluralize, unknown_result};
 use crate::answer::{CheckResult, CheckStatus, Datum};
 use crate::part::GatheredParts;
 use crate::v1::NodePart;
 
+/// Turns each node's data (its *part*) into a status and message (its *verdict*), and summarises them.
 pub(super) fn answer(gathered: &GatheredParts) -> CheckResult {
     let newest = &gathered.newest_revision;
     if newest.is_empty() {
-        return unknown_answer("no node has a spec yet");
+        return unknown_result("no node has a spec yet");
     }
     let verdicts: Vec<_> = gathered
         .parts
         .iter()
         .map(|part| part.verdict(evaluate(&part.message, newest, &gathered.newest_endpoints)))
         .collect();
-    let converged = count_standing(&verdicts, CheckStatus::Ok);
+
+    let converged = count_with_status(&verdicts, CheckStatus::Ok);
     let total = verdicts.len();
     let summary = if converged == total {
         format!(
@@ -25,11 +27,11 @@ pub(super) fn answer(gathered: &GatheredParts) -> CheckResult {
     } else {
         format!("revision {newest} is running on {converged} of {total} load balancers")
     };
-    let datum = Datum {
+    let perfdata = Datum {
         max: Some(i64::try_from(total).unwrap_or(i64::MAX)),
         ..Datum::count("converged", converged)
     };
-    from_verdicts(verdicts, summary, vec![datum])
+    from_verdicts(verdicts, summary, vec![perfdata])
 }
 
 fn evaluate(

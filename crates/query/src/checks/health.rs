@@ -53,14 +53,14 @@ fn from_problems(problems: Vec<Problem>) -> CheckResult {
             pluralize(critical, "critical problem")
         ),
     };
-    let standings = problems.iter().map(|problem| problem.level.standing());
-    let standing = standings.fold(CheckStatus::Ok, CheckStatus::worst);
+    let statuses = problems.iter().map(|problem| problem.level.standing());
+    let status = statuses.fold(CheckStatus::Ok, CheckStatus::worst);
     let performance = vec![
         Datum::count("critical", critical),
         Datum::count("warnings", warnings),
     ];
     CheckResult {
-        standing: standing.into(),
+        standing: status.into(),
         problems: problems.into_iter().map(Into::into).collect(),
         ..from_verdicts(Vec::new(), summary, performance)
     }

@@ -1,7 +1,7 @@
 //! The `restart-impact` check: whether backends stay up if the given servers restart at the same time. A `Part` is one
 //! load balancer's data, and a tally's `remaining_*` counts exclude the given servers.
 
-use super::{from_verdicts, pluralize, unknown_answer};
+use super::{from_verdicts, pluralize, unknown_result};
 use crate::answer::{CheckResult, CheckStatus, Datum, Verdict};
 use crate::part::{GatheredParts, Part};
 use crate::server::ServerState;
@@ -10,15 +10,15 @@ use crate::tally::{Tally, count, total};
 pub(super) fn answer(gathered: &GatheredParts, servers: &[String]) -> CheckResult {
     let names = servers.join(", ");
     if gathered.lacks_backends() {
-        return unknown_answer(format!("no load balancer has a server named {names}"));
+        return unknown_result(format!("no load balancer has a server named {names}"));
     }
     let verdicts: Vec<_> = gathered.parts.iter().flat_map(node_verdicts).collect();
-    let backends_with = |standing| {
+    let backends_with = |status| {
         let mut backends: Vec<_> = gathered
             .tallies()
             .filter(|tally| {
-                let (backend_standing, _message) = evaluate(tally);
-                backend_standing == standing
+                let (backend_status, _message) = evaluate(tally);
+                backend_status == status
             })
             .map(|tally| tally.backend.as_str())
             .collect();

@@ -1,6 +1,8 @@
 //! The built-in checks. Each load balancer contributes a *part*: its data for the check. The check turns each part into
 //! a *verdict*, which has a Nagios-style status ([`CheckStatus`]). The overall result ([`CheckResult`]) has the worst
 //! status: one CRITICAL node fails the check, and otherwise one UNKNOWN node makes it UNKNOWN.
+//!
+//! In the protobuf messages, the status field is named `standing`.
 
 mod certificates;
 mod connections;
@@ -73,21 +75,21 @@ impl Check {
         answer.check = self.name().to_owned();
         answer.missing.clone_from(&gathered.missing);
         if let Some(reason) = gathered.missing_nodes_error(allow_missing) {
-            let standing = answer.standing().worst(CheckStatus::Unknown);
+            let status = answer.standing().worst(CheckStatus::Unknown);
             // A CRITICAL result keeps its summary, which holds regardless of the missing nodes.
-            if standing == CheckStatus::Unknown {
+            if status == CheckStatus::Unknown {
                 answer.summary = reason;
             } else {
                 answer.summary = format!("{}; {reason}", answer.summary);
             }
-            answer.standing = standing.into();
+            answer.standing = status.into();
         }
         answer
     }
 }
 
 /// Creates an UNKNOWN result without a check name, which [`Check::answer`] fills in.
-fn unknown_answer(summary: impl Into<String>) -> CheckResult {
+fn unknown_result(summary: impl Into<String>) -> CheckResult {
     CheckResult::unknown("", summary)
 }
 
@@ -97,7 +99,7 @@ fn from_verdicts(
     summary: String,
     performance: Vec<Datum>,
 ) -> CheckResult {
-    let standing = verdicts
+    let status = verdicts
         .iter()
         .map(Verdict::standing)
         .fold(CheckStatus::Ok, CheckStatus::worst);
@@ -105,7 +107,7 @@ fn from_verdicts(
     let omitted = verdicts.len().saturating_sub(MAX_VERDICTS);
     verdicts.truncate(MAX_VERDICTS);
     CheckResult {
-        standing: standing.into(),
+        standing: status.into(),
         summary,
         performance,
         verdicts,
@@ -122,7 +124,7 @@ fn backend_verdicts(
 ) -> Result<Vec<Verdict>, Box<CheckResult>> {
     if gathered.lacks_backends() {
         let hint = unknown_backend_hint(gathered, backend);
-        return Err(Box::new(unknown_answer(format!(
+        return Err(Box::new(unknown_result(format!(
             "unknown backend {backend:?}; {hint}"
         ))));
     }
@@ -159,10 +161,10 @@ fn unknown_backend_hint(gathered: &GatheredParts, backend: &str) -> String {
     }
 }
 
-fn count_standing(verdicts: &[Verdict], standing: CheckStatus) -> usize {
+fn count_with_status(verdicts: &[Verdict], status: CheckStatus) -> usize {
     verdicts
         .iter()
-        .filter(|verdict| verdict.standing() == standing)
+        .filter(|verdict| verdict.standing() == status)
         .count()
 }
 

@@ -1,6 +1,9 @@
 //! The `rolling-restart` check: whether a backend can tolerate a rolling restart.
+//!
+//! A [`Tally`] counts the backend's *active* (non-backup) and backup servers on one load balancer, by state. The check
+//! turns each tally into a *verdict*: a status and a message.
 
-use super::{Percentage, backend_verdicts, count_standing, from_verdicts, pluralize};
+use super::{Percentage, backend_verdicts, count_with_status, from_verdicts, pluralize};
 use crate::answer::{CheckResult, CheckStatus, Datum};
 use crate::part::GatheredParts;
 use crate::server::ServerState;
@@ -16,8 +19,9 @@ pub(super) fn answer(gathered: &GatheredParts, check: &RollingRestartCheck) -> C
         Ok(verdicts) => verdicts,
         Err(answer) => return *answer,
     };
-    let critical = count_standing(&verdicts, CheckStatus::Critical);
-    let unknown = count_standing(&verdicts, CheckStatus::Unknown);
+
+    let critical = count_with_status(&verdicts, CheckStatus::Critical);
+    let unknown = count_with_status(&verdicts, CheckStatus::Unknown);
     let restart = format!("a rolling restart of {backend} ({at_a_time} at a time, {min_up} up)");
     let summary = match (critical, unknown) {
         (0, 0) => format!(
@@ -33,6 +37,8 @@ pub(super) fn answer(gathered: &GatheredParts, check: &RollingRestartCheck) -> C
             verdicts.len()
         ),
     };
+
+    // The Nagios performance data reports the load balancer that has the fewest servers up.
     let fewest_up = gathered.tallies().map(Tally::up).min().unwrap_or_default();
     let max_total = gathered
         .tallies()
@@ -57,6 +63,7 @@ pub(super) fn evaluate(tally: &Tally, at_a_time: u32, min_up: Percentage) -> (Ch
     let remaining = up.saturating_sub(at_a_time);
     let remaining_at_best = (up + unchecked).saturating_sub(at_a_time);
     let not_up_suffix = tally.not_up_suffix();
+
     if active == 0 {
         let backups = match total(&tally.backup) {
             0 => String::new(),

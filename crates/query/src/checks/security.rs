@@ -5,6 +5,7 @@ use crate::answer::{CheckResult, CheckStatus, Datum};
 use crate::part::{GatheredParts, Part};
 use crate::problem::{Level, Problem};
 
+/// Returns a status and message (a *verdict*) for each node, and the merged problems of all nodes.
 pub(super) fn answer(gathered: &GatheredParts) -> CheckResult {
     let verdicts = gathered
         .parts
@@ -15,6 +16,7 @@ pub(super) fn answer(gathered: &GatheredParts) -> CheckResult {
         .iter()
         .filter_map(|part| part.problems.clone());
     let problems = Problem::merge(reported.flatten());
+
     let count_level = |level| {
         problems
             .iter()
@@ -49,13 +51,13 @@ fn evaluate(part: &Part) -> (CheckStatus, String) {
             ),
         ),
         Some(problems) => {
-            let standings = problems.iter().map(|problem| problem.level.standing());
+            let statuses = problems.iter().map(|problem| problem.level.standing());
             let ids: Vec<_> = problems.iter().map(|problem| problem.id.as_str()).collect();
             let message = match ids.is_empty() {
                 true => "no known security problems".to_owned(),
                 false => ids.join(", "),
             };
-            (standings.fold(CheckStatus::Ok, CheckStatus::worst), message)
+            (statuses.fold(CheckStatus::Ok, CheckStatus::worst), message)
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The `up` check: whether a backend has enough servers up. A [`Tally`] counts the backend's *active* (non-backup) and
 //! backup servers on one load balancer, by state.
 
-use super::{backend_verdicts, count_standing, from_verdicts, pluralize};
+use super::{backend_verdicts, count_with_status, from_verdicts, pluralize};
 use crate::answer::{CheckResult, CheckStatus, Datum};
 use crate::part::GatheredParts;
 use crate::server::ServerState;
@@ -15,9 +15,10 @@ pub(super) fn answer(gathered: &GatheredParts, check: &UpCheck) -> CheckResult {
         Ok(verdicts) => verdicts,
         Err(answer) => return *answer,
     };
-    let critical = count_standing(&verdicts, CheckStatus::Critical);
-    let unknown = count_standing(&verdicts, CheckStatus::Unknown);
-    let degraded = count_standing(&verdicts, CheckStatus::Warning);
+
+    let critical = count_with_status(&verdicts, CheckStatus::Critical);
+    let unknown = count_with_status(&verdicts, CheckStatus::Unknown);
+    let degraded = count_with_status(&verdicts, CheckStatus::Warning);
     let total = verdicts.len();
     let summary = match (critical, unknown, degraded) {
         (0, 0, 0) => format!(
@@ -32,6 +33,8 @@ pub(super) fn answer(gathered: &GatheredParts, check: &UpCheck) -> CheckResult {
         }
         (critical, ..) => format!("{backend} is not up on {critical} of {total} load balancers"),
     };
+
+    // The Nagios performance data reports the load balancer that has the fewest servers up.
     let least_up = gathered.tallies().map(Tally::up).min().unwrap_or_default();
     let most_servers_on_a_node = gathered
         .tallies()
@@ -53,20 +56,20 @@ pub(super) fn answer(gathered: &GatheredParts, check: &UpCheck) -> CheckResult {
 /// Applies the check's minimum server counts to the default result. An explicit warning threshold replaces the default
 /// warning about servers that are down.
 fn evaluate_with_thresholds(tally: &Tally, check: &UpCheck) -> (CheckStatus, String) {
-    let (standing, message) = evaluate(tally);
+    let (status, message) = evaluate(tally);
     let unmet = |minimum: Option<LeastServers>| {
         minimum.filter(|minimum| tally.up() < minimum.resolve(tally.total()))
     };
     let message_with_minimum =
         |minimum: LeastServers| format!("{message}, {} needed", minimum.resolve(tally.total()));
-    if standing == CheckStatus::Critical || standing == CheckStatus::Unknown {
-        return (standing, message);
+    if status == CheckStatus::Critical || status == CheckStatus::Unknown {
+        return (status, message);
     }
     match (unmet(check.crit_below), unmet(check.warn_below)) {
         (Some(minimum), _) => (CheckStatus::Critical, message_with_minimum(minimum)),
         (None, Some(minimum)) => (CheckStatus::Warning, message_with_minimum(minimum)),
         (None, None) if check.warn_below.is_some() && tally.up() > 0 => (CheckStatus::Ok, message),
-        (None, None) => (standing, message),
+        (None, None) => (status, message),
     }
 }
 
@@ -82,6 +85,7 @@ pub(super) fn evaluate(tally: &Tally) -> (CheckStatus, String) {
     let untested = count(&tally.active, Untested);
     let backups = count(&tally.backup, Up) + count(&tally.backup, GoingDown);
     let not_up_suffix = tally.not_up_suffix();
+
     if serving > 0 {
         let ignored_states = ServerState::ALL
             .into_iter()
@@ -89,14 +93,17 @@ pub(super) fn evaluate(tally: &Tally) -> (CheckStatus, String) {
         let ignored: u32 = ignored_states
             .map(|state| count(&tally.active, state))
             .sum();
+        // Servers that are recovering or await their first check do not degrade the backend either.
         let is_healthy = up + ignored + count(&tally.active, GoingUp) + untested == total;
-        let standing = if is_healthy {
+        let status = if is_healthy {
             CheckStatus::Ok
         } else {
             CheckStatus::Warning
         };
-        return (standing, format!("{up} of {total} up{not_up_suffix}"));
+        return (status, format!("{up} of {total} up{not_up_suffix}"));
     }
+
+    // No active server is known to be serving.
     if unchecked > 0 {
         let servers = pluralize(unchecked, "server");
         return (

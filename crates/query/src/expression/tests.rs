@@ -1,3 +1,5 @@
+//! Tests the compilation and evaluation of CEL expressions against fixed HAProxy statistics.
+
 #[path = "random_tests.rs"]
 mod random;
 
