@@ -1,6 +1,7 @@
 //! Checks that a fleet would converge from a given state if no further faults occurred.
-
-use std::collections::BTreeSet;
+//!
+//! A node *repairs* itself by fetching a newer revision from a peer. A write is *acknowledged* once the client has its
+//! receipt, and *committed* if a quorum had stored it by then.
 
 use crate::node::Node;
 use crate::state::State;
@@ -47,12 +48,19 @@ pub(crate) fn converges(state: &State) -> bool {
     let heads: Vec<_> = nodes.iter().map(Node::head).collect();
     let heads_agree = heads.windows(2).all(|pair| pair.first() == pair.last());
     heads_agree
-        && nodes.iter().all(|node| {
-            let (stored, lineage): (BTreeSet<_>, BTreeSet<_>) =
-                (node.stored_revisions(), node.lineage());
-            let mut acknowledged = state.acknowledged.iter();
-            acknowledged.all(|(revision_id, is_committed)| {
-                stored.contains(revision_id) && (!is_committed || lineage.contains(revision_id))
-            })
+        && nodes
+            .iter()
+            .all(|node| retains_acknowledged_writes(node, state))
+}
+
+fn retains_acknowledged_writes(node: &Node, state: &State) -> bool {
+    let stored = node.stored_revisions();
+    let head_and_ancestors = node.lineage();
+    state
+        .acknowledged
+        .iter()
+        .all(|(revision_id, is_committed)| {
+            stored.contains(revision_id)
+                && (!is_committed || head_and_ancestors.contains(revision_id))
         })
 }

@@ -132,15 +132,15 @@ impl Node {
     pub(crate) fn repair(&mut self, index: usize, peer: usize, other: &Self) -> Option<()> {
         let leader_term = None;
         let view = view_of(index, leader_term, [(peer, other.head())])?;
-        let (push_grace_period, poll_interval) = (Duration::ZERO, Duration::from_secs(1));
+        let push_grace_period = Duration::ZERO;
+        let poll_interval = Duration::from_secs(1);
         let mut repair_state = RepairState::new(KIND, push_grace_period, poll_interval);
-        let mut fetch =
-            self.inspect(
-                |documents| match repair_state.next(&view, documents, Instant::now()) {
-                    RepairAction::Fetch(fetch) => Some(fetch),
-                    RepairAction::Wait(_) => None,
-                },
-            )??;
+        let action =
+            self.inspect(|documents| repair_state.next(&view, documents, Instant::now()))?;
+        let RepairAction::Fetch(mut fetch) = action else {
+            return None;
+        };
+
         // The holder that this selects is not needed, because `other` is the only peer in the view.
         fetch.next_holder(index_of)?;
         let revision_id = fetch.revision_id();

@@ -1,4 +1,8 @@
 //! The state of the model: nodes, writes and elections.
+//!
+//! Nodes are identified by their indices in [`State`]. Before its first write in a term, a leader collects its peers'
+//! *heads* (newest revision IDs). It then appends the revision and *pushes* it to them. A write is *acknowledged* once the
+//! client has its receipt, and *committed* if a quorum had stored it by then.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{Hash, Hasher};

@@ -2,6 +2,9 @@
 //!
 //! Nodes, writes and elections are identified by their indices in [`State`]. A *head* is a node's newest revision ID.
 //! Each function returns `None` if its step is not possible in the given state.
+//!
+//! A node that responds to a request for heads *promises* to reject earlier terms. Tests turn `keeps_promises` off to
+//! confirm that the model checker finds the resulting violations.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -98,7 +101,8 @@ impl FleetModel {
         is_reply_delivered: bool,
     ) -> Option<()> {
         let mut election = state.elections.get(index)?.clone();
-        let (leader, term) = (id(election.candidate)?, election.term);
+        let leader = id(election.candidate)?;
+        let term = election.term;
         let voter = state.nodes.get_mut(election.peer)?;
         // A peer promises by responding to a request for heads. One that breaks its promises always agrees.
         let has_promised = voter.update(|documents| match self.keeps_promises {
@@ -108,6 +112,7 @@ impl FleetModel {
         let action = election
             .machine
             .on_promise(&id(election.peer)?, has_promised);
+
         let candidate = state.nodes.get_mut(election.candidate)?;
         // A promise is void once the candidate knows a later term.
         let is_term_latest = candidate.highest_term() == term;
@@ -154,7 +159,8 @@ impl FleetModel {
         is_reply_delivered: bool,
     ) -> Option<()> {
         let write_state = state.writes.get_mut(write)?;
-        let (leader, term) = (id(write_state.leader)?, write_state.term);
+        let leader = id(write_state.leader)?;
+        let term = write_state.term;
         let peer_node = state.nodes.get_mut(peer)?;
         let response = peer_node.update(|documents| match self.keeps_promises {
             true => handlers::heads(documents, &leader, term),
@@ -263,7 +269,8 @@ impl FleetModel {
         is_reply_delivered: bool,
     ) -> Option<()> {
         let write_state = state.writes.get_mut(write)?;
-        let (leader_index, revision_id) = (write_state.leader, write_state.revision_id()?);
+        let leader_index = write_state.leader;
+        let revision_id = write_state.revision_id()?;
         let revision = state
             .nodes
             .get(leader_index)?
@@ -273,6 +280,8 @@ impl FleetModel {
             .nodes
             .get(leader_index)?
             .inspect(Documents::fleet_id)?;
+
+        // The peer handles the push.
         let mut push = Push::new(write_state.ancestry.clone().into());
         let peer_node = state.nodes.get_mut(peer)?;
         // To model a broken promise, raise the push's term so that the peer cannot reject it as outdated.
@@ -290,6 +299,8 @@ impl FleetModel {
             handlers::store(documents, leader, document, push.ancestry())
         })?;
         write_state.pushed_to.insert(peer);
+
+        // The leader handles the reply.
         let response = match stored {
             Ok(outcome) => Ok(PushOutcome::from(outcome)),
             Err(HandlerError::LaterTerm(later)) => Err(PeerCallError::LaterTerm(later)),
@@ -334,6 +345,7 @@ impl FleetModel {
             .update(|documents| machine.commit_fleet_id(documents, &receipt))?
             .ok()?;
         write_state.phase = Phase::Finished(Some(revision_id));
+
         let committed_before: Vec<RevisionId> = state
             .acknowledged
             .iter()

@@ -1,4 +1,8 @@
 //! Model-checks fleets of two and three nodes, exhaustively or to a fixed depth.
+//!
+//! A stateright *discovery* is a counterexample to a safety property, or an example of a state that must be reachable.
+//! `shares_terms` lets two nodes claim the same term. `keeps_promises: false` is a deliberate bug that the checker must
+//! find: nodes accept requests from outdated terms.
 
 use hafleet_exhaustive::{Bounds, FleetModel, SAFETY_PROPERTIES, explore};
 use stateright::{Checker, HasDiscoveries};
