@@ -68,6 +68,8 @@ impl ElasticIpFleet {
         let mut fleet = Fleet::builder().prepare();
         let outside = fleet.outside_address();
         let nodes = fleet.node_numbers();
+
+        // In the mock EC2, create an instance and a proxy for each node, and allocate the Elastic IPs.
         let (cloud, proxies, instances, allocation_ids) = fleet.outside().run(|| {
             let cloud = MockAws::start_at(outside.into());
             let group = cloud.add_security_group("lb");
@@ -86,6 +88,8 @@ impl ElasticIpFleet {
             let allocation_ids: Vec<_> = (0..ip_count).map(|_| cloud.add_elastic_ip()).collect();
             (cloud, proxies, instances, allocation_ids)
         });
+
+        // Point each agent at its own proxy, and tell the agent which instance it runs on.
         for (number, (proxy, instance)) in nodes.iter().zip(proxies.iter().zip(&instances)) {
             let settings = fleet.node_mut(*number).settings_mut();
             settings.environment.extend(cloud.environment());
@@ -96,6 +100,7 @@ impl ElasticIpFleet {
             let variables = variables.map(|(name, value)| (name.to_owned(), value));
             settings.environment.extend(variables);
         }
+
         let fixture = Self {
             fleet,
             allocation_ids,

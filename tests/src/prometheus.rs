@@ -62,6 +62,8 @@ impl<'a> Prometheus<'a> {
             let file = repository_root().join("deploy/prometheus").join(name);
             fs::read_to_string(file).expect("file in deploy/prometheus should be readable")
         };
+
+        // Copy the alert rules, shortening their durations if `timing` requires it.
         let mut rules = String::new();
         for line in read_shipped("hafleet.rules.yml").lines() {
             let (indent, content) = line.split_at(line.len() - line.trim_start().len());
@@ -75,6 +77,8 @@ impl<'a> Prometheus<'a> {
             writeln!(rules, "{line}").expect("writing to a String cannot fail");
         }
         fs::write(directory.join("hafleet.rules.yml"), rules).expect("file should be writable");
+
+        // Adapt the shipped configuration to this fleet's token, CA and addresses.
         let token = directory.join("token");
         write_token(&token);
         let ca_path = fleet.ca().directory().join("ca.pem");
@@ -96,6 +100,7 @@ impl<'a> Prometheus<'a> {
         let config = format!("global: {{scrape_interval: 1s, evaluation_interval: 1s}}\n{config}");
         let file = directory.join("prometheus.yml");
         fs::write(&file, config).expect("file should be writable");
+
         let mut command = Command::new("prometheus");
         command
             .arg(format!("--config.file={}", file.display()))

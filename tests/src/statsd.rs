@@ -109,18 +109,23 @@ pub fn count_across_reloads(fleet: &Fleet, reloads: u32, rate: u32) -> ResponseC
     let node = fleet.node(1);
     let statsd = Statsd::start(node.namespace(), fleet.scratch());
     let counter_name = format!("hafleet.{}.frontend.web.responses_2xx", node.id());
+    // Returns the counter's total once it has stopped changing.
     let wait_for_stable_total = |description: &str| {
-        let (mut last_total, mut changed_at) = (f64::NAN, Instant::now());
+        // NaN differs from every total, so the first poll counts as a change.
+        let mut last_total = f64::NAN;
+        let mut changed_at = Instant::now();
         wait_for(description, FLEET_TIMEOUT, || {
             let total = statsd.counter_total(&counter_name);
             if total.to_bits() != last_total.to_bits() {
-                (last_total, changed_at) = (total, Instant::now());
+                last_total = total;
+                changed_at = Instant::now();
             }
             // Allow for several pushes by the agent and flushes by the server.
             let is_stable = total > 0.0 && changed_at.elapsed() > Duration::from_secs(4);
             is_stable.then_some(total).ok_or(total)
         })
     };
+
     let revision = fleet.apply(1, &fleet.spec("before"));
     fleet.wait_applied(&[1], &revision);
     fleet.wait_served_by(&[1], "before");
@@ -133,6 +138,7 @@ pub fn count_across_reloads(fleet: &Fleet, reloads: u32, rate: u32) -> ResponseC
             .ok_or("the counter is still zero".to_owned())
     });
     let total_before = wait_for_stable_total("the counter is stable before the reloads");
+
     let plan = LoadPlan {
         targets: vec![node.traffic_address()],
         rate,
@@ -143,6 +149,7 @@ pub fn count_across_reloads(fleet: &Fleet, reloads: u32, rate: u32) -> ResponseC
         fleet.wait_applied(&[1], &revision);
     }
     let stats = load.stop();
+
     let reported = wait_for_stable_total("the counter is stable after the reloads") - total_before;
     #[expect(
         clippy::cast_possible_truncation,

@@ -55,15 +55,18 @@ impl Systemd {
         if !Path::new(SYSTEMD).exists() {
             return Err(format!("{SYSTEMD} is not installed"));
         }
+
         let hierarchy = cgroup2_mount().ok_or("cgroup v2 is not mounted")?;
         remove_leftover_cgroups(&hierarchy);
         let cgroup = hierarchy.join(format!("{}-{}", process_prefix(), namespace.name()));
         fs::create_dir(&cgroup).map_err(|error| format!("{}: {error}", cgroup.display()))?;
+
         write_targets(&directory.join("files/units"));
         let script = directory.join("boot.sh");
         fs::write(&script, BOOT_SCRIPT).expect("boot script should be writable");
         let log = directory.join("boot.log");
         let log_file = fs::File::create(&log).expect("log file should be writable");
+
         // The shell moves itself into the cgroup (`$0`), then runs the boot script (`$@`) in new namespaces.
         let mut command = Command::new("sh");
         command
@@ -78,6 +81,7 @@ impl Systemd {
             .stdout(log_file.try_clone().expect("log file should be writable"))
             .stderr(log_file);
         let mut unshare = namespace.spawn(&mut command);
+
         // `Err` makes `wait_for` poll again. `Ok(Err(_))` stops polling, because the boot script has exited.
         let boot_result = wait_for("systemd boots", BOOT_TIMEOUT, || {
             if let Ok(Some(status)) = unshare.try_wait() {

@@ -32,7 +32,8 @@ impl Service {
 
     /// Returns the part's file, with a server on `port` (see [`Fleet::start_servers`]) and one routing test.
     pub fn part(&self, fleet: &Fleet, port: u16) -> String {
-        let (Self { team, name }, address) = (self, fleet.outside_address());
+        let Self { team, name } = self;
+        let address = fleet.outside_address();
         format!(
             "version: 1
 part: {team}/{name}
@@ -127,7 +128,10 @@ impl Fleet {
         let leader = self.wait_leader();
         // The revision makes the names of the parts unique across calls.
         let revision = self.spec_revision(leader).replace('.', "-");
-        let (successes, is_killed) = (AtomicUsize::new(0), AtomicBool::new(false));
+        let successes = AtomicUsize::new(0);
+        let is_killed = AtomicBool::new(false);
+
+        // One team's *pipeline*. For each attempt, it returns the acknowledged service or the command's error output.
         let apply_parts = |team: &str, client: &CliClient<'_>| {
             let mut results = Vec::new();
             for attempt in 0..MAX_ATTEMPTS {
@@ -146,6 +150,8 @@ impl Fleet {
             }
             panic!("{team} applied no part after the leader was killed: {results:#?}")
         };
+
+        // Run all pipelines concurrently, and kill the leader while they run.
         let results: Vec<_> = thread::scope(|scope| {
             let pipelines = teams.iter().zip(&clients);
             let pipelines: Vec<_> = pipelines
@@ -161,10 +167,13 @@ impl Fleet {
                 .flat_map(|results| results.expect("every pipeline finishes"))
                 .collect()
         });
-        let survivor = self.wait_leader();
+
+        // Bring the former leader back, and wait until all nodes run the new leader's latest revision.
+        let new_leader = self.wait_leader();
         self.node(leader).start_agent();
         self.wait_formed();
-        self.wait_converged(&self.spec_revision(survivor));
+        self.wait_converged(&self.spec_revision(new_leader));
+
         let acknowledged: Vec<_> = results.iter().flatten().cloned().collect();
         let lost = acknowledged
             .iter()

@@ -35,6 +35,7 @@ const DUPLICATE_CERTIFICATES: Limit = Limit {
 impl Limit {
     /// Returns when the bucket has a token again, given the times at which tokens were taken, oldest first.
     fn available_at(&self, uses: impl Iterator<Item = Timestamp>) -> Option<Timestamp> {
+        // Each use takes one more interval to refill, counted from the use itself if the bucket was full at that time.
         let full_at = uses.fold(None, |full_at: Option<Timestamp>, at| {
             Some(full_at.unwrap_or(at).max(at) + self.interval)
         });
@@ -60,13 +61,16 @@ impl RateLimits {
         if request.resource != "new-order" {
             return None;
         }
-        let (now, names) = (ca.now(), request.names());
+        let now = ca.now();
+        let names = request.names();
         let failures = ca
             .failed_validations
             .iter()
             .filter(|(name, _)| names.contains(name));
         let duplicates = ca.issued.iter().filter(|issued| issued.names == names);
         let subject = names.join(", ");
+
+        // Each entry is a limit, the end of its error message, and the time from which the limit allows another order.
         let limits = [
             (
                 NEW_ORDERS,
@@ -98,6 +102,7 @@ impl RateLimits {
                 Response::problem(429, "rateLimited", &message).with_header("Retry-After", seconds),
             );
         }
+
         self.orders.push(now);
         None
     }

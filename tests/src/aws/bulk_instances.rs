@@ -90,6 +90,7 @@ fn serve(mut connection: TcpStream, pages: &[String]) -> io::Result<()> {
         let body = String::from_utf8_lossy(&request.body);
         let token = body
             .split('&')
+            // The token `pageN` means that the client has received N pages, so N is the index of the next page.
             .find_map(|pair| pair.strip_prefix("NextToken=page"));
         let page = token.and_then(|number| number.parse().ok()).unwrap_or(0);
         let page: &String = pages.get(page).ok_or(io::ErrorKind::InvalidInput)?;
@@ -103,6 +104,7 @@ fn serve(mut connection: TcpStream, pages: &[String]) -> io::Result<()> {
     Ok(())
 }
 
+/// Returns the XML pages that list `count` copies of the instance in `template`. All pages but the last have a `nextToken`.
 fn render_pages(count: usize, template: &str) -> Vec<String> {
     let (before, rest) = template
         .split_once("<reservationSet>")
@@ -110,6 +112,8 @@ fn render_pages(count: usize, template: &str) -> Vec<String> {
     let (reservations, after) = rest
         .split_once("</reservationSet>")
         .expect("response should be complete");
+
+    // Each copy replaces the three values that identify the template's instance.
     let first_text = |name: &str| {
         let mut elements = element_texts(reservations, name).into_iter();
         elements
@@ -127,6 +131,7 @@ fn render_pages(count: usize, template: &str) -> Vec<String> {
             .replace(reservation, &format!("r-{number:017x}"))
             .replace(address, &format!("10.{}.{middle}.{low}", 100 + high))
     };
+
     let numbers: Vec<_> = (1..=count).collect();
     let last_page = count.div_ceil(PAGE_SIZE);
     let render_page = |(page_number, chunk): (usize, &[usize])| {

@@ -1,4 +1,7 @@
-//! Parses the code blocks of a Markdown page into steps.
+//! Parses the code blocks of a page of the manual into the steps that `DocRunner` executes.
+//!
+//! Three kinds of blocks yield steps: `sh` blocks (commands), `console` blocks (commands with expected output), and blocks whose
+//! first line is a comment that names a file (that file's content).
 
 /// The host on which commands run unless the page names another.
 const DEFAULT_HOST: &str = "lb1";
@@ -62,6 +65,7 @@ fn parse_block(language: &str, block: &[(usize, &str)]) -> Vec<Step> {
     if language == "console" {
         return parse_console_block(block);
     }
+
     let header = BlockHeader::parse(first_line);
     let hosts = match header.as_ref().map(|header| header.hosts.clone()) {
         Some(hosts) if !hosts.is_empty() => hosts,
@@ -73,6 +77,7 @@ fn parse_block(language: &str, block: &[(usize, &str)]) -> Vec<Step> {
         host: host.clone(),
         action,
     };
+
     // A block that names a file is that file's content. Of the other blocks, only `sh` blocks are executed.
     if let (Some(path), Some(header)) = (path, &header) {
         let text: String = block.iter().flat_map(|(_, line)| [*line, "\n"]).collect();
@@ -85,6 +90,7 @@ fn parse_block(language: &str, block: &[(usize, &str)]) -> Vec<Step> {
             .map(|host| step(*first_line_number, host, action.clone()));
         return steps.collect();
     }
+
     if language != "sh" {
         return Vec::new();
     }

@@ -45,6 +45,7 @@ impl Drop for Shell {
 
 impl Shell {
     pub(super) fn start(machine: &SiteMachine) -> Self {
+        // `script` gives the shell a pseudo-terminal.
         let mut command = machine.systemd.command("script");
         let shell = "exec bash --noprofile --norc --noediting -i";
         command
@@ -64,8 +65,11 @@ impl Shell {
             .stdout(Stdio::piped())
             .stderr(Stdio::null());
         let mut process = command.spawn().expect("nsenter should start");
+
+        // A background thread collects the shell's output until the pipe closes.
         let output = Arc::new(Mutex::new(Vec::new()));
-        let (mut stdout, sink) = (process.stdout.take(), Arc::clone(&output));
+        let mut stdout = process.stdout.take();
+        let sink = Arc::clone(&output);
         thread::spawn(move || {
             let mut buffer = [0; 4096];
             while let Some(length) = stdout.as_mut().and_then(|pipe| pipe.read(&mut buffer).ok()) {
@@ -76,6 +80,7 @@ impl Shell {
                     .extend(chunk);
             }
         });
+
         let mut shell = Self {
             process,
             output,
@@ -114,11 +119,13 @@ impl Shell {
         description: &str,
         mut respond: impl FnMut(&str) -> Option<String>,
     ) -> LineResult {
+        // The length of the output at the last response. `respond` is called again only after more output has arrived.
         let mut responded_up_to = 0;
         wait_for(description, COMMAND_TIMEOUT, || {
             let output = self.output().get(self.consumed..).map(<[u8]>::to_vec);
             let output = output.unwrap_or_default();
             let text = String::from_utf8_lossy(&output).into_owned();
+            // After a command has exited, the output ends with the prompt: the exit status between two delimiters.
             let result = match text
                 .strip_suffix(PROMPT_DELIMITER)
                 .and_then(|rest| rest.rsplit_once(PROMPT_DELIMITER))
@@ -127,6 +134,7 @@ impl Shell {
                     LineResult::Exited(code.parse().unwrap_or(-1), visible_text(text))
                 }
                 None if text.ends_with(CONTINUATION_PROMPT) => LineResult::Incomplete,
+                // The command is still running, and may be waiting for input. `Err` makes `wait_for` poll again.
                 None => {
                     if output.len() > responded_up_to
                         && let Some(response) = respond(&text)
@@ -152,6 +160,7 @@ impl Shell {
 
 /// Returns the text that remains visible on a terminal, without colour codes and erased lines.
 fn visible_text(text: &str) -> String {
+    // An escape sequence starts with `ESC [` and ends with a letter, so each later part starts with the rest of a sequence.
     let mut parts = text.split("\u{1b}[");
     let first = parts.next().unwrap_or_default().to_owned();
     let text = parts.fold(first, |text, part| {

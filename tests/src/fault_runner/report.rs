@@ -13,12 +13,14 @@ use crate::namespace::Namespace;
 #[derive(Debug, Clone)]
 pub struct FaultReport {
     pub fault: String,
-    /// The time from the end of the fault until the fleet settled, or the reason why it did not.
+    /// The time from the end of the fault until the fleet *settled*, or the reason why it did not. A fleet has settled when it
+    /// accepts a new spec, all nodes serve that spec, and all agree on one leader.
     pub settled: Result<Duration, String>,
     /// The request statistics, by node number.
     pub traffic: BTreeMap<usize, LoadStats>,
     /// The nodes that are allowed to lose requests.
     pub disrupted_nodes: BTreeSet<usize>,
+    /// The specs that were applied during the fault and the recovery. Each apply is a *write*.
     pub writes: WriteCounts,
     /// Acknowledged writes that are missing on some node.
     pub lost_writes: Vec<String>,

@@ -21,6 +21,7 @@ impl Fleet {
         ports.into_iter().map(server).collect()
     }
 
+    /// Returns the address of the network namespace in which clients and backend servers run.
     pub fn outside_address(&self) -> Ipv4Addr {
         OUTSIDE_ADDRESS
     }
@@ -39,6 +40,7 @@ impl Fleet {
         }
     }
 
+    /// Waits until the sources that node `number` reports satisfy `condition`. `description` is for the timeout message.
     pub fn wait_sources(
         &self,
         number: usize,
@@ -92,7 +94,8 @@ impl Fleet {
     #[track_caller]
     pub fn assert_routes_to(&self, number: usize, servers: &[BackendServer]) {
         let expected: BTreeSet<_> = servers.iter().map(server_name).collect();
-        let (max_samples, mut actual) = (20, Ok(BTreeSet::new()));
+        let max_samples = 20;
+        let mut actual = Ok(BTreeSet::new());
         for _ in 0..max_samples {
             actual = self
                 .responding_servers(number, 2 * servers.len())

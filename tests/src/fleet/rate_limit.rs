@@ -23,7 +23,9 @@ impl Fleet {
     /// # Panics
     /// Panics if a request fails with anything but status 429.
     pub fn count_served(&self, requests: u32) -> u32 {
-        let (start, numbers, mut served) = (Instant::now(), self.node_numbers(), 0);
+        let start = Instant::now();
+        let numbers = self.node_numbers();
+        let mut served = 0;
         for (sent, number) in (1..=requests).zip(numbers.iter().cycle()) {
             match self.http_get(*number) {
                 Ok(_) => served += 1,
@@ -40,8 +42,11 @@ impl Fleet {
     /// # Panics
     /// Panics if a request fails in any other way.
     pub fn request_until_limited(&self, max_requests: u32) -> ServedCounts {
-        let (start, numbers) = (Instant::now(), self.node_numbers());
-        let (mut served, mut before_first_rejection, mut consecutive_rejections) = (0, None, 0);
+        let start = Instant::now();
+        let numbers = self.node_numbers();
+        let mut served = 0;
+        let mut before_first_rejection = None;
+        let mut consecutive_rejections = 0;
         for (sent, number) in (0..max_requests).zip(numbers.iter().cycle()) {
             sleep((start + REQUEST_INTERVAL * sent).saturating_duration_since(Instant::now()));
             match self.http_get(*number) {
@@ -55,6 +60,7 @@ impl Fleet {
                     consecutive_rejections = 0;
                 }
             }
+            // The requests rotate over the nodes, so this many rejections in a row include one from every node.
             if consecutive_rejections == numbers.len() {
                 break;
             }

@@ -72,7 +72,9 @@ pub fn spec_with_sources(sources: &[&str], fields: &[&str]) -> String {
 pub struct Cluster {
     name: String,
     number: u8,
+    /// The last two bytes of the next address that [`Self::allocate_address`] returns.
     next_host: AtomicU16,
+    /// The server behind each Node's NodePort.
     node_ports: Vec<BackendServer>,
     pub control_plane: ControlPlane,
 }
@@ -88,11 +90,10 @@ pub struct Pod {
 impl Cluster {
     /// Starts the cluster, and gives every node of `fleet` a route to it and the service account's kubeconfig.
     pub fn start(fleet: &Fleet, name: &str, number: u8) -> Self {
-        let (host, address) = (
-            fleet.add_external_host(number),
-            Fleet::external_address(number),
-        );
+        let host = fleet.add_external_host(number);
+        let address = Fleet::external_address(number);
         let subnet = format!("10.{}.0.0/16", 100 + number);
+        // Make the whole subnet local to the host, so that the servers of pods and Nodes can listen on any of its addresses.
         ip(&[
             "-n",
             host.name(),
@@ -110,9 +111,10 @@ impl Cluster {
             node_ports: Vec::new(),
             control_plane: ControlPlane::start(host, address),
         };
+
         let kubeconfig = cluster.control_plane.install_reader();
-        for number in fleet.node_numbers() {
-            let node = fleet.node(number).namespace().name();
+        for node_number in fleet.node_numbers() {
+            let node = fleet.node(node_number).namespace().name();
             ip(&[
                 "-n",
                 node,
@@ -122,9 +124,10 @@ impl Cluster {
                 "via",
                 &address.to_string(),
             ]);
-            fs::write(cluster.kubeconfig_path(fleet, number), &kubeconfig)
+            fs::write(cluster.kubeconfig_path(fleet, node_number), &kubeconfig)
                 .expect("kubeconfig should be writable");
         }
+
         cluster.create_namespace_and_service();
         cluster.add_node("a");
         cluster
@@ -188,10 +191,8 @@ impl Cluster {
 
     /// Adds the ready Node `node-<N>` in `zone`. Its NodePort responds with `<cluster>-node-<N>`.
     pub fn add_node(&mut self, zone: &str) {
-        let (name, address) = (
-            format!("node-{}", self.node_ports.len() + 1),
-            self.allocate_address(),
-        );
+        let name = format!("node-{}", self.node_ports.len() + 1);
+        let address = self.allocate_address();
         let response = format!("{}-{name}", self.name);
         self.node_ports.push(BackendServer::start(
             self.control_plane.namespace(),
@@ -217,6 +218,7 @@ impl Cluster {
     /// Creates a pod on `node` that is not ready yet, although its server is listening.
     pub fn create_pod_on(&self, node: &str) -> Pod {
         let address = self.allocate_address();
+        // The last two bytes of the address make the name unique.
         let name = format!("{}-web-{}", self.name, address.to_bits() & 0xffff);
         let container = json!({"name": "web", "image": "web", "ports": [{"name": "serve", "containerPort": POD_PORT}]});
         let object = json!({

@@ -10,7 +10,7 @@ use crate::load::{Load, LoadPlan, LoadStats};
 
 /// The `preStop` delay that the manual recommends.
 const PRE_STOP: Duration = Duration::from_secs(5);
-/// A Deployment's default `maxSurge` is 25%.
+/// The number of batches in which the pods are replaced. It corresponds to a Deployment's default `maxSurge` of 25%.
 const BATCHES: usize = 4;
 
 #[derive(Debug)]
@@ -33,24 +33,26 @@ pub fn replace_pods_and_kill_leader(
 ) -> RollingUpdateResult {
     let nodes = fleet.node_numbers();
     let haproxy = |number: &usize| fleet.node(*number).wait_single_haproxy();
-    let processes: Vec<_> = nodes.iter().map(haproxy).collect();
+    let original_processes: Vec<_> = nodes.iter().map(haproxy).collect();
     let targets = nodes
         .iter()
         .map(|number| fleet.node(*number).traffic_address())
         .collect();
     let load = Load::start(fleet.outside(), LoadPlan { targets, rate });
 
-    let (batch_size, mut new_pods) = (pods.len().div_ceil(BATCHES), Vec::new());
+    let batch_size = pods.len().div_ceil(BATCHES);
+    let mut new_pods = Vec::new();
     for batch_number in 1..=BATCHES {
         let batch: Vec<_> = pods.drain(..batch_size.min(pods.len())).collect();
         new_pods.extend(cluster.start_pods(batch.len()));
-        let killed = (batch_number == 2).then(|| fleet.wait_leader());
-        if let Some(leader) = killed {
+        let killed_leader = (batch_number == 2).then(|| fleet.wait_leader());
+        if let Some(leader) = killed_leader {
             fleet.kill_agent(leader);
         }
+        // The old pods terminate concurrently with the election.
         thread::scope(|scope| {
             scope.spawn(|| stop_gracefully(cluster, batch));
-            if let Some(leader) = killed {
+            if let Some(leader) = killed_leader {
                 fleet.wait_leader_among(&fleet.all_except(&[leader]));
                 fleet.node(leader).start_agent();
             }
@@ -61,7 +63,7 @@ pub fn replace_pods_and_kill_leader(
     fleet.wait_routes_to_names(&nodes, &Pod::names(&new_pods));
     let current = nodes.iter().map(haproxy);
     let reloaded_nodes = current
-        .zip(processes)
+        .zip(original_processes)
         .filter(|(current, original)| current != original)
         .count();
     RollingUpdateResult {
@@ -70,7 +72,7 @@ pub fn replace_pods_and_kill_leader(
     }
 }
 
-/// Terminates `pods`, and stops the server of each [`PRE_STOP`] after its own termination started.
+/// Terminates `pods`. Each pod's server keeps running for [`PRE_STOP`] after that pod's termination has started.
 fn stop_gracefully(cluster: &Cluster, pods: Vec<Pod>) {
     let terminate = |pod| {
         cluster.terminate(&pod);

@@ -83,7 +83,7 @@ impl FakeIssuer {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns a token with [`IssuerState::complete`]d `claims`.
+    /// Returns a signed token with `claims` and the default claims that [`IssuerState::complete`] adds.
     pub fn token(&self, claims: Value) -> String {
         self.state().token(claims)
     }
@@ -118,7 +118,7 @@ impl IssuerState {
         self.key.sign(&self.complete(claims))
     }
 
-    /// Returns a token with [`Self::claims`], and with `defaults` for the claims that those lack.
+    /// Returns a token with [`Self::claims`]. `defaults` supplies any claims that are not set there.
     fn token_with_defaults(&self, defaults: Value) -> String {
         self.token(merge(defaults, self.claims.clone()))
     }
@@ -127,12 +127,15 @@ impl IssuerState {
         let target = request.target.as_str();
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         self.paths.push(path.to_owned());
+
+        // Parameters can be in the query string or in a form body.
         let form = form_urlencoded::parse(&request.body);
         let parameters = form_urlencoded::parse(query.as_bytes()).chain(form);
         let parameters: BTreeMap<_, _> = parameters.collect();
         let parameter = |name: &str| parameters.get(name).map(AsRef::as_ref);
         let is_actions_job =
             request.header("authorization") == Some(&format!("Bearer {ACTIONS_CREDENTIAL}"));
+
         let url = &self.url;
         let (status, body) = match path {
             _ if self.is_down => (503, json!({})),
@@ -170,7 +173,8 @@ impl IssuerState {
         })
     }
 
-    /// Approves an authorization request. The code is the nonce, so that the token endpoint needs no record of it.
+    /// Approves an authorization request by redirecting to the client. The request's nonce is reused as the authorization code.
+    /// The client sends that code to the token endpoint, which can thus put the nonce into the ID token without storing it.
     fn redirect_to_client<'a>(&self, parameter: impl Fn(&str) -> Option<&'a str>) -> String {
         let required = |name| parameter(name).unwrap_or_else(|| panic!("{name} is missing"));
         // Keycloak also sends `session_state` and `iss`.

@@ -71,6 +71,7 @@ impl RestoredFleet {
             DIR_PLACEHOLDER,
             &fleet_dir.display().to_string(),
         );
+
         let clock_file = scratch.path().join("clock");
         let offset_secs = now.as_second() - Timestamp::now().as_second();
         let mut fleet = Self {
@@ -80,12 +81,15 @@ impl RestoredFleet {
             namespace: Namespace::new("released"),
             scratch,
         };
+
+        // Recreate what the archived specs refer to: the VIP's subnet and the backend servers.
         add_vip_subnet(&fleet.namespace);
         for last_octet in 21..=24 {
             let address = SocketAddr::from(([127, 0, 0, last_octet], SERVER_PORT));
             let server = BackendServer::start(&fleet.namespace, address, "backend");
             fleet.servers.push(server);
         }
+
         NODES.into_iter().for_each(|node| fleet.start_agent(node));
         fleet.wait_ready();
         fleet
@@ -122,9 +126,11 @@ impl RestoredFleet {
             let status: v1::FleetStatus = status.json();
             let is_serving = |node: &v1::NodeStatus| {
                 let state = node.apply.as_ref().map(v1::ApplyStatus::state);
-                // `tries` names the candidate that a canary runs. A `settling` agent is still discovering its peers.
+                // The released field `tries` names the candidate that a canary runs.
                 let is_canary = !node.tries.is_empty();
-                (state == Some(apply_status::State::Applied) || is_canary) && !node.settling
+                let runs_spec = state == Some(apply_status::State::Applied) || is_canary;
+                let is_discovering_peers = node.settling;
+                runs_spec && !is_discovering_peers
             };
             let has_leader = |leadership: v1::Leadership| !leadership.leader.is_empty();
             let serving_count = status.nodes.iter().filter(|node| is_serving(node)).count();

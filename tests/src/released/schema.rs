@@ -31,6 +31,7 @@ pub fn breaking_changes<'a>(
     let (required, accepted): (BTreeSet<_>, BTreeSet<_>) = released
         .iter()
         .partition(|line| line.ends_with(REQUIRED_SUFFIX));
+
     let is_accepted = |line: &String| {
         // If the property now accepts any string, it also accepts each specific string that was released.
         let any_string = line
@@ -39,6 +40,7 @@ pub fn breaking_changes<'a>(
         current.contains(line) || any_string.is_some_and(|any_string| current.contains(&any_string))
     };
     let removed = accepted.into_iter().filter(|line| !is_accepted(line));
+
     let parent_existed = |path: &str| {
         let parent = path.rsplit_once('.').map_or("", |(parent, _)| parent);
         released.contains(&format!("{parent}: object"))
@@ -65,6 +67,7 @@ struct SchemaWalker<'a> {
 }
 
 impl<'a> SchemaWalker<'a> {
+    /// Adds the lines for `node`, the subschema of the property at `path`, and for everything nested in it.
     fn visit(&mut self, path: &str, node: &'a Value) {
         if let Some(name) = node["$ref"].as_str() {
             if !self.ref_stack.contains(&name) {
@@ -75,6 +78,7 @@ impl<'a> SchemaWalker<'a> {
             }
             return;
         }
+
         for combinator in ["anyOf", "oneOf", "allOf"] {
             for node in node[combinator].as_array().into_iter().flatten() {
                 match enum_variant(node).filter(|_| combinator == "oneOf") {
@@ -87,6 +91,8 @@ impl<'a> SchemaWalker<'a> {
                 }
             }
         }
+
+        // List the accepted values if the schema enumerates them, and otherwise the accepted types.
         let values = node["enum"].as_array().into_iter().flatten();
         let values: Vec<_> = values.chain(node.get("const")).collect();
         for value in &values {
@@ -100,10 +106,12 @@ impl<'a> SchemaWalker<'a> {
         for type_name in types.into_iter().filter(|_| values.is_empty()) {
             self.lines.insert(format!("{path}: {type_name}"));
         }
+
         let required = node["required"].as_array().into_iter().flatten();
         for name in required.filter_map(Value::as_str) {
             self.lines.insert(format!("{path}.{name}{REQUIRED_SUFFIX}"));
         }
+
         for (name, node) in node["properties"].as_object().into_iter().flatten() {
             self.visit(&format!("{path}.{name}"), node);
         }
@@ -165,6 +173,8 @@ mod tests {
         };
         let no_changes: [&str; 0] = [];
         assert_eq!(breaking_changes_after(|_| {}), no_changes);
+
+        // A new optional object, an additional type, a property that becomes optional and an enum that becomes a string break nothing.
         let widened = |current: &mut Value| {
             current["properties"]["name"] = json!({"type": "object", "required": ["text"]});
             current["properties"]["version"]["type"] = json!(["integer", "string"]);
@@ -172,18 +182,22 @@ mod tests {
             current["$defs"]["Server"]["properties"]["mode"] = json!({"type": "string"});
         };
         assert_eq!(breaking_changes_after(widened), no_changes);
+
+        // Each of the remaining changes makes some released spec invalid.
         let renamed = |current: &mut Value| {
             let properties = current["properties"].as_object_mut().unwrap();
             let servers = properties.remove("servers").unwrap();
             current["properties"]["machines"] = servers;
         };
         assert!(breaking_changes_after(renamed).contains(&".servers: array".to_owned()));
+
         let newly_required =
             |current: &mut Value| current["$defs"]["Server"]["required"] = json!(["port"]);
         assert_eq!(
             breaking_changes_after(newly_required),
             [".servers[].port is required"]
         );
+
         let narrowed = |current: &mut Value| {
             current["$defs"]["Server"]["properties"]["mode"]["oneOf"] = json!([{"const": "tcp"}]);
         };

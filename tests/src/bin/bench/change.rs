@@ -103,6 +103,7 @@ pub(crate) fn spec(fleet: &Fleet, servers: usize, services: u32) -> String {
         "  - name: app\n    raw: [http-request return status 200 hdr x-from {server}]\n  - name: big\n    servers:"
     ));
     for number in 0..servers {
+        // The last two bytes of a unique address.
         let (high, low) = (number / 250, number % 250 + 1);
         line(format!(
             "      - {{ name: s{number}, address: 10.9.{high}.{low}, port: 8080 }}"
@@ -214,7 +215,8 @@ fn time_change(run_dirs: &[PathBuf], server: &str, change: impl FnOnce()) -> (Du
         .iter()
         .map(|run_dir| newest_socket(run_dir))
         .collect();
-    let (full_name, runtime) = (format!("big/{server}"), runtime());
+    let full_name = format!("big/{server}");
+    let runtime = runtime();
     let started = Instant::now();
     change();
     let response_time = started.elapsed();
@@ -322,7 +324,8 @@ fn add_backend_latency(fleet: &Fleet, servers: usize, rounds: u32) -> Measuremen
     let load = start_load(fleet, requests_per_second);
     let mut times = Vec::new();
     for round in 1..=rounds {
-        let (text, path) = (spec(fleet, servers, round), format!("/new{round}/"));
+        let text = spec(fleet, servers, round);
+        let path = format!("/new{round}/");
         let started = Instant::now();
         api.apply(text);
         let probe_new_backend = || {
@@ -355,7 +358,7 @@ fn add_backend_latency(fleet: &Fleet, servers: usize, rounds: u32) -> Measuremen
 
 /// Measures how much the p99.9 request latency increases while servers are added at `changes_per_second`.
 fn request_latency_increase(fleet: &Fleet, name: &str, changes_per_second: u32) -> Measurement {
-    // With `None`, the loop only waits until `LOAD_DURATION` has passed.
+    // Returns the p99.9 latency over `LOAD_DURATION`. If `changes_per_second` is `None`, no servers are added in that time.
     let tail_latency_ms = |changes_per_second: Option<u32>| {
         let load = start_load(fleet, LOAD_REQUESTS_PER_SECOND);
         let mut api = ApiClient::new(fleet);
@@ -373,16 +376,13 @@ fn request_latency_increase(fleet: &Fleet, name: &str, changes_per_second: u32) 
         }
         load.stop().percentile(99.9).as_secs_f64() * 1e3
     };
-    // Both latencies are in milliseconds: `quiet` without changes, and `busy` with changes.
-    let (quiet, busy) = (
-        tail_latency_ms(None),
-        tail_latency_ms(Some(changes_per_second)),
-    );
+    let quiet_ms = tail_latency_ms(None);
+    let busy_ms = tail_latency_ms(Some(changes_per_second));
     let label = format!("{name}: added request latency at {changes_per_second} changes/s, p99.9");
     let note = format!(
-        "{busy:.1} ms with changes, {quiet:.1} ms without, at {LOAD_REQUESTS_PER_SECOND} requests/s"
+        "{busy_ms:.1} ms with changes, {quiet_ms:.1} ms without, at {LOAD_REQUESTS_PER_SECOND} requests/s"
     );
-    Measurement::must_be_below(&label, (busy - quiet).max(0.0), "ms", 2.0).with_note(note)
+    Measurement::must_be_below(&label, (busy_ms - quiet_ms).max(0.0), "ms", 2.0).with_note(note)
 }
 
 /// Starts sending `rate` requests per second to node 1.

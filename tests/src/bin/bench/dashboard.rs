@@ -22,6 +22,8 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
     let nodes = u8::try_from(scale(50)).unwrap_or(50).max(3);
     let row_name = |label: &str| format!("{label}, {nodes} nodes with {SERVERS} servers each");
     let load_name = row_name("page load, p50");
+
+    // The benchmark needs the browser driver, and a kernel neighbour (ARP) table that is large enough for the fleet.
     let python = python();
     let python_remedy = python
         .is_none()
@@ -29,6 +31,7 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
     if let Some(remedy) = python_remedy.or_else(|| neighbours::remedy_for(nodes)) {
         return vec![Measurement::missing(&load_name, "ms", &remedy)];
     }
+
     let fleet = Fleet::builder().nodes(nodes).settings(|settings| {
         let section = "[http]\nlisten = \"127.0.0.1:7443\"\ndashboard = true\n";
         settings.extra_sections.push(section.to_owned());
@@ -41,7 +44,9 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
         let login: Value = fleet.client_for(1).run(&login).expect_code(0).json();
         login["url"].as_str().expect("a login URL").to_owned()
     };
-    // The script either times `number` page loads (`time`) or keeps pages open for `number` seconds (`hold`).
+
+    // The script drives a browser. In mode `time`, it times `number` page loads. In mode `hold`, it keeps the pages open for
+    // `number` seconds.
     let run_script = |mode: &str, number: u64, urls: Vec<String>| -> Value {
         let mut command = Command::new(python.as_ref().expect("Python was found above"));
         command
@@ -71,6 +76,7 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
     let urls: Vec<_> = (0..OPEN_PAGES).map(|_| login_url()).collect();
     let open_cpu = cpu_percent(&|| drop(run_script("hold", OPEN_DURATION.as_secs(), urls.clone())));
     let added_memory = agent.resident_bytes().saturating_sub(idle_memory);
+
     let pages = format!("{OPEN_PAGES} open pages");
     vec![
         Measurement::must_be_below(&load_name, metric("shown"), "ms", 300.0),

@@ -95,6 +95,8 @@ fn measure_rolling_update(pod_count: u32) -> Vec<Measurement> {
     ]
 }
 
+/// Measures the leader's additional memory while it discovers `services` Services, and checks that all of them share one
+/// Kubernetes watch per resource type.
 fn measure_many_services(services: u32) -> Vec<Measurement> {
     let name = format!(
         "{} endpoints in {services} Services",
@@ -112,14 +114,17 @@ fn measure_many_services(services: u32) -> Vec<Measurement> {
         writeln!(spec, "  - {{ name: {service}, sources: [{{ {source} }}] }}")
             .expect("writing to a String cannot fail");
     }
+
     let leader = fleet.node(fleet.wait_leader());
     let follower = fleet.node(fleet.wait_follower());
     let megabytes = |node: &Node| to_f64(node.agent_process().resident_bytes()) / 1e6;
     let watch_counts =
         || WATCHED_RESOURCES.map(|resource| cluster.control_plane.watch_count(resource));
-    let (memory_before, watches_before) = (megabytes(leader), watch_counts());
+    let memory_before = megabytes(leader);
+    let watches_before = watch_counts();
 
     fleet.apply_and_wait(1, &spec);
+    // The one extra server belongs to the backend `app`.
     fleet.wait_sources(1, "all endpoints are discovered", |sources| {
         sources
             .backends
@@ -128,7 +133,9 @@ fn measure_many_services(services: u32) -> Vec<Measurement> {
             .sum::<u32>()
             == services * ENDPOINTS_PER_SERVICE + 1
     });
-    let (mut peak_memory, mut peak_watches) = (0.0_f64, watches_before);
+
+    let mut peak_memory = 0.0_f64;
+    let mut peak_watches = watches_before;
     repeat_for(Instant::now(), SAMPLE_TIME, || {
         peak_memory = peak_memory.max(megabytes(leader));
         for (peak, count) in peak_watches.iter_mut().zip(watch_counts()) {

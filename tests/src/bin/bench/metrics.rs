@@ -72,24 +72,27 @@ fn scrape(fleet: &Fleet, port: u16) -> (Duration, usize) {
     })
 }
 
+/// Scrapes HAProxy's exporter and the agent alternately. Reports the ratio of their mean times, and the agent's CPU time per scrape.
 fn scrape_cost(rounds: u32) -> Vec<Measurement> {
     let fleet = monitored_fleet();
     fleet.apply_and_wait(1, &spec());
     eprintln!("{rounds} scrapes of {SERVERS} servers, alternating with HAProxy's exporter");
     let agent = fleet.node(1).agent_process();
-    let (mut agent_times, mut exporter_times, mut cpu_time) =
-        (Vec::new(), Vec::new(), Duration::ZERO);
+    let (mut agent_times, mut exporter_times) = (Vec::new(), Vec::new());
+    let mut cpu_time = Duration::ZERO;
     let (mut agent_bytes, mut exporter_bytes) = (0, 0);
     for _ in 0..rounds {
         let (elapsed, size) = scrape(&fleet, HAPROXY_EXPORTER_PORT);
         exporter_times.push(elapsed);
         exporter_bytes = size;
+
         let before = agent.cpu_time();
         let (elapsed, size) = scrape(&fleet, AGENT_HTTP_PORT);
         agent_times.push(elapsed);
         agent_bytes = size;
         cpu_time += agent.cpu_time().saturating_sub(before);
     }
+
     let mean =
         |times: &[Duration]| times.iter().sum::<Duration>().as_secs_f64() / f64::from(rounds) * 1e3;
     let (agent_ms, exporter_ms) = (mean(&agent_times), mean(&exporter_times));
@@ -119,6 +122,7 @@ fn scrape_cost(rounds: u32) -> Vec<Measurement> {
 /// Compares the agent's memory with and without metrics export. If the environment variable `BASELINE` names another
 /// binary, the run without export uses that binary.
 fn memory_overhead(scrapes: u32) -> Measurement {
+    // Returns the agent's memory after `scrapes` scrape intervals. The agent is scraped only if `is_monitored` is true.
     let resident_mb = |fleet: &Fleet, is_monitored: bool| {
         fleet.apply_and_wait(1, &spec());
         for _ in 0..scrapes {
@@ -129,8 +133,10 @@ fn memory_overhead(scrapes: u32) -> Measurement {
         }
         to_f64(fleet.node(1).agent_process().resident_bytes()) / 1e6
     };
+
     eprintln!("agent memory over {scrapes} scrapes, and without metrics export");
     let with_export = resident_mb(&monitored_fleet(), true);
+
     let baseline = env::var_os("BASELINE").map(PathBuf::from);
     let baseline_name = if baseline.is_some() {
         "BASELINE"
@@ -143,6 +149,7 @@ fn memory_overhead(scrapes: u32) -> Measurement {
         }
     });
     let without_export = resident_mb(&unmonitored.start(), false);
+
     Measurement::must_be_below(
         "memory overhead of metrics export",
         with_export - without_export,

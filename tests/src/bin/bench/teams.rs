@@ -34,6 +34,8 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, filter: &str) -> Vec<Measureme
     let _servers = fleet.start_servers([OLD_PORT, NEW_PORT]);
     let teams: Vec<_> = (0..TEAMS).map(|number| format!("team{number}")).collect();
     let mut results = log_results(vec![apply_directory(&fleet, &teams)]);
+
+    // `servers` changes existing services. `routes` adds services, whose numbers start after those of the existing ones.
     let benchmarks: [(&str, &dyn Fn() -> Vec<Measurement>); 3] = [
         ("servers", &|| {
             change_services(&fleet, "one service's servers", scale(40), |round| {
@@ -92,10 +94,8 @@ fn change_services(
     let mut times = Vec::new();
     for round in 0..rounds {
         let service = service(round);
-        let (member, part) = (
-            fleet.member_of(&service.team),
-            service.part(fleet, NEW_PORT),
-        );
+        let member = fleet.member_of(&service.team);
+        let part = service.part(fleet, NEW_PORT);
         sleep_for(CHANGE_INTERVAL);
         let started = Instant::now();
         thread::scope(|scope| {
@@ -112,6 +112,7 @@ fn change_services(
         reloads.poll(fleet);
         progress(change, round + 1, rounds, "served");
     }
+
     let name = format!("{change} among 1,000 parts");
     let (median, slowest) = (percentile_ms(&times, 50), percentile_ms(&times, 100));
     let latency = format!("{name}: command until served everywhere, p50");

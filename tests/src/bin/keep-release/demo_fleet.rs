@@ -20,6 +20,7 @@ pub(crate) fn record_basic(archive: &Path) {
     let scratch = ScratchDir::new();
     let demo = Demo::start(&hafleet_binary(), ScratchDir::new(), &[], |_| {});
     demo.wait_ready();
+
     let spec = fs::read_to_string(repository_root().join("examples/demo.yaml"))
         .expect("the demo spec is readable");
     let spec = spec.replace("path_prefix: /api", "path_prefix: /v2");
@@ -30,6 +31,7 @@ pub(crate) fn record_basic(archive: &Path) {
         www_certificate.path("cert.pem"),
         www_certificate.path("key.pem"),
     );
+
     let writes: [&[&str]; 5] = [
         &["apply", &spec, "--wait", "20s", "-m", "api moves to /v2"],
         &["certificate", "put", "www", &certificate, &key],
@@ -52,6 +54,8 @@ pub(crate) fn record_extended(archive: &Path) {
     demo.wait_ready();
     add_vip_subnet(demo.namespace());
     let pebble = Pebble::start(demo.namespace(), Ipv4Addr::LOCALHOST, &scratch, &[]);
+
+    // `extended.yaml` is the spec's template. The versions `stable` and `canary` differ only where it says `@VERSION@`.
     let directory = scratch.directory("spec");
     let write = |name: &str, text: &str| {
         let path = directory.join(name);
@@ -64,6 +68,8 @@ pub(crate) fn record_extended(archive: &Path) {
         let text = include_str!("extended.yaml").replace("@ISSUER@", &pebble.issuers_entry());
         write("spec.yaml", &text.replace("@VERSION@", version))
     };
+
+    // Apply the stable version, and wait until all nodes (127.0.0.11 to .13) serve a certificate from the ACME CA Pebble.
     let client = demo.client("127.0.0.11:7440");
     let run = |command: &[&str]| client.run(command).expect_code(0);
     run(&["apply", &spec("stable"), "--now", "--wait", "30s"]);
@@ -73,6 +79,8 @@ pub(crate) fn record_extended(archive: &Path) {
             served_pem_from_issuer(&client, demo.namespace(), address, "Pebble").is_some()
         });
     }
+
+    // Add a permanent and a temporary block.
     run(&[
         "block",
         "127.0.0.99",
@@ -83,6 +91,8 @@ pub(crate) fn record_extended(archive: &Path) {
         "scanner",
     ]);
     run(&["block", "198.51.100.0/24", "--for", "20d"]);
+
+    // Start a rollout, and archive the fleet while the rollout is paused.
     run(&["apply", &spec("canary"), "-m", "canary on lb3"]);
     run(&["rollout", "pause"]);
     pack(demo, archive);

@@ -92,6 +92,8 @@ struct Arguments {
 fn main() {
     let Arguments { name } = Arguments::parse();
     let release = Release::named(&name);
+
+    // Copy the sample agent configurations.
     fs::create_dir_all(release.path("agent-files")).expect("the release directory is created");
     let files = repository_root().join("tests/agent-files");
     for file in fs::read_dir(files)
@@ -101,6 +103,8 @@ fn main() {
         let copy = release.path("agent-files").join(file.file_name());
         fs::copy(file.path(), copy).expect("the agent configuration is copied");
     }
+
+    // Record the three interfaces.
     release.write_lines("protocol.txt", &protocol::protocol_lines());
     let schema = Command::new(hafleet_binary())
         .args(["spec", "schema"])
@@ -112,6 +116,7 @@ fn main() {
         "command-line.txt",
         &command_line::accepted_command_lines(&hafleet_binary()),
     );
+
     // Existing archives are kept, so that a rerun records only the interfaces and responses again.
     if !release.path(FLEET_ARCHIVE).is_file() {
         demo_fleet::record_basic(&release.path(FLEET_ARCHIVE));
@@ -137,6 +142,7 @@ fn record_commands(fleet: &RestoredFleet, commands: &[&[&str]]) -> Vec<RecordedC
     commands.iter().map(run).collect()
 }
 
+/// Archives the extended fleet if it has no archive yet, restarts it from the archive, and records its command output.
 fn record_extended(release: &Release) {
     fs::create_dir_all(release.path("")).expect("the extended fleet's directory is created");
     if !release.path(FLEET_ARCHIVE).is_file() {
@@ -153,6 +159,7 @@ fn record_extended(release: &Release) {
     );
 }
 
+/// Restarts the basic fleet from its archive, and records its command output and the responses of its lb-agent API.
 fn record_responses(release: &Release) {
     let fleet = RestoredFleet::start(release, Timestamp::now());
     release.write_json(

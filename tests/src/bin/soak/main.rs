@@ -94,17 +94,17 @@ fn main() -> ExitCode {
         "seed {seed}, {} nodes, for {}",
         arguments.nodes, arguments.length
     );
-    let (started, mut rng, mut totals) = (
-        Instant::now(),
-        StdRng::seed_from_u64(seed),
-        Totals::default(),
-    );
+
+    let started = Instant::now();
+    let mut rng = StdRng::seed_from_u64(seed);
+    let mut totals = Totals::default();
     let mut builder = Fleet::builder().nodes(arguments.nodes).breakable_machines();
     let has_breakable_disks = disk::supports_loop_devices();
     if has_breakable_disks {
         builder = builder.breakable_disks();
     }
     let runner = FaultRunner::new(builder.start());
+
     while started.elapsed() < arguments.length.duration() {
         let nodes = usize::from(arguments.nodes);
         let mut fault = fault::random_fault(&mut rng, nodes, has_breakable_disks);
@@ -121,10 +121,12 @@ fn main() -> ExitCode {
             println!("          VIOLATION: {violation}");
         }
         totals.record(&report);
+        // A fleet that has not recovered from this fault is unusable for the next one.
         if report.settled.is_err() {
             break;
         }
     }
+
     totals.print(seed);
     if totals.violations == 0 {
         ExitCode::SUCCESS

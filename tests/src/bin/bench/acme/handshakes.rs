@@ -1,4 +1,7 @@
-//! Failed TLS handshakes while a certificate is replaced repeatedly.
+//! Counts failed TLS handshakes while a certificate is replaced repeatedly.
+//!
+//! No agent is involved. The *helper*, a child process that manages one HAProxy (see `crate::node`), replaces the certificate,
+//! while a client thread performs handshakes.
 
 use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
@@ -35,6 +38,7 @@ fn count_failures(rounds: u32) -> Result<Measurement, String> {
     let target = SocketAddr::from((target, PORT));
     let config = ExternalTrust::insecure().map_err(|error| error.to_string())?;
     let config = Arc::new(config.config());
+
     let stop = Arc::new(AtomicBool::new(false));
     let client_thread = {
         let stop = Arc::clone(&stop);
@@ -50,6 +54,7 @@ fn count_failures(rounds: u32) -> Result<Measurement, String> {
     let (succeeded, failures) = client_thread
         .join()
         .map_err(|_| "the client thread panicked".to_owned())?;
+
     match response {
         HelperResponse::Replaced { times } if succeeded > 0 => {
             let note = format!(

@@ -69,10 +69,13 @@ impl Fixture {
 
     /// Returns the time until all nodes serve a new certificate that is validated with `challenge`: `http` or `dns`.
     fn time_issuance(&self, round: u32, challenge: &str) -> Duration {
-        let (fleet, name) = (&self.fleet, format!("{challenge}-{round}"));
+        let fleet = &self.fleet;
+        let name = format!("{challenge}-{round}");
         let addresses = fleet.node_numbers().into_iter();
         let addresses = addresses.map(|number| fleet.node(number).address());
         let addresses: Vec<_> = addresses.collect();
+
+        // HTTP-01 certificates are for the nodes' IP addresses, so they need no DNS records.
         let challenge_fields = match challenge {
             "http" => format!("names: {addresses:?}"),
             _ => format!(
@@ -89,6 +92,7 @@ impl Fixture {
             self.pebble.files_entry(),
             self.pebble.issuers_entry()
         );
+
         let served_certificates = || {
             let certificates = addresses.iter().map(|address| {
                 let address = SocketAddr::from((*address, TLS_PORT));

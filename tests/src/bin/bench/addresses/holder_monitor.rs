@@ -1,4 +1,4 @@
-//! Continuously polls which nodes hold the VIP.
+//! Polls which nodes hold the VIP, on a background thread, to count the VIP's moves and to detect two simultaneous holders.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use super::{Fixture, VIP};
 
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 const NO_NODE: usize = 0;
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -27,22 +28,21 @@ pub(super) struct HolderMonitor {
 
 impl HolderMonitor {
     pub(super) fn start(fixture: Arc<Fixture>) -> Self {
-        let (stop, partitioned) = (
-            Arc::new(AtomicBool::new(false)),
-            Arc::new(AtomicUsize::new(NO_NODE)),
-        );
+        let stop = Arc::new(AtomicBool::new(false));
+        let partitioned = Arc::new(AtomicUsize::new(NO_NODE));
         let stats = Arc::new(Mutex::new(HolderStats::default()));
-        let (stopped, ignored_node, shared_stats) = (
-            Arc::clone(&stop),
-            Arc::clone(&partitioned),
-            Arc::clone(&stats),
-        );
+
+        let stopped = Arc::clone(&stop);
+        let ignored_node = Arc::clone(&partitioned);
+        let shared_stats = Arc::clone(&stats);
         let thread = std::thread::spawn(move || {
-            let (mut overlap_start, mut last_holder) = (None::<Instant>, None);
+            let mut overlap_start = None::<Instant>;
+            let mut last_holder = None;
             while !stopped.load(Ordering::Relaxed) {
                 let ignored_node = ignored_node.load(Ordering::Relaxed);
                 let mut holders = fixture.fleet.holders_of(VIP);
                 holders.retain(|holder| *holder != ignored_node);
+
                 let mut stats = shared_stats.lock().expect("the lock is not poisoned");
                 if holders.len() > 1 {
                     let since = *overlap_start.get_or_insert_with(Instant::now);
@@ -56,9 +56,8 @@ impl HolderMonitor {
                     last_holder = Some(*holder);
                 }
                 drop(stats);
-                // With a check that does nothing, `repeat_for` only sleeps until the next poll.
-                let (poll_interval, no_check) = (Duration::from_millis(1), || ());
-                hafleet_tests::repeat_for(Instant::now(), poll_interval, no_check);
+
+                super::pause(POLL_INTERVAL);
             }
         });
         Self {

@@ -119,7 +119,7 @@ impl Fixture {
             fleet,
             vrrp_processes: Mutex::new(vrrp_processes),
         };
-        fixture.wait_settled();
+        fixture.wait_stable_holders();
         fixture
     }
 
@@ -148,7 +148,7 @@ impl Fixture {
     }
 
     /// Waits until each VIP has had the same single holder for 3 s.
-    fn wait_settled(&self) {
+    fn wait_stable_holders(&self) {
         let (mut last_holders, mut unchanged_since) = (Vec::new(), Instant::now());
         wait_for("the VIPs settle", FAILOVER_TIMEOUT, || {
             let holders_by_vip = FREE_ADDRESSES[..2]
@@ -187,7 +187,7 @@ impl Fixture {
             times.push(started.elapsed());
             progress(label, round, rounds, &format!("{:.2?}", started.elapsed()));
             self.fleet.plug(holder);
-            self.wait_settled();
+            self.wait_stable_holders();
         }
         let slowest_s = percentile_ms(&times, 100) / 1e3;
         let median = percentile_ms(&times, 50) / 1e3;
@@ -203,15 +203,16 @@ impl Fixture {
         let mut times = Vec::new();
         for round in 1..=rounds {
             self.fleet.network().set_vrrp_allowed(false);
-            // The extra time varies which node advertises first afterwards.
-            pause(Duration::from_millis((2_000 + round * 70 % 300).into()));
+            // Varying the outage by up to 300 ms varies which node advertises first afterwards.
+            let extra_ms = round * 70 % 300;
+            pause(Duration::from_millis((2_000 + extra_ms).into()));
             self.fleet.network().set_vrrp_allowed(true);
             let started = Instant::now();
             self.wait_single_holder();
             self.wait_response("the VIP responds");
             times.push(started.elapsed());
             progress(label, round, rounds, &format!("{:.2?}", started.elapsed()));
-            self.wait_settled();
+            self.wait_stable_holders();
         }
         let slowest_s = percentile_ms(&times, 100) / 1e3;
         vec![
@@ -248,7 +249,7 @@ impl Fixture {
                 .client()
                 .run(&["node", "undrain", id])
                 .expect_code(0);
-            self.wait_settled();
+            self.wait_stable_holders();
         }
         let name = "drain at 1,000 requests/s: lost requests that started after the new holder's announcement";
         vec![
@@ -273,11 +274,11 @@ impl Fixture {
                     process.kill();
                 }
             }
-            self.wait_settled();
+            self.wait_stable_holders();
 
             let holder = self.wait_single_holder();
             self.restart_vrrp(holder);
-            self.wait_settled();
+            self.wait_stable_holders();
 
             let holder = self.wait_single_holder();
             // The partitioned node may keep the VIP, which does not count as an overlap.
@@ -295,7 +296,7 @@ impl Fixture {
             });
             self.fleet.plug(holder);
             monitor.set_partitioned(None);
-            self.wait_settled();
+            self.wait_stable_holders();
             progress(
                 "kills, restarts and partitions",
                 round,

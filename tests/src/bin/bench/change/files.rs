@@ -8,7 +8,7 @@ use hafleet_api::v1::{self, spec_edit::Action};
 use hafleet_tests::Fleet;
 use hafleet_tests::request::KeepAliveConnection;
 
-use super::{ApiClient, CHANGE_TIMEOUT, add_server_latency, newest_socket, spec};
+use super::{ApiClient, CHANGE_TIMEOUT, NO_SERVICES, add_server_latency, newest_socket, spec};
 use crate::measurement::{Measurement, percentile_ms, progress};
 
 const INITIAL_MAP_ENTRIES: usize = 100_000;
@@ -49,7 +49,7 @@ fn build_map(entries: usize) -> String {
 /// Returns a spec with `servers` servers that sets the `x-known` response header from a map.
 fn spec_with_map(fleet: &Fleet, servers: usize) -> String {
     let raw = "    raw: ['http-after-response set-header x-known %[capture.req.uri,map(known.map,none)]']\n";
-    let text = spec(fleet, servers, 0);
+    let text = spec(fleet, servers, NO_SERVICES);
     let text = text.replacen("    routes:\n", &format!("{raw}    routes:\n"), 1);
     format!("{text}files:\n  known.map: {{from: known.map}}\n")
 }
@@ -94,21 +94,25 @@ fn add_line_latency(name: &str, rounds: u32) -> Measurement {
     let mut map = build_map(INITIAL_MAP_ENTRIES);
     api.apply_with_map(&fleet, spec_with_map(&fleet, 2), map.clone());
     wait_for_entry(&fleet, "/path/number1", Instant::now());
+
     let runtime_sockets = || -> Vec<_> {
         let numbers = fleet.node_numbers().into_iter();
         let run_dirs = numbers.map(|number| fleet.node(number).settings().home.join("run"));
         run_dirs.map(|run_dir| newest_socket(&run_dir)).collect()
     };
-    let (before, mut times) = (runtime_sockets(), Vec::new());
+    let before = runtime_sockets();
+    let mut times = Vec::new();
     for round in 1..=rounds {
         let path = format!("/more/{round}");
         writeln!(map, "{path} known").expect("writing to a String cannot fail");
-        let (content, started) = (map.clone(), Instant::now());
+        let content = map.clone();
+        let started = Instant::now();
         api.put_map(content);
         wait_for_entry(&fleet, &path, started);
         times.push(started.elapsed());
         progress("add a line", round, rounds, "served");
     }
+
     let after = runtime_sockets();
     // A reload starts a new HAProxy process, whose runtime socket has a new name.
     let reloads = before.iter().zip(&after).filter(|(a, b)| a != b).count();

@@ -38,8 +38,11 @@ pub(super) struct Rounds {
 /// The p99 limits, in seconds, for replicating a write and for detecting each kind of failure.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Limits {
+    /// The time until all nodes have stored a write.
     pub(super) stored_s: f64,
+    /// The time until all nodes have detected a killed process.
     pub(super) killed_s: f64,
+    /// The time until all nodes have detected a lost machine.
     pub(super) lost_s: f64,
 }
 
@@ -173,8 +176,8 @@ async fn failure_detection(
     let (mut killed_times, mut lost_times) = (Vec::new(), Vec::new());
     for round in 1..=rounds {
         let leader = fleet.wait_until_converged(WAIT_TIMEOUT).await;
-        let victim = choose_victim(size, leader, round);
-        killed_times.push(time_detection(fleet, victim, MemoryFleet::kill).await);
+        let node = choose_node_to_fail(size, leader, round);
+        killed_times.push(time_detection(fleet, node, MemoryFleet::kill).await);
         progress(
             "killed process detected by all",
             round,
@@ -182,8 +185,8 @@ async fn failure_detection(
             &format_last(&killed_times),
         );
         let leader = fleet.wait_until_converged(WAIT_TIMEOUT).await;
-        let victim = choose_victim(size, leader, round);
-        lost_times.push(time_detection(fleet, victim, MemoryFleet::lose_machine).await);
+        let node = choose_node_to_fail(size, leader, round);
+        lost_times.push(time_detection(fleet, node, MemoryFleet::lose_machine).await);
         progress(
             "lost machine detected by all",
             round,
@@ -207,30 +210,26 @@ async fn failure_detection(
 }
 
 /// Returns the number (from 1) of the node to fail in `round`: the leader in every fourth round, otherwise a follower.
-fn choose_victim(size: usize, leader: usize, round: u32) -> usize {
+fn choose_node_to_fail(size: usize, leader: usize, round: u32) -> usize {
     let next = |number: usize| number % size + 1;
     if round.is_multiple_of(4) {
         return leader;
     }
-    // The stride of 7 spreads the victims over the fleet.
-    let victim = next(round as usize * 7);
-    if victim == leader {
-        next(victim)
-    } else {
-        victim
-    }
+    // The stride of 7 spreads the failures over the fleet.
+    let node = next(round as usize * 7);
+    if node == leader { next(node) } else { node }
 }
 
-/// Fails node `victim` with `fail`, and returns the time until all nodes detect the failure. Then restarts the node.
+/// Fails node `node` with `fail`, and returns the time until all nodes detect the failure. Then restarts the node.
 async fn time_detection(
     fleet: &mut MemoryFleet,
-    victim: usize,
+    node: usize,
     fail: impl FnOnce(&mut MemoryFleet, usize) -> NodeId,
 ) -> Duration {
-    let id = fail(fleet, victim);
+    let id = fail(fleet, node);
     let detection_time = fleet.wait_until_failure_detected(&id, WAIT_TIMEOUT).await;
     fleet.network().heal();
-    fleet.start_node(victim).await;
+    fleet.start_node(node).await;
     detection_time
 }
 

@@ -13,7 +13,7 @@ use in_process::{Limits, Rounds};
 pub(crate) fn measure(scale: impl Fn(u32) -> u32, name_filter: &str) -> Vec<Measurement> {
     let run_if_selected =
         |name: &str, measure: &dyn Fn(&mut Vec<Measurement>)| match name.contains(name_filter) {
-            true => run_part(name, measure),
+            true => run_benchmark(name, measure),
             false => Vec::new(),
         };
     let scaled = |full: Rounds| Rounds {
@@ -21,6 +21,8 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, name_filter: &str) -> Vec<Meas
         failures: scale(full.failures),
         idle_s: scale(full.idle_s).max(5),
     };
+    // The p99 limits in seconds. Only the time until all nodes have stored a write depends on the fleet's size.
+    // The other two limits are for detecting a killed process and a lost machine.
     let limits_with_stored_s = |stored_s| Limits {
         stored_s,
         killed_s: 2.0,
@@ -31,6 +33,7 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, name_filter: &str) -> Vec<Meas
             in_process::measure(node_count, scaled(rounds), limits, results);
         })
     };
+
     [
         run_in_process(
             3,
@@ -89,7 +92,7 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, name_filter: &str) -> Vec<Meas
 }
 
 /// Runs one benchmark and returns its results. A panic becomes a failed result, so that the others still run.
-fn run_part(label: &str, measure: impl FnOnce(&mut Vec<Measurement>)) -> Vec<Measurement> {
+fn run_benchmark(label: &str, measure: impl FnOnce(&mut Vec<Measurement>)) -> Vec<Measurement> {
     eprintln!("{label}");
     let mut results = Vec::new();
     if let Err(panic) = catch_unwind(AssertUnwindSafe(|| measure(&mut results))) {

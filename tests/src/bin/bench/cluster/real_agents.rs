@@ -25,23 +25,30 @@ pub(super) fn measure(writes: u32, failures: u32, limits: Limits, results: &mut 
             results.extend(log_results(vec![Measurement::missing(name, "s", &reason)]));
         }
     }
-    let (mut killed, mut lost) = (Vec::new(), Vec::new());
+
+    let (mut killed_times, mut lost_times) = (Vec::new(), Vec::new());
     for round in 1..=failures {
-        let victim = choose_victim(&fleet, round);
-        killed.push(time_detection(&fleet, victim, || fleet.kill_agent(victim)));
-        fleet.node(victim).start_agent();
+        let failing_node = choose_node_to_fail(&fleet, round);
+        killed_times.push(time_detection(&fleet, failing_node, || {
+            fleet.kill_agent(failing_node)
+        }));
+        fleet.node(failing_node).start_agent();
         fleet.wait_formed();
-        let victim = choose_victim(&fleet, round);
-        lost.push(time_detection(&fleet, victim, || fleet.isolate(victim)));
-        fleet.reconnect(victim);
+
+        let failing_node = choose_node_to_fail(&fleet, round);
+        lost_times.push(time_detection(&fleet, failing_node, || {
+            fleet.isolate(failing_node)
+        }));
+        fleet.reconnect(failing_node);
         fleet.wait_formed();
         let label = "killed agent and lost machine";
         progress(label, round, failures, "recovered");
     }
+
     let label = "3 agents: killed agent detected by all";
-    results.extend(summarize(label, &killed, limits.killed_s));
+    results.extend(summarize(label, &killed_times, limits.killed_s));
     let label = "3 agents: lost machine detected by all";
-    results.extend(summarize(label, &lost, limits.lost_s));
+    results.extend(summarize(label, &lost_times, limits.lost_s));
 }
 
 /// Returns how long each `hafleet apply` takes to report that all nodes stored the spec, including startup and HAProxy
@@ -69,7 +76,7 @@ fn time_applies(fleet: &Fleet, writes: u32) -> Result<Vec<Duration>, String> {
 }
 
 /// Returns the node to fail in `round`: the leader in every fourth round, otherwise a follower.
-fn choose_victim(fleet: &Fleet, round: u32) -> usize {
+fn choose_node_to_fail(fleet: &Fleet, round: u32) -> usize {
     if round.is_multiple_of(4) {
         fleet.wait_leader()
     } else {
@@ -77,17 +84,17 @@ fn choose_victim(fleet: &Fleet, round: u32) -> usize {
     }
 }
 
-/// Calls `fail`, and returns the time until all other agents report node `victim` as dead.
-fn time_detection(fleet: &Fleet, victim: usize, fail: impl FnOnce()) -> Duration {
-    let id = fleet.node(victim).id();
-    let others = fleet.all_except(&[victim]);
+/// Calls `fail`, and returns the time until all other agents report node `failing_node` as dead.
+fn time_detection(fleet: &Fleet, failing_node: usize, fail: impl FnOnce()) -> Duration {
+    let id = fleet.node(failing_node).id();
+    let others = fleet.all_except(&[failing_node]);
     fail();
     let started = Instant::now();
     for other in others {
         wait_for("an agent detects the failure", FLEET_TIMEOUT, || {
             let status = fleet.status_of(other)?;
-            let victim_status = status.nodes.iter().find(|node| node.id == id);
-            match victim_status.map(v1::NodeStatus::liveness) {
+            let node_status = status.nodes.iter().find(|node| node.id == id);
+            match node_status.map(v1::NodeStatus::liveness) {
                 Some(Liveness::Dead) => Ok(()),
                 liveness => Err(format!("node {other} reports {liveness:?}")),
             }

@@ -58,8 +58,10 @@ fn run_rounds(rounds: u32) -> Result<Vec<ChangeTiming>, String> {
     let fleet = mock_ec2::start_agents(fleet, cloud.proxy());
     fleet.wait_formed();
     let group = fleet.outside().run(|| cloud.add_security_group("web"));
-    let (mut servers, mut previous_id) = (Vec::new(), None::<String>);
+    let mut servers = Vec::new();
+    let mut previous_id = None::<String>;
     fleet.apply(1, &mock_ec2::spec());
+
     let mut timings = Vec::new();
     for (round, port) in (0..=rounds).zip(FIRST_PORT..) {
         let (server, name) = start_server(&fleet, port);
@@ -71,12 +73,16 @@ fn run_rounds(rounds: u32) -> Result<Vec<ChangeTiming>, String> {
                 .run(|| cloud.set_tag(&previous_id, "weight", "0"));
             wait_for_poll(cloud.proxy());
         }
+
+        // Launch the instance directly after a poll has completed.
         let poller = ServerPoller::start(&fleet, &name);
         wait_for_poll(cloud.proxy());
         let launch_started_at = Instant::now();
         previous_id = Some(launch_instance(&fleet, &cloud, &group, port));
         let launched_at = Instant::now();
         let served = poller.wait()?;
+
+        // The first poll after the launch is the one that discovered the instance.
         let mut all_polls = polls(cloud.proxy()).into_iter();
         let next_poll = all_polls.find(|(poll, _)| poll.received_at >= launched_at);
         let (poll, ec2_response) =

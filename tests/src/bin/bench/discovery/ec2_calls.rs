@@ -62,6 +62,7 @@ fn calls_per_minute(nodes: u8, seconds: u32) -> Result<f64, String> {
     let fleet = Fleet::builder().nodes(nodes).prepare();
     let (instances, proxy) = mock_ec2::start_with_instances(&fleet, INSTANCES);
     let fleet = mock_ec2::start_agents(fleet, &proxy);
+
     wait_for_status("formed a fleet", nodes, &fleet, |status| {
         let live = status
             .nodes
@@ -73,6 +74,7 @@ fn calls_per_minute(nodes: u8, seconds: u32) -> Result<f64, String> {
             .map(|leadership| leadership.leader.as_str());
         leader.is_some_and(|leader| !leader.is_empty()) && live.count() == usize::from(nodes)
     })?;
+
     fleet.apply(1, &mock_ec2::spec());
     wait_for_status("applied the discovered servers", nodes, &fleet, |status| {
         let newest = status.endpoints.as_ref().map(|info| info.revision.as_str());
@@ -83,9 +85,12 @@ fn calls_per_minute(nodes: u8, seconds: u32) -> Result<f64, String> {
         let is_current = |node: &v1::NodeStatus| applied(node).as_deref() == newest;
         newest.is_some_and(|newest| !newest.is_empty()) && status.nodes.iter().all(is_current)
     })?;
-    let (calls_before, started) = (proxy.calls().len(), Instant::now());
+
+    let calls_before = proxy.calls().len();
+    let started = Instant::now();
     sleep_for(Duration::from_secs(seconds.into()));
-    let (calls, elapsed) = (proxy.calls().len() - calls_before, started.elapsed());
+    let calls = proxy.calls().len() - calls_before;
+    let elapsed = started.elapsed();
     // Drop the mock and its proxy before the fleet's network. Otherwise the proxy would wait for a final connection that cannot arrive.
     drop((instances, proxy));
     Ok(to_f64(calls as u64) / elapsed.as_secs_f64() * 60.0)

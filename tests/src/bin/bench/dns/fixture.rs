@@ -31,12 +31,12 @@ impl DnsFixture {
         let spec = dns.fleet.spec("first") + &format!("dns: {{records: [{record}]}}\n");
         dns.fleet.apply(1, &spec);
         let fixture = Self { dns };
-        fixture.wait_settled();
+        fixture.wait_all_published();
         fixture
     }
 
     /// Waits until the fleet has formed and the current leader has published all nodes.
-    pub(crate) fn wait_settled(&self) {
+    pub(crate) fn wait_all_published(&self) {
         self.dns.fleet.wait_formed();
         let numbers = self.dns.fleet.node_numbers().into_iter();
         let mut expected: Vec<_> = numbers.map(|number| self.address(number)).collect();
@@ -46,12 +46,13 @@ impl DnsFixture {
             FLEET_TIMEOUT,
             || {
                 let leader = self.dns.fleet.node(self.dns.fleet.wait_leader()).id();
-                let (published, last_batch) =
-                    (self.addresses(), self.dns.recorder().last_applied());
+                let published = self.addresses();
+                let last_batch = self.dns.recorder().last_applied();
                 let writer = last_batch
                     .as_ref()
                     .and_then(|batch| batch.term_and_leader());
-                match published == expected && writer.is_some_and(|(_, id)| id == leader) {
+                let is_written_by_leader = writer.is_some_and(|(_term, id)| id == leader);
+                match published == expected && is_written_by_leader {
                     true => Ok(()),
                     false => Err(format!(
                         "{published:?} published by {writer:?}; the leader is {leader}"

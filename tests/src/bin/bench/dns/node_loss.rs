@@ -42,13 +42,17 @@ pub(super) fn quorum_loss(nodes: u8, round_count: u32) -> Vec<Measurement> {
     let fleet = &dns.fleet;
     let no_extra_fields = "";
     dns.publish(no_extra_fields);
+
     let round = |number| {
         fleet.wait_formed();
         dns.wait_published(&fleet.node_numbers());
+        // Wait until the name's ownership record in DNS names the current leader, in any term.
         let after_term = 0;
         dns.wait_owner(&[fleet.wait_leader()], after_term);
+
         let survivor = fleet.wait_follower();
-        let (lost, started) = (fleet.all_except(&[survivor]), Instant::now());
+        let lost = fleet.all_except(&[survivor]);
+        let started = Instant::now();
         lost.iter().for_each(|node| fleet.unplug(*node));
         dns.wait_published(&[survivor]);
         let elapsed = started.elapsed();
@@ -57,6 +61,7 @@ pub(super) fn quorum_loss(nodes: u8, round_count: u32) -> Vec<Measurement> {
         elapsed
     };
     let durations: Vec<_> = (1..=round_count).map(round).collect();
+    // The limit: the survivor must become the leader, and must wait until the lost leader's lease on the DNS name expires.
     percentile_results(
         &label,
         &durations,
@@ -84,7 +89,7 @@ fn run_rounds(
     let durations = (1..=round_count).map(|number| {
         let elapsed = round(number as usize);
         progress(label, number, round_count, &format!("{elapsed:.1?}"));
-        fixture.wait_settled();
+        fixture.wait_all_published();
         elapsed
     });
     durations.collect()

@@ -1,4 +1,6 @@
 //! The time to plan DNS changes for a large fleet. Only the pure functions run, without agents or Route 53.
+//!
+//! Each published name has an *ownership record*: a TXT record that names the fleet, the leader and the term of the last write.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -28,7 +30,9 @@ pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
         .iter()
         .flat_map(|name| initial_records(name, &owner))
         .collect();
-    let nodes_after_failure = observations(Some(NODES));
+    let dead_node = Some(NODES);
+    let nodes_after_failure = observations(dead_node);
+
     let run_round = || {
         let started = Instant::now();
         let batches = plan_batches(&names, &owner, &nodes_after_failure, &zone);
@@ -45,6 +49,7 @@ pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
         );
         elapsed
     };
+
     let durations: Vec<_> = (0..rounds).map(|_| run_round()).collect();
     let note = format!(
         "{rounds} rounds, max {:.2} ms",
@@ -85,6 +90,7 @@ fn plan_batches(
             ));
         }
     }
+
     assert_eq!(
         plan::owned_names(|record| record.fleet == owner.fleet, zone).len(),
         names.len()
@@ -120,7 +126,8 @@ fn ownership() -> Ownership {
 /// Returns the record sets of `name` when all nodes are in service.
 fn initial_records(name: &PublishedName, owner: &Ownership) -> Vec<RecordSet> {
     let nodes = observations(None);
-    let in_service = select_nodes(&nodes, &nodes.keys().cloned().collect(), 1);
+    let min_published = 1;
+    let in_service = select_nodes(&nodes, &nodes.keys().cloned().collect(), min_published);
     let sets = desired_records(
         name,
         &owner.fleet,
@@ -132,6 +139,7 @@ fn initial_records(name: &PublishedName, owner: &Ownership) -> Vec<RecordSet> {
     sets.chain([owner.record(&name.name)]).collect()
 }
 
+/// Returns the leader's view of all nodes. All are healthy, except for the node with the number `dead_node`.
 fn observations(dead_node: Option<u8>) -> BTreeMap<NodeId, NodeObservation> {
     let node = |number: u8| {
         let is_up = dead_node != Some(number);

@@ -41,19 +41,19 @@ pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
     .concat()
 }
 
-/// Kills `victim_count` agents per round: the leader and the nodes that would succeed it. Returns each round's time until an apply
+/// Kills `kill_count` agents per round: the leader and the nodes that would succeed it. Returns each round's time until an apply
 /// succeeds.
-fn time_kills(fleet: &Fleet, rounds: u32, victim_count: usize) -> Vec<Duration> {
+fn time_kills(fleet: &Fleet, rounds: u32, kill_count: usize) -> Vec<Duration> {
     let round = |number: u32| {
         let leader = fleet.wait_leader();
-        let successors = fleet
-            .all_except(&[leader])
-            .into_iter()
-            .take(victim_count - 1);
-        let victims: Vec<_> = [leader].into_iter().chain(successors).collect();
-        let survivors = fleet.all_except(&victims);
-        let spec = fleet.spec(&format!("killed-{victim_count}-{number}"));
-        victims.iter().for_each(|victim| fleet.kill_agent(*victim));
+        let successors = fleet.all_except(&[leader]).into_iter().take(kill_count - 1);
+        let nodes_to_kill: Vec<_> = [leader].into_iter().chain(successors).collect();
+        let survivors = fleet.all_except(&nodes_to_kill);
+        let spec = fleet.spec(&format!("killed-{kill_count}-{number}"));
+
+        nodes_to_kill
+            .iter()
+            .for_each(|node| fleet.kill_agent(*node));
         let started = Instant::now();
         let revision = wait_for("a write is acknowledged", FAILOVER_TIMEOUT, || {
             let output = fleet.client_as("ada", &survivors).apply(&spec, &[]);
@@ -63,11 +63,12 @@ fn time_kills(fleet: &Fleet, rounds: u32, victim_count: usize) -> Vec<Duration> 
             }
         });
         let elapsed = started.elapsed();
-        let label = format!("{victim_count} killed, including the leader");
+        let label = format!("{kill_count} killed, including the leader");
         progress(&label, number, rounds, &format!("{elapsed:.1?}"));
-        victims
+
+        nodes_to_kill
             .iter()
-            .for_each(|victim| fleet.restart_agent(*victim));
+            .for_each(|node| fleet.restart_agent(*node));
         fleet.wait_formed();
         fleet.wait_converged(&revision);
         elapsed
@@ -112,6 +113,7 @@ fn time_graceful_stops(fleet: &Fleet, rounds: u32) -> Vec<Duration> {
             rounds,
             &format!("{added_latency:.1?}"),
         );
+
         fleet.restart_agent(leader);
         fleet.wait_formed();
         if let Some((_, revision)) = applies_during_stop.last() {

@@ -29,7 +29,7 @@ struct MonitoredFleet {
     initial_batches: usize,
     /// The reported leaders and their terms, in order.
     leaders: Vec<(String, u64)>,
-    /// The number of successful status requests.
+    /// The number of successful status requests, over all nodes.
     responses: u32,
 }
 
@@ -42,6 +42,7 @@ pub(super) fn measure(seconds: u32) -> Vec<Measurement> {
     let [mut busy, mut throttled, mut distant, mut paused] =
         [(); 4].map(|()| MonitoredFleet::start());
     let links = delay_all_links(&distant.fixture.dns.fleet, WAN_LINK);
+    // The stress phase. The throttle and the CPU load end with this block.
     let throttle_method = {
         let agents = throttled.fixture.dns.fleet.node_numbers().into_iter();
         let agents = agents.map(|number| throttled.fixture.dns.fleet.node(number).agent_process());
@@ -57,7 +58,7 @@ pub(super) fn measure(seconds: u32) -> Vec<Measurement> {
     drop(links);
     // Include the changes that happen while the fleets recover.
     for monitored in [&busy, &throttled, &distant, &paused] {
-        monitored.fixture.wait_settled();
+        monitored.fixture.wait_all_published();
     }
     let cpu_limit = format!("and each agent limited to {CPU_LIMIT_PERCENT}% of a core");
     [
@@ -143,6 +144,7 @@ impl MonitoredFleet {
         address_batches.count()
     }
 
+    /// Requests each agent's status, and records its leader and term if they differ from the last recorded pair.
     fn poll(&mut self) {
         let fleet = &self.fixture.dns.fleet;
         let statuses = fleet.node_numbers().into_iter();

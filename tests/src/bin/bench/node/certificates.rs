@@ -1,4 +1,6 @@
-//! How the time to replace a certificate depends on the number of certificates on the bind.
+//! Measures how the time to replace a certificate depends on the number of certificates on the bind.
+//!
+//! No agent is involved. The *helper*, a child process that manages one HAProxy, performs and times the replacements.
 
 use super::protocol::{HelperRequest, HelperResponse};
 use super::testbed::Testbed;

@@ -75,8 +75,11 @@ pub(crate) enum HelperResponse {
 
 #[derive(Debug)]
 pub(crate) struct ApplyOutcome {
+    /// Whether HAProxy was changed at runtime or reloaded.
     pub(crate) change: ApplyMethod,
+    /// The planner's reason for choosing that method.
     pub(crate) reason: String,
+    /// The duration of the apply.
     pub(crate) took: Duration,
     /// The time until HAProxy returned the expected response, or zero if the request did not wait for one.
     pub(crate) served: Duration,

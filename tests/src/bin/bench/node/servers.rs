@@ -47,18 +47,21 @@ fn add_server_latency(rounds: u32) -> Result<Vec<Measurement>, String> {
         BackendServer::start(&testbed.node, NEW_SERVER_ADDRESS.into(), NEW_SERVER_NAME);
     let mut helper = testbed.start_helper()?;
     let (mut runtime_times, mut reload_times) = (Vec::new(), Vec::new());
-    let (mut apply_times, mut reload_note) = (Vec::new(), String::new());
+    let mut apply_times = Vec::new();
+    let mut reload_note = String::new();
     helper.apply(&HelperRequest::Apply {
         spec: large_spec("0", WITHOUT_NEW_SERVER),
     })?;
     for round in 1..=rounds {
         let (old_marker, new_marker) = ((round - 1).to_string(), round.to_string());
+        // With an unchanged marker, the new server is the only difference, so no reload is needed.
         let at_runtime = remove_and_add_server(&mut helper, &old_marker, &old_marker)?;
         if at_runtime.change != ApplyMethod::Runtime {
             reload_note = format!("; needed a reload: {}", at_runtime.reason);
         }
         runtime_times.push(at_runtime.served);
         apply_times.push(at_runtime.took);
+
         let with_reload = remove_and_add_server(&mut helper, &old_marker, &new_marker)?;
         if with_reload.change != ApplyMethod::Reload {
             return Err(format!("expected a reload, got {:?}", with_reload.change));
@@ -67,6 +70,7 @@ fn add_server_latency(rounds: u32) -> Result<Vec<Measurement>, String> {
         let detail = format!("{:.1} ms", at_runtime.served.as_secs_f64() * 1e3);
         progress("add a server to 1,000", round, rounds, &detail);
     }
+
     let [p50, p99] = [50, 99].map(|percent| percentile_ms(&runtime_times, percent));
     let reload_p50 = percentile_ms(&reload_times, 50);
     let apply = percentile_ms(&apply_times, 50);
@@ -160,6 +164,7 @@ fn planning_time(rounds: u32) -> Result<Vec<Measurement>, String> {
         .expect("writing to a String cannot fail");
         text
     };
+
     helper.apply(&HelperRequest::Apply {
         spec: spec_with_weight(100),
     })?;
@@ -175,6 +180,7 @@ fn planning_time(rounds: u32) -> Result<Vec<Measurement>, String> {
             "expected a runtime change for a weight, got {change:?}"
         ));
     }
+
     let (render_times, plan_times): (Vec<_>, Vec<_>) = times.iter().copied().unzip();
     let totals: Vec<_> = times.iter().map(|(render, plan)| *render + *plan).collect();
     let note = format!(

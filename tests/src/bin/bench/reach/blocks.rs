@@ -63,7 +63,7 @@ fn put_list(fleet: &Fleet, first: u32) {
 fn block_latency(rounds: u32) -> Measurement {
     let fleet = start_fleet(10);
     let attacker = fleet.add_external_host(1);
-    let status = |number: &usize| {
+    let request_as_attacker = |number: &usize| {
         let node = fleet.node(*number).traffic_address();
         http_get_from(&attacker, node, Duration::from_secs(5)).map(drop)
     };
@@ -73,7 +73,7 @@ fn block_latency(rounds: u32) -> Measurement {
                 "the node returns the expected status to the attacker",
                 BLOCK_TIMEOUT,
                 || {
-                    let actual = status(number);
+                    let actual = request_as_attacker(number);
                     (actual == expected)
                         .then_some(())
                         .ok_or_else(|| format!("{actual:?}"))
@@ -104,6 +104,7 @@ fn block_latency(rounds: u32) -> Measurement {
 /// Measures the p99.9 request latency that replacing the list adds.
 fn added_latency() -> Measurement {
     let fleet = start_fleet(1);
+    // Returns the p99.9 latency in milliseconds while `change` is called once per `REPLACEMENT_INTERVAL`, with the round number.
     let tail_latency = |change: &dyn Fn(u32)| {
         let targets = vec![fleet.node(1).traffic_address()];
         let load = Load::start(
@@ -125,10 +126,12 @@ fn added_latency() -> Measurement {
         let tail_micros = latency.value_at_quantile(0.999);
         to_f64(tail_micros) / 1e3
     };
-    let quiet = tail_latency(&|_| {});
-    let replaced = tail_latency(&|round| put_list(&fleet, (round + 1) * ENTRIES));
+
+    let quiet_ms = tail_latency(&|_| {});
+    // Each new list has no address in common with the previous list.
+    let replacing_ms = tail_latency(&|round| put_list(&fleet, (round + 1) * ENTRIES));
     let name = "added request latency while replacing a list of 100,000, p99.9";
-    Measurement::must_be_below(name, replaced - quiet, "ms", 20.0).with_note(format!(
-        "{replaced:.0} ms with replacements, {quiet:.0} ms without"
+    Measurement::must_be_below(name, replacing_ms - quiet_ms, "ms", 20.0).with_note(format!(
+        "{replacing_ms:.0} ms with replacements, {quiet_ms:.0} ms without"
     ))
 }

@@ -19,7 +19,8 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
 /// Measures adding a server to a spec with routing tests. A change that affects only servers should skip the tests.
 fn add_server_latency(rounds: u32) -> Measurement {
     let fleet = Fleet::builder().nodes(1).start();
-    let mut text = change::spec(&fleet, COUNT, 0);
+    let extra_services = 0;
+    let mut text = change::spec(&fleet, COUNT, extra_services);
     text.push_str("tests:\n");
     for number in 0..COUNT {
         let test = format!("{{url: 'http://big.test:8080/{number}', backend: big}}");
@@ -31,6 +32,7 @@ fn add_server_latency(rounds: u32) -> Measurement {
     change::add_server_latency(&fleet, name, rounds, limit_ms)
 }
 
+/// Measures how much longer an apply takes with routing tests than with `--without-tests`.
 fn apply_overhead() -> Measurement {
     let fleet = Fleet::builder().nodes(1).start();
     let directory = fleet.scratch().directory("routing-tests");
@@ -38,6 +40,7 @@ fn apply_overhead() -> Measurement {
     let [certificate, key] = ["cert.pem", "key.pem"].map(|name| generated.path(name));
     let put_command = ["certificate", "put", "www.pem", &certificate, &key];
     fleet.client().run(&put_command).expect_code(0);
+
     let apply = |marker: &str, arguments: &[&str]| -> Duration {
         let started = Instant::now();
         let applied = fleet.client().apply(&spec(marker), arguments);
@@ -53,6 +56,7 @@ fn apply_overhead() -> Measurement {
     Measurement::must_be_below(name, added, "s", 2.0)
 }
 
+/// Returns a spec with [`COUNT`] routes and routing tests. `marker` is a response header's value, which makes each spec differ.
 fn spec(marker: &str) -> String {
     let mut text = format!(
         "version: 1\nfrontends:\n  - name: web\n    raw: [http-response set-header x-marker {marker}]\n    binds:\n      \

@@ -1,4 +1,7 @@
 //! Bad and good changes to the spec of the benchmark's web shop (see [`super::shop`]). HAProxy accepts all of them.
+//!
+//! The shop has five services, numbered from 0. Service `n` has the host `s<n>.test` and the backend `s<n>`, and the helper
+//! functions select a backend by that number. Service 4 is the *small site*, with 2% of the traffic.
 
 use super::shop::{SERVERS, port};
 
@@ -139,6 +142,7 @@ fn add_frontend_field(spec: &str, field: &str) -> String {
     spec.replace("    routes:", &format!("    {field}\n    routes:"))
 }
 
+/// Returns the lines of `spec` that define the backend `s<service>`.
 fn backend_section(spec: &str, service: u16) -> &str {
     let start = spec.find(&format!("  - name: s{service}\n"));
     let rest = &spec[start.expect("a service has a backend")..];

@@ -25,6 +25,7 @@ pub(super) fn measure(fleet: &Fleet) -> Vec<Measurement> {
         fleet.apply_and_wait(1, &spec(rows, "before"));
         let leader = fleet.wait_leader();
         let canary = fleet.all_except(&[leader])[0];
+        // Returns each process's CPU usage as a percentage of one core, in the order of `process_names` below.
         let measure_cpu = || {
             sleep_for(SETTLE_TIME);
             let processes = [
@@ -41,7 +42,9 @@ pub(super) fn measure(fleet: &Fleet) -> Vec<Measurement> {
             };
             [0, 1, 2].map(|index| utilization(index) * 100.0)
         };
+
         let without_canary = measure_cpu();
+        // `--nodes` starts a rollout with that node as its canary.
         let arguments = ["--nodes", fleet.node(canary).id()];
         fleet
             .client()
@@ -49,6 +52,7 @@ pub(super) fn measure(fleet: &Fleet) -> Vec<Measurement> {
             .expect_code(0);
         let with_canary = measure_cpu();
         fleet.client().run(&["rollout", "abort"]).expect_code(0);
+
         let process_names = [
             "the leader's agent",
             "a canary's agent",
@@ -56,7 +60,8 @@ pub(super) fn measure(fleet: &Fleet) -> Vec<Measurement> {
         ];
         for (index, process_name) in process_names.into_iter().enumerate() {
             let name = format!("canary with {rows} statistics rows, CPU of {process_name}");
-            let (added, unit) = (with_canary[index] - without_canary[index], "% of a core");
+            let added = with_canary[index] - without_canary[index];
+            let unit = "% of a core";
             let result = match limit {
                 Some(limit) => Measurement::must_be_below(&name, added, unit, limit),
                 None => Measurement::without_limit(&name, added, unit),

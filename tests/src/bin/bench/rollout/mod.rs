@@ -48,8 +48,11 @@ struct Topology {
 /// `filter`. `scale` reduces a full run's count or duration for a quick run.
 pub(crate) fn measure(scale: impl Fn(u32) -> u32, filter: &str) -> Vec<Measurement> {
     let is_selected = |name: &str| filter.split(',').any(|part| name.contains(part));
-    let (bad_runs, good_runs, replays) = (scale(3 * BAD.len() as u32), scale(10), scale(4_000));
+    let bad_runs = scale(3 * BAD.len() as u32);
+    let good_runs = scale(10);
+    let replays = scale(4_000);
     let recording_length = Duration::from_secs(scale(1_800).max(400).into());
+
     let mut results = std::thread::scope(|scope| {
         let threads = [
             is_selected("bad").then(|| scope.spawn(|| measure_bad_changes(bad_runs))),
@@ -63,6 +66,8 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, filter: &str) -> Vec<Measureme
             log_results(thread.join().expect("the benchmark thread does not panic"))
         }))
     });
+
+    // These two benchmarks share a larger fleet, and run after the others have finished.
     if is_selected("waves") || is_selected("cost") {
         let (nodes, no_rollout_section) = (10, "");
         let shop = Shop::start(nodes, no_rollout_section);
@@ -124,6 +129,7 @@ fn measure_bad_changes(run_count: u32) -> Vec<Measurement> {
             .map(|run| run_bad_change(shop, &clients, &markers, run, topology_index));
         runs.collect()
     });
+
     let missed = runs.iter().filter(|run| !run.was_rolled_back);
     let missed: Vec<_> = missed.map(|run| run.name.as_str()).collect();
     let detected_percent = 100.0 * (1.0 - missed.len() as f64 / runs.len() as f64);
@@ -178,7 +184,8 @@ fn run_bad_change(
     run: usize,
     topology_index: usize,
 ) -> BadRun {
-    let (fleet, marker) = (&shop.fleet, format!("bad{run}"));
+    let fleet = &shop.fleet;
+    let marker = format!("bad{run}");
     let (name, impact, edit) = BAD[run % BAD.len()];
     let unedited = shop::spec(fleet, &marker);
     assert_ne!(edit(&unedited), unedited, "{name} changes nothing");
@@ -189,6 +196,7 @@ fn run_bad_change(
     let applied = fleet
         .client()
         .apply(&(edit(&unedited) + ROLLOUT_SECTION), options);
+
     // Requests that the bad spec accepted may take until their timeout to fail.
     sleep_for(Duration::from_secs(5));
     let losses = clients.take_losses();
@@ -196,6 +204,7 @@ fn run_bad_change(
     sleep_for(Duration::from_secs(3));
     let later_losses = clients.take_losses();
     let was_rolled_back = applied.code == Some(1) && later_losses.is_empty();
+
     // If the bad change was not rolled back, restore the original spec for the next run.
     if applied.code != Some(1) {
         let restore = shop::spec(fleet, "old") + ROLLOUT_SECTION;
@@ -207,6 +216,7 @@ fn run_bad_change(
         // Discard these losses, so that they do not count towards the next run.
         clients.take_losses();
     }
+
     // Each spec returns its marker in a header, which reveals the period during which a node ran it.
     let active_period = |number: usize| markers.first_run(number, &marker);
     let exposures = fleet.node_numbers().into_iter().filter_map(active_period);
@@ -222,6 +232,7 @@ fn run_bad_change(
         lost: losses.values().chain(later_losses.values()).sum(),
         lost_elsewhere: losses_elsewhere.map(|(_, lost)| lost).sum(),
     };
+
     let mut lines = applied.stderr.lines();
     // The command prints its error as a JSON line with the key `exit_status`.
     let reason = lines
@@ -280,6 +291,7 @@ fn measure_good_changes(run_count: u32) -> Vec<Measurement> {
         };
         (0..run_count).map(run_good_change).collect()
     });
+
     let failed = runs.iter().filter(|run| !run.was_promoted);
     let failed: Vec<_> = failed.map(|run| run.name).collect();
     let retried = runs.iter().filter(|run| run.was_retried).count();

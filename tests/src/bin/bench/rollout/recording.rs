@@ -78,17 +78,18 @@ frontends:
 /// Returns a random generator if an episode of `stream` is in progress at `seconds`. The generator yields the same
 /// numbers throughout that episode. Each `period` has one episode of 5 to 60 seconds.
 fn episode(stream: usize, period: f64, seconds: f64) -> Option<StdRng> {
+    // The seed consists of the stream and the index of the current period, so it is constant within a period.
     let mut rng = StdRng::seed_from_u64(((stream as u64) << 32) + (seconds / period) as u64);
-    let (start, length) = (
-        rng.random_range(0.0..period - 60.0),
-        rng.random_range(5.0..60.0),
-    );
+    let start = rng.random_range(0.0..period - 60.0);
+    let length = rng.random_range(5.0..60.0);
     (start..start + length)
         .contains(&(seconds % period))
         .then_some(rng)
 }
 
+/// Returns each backend's requests per second and error ratio at `seconds` into the recording, busiest backend first.
 fn backend_traffic_at(seconds: f64) -> Vec<BackendTraffic> {
+    // In a Zipf distribution, the backend of rank n has the weight 1/n. `harmonic` is the sum of all weights.
     let harmonic: f64 = (1..=BACKENDS).map(|rank| 1.0 / rank as f64).sum();
     let backend = |index: usize| {
         let has_burst = index % 5 == 2
@@ -101,6 +102,7 @@ fn backend_traffic_at(seconds: f64) -> Vec<BackendTraffic> {
     };
     let mut backends: Vec<_> = (0..BACKENDS).map(backend).collect();
     if let Some(mut rng) = episode(INCIDENT_STREAM, INCIDENT_PERIOD_SECS, seconds) {
+        // An incident affects one of the ten busiest backends.
         backends[rng.random_range(0..10)].error_ratio = rng.random_range(0.2..1.0);
     }
     backends
@@ -108,14 +110,16 @@ fn backend_traffic_at(seconds: f64) -> Vec<BackendTraffic> {
 
 /// Returns the request generator for [`Clients::start`]. It recomputes the rates of backends and scanners once per second.
 fn traffic() -> impl FnMut(f64, usize, &mut StdRng) -> Option<Request> {
-    let (mut second, mut backends, mut scanners) = (-1.0, Vec::new(), Vec::new());
+    // The whole second for which `backends` and `scanners` were computed. It starts negative, so the first call computes them.
+    let mut second = -1.0;
+    let (mut backends, mut scanners) = (Vec::new(), Vec::new());
     move |seconds, node, rng| {
         if seconds.floor() > second {
             second = seconds.floor();
             backends = backend_traffic_at(second);
             scanners = Vec::from_iter((1..=NODES).map(|node| {
                 let mut rng = episode(node, SCANNER_PERIOD_SECS, second)?;
-                // A host beyond the last backend matches no route.
+                // The scanner requests either one of the ten busiest hosts, or the host number `BACKENDS`, which has no route.
                 let host = [BACKENDS, rng.random_range(0..10)][rng.random_range(0..2)];
                 Some(Scanner {
                     rate: rng.random_range(1.0..20.0),
@@ -124,6 +128,7 @@ fn traffic() -> impl FnMut(f64, usize, &mut StdRng) -> Option<Request> {
                 })
             }));
         }
+
         // A node has `SLOTS_PER_SECOND` chances per second to get a request. Draw a number below that count. The
         // scanner and each backend own consecutive intervals as wide as their rates. A draw beyond them sends nothing.
         let mut drawn = rng.random_range(0.0..f64::from(SLOTS_PER_SECOND));
@@ -135,6 +140,7 @@ fn traffic() -> impl FnMut(f64, usize, &mut StdRng) -> Option<Request> {
             Some(scanner) => (scanner.host, scanner.path),
             None => {
                 let host = backends.iter().position(|backend| is_drawn(backend.rate))?;
+                // Besides the backend's own errors (500), up to 2% of ordinary requests get a 404.
                 match rng.random::<f64>() {
                     outcome if outcome < backends[host].error_ratio => (host, "/broken"),
                     outcome if outcome > 0.98 => (host, "/missing"),

@@ -52,6 +52,8 @@ pub(super) fn measure(length: Duration, replays: u32) -> Vec<Measurement> {
     };
     let recording = recording::load_or_record(length).into_iter();
     let samples = recording.map(|(at, pages)| (at, pages.iter().map(parse).collect()));
+
+    // `scope` returns the part of the configuration that is affected if `from` is replaced with `to` in the spec.
     let text = recording::spec();
     let load = |text: &str| spec::load(text).expect("a valid spec").spec;
     let scope = |from, to| Scope::between(&load(&text), &load(&text.replace(from, to)));
@@ -66,6 +68,7 @@ pub(super) fn measure(length: Duration, replays: u32) -> Vec<Measurement> {
             scope("{name: b0,", "{name: b0, balance: first,"),
         ],
     };
+
     let outcomes: Vec<_> = (0..replays).map(|seed| replay.run(seed.into())).collect();
     let failures: Vec<_> = outcomes
         .iter()
@@ -102,8 +105,10 @@ impl Replay {
     fn run(&self, seed: u64) -> Outcome {
         let mut rng = StdRng::seed_from_u64(seed);
         let start = rng.random_range(MIN_HISTORY_SECS..self.samples.len() - MAX_REPLAY_SECS);
-        let (canary_index, has_peers) = (rng.random_range(0..NODES), rng.random_bool(0.5));
+        let canary_index = rng.random_range(0..NODES);
+        let has_peers = rng.random_bool(0.5);
         let scope = &self.scopes[rng.random_range(0..self.scopes.len())];
+
         let defaults = RolloutRules::default();
         let rules = AnalysisRules {
             min_duration: defaults.settle.duration(),
@@ -116,7 +121,10 @@ impl Replay {
             self.monitor(canary_index, start).baseline(),
         )];
         let mut canary = Canary::new(Arc::new(scope.clone()), rules, baselines.into());
-        let (mut outcome, mut runs_candidate) = (Outcome::default(), true);
+
+        // Feed the recorded counters to the analysis, one second at a time, until it reaches a verdict.
+        let mut outcome = Outcome::default();
+        let mut runs_candidate = true;
         for (second, (now, samples)) in self.samples.iter().enumerate().skip(start) {
             let polled = (0..NODES).filter(|node| has_peers || *node == canary_index);
             let observations: BTreeMap<_, _> = polled
@@ -154,8 +162,10 @@ impl Replay {
 
     /// Returns a monitor that has sampled `node` every `IDLE_INTERVAL` seconds up to `second`.
     fn monitor(&self, node: usize, second: usize) -> Monitor {
-        let (mut monitor, is_canary) = (Monitor::default(), false);
+        let mut monitor = Monitor::default();
+        let is_canary = false;
         let history = &self.samples[second.saturating_sub(MAX_HISTORY_SECS)..=second];
+        // Stepping backwards from the end ensures that the sample at `second` is included.
         for (now, samples) in history.iter().rev().step_by(IDLE_INTERVAL).rev() {
             monitor.observe(*now, WALL_CLOCK_MS, samples[node].clone(), is_canary);
         }
@@ -164,7 +174,8 @@ impl Replay {
 
     /// Replays the last wave, which covers all nodes except `canary`, from second `start`. Returns the reason if that wave fails.
     fn last_wave_failure(&self, canary: usize, start: usize, scope: &Scope) -> Option<String> {
-        let (revision, is_canary) = (Revision::new(Term(1), 2), false);
+        let revision = Revision::new(Term(1), 2);
+        let is_canary = false;
         let others = (0..NODES).filter(|node| *node != canary);
         let mut monitors: Vec<_> = others
             .map(|node| (node, self.monitor(node, start)))
@@ -177,6 +188,8 @@ impl Replay {
                 Default::default(),
             );
         }
+
+        // Each node's monitor analyses that node's own traffic. `combine` derives the wave's verdict from their reports.
         for (now, samples) in &self.samples[start..] {
             for (node, monitor) in &mut monitors {
                 monitor.observe(*now, WALL_CLOCK_MS, samples[*node].clone(), is_canary);

@@ -1,4 +1,6 @@
 //! Measures how long a harmless change takes to roll out in waves, and how many writes to the overrides it needs.
+//!
+//! Each spec returns a label, its *marker*, in a response header, which shows when each node starts to run that spec.
 
 use std::time::{Duration, Instant};
 
@@ -10,6 +12,7 @@ use super::shop::spec;
 use crate::measurement::Measurement;
 use crate::reloads::{sleep_for, to_f64};
 
+/// The spec's `settle` setting: the minimum time for which a wave is analysed.
 const SETTLE_SECS: u32 = 30;
 /// The waves are one node, 25% and 100%.
 const WAVES: u32 = 3;
@@ -23,15 +26,18 @@ pub(super) fn measure(fleet: &Fleet) -> Vec<Measurement> {
         .client()
         .apply(&spec_with_waves("before"), &["--now", "--wait", "30s"]);
     direct_apply.expect_code(0);
+
     eprintln!("a good change in {WAVES} waves of {SETTLE_SECS} s");
     let markers = MarkerRecorder::start(fleet);
     sleep_for(Duration::from_secs(10));
-    let (start, sequence_before) = (Instant::now(), overrides_sequence(fleet));
+    let start = Instant::now();
+    let sequence_before = overrides_sequence(fleet);
     let applied = fleet
         .client()
         .apply(&spec_with_waves("after"), &["--wait", "5m"]);
     applied.expect_code(0);
     let override_writes = overrides_sequence(fleet) - sequence_before;
+
     let first_runs = fleet
         .node_numbers()
         .into_iter()
@@ -39,13 +45,16 @@ pub(super) fn measure(fleet: &Fleet) -> Vec<Measurement> {
     let secs_per_node =
         first_runs.map(|run| run.map_or(f64::INFINITY, |(first, _)| (first - start).as_secs_f64()));
     let last_node_secs = secs_per_node.fold(0.0, f64::max);
+
     // Remove the rollout rules, so that later benchmarks apply to all nodes directly.
     let direct_apply = fleet
         .client()
         .apply(&spec(fleet, "end"), &["--now", "--wait", "30s"]);
     direct_apply.expect_code(0);
-    // The last node gets the change once all earlier waves have settled.
-    let (earlier_waves, margin_secs) = (WAVES - 1, 5);
+
+    // The last node gets the change once each earlier wave has run for `SETTLE_SECS`.
+    let earlier_waves = WAVES - 1;
+    let margin_secs = 5;
     let time_limit = f64::from(earlier_waves * SETTLE_SECS + margin_secs);
     // The limit is exclusive, so this allows one write per wave.
     let write_limit = f64::from(WAVES + 1);

@@ -72,9 +72,11 @@ fn instructions_per_request(fleet: &Fleet) -> f64 {
         .data_dir()
         .join("haproxy/haproxy.cfg");
     let config = fs::read_to_string(path).expect("the node has a configuration");
+    // The copy runs beside the node's own HAProxy, so it must not use the same runtime socket or port.
     let lines = config.lines().filter(|line| !line.contains("stats socket"));
     let config: String = lines.flat_map(|line| [line, "\n"]).collect();
     let config = config.replace(&format!(":{PROXY_PORT}"), &format!(":{PROFILED_PORT}"));
+
     let profile = fleet.scratch().new_path("callgrind");
     let mut command = Command::new("valgrind");
     command
@@ -90,6 +92,8 @@ fn instructions_per_request(fleet: &Fleet) -> f64 {
         let mut stream = connect(PROFILED_PORT);
         (0..PROFILED_REQUESTS).for_each(|_| exchange(&mut stream, 1));
     });
+
+    // SIGUSR1 stops HAProxy gracefully. callgrind writes the profile when the process exits.
     kill_process(Pid::from_child(&haproxy.0), Signal::USR1).expect("HAProxy is running");
     haproxy.0.wait().expect("HAProxy exits");
     let profile = fs::read_to_string(profile).expect("callgrind has written a profile");
@@ -110,7 +114,9 @@ fn watched_throughput(fleet: &Fleet, rounds: u32) -> Measurement {
         let detail = format!("{watched:.0} against {unwatched:.0} requests/s");
         progress("throughput while watching", round, rounds, &detail);
     }
-    results.sort_by(|a, b| a.0.total_cmp(&b.0));
+
+    // Select the round with the median percentage.
+    results.sort_by(|(a_percent, ..), (b_percent, ..)| a_percent.total_cmp(b_percent));
     let (percent, watched, unwatched) = results[results.len() / 2];
     Measurement::must_be_at_least(
         "throughput while watching at saturation",

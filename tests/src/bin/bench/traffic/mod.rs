@@ -5,12 +5,13 @@ mod watch;
 
 use crate::measurement::Measurement;
 
-pub(crate) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Measurement> {
+/// Runs the benchmarks (`cost` and `watch`) whose names contain `name_filter`. `scale` maps a full round count to this run's count.
+pub(crate) fn measure(scale: impl Fn(u32) -> u32, name_filter: &str) -> Vec<Measurement> {
     let mut results = Vec::new();
-    if "cost".contains(part) {
+    if "cost".contains(name_filter) {
         results.extend(cost::measure(&scale));
     }
-    if "watch".contains(part) {
+    if "watch".contains(name_filter) {
         results.extend(watch::measure(&scale));
     }
     results

@@ -11,8 +11,9 @@ use hafleet_tests::traffic_watch::Watcher;
 use crate::measurement::Measurement;
 
 const NODES: u8 = 10;
+/// The number of clients that `top` must find. Each sends 1% of the requests, from an address in 192.0.2.0/24.
 const FREQUENT_CLIENTS: u32 = 10;
-/// The number of pipelined requests, in which each frequent client has one.
+/// The number of pipelined requests in a batch. Each frequent client sends one request per batch.
 const BATCH: u32 = 100;
 
 pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
@@ -21,6 +22,7 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
     results
 }
 
+/// Sends `requests` requests round-robin to all nodes, and measures the time until `hafleet tail` prints each request.
 fn tail_delay(requests: u32) -> Measurement {
     let fleet = Fleet::builder().nodes(NODES).start();
     fleet.apply_and_wait(1, &fleet.spec("first"));
@@ -29,6 +31,7 @@ fn tail_delay(requests: u32) -> Measurement {
         &format!("tail --max-rate 1000 --count {requests}"),
     );
     tail.wait_status("10 of 10 nodes");
+
     let send = |index: u32| {
         #[expect(clippy::disallowed_methods, reason = "sets the request rate")]
         std::thread::sleep(Duration::from_millis(10));
@@ -43,6 +46,8 @@ fn tail_delay(requests: u32) -> Measurement {
     };
     let sent_at: Vec<_> = (0..requests).map(send).collect();
     tail.wait_exit();
+
+    // Each printed line ends with the request's path, which is the request's index in `sent_at`.
     let delay = |(printed_at, line): (Instant, String)| {
         let index: usize = line.rsplit_once('/')?.1.parse().ok()?;
         Some(printed_at - sent_at[index])
@@ -64,27 +69,31 @@ fn tail_delay(requests: u32) -> Measurement {
     ))
 }
 
+/// Checks that `hafleet top clients` finds the frequent clients among `other_clients` clients that send one request each. Also
+/// measures the growth of the agent's memory.
 fn top_clients(other_clients: u32) -> [Measurement; 2] {
     let fleet = Fleet::builder().nodes(1).start();
     fleet.apply_and_wait(1, &fleet.spec_with_client_header("first"));
     let agent = fleet.node(1).agent_process();
-    let before = agent.resident_bytes();
+    let memory_before = agent.resident_bytes();
     let top = Watcher::start(
         &fleet.client(),
         "top clients --all --limit 10 --output json",
     );
     top.wait_line("\"capturing\":true");
+
     let address = fleet.node(1).traffic_address();
     let mut stream =
         (fleet.outside().run(|| TcpStream::connect(address))).expect("HAProxy should listen");
     stream
         .set_read_timeout(Some(FLEET_TIMEOUT))
         .expect("timeout is valid");
-    let mut peak = before;
+    let mut peak_memory = memory_before;
     for batch in 0..other_clients.div_ceil(BATCH - FREQUENT_CLIENTS) {
         send_batch(&mut stream, batch);
-        peak = peak.max(agent.resident_bytes());
+        peak_memory = peak_memory.max(agent.resident_bytes());
     }
+
     let ranking = top.wait_ranking(|ranking| !ranking.rows.is_empty());
     let found = ranking
         .rows
@@ -105,14 +114,15 @@ fn top_clients(other_clients: u32) -> [Measurement; 2] {
         )),
         Measurement::must_be_below(
             "agent memory for that watch",
-            (peak - before) as f64 / 1e6,
+            (peak_memory - memory_before) as f64 / 1e6,
             "MB",
             10.0,
         ),
     ]
 }
 
-/// Sends one batch of requests, which HAProxy answers itself, and reads the responses.
+/// Sends batch number `batch`, and reads the responses, which come from HAProxy itself. The spec makes HAProxy read each
+/// client's address from the `X-Client` header.
 fn send_batch(stream: &mut TcpStream, batch: u32) {
     let request = |index: u32| {
         let client = match index < FREQUENT_CLIENTS {

@@ -35,7 +35,8 @@ pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
         let servers = case.servers;
         let measure_with = |builder: FleetBuilder| {
             let fleet = builder.nodes(1).start();
-            fleet.apply_and_wait(1, &spec(&fleet, servers, 0));
+            let extra_services = 0;
+            fleet.apply_and_wait(1, &spec(&fleet, servers, extra_services));
             let latency = add_server_latency(
                 &fleet,
                 &format!("{servers} servers"),

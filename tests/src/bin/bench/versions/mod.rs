@@ -60,8 +60,9 @@ fn start_fleet(haproxy_binary: &std::path::Path) -> Fleet {
 /// Measures the time from applying 50,000 more servers until HAProxy has the last one.
 fn growth_time() -> Measurement {
     let fleet = Fleet::builder().nodes(1).start();
-    fleet.apply_and_wait(1, &change::spec(&fleet, 10_000, 0));
-    let grown_spec = change::spec(&fleet, 60_000, 0);
+    let extra_services = 0;
+    fleet.apply_and_wait(1, &change::spec(&fleet, 10_000, extra_services));
+    let grown_spec = change::spec(&fleet, 60_000, extra_services);
     let run_dir = fleet.node(1).settings().home.join("run");
     // HAProxy responds with "<weight> (initial <weight>)" once it has the server.
     let command = Command::new(&["get", "weight", "big/s59999"]).expect("the command is valid");

@@ -36,6 +36,8 @@ pub(super) fn measure(haproxy_binary: &Path, scale: impl Fn(u32) -> u32) -> Vec<
         let fleet = super::start_fleet(haproxy_binary);
         let mut api = ApiClient::new(&fleet);
         fleet.apply_and_wait(1, &spec(&fleet, backends, NO_NEW_SERVICES));
+
+        // Each round keeps the services of the earlier rounds, and adds one more.
         let times: Vec<_> = (1..=scale(100))
             .map(|number| {
                 let elapsed = time_first_response(&fleet, &mut api, backends, 1..number + 1);
@@ -54,6 +56,8 @@ pub(super) fn measure(haproxy_binary: &Path, scale: impl Fn(u32) -> u32) -> Vec<
         let result =
             Measurement::must_be_below(&name, percentile_ms(&times, percentile), "ms", limit_ms);
         results.push(result.with_note(note));
+
+        // Each spec size has one further measurement, under load.
         results.push(match backends {
             SMALL_SPEC_BACKENDS => service_churn(&fleet, &mut api, scale(100)),
             _ => added_latency(&fleet, &mut api, backends),
@@ -138,6 +142,7 @@ fn service_churn(fleet: &Fleet, api: &mut ApiClient, rounds: u32) -> Measurement
     api.apply(base_spec.clone());
     let load = change::start_load(fleet, RATE);
     sleep_for(Duration::from_secs(2));
+
     let mut reloads = ReloadCounter::start(fleet);
     let memory = || to_f64(fleet.node(1).wait_single_haproxy().resident_bytes());
     let memory_before = memory();
@@ -147,6 +152,7 @@ fn service_churn(fleet: &Fleet, api: &mut ApiClient, rounds: u32) -> Measurement
         reloads.poll(fleet);
         progress("add and remove a service", number, rounds, "done");
     }
+
     let growth_percent = (memory() / memory_before - 1.0) * 100.0;
     let load_stats = load.stop();
     let name = format!("{rounds} services added and removed: failed requests");
@@ -163,6 +169,7 @@ fn service_churn(fleet: &Fleet, api: &mut ApiClient, rounds: u32) -> Measurement
 /// Measures the p99.9 request latency that one new service per second adds, as the median of [`RUNS`] runs.
 fn added_latency(fleet: &Fleet, api: &mut ApiClient, backends: u32) -> Measurement {
     let mut next_service = FIRST_LATENCY_SERVICE;
+    // Returns the p99.9 latency in milliseconds over `LOAD_DURATION`.
     let mut tail_latency = |has_changes: bool| {
         let load = change::start_load(fleet, RATE);
         let started = Instant::now();
@@ -175,6 +182,7 @@ fn added_latency(fleet: &Fleet, api: &mut ApiClient, backends: u32) -> Measureme
         }
         load.stop().percentile(99.9).as_secs_f64() * 1e3
     };
+
     let mut added_ms: Vec<_> = (0..RUNS)
         .map(|_| {
             let latency_without_changes = tail_latency(false);
