@@ -57,12 +57,15 @@ impl Client {
         endpoints(target)?;
         let (credentials, files) = load_credentials(target.identity.as_deref())?;
         let mut client = Self::connect_as(&credentials, target).await?;
+
+        // Temporary certificates, such as those from `hafleet login`, are never renewed.
         let certificate = credentials.certificate_details();
         let can_renew =
             !certificate.is_temporary && certificate.renewable_from() <= Timestamp::now();
         if !can_renew {
             return Ok(client);
         }
+
         let warning_period = expiry_warning_period(certificate.lifetime(), MAX_USER_EXPIRY_WARNING);
         let expires_soon = certificate.not_after <= Timestamp::now() + warning_period;
         match identity::renew(&mut client, &files).await {
@@ -199,13 +202,16 @@ pub(crate) fn load_credentials(
         );
         return Err(identity_error(message, default_dir.as_deref()));
     };
+
     let files = IdentityFiles::from_directory(directory);
     let mut loaded = Credentials::load(&files);
     if matches!(loaded, Err(CredentialsError::WrongKey { .. })) {
         // Another command may be renewing the identity, and holds the directory's lock until the key and certificate
         // match again. Wait for the lock, then retry.
         let lock = std::fs::File::open(directory).and_then(|handle| handle.lock_shared());
-        loaded = lock.map_or(loaded, |()| Credentials::load(&files));
+        if lock.is_ok() {
+            loaded = Credentials::load(&files);
+        }
     }
     let credentials = loaded.map_err(|error| match error {
         CredentialsError::Expired { not_after, .. } if session::is_signed_in(directory) => {
@@ -214,6 +220,7 @@ pub(crate) fn load_credentials(
         CredentialsError::Expired { .. } => identity_error(error.to_string(), Some(directory)),
         error => Failure::invalid(error),
     })?;
+
     // The file of revocation lists is optional.
     let crl_file = std::fs::read(files.revocations()).ok();
     for crl in crl_file
@@ -251,18 +258,17 @@ pub(crate) fn parse_join_host(text: &str) -> (String, String) {
 
 /// Splits `HOST[:PORT]`, and removes the brackets around an IPv6 address.
 pub(crate) fn split_port(address: &str) -> (&str, Option<u16>) {
-    let split = address.rsplit_once(':').filter(|_| !is_ipv6(address));
-    let split = split.and_then(|(host, port)| Some((host, Some(port.parse().ok()?))));
-    let (host, port) = split.unwrap_or((address, None));
+    // The last colon of an IPv6 address without brackets does not start a port.
+    let host_and_port = address
+        .rsplit_once(':')
+        .filter(|_| !is_ipv6(address))
+        .and_then(|(host, port)| Some((host, Some(port.parse().ok()?))));
+    let (host, port) = host_and_port.unwrap_or((address, None));
     let unbracketed = host.trim_matches(['[', ']']);
-    (
-        if is_ipv6(unbracketed) {
-            unbracketed
-        } else {
-            host
-        },
-        port,
-    )
+    match is_ipv6(unbracketed) {
+        true => (unbracketed, port),
+        false => (host, port),
+    }
 }
 
 pub(crate) fn with_port(host: &str, port: u16) -> String {

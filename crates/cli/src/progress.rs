@@ -24,7 +24,7 @@ struct Log {
 impl Log {
     /// Returns whether to print `line`, and records it if so. A line is suppressed if it was printed before, or if it
     /// differs only in its numbers from a line that was printed within [`UPDATE_INTERVAL`].
-    fn admit(&mut self, line: &str, now: Instant) -> bool {
+    fn should_print(&mut self, line: &str, now: Instant) -> bool {
         let words = line.split(' ');
         let words = words.filter(|word| !word.bytes().all(|byte| byte.is_ascii_digit()));
         let without_numbers = words.collect::<Vec<_>>().join(" ");
@@ -71,7 +71,7 @@ impl Progress {
         match &self.bar {
             Some(bar) => bar.set_message(sanitize_line(&message)),
             None => {
-                if self.log.admit(&message, Instant::now()) {
+                if self.log.should_print(&message, Instant::now()) {
                     note(&message);
                 }
             }
@@ -111,13 +111,17 @@ mod tests {
 
     #[test]
     fn plain_lines_are_not_repeated() {
-        let (mut log, start) = (Log::default(), Instant::now());
+        let mut log = Log::default();
+        let start = Instant::now();
         let later = start + UPDATE_INTERVAL;
-        assert!(log.admit("waiting for lb1", start));
-        assert!(log.admit("waiting for lb2", start));
-        assert!(!log.admit("waiting for lb1", later));
-        assert!(log.admit("9 connections are left", start));
-        assert!(!log.admit("8 connections are left", start));
-        assert!(log.admit("7 connections are left", later));
+        // An identical line is never printed again.
+        assert!(log.should_print("waiting for lb1", start));
+        assert!(log.should_print("waiting for lb2", start));
+        assert!(!log.should_print("waiting for lb1", later));
+
+        // A line that differs only in a number is printed once per interval.
+        assert!(log.should_print("9 connections are left", start));
+        assert!(!log.should_print("8 connections are left", start));
+        assert!(log.should_print("7 connections are left", later));
     }
 }

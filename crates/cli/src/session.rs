@@ -1,5 +1,7 @@
-//! The identity directory of a signed-in user. Besides the usual PEM files it has `login.json`, which lets later
-//! commands find the fleet.
+//! Saves the result of `hafleet login`, called a *session*, in the user's identity directory.
+//!
+//! Every identity directory has a certificate, its key and the root CA as PEM files. A session also has `login.json`,
+//! which lets later commands find the fleet. A sign-in may replace an earlier session, but no other identity.
 
 use std::fs::File;
 use std::path::Path;
@@ -126,16 +128,20 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let directory = directory.path();
         let write = |name: &str, text: &str| std::fs::write(directory.join(name), text).unwrap();
+        // The root CA alone is not an identity.
         write("ca.pem", "");
         ensure_replaceable(directory).unwrap();
+        // A key may belong to another identity, unless the settings show that an interrupted sign-in wrote it.
         write("key.pem", "");
         ensure_replaceable(directory).unwrap_err();
         write(SETTINGS_FILE, "{}");
         ensure_replaceable(directory).unwrap();
+        // A damaged certificate cannot be recognised as a session's.
         write("cert.pem", "damaged");
         ensure_replaceable(directory).unwrap_err();
 
-        // `pki issue` can replace an expired session, also while a sign-in waits for the browser.
+        // `pki issue` can replace an expired session with an ordinary certificate while a sign-in waits for the browser.
+        // `save` must therefore check the directory again.
         let root_ca = RootCa::create(FleetName::new("shop").unwrap()).unwrap();
         let request = IssueRequest::new(Principal::User {
             name: UserName::new("ada").unwrap(),

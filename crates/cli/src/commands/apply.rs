@@ -27,6 +27,7 @@ pub(crate) async fn apply(
     if let Some(id) = file.part_name() {
         return part::apply(id.clone(), &file, args, target, printer).await;
     }
+
     let mut loaded = file.load()?;
     let referenced_files = file.read_referenced_files(&loaded)?;
     let mut client = Client::connect(target).await?;
@@ -35,6 +36,8 @@ pub(crate) async fn apply(
         // The file's text now includes the inherited settings.
         loaded = file.load()?;
     }
+
+    // Prompt before removing teams' parts, or anything that clients use.
     if let Some(warning) = directory_parts::compare(&mut client, &mut file).await? {
         directory_parts::confirm(warning, &file, args.write.consent, printer)?;
     }
@@ -44,6 +47,7 @@ pub(crate) async fn apply(
         let warning = client_impact::for_spec_change(&mut client, |_| proposed).await;
         args.write.consent.confirm(warning, printer)?;
     }
+
     let explicit_revision = args.write.expect.map(|revision| revision.to_string());
     // An empty string means that the write may replace any revision.
     let expected_revision = explicit_revision.or(inherited_revision).unwrap_or_default();
@@ -58,6 +62,8 @@ pub(crate) async fn apply(
         )
         .await;
     }
+
+    // `watcher` is `None` unless the command waits for the nodes to apply the write.
     let scope = WriteScope::of_spec(args.with_parts);
     let watcher = WriteWatcher::prepare(&mut client, &args.write, scope).await?;
     let mut request = v1::ApplySpecRequest {
@@ -73,12 +79,14 @@ pub(crate) async fn apply(
         ..v1::ApplySpecRequest::default()
     };
     args.waves.add_to(&mut request, &args.write);
-    // The write may queue behind a rollout. Without `--overwrite`, it must not undo changes after `seen_revision`.
-    let seen_revision = watcher.as_ref().filter(|_| !args.waves.overwrite);
-    let seen_revision = seen_revision.map(|watcher| watcher.base_revision.as_str());
-    let response = waves::apply_queued(&mut client, request, seen_revision, args.write.wait).await;
+    // If a rollout is in progress, the write may have to wait for it, and the spec may change in the meantime. Without
+    // `--overwrite`, the write must not undo such changes, so pass the revision that was current before the wait.
+    let base_revision = watcher.as_ref().filter(|_| !args.waves.overwrite);
+    let base_revision = base_revision.map(|watcher| watcher.base_revision.as_str());
+    let response = waves::apply_queued(&mut client, request, base_revision, args.write.wait).await;
     let response = response.map_err(|status| apply_failure(&file, &status))?;
     print_warnings(&response.warnings, &file);
+
     // The leader started a rollout instead of writing the spec.
     if response.rollout.is_some() {
         return waves::finish(&mut client, &response, &args.write, printer).await;
@@ -134,6 +142,7 @@ pub(crate) async fn finish(
             let revision = response.revision.clone().unwrap_or_default().revision;
             trace::show(&mut client, &revision, printer).await?;
         }
+
         // `Exit::Failed` means that the change itself is bad, as opposed to a timeout or an unreachable agent.
         let is_change_failure = |failure: &Failure| failure.exit == Exit::Failed;
         if result.as_ref().is_err_and(is_change_failure) {

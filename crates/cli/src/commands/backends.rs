@@ -29,16 +29,19 @@ pub(super) async fn list(target: &Target, printer: Printer) -> Result<(), Failur
 }
 
 fn backend_states(node: &NodeView) -> Vec<BackendState> {
+    // For each backend: the number of servers, and the number that are up.
     let mut counts: HashMap<&str, (usize, usize)> = HashMap::new();
     for server in &node.servers {
         let (total, up) = counts.entry(server.backend.as_str()).or_default();
         *total += 1;
         *up += usize::from(server.status.starts_with("UP") || server.status == "no check");
     }
-    let backends = node
-        .backends
-        .iter()
-        .filter(|backend| !backend.is_stick_table(counts.contains_key(backend.name.as_str())));
+
+    // Omit the backends that hafleet generates only to hold a stick table.
+    let backends = node.backends.iter().filter(|backend| {
+        let has_servers = counts.contains_key(backend.name.as_str());
+        !backend.is_stick_table(has_servers)
+    });
     let states = backends.map(|backend| {
         let count = counts.get(backend.name.as_str());
         let (servers, servers_up) = count.copied().unwrap_or_default();

@@ -1,4 +1,7 @@
 //! `hafleet block add|list|remove`: manages the blocklist of client addresses that every load balancer rejects.
+//!
+//! A *block* rejects one network, optionally until an expiry time. A program can label its blocks with an *owner*, so
+//! that it later removes only its own. One network can therefore have several blocks. A *longer* block expires later.
 
 use std::net::IpAddr;
 
@@ -266,6 +269,8 @@ fn report_write(
             ),
         }
     })?;
+
+    // An unreachable node causes only a note, but a live node that has not applied the write fails the command.
     let describe = |node: &&v1::BlocksOnNode| {
         let reason = pending_reason(node, response).unwrap_or_default();
         format!("not applied on {}: {reason}", node.node_id)
@@ -350,6 +355,7 @@ fn format_blocklist(list: &v1::ListBlocksResponse, now: Timestamp) -> String {
         rows
     });
     let rows: Vec<_> = rows.collect();
+
     let mut parts = Vec::new();
     if rows.is_empty() {
         parts.push("no clients are blocked".to_owned());
@@ -371,12 +377,14 @@ fn format_blocklist(list: &v1::ListBlocksResponse, now: Timestamp) -> String {
             ));
         }
     }
+
     let problems = list.nodes.iter().filter(|node| !node.problem.is_empty());
     let problems = problems.map(|node| format!("{}: {}", node.node_id, node.problem));
     let problems: Vec<_> = problems.collect();
     if !problems.is_empty() {
         parts.push(problems.join("\n"));
     }
+
     if !list.conflicts.is_empty() {
         let conflicts = list.conflicts.iter().map(|conflict| {
             let comment = print::sanitize_line(&conflict.comment);

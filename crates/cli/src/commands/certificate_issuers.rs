@@ -50,11 +50,14 @@ pub(super) async fn run(
             })?;
             match response.committed {
                 true => Ok(()),
-                false => Failure::report_not_committed(
-                    response.stored_by.len(),
-                    response.known_nodes,
-                    false,
-                ),
+                false => {
+                    let is_forced = false;
+                    Failure::report_not_committed(
+                        response.stored_by.len(),
+                        response.known_nodes,
+                        is_forced,
+                    )
+                }
             }
         }
     }

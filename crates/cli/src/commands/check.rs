@@ -83,6 +83,7 @@ pub(crate) async fn validate(
     } else {
         validate_on_fleet(file, &loaded, Client::connect(target).await?).await?
     };
+
     let tests_clause = match report.tests {
         0 => String::new(),
         1 => "; 1 routing test passed".to_owned(),
@@ -93,7 +94,8 @@ pub(crate) async fn validate(
             .warnings
             .iter()
             .map(|warning| format!("{} (warning)\n", file.format_diagnostic(warning)));
-        let (warnings, name) = (warnings.collect::<String>(), &file.name);
+        let warnings = warnings.collect::<String>();
+        let name = &file.name;
         match report.skip_reason {
             None => format!("{warnings}{name}: valid, checked by {}{tests_clause}", report.checked_by),
             Some(reason) => {
@@ -169,9 +171,10 @@ async fn validate_locally(
     file: &SpecFile,
     loaded: &mut LoadedSpec,
 ) -> Result<ValidationReport, Failure> {
-    // The fleet's current spec is unknown here (`None`), so `check_proposal` exempts no existing mistakes.
-    // `FEATURES` rejects fields that need a Cargo feature that this binary lacks.
-    spec::check_proposal(loaded, SpecPermission::Apply, None)
+    // `check_proposal` tolerates mistakes that the fleet's current spec already has. That spec is unknown here, so every
+    // mistake counts. `FEATURES.check` rejects fields that need a Cargo feature that this binary lacks.
+    let current_spec = None;
+    spec::check_proposal(loaded, SpecPermission::Apply, current_spec)
         .and_then(|()| crate::FEATURES.check(loaded))
         .map_err(|diagnostics| file.failure(&diagnostics))?;
     file.inline_files(loaded)?;
@@ -201,6 +204,7 @@ async fn validate_with_local_haproxy(
             skip_reason: Some(reason),
         })
     };
+
     let needs_node_certificates = uses_node_certificates(loaded);
     let certificates_reason = "the certificates are on the nodes";
     if needs_node_certificates && test_count(loaded) == 0 {
@@ -219,6 +223,7 @@ async fn validate_with_local_haproxy(
         let warnings = haproxy.run_routing_tests(file, loaded).await?;
         return report_without_haproxy_check(certificates_reason, test_count(loaded), warnings);
     }
+
     let checker = haproxy.checker();
     let mut warnings = checker
         .check(&haproxy.rendered, SpecPermission::Apply)
@@ -334,7 +339,8 @@ impl LocalHaproxy {
         }
     }
 
-    /// Returns the input for tracing requests through the rendered spec, without a running fleet's state.
+    /// Returns the input for a *dry run*, which traces requests through a sandboxed HAProxy that runs the rendered spec.
+    /// The dry run does not use the state of a running fleet.
     pub(super) fn dry_run_input<'a>(&'a self, loaded: &'a LoadedSpec) -> DryRunInput<'a> {
         DryRunInput {
             rendered: &self.rendered,

@@ -117,6 +117,7 @@ pub(crate) async fn run(
             args.listen
         )));
     }
+
     // Test the connection now, so that errors appear in the terminal instead of the browser.
     Client::connect(target).await?;
     let (credentials, _) = load_credentials(target.identity.as_deref())?;
@@ -125,6 +126,8 @@ pub(crate) async fn run(
             "this identity belongs to a node; pass --identity DIR with a user certificate",
         )
     })?;
+
+    // Listen, and give the single-use login link to the user.
     let listener = TcpListener::bind(args.listen)
         .await
         .map_err(|error| Failure::invalid(format_args!("--listen {}: {error}", args.listen)))?;
@@ -144,7 +147,10 @@ pub(crate) async fn run(
             Err(_) => print::note("no browser found; open the URL above"),
         }
     }
-    let (tls_credentials, uid_lookup) = (None, None);
+
+    // Serve plain HTTP until Ctrl-C.
+    let tls_credentials = None;
+    let uid_lookup = None;
     let limits = ConnectionLimits::default();
     let connections = HttpIncoming::listen(listener, tls_credentials, limits, uid_lookup);
     let connections = connections.map_err(Failure::invalid)?;

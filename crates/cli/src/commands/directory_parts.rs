@@ -1,4 +1,7 @@
 //! Compares the parts in a spec directory with the fleet's, before `plan` or `apply` sends the directory.
+//!
+//! A *spec directory* contains `spec.yaml` and a `parts` directory with the teams' part files. These files replace the
+//! fleet's parts only with `--with-parts`.
 
 use super::part;
 use crate::client::Client;
@@ -27,18 +30,26 @@ pub(super) async fn compare(
             )));
         }
     }
-    let mut stored = part::fetch_digests(client, "").await?;
-    let mut names = Vec::new();
+
+    let latest_revision = "";
+    let mut fleet_digests = part::fetch_digests(client, latest_revision).await?;
+    let mut parts_to_report = Vec::new();
     file.parts.retain(|id, part| {
-        let is_stored = stored.remove(id.as_str()) == Some(part.loaded.digest().to_string());
-        // The fleet's diagnostics may name a file only if it has the text that the fleet uses.
-        let is_used = is_stored || with_parts;
-        names.extend((!is_used).then(|| id.to_string()));
-        is_used
+        let matches_fleet =
+            fleet_digests.remove(id.as_str()) == Some(part.loaded.digest().to_string());
+        // The fleet's diagnostics about a part are shown with the name of its local file. That is only correct if the
+        // fleet uses the text of that file, so drop all other files.
+        let is_used_by_fleet = matches_fleet || with_parts;
+        if !is_used_by_fleet {
+            parts_to_report.push(id.to_string());
+        }
+        is_used_by_fleet
     });
-    names.extend(stored.into_keys());
-    let list = truncated_list(&names);
-    Ok((!names.is_empty()).then(|| match with_parts {
+    // The remaining parts exist in the fleet, but have no file in the directory.
+    parts_to_report.extend(fleet_digests.into_keys());
+
+    let list = truncated_list(&parts_to_report);
+    Ok((!parts_to_report.is_empty()).then(|| match with_parts {
         true => format!("--with-parts removes the parts that have no file: {list}"),
         false => format!(
             "the directory differs from the fleet in {list}; the fleet keeps its parts unless you pass --with-parts"

@@ -81,6 +81,7 @@ pub(super) async fn submit_edit(
         .await;
         write.consent.confirm(impact, printer)?;
     }
+
     let watcher = WriteWatcher::prepare(&mut client, write, WriteScope::Spec).await?;
     let expected = write.expect.map(|revision| revision.to_string());
     let is_feed_update = edit.feed;
@@ -97,12 +98,16 @@ pub(super) async fn submit_edit(
         response.map_err(|status| with_skip_tests_hint(Failure::from(&status), &status))?;
     let response = response.into_inner();
     print_fleet_warnings(&response);
-    let is_unlabelled = |revision: &v1::RevisionInfo| revision.feed_file.is_empty();
-    let changed = |revision: &&v1::RevisionInfo| revision.digest != revision.parent_digest;
-    let written = response.revision.as_ref().filter(changed);
-    if is_feed_update && !response.unchanged && written.is_some_and(is_unlabelled) {
+
+    // A feed update (`file put --feed`) is a scheduled file replacement that rollbacks skip. The leader marks such a
+    // revision by setting `feed_file`, so a new revision without that mark shows that the leader ignored the option.
+    let has_new_content = |revision: &&v1::RevisionInfo| revision.digest != revision.parent_digest;
+    let lacks_feed_mark = |revision: &v1::RevisionInfo| revision.feed_file.is_empty();
+    let new_revision = response.revision.as_ref().filter(has_new_content);
+    if is_feed_update && !response.unchanged && new_revision.is_some_and(lacks_feed_mark) {
         print::note("the leader is older than 0.4.0 and has ignored --feed (warning)");
     }
+
     finish(client, &response, write, watcher, printer).await
 }
 

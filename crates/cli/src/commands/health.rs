@@ -21,10 +21,8 @@ pub(crate) fn format_health(status: &v1::FleetStatus, width: Option<u16>) -> Str
             .iter()
             .filter(move |problem| problem.level() == level)
     };
-    let (critical, warnings) = (
-        with_level(Level::Critical).count(),
-        with_level(Level::Warning).count(),
-    );
+    let critical = with_level(Level::Critical).count();
+    let warnings = with_level(Level::Warning).count();
     // `judged` is false if the agent is too old to evaluate health.
     let summary = match (status.judged, critical, warnings) {
         (false, ..) => "health unknown; upgrade this agent".to_owned(),
@@ -38,6 +36,8 @@ pub(crate) fn format_health(status: &v1::FleetStatus, width: Option<u16>) -> Str
         "{}: {summary} (as seen by {})",
         status.fleet, status.node_id
     )];
+
+    // Describe the most serious problems in full, and list only the IDs of the rest.
     let serious_problems: Vec<_> = with_level(Level::Critical)
         .chain(with_level(Level::Warning))
         .collect();
@@ -59,6 +59,7 @@ pub(crate) fn format_health(status: &v1::FleetStatus, width: Option<u16>) -> Str
         );
         lines.push(wrap(&line, INDENT, width));
     }
+
     // List each ID once, in display order, for the `hafleet explain` hint.
     let mut ids: Vec<&str> = Vec::new();
     for problem in detailed {
@@ -71,6 +72,7 @@ pub(crate) fn format_health(status: &v1::FleetStatus, width: Option<u16>) -> Str
         let ids = sanitize_line(&ids.join(" "));
         lines.push(format!("details   $ hafleet explain {ids}"));
     }
+
     let notices: Vec<_> = with_level(Level::Information)
         .map(|problem| problem.sentence.as_str())
         .collect();

@@ -1,4 +1,7 @@
 //! `hafleet init`: sets up this machine as the first node of a new fleet, or joins it to an existing fleet.
+//!
+//! It creates the node's *identity*, a directory with a certificate and its key, and writes `agent.toml`. That file
+//! names a *seed*: the node that the agent contacts first to find the rest of the fleet.
 
 use std::net::{IpAddr, UdpSocket};
 use std::path::{Path, PathBuf};
@@ -101,6 +104,7 @@ pub(crate) async fn run(args: &InitArgs, target: &Target, printer: Printer) -> R
         // Fail before anything is written if the hafleet binary cannot be used in a systemd unit.
         systemd::binary_for_new_unit()?;
     }
+
     let NodeSetup {
         credentials,
         agent_config,
@@ -116,22 +120,25 @@ pub(crate) async fn run(args: &InitArgs, target: &Target, printer: Printer) -> R
         )));
     };
     write_public_file(Path::new(AGENT_CONFIG_PATH), &agent_config)?;
-    let existing_name = match args.witness {
+
+    let existing_haproxy = match args.witness {
         // A witness does not manage HAProxy, so it ignores running processes.
         true => None,
         false => find_unmanaged_haproxy(),
     };
     // Do not start the agent beside an unmanaged HAProxy. The user must run `hafleet adopt` to take that HAProxy over.
-    let started = existing_name.is_none() && !args.no_start && systemd::is_booted();
+    let started = existing_haproxy.is_none() && !args.no_start && systemd::is_booted();
     if started {
         systemd::install_agent()?;
         systemd::chown_to_agent(Path::new(NODE_IDENTITY_DIR))?;
         systemd::start_agent().await?;
     }
-    if let Some(existing_name) = &existing_name {
+
+    // The next steps depend on whether the agent was started.
+    if let Some(existing_haproxy) = &existing_haproxy {
         next_steps.insert(
             0,
-            format!("{existing_name} is already running here. To take it over without downtime: hafleet adopt"),
+            format!("{existing_haproxy} is already running here. To take it over without downtime: hafleet adopt"),
         );
     } else if !started {
         let reason = match args.no_start {
@@ -145,13 +152,14 @@ pub(crate) async fn run(args: &InitArgs, target: &Target, printer: Printer) -> R
         let condition = if started { "" } else { " once the agent runs" };
         next_steps.push(format!("To add a node{condition}: hafleet node token"));
     }
+
     let config = Config::load(Path::new(AGENT_CONFIG_PATH));
     let output = InitOutput {
         node: node.to_string(),
         fleet: identity.fleet.to_string(),
         address: config.map_err(Failure::invalid)?.address().ip(),
         started,
-        existing_haproxy: existing_name,
+        existing_haproxy,
         witness: args.witness,
         next_steps,
     };
@@ -191,6 +199,7 @@ async fn rejoin_fleet(args: &InitArgs, target: &Target, printer: Printer) -> Res
         let no_detail = "";
         return fail_already_initialised(no_detail);
     };
+
     let (seed, join_address) = parse_join_host(host);
     // A certificate that cannot be loaded is replaced. One that loads is first tested against the seed.
     if let Ok(current) = hafleet_agent::own_credentials(&config) {
@@ -205,6 +214,8 @@ async fn rejoin_fleet(args: &InitArgs, target: &Target, printer: Printer) -> Res
             Err(error) => return Err(connection_failure(&[error])),
         }
     }
+
+    // Obtain a new certificate with a join token for this node.
     let token = read_or_prompt_token(args, &seed)?;
     if token.node.as_ref() != Some(node) {
         return Err(Failure::invalid(format_args!(
@@ -228,6 +239,7 @@ async fn rejoin_fleet(args: &InitArgs, target: &Target, printer: Printer) -> Res
     let credentials =
         join::obtain_certificate(&token, &join_args, &files, target.call_timeout()).await?;
     systemd::chown_to_agent(&directory)?;
+
     let output = InitOutput {
         node: node.to_string(),
         fleet: config.fleet.to_string(),
@@ -256,6 +268,7 @@ fn create_fleet(fleet: &FleetName, args: &InitArgs) -> Result<NodeSetup, Failure
             Failure::invalid("cannot detect this machine's address, because it has no default route; specify it with --address IP")
         })?,
     };
+
     let ca_dir = Path::new(ROOT_CA_DIR);
     if ca_dir.join("ca.pem").exists() {
         return Err(Failure::new(
@@ -266,6 +279,7 @@ fn create_fleet(fleet: &FleetName, args: &InitArgs) -> Result<NodeSetup, Failure
     let root_ca = RootCa::create(fleet.clone()).map_err(anyhow::Error::from)?;
     create_private_directory(ca_dir)?;
     root_ca.save(ca_dir).map_err(Failure::invalid)?;
+
     let issue_identity =
         |principal: Principal, addresses: Vec<IpAddr>, out: &Path| -> Result<(), Failure> {
             let request = IssueRequest {
@@ -290,6 +304,8 @@ fn create_fleet(fleet: &FleetName, args: &InitArgs) -> Result<NodeSetup, Failure
         &intermediate_ca::create(&root_ca, ca_dir)?,
         Path::new(NODE_IDENTITY_DIR),
     )?;
+
+    // Make the current user the first admin, unless that user already has an identity.
     let mut next_steps = Vec::new();
     if let Some(admin_dir) = default_identity_dir().filter(|admin_dir| !admin_dir.exists()) {
         let name = UserName::new(identity::current_user_name()).map_err(Failure::invalid)?;
@@ -303,6 +319,7 @@ fn create_fleet(fleet: &FleetName, args: &InitArgs) -> Result<NodeSetup, Failure
     next_steps.push(format!(
         "Move {ROOT_CA_DIR} to a secure machine that is not a load balancer: its key can impersonate any node or user."
     ));
+
     // The first node is its own seed.
     let seed = address.to_string();
     let agent_config = render_agent_config(&node, fleet, address, &seed);
@@ -337,6 +354,7 @@ async fn join_fleet(host: &str, args: &InitArgs, target: &Target) -> Result<Node
         let files = IdentityFiles::from_directory(Path::new(NODE_IDENTITY_DIR));
         join::obtain_certificate(&token, &join_args, &files, target.call_timeout()).await?
     };
+
     let Principal::Node(node) = credentials.identity().principal.clone() else {
         return Err(Failure::invalid(format_args!(
             "{NODE_IDENTITY_DIR} is not a node identity"
@@ -349,6 +367,7 @@ async fn join_fleet(host: &str, args: &InitArgs, target: &Target) -> Result<Node
             "the certificate contains no address; specify this machine's address with --address IP",
         )
     })?;
+
     let mut agent_config =
         render_agent_config(&node, &credentials.identity().fleet, address, &seed);
     let mut next_steps = Vec::new();

@@ -43,6 +43,7 @@ pub(super) async fn request_plan(
         let plan = part::plan(&mut Client::connect(target).await?, &file).await?;
         return Ok((file, plan));
     }
+
     let mut loaded = file.load()?;
     let files = file.read_referenced_files(&loaded)?;
     let mut client = Client::connect(target).await?;
@@ -52,6 +53,7 @@ pub(super) async fn request_plan(
     }
     let parts_warning = directory_parts::compare(&mut client, &mut file).await?;
     let proposed = with_file_contents(loaded.unmerged(), &files);
+
     let request = client.request(v1::PlanSpecRequest {
         spec: file.text.clone(),
         this_node_only: false,
@@ -64,6 +66,8 @@ pub(super) async fn request_plan(
     let mut plan = plan
         .map_err(|status| file.rpc_failure(&status))?
         .into_inner();
+
+    // Add the warnings that the CLI derives itself: about part files, and configuration that the spec discards.
     plan.warnings.extend(parts_warning.map(whole_spec_warning));
     if let Some(base) = fetch_parsed_spec(&mut client, &plan.base_revision).await {
         let warnings = discarded::warnings(&base, &proposed).into_iter();

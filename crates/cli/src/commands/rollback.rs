@@ -1,4 +1,7 @@
 //! `hafleet rollback`: shows which revisions a rollback undoes, and restores an earlier revision as a new one.
+//!
+//! By default, a rollback keeps the teams' newest parts and the newest *feed updates*. A feed update is a revision in
+//! which a scheduled job replaced one file of the spec (`hafleet file put --feed`).
 
 use clap::Args;
 use hafleet_api::{RollbackScope, v1};
@@ -66,7 +69,9 @@ pub(crate) async fn run(
     if let Some(id) = &args.part {
         return roll_back_part(client, id, args, printer).await;
     }
-    // A dry run needs the rollout even with an explicit revision, to show that the rollback would abort it.
+
+    // If the user names no revision, the change to undo may be a rollout. A dry run needs the rollout even with an
+    // explicit revision, to show that the rollback would abort it.
     let active_rollout = match args.revision.is_none() || args.dry_run {
         true => rollout::fetch_unpromoted_rollout(&mut client).await?,
         false => None,
@@ -76,6 +81,8 @@ pub(crate) async fn run(
     {
         return abort_rollout_instead(&mut client, active_rollout, &args.write, printer).await;
     }
+
+    // Select the revision to restore, and plan the rollback.
     let current = fetch_current_revision(&mut client).await?;
     let history = fetch_history(&mut client).await?;
     // If the user names no revision, the request expects `previewed_revision` to still be the last change, so that it
@@ -96,11 +103,13 @@ pub(crate) async fn run(
     }
     if args.dry_run {
         let changes = fetch_diff(&mut client, &current, &plan, args.with_parts).await?;
-        (plan.diff, plan.sign_in_changes) = (changes.diff, changes.sign_in_changes);
+        plan.diff = changes.diff;
+        plan.sign_in_changes = changes.sign_in_changes;
         let provenance = active_rollout.and_then(|rollout| rollout.provenance);
         plan.aborted_rollout_author = provenance.unwrap_or_default().author;
         return printer.print(&plan, describe_with_diff);
     }
+
     confirm(&mut client, &current, &plan, args, printer).await?;
     let expected = args.write.expect.map(|revision| revision.to_string());
     let scope = WriteScope::of_spec(args.with_parts);
@@ -275,16 +284,20 @@ async fn confirm(
     args: &RollbackArgs,
     printer: Printer,
 ) -> Result<(), Failure> {
-    let (revision, consent) = (&plan.revision, args.write.consent);
+    let revision = &plan.revision;
+    let consent = args.write.consent;
     show_plan(plan, args, printer)?;
     if consent.yes {
         return Ok(());
     }
+
     let warning = match client_impact::fetch_parsed_spec(client, revision).await {
         Some(restored) => client_impact::for_spec_change(client, |_| restored).await,
         None => None,
     };
     let changes = fetch_diff(client, current, plan, args.with_parts).await;
+
+    // The user named the revision, so prompt only if there is a warning.
     if args.revision.is_some() {
         // A failed lookup must not block the rollback, whose response also lists the sign-in changes.
         let sign_in_changes = changes.unwrap_or_default().sign_in_changes;
@@ -295,6 +308,8 @@ async fn confirm(
         let warning = warning.unwrap_or_else(|| "this rollback changes who can sign in".to_owned());
         return consent.confirm(warning, printer);
     }
+
+    // The user named no revision, so always show the diff and prompt.
     let changes = changes?;
     let diff = diff::truncate(&changes.diff, MAX_DIFF_LINES);
     print::note(&with_sign_in_changes(

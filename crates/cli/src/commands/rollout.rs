@@ -186,7 +186,8 @@ pub(crate) async fn start(
     args: &ApplyArgs,
     printer: Printer,
 ) -> Result<(), Failure> {
-    let (canary, write) = (&args.trial, &args.write);
+    let canary = &args.trial;
+    let write = &args.write;
     let request = client.request(v1::StartRolloutRequest {
         spec: file.text.clone(),
         files: attached_files,
@@ -248,6 +249,7 @@ fn or_no_rollout(
 
 /// Returns whether `rollout` is in its last wave, in which the candidate is already the fleet's spec.
 fn is_last_wave(rollout: &v1::Rollout) -> bool {
+    // Waves are numbered from 1, and a manual canary has none.
     rollout.wave > 0 && usize::try_from(rollout.wave) == Ok(rollout.waves.len())
 }
 
@@ -313,7 +315,8 @@ async fn follow_canary(
     let mut progress = Progress::start(format!("waiting for {names} to apply the canary spec"));
     let mut deadline = Instant::now() + wait.unwrap_or(DEFAULT_WAIT);
     // `traffic_summary` is `None` until all canaries have been seen running the candidate.
-    let (mut traffic_summary, mut has_suspected_regression) = (None, false);
+    let mut traffic_summary = None;
+    let mut has_suspected_regression = false;
     let mut analysis = verdict::inconclusive("--wait expired before the analysis ended");
     while Instant::now() < deadline {
         // Ignore errors and poll again, because a leader election may be in progress.
@@ -324,6 +327,7 @@ async fn follow_canary(
                 drop(progress);
                 return Err(ended_canary_error(client, started, &response).await);
             };
+
             let comparison = response.comparison.unwrap_or_default();
             let all_running = rollout
                 .nodes
@@ -333,6 +337,8 @@ async fn follow_canary(
                 progress.finish(&format!("the canary spec is running on {names}"));
                 return Ok(());
             }
+
+            // Once the canaries have run the candidate, show their traffic until the leader has a verdict.
             if all_running || traffic_summary.is_some() {
                 let text = traffic_summary.insert(comparison::line(&names, &comparison));
                 if print::stderr_is_terminal() {
@@ -346,6 +352,7 @@ async fn follow_canary(
                     break;
                 }
             }
+
             // On a suspected regression, the leader reverts the canaries and later retries the candidate. Keep
             // extending the deadline past the next poll, even beyond `wait`, to see the result of that retry.
             has_suspected_regression |= !comparison.suspicion.is_empty();
@@ -355,6 +362,7 @@ async fn follow_canary(
         }
         client.pause(POLL_INTERVAL).await?;
     }
+
     let Some(traffic_summary) = traffic_summary else {
         let message = format!(
             "the canary spec is not running on {names} yet; follow it with `hafleet rollout`"
@@ -450,11 +458,13 @@ fn format_rollout(response: &v1::GetRolloutResponse) -> String {
         .iter()
         .map(|analysis| verdict::describe(analysis) + "\n");
     let traffic_report: String = comparison.into_iter().chain(analysis).collect();
+
     let headline = format!(
         "started by {} at {}{comment}",
         provenance.author,
         format_timestamp(provenance.since.as_ref())
     );
+
     if is_last_wave(rollout) {
         let summary = waves::summary(rollout, None);
         return format!("{headline}\n{summary}\n\nto roll back: hafleet rollout abort");

@@ -2,8 +2,12 @@
 //! removals.
 //!
 //! If a source suddenly reports far fewer servers, their removal stays *pending* until enough polls confirm it or a
-//! user approves it. In the protobuf messages, `held` is the pending removal, `going` lists its servers, and `waiting`
-//! is the reason why a backend's servers differ from its sources' results.
+//! user approves it. The protobuf messages have these released field names:
+//!
+//! - `held`: a backend's pending removal
+//! - `going` and `gone`: the servers whose removal is pending, and those whose removal was approved
+//! - `seen` and `needed`: the number of polls that have confirmed the removal, and the number required
+//! - `waiting`: the reason why a backend's servers differ from its sources' results
 
 use hafleet_api::v1;
 use jiff::Timestamp;
@@ -62,7 +66,8 @@ async fn pending_removal(
     let pending = status.held.unwrap_or_default().going;
     let total = status.servers;
     Ok((!pending.is_empty()).then(|| {
-        let (names, count) = (print::truncated_list(&pending), pending.len());
+        let names = print::truncated_list(&pending);
+        let count = pending.len();
         let impact =
             format!("clients will lose {count} of the {total} servers of {backend}: {names}");
         (pending, impact)
@@ -185,7 +190,8 @@ fn source_problems(source: &v1::SourceStatus, now: Timestamp) -> Vec<String> {
     }
     let skipped = source.left_out.iter();
     lines.extend(skipped.map(|item| {
-        let (entry, reason) = (print::sanitize_line(&item.what), &item.why);
+        let entry = print::sanitize_line(&item.what);
+        let reason = &item.why;
         let query = &source.query;
         format!("{query}: skipped {entry}: {reason}")
     }));

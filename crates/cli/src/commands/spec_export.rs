@@ -1,4 +1,5 @@
-//! `hafleet spec get --into`: writes a revision as a spec directory, which `hafleet apply` reads back unchanged.
+//! `hafleet spec get --into`: writes a revision as a *spec directory*, which `hafleet apply` reads back unchanged. That
+//! directory contains `spec.yaml`, the files that the spec refers to, and a `parts` directory with the teams' parts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
@@ -36,15 +37,20 @@ pub(super) async fn run(
             spec_path.display()
         )));
     }
+    let all_teams = "";
     let parts = match spec.teams.is_empty() {
         true => Vec::new(),
-        false => part::fetch_with_text(client, &revision, "").await?,
+        false => part::fetch_with_text(client, &revision, all_teams).await?,
     };
-    let stale_paths = place_parts(root, &parts, &mut contents)?;
-    // A file that differs only in its encoding or line endings is left as it is.
+    let stale_paths = assign_part_files(root, &parts, &mut contents)?;
+
+    // Skip the files that are up to date. `read_content` normalises the text, so a file that differs only in its
+    // encoding or line endings is skipped too.
     contents.retain(|path, content| {
         !path.is_file() || read_content(path).ok().as_ref() != Some(content)
     });
+
+    // Check all paths before changing any file.
     for path in contents.keys().chain(&stale_paths) {
         ensure_inside(root, path)?;
     }
@@ -57,6 +63,7 @@ pub(super) async fn run(
         file::remove(path).with_context(|| path.display().to_string())?;
         print::note(&format!("removed the stale part file {}", path.display()));
     }
+
     printer.print(response, |_| {
         let spec_name = spec_path.file_name().unwrap_or_default().display();
         let parts = match parts.len() {
@@ -89,9 +96,10 @@ async fn fetch_attachments(
     Ok(contents)
 }
 
-/// Returns the path to write the attachment `name` to. Like `apply`, it prefers an existing `from` file to `root/name`.
+/// Returns the path to write the attachment `name` to. `file.from` is the path that the spec gives as the attachment's
+/// source. If that file exists, it is chosen, because `apply` would read it. Otherwise the path is `root/name`.
 ///
-/// The `from` path comes from the fleet, so it is not chosen if it leads out of `root` or to a hidden file.
+/// `file.from` is received from the fleet, so it is never chosen if it leads out of `root` or to a hidden file.
 fn attachment_path(root: &Path, name: &str, file: &v1::SpecFileInfo) -> PathBuf {
     let is_safe = |component| match component {
         Component::Normal(name) => !name.as_encoded_bytes().starts_with(b"."),
@@ -114,24 +122,26 @@ fn attachment_path(root: &Path, name: &str, file: &v1::SpecFileInfo) -> PathBuf 
 
 /// Adds `parts` to `contents`, and returns the part files in `root` that must be removed. A part that already has a
 /// file stays in that file.
-fn place_parts(
+fn assign_part_files(
     root: &Path,
     parts: &[v1::PartInfo],
     contents: &mut Contents,
 ) -> Result<Vec<PathBuf>, Failure> {
-    let mut paths = BTreeMap::new();
+    let mut path_by_part = BTreeMap::new();
     for part in parts {
         let id: PartId = part.name.parse().map_err(Failure::invalid)?;
-        paths.insert(part.name.clone(), directory::default_part_path(root, &id));
+        path_by_part.insert(part.name.clone(), directory::default_part_path(root, &id));
     }
-    let default_paths: BTreeSet<_> = paths.values().cloned().collect();
+    let default_paths: BTreeSet<_> = path_by_part.values().cloned().collect();
+
+    // If an existing file defines one of the parts, use its path instead of the default path.
     let mut existing_paths = Vec::new();
     for path in directory::part_paths(root)? {
         match PartFile::read(&path) {
             // A file at a part's default path is overwritten or removed, whatever it holds.
             _ if default_paths.contains(&path) => {}
             Ok(file) => {
-                if let Some(target) = paths.get_mut(file.loaded.id().as_str()) {
+                if let Some(target) = path_by_part.get_mut(file.loaded.id().as_str()) {
                     target.clone_from(&path);
                 }
             }
@@ -142,8 +152,10 @@ fn place_parts(
         }
         existing_paths.push(path);
     }
+
     let texts = parts.iter().map(|part| (&part.name, part.text.clone()));
-    contents.extend(texts.filter_map(|(name, text)| Some((paths.remove(name)?, text))));
+    contents.extend(texts.filter_map(|(name, text)| Some((path_by_part.remove(name)?, text))));
+    // An existing part file is stale if nothing is written to it.
     existing_paths.retain(|path| !contents.contains_key(path));
     Ok(existing_paths)
 }

@@ -1,4 +1,7 @@
 //! `hafleet apply --explain` and `hafleet spec explain`: shows the duration of each step of a change on each node.
+//!
+//! A trace consists of `parts`, which are unrelated to teams' parts. Each has the steps of one node in one phase:
+//! writing the revision, or applying it to HAProxy.
 
 use std::time::Duration;
 
@@ -37,11 +40,14 @@ fn format_trace(trace: &v1::GetTraceResponse) -> String {
         .map(|step| step_start(step) + step_duration(step))
         .max();
     let total = end.unwrap_or_default().saturating_sub(start);
+
     let available_width = print::terminal_width()
         .map(|columns| u64::from(columns.saturating_sub(TEXT_COLUMNS_WIDTH)));
     let bar_width = available_width
         .unwrap_or(MAX_BAR_WIDTH)
         .clamp(MIN_BAR_WIDTH, MAX_BAR_WIDTH);
+
+    // Add one row per step. Only the first row of each part names the node and the phase.
     let mut rows = Vec::new();
     for part in &trace.parts {
         let phase = match part.work() {
@@ -66,6 +72,7 @@ fn format_trace(trace: &v1::GetTraceResponse) -> String {
             ]);
         }
     }
+
     if rows.is_empty() {
         return format!(
             "no trace of revision {}: agents keep traces only for their last 100 revisions, and lose them on restart",

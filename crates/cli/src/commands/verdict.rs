@@ -1,7 +1,8 @@
-//! Waits for the verdict of the traffic analysis of a change, and turns the verdict into an exit status.
+//! Waits for the *verdict* on a change, and turns it into an exit status. The verdict is the result of analysing the
+//! traffic after the change: passed, failed or inconclusive.
 //!
 //! *Legacy* agents (release 0.3.0) produce no verdict. They only report *unanswered* requests, to which no server
-//! responded. These reports are checked too. A *proxy* is a frontend or a backend.
+//! responded, and such a report can also fail the change. A *proxy* is a frontend or a backend.
 
 use std::time::Duration;
 
@@ -82,8 +83,9 @@ pub(super) async fn wait(
             Err(_) => Some(v1::TrafficAnalysis::default()),
         };
         match analysis {
+            // There is no verdict yet, so keep polling.
             Some(analysis) if analysis.verdict() == Verdict::Unspecified => {}
-            // A fleet with parts has no legacy agents.
+            // A failure is final. So is any verdict on a part, because a fleet with parts has no legacy agents.
             Some(analysis) if analysis.verdict() == Verdict::Failed || part.is_some() => {
                 return Ok(analysis);
             }
@@ -108,9 +110,13 @@ pub(super) async fn wait(
     }
 }
 
+/// The result of checking the reports of legacy agents.
 enum LegacyAnalysis {
+    /// The revision caused the critical problem with this description.
     Failed(String),
+    /// Some node has not analysed the revision yet, or the fleet's status is unavailable.
     Pending,
+    /// All nodes have analysed the revision, and found no failure.
     Done,
 }
 
@@ -124,6 +130,7 @@ async fn legacy_analysis(
     let Ok(status) = into_message(client.admin.get_status(request).await) else {
         return LegacyAnalysis::Pending;
     };
+
     // Witnesses run no HAProxy, and nodes with a local configuration do not run `revision`.
     let nodes = status.nodes.iter().filter(|node| {
         let is_live = node.liveness() == v1::node_status::Liveness::Live;
@@ -148,6 +155,7 @@ async fn legacy_analysis(
     {
         return LegacyAnalysis::Failed(problem.sentence.clone());
     }
+
     let has_analysed_revision = |answers: &v1::Answers| {
         (answers.watched_revision.parse::<Revision>()).is_ok_and(|watched| watched >= revision)
     };

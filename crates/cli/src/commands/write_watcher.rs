@@ -1,7 +1,7 @@
 //! Implements `--wait` for writes that reach all nodes at once, without a rollout.
 //!
-//! [`WriteWatcher::watch`] waits for the nodes to apply the write, then watches the health checks, and finally waits
-//! for the traffic analysis.
+//! [`WriteWatcher::watch`] waits for the nodes to apply the write, then watches the health checks for an *outage* (a
+//! backend without an available server), and finally waits for the *verdict* of the traffic analysis.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -109,12 +109,14 @@ impl WriteWatcher {
         if response.unchanged && !write.require_pass {
             return Ok(());
         }
+
         let mut changes = BackendChanges::default();
         if !response.unchanged {
             changes = fetch_backend_changes(client, &revision_info, &self.scope, write).await?;
             self.watch_health_checks(client, &changes, revision, deadline)
                 .await?;
         }
+
         let analysis = match waves::wait_for_guard(client, &revision_info, deadline).await? {
             Some(analysis) => analysis,
             None if write.rollback_on_failure || write.require_pass => {
@@ -122,7 +124,9 @@ impl WriteWatcher {
             }
             None => return Ok(()),
         };
-        // A stalled agent reports an outage only after the watch has ended, and without traffic the analysis misses it.
+
+        // A stalled agent may report an outage only after `watch_health_checks` has returned. If there is no traffic,
+        // the analysis misses that outage too and is inconclusive, so check for outages once more.
         if analysis.verdict() == Verdict::Inconclusive && !changes.watch_time.is_zero() {
             let request = client.request(v1::GetStatusRequest {});
             let status = into_message(client.admin.get_status(request).await)?;
@@ -197,14 +201,16 @@ impl WriteWatcher {
             let current_outage = self
                 .first_outage(client, &status, changes, revision)
                 .await?;
-            // Wait briefly for the other load balancers, which usually report the same outage soon after the first.
-            // An added backend may be down until its first health checks pass, so it gets the whole watch time.
+            // After the first report of an outage, watch only for another `REPORT_DELAY`, in which the other load balancers
+            // usually report it too. An added backend is the exception: it may be down until its first health checks
+            // pass, so it gets the whole watch time.
             let existed_before = |problem: &v1::Problem| !changes.added.contains(&problem.subject);
             if current_outage.is_some_and(existed_before) && outage.is_none() {
                 watch_end = Instant::now() + REPORT_DELAY;
             }
             outage = current_outage.cloned();
         }
+
         let Some(outage) = outage else {
             if Instant::now() < watch_end {
                 let message = format!(

@@ -1,7 +1,8 @@
 //! The demo's simulated clients, which give `tail`, `top` and the dashboard something to show.
 //!
 //! All requests come from one loopback address, which the default spec trusts as a proxy. `X-Forwarded-For` gives each
-//! client its own address from the documentation ranges, which can be blocked, unlike a loopback address.
+//! client its own address from the ranges reserved for documentation. Users can block such an address, but not a
+//! loopback address. One *noisy* client floods the login page, and the *ordinary* clients browse the site.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -40,7 +41,7 @@ pub(super) fn start(nodes: &[DemoNode]) -> JoinSet<()> {
         for (number, frontend) in targets.enumerate() {
             ticks.tick().await;
             in_flight.spawn(timeout(REQUEST_TIMEOUT, send(frontend, request(number))));
-            // Failures are expected, because users stop nodes and change the spec.
+            // Discard the results of finished requests. Failures are expected, because users stop nodes and change the spec.
             while in_flight.try_join_next().is_some() {}
         }
     });

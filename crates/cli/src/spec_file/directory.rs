@@ -1,4 +1,5 @@
-//! The layout of a spec directory: `spec.yaml`, the spec's files next to it, and one file per part below `parts`.
+//! The layout of a *spec directory*, which `hafleet spec get --into` writes and `hafleet apply` reads: `spec.yaml`, the
+//! spec's files next to it, and one file for each team's part below `parts`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -40,8 +41,8 @@ pub(crate) fn default_part_path(directory: &Path, id: &PartId) -> PathBuf {
 
 /// Returns the spec of `directory`, or `None` if it has none or holds a haproxy.cfg.
 ///
-/// A haproxy.cfg takes precedence, because `hafleet spec import` often leaves a spec next to one. A `.cfg` file does
-/// not count if it belongs to another program, or is one of the spec's own `files`.
+/// A haproxy.cfg takes precedence, because users often save the output of `hafleet spec import` next to the haproxy.cfg.
+/// A `.cfg` file does not count if it does not start with an HAProxy section, or is one of the spec's own `files`.
 pub(super) fn find_spec(directory: &Path) -> Result<Option<PathBuf>, Failure> {
     let Some(name) = SPEC_NAMES.iter().find(|name| exists(&directory.join(name))) else {
         return Ok(None);
@@ -85,10 +86,14 @@ pub(super) fn cfg_files(directory: &Path) -> Result<Vec<PathBuf>, Failure> {
 /// Returns the YAML and JSON files below the `parts` directory, if it exists. Follows symlinks.
 ///
 /// # Errors
-/// Fails on anything unreadable that may hold a part, such as a dangling symlink. Skipping it would remove that part
-/// from the fleet.
+/// Fails on anything unreadable that may hold a part, such as a dangling symlink. If such an entry were skipped,
+/// `apply --with-parts` would remove its part from the fleet.
 pub(crate) fn part_paths(directory: &Path) -> Result<Vec<PathBuf>, Failure> {
-    let mut pending = Vec::from_iter(Some(parts_path(directory)).filter(|path| exists(path)));
+    let parts_directory = parts_path(directory);
+    let mut pending = Vec::new();
+    if exists(&parts_directory) {
+        pending.push(parts_directory);
+    }
     let mut visited_directories = BTreeSet::new();
     let mut paths = Vec::new();
     while let Some(path) = pending.pop() {
@@ -99,6 +104,7 @@ pub(crate) fn part_paths(directory: &Path) -> Result<Vec<PathBuf>, Failure> {
         if target.is_dir() {
             // A symlink may lead back to a parent directory.
             if visited_directories.insert(target) {
+                // `pending` is a stack, so reverse the entries to visit them in sorted order.
                 pending.extend(visible_entries(&path)?.into_iter().rev());
             }
         } else if has_part_extension(&path) {

@@ -1,4 +1,4 @@
-//! Reads the files of parts.
+//! Reads and parses the local files of teams' parts: a single file, or all files in the `parts` directory beside a spec.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -53,11 +53,11 @@ pub(super) fn read_all(directory: &Path) -> Result<PartFiles, Failure> {
     for path in directory::part_paths(directory)? {
         match PartFile::read(&path) {
             Ok(file) => {
-                let (id, name) = (file.loaded.id().clone(), file.name.clone());
-                let other = files.insert(id.clone(), file);
-                errors.extend(other.map(|PartFile { name: other, .. }| {
-                    format!("{name}: part {id} is also defined in {other}; rename one of the parts, or remove one file")
-                }));
+                let id = file.loaded.id().clone();
+                let name = file.name.clone();
+                if let Some(PartFile { name: other, .. }) = files.insert(id.clone(), file) {
+                    errors.push(format!("{name}: part {id} is also defined in {other}; rename one of the parts, or remove one file"));
+                }
             }
             Err(failure) => errors.push(failure.to_string()),
         }

@@ -31,6 +31,7 @@ pub(super) fn read_all(
             continue;
         };
         let source = from.as_ref().map(|from| (from, directory.join(from)));
+        // Without a digest, a missing `from` file is an error, which is reported below.
         let source = source.filter(|(_, path)| sha256.is_none() || path.exists());
         let Some((from, path)) = source else {
             if let Some(content) = read_exported(&directory.join(name), *sha256) {
@@ -38,6 +39,7 @@ pub(super) fn read_all(
             }
             continue;
         };
+
         let invalid =
             |problem: &str| Failure::invalid(format_args!("files.{name}: {from}: {problem}"));
         // The placeholder file name "spec" makes `parent_directory` show an empty `directory` as ".".
@@ -53,6 +55,7 @@ pub(super) fn read_all(
         if !metadata.is_file() {
             return Err(invalid("not a regular file; copy its content to one"));
         }
+
         let content = read(&path)
             .map_err(|failure| Failure::new(failure.exit, format!("files.{name}: {failure}")))?;
         total_bytes += content.len();
@@ -154,7 +157,8 @@ mod tests {
             );
             assert!(error.contains("files.a.map"), "{error}");
         }
-        // The SHA-256 of an empty file.
+
+        // An entry with a digest does not need its `from` file. This digest is the SHA-256 of an empty file.
         let digest = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
         let read_with_digest = || {
             read_entry(
@@ -167,6 +171,8 @@ mod tests {
             Ok(HashMap::new()),
             "the fleet may have the content"
         );
+
+        // The file that is named after the entry is used instead, but only if it has that digest.
         let saved = directory.path().join("a.map");
         fs::write(&saved, "content with another digest").unwrap();
         assert_eq!(read_with_digest(), Ok(HashMap::new()));

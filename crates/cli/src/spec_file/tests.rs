@@ -64,6 +64,8 @@ fn syntax_errors_quote_the_source() {
         message.ends_with("     3  - binds: [{port: 80}\n     4    name: a"),
         "{message}"
     );
+
+    // Other errors do not quote the source.
     let message = file.format_diagnostic(&Diagnostic::new("global", "invalid value"));
     assert!(!message.contains('\n'), "{message}");
 }
@@ -91,12 +93,17 @@ fn haproxy_cfg_takes_precedence_unless_it_is_one_of_the_specs_files() {
 #[test]
 fn ambiguous_or_incomplete_directories_are_rejected() {
     let (dir, _) = write_files(&[("spec.yml", "version: 1\n")]);
-    let read = || SpecFile::read_with(&[dir.path().to_owned()], true);
+    let with_parts = true;
+    let read = || SpecFile::read_with(&[dir.path().to_owned()], with_parts);
     assert!(read().is_ok());
+
+    // A dangling symlink may stand for a part.
     fs::create_dir(dir.path().join("parts")).unwrap();
     std::os::unix::fs::symlink("../missing", dir.path().join("parts/shop")).unwrap();
     let error = read().unwrap_err().to_string();
     assert!(error.contains("parts/shop: "), "{error}");
+
+    // The directory has both spec.yaml and spec.yml.
     fs::write(dir.path().join("spec.yaml"), "version: 1\n").unwrap();
     let error = read().unwrap_err().to_string();
     assert!(error.contains("spec.yml exist"), "{error}");

@@ -1,5 +1,5 @@
-//! Configures the agent for an adopted HAProxy: the `[haproxy]` section of `agent.toml`, and the privileges of the
-//! agent's unit.
+//! Configures the agent for the existing HAProxy that `hafleet adopt` takes over: the `[haproxy]` section of
+//! `agent.toml`, and the privileges of the agent's systemd unit.
 
 use std::io::Write as _;
 use std::path::Path;

@@ -1,7 +1,18 @@
-//! Merges the nodes' similar haproxy.cfg files into one Jinja template, with a conditional on the node ID for each
-//! difference. *Settling* a difference replaces its conditional with one node's text.
+//! Merges the nodes' similar haproxy.cfg files into one Jinja template, for `hafleet adopt --merge`.
 //!
-//! All texts are compared with the most common one, the *base text*. Whitespace is ignored, as it is by HAProxy.
+//! All texts are compared with the most common one, the *base text*. Whitespace is ignored, as it is by HAProxy. Each
+//! range of lines on which the nodes disagree is a *difference*, and becomes a conditional on the node ID:
+//!
+//! ```text
+//! defaults
+//! {% if node.id == "lb2" %}
+//!   timeout server 30s
+//! {% else %}
+//!   timeout server 50s
+//! {% endif %}
+//! ```
+//!
+//! *Settling* a difference (`hafleet adopt --settle`) replaces its conditional with one node's text.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -37,13 +48,16 @@ impl MergedTemplate {
     /// Merges `texts`, which is keyed by node ID, by diffing each text against the most common one.
     pub(super) fn merge(texts: &BTreeMap<String, String>) -> Self {
         let base = most_common(texts.values());
-        let (base_lines, normalized_base) = (split_lines(&base), normalized_lines(&base));
+        let base_lines = split_lines(&base);
+        let normalized_base = normalized_lines(&base);
         // Keyed by the whole text, so that nodes with the same text share a diff.
         let diffs: BTreeMap<&str, LineDiff<'_>> = texts
             .values()
             .map(|text| (text.as_str(), LineDiff::new(text, &normalized_base)))
             .filter(|(_, diff)| !diff.changes.is_empty())
             .collect();
+
+        // Walk through the base text, alternating between the lines that all nodes share and a difference.
         let mut segments = Vec::new();
         let mut copied_until = 0;
         for range in changed_ranges(diffs.values()) {
@@ -68,6 +82,7 @@ impl MergedTemplate {
         let mut in_conditional = false;
         for line in template.split_inclusive('\n') {
             let tag = line.trim();
+            // An `if` on the node ID opens a difference.
             if !in_conditional
                 && let Some(nodes) = tag.strip_prefix("{% if ").and_then(parse_condition)
             {
@@ -79,6 +94,8 @@ impl MergedTemplate {
                 }]));
                 continue;
             }
+
+            // Any other line outside a difference is common text.
             let open_conditional = segments.last_mut().filter(|_| in_conditional);
             let Some(Segment::Difference(variants)) = open_conditional else {
                 match segments.last_mut() {
@@ -87,6 +104,8 @@ impl MergedTemplate {
                 }
                 continue;
             };
+
+            // Inside a difference, a line starts the next variant, ends the difference or extends the current variant.
             let elif_nodes = tag.strip_prefix("{% elif ").and_then(parse_condition);
             if elif_nodes.is_some() || tag == "{% else %}" {
                 let text = String::new();
@@ -133,6 +152,7 @@ impl MergedTemplate {
                 let nodes = variant.nodes.as_ref();
                 nodes.is_some_and(|nodes| nodes.iter().any(|id| id == node))
             };
+            // A node that no condition names uses the `else` branch.
             let chosen = variants.iter().find(has_node);
             let chosen = chosen.or_else(|| variants.iter().find(|variant| variant.nodes.is_none()));
             *segment = Segment::Common(
@@ -174,7 +194,8 @@ impl MergedTemplate {
 
     /// Formats each difference with its number, section and variants. `all_nodes` is used to name the `else` nodes.
     pub(super) fn describe_differences(&self, all_nodes: &BTreeSet<String>) -> Vec<String> {
-        let (mut descriptions, mut section) = (Vec::new(), "start of file".to_owned());
+        let mut descriptions = Vec::new();
+        let mut section = "start of file".to_owned();
         for segment in &self.0 {
             let variants = match segment {
                 Segment::Common(text) => {
@@ -290,7 +311,10 @@ impl<'t> LineDiff<'t> {
 /// Splits `text` into lines. Blank lines are attached to the preceding line, so that the diff ignores them. Blank lines
 /// at the start of the text are attached to the first line.
 fn split_lines(text: &str) -> Vec<&str> {
-    let (mut lines, mut start, mut end, mut has_content) = (Vec::new(), 0, 0, false);
+    let mut lines = Vec::new();
+    // The byte range of the line that is being collected, including its blank lines.
+    let (mut start, mut end) = (0, 0);
+    let mut has_content = false;
     for line in text.split_inclusive('\n') {
         let is_empty = line.trim().is_empty();
         if !is_empty && has_content {

@@ -1,7 +1,8 @@
-//! Detects when a spec discards what `hafleet adopt --merge` preserved: the differences between nodes, and the sections
-//! that a haproxy.cfg cannot express. The typical cause is a spec that was imported from one node's original file.
+//! Warns if a new spec discards configuration that `hafleet adopt --merge` preserved.
 //!
-//! A *difference* is a conditional in the merged template, with one [`Variant`] for each group of nodes.
+//! That command merges the nodes' haproxy.cfg files into one template. Wherever the files disagree, the template has a
+//! *difference*: a conditional with one [`Variant`] for each group of nodes. A spec that a user later imports from one
+//! node's original file lacks these differences, and also the spec sections that a haproxy.cfg cannot express.
 
 use std::collections::BTreeSet;
 
@@ -33,7 +34,8 @@ pub(crate) fn warnings(current: &Spec, proposed: &Spec) -> Vec<String> {
 /// Quotes the differences that `after` lacks. A difference whose lines were only edited is not reported.
 fn discarded_differences(before: &MergedTemplate, after: &MergedTemplate) -> Option<String> {
     let is_discarded = |difference: &Vec<Variant>| {
-        // An edited difference has another text, but still groups the nodes in the same way.
+        // An edited difference has another text, but still groups the nodes in the same way. A difference was
+        // therefore removed only if `after` has fewer differences with that grouping.
         let count_with_same_nodes = |template: &MergedTemplate| {
             let others = template.differences();
             others
@@ -44,12 +46,14 @@ fn discarded_differences(before: &MergedTemplate, after: &MergedTemplate) -> Opt
         let is_kept_verbatim = after.differences().any(|other| other == difference);
         group_lost_a_difference && !is_kept_verbatim && affects_haproxy(difference)
     };
+
     // The fleet's nodes are unknown here, so each `else` branch is labelled "other nodes".
     let all_nodes = BTreeSet::new();
     let descriptions = before.describe_differences(&all_nodes);
     let discarded: String = (before.differences().zip(descriptions))
         .filter_map(|(difference, description)| is_discarded(difference).then_some(description))
         .collect();
+
     let lines = discarded.lines().filter(|line| !line.is_empty());
     let mut lines: Vec<_> = lines.map(str::to_owned).collect();
     if lines.len() > MAX_QUOTED_LINES {
@@ -74,8 +78,10 @@ fn has_same_nodes(first: &[Variant], second: &[Variant]) -> bool {
 /// Returns whether the variants differ in more than comments. A missing `else` branch is an empty variant.
 fn affects_haproxy(variants: &[Variant]) -> bool {
     let has_else = variants.iter().any(|variant| variant.nodes.is_none());
+    let implicit_else = (!has_else).then_some("");
     let texts = variants.iter().map(|variant| variant.text.as_str());
-    let distinct: BTreeSet<Vec<_>> = (texts.chain((!has_else).then_some("")))
+    let distinct: BTreeSet<Vec<_>> = texts
+        .chain(implicit_else)
         .map(|text| text.lines().flat_map(plain_words).collect())
         .collect();
     distinct.len() > 1
@@ -137,7 +143,8 @@ fn digest(file: &SpecFile) -> Option<Digest> {
     inline.or(file.attachment_digest())
 }
 
-/// Returns the [preserved sections](Spec::preserved_sections) that `spec` has, except `files`.
+/// Returns the names of the sections of `spec` that a haproxy.cfg cannot express ([`Spec::preserved_sections`]),
+/// except `files`.
 fn section_names(spec: &Spec) -> BTreeSet<&'static str> {
     let sections = [
         ("addresses", !spec.addresses.is_empty()),

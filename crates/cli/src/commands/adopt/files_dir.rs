@@ -1,5 +1,5 @@
-//! Chooses the directory for the maps and certificates that hafleet writes, if HAProxy cannot read the agent's data
-//! directory.
+//! Chooses the directory for the maps and certificates that hafleet writes. The default is the agent's data directory,
+//! but an existing HAProxy that `hafleet adopt` takes over may be unable to read it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -37,6 +37,8 @@ impl FilesDir {
                 owner,
             };
         };
+
+        // HAProxy runs in a container, so the files go into its configuration directory, which the host must share.
         let directory = container.directory.display();
         let Some(host_dir) = &container.mounted_from else {
             blockers.push(format!(
@@ -46,6 +48,8 @@ impl FilesDir {
             ));
             return Self::default();
         };
+
+        // The agent uses the container's paths on the host too, so they must lead to the mounted directory there.
         let same_path_on_host = fs::canonicalize(&container.directory);
         let link = match same_path_on_host {
             Ok(existing)
@@ -62,6 +66,7 @@ impl FilesDir {
                 ));
                 None
             }
+            // The host does not have that path, so a symlink can provide it.
             Err(_) => Some((container.directory.clone(), host_dir.clone())),
         };
         Self {

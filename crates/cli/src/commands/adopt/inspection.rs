@@ -71,6 +71,8 @@ impl Inspection {
         if starts_as_root(&instance, &process_mode) {
             instance.user = ROOT_UID;
         }
+
+        // Read the configuration.
         let mut files: Vec<_> = instance
             .files
             .iter()
@@ -103,6 +105,8 @@ impl Inspection {
             ));
             *first = link_target;
         }
+
+        // A reload starts the installed binary, which may differ from the running one.
         let socket = instance.responsive_socket(&original).await;
         let Binaries {
             running,
@@ -127,6 +131,7 @@ impl Inspection {
             .ok()
             .map(|default_binary| default_binary.path);
         let (text, added) = add_reload_directives(&original, installed.has_idle_close);
+
         // Run the preflight checks, which add to `blockers` and `remarks`.
         check_unloaded_changes(&instance, &files, &process_mode, &mut blockers);
         check_directives(&original, &joined_config, &mut blockers, &mut remarks);
@@ -134,6 +139,7 @@ impl Inspection {
         check_other_writers(&instance, &files, &mut blockers, &mut remarks);
         check_socket_dir(&instance, &mut blockers);
         let files_dir = FilesDir::choose(&instance, &mut blockers);
+
         // Read the state that was set at runtime, and tell the user which of it survives the adoption.
         let servers = match &socket {
             Some(socket) => ServerStates::from_socket(socket).await,
@@ -143,6 +149,7 @@ impl Inspection {
             remarks.extend(changed_map_warnings(socket).await);
         }
         remarks.extend(server_state_notes(servers.as_ref(), &instance, &original));
+
         Ok(Self {
             name: display_name(&instance),
             version: running.to_string(),
@@ -232,8 +239,9 @@ impl Inspection {
         let Ok(line) = number.parse::<usize>() else {
             return message.to_owned();
         };
-        // Count the inserted lines up to `line`. If `line` is itself an inserted line, the `min` counts only part of
-        // its group, so that the result is the original line before that group.
+        // Subtract the number of lines that were inserted up to `line`. Each entry of `added` is a group of
+        // consecutive lines. If `line` is inside a group, the `min` counts that group only up to `line`, so that the
+        // result is the original line before the group.
         let mut inserted = 0;
         for (after_line, lines) in &self.added {
             let line_before_group = after_line + inserted;

@@ -93,6 +93,8 @@ pub(super) async fn merge(
     let template = MergedTemplate::merge(&texts);
     let (current, current_revision) = current_spec(&mut client).await?;
     let file_names: Vec<_> = files.keys().cloned().collect();
+
+    // Show the differences between the nodes, and prompt if there are warnings.
     if printer.is_human_readable() {
         print::line(&format_comparison(&template, &nodes))?;
         if !file_names.is_empty() {
@@ -106,6 +108,7 @@ pub(super) async fn merge(
             "This replaces the fleet's current spec, revision {revision}."
         ));
     }
+    // A witness only counts toward the quorum, and runs no HAProxy.
     let unadopted_nodes = status
         .nodes
         .iter()
@@ -117,6 +120,8 @@ pub(super) async fn merge(
         )
     }));
     confirm_warnings(&warnings, skip_prompt, printer)?;
+
+    // Apply the spec. Comparing each node's last reload before and after shows which nodes had to reload.
     let reloads_before = last_reloads(&mut client, &nodes).await?;
     let revision = apply_merged(
         &mut client,
@@ -139,6 +144,7 @@ pub(super) async fn merge(
     let reloaded = nodes
         .iter()
         .filter(|node| reloads_before.get(*node) != reloads_after.get(*node));
+
     let report = MergeReport {
         revision,
         difference_count: template.difference_count(),
@@ -165,6 +171,7 @@ pub(super) async fn settle(
             )));
         }
     }
+
     let mut client = Client::connect(target).await?;
     let nodes: BTreeSet<_> = fleet_status(&mut client)
         .await?
@@ -194,6 +201,7 @@ pub(super) async fn settle(
             )));
         }
     }
+
     let arguments: Vec<_> = settlements
         .iter()
         .rev()
@@ -216,6 +224,7 @@ pub(super) async fn settle(
         &comment,
     )
     .await?;
+
     let report = MergeReport {
         revision,
         files: file_names,

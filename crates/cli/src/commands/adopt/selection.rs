@@ -1,4 +1,4 @@
-//! Selects the HAProxy to adopt, and formats its name and ports.
+//! Selects the running HAProxy that `hafleet adopt` takes over, and formats its name and ports.
 
 use hafleet_haproxy::instances::{HaproxyInstance, Supervisor};
 
@@ -17,16 +17,16 @@ pub(super) fn select(
             let unit = unit.strip_suffix(".service").unwrap_or(unit);
             matches!(&haproxy.supervisor, Supervisor::Unit(name) if name.strip_suffix(".service") == Some(unit))
         };
-        args.unit.as_ref().is_none_or(is_unit)
-            && args
-                .pid
-                .is_none_or(|pid| [haproxy.process.pid, haproxy.worker.pid].contains(&pid))
+        let is_pid = |pid: u32| [haproxy.process.pid, haproxy.worker.pid].contains(&pid);
+        args.unit.as_ref().is_none_or(is_unit) && args.pid.is_none_or(is_pid)
     };
     let (managed, unmanaged): (Vec<_>, Vec<_>) = running
         .into_iter()
         .partition(|haproxy| haproxy.supervisor == Supervisor::Agent);
     let mut candidates: Vec<_> = unmanaged.into_iter().filter(matches_args).collect();
-    // A container's binary is never executed on the host, so it need not be trusted.
+
+    // This command runs the binary as root, so `executable` rejects a binary that other users can modify. A
+    // container's binary is never executed on the host, so it need not be trusted.
     candidates.retain(|haproxy| match haproxy.executable() {
         Err(error) if haproxy.container.is_none() => {
             remarks.push(format!(
@@ -41,6 +41,7 @@ pub(super) fn select(
     if candidates.is_empty() && !remarks.is_empty() {
         return Err(Failure::new(Exit::Refused, remarks.join("\n")));
     }
+
     match candidates.pop() {
         Some(haproxy) if candidates.is_empty() => Ok(haproxy),
         Some(last) => {

@@ -1,4 +1,5 @@
-//! Reads server states from a running HAProxy, through a runtime socket or a stats page.
+//! Reads server states from a running HAProxy, through a runtime socket or a stats page. `hafleet adopt` reloads
+//! HAProxy when it takes over, and uses these states to preserve drains and to verify the result.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -64,7 +65,7 @@ impl ServerStates {
             .rows()
             .filter(|row| row.kind() == RowKind::Server);
         let states = servers.map(|row| {
-            // Strip the transient check counter from a status such as `UP 1/3`.
+            // Strip the transient check counter from a status such as `UP 1/3`, but keep `MAINT (via x/y)` whole.
             let status = row.status();
             let state = match status.split_once(' ') {
                 Some((state, rest)) if rest.contains('/') && !rest.starts_with('(') => state,

@@ -56,6 +56,7 @@ pub(super) async fn run(
             "the hafleet agent is running; stop and disable it first",
         ));
     }
+
     // The adoption concatenated all configuration files into the first one, which the agent manages. `record.text` is
     // that file's content at the time of the adoption.
     let Some((managed_file, backup)) = record.files.first() else {
@@ -64,6 +65,7 @@ pub(super) async fn run(
     let current_config = std::fs::read_to_string(managed_file)
         .with_context(|| managed_file.display().to_string())?;
     let lost_lines = added_since_adoption(&record.text, &current_config);
+
     // Read the drain and maintenance states now, because the reload loses them.
     let haproxy = HaproxyInstance::find()
         .into_iter()
@@ -78,6 +80,8 @@ pub(super) async fn run(
     let original_lacks_socket = haproxy
         .as_ref()
         .is_some_and(|haproxy| !haproxy.has_runtime_socket(&original_config));
+
+    // Show the consequences, and prompt for confirmation.
     if printer.is_human_readable() {
         print::line(&format_plan(&record, &lost_lines))?;
         if original_lacks_socket && !out_of_service.is_empty() {
@@ -98,6 +102,7 @@ pub(super) async fn run(
     if !args.yes {
         prompt::confirm("Revert the adoption now?")?;
     }
+
     // Stop the agent, and reload HAProxy with its original files.
     if systemd::is_booted() && systemd::unit_exists(systemd::AGENT_UNIT) {
         systemd::systemctl(&["disable", "--now", systemd::AGENT_UNIT])?;
@@ -109,7 +114,8 @@ pub(super) async fn run(
             Ok(reloaded) => ports_clause = format_ports(&reloaded),
             Err(failure) => {
                 // HAProxy still runs the adopted configuration, so put that configuration and the agent back.
-                // `join_files` does nothing for a single file, so the managed file is also written directly.
+                // `join_files` concatenates the files again, but does nothing if there is only one, so the managed
+                // file is also written directly. `agent_config::write` works for any file, and keeps its permissions.
                 record.join_files(&current_config)?;
                 agent_config::write(managed_file, &current_config)?;
                 if systemd::is_booted() && systemd::unit_exists(systemd::AGENT_UNIT) {
@@ -122,6 +128,7 @@ pub(super) async fn run(
             restore_server_states(&original_config, &haproxy, out_of_service).await;
         }
     }
+
     revert_agent_setup(&record, config).await?;
     AdoptionRecord::remove(&config.data_dir)?;
     let report = UndoReport {

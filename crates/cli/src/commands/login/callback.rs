@@ -1,4 +1,5 @@
-//! The loopback listener to which the provider redirects the browser (RFC 8252, section 7.3).
+//! Receives the result of the browser flow of `hafleet login`. After the user signs in, the OpenID Connect provider
+//! redirects the browser to this loopback listener, with an authorization code in the URL (RFC 8252, section 7.3).
 
 use std::collections::HashMap;
 use std::io;
@@ -45,21 +46,30 @@ impl Callback {
             let remedy = "stop the program that uses the port, such as another `hafleet login`, or pass --device";
             Failure::new(Exit::Failed, format_args!("cannot listen on {url}: {error}; {remedy}"))
         })?;
-        // Providers compare the text of the URI, and parsing may have added a slash.
+        // Providers compare the URI as text, and parsing may have added a slash. Keep the original text, unless the bound
+        // port must be inserted.
         let url = match url.port() {
             Some(_) => RedirectUrl::new(redirect_uri.to_owned()).map_err(Failure::invalid)?,
             None => {
-                // Only URLs without a host cannot have a port.
+                // `set_port` fails only for a URL without a host, and this URL has a host.
                 let _ = url.set_port(Some(port));
                 RedirectUrl::from_url(url)
             }
         };
-        let (state, stop) = (CsrfToken::new_random(), CancellationToken::new());
+
+        let state = CsrfToken::new_random();
+        let stop = CancellationToken::new();
         let (sender, redirects) = mpsc::channel(1);
         let router = router(state.secret().clone(), sender);
         for listener in listeners {
-            let connections =
-                HttpIncoming::listen(listener, None, ConnectionLimits::default(), None);
+            let tls_credentials = None;
+            let uid_lookup = None;
+            let connections = HttpIncoming::listen(
+                listener,
+                tls_credentials,
+                ConnectionLimits::default(),
+                uid_lookup,
+            );
             let connections = connections.map_err(Failure::invalid)?;
             tokio::spawn(hafleet_api::http::serve(
                 connections,

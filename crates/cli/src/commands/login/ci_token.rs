@@ -1,4 +1,5 @@
-//! Obtains the ID token of a CI job from a variable, a file or GitHub Actions.
+//! Obtains the OpenID Connect ID token with which a CI job runs `hafleet login`: from an environment variable, a file
+//! or GitHub Actions.
 
 use std::path::Path;
 use std::time::Duration;
@@ -42,7 +43,7 @@ pub(super) fn from_variable(name: &str) -> Result<Confidential, Failure> {
 }
 
 pub(super) fn from_file(file: &Path) -> Result<Confidential, Failure> {
-    // The agent rejects a token that exceeds the real limit.
+    // Read more than `MAX_TOKEN_BYTES`, and leave it to the agent to reject a token that exceeds that limit.
     let text = Confidential::new(read_text_limited(file, MAX_TOKEN_BYTES * 3 / 2)?);
     match text.expose().trim() {
         "" => Err(Failure::invalid(format_args!(
@@ -70,6 +71,7 @@ pub(super) async fn from_github_actions(
             "provider {name} needs the ID token of a CI job, but there is none; {remedy}"
         )));
     };
+
     let mut url = Url::parse(&url)
         .map_err(|error| Failure::invalid(format_args!("{REQUEST_URL_VAR}: {error}")))?;
     url.query_pairs_mut().append_pair("audience", audience);
@@ -77,6 +79,7 @@ pub(super) async fn from_github_actions(
     let request = request.body(Bytes::new());
     let request =
         request.map_err(|error| Failure::invalid(format_args!("{REQUEST_TOKEN_VAR}: {error}")))?;
+
     let client = https_client(provider)?;
     let mut backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(8));
     for _ in 0..MAX_RETRIES {
@@ -111,7 +114,7 @@ async fn request_token(
     let response = response.map_err(|error| failure(Exit::Unreachable, error.to_string()))?;
     let status = response.status();
     if status.is_success() {
-        // The parser's error could quote the token.
+        // Discard the parser's error, because it could quote the token.
         let parsed = serde_json::from_slice::<TokenResponse>(response.body());
         let parsed = parsed.map_err(|_| failure(Exit::Failed, "malformed response".to_owned()))?;
         return Ok(Confidential::new(parsed.value));

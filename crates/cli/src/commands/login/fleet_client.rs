@@ -1,4 +1,7 @@
-//! Calls the `SignIn` service of the first node that can handle the request.
+//! The fleet client of `hafleet login`, which calls the `SignIn` service of the first node that can handle the request.
+//!
+//! A node has two ports. The user has no client certificate yet, so sign-ins go to the *join port*. Later commands use
+//! the agent's main port. After a sign-in, this module also selects which addresses to save for both ports.
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
@@ -25,7 +28,7 @@ const MAX_SAVED_NODES: usize = 5;
 const NOT_ENABLED_HINT: &str = "A node accepts sign-ins only if the fleet's spec has a `sign_in` section, on port 7441 by default.";
 
 pub(super) struct FleetClient {
-    /// The join port addresses, starting with the one that responded last. Never empty.
+    /// The join port addresses, starting with the address that most recently responded. Never empty.
     addresses: Vec<String>,
     trust: SignInTrust,
     timeout: Duration,
@@ -80,19 +83,21 @@ impl FleetClient {
         self.call(request, call).await
     }
 
-    /// Sends `message` to each node in turn, until one accepts or rejects it. Every call opens a new connection, because
-    /// agents close connections sooner than a user can sign in.
+    /// Sends `message` to each node in turn, until a node accepts or rejects it. Every call opens a new connection,
+    /// because the agent would close a connection while the user is still signing in with the provider.
     async fn call<T: Clone, R>(
         &mut self,
         message: T,
         call: impl AsyncFn(SignInClient<Channel>, Request<T>) -> Result<Response<R>, Status>,
     ) -> Result<R, Failure> {
-        let (mut failures, mut is_disabled) = (Vec::new(), false);
+        let mut failures = Vec::new();
+        let mut may_be_disabled = false;
         for (index, address) in self.addresses.iter().enumerate() {
             let channel = match sign_in_channel(&self.trust, address).await {
                 Ok(channel) => channel,
                 Err(error) => {
-                    is_disabled |= error.is_refused();
+                    // A node refuses connections to its join port if it does not listen there, so sign-in may be disabled.
+                    may_be_disabled |= error.is_refused();
                     failures.push(connection_failure(&[error]));
                     continue;
                 }
@@ -101,6 +106,7 @@ impl FleetClient {
             request.set_timeout(self.timeout);
             let status = match call(sign_in_client(channel), request).await {
                 Ok(response) => {
+                    // Try this node first in the next call.
                     self.addresses.rotate_left(index);
                     return Ok(response.into_inner());
                 }
@@ -115,13 +121,15 @@ impl FleetClient {
                 Code::Unimplemented => (Exit::Refused, "single sign-on is not enabled"),
                 _ => (Failure::from(&status).exit, status.message()),
             };
-            is_disabled |= status.code() == Code::Unimplemented;
+            may_be_disabled |= status.code() == Code::Unimplemented;
             failures.push(Failure::new(exit, format_args!("{address}: {reason}")));
         }
+
+        // All nodes failed. Prefer any exit status that is more specific than "unreachable".
         let mut exits = failures.iter().map(|failure| failure.exit);
         let exit = exits.find(|exit| *exit != Exit::Unreachable);
         let mut lines: Vec<_> = failures.iter().map(ToString::to_string).collect();
-        lines.extend(is_disabled.then(|| NOT_ENABLED_HINT.to_owned()));
+        lines.extend(may_be_disabled.then(|| NOT_ENABLED_HINT.to_owned()));
         Err(Failure::new(
             exit.unwrap_or(Exit::Unreachable),
             lines.join("\n"),
@@ -134,7 +142,7 @@ impl FleetClient {
         unique(self.preferred_addresses().cloned().chain(nodes))
     }
 
-    /// Returns the agent addresses for later commands.
+    /// Returns the addresses of the agents' main ports, for later commands.
     pub(super) fn endpoints(&self, response: &SignInResponse) -> Vec<String> {
         let preferred = with_port_of(response.agent_addresses.first(), self.preferred_addresses());
         unique(preferred.into_iter().chain(listed_nodes(response).cloned()))
@@ -153,12 +161,12 @@ fn listed_nodes(response: &SignInResponse) -> impl Iterator<Item = &String> {
     response.agent_addresses.iter().take(MAX_SAVED_NODES)
 }
 
-/// Returns `addresses` with their ports replaced by that of `model`.
+/// Returns `addresses` with their ports replaced by that of `port_source`.
 fn with_port_of<'a>(
-    model: Option<&String>,
+    port_source: Option<&String>,
     addresses: impl Iterator<Item = &'a String>,
 ) -> Vec<String> {
-    let port = model.and_then(|model| split_port(model).1);
+    let port = port_source.and_then(|port_source| split_port(port_source).1);
     addresses
         .filter_map(|address| Some(with_port(split_port(address).0, port?)))
         .collect()

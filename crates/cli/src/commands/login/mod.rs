@@ -38,10 +38,13 @@ pub(crate) async fn run(
     if !args.explain {
         session::ensure_replaceable(&directory)?;
     }
+
     let previous = LoginSettings::load(&directory);
     let mut fleet = FleetClient::new(args, target, &directory, &previous)?;
     let providers = fleet.list_providers().await?;
     let provider = select_provider(&providers, args, &previous.provider)?;
+
+    // The private key stays in `signing_request`. The agent receives only the certificate signing request (CSR).
     let signing_request = SigningRequest::generate().map_err(anyhow::Error::from)?;
     let token = obtain_token(provider, args, &signing_request).await?;
     let request = SignInRequest {
@@ -54,6 +57,7 @@ pub(crate) async fn run(
     if args.explain {
         return print_explanation(&response, printer);
     }
+
     let session = Session {
         settings: LoginSettings {
             sign_in_addresses: fleet.sign_in_addresses(&response),
@@ -68,8 +72,8 @@ pub(crate) async fn run(
     save_and_print(&session, &response, &directory, printer)
 }
 
-/// Returns the provider that `--provider` names. Otherwise selects among the providers for this kind of caller: the
-/// `previous` one, or the only one.
+/// Returns the provider that `--provider` names. Without that option, the candidates are either the providers for CI
+/// jobs or those for users, depending on the caller. Returns the candidate named `previous`, or else the only candidate.
 fn select_provider<'a>(
     providers: &'a [Provider],
     args: &LoginArgs,
@@ -77,7 +81,11 @@ fn select_provider<'a>(
 ) -> Result<&'a Provider, Failure> {
     let is_candidate = |provider: &&Provider| match &args.provider {
         Some(name) => provider.name == *name,
-        None => provider.client_id.is_empty() == args.is_ci_job(),
+        None => {
+            // Only a provider for users has an OAuth client.
+            let is_for_ci = provider.client_id.is_empty();
+            is_for_ci == args.is_ci_job()
+        }
     };
     let candidates: Vec<_> = providers.iter().filter(is_candidate).collect();
     if let Some(provider) = candidates.iter().find(|provider| provider.name == previous) {
@@ -85,7 +93,8 @@ fn select_provider<'a>(
     }
     let condition = match (candidates.as_slice(), providers, &args.provider) {
         ([provider], ..) => return Ok(provider),
-        // The fleet's only provider is for the other kind of caller. If that matters, the next step reports it.
+        // The fleet's only provider is for CI jobs and the caller is a user, or the reverse. Try it anyway, because
+        // `obtain_token` reports if the provider cannot be used.
         ([], [provider], None) => return Ok(provider),
         (.., Some(name)) => format!("the fleet has no sign-in provider {name:?}"),
         _ => "the fleet has several sign-in providers".to_owned(),
@@ -128,6 +137,7 @@ async fn obtain_token(
     if args.device {
         return oauth.device_flow().await;
     }
+    // The nonce binds the token to this signing request.
     let nonce = oidc::nonce(signing_request.csr());
     oauth.browser_flow(&nonce, !args.no_browser).await
 }
@@ -236,6 +246,7 @@ mod tests {
                 Err(failure) => failure.to_string(),
             }
         };
+        // The arguments are the fleet's providers, the command's options and the provider of the previous sign-in.
         assert_eq!(select(&providers, "--device", "gitlab"), "company");
         assert_eq!(select(&providers, "--token-env T", "gitlab"), "gitlab");
         assert_eq!(select(&providers, "--provider github", "gitlab"), "github");

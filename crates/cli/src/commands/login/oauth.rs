@@ -1,4 +1,5 @@
-//! Obtains a user's ID token with the authorization code flow and PKCE (RFC 7636), or the device flow (RFC 8628).
+//! Obtains a user's ID token from an OpenID Connect provider, for `hafleet login`. The *browser flow* is the
+//! authorization code flow with PKCE (RFC 7636). The *device flow* (RFC 8628) needs no browser on this machine.
 
 use std::time::Duration;
 
@@ -65,7 +66,8 @@ pub(super) struct OAuthProvider<'a> {
 
 impl<'a> OAuthProvider<'a> {
     pub(super) async fn discover(provider: &'a Provider) -> Result<Self, Failure> {
-        let (https, name) = (https_client(provider)?, &provider.name);
+        let https = https_client(provider)?;
+        let name = &provider.name;
         let _progress = Progress::start(format!("contacting {}", provider.issuer));
         let metadata = oidc::discover(&https, &provider.issuer).await;
         let metadata = metadata.map_err(|error| {
@@ -103,6 +105,8 @@ impl<'a> OAuthProvider<'a> {
             .add_extra_param("nonce", nonce)
             .set_pkce_challenge(challenge)
             .url();
+
+        // Send the user to the provider, and wait for the redirect with the authorization code.
         note(&format!(
             "To sign in, open this URL in a browser on this machine:\n{url}"
         ));
@@ -115,10 +119,13 @@ impl<'a> OAuthProvider<'a> {
         let _progress = Progress::start(WAITING_MESSAGE);
         let code = tokio::time::timeout(BROWSER_TIMEOUT, callback.receive_code()).await;
         let code = code.map_err(|_| {
-            let (minutes, url) = (BROWSER_TIMEOUT.as_secs() / 60, callback.url.as_str());
+            let minutes = BROWSER_TIMEOUT.as_secs() / 60;
+            let url = callback.url.as_str();
             let message = format!("the browser did not return to {url} within {minutes} minutes; run `hafleet login` again");
             Failure::new(Exit::Unreachable, message)
         })??;
+
+        // Exchange the code for the token.
         let send = |request| self.send(request);
         let request = client.exchange_code(code).set_pkce_verifier(verifier);
         let response = request.request_async(&send).await;
@@ -132,7 +139,8 @@ impl<'a> OAuthProvider<'a> {
         let client = self
             .client()?
             .set_device_authorization_url(DeviceAuthorizationUrl::from_url(endpoint));
-        // Keycloak requires PKCE in this flow too, if the client enforces it. Others must ignore unknown parameters.
+        // Keycloak requires PKCE in this flow too, if its client settings enforce PKCE. Sending the parameters is always
+        // safe, because other providers must ignore unknown parameters.
         let (challenge, verifier) = PkceCodeChallenge::new_random_sha256();
         let send = |request| self.send(request);
         let authorization = client
@@ -147,6 +155,8 @@ impl<'a> OAuthProvider<'a> {
         if authorization.interval() > MAX_POLL_INTERVAL {
             return Err(self.protocol_error("the polling interval is too long"));
         }
+
+        // Show the code to the user, and poll the provider until the user has entered it.
         print_device_instructions(&authorization);
         let _progress = Progress::start(WAITING_MESSAGE);
         let sleep = |interval: Duration| tokio::time::sleep(interval.max(MIN_POLL_INTERVAL));

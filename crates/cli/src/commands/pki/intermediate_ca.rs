@@ -1,7 +1,8 @@
 //! `hafleet pki intermediate`: creates or replaces an intermediate CA, with which agents issue certificates without the
 //! root CA's key. An intermediate CA is either shared by the whole fleet, or belongs to a single node.
 //!
-//! In the fleet's status, `issuer` is the serial number of the fleet's intermediate CA, or empty if it has none.
+//! The fleet's status has a field `issuer`: the serial number of the fleet's intermediate CA, or empty if it has none.
+//! The `authority` options locate the directory of the root CA.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -55,6 +56,7 @@ pub(super) async fn run(
     if let (Some(node), Some(out)) = (&node_args.node, &node_args.out) {
         return create_for_node(&args.authority, node, out, &node_args, printer);
     }
+
     let (root_ca, ca_dir) = args.authority.load()?;
     let fleet = root_ca.fleet().to_string();
     let output = match connect_with_leader(target).await {
@@ -94,6 +96,7 @@ pub(super) async fn run(
             }
         }
     };
+
     printer.print(&output, |output| match &output.directory {
         _ if output.unchanged => format!(
             "fleet {} already has an intermediate CA; use --replace to replace it",
@@ -138,6 +141,8 @@ pub(super) async fn replace(
     // The ledger in `ca_dir` lists the CAs that were created there. The fleet's current one may come from elsewhere.
     let mut old_serials = ledger::fleet_intermediates(ca_dir)?;
     old_serials.push(status_before.issuer.parse().map_err(Failure::invalid)?);
+
+    // Store the new CA, and give the nodes time to obtain certificates from it.
     let intermediate = create(root_ca, ca_dir)?;
     let overwrite = true;
     client.put_intermediate(&intermediate, overwrite).await?;
@@ -149,6 +154,7 @@ pub(super) async fn replace(
             unrenewed_nodes.join(", ")
         ));
     }
+
     let (caller, files) = load_credentials(target.identity.as_deref())?;
     if caller.is_issued_by_intermediate_ca() {
         // Renew the caller's own certificate first, because agents will reject it after the revocation.
@@ -161,6 +167,8 @@ pub(super) async fn replace(
         )?;
         *client = PkiClient::connect(target).await?;
     }
+
+    // Revoke the old CAs, by publishing a certificate revocation list (CRL) with their serial numbers.
     let local_crls = crl_files::load(root_ca, ca_dir)?;
     let local_crls: Vec<_> = local_crls.lists().map(|list| (**list).clone()).collect();
     revoke::merge_and_publish(root_ca, ca_dir, &local_crls, &old_serials.into(), client).await?;
@@ -206,7 +214,8 @@ pub(crate) fn create(root_ca: &RootCa, ca_dir: &Path) -> anyhow::Result<IssuedCe
     Ok(intermediate)
 }
 
-/// Saves the fleet's intermediate CA in a node's identity directory, unless that directory already has one.
+/// Saves the fleet's intermediate CA in a node's identity directory, unless that directory already has one. The node's
+/// agent finds the CA there, and later stores it in the fleet.
 pub(crate) fn stage(intermediate: &IssuedCertificate, directory: &Path) -> anyhow::Result<()> {
     if directory.join(INTERMEDIATE_CA_KEY_FILE).exists() {
         return Ok(());

@@ -74,6 +74,8 @@ pub(crate) async fn obtain_certificate(
 ) -> Result<Credentials, Failure> {
     file::create_dir_all(&args.out).with_context(|| args.out.display().to_string())?;
     let signing_request = SigningRequest::generate().map_err(anyhow::Error::from)?;
+
+    // Send the signing request to the node that `--issuer` or the token names.
     let join_address = args
         .issuer
         .clone()
@@ -96,6 +98,8 @@ pub(crate) async fn obtain_certificate(
     });
     request.set_timeout(timeout);
     let response = join::client(channel).join(request).await?.into_inner();
+
+    // Verify the response before saving anything. `authorities_pem` has the fleet's root CA certificates.
     let issued = signing_request.with_certificate(response.certificate_pem);
     let pem = [
         &response.authorities_pem,

@@ -28,7 +28,8 @@ impl PkiClient {
         Ok(Self { client })
     }
 
-    /// Fetches the agent's active CRLs from the CA `ca_id`, in DER: the latest `list`, then `others` still in force.
+    /// Fetches the agent's active CRLs that the CA `ca_id` has signed, in DER. The latest CRL comes first, followed by
+    /// any others that are still in force.
     pub(super) async fn fetch_crls(&mut self, ca_id: &CaId) -> Result<Vec<Vec<u8>>, Failure> {
         let ca_id = ca_id.to_string();
         let request = self
@@ -52,7 +53,8 @@ impl PkiClient {
         into_message(self.client.admin.publish_revocations(request).await)
     }
 
-    /// Returns whether `holder` is a member of the fleet, or an agent has recorded issuing a certificate to it.
+    /// Returns whether `holder` (a user, a node or a node's intermediate CA) is a member of the fleet, or an agent has
+    /// recorded issuing a certificate to it.
     pub(super) async fn knows(&mut self, holder: &Holder) -> Result<bool, Failure> {
         let path = holder.to_path();
         let admissions = self.admissions().await;
@@ -72,7 +74,8 @@ impl PkiClient {
         record.unwrap_or_default().admissions
     }
 
-    /// Cancels the unused join tokens that the revoked `users` created, and reports who joined with their other tokens.
+    /// Cancels the unused join tokens that the revoked `users` created, and reports the users and nodes whose
+    /// certificates they authorized.
     pub(super) async fn cancel_tokens_and_report(
         &mut self,
         users: &[UserName],

@@ -1,5 +1,7 @@
 //! Issues and revokes user certificates through an agent, which signs with the intermediate CA. Used if the root CA's
 //! key is unavailable.
+//!
+//! The options and the API call a user `person`, and the root CA `authority`.
 
 use anyhow::Context as _;
 use hafleet_api::v1;
@@ -47,14 +49,17 @@ pub(super) async fn issue(
     });
     let response = into_message(client.admin.certify_person(request).await)?;
     let issued = signing_request.with_certificate(response.certificate_pem);
+
     let details = certificate::parse_pem(&issued.certificate_pem).map_err(anyhow::Error::from)?;
     if args.expires_in.is_some() && !details.is_temporary {
-        // The certificate could be renewed past the requested expiry. It is unusable, because its key is never saved.
+        // The agent issued a renewable certificate, whose access would outlast `--expires-in`. Failing here makes that
+        // certificate unusable, because its key is never saved.
         return Err(Failure::new(
             Exit::Refused,
             "this agent is older than 0.4.0 and ignores --expires-in, so nothing was saved: upgrade it, or use another --endpoint",
         ));
     }
+
     let files = save_identity(&issued, &response.authorities_pem, &args.out)?;
     if !response.revocations_pem.is_empty() {
         let result = files.save_revocations(&response.revocations_pem);
@@ -80,6 +85,7 @@ pub(super) async fn revoke(
     let mut client = connect_admin_client(&args.authority, target).await?;
     args.consent
         .confirm(revoke::describe_impact(args), printer)?;
+
     // Revoke the caller last, because agents close the connections of a revoked user.
     let is_caller = |name: &&UserName| matches!(&client.principal, Principal::User { name: caller, .. } if caller == *name);
     let (caller_names, other_users): (Vec<_>, Vec<_>) = args.person.iter().partition(is_caller);
@@ -98,6 +104,7 @@ pub(super) async fn revoke(
             },
         }
     }
+
     // A name that the fleet has no record of may be a typo. It is revoked too, but reported separately.
     let (unrecorded_users, recorded_users): (Vec<_>, Vec<_>) = args
         .person

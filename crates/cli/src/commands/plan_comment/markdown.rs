@@ -1,21 +1,23 @@
-//! Embeds untrusted text in Markdown, within a size limit.
+//! Embeds untrusted text in Markdown within a size limit, for the pull request comment of `hafleet plan`.
 //!
 //! The text only ever appears in code spans and code blocks, where GitHub and GitLab interpret neither Markdown nor
 //! HTML, mentions, issue references or quick actions.
 
 use hafleet_kit::escape_control;
 
-/// The length at which a line is truncated. This also bounds the fences, which outgrow the longest run of backticks.
+/// The length at which a line is truncated. This also bounds the length of a code fence, which must be longer than any
+/// run of backticks in the block.
 const MAX_LINE_BYTES: usize = 1_000;
 
-/// The most that a code block or list adds to its lines: two fences and the notice about omitted lines.
+/// The maximum size that a code block or list adds to its lines: two fences and the notice about omitted lines.
 pub(super) const MAX_OVERHEAD_BYTES: usize = 2 * MAX_LINE_BYTES + 200;
 
 /// Returns `text` as a code span on one line.
 pub(super) fn code(text: &str) -> String {
     let text = printable_line(text);
     let delimiter = "`".repeat(longest_backtick_run(&text) + 1);
-    // Renderers strip one space from each end.
+    // A space keeps a backtick in the text, or an empty text, from merging with the delimiters. Renderers strip one
+    // space from each end.
     let needs_padding = text.is_empty() || text.contains('`');
     let padding = if needs_padding { " " } else { "" };
     format!("{delimiter}{padding}{text}{padding}{delimiter}")
@@ -24,11 +26,13 @@ pub(super) fn code(text: &str) -> String {
 /// Returns as many lines of `text` as fit in `max_bytes` as a code block, followed by a notice if it was shortened.
 pub(super) fn code_block(language: &str, text: &str, max_bytes: usize) -> String {
     let lines = text.lines().map(|line| {
-        // GitLab runs a line that starts with a slash as a quick action, and finds code blocks without a full parser.
+        // GitLab runs a line that starts with a slash as a quick action, such as `/merge`. It detects code blocks without
+        // a full parser and might miss this block, so indent such lines.
         let indent = if line.starts_with('/') { " " } else { "" };
         format!("{indent}{}", printable_line(line))
     });
     let (shown, omitted) = take_fitting(lines, max_bytes);
+    // A fence has at least three backticks.
     let fence = "`".repeat(longest_backtick_run(&shown).max(2) + 1);
     let notice = match omitted {
         0 if text.lines().all(is_short) => String::new(),

@@ -1,5 +1,8 @@
 //! `hafleet check` and `hafleet query`: evaluates checks and CEL expressions across all load balancers, through a
 //! fleet's agents or from the statistics of standalone HAProxies.
+//!
+//! Output and exit statuses follow the convention for Nagios plugins: 0 OK, 1 WARNING, 2 CRITICAL and 3 UNKNOWN. The
+//! API calls this status of a check its `standing`.
 
 pub(crate) mod args;
 mod netrc;
@@ -55,6 +58,7 @@ pub(crate) async fn check(args: CheckArgs, target: &Target, printer: Printer) ->
         let name = subset.map_or(check.name(), |subset| subset.check_name);
         CheckResult::unknown(name, failure.to_string())
     });
+
     let printed = printer.print(&check_to_json(&result), |_| {
         let lines = result.plugin_output();
         let lines = lines
@@ -267,6 +271,7 @@ async fn wait(args: &QueryArgs, timeout: Duration, target: &Target, printer: Pri
         Ok(expression) => expression,
         Err(failure) => return exit_unknown(printer, &failure),
     };
+
     let deadline = Instant::now() + timeout;
     let mut progress = Progress::start(format!("waiting for {}", args.expression));
     let mut querier = None;
@@ -288,6 +293,7 @@ async fn wait(args: &QueryArgs, timeout: Duration, target: &Target, printer: Pri
         }
         progress.set_message(state.describe(args.poll.successes));
     }
+
     let (outcome, exit_status) = if state.consecutive_successes >= args.poll.successes {
         ("true", 0)
     } else if state.unknown_reason.is_none() {

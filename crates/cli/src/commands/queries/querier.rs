@@ -70,6 +70,7 @@ impl Querier {
             }
             Self::Standalone(args) => {
                 standalone::ensure_supported(check)?;
+                // Do the agents' work here: collect a partial result ("part") from each HAProxy, and combine them.
                 let responses =
                     standalone::collect(&check.part_request(Timestamp::now()), args).await;
                 Ok(check.answer(&responses, args.allow_missing))

@@ -1,4 +1,7 @@
-//! Collects the data for checks and queries from HAProxies that no agent manages.
+//! Collects the data for `hafleet check` and `hafleet query` from HAProxies that no agent manages (`--stats`).
+//!
+//! Here, a *part* is one load balancer's partial result, and is unrelated to a team's part. In a fleet, each agent
+//! extracts its own part. For standalone HAProxies, the CLI reads the statistics and extracts the parts.
 
 use std::time::{Duration, SystemTime};
 

@@ -1,5 +1,7 @@
-//! Processes one batch of `hafleet backend roll`: drain, maintenance, the user's command, health checks and return to
-//! service. The *journal* file lists the servers that are out of service or done, so that a roll can resume.
+//! Processes one batch of a *roll* (`hafleet backend roll`), which runs a user's command, such as a deployment, for each
+//! server of a backend. The steps are: drain, maintenance, the command, health checks and return to service.
+//!
+//! The *journal* file lists the servers that are out of service or done, so that a roll can resume.
 
 use std::fmt;
 use std::time::Duration;
@@ -119,10 +121,12 @@ impl Roll<'_> {
                 self.events.emit(&Event::Draining { server })?;
             }
         }
+
         if let Some(stop_reason) = self.quiesce(batch).await? {
             self.restore(&newly_drained).await?;
             return Err(stop_reason);
         }
+
         // Each step appends the servers that fail to `failed`, and the next step continues with the others.
         let mut failed = Vec::new();
         let succeeded = self.run_commands(batch, &mut failed).await?;
@@ -160,6 +164,7 @@ impl Roll<'_> {
         if matches!(outcome, WaitOutcome::Interrupted) {
             return Ok(Some(StopReason::Interrupted));
         }
+
         for server in batch {
             self.set_state(server, ServerState::Maint).await?;
         }
@@ -176,6 +181,7 @@ impl Roll<'_> {
         if matches!(outcome, WaitOutcome::Interrupted) {
             return Ok(Some(StopReason::Interrupted));
         }
+
         // The wait may have timed out because a load balancer did not respond or did not apply the override.
         let snapshot = match self.fleet.snapshot().await {
             Ok(snapshot) => snapshot,
@@ -230,6 +236,8 @@ impl Roll<'_> {
                 command: &target.expand(&plan.command),
             })?;
         }
+
+        // One task prints the output of all commands while they run.
         let (output, mut lines) = mpsc::channel::<command::OutputLine>(64);
         let events = self.events;
         let printer_task = tokio::spawn(async move {
@@ -242,8 +250,10 @@ impl Roll<'_> {
             }
             Ok::<(), Failure>(())
         });
+
         let runs = targets.iter().map(|target| {
-            let (output, kill) = (output.clone(), self.interrupt.kill_signal());
+            let output = output.clone();
+            let kill = self.interrupt.kill_signal();
             let start = Instant::now();
             let timeout = plan.command_timeout;
             let argv = &plan.command;
@@ -256,6 +266,7 @@ impl Roll<'_> {
         // The printer task exits once all senders are dropped. A failure to print output does not fail the commands.
         drop(output);
         let _ = printer_task.await;
+
         let mut succeeded = Vec::new();
         for (server, (result, seconds)) in batch.iter().zip(results) {
             match result {
@@ -293,8 +304,9 @@ impl Roll<'_> {
             return Ok(Vec::new());
         }
         let plan = &self.journal.record.plan;
-        let (settle, timeout) = (plan.settle, plan.up_timeout);
-        tokio::time::sleep(settle).await;
+        let startup_delay = plan.settle;
+        let timeout = plan.up_timeout;
+        tokio::time::sleep(startup_delay).await;
         for server in servers {
             self.set_state_if_present(server, ServerState::Drain)
                 .await?;

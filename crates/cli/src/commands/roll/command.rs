@@ -1,4 +1,5 @@
-//! Runs the user's command for one server: substitutes placeholders, streams the output and enforces the timeout.
+//! Runs the user's command for one server during `hafleet backend roll`: substitutes placeholders, streams the output
+//! and enforces the timeout.
 
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
@@ -146,9 +147,11 @@ fn forward_output(
     target: &CommandTarget,
     output: &mpsc::Sender<OutputLine>,
 ) -> JoinHandle<()> {
-    let (server, output) = (target.server.clone(), output.clone());
+    let server = target.server.clone();
+    let output = output.clone();
     tokio::spawn(async move {
-        let (mut pipe, mut bytes) = (BufReader::new(pipe), Vec::new());
+        let mut pipe = BufReader::new(pipe);
+        let mut bytes = Vec::new();
         while pipe
             .read_until(b'\n', &mut bytes)
             .await

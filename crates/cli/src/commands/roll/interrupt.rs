@@ -1,5 +1,5 @@
-//! Handles Ctrl-C and SIGTERM. The first signal stops the roll at the next safe point, and the second also terminates
-//! running commands.
+//! Handles Ctrl-C and SIGTERM during `hafleet backend roll`, which runs a user's command for one batch of servers at a
+//! time. The first signal stops the roll at the next safe point, and the second also terminates running commands.
 
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;

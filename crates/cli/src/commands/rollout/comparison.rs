@@ -1,10 +1,17 @@
-//! Formats the traffic of the canaries (`nodes`) and of the baseline nodes (`others`). In the protobuf messages,
-//! `errors` counts 5xx responses, `refused` counts 4xx responses, and `suspicion` describes an unconfirmed regression.
+//! Formats the traffic comparison of a rollout, for progress messages and `hafleet rollout status`.
+//!
+//! The protobuf messages have these released field names:
+//!
+//! - `nodes` and `others`: the traffic of the canaries, and of the *baseline* nodes, which run the current spec
+//! - `errors` and `refused`: the number of 5xx and of 4xx responses
+//! - `lasted`: the duration of the measurement
+//! - `suspicion`: the description of an unconfirmed regression
 
 use hafleet_api::v1::{RolloutComparison, RolloutTraffic};
 
 use crate::print::{self, plain};
 
+/// Summarises the canaries' traffic in one line, or reports a suspected regression instead.
 pub(super) fn line(canary_names: &str, comparison: &RolloutComparison) -> String {
     if !comparison.suspicion.is_empty() {
         let suspicion = print::sanitize_line(&comparison.suspicion);
@@ -12,7 +19,8 @@ pub(super) fn line(canary_names: &str, comparison: &RolloutComparison) -> String
     }
     let traffic = comparison.nodes.unwrap_or_default();
     let seconds = comparison.lasted.map_or(0, |lasted| lasted.seconds);
-    let (responses_5xx, responses_4xx) = (traffic.errors, traffic.refused);
+    let responses_5xx = traffic.errors;
+    let responses_4xx = traffic.refused;
     let summary = match (traffic.requests, traffic.connections) {
         (0, 0) => "no traffic".to_owned(),
         (0, total) => format!("{total} connections, {} failed", traffic.failed_connections),

@@ -1,4 +1,7 @@
 //! Requests a *staged* rollout (one with waves) for `apply`, queues behind other rollouts, and follows its progress.
+//!
+//! A rollout's `digest` identifies its candidate spec, and `waits` is the reason why it is not advancing. The *verdict*
+//! is the result of the leader's traffic analysis.
 
 use std::time::Duration;
 
@@ -56,8 +59,8 @@ impl WavesArgs {
 
 /// Sends `request`. If another rollout is in progress, waits up to `wait` for it to end, and then retries.
 ///
-/// `base_revision` is the latest revision that the user can have seen. A retry carries it, so that the leader rejects a
-/// spec that would undo a later revision.
+/// `base_revision` is the revision that was current before the wait. A retry sends it as `seen_revision`, so that the
+/// leader rejects a spec that would undo a change made during the wait.
 pub(crate) async fn apply_queued(
     client: &mut Client,
     mut request: v1::ApplySpecRequest,
@@ -81,6 +84,8 @@ pub(crate) async fn apply_queued(
             }
             result => return result.map(tonic::Response::into_inner),
         };
+
+        // A rollout blocks the write. Prepare the retry, and wait for that rollout to end.
         base_revision
             .unwrap_or_default()
             .clone_into(&mut request.seen_revision);
@@ -175,6 +180,7 @@ async fn follow(
                 drop(progress);
                 return report_ended(client, started, deadline, write).await;
             };
+
             let any_running = (rollout.nodes.iter()).any(|node| node.state() == State::Running);
             if write.wait.is_none() && any_running {
                 let names = canary_names(rollout);
@@ -183,6 +189,7 @@ async fn follow(
                 ));
                 return Ok(());
             }
+
             let analysis = response.analysis.unwrap_or_default();
             // With `--require-pass`, an inconclusive wave pauses the rollout until a user decides, so stop waiting.
             if write.require_pass && rollout.paused && analysis.verdict() == Verdict::Inconclusive {
@@ -190,6 +197,7 @@ async fn follow(
                 last_phase = Some(RolloutPhase::new(rollout, None));
                 break;
             }
+
             let new_line = summary(rollout, response.comparison.as_ref());
             let phase = Some(RolloutPhase::new(rollout, response.comparison.as_ref()));
             // Start a new line for each wave. Without a terminal, print only when the phase changes.
@@ -204,6 +212,8 @@ async fn follow(
         }
         client.pause(POLL_INTERVAL).await?;
     }
+
+    // The wait has ended, but the rollout has not.
     let advice = match last_phase.is_some_and(|last| last.is_paused) {
         true => "continue with `hafleet rollout resume`, or roll back with `hafleet rollout abort`",
         false => "the rollout continues; follow it with `hafleet rollout`",
@@ -303,7 +313,8 @@ pub(crate) async fn wait_for_guard(
     revision: &v1::RevisionInfo,
     deadline: Instant,
 ) -> Result<Option<v1::TrafficAnalysis>, Failure> {
-    let (digest, started_at) = (revision.digest.as_str(), revision.written_at);
+    let digest = revision.digest.as_str();
+    let started_at = revision.written_at;
     // The leader shows a guarded revision as a rollout that is in its last wave.
     let guards_revision = |rollout: &v1::Rollout| rollout.digest == digest && is_last_wave(rollout);
     let retry_deadline = deadline.min(Instant::now() + OUTCOME_TIMEOUT);
@@ -322,9 +333,12 @@ pub(crate) async fn wait_for_guard(
             }
         }
     };
+
     if !response.rollout.as_ref().is_some_and(guards_revision) {
         return recorded_outcome(&response, digest, started_at).transpose();
     }
+
+    // The analysis is still running, so poll until it ends.
     let _progress = (Instant::now() < deadline).then(|| Progress::start("analysing traffic"));
     while Instant::now() + POLL_INTERVAL < deadline {
         client.pause(POLL_INTERVAL).await?;

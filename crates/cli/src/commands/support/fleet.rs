@@ -1,4 +1,4 @@
-//! Collects diagnostics from the whole fleet through one agent.
+//! Collects diagnostics from the whole fleet through one agent, for the bundle that `hafleet support` creates.
 
 use hafleet_api::query::QueryOptions;
 use hafleet_api::v1::{self, node_status::Liveness};

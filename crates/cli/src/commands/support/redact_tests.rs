@@ -91,6 +91,7 @@ fn spec_secrets_are_redacted_and_the_rest_is_kept() {
             "{expected:?} is missing in\n{output}"
         );
     }
+
     // HAProxy may quote secrets in its errors. The scrubber removes the secrets that `redactor` has seen from any text.
     let scrubber = redactor.scrubber().unwrap();
     let log = "'http-request set-header': unknown 'Basic geheim-basic', at geheim-bob: refused";
@@ -99,6 +100,7 @@ fn spec_secrets_are_redacted_and_the_rest_is_kept() {
         !output.contains("geheim") && output.ends_with(": refused"),
         "{output}"
     );
+
     // A rejected spec is never stored, so its secrets must be redacted by context alone.
     for log in [
         r#"unmatched quote at position 40:\n  http-request set-header Authorization "Basic geheim"#,
@@ -108,6 +110,8 @@ fn spec_secrets_are_redacted_and_the_rest_is_kept() {
         let output = Redactor::default().scrubber().unwrap().scrub_text(log);
         assert!(!output.contains("geheim") && output.len() > 20, "{output}");
     }
+
+    // JSON values are scrubbed too.
     let mut value = serde_json::json!({"error": ["geheim-stats of ada:geheim-stats"]});
     scrubber.scrub_value(&mut value);
     assert!(!value.to_string().contains("geheim"), "{value}");
@@ -171,22 +175,30 @@ fn every_free_form_map_is_classified() {
 fn agent_config_keeps_paths_and_redacts_secrets() {
     let text = "# geheim\nfleet = \"shop\"\n[haproxy]\nreload_command = [\"curl\", \"-ugeheim\"] # geheim\n\
                 [docker]\nendpoint = \"https://ada:geheim@192.0.2.1:2376\"\n[http]\ntokens = [\"/etc/token\", # geheim\n]\n";
-    let output = Redactor::default().redact_agent_config(text, true).unwrap();
+    let is_valid = true;
+    let output = Redactor::default()
+        .redact_agent_config(text, is_valid)
+        .unwrap();
     assert_eq!(
         output,
         "fleet = \"shop\"\nhaproxy.reload_command = \
          [\"(redacted)\",\"(redacted)\"]\ndocker.endpoint = \
          \"https://(redacted)@192.0.2.1:2376\"\nhttp.tokens = [\"/etc/token\"]"
     );
+
+    // In an invalid configuration, any value may be a secret, so only the keys are kept.
     let invalid = "fleet = \"shop\"\n[etcd]\npassword = \"geheim\"\npin = 4711\n";
+    let is_valid = false;
     let output = Redactor::default()
-        .redact_agent_config(invalid, false)
+        .redact_agent_config(invalid, is_valid)
         .unwrap();
     assert!(
         !output.contains("geheim") && !output.contains("4711"),
         "{output}"
     );
     assert!(output.contains("etcd.password = "), "{output}");
+
+    // The error about malformed TOML does not quote the text.
     assert!(
         Redactor::default()
             .redact_agent_config("geheim", true)

@@ -1,4 +1,7 @@
-//! `hafleet tail` and `hafleet top clients|paths|hosts`, which both read a `WatchTraffic` stream.
+//! `hafleet tail` and `hafleet top clients|paths|hosts`: show the requests that the nodes' HAProxies capture.
+//!
+//! Both commands read a `WatchTraffic` stream from one agent, which collects the requests from all nodes. This module
+//! has the stream handling and formatting that [`tail`] and [`ranking`] share.
 
 pub(crate) mod args;
 pub(crate) mod ranking;
@@ -24,12 +27,13 @@ const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 /// A `WatchTraffic` stream that reconnects, and ends on a signal or at a deadline.
 struct Watch<'a> {
     connection: Connection<'a>,
+    /// The time to watch (`--for`), or `None` to watch until a signal arrives.
     duration: Option<Duration>,
-    /// Set by the first update, so that the time to connect does not count.
+    /// The end of `duration`. It is set by the first update, so that the time to connect does not count.
     deadline: Option<Instant>,
     interrupt: Signal,
     terminate: Signal,
-    /// Whether any node has captured so far. Otherwise, an empty result says nothing about the traffic.
+    /// Whether any node has been capturing requests. If none has, empty output does not mean that there was no traffic.
     has_captured: bool,
 }
 
@@ -96,6 +100,7 @@ struct Connection<'a> {
 }
 
 impl Connection<'_> {
+    /// Returns the next update. Reconnects if the stream ends, stalls or fails, unless the caller is denied access.
     async fn next(&mut self) -> Result<v1::TrafficUpdate, Failure> {
         loop {
             if let Some(stream) = &mut self.stream {
@@ -121,7 +126,7 @@ impl Connection<'_> {
         loop {
             sleep(RECONNECT_DELAY).await;
             match open_stream(self.target, &self.request).await {
-                // A rejected or expired certificate is final.
+                // Retry these failures until the deadline. Others, such as a rejected or expired certificate, are final.
                 Err(failure)
                     if matches!(failure.exit, Exit::Unreachable | Exit::Failed)
                         && Instant::now() < deadline => {}

@@ -1,4 +1,6 @@
 //! `hafleet top clients|paths|hosts`: a ranking that refreshes every second, or one ranking over a fixed time.
+//!
+//! The *coverage* line below the table shows how complete the data is: the sampling rate, lost records and missing nodes.
 
 use std::time::Duration;
 
@@ -45,6 +47,8 @@ pub(crate) async fn run(
             &serde_json::json!({"ranking": update.ranking, "nodes": update.nodes, "teams": update.teams}),
         ),
     };
+
+    // With a `duration`, print only the final ranking. Without one, print every update.
     let mut watch = Watch::start(target, request, duration).await?;
     if let Some(duration) = duration.filter(|_| is_table) {
         print::note(&format!("counting requests for {duration:?}"));
@@ -72,13 +76,13 @@ pub(crate) async fn run(
 fn format_table(update: &v1::TrafficUpdate, title: &str) -> String {
     let ranking = update.ranking.clone().unwrap_or_default();
     let requests = ranking.total.map_or(0, |total| total.requests);
-    let origin = if ranking.sampled {
+    let sampling_note = if ranking.sampled {
         ", estimated from samples"
     } else {
         ""
     };
     let mut lines = vec![format!(
-        "{requests} requests in the last {:.0}s{origin}",
+        "{requests} requests in the last {:.0}s{sampling_note}",
         ranking.seconds
     )];
     if !ranking.rows.is_empty() {
@@ -100,24 +104,27 @@ fn format_row(row: &v1::TrafficRow, is_sampled: bool) -> Vec<(String, Tone)> {
     if key.len() < row.key.len() {
         key.push('…');
     }
-    let estimate = if is_sampled || row.max_uncounted > 0 {
+    // `max_uncounted` bounds the requests that nodes may have missed, because they track only their most frequent keys.
+    let estimate_mark = if is_sampled || row.max_uncounted > 0 {
         "~"
     } else {
         ""
     };
-    let errors = |share: f64, tone| {
-        (
-            format_percent(share * 100.0),
-            if share > 0.0 { tone } else { Tone::Plain },
-        )
+    let error_cell = |share: f64, tone_if_nonzero| {
+        let tone = if share > 0.0 {
+            tone_if_nonzero
+        } else {
+            Tone::Plain
+        };
+        (format_percent(share * 100.0), tone)
     };
     vec![
         plain(key),
-        plain(format!("{estimate}{}", row.requests)),
+        plain(format!("{estimate_mark}{}", row.requests)),
         plain(format!("{:.1}", row.requests_per_second)),
         plain(format_percent(row.share * 100.0)),
-        errors(row.share_4xx, Tone::Warning),
-        errors(row.share_5xx, Tone::Bad),
+        error_cell(row.share_4xx, Tone::Warning),
+        error_cell(row.share_5xx, Tone::Bad),
         plain(format_latency(row.p50_ms)),
         plain(format_latency(row.p95_ms)),
         plain(format_latency(row.p99_ms)),

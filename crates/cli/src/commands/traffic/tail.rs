@@ -1,4 +1,5 @@
-//! `hafleet tail`: prints live requests to stdout, and the stream's coverage to stderr.
+//! `hafleet tail`: prints live requests to stdout. Status lines on stderr show the *coverage*, that is, how complete the
+//! output is: the sampling rate, lost records and missing nodes.
 
 use std::time::{Duration, Instant};
 
@@ -26,16 +27,19 @@ pub(crate) async fn run(args: &TailArgs, target: &Target, printer: Printer) -> R
     let mut last_update = None;
     let mut status = StatusLine::default();
     'watch: while let Some(update) = watch.next().await? {
-        if status
+        let is_status_due = status
             .printed_at
-            .is_none_or(|at| at.elapsed() >= STATUS_INTERVAL)
-        {
+            .is_none_or(|at| at.elapsed() >= STATUS_INTERVAL);
+        if is_status_due {
             status.print_if_changed(&update, printer);
         }
-        if last_update.is_none() && printer.is_human_readable() {
+        let is_first_update = last_update.is_none();
+        if is_first_update && printer.is_human_readable() {
             print::line(&columns.format(HEADER, "REQUEST"))?;
         }
-        for request in &last_update.insert(update).requests {
+        // Keep the update for the final status line.
+        let update = last_update.insert(update);
+        for request in &update.requests {
             let line = match printer.is_human_readable() {
                 true => columns.format_request(request),
                 false => format_record(printer, request)?,
@@ -52,7 +56,7 @@ pub(crate) async fn run(args: &TailArgs, target: &Target, printer: Printer) -> R
     watch.finish()
 }
 
-/// The last status line, which shows the sampling rate, lost records and missing nodes.
+/// The status line that was printed last.
 #[derive(Default)]
 struct StatusLine {
     text: String,
@@ -72,7 +76,8 @@ impl StatusLine {
                     .to_string()
             }
         });
-        (self.text, self.printed_at) = (text, Some(Instant::now()));
+        self.text = text;
+        self.printed_at = Some(Instant::now());
     }
 }
 
@@ -81,6 +86,7 @@ struct Columns([usize; HEADER.len()]);
 
 impl Default for Columns {
     fn default() -> Self {
+        // The initial widths, in the order of `HEADER`.
         Self([12, 4, 15, 6, 6, 12])
     }
 }
