@@ -182,7 +182,8 @@ impl Authenticator {
     /// Returns the response to send instead of a page: a rejection, a login redirect or the sign-out confirmation.
     fn authenticate(&self, request: &mut Request) -> Result<(), Box<Response>> {
         let deny = |title: &str, message: &str| Err(Box::new(forbidden(title, message)));
-        let (headers, path) = (request.headers(), request.uri().path());
+        let headers = request.headers();
+        let path = request.uri().path();
         if !self.is_tls && !is_for_loopback(headers) {
             return deny(
                 "This dashboard only accepts local connections",
@@ -192,6 +193,7 @@ impl Authenticator {
         if PUBLIC_PATHS.contains(&path) {
             return Ok(());
         }
+
         let is_change = !request.method().is_safe();
         if is_change && !self.is_same_origin(headers) {
             return deny(
@@ -204,6 +206,7 @@ impl Authenticator {
                 self.handle_login(secret, request.extensions().get()),
             ));
         }
+
         // Other paths are `/in/{path_secret}/{page}`. A client certificate needs no such prefix.
         let rest = path.strip_prefix(SESSION_PREFIX);
         let (path_secret, page) = rest.and_then(|path| path.split_once('/')).unzip();
@@ -225,12 +228,15 @@ impl Authenticator {
         if let Some(reason) = browser.session.fleet.denial_reason() {
             return deny(ACCESS_DENIED, &reason);
         }
+
         if is_change && page == Some("sign-out") && browser.can_sign_out() {
             browser.close();
             let message = format!("To sign in again, {}.", self.provider.login_hint());
             let response = message_page(StatusCode::OK, "You are signed out", &message);
             return Err(Box::new(response));
         }
+
+        // Pass the request on with the page's own path, so that the router does not see the session prefix.
         let query = request.uri().query().unwrap_or_default();
         let page_uri = page.and_then(|page| format!("/{page}?{query}").parse().ok());
         if let Some(page_uri) = page_uri {

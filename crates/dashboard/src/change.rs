@@ -1,4 +1,5 @@
-//! Handlers for the forms that change the fleet (`POST /do/{action}`).
+//! Handlers for the dashboard's forms that change the fleet (`POST /do/{action}`). Each handler returns a [`Notice`]: the
+//! message that the next page shows, optionally with a form that undoes the change.
 //!
 //! Undo and undrain forms have a hidden field `since` with the [`override_version`] that the user saw. If the override
 //! has changed in the meantime, the form is rejected.
@@ -268,6 +269,7 @@ impl Session {
             ));
         }
         let change = ServerChange::from_form(fields)?;
+
         let previous_versions = self
             .server_override_versions(backend, &servers, None)
             .await?;
@@ -276,6 +278,7 @@ impl Session {
         if !expected_versions.is_empty() && expected_versions != previous_versions {
             return Err(conflict_error(&formatting::names(servers.iter().copied())));
         }
+
         let comment = fields.text("comment");
         let mut last_revision = None;
         for (index, server) in servers.iter().enumerate() {
@@ -293,6 +296,7 @@ impl Session {
                 }
             }
         }
+
         let message = change.success_message(&servers);
         // An undo sets the servers to ready, which would not restore earlier overrides.
         let had_overrides = previous_versions.iter().any(|version| !version.is_empty());

@@ -1,4 +1,5 @@
-//! The gRPC client of a session. It uses one connection to any agent, and reconnects after a failure.
+//! The gRPC client of one dashboard user, and the [`Cache`] that limits how often open pages query the fleet. The client
+//! uses one connection to any agent, and reconnects after a failure.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -106,6 +106,7 @@ impl PageStream {
             .push_back(Event::default().event(UNAVAILABLE_EVENT).data(message));
     }
 
+    /// Polls the fleet, and queues an event for each changed fragment, followed by a heartbeat.
     async fn queue_updates(&mut self) {
         let event = |name: &str, data: serde_json::Value| {
             Event::default().event(name).data(data.to_string())
@@ -119,11 +120,15 @@ impl PageStream {
             .as_ref()
             .is_some_and(|last| Arc::ptr_eq(last, &snapshot));
         self.last_snapshot = Some(snapshot);
-        // The audit page is not refreshed, because each read of the audit log adds an entry to it.
-        if (is_unchanged && self.tab != Tab::Traffic) || self.tab == Tab::Audit {
+
+        // The Traffic page changes even if the snapshot does not. The Audit page is never refreshed, because each read of
+        // the audit log adds an entry to it.
+        let has_new_data = !is_unchanged || self.tab == Tab::Traffic;
+        if !has_new_data || self.tab == Tab::Audit {
             self.pending.push_back(event(HEARTBEAT_EVENT, json!(true)));
             return;
         }
+
         let session = &self.browser.session;
         let page = match session
             .page(self.tab, &self.query, &self.traffic_watch.traffic)

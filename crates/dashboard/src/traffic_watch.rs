@@ -1,4 +1,7 @@
-//! The `WatchTraffic` stream behind an open Traffic page. Capturing stops when the page's event stream closes.
+//! Receives live requests for an open Traffic page, through the agent's `WatchTraffic` stream.
+//!
+//! Each open page has its own [`TrafficWatch`], which the page's stream of server-sent events owns ([`crate::live`]). When
+//! the browser closes that stream, the watch is dropped, which ends its capture of requests.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -23,8 +26,10 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct LiveTraffic {
     /// The latest requests, newest first.
     pub(crate) requests: VecDeque<v1::CapturedRequest>,
+    /// The clients, paths or hosts with the most requests.
     pub(crate) ranking: v1::TrafficRanking,
-    /// The latest update, without its requests and ranking. `None` until the first one arrives.
+    /// The latest update without its requests and ranking, which shows how complete the data is, such as which nodes are
+    /// capturing. `None` until the first update arrives.
     pub(crate) coverage: Option<v1::TrafficUpdate>,
     /// The reason why no stream is open.
     pub(crate) error: Option<String>,
@@ -90,6 +95,7 @@ impl TrafficWatch {
                 last_update: Instant::now(),
             };
         }
+
         let State::Open {
             stream,
             last_update,
@@ -120,7 +126,8 @@ impl LiveTraffic {
         if let Some(ranking) = update.ranking.take() {
             self.ranking = ranking;
         }
-        (self.coverage, self.error) = (Some(update), None);
+        self.coverage = Some(update);
+        self.error = None;
     }
 }
 

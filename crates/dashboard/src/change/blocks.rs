@@ -1,4 +1,7 @@
-//! Handlers for blocking a client from the Traffic page, and for undoing that block.
+//! Handlers for blocking a client from the dashboard's Traffic page, and for undoing that block.
+//!
+//! Each handler returns a [`Notice`], the message that the next page shows. The undo form in that notice has a hidden
+//! field `since` with the block's version, so that it cannot remove a block that another user has changed since then.
 
 use hafleet_api::v1;
 
@@ -8,10 +11,13 @@ use crate::client::RequestError;
 use crate::fields::Fields;
 use crate::notice::Notice;
 
+/// A `min_revision` with which the blocklist is read immediately, whatever its revision.
+const ANY_REVISION: &str = "";
+
 impl Session {
     pub(super) async fn block(&self, fields: &Fields) -> Result<Notice, RequestError> {
         let network = fields.text("network");
-        let was_blocked = !self.block_version(network, "").await?.is_empty();
+        let was_blocked = !self.block_version(network, ANY_REVISION).await?.is_empty();
         let request = v1::BlockNetworksRequest {
             networks: vec![network.to_owned()],
             lasting: requested_duration(fields),
@@ -22,6 +28,7 @@ impl Session {
             .fleet
             .call(|mut admin| async move { admin.block_networks(request).await });
         let response = response.await?;
+
         let failing = response
             .nodes
             .iter()
@@ -37,6 +44,7 @@ impl Session {
             // Offer no undo, because it would also remove the earlier block.
             return Ok(notice);
         }
+
         let revision = response.revision.unwrap_or_default().revision;
         let since = self
             .block_version(network, &revision)
@@ -48,7 +56,7 @@ impl Session {
 
     pub(super) async fn unblock(&self, fields: &Fields) -> Result<Notice, RequestError> {
         let network = fields.text("network");
-        if self.block_version(network, "").await? != fields.text("since") {
+        if self.block_version(network, ANY_REVISION).await? != fields.text("since") {
             return Err(conflict_error(network));
         }
         let request = v1::UnblockNetworksRequest {
@@ -61,7 +69,8 @@ impl Session {
         Ok(Notice::success(format!("{network} is no longer blocked.")))
     }
 
-    /// Returns the [`override_version`] of the block of `network`. First waits briefly for `min_revision`, unless it is empty.
+    /// Returns the [`override_version`] of the block of `network`, or an empty string if `network` is not blocked. First
+    /// waits briefly for the blocklist to reach `min_revision`, unless that is [`ANY_REVISION`].
     async fn block_version(
         &self,
         network: &str,

@@ -14,6 +14,7 @@ const MAX_ROWS: usize = 200;
 const MAX_SEARCHED: usize = 5_000;
 const OUTCOMES: [&str; 3] = ["succeeded", "denied", "failed"];
 
+/// Returns the page's title and HTML. `fragments.live` marks the elements that keep updating in the browser.
 pub(crate) async fn page(
     context: &PageContext<'_>,
     fragments: &mut LiveFragments,
@@ -22,7 +23,9 @@ pub(crate) async fn page(
         let title = super::title("The audit log requires the operator or admin role", &[]);
         return Ok(("Audit".to_owned(), fragments.live("summary", title)));
     }
-    let (find, outcome) = (context.query.text("find"), context.query.text("outcome"));
+
+    let find = context.query.text("find");
+    let outcome = context.query.text("outcome");
     let is_filtered = !find.is_empty() || !outcome.is_empty();
     let limit = if is_filtered { MAX_SEARCHED } else { MAX_ROWS };
     let request = v1::ListAuditRequest {
@@ -38,6 +41,7 @@ pub(crate) async fn page(
         .iter()
         .filter(|record| is_match(record, find, outcome));
     let records: Vec<_> = records.collect();
+
     let denied = records
         .iter()
         .filter(|record| record.outcome() == Outcome::Denied)
@@ -52,6 +56,7 @@ pub(crate) async fn page(
         html! { "in the last " (formatting::plural(response.records.len(), "record")) },
         html! { @if !missing_nodes.is_empty() { "records missing from " (missing_nodes) } },
     ];
+
     let rows = html! {
         tbody #records {
             @for record in records.iter().take(MAX_ROWS) {

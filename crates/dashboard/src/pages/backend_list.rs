@@ -1,5 +1,5 @@
-//! The list of all backends, which the Backends page shows if its URL names none. `sort` selects the column to sort by,
-//! and `find` is the search text.
+//! The list of all backends, which the Backends page shows if its URL names no backend. In the URL, `sort` selects the
+//! column to sort by, and `find` is the search text.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,7 @@ use crate::formatting;
 use crate::page::{LiveFragments, PageContext};
 
 const MAX_ROWS: usize = 100;
-/// Each column's value of `sort`, heading and CSS class.
+/// Each column's value of `sort`, heading and CSS classes. `num` marks numbers, and `less` is hidden on narrow screens.
 const COLUMNS: [(&str, &str, &str); 6] = [
     ("name", "Backend", ""),
     ("health", "Servers up", "num"),
@@ -62,14 +62,17 @@ impl BackendSummary {
 
     /// Returns the value in the column `sort` and a tie-breaker. Larger values are listed first.
     fn sort_key(&self, sort: &str) -> (f64, f64) {
+        // A missing metric sorts below zero.
         let metric = |value: Option<f64>| value.unwrap_or(-1.0);
         let errors = self.performance.errors_per_second.unwrap_or_default();
         match sort {
+            // Equal keys preserve the existing order, which is by name.
             "name" => (0.0, 0.0),
             "requests" => (metric(self.performance.requests_per_second), 0.0),
             "errors" => (errors, self.errors_since_reload as f64),
             "time" => (metric(self.performance.response_ms), 0.0),
             "sessions" => (self.sessions as f64, 0.0),
+            // Sort by health: the fraction of servers that are not up.
             _ => {
                 let down = self.total - self.min_up;
                 (down as f64 / self.total.max(1) as f64, errors)
@@ -78,9 +81,11 @@ impl BackendSummary {
     }
 }
 
+/// Combines all load balancers' statistics into one summary per backend.
 pub(super) fn summarize(overview: &Overview) -> BackendSummaries {
     let mut summaries = BackendSummaries::new();
     for node in &overview.nodes {
+        // For each backend on this node: the number of servers that are up, and of all servers.
         let mut counts: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
         for server in &node.servers {
             let (up, total) = counts.entry(&server.backend).or_default();
@@ -89,14 +94,16 @@ pub(super) fn summarize(overview: &Overview) -> BackendSummaries {
         }
         for backend in &node.backends {
             let (up, total) = counts.remove(backend.name.as_str()).unwrap_or_default();
-            if backend.is_stick_table(total > 0) {
+            // Omit the backends that hafleet generates only to hold a stick table.
+            let has_servers = total > 0;
+            if backend.is_stick_table(has_servers) {
                 continue;
             }
-            let first = BackendSummary {
+            let initial = BackendSummary {
                 min_up: up,
                 ..BackendSummary::default()
             };
-            let summary = summaries.entry(backend.name.clone()).or_insert(first);
+            let summary = summaries.entry(backend.name.clone()).or_insert(initial);
             summary.min_up = summary.min_up.min(up);
             summary.max_up = summary.max_up.max(up);
             summary.total = summary.total.max(total);
@@ -120,12 +127,16 @@ pub(super) fn search<'b>(
         .filter(|(name, _)| name.to_lowercase().contains(&substring));
     let mut matching: Vec<_> = matching.collect();
     matching.sort_by(|(_, a), (_, b)| {
-        let (a, b) = (a.sort_key(sort), b.sort_key(sort));
-        b.0.total_cmp(&a.0).then(b.1.total_cmp(&a.1))
+        let (a_value, a_tie_breaker) = a.sort_key(sort);
+        let (b_value, b_tie_breaker) = b.sort_key(sort);
+        b_value
+            .total_cmp(&a_value)
+            .then(b_tie_breaker.total_cmp(&a_tie_breaker))
     });
     matching
 }
 
+/// Returns the page's title and HTML. `fragments.live` marks the elements that keep updating in the browser.
 pub(super) fn page(context: &PageContext<'_>, fragments: &mut LiveFragments) -> (String, Markup) {
     let backends = summarize(&context.snapshot.overview);
     let find = context.query.text("find");
@@ -134,6 +145,7 @@ pub(super) fn page(context: &PageContext<'_>, fragments: &mut LiveFragments) -> 
         .find(|sort| *sort == context.query.text("sort"))
         .unwrap_or("health");
     let listed = search(&backends, find, sort);
+
     let rows = html! {
         tbody #backends {
             @for (name, backend) in listed.iter().take(MAX_ROWS) {
@@ -147,6 +159,7 @@ pub(super) fn page(context: &PageContext<'_>, fragments: &mut LiveFragments) -> 
             (super::truncation_row(listed.len(), MAX_ROWS, "backend"))
         }
     };
+
     let heading = |(key, label, class): (&str, &str, &str)| {
         let order = if key == "name" {
             "ascending"
@@ -160,6 +173,7 @@ pub(super) fn page(context: &PageContext<'_>, fragments: &mut LiveFragments) -> 
         }
     };
     let headings = html! { @for column in COLUMNS { (heading(column)) } th scope="col" { span.skip { "Live view" } } };
+
     let body = html! {
         (fragments.live("summary", summary(context, &backends)))
         form.fields role="search" action="backends" {

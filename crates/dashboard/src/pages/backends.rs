@@ -25,6 +25,7 @@ const MAX_ROWS: usize = 60;
 /// selected and the unhealthy ones, and a search field is added.
 const MAX_PICKER_BACKENDS: usize = 12;
 
+/// Returns the page's title and HTML. `fragments.live` marks the elements that keep updating in the browser.
 pub(crate) async fn page(
     context: &PageContext<'_>,
     fragments: &mut LiveFragments,
@@ -34,13 +35,16 @@ pub(crate) async fn page(
     if name.is_empty() {
         return Ok(backend_list::page(context, fragments));
     }
+
     let backends = backend_list::summarize(&snapshot.overview);
+    // A witness runs no HAProxy, so it gets no column.
     let nodes = snapshot.status.nodes.iter().filter(|node| !node.witness);
     let matrix = Matrix::new(
         &name,
         nodes.map(|node| node.id.clone()).collect(),
         &snapshot.overview,
     );
+
     let list_overrides = |mut admin: v1::admin_client::AdminClient<_>| async move {
         admin.list_overrides(v1::ListOverridesRequest {}).await
     };
@@ -50,6 +54,7 @@ pub(crate) async fn page(
         .filter(|item| item.backend == name)
         .filter_map(|item| Some((item.server.clone(), describe_override(&item)?)))
         .collect();
+
     let headline = match backends.contains_key(&name) {
         true => health_summary(&name, &matrix),
         false => format!("No reachable load balancer has the backend {name}"),
@@ -64,6 +69,7 @@ pub(crate) async fn page(
             backend.performance.has_errors(),
         ));
     }
+
     // An empty search differs from none: it makes the picker list all backends.
     let find = context.query.all("find").next();
     let body = html! {
@@ -343,7 +349,8 @@ fn render_cell(cell: &Cell) -> Markup {
 
 /// Renders a folded row as an SVG strip with one segment per load balancer. Both shape and colour show the state.
 fn state_strip(row: &Row) -> Markup {
-    // Draws a segment in each column that has `state`. `shape` is the y coordinate of its start, then path commands.
+    // Returns an SVG path with a segment in each column that has `state`. Each segment starts at x = column + 0.06.
+    // `shape` continues the path from there: the y coordinate of the start, then the drawing commands.
     let segments = |state: CellState, shape: &str| {
         let mut path = String::new();
         for (column, _) in row
@@ -358,6 +365,8 @@ fn state_strip(row: &Row) -> Markup {
         path
     };
     // Each state's CSS class and SVG path. A column is a unit square; a segment is 0.88 wide and centred in it.
+    // Up is a line near the bottom, and down is a full block. A transition fills the lower half, and an override is a bar
+    // in the middle.
     let states = [
         ("up", segments(CellState::Up, ".9h.88")),
         ("odd", segments(CellState::Outlier, "0h.88V1h-.88z")),

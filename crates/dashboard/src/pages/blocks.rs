@@ -7,6 +7,7 @@ use crate::client::RequestError;
 use crate::formatting;
 use crate::page::{LiveFragments, PageContext, with_commands};
 
+/// Returns the page's title and HTML. `fragments.live` marks the elements that keep updating in the browser.
 pub(crate) async fn page(
     context: &PageContext<'_>,
     fragments: &mut LiveFragments,
@@ -44,6 +45,7 @@ pub(crate) async fn page(
             }
         }
     };
+    // Each heading has a CSS class. `num` marks numbers, and columns with `less` are hidden on narrow screens.
     let columns = [
         ("Network", ""),
         ("Rejected", "num"),

@@ -43,6 +43,7 @@ impl Expiry {
     }
 }
 
+/// Returns the page's title and HTML. `fragments.live` marks the elements that keep updating in the browser.
 pub(crate) async fn page(
     context: &PageContext<'_>,
     fragments: &mut LiveFragments,
@@ -53,6 +54,8 @@ pub(crate) async fn page(
             .await
     };
     let response = context.session.fleet.call(list).await?;
+
+    // List the fleet's certificates and the connected node's local files together, earliest expiry first.
     let status = &context.snapshot.status;
     let now = Timestamp::now().as_second();
     let not_after = |item: &v1::CertificateInfo| item.certificate.as_ref()?.not_after;
@@ -66,6 +69,7 @@ pub(crate) async fn page(
         .map(|item| (item, Origin::LocalFile));
     let mut entries: Vec<_> = stored.chain(files).collect();
     entries.sort_by_key(|(item, _)| not_after(item).map(|not_after| not_after.seconds));
+
     // Use the fleet's problems for the headline, so that it agrees with `hafleet status` and covers all nodes.
     let problems = status.problems.iter();
     let problems: Vec<_> = problems
@@ -80,6 +84,7 @@ pub(crate) async fn page(
         ),
         (_, problems) => problems.join(". "),
     };
+
     let rows = html! {
         tbody #certificates {
             @for (item, origin) in &entries {

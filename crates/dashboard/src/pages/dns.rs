@@ -7,6 +7,7 @@ use crate::client::RequestError;
 use crate::formatting;
 use crate::page::{LiveFragments, PageContext};
 
+/// Returns the page's title and HTML. `fragments.live` marks the elements that keep updating in the browser.
 pub(crate) async fn page(
     context: &PageContext<'_>,
     fragments: &mut LiveFragments,
@@ -31,6 +32,7 @@ pub(crate) async fn page(
             formatting::plural_with_verb(held_back, "name")
         ),
     };
+
     let unpublished = response
         .nodes
         .iter()
@@ -38,6 +40,7 @@ pub(crate) async fn page(
     let unpublished =
         unpublished.map(|node| html! { b { (node.id) } " is out of service: " (node.reason) });
     let facts: Vec<_> = unpublished.collect();
+
     let rows = html! {
         tbody #names {
             @for name in &response.names {
@@ -53,6 +56,7 @@ pub(crate) async fn page(
             }
         }
     };
+    // Each heading has a CSS class. Columns with `less` or `minor` are hidden on narrow screens.
     let columns = [
         ("Name", ""),
         ("Zone", "minor"),

@@ -18,6 +18,7 @@ use crate::page::{LiveFragments, PageContext, dialogs, with_commands};
 
 const MAX_DETAILED_PROBLEMS: usize = 5;
 
+/// Returns the page's title and HTML. `fragments.live` marks the elements that keep updating in the browser.
 pub(crate) async fn page(
     context: &PageContext<'_>,
     fragments: &mut LiveFragments,
@@ -72,7 +73,8 @@ fn summary(snapshot: &Snapshot) -> Markup {
             .filter(move |problem| problem.level() == level)
             .count()
     };
-    let (critical, warnings) = (count_level(Level::Critical), count_level(Level::Warning));
+    let critical = count_level(Level::Critical);
+    let warnings = count_level(Level::Warning);
     let headline = match (critical, warnings) {
         (0, 0) => "No problems".to_owned(),
         (0, warnings) => format!(
@@ -88,6 +90,7 @@ fn summary(snapshot: &Snapshot) -> Markup {
             formatting::plural(critical, "problem")
         ),
     };
+
     let members = || status.nodes.iter().filter(|node| !node.removed);
     let live = members()
         .filter(|node| node.liveness() == Liveness::Live)

@@ -11,6 +11,7 @@ use super::drain_confirmation;
 use crate::formatting;
 use crate::page::{Confirmation, LiveFragments, PageContext, dialogs};
 
+/// Returns the page's title and HTML. `fragments.live` marks the elements that keep updating in the browser.
 pub(crate) async fn page(
     context: &PageContext<'_>,
     fragments: &mut LiveFragments,
@@ -87,7 +88,8 @@ fn node_confirmations<'a>(
     context: &PageContext<'_>,
     node: &'a NodeStatus,
 ) -> Vec<(&'a str, Confirmation)> {
-    let (id, may_operate) = (node.id.as_str(), context.has_role(Role::Operator));
+    let id = node.id.as_str();
+    let may_operate = context.has_role(Role::Operator);
     let mut confirmations = Vec::new();
     if is_live(node) && may_operate && !node.witness && node.drained.is_none() {
         confirmations.push(drain_confirmation(node, context.snapshot));

@@ -1,4 +1,6 @@
 //! The request rate, error rate and response time columns that several pages share.
+//!
+//! The CSS class `less` hides a column on narrow screens. `is-bad` and `is-warn` highlight a value.
 
 use hafleet_query::Performance;
 use hafleet_query::performance::{format_millis, format_percent};

@@ -1,4 +1,4 @@
-//! The panel on the Fleet page that lists recent spec revisions, rollbacks, overrides and blocks.
+//! The panel on the Fleet page that lists recent spec revisions, rollbacks, overrides and blocked client networks.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -12,12 +12,14 @@ use crate::formatting;
 use crate::page::PageContext;
 
 const MAX_CHANGES: usize = 8;
-/// The number of revisions that are searched for the one that a rollback restored.
+/// The number of revisions to fetch. It exceeds [`MAX_CHANGES`], because a rollback is recognised by finding the earlier
+/// revision that it restored.
 const HISTORY_DEPTH: u32 = 50;
 
 /// The time and description of a change.
 type Change = (Timestamp, String);
 
+/// Fetches all kinds of change, and renders the newest ones as a single list.
 pub(super) async fn list(context: &PageContext<'_>) -> Result<Markup, RequestError> {
     let fleet = &context.session.fleet;
     let request = v1::ListSpecHistoryRequest {
@@ -28,11 +30,14 @@ pub(super) async fn list(context: &PageContext<'_>) -> Result<Markup, RequestErr
     let overrides = fleet
         .call(|mut admin| async move { admin.list_overrides(v1::ListOverridesRequest {}).await });
     let overrides = overrides.await?;
+    let any_revision = "";
     let blocks = match context.snapshot.status.blocked_networks {
         0 => Vec::new(),
-        _ => fleet.blocks("").await?,
+        _ => fleet.blocks(any_revision).await?,
     };
+
     let mut changes: Vec<_> = revisions(&history.revisions).collect();
+    // `tried` lists the rollouts that were rolled back.
     changes.extend(history.tried.iter().filter_map(rolled_back_rollout));
     changes.extend(overrides.nodes.iter().filter_map(|item| {
         change(
@@ -52,6 +57,7 @@ pub(super) async fn list(context: &PageContext<'_>) -> Result<Markup, RequestErr
     })
 }
 
+/// Describes a change to `subject` with the author, comment and time in `provenance`.
 fn change(subject: &str, provenance: &v1::Provenance) -> Option<Change> {
     let description = describe(subject, &provenance.author, &provenance.comment);
     Some((provenance.since?, description))
@@ -67,11 +73,11 @@ fn describe(subject: &str, author: &str, comment: &str) -> String {
 /// Describes each revision of `history`, which is newest first. A revision with the text of an earlier one is a rollback.
 fn revisions(history: &[v1::RevisionInfo]) -> impl Iterator<Item = Change> {
     history.iter().enumerate().filter_map(|(index, info)| {
+        let has_new_text = info.digest != info.parent_digest;
         let mut earlier = history.iter().skip(index + 1);
-        let restored = earlier
-            .find(|earlier| earlier.digest == info.digest && info.digest != info.parent_digest);
+        let restored = earlier.find(|earlier| has_new_text && earlier.digest == info.digest);
         let subject = match restored {
-            // The default comment of a rollback already says so.
+            // Label the rollback, unless its comment already starts with "roll back", as the default comment does.
             Some(restored) if !info.comment.starts_with("roll back") => {
                 format!("Spec {} (rollback to {})", info.revision, restored.revision)
             }
@@ -112,6 +118,8 @@ fn block_batches(blocks: &[v1::BlockedNetwork]) -> Vec<Change> {
                 .push((&block.network, provenance));
         }
     }
+
+    // Name the author's newest block, and count the others.
     let describe = |blocks: Vec<(&String, &v1::Provenance)>| {
         let (network, provenance) = blocks
             .iter()

@@ -51,7 +51,9 @@ fn render_route(route: &v1::GetRouteResponse) -> Markup {
             }
         }
     };
-    let (closes_connection, skipped_rules) = (route.status == 0, &route.differences);
+    // Status 0 means that there is no response. `served` means that a backend server would respond.
+    let closes_connection = route.status == 0;
+    let skipped_rules = &route.differences;
     html! {
         p {
             b {

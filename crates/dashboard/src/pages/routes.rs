@@ -34,6 +34,7 @@ struct Rule<'f> {
     effect: String,
 }
 
+/// Returns the page's title and HTML. `fragments.live` marks the elements that keep updating in the browser.
 pub(crate) async fn page(
     context: &PageContext<'_>,
     fragments: &mut LiveFragments,
@@ -47,6 +48,7 @@ pub(crate) async fn page(
         }
         None => Arc::default(),
     };
+
     let find = context.query.text("find");
     let substring = find.trim().to_lowercase();
     let all_rules = routing.frontends.iter().flat_map(frontend_rules);
@@ -95,6 +97,7 @@ async fn load_routing(context: &PageContext<'_>, revision: &str) -> Result<Routi
         }
         false => Vec::new(),
     };
+
     #[expect(
         clippy::disallowed_methods,
         reason = "specs and parts have size limits and load in seconds"
@@ -107,6 +110,8 @@ async fn load_routing(context: &PageContext<'_>, revision: &str) -> Result<Routi
     });
     let loaded = task.await.map_err(|error| error.to_string())?;
     let loaded = loaded.map_err(|errors| format!("cannot read spec {revision}: {errors}"))?;
+
+    // `expanded` adds the frontends and backends that implement the spec's ELB load balancers.
     let spec = hafleet_haproxy_config::elb::expanded(&loaded.spec);
     let raw_frontend_lines = spec.frontends.iter().flat_map(|frontend| &frontend.raw);
     let custom_fields = [
@@ -180,10 +185,8 @@ fn frontend_rules(frontend: &Frontend) -> impl Iterator<Item = Rule<'_>> {
 }
 
 fn pattern(host: Option<&String>, path: Option<&String>) -> String {
-    let (host, path) = (
-        host.map_or("*", String::as_str),
-        path.map_or("", String::as_str),
-    );
+    let host = host.map_or("*", String::as_str);
+    let path = path.map_or("", String::as_str);
     format!("{host}{path}")
 }
 

@@ -18,6 +18,7 @@ const COLUMNS: [(&str, &str); 6] = [
     ("", ""),
 ];
 
+/// Returns the page's title and HTML. `fragments.live` marks the elements that keep updating in the browser.
 pub(crate) async fn page(
     context: &PageContext<'_>,
     fragments: &mut LiveFragments,

@@ -68,6 +68,7 @@ fn options(fields: &Fields) -> impl Iterator<Item = (&'static str, &str)> {
         .filter(|(_, value)| !value.is_empty())
 }
 
+/// Returns the page's title and HTML. `fragments.live` marks the elements that keep updating in the browser.
 pub(crate) fn page(
     context: &PageContext<'_>,
     fragments: &mut LiveFragments,
@@ -78,6 +79,7 @@ pub(crate) fn page(
         let title = super::title("Live traffic requires the operator or admin role", &[hint]);
         return ("Traffic".to_owned(), fragments.live("summary", title));
     }
+
     let key = ranking_key(context.query);
     let may_block = key == TrafficKey::Client && context.has_role(Role::Operator);
     let block_dialog = |row: &v1::TrafficRow| {
@@ -90,6 +92,7 @@ pub(crate) fn page(
     };
     let requests =
         html! { tbody #requests { @for request in &traffic.requests { (request_row(request)) } } };
+
     let heading = match key {
         TrafficKey::Path => "Top paths",
         TrafficKey::Host => "Top hosts",
