@@ -4,6 +4,7 @@ fn network(text: &str) -> Network {
     text.parse().unwrap()
 }
 
+/// Returns a block that expires at `until_ms`, if at all. `owner` labels the program that added it, and may be empty.
 fn block(owner: &str, until_ms: Option<i64>) -> Block {
     Block {
         provenance: Provenance {
@@ -32,18 +33,25 @@ fn blocklist_round_trips_and_expires() {
     blocks.add(network("2001:db8::/64"), block("", None));
     blocks.add(network("2001:db8::/64"), block("jail", Some(10)));
     assert_eq!(Blocklist::parse(&blocks.body()).unwrap(), blocks);
+
+    // The first block expires at 10 ms. On a clock that is 5 ms ahead, it is still active at 14 ms.
     assert_eq!(blocks.next_expiry(), Some(10));
     let shifted = blocks.clone().with_clock_offset(5);
     assert_eq!(shifted.clone().without_expired(14), shifted);
+
+    // At 20 ms, only the permanent block is left.
     let active = blocks.without_expired(20);
     assert_eq!(active.cidrs(), [network("2001:db8::/64")].into());
     assert_eq!(summary(&active), [("", None)]);
+
     assert!(Blocklist::parse(r#"{"version":2,"networks":{}}"#).is_err());
 }
 
 #[test]
 fn each_owner_keeps_its_longest_block() {
-    let (mut blocks, client) = (Blocklist::default(), network("203.0.113.7"));
+    let mut blocks = Blocklist::default();
+    let client = network("203.0.113.7");
+    // `add` returns `false` if the same owner already has a block that expires later.
     assert!(blocks.add(client, block("a", Some(20))));
     assert!(!blocks.add(client, block("a", Some(10))));
     assert!(blocks.add(client, block("b", Some(10))));
@@ -64,11 +72,13 @@ fn each_owner_keeps_its_longest_block() {
 
 #[test]
 fn released_agents_read_the_longest_block() {
+    /// The blocklist as agents before 0.4.0 parse it, with one block per CIDR.
     #[derive(Deserialize)]
     struct Released {
         networks: BTreeMap<Network, Provenance>,
     }
-    let (mut blocks, client) = (Blocklist::default(), network("203.0.113.7"));
+    let mut blocks = Blocklist::default();
+    let client = network("203.0.113.7");
     blocks.add(client, block("a", Some(10)));
     blocks.add(client, block("b", Some(20)));
     let released: Released = parse_body(DocumentKind::Blocks, 1, &blocks.body()).unwrap();

@@ -1,5 +1,7 @@
-//! The labels of spec revisions that rollbacks keep. A *feed update* comes from a job that replaces one file regularly,
-//! and a *part change* from a team.
+//! Labels that mark a spec revision as a feed update or a part change. Rolling back the spec undoes neither kind.
+//!
+//! A *feed* is a job that regularly replaces one of the spec's files, such as a deny list. A *part change* is a team's
+//! change to one of its parts.
 //!
 //! The label starts the revision's comment, as in `[feed blocklist.txt] …` or `[part shop/cart] …`. Agents of every
 //! version replicate and show comments, whereas older agents would drop a new header field.

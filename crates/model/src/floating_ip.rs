@@ -195,6 +195,7 @@ fn assign<A: Ord + Clone>(
         .collect();
     let mut assignment = Holders::new();
     let mut held_counts: BTreeMap<&NodeId, usize> = BTreeMap::new();
+
     // Keep addresses on holders that are still among the best hosts.
     for address in &addresses {
         let holder = holders.get(*address);
@@ -206,6 +207,7 @@ fn assign<A: Ord + Clone>(
             *held_counts.entry(id).or_default() += 1;
         }
     }
+
     // Among the best hosts with spare capacity, returns the one with the fewest addresses, as `(count, node)`.
     let least_loaded = |address: &A, held_counts: &BTreeMap<&NodeId, usize>| {
         let with_spare_capacity = best_hosts(address).into_iter().filter_map(|(id, host)| {
@@ -224,6 +226,7 @@ fn assign<A: Ord + Clone>(
             *held_counts.entry(id).or_default() += 1;
         }
     }
+
     // Rebalance: move an address while its holder has at least two more than another node that can hold it. Each move
     // narrows the gap between two nodes, so the loop terminates.
     while let Some((address, from, to)) = addresses.iter().find_map(|address| {

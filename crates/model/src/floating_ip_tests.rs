@@ -85,7 +85,8 @@ fn addresses_are_balanced_across_nodes() {
         .map(|address| describe(&initial, address).0)
         .collect();
     assert_eq!(orders, ["123", "213", "312", "132", "231", "321"]);
-    // A recovered node gets addresses again, but an imbalance of one moves nothing.
+
+    // After lb3 fails and recovers, it gets two of the six addresses again.
     let without_third = holders_of(&plan(
         &hosts(&[InService, InService, Unreachable], 6),
         &holders_of(&initial),
@@ -96,6 +97,8 @@ fn addresses_are_balanced_across_nodes() {
         .filter(|order| order.cause.is_some())
         .count();
     assert_eq!(moved, 2);
+
+    // An imbalance of one address moves nothing, but an imbalance of two does.
     let balanced = BTreeMap::from([(0, id(1)), (1, id(2))]);
     let joined = plan(&hosts(&[InService; 3], 2), &balanced);
     assert_eq!(holders_of(&joined), balanced);
@@ -109,6 +112,7 @@ fn addresses_are_balanced_across_nodes() {
 
 #[test]
 fn capacity_and_assignable_addresses_are_respected() {
+    // lb1 has room for one address, and already holds address 1. lb2 can hold only address 1, so 0 and 2 get no holder.
     let mut nodes = hosts(&[InService; 2], 3);
     nodes.get_mut(&id(1)).unwrap().capacity = 1;
     nodes.get_mut(&id(2)).unwrap().assignable = BTreeSet::from([1]);
@@ -135,9 +139,13 @@ proptest! {
         let initial_holders = initial_holders.into_iter().map(|(address, number)| (address, id(number)));
         let before = plan(&nodes, &initial_holders.collect());
         let holders = holders_of(&before);
+
+        // Planning again from the resulting holders moves nothing.
         let replanned = plan(&nodes, &holders);
         prop_assert_eq!(holders_of(&replanned), holders.clone());
         prop_assert!(replanned.values().all(|order| order.cause.is_none()));
+
+        // Among the nodes with the best eligibility, the address counts differ by at most one.
         let addresses_per_best_node = |holders: &BTreeMap<u8, NodeId>| {
             let best = eligibility.iter().min();
             let best_nodes = (1..=eligibility.len()).filter(|number| eligibility.get(number - 1) == best);
@@ -146,6 +154,7 @@ proptest! {
         };
         let counts = addresses_per_best_node(&holders);
         prop_assert!(counts.iter().max().unwrap() - counts.iter().min().unwrap() <= 1);
+
         // The first standby gets the address, whether or not the plan is recomputed.
         if let Some(dead) = nodes.get_mut(&id(failed_node)) {
             dead.eligibility = Unreachable;

@@ -63,7 +63,7 @@ fn add_servers<'a>(
         .filter(|endpoint| !static_names.contains(&endpoint.name))
         // Leaders running 0.2.0 or earlier do not filter out forbidden addresses.
         .filter(|endpoint| !agents.check(endpoint.socket_addr()).is_forbidden())
-        // A narrowed grant takes effect with the spec, before the leader updates the endpoints.
+        // If a new spec narrows a team's grant, the endpoints list the excluded servers until the leader updates them.
         .filter(is_granted)
         .collect();
     let servers = added
@@ -78,18 +78,16 @@ fn add_servers<'a>(
 fn demote_other_zones(backend: &mut Backend, discovered: &[&Endpoint], zone: &str) {
     let static_count = backend.servers.len().saturating_sub(discovered.len());
     let static_servers = backend.servers.iter().take(static_count);
-    // Each entry is `None` for a server to which zones do not apply.
-    let is_local: Vec<Option<bool>> = static_servers
-        .map(|server| {
-            let server_zone = server.zone.as_deref().filter(|_| !server.backup);
-            server_zone.map(|server_zone| server_zone == zone)
-        })
-        .chain(
-            discovered
-                .iter()
-                .map(|endpoint| Some(endpoint.zone.as_deref() == Some(zone))),
-        )
-        .collect();
+    // A static server that has no zone, or is already a backup, gets `None` and is left unchanged.
+    let static_is_local = static_servers.map(|server| {
+        let server_zone = server.zone.as_deref().filter(|_| !server.backup);
+        server_zone.map(|server_zone| server_zone == zone)
+    });
+    let discovered_is_local = discovered
+        .iter()
+        .map(|endpoint| Some(endpoint.zone.as_deref() == Some(zone)));
+    let is_local: Vec<Option<bool>> = static_is_local.chain(discovered_is_local).collect();
+
     if !is_local.contains(&Some(true)) {
         return;
     }

@@ -37,9 +37,10 @@ pub struct OrderProgress {
     pub problem: Option<OrderProblem>,
     /// The backoff at each CA that has failed, by directory URL.
     pub backoffs: BTreeMap<String, OrderBackoff>,
-    /// A summary of the preflight result at the last attempt. A different result suggests that DNS has been fixed.
+    /// A summary of the last attempt's *preflight*, the fleet's own check that the names can be validated. A different
+    /// result suggests that DNS has been fixed.
     pub preflight: String,
-    /// How often a changed preflight result has cut a backoff short.
+    /// How often a changed preflight result has ended a backoff early.
     pub early_retries: u32,
     pub pending: Option<PendingOrder>,
 }

@@ -12,7 +12,7 @@ pub(super) fn certificate_warnings(spec: &Spec) -> Vec<Diagnostic> {
         let path = format!("certificates[{index}].names");
         if order.uses_lets_encrypt() {
             warnings.extend(too_many_names(&path, order));
-            warnings.extend(names_beside_wildcard(&path, order));
+            warnings.extend(names_covered_by_wildcard(&path, order));
         }
         warnings.extend(names_without_zone(&path, spec, order));
     }
@@ -31,7 +31,7 @@ fn too_many_names(path: &str, order: &CertificateOrder) -> Option<Diagnostic> {
     })
 }
 
-fn names_beside_wildcard(path: &str, order: &CertificateOrder) -> Vec<Diagnostic> {
+fn names_covered_by_wildcard(path: &str, order: &CertificateOrder) -> Vec<Diagnostic> {
     let names = order.names.iter().enumerate();
     let warnings = names.filter_map(|(index, name)| {
         let (label, parent) = name.split_once('.')?;
@@ -46,8 +46,8 @@ fn names_beside_wildcard(path: &str, order: &CertificateOrder) -> Vec<Diagnostic
     warnings.collect()
 }
 
-/// Warns about DNS-01 names outside the zones in `dns.records`. With an explicit `zone`, delegation is presumably
-/// intended.
+/// Warns about DNS-01 names outside the zones in `dns.records`. If the order sets `zone`, the user has presumably
+/// delegated the challenges to that zone with a CNAME, so there is no warning.
 fn names_without_zone(path: &str, spec: &Spec, order: &CertificateOrder) -> Vec<Diagnostic> {
     let zones = spec.challenge_zones(order);
     // The name of a zone that is given by its ID is unknown without a request to the provider.

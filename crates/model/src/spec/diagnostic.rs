@@ -36,12 +36,14 @@ impl Diagnostic {
     /// Formats the diagnostic in compiler style, as `FILE:LINE:COLUMN: …`. Without a `file`, a part is named by its ID.
     fn in_file(&self, file: Option<String>) -> String {
         let file = file.or_else(|| Some(format!("part {}", self.part.as_ref()?)));
+        // A column is shown only together with a line.
         let position = self.line.into_iter().chain(self.line.and(self.column));
         let location = file.into_iter().chain(position.map(|n| n.to_string()));
         let location = location.collect::<Vec<_>>().join(":");
-        let prefixes = [&location, &self.path].into_iter();
-        let prefixes = prefixes.filter(|prefix| !prefix.is_empty());
-        let fields: Vec<_> = prefixes.chain([&self.message]).cloned().collect();
+
+        let mut fields = vec![location.as_str(), self.path.as_str()];
+        fields.retain(|field| !field.is_empty());
+        fields.push(&self.message);
         fields.join(": ")
     }
 }
@@ -72,7 +74,7 @@ impl Diagnostics {
         Self(reported)
     }
 
-    /// Fails with the first of `errors`, as [`Self::truncated`] collects them, unless there are none.
+    /// Succeeds if `errors` is empty. Otherwise fails with `errors`, shortened by [`Self::truncated`].
     pub(super) fn check(errors: impl IntoIterator<Item = Diagnostic>) -> Result<(), Self> {
         let errors: Vec<_> = errors.into_iter().collect();
         match errors.is_empty() {

@@ -78,7 +78,10 @@ fn find_item(lines: &[&str], range: Range<usize>, index: usize) -> Option<Range<
         .filter(|(_, line)| !is_blank_or_comment(line))
         .peekable();
     let indent = indent_of(content.peek()?.1);
-    let (mut items_started, mut item_lines) = (0, None::<Range<usize>>);
+
+    // Each line at `indent` starts an item, so item `index` is current while `items_started` is `index + 1`.
+    let mut items_started = 0;
+    let mut item_lines: Option<Range<usize>> = None;
     for (line_index, line) in content {
         let line_indent = indent_of(line);
         let is_list_end = line_indent < indent || (line_indent == indent && !starts_item(line));
@@ -119,6 +122,7 @@ fn with_changed_servers(text: &str, previous: &LoadedSpec) -> Option<(Spec, usiz
         return None;
     }
     backend_servers.splice(old_range, new_servers);
+
     // Leave invalid servers to the full parse, which reports line numbers. It also rejects a `servers:` key without
     // items, which parses as null.
     if backend_servers.is_empty() || !validate::servers_are_valid(backend_servers, new_range) {
@@ -153,7 +157,8 @@ impl ChangedItems {
         // Extend the range back to the first line of an item.
         let first_removed = old.get(prefix_len..old_end)?.first();
         let first_changed = first_removed.or_else(|| new.get(prefix_len))?;
-        let (mut start, mut indent) = (prefix_len, indent_of(first_changed));
+        let mut start = prefix_len;
+        let mut indent = indent_of(first_changed);
         if !starts_item(first_changed) {
             start = (0..prefix_len).rev().find(|line_index| {
                 let line = old.get(*line_index).copied().unwrap_or_default();
@@ -225,15 +230,15 @@ fn with_reused_backends(text: &str, previous: &LoadedSpec) -> Option<(Spec, usiz
     if text.len() > MAX_SPEC_BYTES || !is_supported(text) || !is_supported(&previous.text) {
         return None;
     }
-    let (old, new) = (
-        BackendTexts::split(&previous.text)?,
-        BackendTexts::split(text)?,
-    );
+    let old = BackendTexts::split(&previous.text)?;
+    let new = BackendTexts::split(text)?;
     let old_backends = &previous.own_spec().backends;
     if old.items.len() != old_backends.len() {
         return None;
     }
     let previous_backends: HashMap<_, _> = old.items.into_iter().zip(old_backends).collect();
+
+    // Build a copy of `text` with placeholders instead of the unchanged backends.
     let mut reduced_text = new.before.to_owned();
     // For each backend in the reduced text, the backends that it replaces; empty if it is not a placeholder.
     let mut runs: Vec<Vec<&Backend>> = Vec::new();
@@ -253,6 +258,7 @@ fn with_reused_backends(text: &str, previous: &LoadedSpec) -> Option<(Spec, usiz
         }
     }
     reduced_text.push_str(new.after);
+
     let value = parse_yaml(&reduced_text, MAX_SPEC_VALUES).ok()?;
     // The sum grows with every incremental load, so cap it: a text cannot contain more than two values per byte.
     let value_count = (previous.value_count + count_values(&value)).min(2 * text.len());
@@ -261,6 +267,8 @@ fn with_reused_backends(text: &str, previous: &LoadedSpec) -> Option<(Spec, usiz
     if parsed.len() != runs.len() || value_count > MAX_SPEC_VALUES {
         return None;
     }
+
+    // Replace each placeholder with the previously parsed backends that it stands for.
     for (backend, run) in parsed.into_iter().zip(runs) {
         let is_placeholder = backend.name == PLACEHOLDER;
         let expects_placeholder = !run.is_empty();
@@ -298,20 +306,23 @@ impl<'t> BackendTexts<'t> {
         lines.find(|(_, line)| line.trim_end() == "backends:")?;
         let (list_start, line) = lines.next().filter(|(_, line)| starts_item(line))?;
         let indent = indent_of(line);
-        let (mut items, mut start, mut end) = (Vec::new(), list_start, text.len());
+
+        let mut items = Vec::new();
+        let mut item_start = list_start;
+        let mut list_end = text.len();
         for (offset, line) in lines.filter(|(_, line)| indent_of(line) <= indent) {
             if indent_of(line) < indent || !starts_item(line) {
-                end = offset;
+                list_end = offset;
                 break;
             }
-            items.push(text.get(start..offset)?);
-            start = offset;
+            items.push(text.get(item_start..offset)?);
+            item_start = offset;
         }
-        items.push(text.get(start..end)?);
+        items.push(text.get(item_start..list_end)?);
         Some(Self {
             before: text.get(..list_start)?,
             items,
-            after: text.get(end..)?,
+            after: text.get(list_end..)?,
         })
     }
 }
@@ -327,6 +338,7 @@ struct ServerList {
 impl ServerList {
     /// Locates the list that contains the server which starts at `line_index` with the indentation `indent`.
     fn containing(lines: &[&str], line_index: usize, indent: usize) -> Option<Self> {
+        // Search upwards for the `servers:` key, the first line of its backend, and the `backends:` key.
         let (servers_before, key_line) = items_before(lines, 0..line_index, indent)?;
         let key = lines.get(key_line)?;
         if key.trim() != "servers:" {
@@ -341,6 +353,8 @@ impl ServerList {
         if lines.get(backends_line)?.trim_end() != "backends:" {
             return None;
         }
+
+        // Count the servers from `line_index` to the end of the list.
         let remaining_lines = lines
             .get(line_index..)?
             .iter()

@@ -1,3 +1,6 @@
+//! Tests that `load_incremental` gives the same result as a full `load` after each edit of `TEXT`. It has two fast paths:
+//! `with_changed_servers` parses only the changed servers, and `with_reused_backends` skips the unchanged backends.
+
 use proptest::prelude::*;
 
 use super::*;
@@ -120,6 +123,7 @@ fn unchanged_backends_are_reused() {
         ("- name: blocks", "- {name: more}\n- name: blocks", true),
         ("leastconn", "roundrobin", true),
         ("port: 80}]", "port: 81}]", true),
+        // An invalid spec (a duplicate name, a missing backend) is left to the full parse.
         ("- name: blocks", "- name: last", false),
         ("default_backend: app", "default_backend: gone", false),
         // The unclosed quote turns the following backend into part of a string.

@@ -105,14 +105,13 @@ pub(super) fn kubernetes_warnings(spec: &Spec) -> Vec<Diagnostic> {
         .collect()
 }
 
+/// Returns whether `backend` checks which application responds at an address, rather than only that the port is open.
 fn identifies_servers(backend: &Backend) -> bool {
-    let (check, tls) = (&backend.health_check, &backend.discovered.tls);
-    check
-        .as_ref()
-        .is_some_and(|check| check.check_type == HealthCheckType::Http)
-        || tls
-            .as_ref()
-            .is_some_and(|tls| tls.verify && tls.server_name.is_some())
+    let check = backend.health_check.as_ref();
+    let has_http_check = check.is_some_and(|check| check.check_type == HealthCheckType::Http);
+    let tls = backend.discovered.tls.as_ref();
+    let verifies_server_name = tls.is_some_and(|tls| tls.verify && tls.server_name.is_some());
+    has_http_check || verifies_server_name
 }
 
 #[cfg(test)]

@@ -127,19 +127,20 @@ pub fn removed_servers(before: &Spec, after: &Spec) -> Vec<ServerPath> {
         let Some(new_backend) = new_backends.get(&backend.name) else {
             continue;
         };
-        let remaining = active_addresses(new_backend);
+        let still_active = active_addresses(new_backend);
         // Any new address in the backend counts as a replacement for all removed servers.
-        if remaining.is_empty() || !remaining.is_subset(&active_addresses(backend)) {
+        if still_active.is_empty() || !still_active.is_subset(&active_addresses(backend)) {
             continue;
         }
-        let listed = new_backend.servers.iter();
-        let listed: HashSet<_> = listed.map(|server| server_address(server)).collect();
+        let still_listed = new_backend.servers.iter();
+        let still_listed: HashSet<_> = still_listed.map(|server| server_address(server)).collect();
         for server in &backend.servers {
-            // A server that already has weight 0 is removed only if it is no longer listed.
+            // Setting a server's weight to 0 counts as a removal. A server that already has weight 0 is removed only if
+            // it is no longer listed.
             let kept = if server.weight > 0 {
-                &remaining
+                &still_active
             } else {
-                &listed
+                &still_listed
             };
             if !kept.contains(&server_address(server)) {
                 removed.push(ServerPath {

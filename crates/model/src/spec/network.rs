@@ -53,12 +53,10 @@ impl Network {
     /// (`::ffff:0:0/96`), against which HAProxy also matches IPv4 clients.
     pub fn contains_all_of_ipv4(&self) -> bool {
         let first_and_last = [Ipv4Addr::UNSPECIFIED, Ipv4Addr::BROADCAST];
-        first_and_last
-            .iter()
-            .all(|end| self.contains((*end).into()))
-            || first_and_last
-                .iter()
-                .all(|end| self.contains(end.to_ipv6_mapped().into()))
+        let contains_as_ipv4 = |address: &Ipv4Addr| self.contains((*address).into());
+        let contains_as_mapped =
+            |address: &Ipv4Addr| self.contains(address.to_ipv6_mapped().into());
+        first_and_last.iter().all(contains_as_ipv4) || first_and_last.iter().all(contains_as_mapped)
     }
 
     /// Widens an IPv6 address to its /64, because a client can usually pick any address in that subnet.

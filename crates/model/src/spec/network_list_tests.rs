@@ -1,3 +1,6 @@
+//! Tests of the address list parser. `NetworkList::parse` skips and reports bad lines, whereas `NetworkList::convert`
+//! fails on them, and returns `Ok(None)` if HAProxy can already read the list.
+
 use proptest::prelude::*;
 
 use super::*;
@@ -68,6 +71,8 @@ fn rejected_network_skips_its_whole_line() {
             .is_wider_than(4, 12)
             .then(|| "it is wide".to_owned())
     };
+
+    // The range on line 2 expands to many CIDRs, of which only some are too wide.
     let list = NetworkList::parse_guarded("192.0.2.1\n0.0.0.1-255.0.0.0\n", too_wide);
     assert_eq!(list.text, "192.0.2.1\n");
     let problems = list.problems().unwrap();
@@ -87,6 +92,7 @@ fn list_that_haproxy_reads_is_not_converted() {
 
 #[test]
 fn list_that_loses_most_networks_causes_warning() {
+    // A list causes a warning if it becomes empty, or if it had at least 10 networks and loses more than half.
     let has_no_warning = |previous_count, count| {
         let list = NetworkList::parse(&"192.0.2.1\n".repeat(count));
         list.shrink_warning(previous_count).is_none()
@@ -120,6 +126,7 @@ proptest! {
 
 #[test]
 fn truncated_prefix_is_skipped() {
+    // The first `/4` has host bits set, so it is probably a truncated `/24`. A `/8` with host bits is still plausible.
     let list = NetworkList::parse("198.51.100.9/4\n224.0.0.0/4\n10.1.2.3/8\n");
     assert_eq!(list.text, "224.0.0.0/4\n10.0.0.0/8\n");
     assert!(list.problems().unwrap().starts_with("line 1 is skipped"));

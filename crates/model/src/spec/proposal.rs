@@ -141,7 +141,8 @@ fn is_valid_host(host: &str) -> bool {
     name.len() <= 253 && name.split('.').all(is_label)
 }
 
-/// A text that HAProxy or the template engine evaluates verbatim, such as a `raw` line, as `(section or field, text)`.
+/// A text that HAProxy or the template engine evaluates verbatim, as `(section or field, text)`. For example, a
+/// backend's `raw` line is `("backend", "option redispatch")`. The same text in another kind of section counts as new.
 pub(super) type Verbatim<'a> = (&'static str, &'a str);
 
 /// Returns all verbatim texts of `spec`, each preceded by its field path.
@@ -149,11 +150,8 @@ pub(super) fn verbatim_texts(spec: &Spec) -> impl Iterator<Item = (String, Verba
     let frontends = spec.frontends.iter().enumerate();
     let frontends = frontends.flat_map(|(index, frontend)| {
         let path = format!("frontends[{index}]");
-        access_list_files(path.clone(), &frontend.access).chain(raw_lines(
-            path,
-            "frontend",
-            &frontend.raw,
-        ))
+        let list_files = access_list_files(path.clone(), &frontend.access);
+        list_files.chain(raw_lines(path, "frontend", &frontend.raw))
     });
     let backends = spec.backends.iter().enumerate();
     let backends = backends.flat_map(|(index, backend)| {
@@ -167,12 +165,10 @@ pub(super) fn verbatim_texts(spec: &Spec) -> impl Iterator<Item = (String, Verba
     let top_level = top_level
         .into_iter()
         .filter_map(|(field, text)| Some((field.to_owned(), (field, text.as_deref()?))));
-    raw_lines("global".to_owned(), "global", &spec.global.raw)
-        .chain(raw_lines(
-            "defaults".to_owned(),
-            "defaults",
-            &spec.defaults.raw,
-        ))
+    let global = raw_lines("global".to_owned(), "global", &spec.global.raw);
+    let defaults = raw_lines("defaults".to_owned(), "defaults", &spec.defaults.raw);
+    global
+        .chain(defaults)
         .chain(frontends)
         .chain(backends)
         .chain(top_level)
@@ -258,6 +254,7 @@ fn new_evaluated_content<'a>(spec: &'a Spec, current: Option<&'a Spec>) -> Vec<D
             Diagnostic::new(path, message)
         })
         .collect();
+
     // Even unchanged texts can evaluate new content, through Lua files or template variables. Only the first kind of
     // problem is reported.
     if diagnostics.is_empty() {

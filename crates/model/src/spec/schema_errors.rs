@@ -262,6 +262,7 @@ fn to_diagnostic<T: DocumentSchema>(
     if message.starts_with("unknown field")
         && let Some(name) = names.next()
     {
+        // serde's path may end at the field or at its parent.
         let parent = path.strip_suffix(name).unwrap_or(&path);
         let parent = parent.trim_end_matches('.');
         let field = join_path(parent, name);
@@ -316,6 +317,7 @@ fn describe_type_error(path: &str, message: &str) -> String {
         (_, Some(value)) => value.to_owned(),
         _ => found.to_owned(),
     };
+
     let field = path.rsplit('.').next().unwrap_or(path);
     let name = field.split('[').next().unwrap_or_default();
     let is_list_item = field.ends_with(']');

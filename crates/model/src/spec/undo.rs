@@ -86,8 +86,12 @@ impl SpecItems {
         let keys = before.0.keys().chain(after.0.keys());
         let undone = keys.filter(|key| {
             let (old, new) = (before.0.get(*key), after.0.get(*key));
-            old != new && current.0.get(*key) != old && self.0.get(*key) == old
+            let is_changed_by_revision = old != new;
+            let is_already_undone = current.0.get(*key) == old;
+            let restores_old_value = self.0.get(*key) == old;
+            is_changed_by_revision && !is_already_undone && restores_old_value
         });
+
         // Editing an unnamed item changes its key, so the edit looks like a removal and an addition. Suppose that the
         // revision edited item A to B, and this spec has C instead. The spec lacks B, which seems to undo the addition,
         // but it has not restored A. Such a path is *edited again*: `before` has an item there that both `after` and
@@ -104,6 +108,7 @@ impl SpecItems {
             let was_added = !before.0.contains_key(*key);
             !(was_added && edited_again.contains(&key.path))
         });
+
         let mut paths: Vec<_> = undone.map(|key| key.path.clone()).collect();
         paths.sort();
         // Drop each path that repeats the previous path or is nested in it.

@@ -26,25 +26,33 @@ pub(super) fn port_conflicts(spec: &Spec) -> Vec<Diagnostic> {
     if raw.is_empty() || spec.template.is_some() {
         return Vec::new();
     }
+
+    // Index the raw binds by port. Binds of a port range are compared with every declared port instead.
     let mut by_single_port: BTreeMap<u16, Vec<_>> = BTreeMap::new();
     let mut port_ranges = Vec::new();
-    for (owner, bind) in raw {
+    for (raw_frontend_index, bind) in raw {
         let port = *bind.ports.start();
         if port == *bind.ports.end() {
-            by_single_port.entry(port).or_default().push((owner, bind));
+            by_single_port
+                .entry(port)
+                .or_default()
+                .push((raw_frontend_index, bind));
         } else {
-            port_ranges.push((owner, bind));
+            port_ranges.push((raw_frontend_index, bind));
         }
     }
+
     let find_conflict = |declared: DeclaredPort| {
         let same_port = by_single_port.get(&declared.port).into_iter().flatten();
-        let mut others = same_port.chain(&port_ranges).filter(|(owner, _)| {
-            // A frontend may bind its own port twice.
-            owner.is_none() || *owner != declared.frontend
-        });
-        let (owner, bind) =
+        let mut others = same_port
+            .chain(&port_ranges)
+            .filter(|(raw_frontend_index, _)| {
+                // A frontend may bind its own port twice.
+                raw_frontend_index.is_none() || *raw_frontend_index != declared.frontend
+            });
+        let (raw_frontend_index, bind) =
             others.find(|(_, bind)| bind.overlaps(declared.address, declared.port))?;
-        let frontend = owner.and_then(|owner| spec.frontends.get(owner));
+        let frontend = raw_frontend_index.and_then(|index| spec.frontends.get(index));
         let section_name = frontend.map_or(bind.section, |frontend| Some(&frontend.name));
         let message = format!(
             "port {} is already in use: {} binds it with the `raw` line `{}`. Choose another port, or remove that line",
@@ -57,7 +65,7 @@ pub(super) fn port_conflicts(spec: &Spec) -> Vec<Diagnostic> {
     declared_ports(spec).filter_map(find_conflict).collect()
 }
 
-/// Returns each raw bind with its owner: the index of its frontend, or `None` for the spec's top-level `raw` text.
+/// Returns each raw bind with the index of its frontend, or `None` for the spec's top-level `raw` text.
 fn collect_raw_binds(spec: &Spec) -> Vec<(Option<usize>, RawBind<'_>)> {
     let frontends = spec.frontends.iter().enumerate();
     let frontend_binds = frontends.flat_map(|(index, frontend)| {
@@ -115,8 +123,8 @@ mod tests {
         format!("version: 1\nbackends: [{{name: app}}]\n{RAW_FRONTEND_ON_PORT_80}{sections}")
     }
 
-    fn conflict_paths(text: &str, newest: Option<&Spec>) -> Vec<String> {
-        let diagnostics = propose(text, SpecPermission::Apply, newest);
+    fn conflict_paths(text: &str, stored: Option<&Spec>) -> Vec<String> {
+        let diagnostics = propose(text, SpecPermission::Apply, stored);
         let diagnostics = diagnostics.map_or_else(|diagnostics| diagnostics.0, |_| Vec::new());
         let mentions_raw_bind =
             |message: &str| message.contains("old binds it") && message.contains("name http");
@@ -155,8 +163,8 @@ mod tests {
             NO_CONFLICTS
         );
         // A conflict in the stored spec is exempt.
-        let newest = load(&frontend).unwrap().spec;
-        assert_eq!(conflict_paths(&frontend, Some(&newest)), NO_CONFLICTS);
+        let stored = load(&frontend).unwrap().spec;
+        assert_eq!(conflict_paths(&frontend, Some(&stored)), NO_CONFLICTS);
     }
 
     #[test]

@@ -128,6 +128,7 @@ fn redirect_loop(redirect: &Redirect, served: &ServedUrls) -> Option<String> {
         }
         None => (None, target_url.as_str()),
     };
+
     let host_matches_again = match (target_host, &redirect.host) {
         // A relative target keeps the request's host, which has already matched.
         (None, _) => true,
@@ -135,6 +136,7 @@ fn redirect_loop(redirect: &Redirect, served: &ServedUrls) -> Option<String> {
         // The redirect matches every host, so it loops if this frontend has a route for the target.
         (Some(host), None) => served.hosts.contains(&host.to_ascii_lowercase()),
     };
+
     let target_path = target_path.split(['?', '#']).next().unwrap_or_default();
     let is_path_excepted = !appends_request_path
         && redirect
@@ -150,6 +152,7 @@ fn redirect_loop(redirect: &Redirect, served: &ServedUrls) -> Option<String> {
     if is_path_excepted || is_host_excepted {
         return None;
     }
+
     // An empty target prefix leaves the request's path unchanged, and that path has already matched.
     let keeps_request_path = appends_request_path && target_path.trim_end_matches('/').is_empty();
     let path_matches_again = match (&redirect.path, &redirect.path_prefix) {

@@ -21,11 +21,14 @@ pub fn sign_in_changes(before: &Spec, after: &Spec) -> Vec<String> {
             (None, Some(new)) => vec![format!("adds provider {}", new.issuer)],
             (None, None) => Vec::new(),
         };
-        let [old, new] = [old, new].map(|provider| provider.map_or(&[][..], |entry| &entry.rules));
-        for (verb, rules, others) in [("removes", old, new), ("adds", new, old)] {
-            let changed = rules.iter().filter(|rule| !others.contains(rule));
-            changes.extend(changed.map(|rule| format!("{verb} rule {}", describe(rule))));
-        }
+
+        let old_rules = old.map_or(&[][..], |provider| &provider.rules);
+        let new_rules = new.map_or(&[][..], |provider| &provider.rules);
+        let removed = old_rules.iter().filter(|rule| !new_rules.contains(rule));
+        changes.extend(removed.map(|rule| format!("removes rule {}", describe(rule))));
+        let added = new_rules.iter().filter(|rule| !old_rules.contains(rule));
+        changes.extend(added.map(|rule| format!("adds rule {}", describe(rule))));
+
         lines.extend(changes.iter().map(|change| format!("{name}: {change}")));
     }
     lines
@@ -36,6 +39,7 @@ fn setting_changes(
     (before, old): (&Spec, &SignInProvider),
     (after, new): (&Spec, &SignInProvider),
 ) -> Vec<String> {
+    // Compare the providers as JSON objects, from which fields with their default value are omitted.
     let [old_fields, new_fields] = [json!(old), json!(new)];
     let objects = [&old_fields, &new_fields].map(|fields| fields.as_object());
     let fields = objects.into_iter().flatten().flat_map(|map| map.keys());
@@ -47,6 +51,8 @@ fn setting_changes(
         Some(value) => format!("changes {field} to {value}"),
         None => format!("changes {field} to its default"),
     });
+
+    // `ca` and `keys` name entries of `files`, whose content can change while the name stays the same.
     let files = new.ca.iter().chain(&new.keys);
     let files = files.filter(|name| before.files.get(*name) != after.files.get(*name));
     settings

@@ -149,6 +149,8 @@ pub(in crate::spec) fn to_user_name(text: &str) -> String {
     let is_forbidden = |c: char| !c.is_ascii_alphanumeric() && !"._-".contains(c);
     let replaced = text.replace(is_forbidden, "_");
     let name = replaced.trim_start_matches(['.', '_', '-']);
+
+    // The length is unchanged unless a multi-byte character was replaced or leading punctuation was trimmed.
     if name.len() == text.len() && (1..=MAX_NAME_LEN).contains(&name.len()) {
         return name.to_owned();
     }

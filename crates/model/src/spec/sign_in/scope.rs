@@ -1,6 +1,7 @@
 //! Detects sign-in rules that admit more callers than their author intends.
 //!
-//! A *shared issuer* gives a token with any audience to every one of its customers, so only the rules keep them out.
+//! A *shared issuer* (GitHub Actions, for example) gives a token with any audience to every one of its customers, so only
+//! the rules keep other customers out. In this module, a *claim* is a field of an ID token.
 
 use super::{SignInProvider, SignInRole, SignInRule};
 use crate::spec::{Diagnostic, Spec};
@@ -62,7 +63,6 @@ fn customer_claims(provider: &SignInProvider) -> Option<&'static [&'static str]>
 
 /// Returns an error message if `rule` does not identify whom it admits.
 pub(in crate::spec) fn scope_error(provider: &SignInProvider, rule: &SignInRule) -> Option<String> {
-    let mut names = rule.claims.keys().map(|name| name.trim_start_matches('/'));
     if rule.claims.is_empty() {
         let message = "the rule has no claims, so it would admit every token of the issuer: add a claim, such as `groups`";
         return Some(message.to_owned());
@@ -76,16 +76,22 @@ pub(in crate::spec) fn scope_error(provider: &SignInProvider, rule: &SignInRule)
             required.join(", ")
         ));
     }
+
+    // A claim's name may be written as a JSON pointer, so `/ref` is the same claim as `ref`.
+    let mut names = rule.claims.keys().map(|name| name.trim_start_matches('/'));
     if !provider.is_for_users() && names.all(|name| GENERIC_CLAIMS.contains(&name)) {
         let message = "the rule would admit any project of the issuer: add a claim that identifies yours, such as \
              `repository_id`, `project_id` or `sub`";
         return Some(message.to_owned());
     }
-    let mut ids = rule.claims.iter();
-    let (name, value) = ids.find(|(name, value)| {
+
+    // Report a name in place of a repository ID, but only for shared issuers, whose IDs are known to be numeric.
+    let mut claims = rule.claims.iter();
+    let (name, value) = claims.find(|(name, value)| {
         REPOSITORY_CLAIMS.contains(&name.as_str()) && value.to_string().parse::<u64>().is_err()
     })?;
-    customer_claims(provider).map(|_| {
+    let is_shared_issuer = customer_claims(provider).is_some();
+    is_shared_issuer.then(|| {
         let value = value.to_string();
         format!("`{name}` is {value:?}: use the numeric ID, not the name")
     })

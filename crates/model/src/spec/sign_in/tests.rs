@@ -1,10 +1,12 @@
+//! Tests of the spec's `sign_in` section, whose rules map the claims of an ID token to a role and teams.
+
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use super::*;
 use crate::spec::{load, warnings, wrap_haproxy_cfg};
 
-const TEAMS: &str = "version: 1
+const SPEC_WITH_TEAMS: &str = "version: 1
 frontends: [{name: web, binds: [{port: 80}], default_backend: app}]
 backends: [{name: app}]
 teams:
@@ -12,12 +14,13 @@ teams:
   - {name: blog, frontend: web, hosts: [blog.example.com]}
 files: {keys.json: '{}', other.map: x}
 ";
-const USERS: &str = "issuer: 'https://login.example.com', client_id: hafleet";
-const JOBS: &str = "issuer: 'https://ci.example.com', audience: shop";
+const USER_PROVIDER: &str = "issuer: 'https://login.example.com', client_id: hafleet";
+const CI_PROVIDER: &str = "issuer: 'https://ci.example.com', audience: shop";
 const GITHUB: &str = "issuer: 'https://token.actions.githubusercontent.com', audience: shop";
 
+/// Returns a spec text with one provider, `company`. `settings` and `rules` are YAML fragments in flow style.
 fn text(settings: &str, rules: &str) -> String {
-    format!("{TEAMS}sign_in: [{{name: company, {settings}, rules: [{rules}]}}]\n")
+    format!("{SPEC_WITH_TEAMS}sign_in: [{{name: company, {settings}, rules: [{rules}]}}]\n")
 }
 
 fn spec(settings: &str, rules: &str) -> Spec {
@@ -42,7 +45,7 @@ fn matching_rules_give_the_highest_role_and_all_teams() {
         teams: ["blog", "shop"].map(str::to_owned).into(),
         rules: vec![0, 2],
     };
-    assert_eq!(evaluate(USERS, rules, claims), Ok(expected));
+    assert_eq!(evaluate(USER_PROVIDER, rules, claims), Ok(expected));
 }
 
 #[test]
@@ -64,7 +67,7 @@ fn claims_match_exactly_as_text() {
         ("x: shop, y: main", json!("shop"), false),
     ] {
         let rule = format!("{{claims: {{{required}}}}}");
-        let result = evaluate(USERS, &rule, json!({"sub": "1", "x": value}));
+        let result = evaluate(USER_PROVIDER, &rule, json!({"sub": "1", "x": value}));
         assert_eq!(result.is_ok(), matches, "{required} against {value}");
     }
 }
@@ -75,7 +78,7 @@ fn email_rule_needs_a_verified_email() {
         let rule = format!("{{claims: {{{claim}: ada@example.com}}}}");
         let with = |verified: Value| {
             evaluate(
-                USERS,
+                USER_PROVIDER,
                 &rule,
                 json!({"email": "ada@example.com", "email_verified": verified}),
             )
@@ -95,7 +98,7 @@ fn email_rule_needs_a_verified_email() {
 #[test]
 fn denial_explains_omitted_groups() {
     let claims = json!({"sub": "1", "_claim_names": {"groups": "src1"}});
-    let denial = evaluate(USERS, "{claims: {groups: shop}}", claims).unwrap_err();
+    let denial = evaluate(USER_PROVIDER, "{claims: {groups: shop}}", claims).unwrap_err();
     assert!(denial.contains("too many groups"), "{denial}");
 }
 
@@ -103,7 +106,8 @@ fn denial_explains_omitted_groups() {
 fn user_name_comes_from_the_rule_or_the_name_claim() {
     let user = |settings: &str, rule: &str| {
         let claims = json!({"sub": "system:serviceaccount:shop:ci", "upn": "ada", "x": 1});
-        evaluate(&format!("{USERS}{settings}"), rule, claims).map(|permissions| permissions.user)
+        evaluate(&format!("{USER_PROVIDER}{settings}"), rule, claims)
+            .map(|permissions| permissions.user)
     };
     let rule = "{claims: {x: 1}}";
     assert_eq!(user("", rule).unwrap(), "system_serviceaccount_shop_ci");
@@ -148,7 +152,7 @@ fn rules_that_admit_strangers_are_rejected() {
     let gitlab = "issuer: 'https://gitlab.com', audience: shop";
     let google = "issuer: 'https://accounts.google.com', client_id: hafleet";
     for (settings, claims, expected) in [
-        (USERS, "", "has no claims"),
+        (USER_PROVIDER, "", "has no claims"),
         (
             GITHUB,
             "ref: refs/heads/main",
@@ -170,13 +174,19 @@ fn rules_that_admit_strangers_are_rejected() {
             "email_verified: true",
             "would admit other customers",
         ),
-        (JOBS, "ref: main, /aud: shop", "would admit any project"),
-        (JOBS, "project_id: ''", "is empty"),
-        (JOBS, "project_id: [1, 2]", "string"),
+        (
+            CI_PROVIDER,
+            "ref: main, /aud: shop",
+            "would admit any project",
+        ),
+        (CI_PROVIDER, "project_id: ''", "is empty"),
+        (CI_PROVIDER, "project_id: [1, 2]", "string"),
     ] {
         let error = load(&text(settings, &format!("{{claims: {{{claims}}}}}"))).unwrap_err();
         assert!(error.to_string().contains(expected), "{claims}: {error}");
     }
+
+    // Rules that identify a customer of the issuer are valid; `spec` would panic otherwise.
     spec(GITHUB, "{claims: {repository_owner_id: 7}}");
     spec(gitlab, "{claims: {project_id: '7'}}");
     spec(google, "{claims: {hd: example.com}}");
@@ -184,7 +194,7 @@ fn rules_that_admit_strangers_are_rejected() {
 
 #[test]
 fn invalid_fields_are_reported_with_their_path() {
-    let users = |field: &str| format!("{USERS}, {field}");
+    let users = |field: &str| format!("{USER_PROVIDER}, {field}");
     for (settings, rule, path) in [
         ("issuer: 'http://a', audience: b".to_owned(), "", ".issuer"),
         (
@@ -203,14 +213,14 @@ fn invalid_fields_are_reported_with_their_path() {
             "",
             ".redirect_uri",
         ),
-        (format!("{JOBS}, device: true"), "", ".device"),
+        (format!("{CI_PROVIDER}, device: true"), "", ".device"),
         (
-            USERS.to_owned(),
+            USER_PROVIDER.to_owned(),
             "{claims: {a: b}, user: 'a b'}",
             ".rules[0].user",
         ),
         (
-            USERS.to_owned(),
+            USER_PROVIDER.to_owned(),
             "{claims: {a: b}, teams: [nobody]}",
             ".rules[0].teams[0]",
         ),
@@ -223,7 +233,7 @@ fn invalid_fields_are_reported_with_their_path() {
 
 #[test]
 fn write_access_from_any_branch_causes_a_warning() {
-    for (rule, expected) in [
+    for (rule, warning_count) in [
         ("{claims: {repository_id: 1}}", 0),
         ("{claims: {repository_id: 1}, role: operator}", 1),
         ("{claims: {repository_id: 1}, teams: [shop]}", 1),
@@ -232,13 +242,13 @@ fn write_access_from_any_branch_causes_a_warning() {
             0,
         ),
     ] {
-        assert_eq!(warnings(&spec(GITHUB, rule)).len(), expected, "{rule}");
+        assert_eq!(warnings(&spec(GITHUB, rule)).len(), warning_count, "{rule}");
     }
 }
 
 #[test]
 fn replacing_haproxy_cfg_keeps_providers_and_their_files() {
-    let settings = format!("{JOBS}, keys: keys.json");
+    let settings = format!("{CI_PROVIDER}, keys: keys.json");
     let previous = spec(&settings, "{claims: {sub: ci}, role: admin, teams: [shop]}");
     let wrapped = load(&wrap_haproxy_cfg("global\n", &previous)).unwrap().spec;
     let without_teams = spec(&settings, "{claims: {sub: ci}, role: admin}");
@@ -248,12 +258,16 @@ fn replacing_haproxy_cfg_keeps_providers_and_their_files() {
 
 #[test]
 fn changes_list_providers_rules_settings_and_files() {
-    let (shop, admins) = (
-        "{claims: {groups: shop}, teams: [shop]}",
-        "{claims: {groups: 'lb admins'}, role: admin}",
+    let shop = "{claims: {groups: shop}, teams: [shop]}";
+    let admins = "{claims: {groups: 'lb admins'}, role: admin}";
+    let before = spec(
+        &format!("{USER_PROVIDER}, keys: keys.json, valid_for: 1h"),
+        shop,
     );
-    let before = spec(&format!("{USERS}, keys: keys.json, valid_for: 1h"), shop);
-    let mut after = spec(&format!("{USERS}, keys: keys.json, device: true"), admins);
+    let mut after = spec(
+        &format!("{USER_PROVIDER}, keys: keys.json, device: true"),
+        admins,
+    );
     after
         .files
         .insert("keys.json".to_owned(), SpecFile::Text("[]".into()));

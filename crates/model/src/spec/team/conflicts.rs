@@ -28,7 +28,7 @@ pub(super) fn conflicts(parts: &[Arc<LoadedPart>], reserved: &BTreeSet<&str>) ->
         ("backends", "has the same name: rename one of them"),
         |part| &part.backends,
         |backend| &backend.name,
-        |_, _| false,
+        never_coexist,
     );
     let routes = duplicates(
         parts,
@@ -40,12 +40,15 @@ pub(super) fn conflicts(parts: &[Arc<LoadedPart>], reserved: &BTreeSet<&str>) ->
             let headers = route.headers.iter();
             let headers = headers.map(|(name, value)| (name.to_ascii_lowercase(), value));
             let headers: BTreeSet<_> = headers.collect();
-            // Several routes may each take a percentage of the same requests.
-            let share = route.share.map(|_| &route.backend);
-            (key, methods, headers, &route.query, share)
+            // Several routes may each take a percentage of the same requests, so routes with a `share` conflict only
+            // if they also have the same backend.
+            let share_backend = route.share.map(|_| &route.backend);
+            (key, methods, headers, &route.query, share_backend)
         },
-        |_, _| false,
+        never_coexist,
     );
+
+    // Several parts may repeat a redirect or a certificate, provided that the copies are identical.
     let redirects = duplicates(
         parts,
         ("redirects", "matches the same requests: remove one of them"),
@@ -68,7 +71,14 @@ pub(super) fn conflicts(parts: &[Arc<LoadedPart>], reserved: &BTreeSet<&str>) ->
     [backends, routes, redirects, certificates, references].concat()
 }
 
-/// Reports items of the list `field` that have the same `key`, unless they `can_coexist`. `problem` ends the message.
+/// The `can_coexist` argument of [`duplicates`] for items that conflict even if they are identical.
+fn never_coexist<T>(_: &T, _: &T) -> bool {
+    false
+}
+
+/// Reports items of the list `field` that have the same `key`, unless they `can_coexist`. `problem` is the text that
+/// follows the other item's name in the error message.
+///
 /// Both items get an error, because either part may be the one that the user is changing.
 fn duplicates<'a, T: 'a, K: Ord>(
     parts: &'a [Arc<LoadedPart>],
@@ -87,9 +97,14 @@ fn duplicates<'a, T: 'a, K: Ord>(
     for part in parts {
         for (index, item) in items(&part.part).iter().enumerate() {
             let location = (part.as_ref(), index);
-            let (first, first_item) = *first_by_key.entry(key(item)).or_insert((location, item));
-            if !std::ptr::eq(item, first_item) && !can_coexist(item, first_item) {
-                errors.extend([report(first, location), report(location, first)]);
+            let (first_location, first_item) =
+                *first_by_key.entry(key(item)).or_insert((location, item));
+            let is_first_with_key = std::ptr::eq(item, first_item);
+            if !is_first_with_key && !can_coexist(item, first_item) {
+                errors.extend([
+                    report(first_location, location),
+                    report(location, first_location),
+                ]);
             }
         }
     }
@@ -153,9 +168,17 @@ impl LoadedSpec {
 
 /// Returns whether `earlier` matches every request that the team's route `later` matches.
 fn shadows(earlier: &Route, later: &Route) -> bool {
-    let prefix = |route: &Route| rule_key(None, route.path_prefix.as_deref()).1 + "/";
+    // The trailing slash makes `starts_with` compare whole path segments.
+    let prefix = |route: &Route| {
+        let (_host, path) = rule_key(None, route.path_prefix.as_deref());
+        path + "/"
+    };
     let later_host = later.host.as_deref().unwrap_or_default();
-    (earlier.host.as_deref()).is_none_or(|host| host_covers(host, later_host))
+    let covers_host = earlier
+        .host
+        .as_deref()
+        .is_none_or(|host| host_covers(host, later_host));
+    covers_host
         && prefix(later).starts_with(&prefix(earlier))
         && earlier.matches_only_host_and_path()
 }

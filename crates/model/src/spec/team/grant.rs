@@ -63,19 +63,23 @@ fn file_errors(spec: &Spec, part: &Part) -> impl Iterator<Item = Diagnostic> {
     })
 }
 
-/// Returns whether the admin's spec mentions the file `name`, but never in the field that ends `path` (`allow_file` or
-/// `deny_file`).
+/// Returns whether the admin's spec uses the file `name`, but never in the same way as the part does. `path` is the
+/// part's field, and ends in `allow_file` or `deny_file`. For example, the admin may use the part's denylist as a map.
 ///
 /// The leader rewrites allowlists and denylists when they change, so a team's reference would alter the file for the
 /// admin's rules too.
 fn has_other_purpose(spec: &Spec, name: &str, path: &str) -> bool {
+    // `verbatim_texts` yields the raw configuration and the access list files, as `(path, (field, text))`.
     let uses = verbatim_texts(spec).filter(|(_, (_, text))| text.contains(name));
     let fields: Vec<_> = uses.map(|(_, (field, _))| field).collect();
     !fields.is_empty() && !fields.iter().any(|field| path.ends_with(field))
 }
 
+/// Reports certificates in `part` if the team's frontend has no TLS bind to serve them.
 fn missing_tls_error(spec: &Spec, team: &Team, part: &Part) -> Option<Diagnostic> {
-    part.certificates.first()?;
+    if part.certificates.is_empty() {
+        return None;
+    }
     let mut frontends = spec.frontends.iter();
     let frontend = frontends.find(|frontend| frontend.name == team.frontend)?;
     let message = format!(

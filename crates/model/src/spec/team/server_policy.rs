@@ -50,15 +50,19 @@ impl ServerPolicy {
         if let AddressVerdict::Forbidden(reason) = agents.check(socket) {
             return Some(reason);
         }
-        let (team, ip) = (&self.team, socket.ip().to_canonical());
-        let granted = || self.networks.iter().filter(|network| network.contains(ip));
-        if granted().next().is_none() {
+
+        let team = &self.team;
+        let ip = socket.ip().to_canonical();
+        let granting_networks = || self.networks.iter().filter(|network| network.contains(ip));
+        if granting_networks().next().is_none() {
             let networks: Vec<_> = self.networks.iter().map(Network::to_string).collect();
             return Some(format!(
                 "{ip} is outside the networks of team {team} [{}]: use an address in them, or ask an admin to extend the grant",
                 networks.join(", ")
             ));
         }
+
+        // `to_canonical` unwraps only IPv4-mapped addresses. `canonical_ip` also unwraps forms such as NAT64 and 6to4.
         let target = canonical_ip(ip);
         if target == EC2_METADATA {
             return Some(format!(
@@ -70,15 +74,17 @@ impl ServerPolicy {
         if !is_load_balancer {
             return None;
         }
+
         // Services on a load balancer often trust local clients, so a wide network does not grant access to them.
         // The grant must list a single address (/32 or /128) or a loopback network.
         let is_explicit =
             |network: &Network| network.address().is_loopback() || !network.is_wider_than(32, 128);
-        if !granted().any(is_explicit) {
+        if !granting_networks().any(is_explicit) {
             return Some(format!(
                 "{ip} is an address of a load balancer: use the application's address, or ask an admin to list exactly this address in the networks of team {team}"
             ));
         }
+
         // A request that re-enters HAProxy comes from a node's address, which could bypass the admin's access rules.
         let is_bound = |(address, port): &(BindAddress, u16)| match address {
             _ if *port != socket.port() => false,

@@ -61,7 +61,8 @@ fn each_pitfall_is_rejected_with_line_and_remedy() {
     // Each case is a part body. The closures above wrap fields in a body, and `line` takes the body as it is.
     let line = |text: &str| text.to_owned();
     // The remedies that several error messages share.
-    let (admin_only, extend) = ("which an admin applies", "extend the grant");
+    let admin_only = "which an admin applies";
+    let extend = "extend the grant";
     #[rustfmt::skip]
     let cases = [
         (line("raw: 'listen x'"), admin_only),

@@ -14,7 +14,8 @@ impl Validator<'_> {
     pub(super) fn check_sign_in(&mut self) {
         let mut names = BTreeSet::new();
         for (index, provider) in self.spec.sign_in.iter().enumerate() {
-            let (path, name) = (format!("sign_in[{index}]"), &provider.name);
+            let path = format!("sign_in[{index}]");
+            let name = &provider.name;
             if !is_valid_name(name) || !names.insert(name) {
                 let message = format!(
                     "{name:?} is not a valid provider name: use a unique name of up to 63 characters from a-z, 0-9, '-' and '_'"
@@ -89,6 +90,7 @@ impl Validator<'_> {
     }
 
     fn check_sign_in_rule(&mut self, path: &str, provider: &SignInProvider, rule: &SignInRule) {
+        // `scope_error` detects a rule whose claims are too general to identify the intended callers.
         if let Some(message) = scope_error(provider, rule) {
             self.error(format!("{path}.claims"), message);
         }
@@ -99,6 +101,8 @@ impl Validator<'_> {
                 self.error(format!("{path}.claims"), message);
             }
         }
+
+        // `to_user_name` sanitizes a name, so a name is valid if it comes back unchanged.
         if let Some(user) = &rule.user
             && to_user_name(user) != *user
         {
