@@ -12,7 +12,8 @@ use super::{DryRun, SOCKET_VAR_PREFIX};
 use crate::render::{Listener, MAPS_DIR_VAR, SPEC_FILES_DIR, listeners_by_line};
 use crate::text::{Bind, plain_words};
 
-/// The first HAProxy `id` for binds that expect the PROXY protocol in production. Rules detect these binds by `so_id`.
+/// The first HAProxy `id` for binds that expect the PROXY protocol in production. In a dry run every bind expects it, so
+/// the rewritten rules recognise those binds by their ID (`so_id`) instead.
 pub(super) const FIRST_PROXIED_ID: usize = 1_000_000;
 
 /// The options that determine a connection's protocol, or that rules can read. A dry run keeps them and their values.
@@ -101,6 +102,7 @@ impl ProxyRewriter<'_, '_> {
         line.push_str(&select_options(&bind.options, &KEPT_FLAGS, &KEPT_OPTIONS));
         self.lines.copy(line_index, &line);
 
+        // The new line neither verifies clients nor selects a certificate. Record where production would behave differently.
         let values_of = |option| {
             let pairs = bind.options.windows(2);
             pairs

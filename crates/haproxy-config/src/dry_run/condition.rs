@@ -1,4 +1,7 @@
 //! The `if` or `unless` condition of a rule (Configuration Manual, section 7.2).
+//!
+//! A *difference* is an input that a dry run cannot reproduce, such as the time or a counter. Parsing a condition into its
+//! terms shows which terms have a difference. The other terms are *reproducible*: they behave as in production.
 
 use std::fmt;
 
@@ -30,14 +33,17 @@ impl<'t> Condition<'t> {
             .iter()
             .position(|word| ["if", "unless"].contains(word));
         let (action, condition) = words.split_at(start.unwrap_or(words.len()));
-        let (mut alternatives, mut terms, mut term) = (Vec::new(), Vec::new(), Vec::new());
+
+        let mut alternatives = Vec::new();
+        let mut terms = Vec::new();
+        let mut term_words = Vec::new();
         for word in condition.iter().skip(1) {
-            if term.is_empty() && ["||", "or"].contains(word) {
+            if term_words.is_empty() && ["||", "or"].contains(word) {
                 alternatives.push(std::mem::take(&mut terms));
                 continue;
             }
-            term.push(*word);
-            let unnegated = term.iter().map(|word| word.trim_start_matches('!'));
+            term_words.push(*word);
+            let unnegated = term_words.iter().map(|word| word.trim_start_matches('!'));
             let unnegated: Vec<_> = unnegated.skip_while(|word| word.is_empty()).collect();
             let difference = match unnegated.as_slice() {
                 ["{", body @ .., "}"] => inputs.classify_acl(body),
@@ -45,7 +51,7 @@ impl<'t> Condition<'t> {
                 [] | ["{", ..] => continue,
                 [name, ..] => acls.get(name).copied(),
             };
-            let words = std::mem::take(&mut term);
+            let words = std::mem::take(&mut term_words);
             terms.push(Term { words, difference });
         }
         alternatives.push(terms);
@@ -56,21 +62,24 @@ impl<'t> Condition<'t> {
         (action, condition)
     }
 
-    /// Returns each difference that can change the rule's effect, with the reproducible terms that must match for it to
-    /// do so. `action` is the difference of the rule's action, which matters whenever the condition may hold.
+    /// Returns the differences that can change the rule's effect, at most one per alternative. Each comes with the words
+    /// of that alternative's reproducible terms, because the difference matters only for requests that match those terms.
+    ///
+    /// `action_difference` is the difference of the rule's action, which matters whenever the action may run.
     pub(super) fn differences(
         &self,
-        action: Option<DryRunDifference>,
+        action_difference: Option<DryRunDifference>,
     ) -> Vec<(DryRunDifference, Vec<&'t str>)> {
-        if let Some(action) = action.filter(|_| self.is_unless) {
-            return vec![(action, Vec::new())];
+        // With `unless`, the action runs if the terms do not match, so they cannot narrow down the affected requests.
+        if let Some(action_difference) = action_difference.filter(|_| self.is_unless) {
+            return vec![(action_difference, Vec::new())];
         }
         let differences = self.alternatives.iter().filter_map(|terms| {
-            // Prefer a difference that remains if the request specifies its destination.
+            // Prefer any other kind to `Destination`, which is not reported if the request specifies its destination.
             let kinds = terms
                 .iter()
                 .filter_map(|term| term.difference)
-                .chain(action);
+                .chain(action_difference);
             let kind = kinds.min_by_key(|kind| *kind == DryRunDifference::Destination)?;
             Some((kind, reproducible_words(terms)))
         });
@@ -93,6 +102,8 @@ impl<'t> Condition<'t> {
             words: vec![word],
             difference: None,
         };
+
+        // `unless A` becomes `unless name || A`, and `if A || B` becomes `if !name A || !name B`.
         match self.is_unless {
             true => self.alternatives.insert(0, vec![term(name)]),
             false => {

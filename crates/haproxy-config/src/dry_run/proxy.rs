@@ -136,7 +136,8 @@ impl<'a, 't> ProxyRewriter<'a, 't> {
     /// Records the differences of lines for which no probe can be added. These apply to a whole proxy instead. Also
     /// updates `acls` and `can_forward`.
     fn inspect_line(&mut self, line_index: usize, words: &[&'t str]) {
-        let (inputs, name) = (&self.context.inputs, self.name);
+        let inputs = &self.context.inputs;
+        let name = self.name;
         let proxy = || Scope::Proxy(name.to_owned());
         match words {
             ["acl", acl, body @ ..] => {

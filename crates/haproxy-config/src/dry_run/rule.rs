@@ -110,14 +110,15 @@ impl ProxyRewriter<'_, '_> {
                 self.add_probe(line_index, &set.rule_prefix(action), kind, &terms);
             }
         }
+
         // The final marker follows all rules of the set. It stores line 0, which means that no rule matched.
-        if let Some((marker, final_marker)) = set
-            .marker(action, line_index + 1)
-            .zip(set.marker(action, 0))
+        if let Some(marker) = set.marker(action, line_index + 1)
+            && let Some(final_marker) = set.marker(action, 0)
         {
             self.lines.add(&marker);
             self.final_markers.insert(set, final_marker);
         }
+
         // Drop `expect-proxy` and similar rules, because every dry-run bind already has `accept-proxy`.
         if action
             .first()
@@ -125,6 +126,8 @@ impl ProxyRewriter<'_, '_> {
         {
             return;
         }
+
+        // Write the rule itself. Conditions that match a percentage of requests are removed, to make the result repeatable.
         let had_percentages = condition.remove_percentages();
         let replacement = self.replace_action(line_index, set, action);
         // A connection rule always changes, because it becomes a session rule.

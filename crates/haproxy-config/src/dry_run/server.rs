@@ -1,4 +1,5 @@
-//! Replaces each server with an unreachable one, so that HAProxy selects a server but sends nothing.
+//! Rewrites `server` lines for a *dry run*, in which HAProxy routes test requests without a network. Each server gets an
+//! unreachable address, so that HAProxy selects a server but sends nothing.
 
 use std::collections::BTreeSet;
 
@@ -48,7 +49,9 @@ impl<'t> ServerContext<'t> {
 
     /// Returns the `options` that affect server selection, or that make HAProxy redirect instead of forwarding.
     fn kept_options(&self, options: &[&str]) -> String {
-        let kept = select_options(options, &["backup", "no-backup"], &["id", "redir"]);
+        let flags = ["backup", "no-backup"];
+        let options_with_value = ["id", "redir"];
+        let kept = select_options(options, &flags, &options_with_value);
         match self.states {
             ServerStates::AllInService => kept,
             ServerStates::AsConfigured => {
@@ -74,6 +77,8 @@ impl ProxyRewriter<'_, '_> {
         );
         let has_no_weight = options.windows(2).any(|pair| pair == ["weight", "0"]);
         self.can_forward |= !has_no_weight && !options.contains(&"disabled");
+
+        // In production the second frontend's rules would apply too, which the dry run's result must mention.
         if servers.is_frontend(address) {
             let scope = Scope::ForwardedToBackend(self.name.to_owned());
             self.record(line_index, DryRunDifference::SecondFrontend, scope);

@@ -81,6 +81,9 @@ backend app
     let deny_line_index = expected.lines().position(|line| line.contains("deny if"));
     assert_eq!(run.lines[deny_line_index.unwrap()], 17);
     assert_eq!(run.default_backend_line("web"), Some(19));
+
+    // A request on the TLS bind (socket 1) that reached the `track-sc0` rule, whose added `str(2)` line logs probe 2.
+    // Both lines can behave differently in production.
     let differences = run.differences(&RequestPath {
         socket: 1,
         probes: &[2],
@@ -103,8 +106,8 @@ fn conditional_section_is_closed_inside_its_block() {
         .match_indices("timeout tarpit")
         .map(|(offset, _)| offset);
     let section_ends: Vec<_> = section_ends.collect();
-    let (else_offset, last_endif_offset) =
-        (text.find(".else").unwrap(), text.rfind(".endif").unwrap());
+    let else_offset = text.find(".else").unwrap();
+    let last_endif_offset = text.rfind(".endif").unwrap();
     assert!(
         section_ends[0] < else_offset
             && section_ends[1] < last_endif_offset
@@ -121,14 +124,20 @@ fn selects_the_socket_by_port_and_address() {
     let run = dry_run(text);
     let socket = |port, to: Option<&str>| {
         let to = to.map(|address| address.parse().unwrap());
-        run.socket_for(port, to, false)
+        let is_ipv6 = false;
+        run.socket_for(port, to, is_ipv6)
     };
+
+    // Sockets are numbered in the order of the `bind` lines. An exact address wins over the wildcard.
     assert_eq!(socket(80, None), Ok(0));
     assert_eq!(socket(80, Some("192.0.2.2")), Ok(3));
     assert_eq!(socket(80, Some("192.0.2.9")), Ok(0));
     assert_eq!(socket(443, Some("192.0.2.2")), Ok(2));
     assert_eq!(socket(1, None), Ok(4));
+
+    // An IPv6 client reaches the bind on `[::]`.
     assert_eq!(run.socket_for(80, None, true), Ok(6));
+
     for (port, to, expected) in [
         (35, None, "binds with a port range"),
         (443, None, "a and b listen on port 443"),

@@ -156,12 +156,16 @@ mod tests {
         let (version, cipher_string) = tls_settings(&[&strict]);
         assert_eq!(version, TlsVersion::V1_2);
         assert_eq!(cipher_string.unwrap(), TLS_1_2_2017_CIPHERS.join(":"));
+
         let legacy = balancer_with_policy("ELBSecurityPolicy-2016-08", &[]);
         let (version, cipher_string) = tls_settings(&[&legacy]);
         assert_eq!(version, TlsVersion::V1_0);
         assert!(cipher_string.unwrap().ends_with("AES256-SHA:@SECLEVEL=0"));
+
         // Listeners that share a port get the intersection of their policies.
         assert_eq!(tls_settings(&[&legacy, &strict]).0, TlsVersion::V1_2);
+
+        // A custom policy allows its enabled ciphers. Other attributes and malformed names are ignored.
         let custom = [
             ("Protocol-TLSv1.2", "true"),
             ("AES128-SHA256", "true"),
@@ -179,6 +183,7 @@ mod tests {
             Some("AES128-SHA256")
         );
         assert_eq!(tls_settings(&[&balancer_with_policy("none", &[])]).1, None);
+
         // Without a policy, or with an unknown policy in a stored spec, legacy versions and ciphers are disabled.
         let mut without_policy = balancer_with_policy("none", &[]);
         without_policy.policies.clear();

@@ -67,6 +67,8 @@ pub fn check_conflicts(loaded: &LoadedSpec) -> Result<(), Diagnostics> {
 /// diagnostics.
 fn expand(spec: &mut Spec) -> Vec<Diagnostic> {
     let mut diagnostics = Vec::new();
+
+    // Group the listeners by port.
     let mut ports: BTreeMap<u16, Vec<ListenerPosition>> = BTreeMap::new();
     for (balancer_index, balancer) in spec.load_balancers.iter().enumerate() {
         for (listener_index, listener) in balancer.listeners.iter().enumerate() {
@@ -84,6 +86,8 @@ fn expand(spec: &mut Spec) -> Vec<Diagnostic> {
             }
         }
     }
+
+    // Build one frontend per port, and one backend per listener.
     let sections: Vec<_> = ports
         .iter()
         .filter(|(_, positions)| !positions.is_empty())
@@ -187,6 +191,7 @@ fn build_frontend(spec: &Spec, port: u16, positions: &[ListenerPosition]) -> Fro
             client_header: None,
         }
     });
+
     let backend_name =
         |(balancer, listener): (&LoadBalancer, &Listener)| balancer.backend_name(listener.port);
     let mut routes = Vec::new();
@@ -201,9 +206,11 @@ fn build_frontend(spec: &Spec, port: u16, positions: &[ListenerPosition]) -> Fro
             }));
         }
     }
+
     // A shared frontend has a single client timeout, so the longest one applies.
     let idle_timeouts = listeners().map(|(balancer, _)| balancer.attributes.idle_timeout);
     let idle_timeout = idle_timeouts.max().map(seconds);
+
     let mut raw = match mode {
         Mode::Http => vec![
             "option forwardfor".to_owned(),
@@ -265,6 +272,7 @@ fn build_backend(spec: &Spec, position: ListenerPosition) -> Backend {
         send_proxy_v2: false,
         check: true,
     };
+
     // EC2 instances are resolved by discovery sources. Other instances become static servers.
     let mut servers = Vec::new();
     let mut ec2_ids = Vec::new();
@@ -285,6 +293,7 @@ fn build_backend(spec: &Spec, position: ListenerPosition) -> Backend {
             None => {}
         }
     }
+
     let (cookie, raw) = stickiness(balancer, listener);
     let check = balancer.effective_health_check();
     let idle_timeout = seconds(balancer.attributes.idle_timeout);

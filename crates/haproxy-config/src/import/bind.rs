@@ -1,4 +1,5 @@
-//! Parses `bind` lines and converts them to spec fields.
+//! Parses the `bind` lines of an imported `haproxy.cfg`. [`to_spec`] converts a line to spec fields. [`ParsedBind`] is the
+//! form in which the import compares the original binds with those that the new spec renders.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -139,8 +140,12 @@ pub(super) fn to_spec(
 
 /// Converts a bind's TLS options to its `tls` field, or returns why the field cannot express them.
 fn tls_field(options: &[&str], is_http: bool, tls: &TlsContext<'_>) -> Result<Value, String> {
-    let (mut certificates, mut protocols, mut ca_file) = (Vec::new(), Vec::new(), None);
-    let (mut has_ssl, mut requires_client_cert, mut min_version) = (false, false, tls.min_version);
+    let mut certificates = Vec::new();
+    let mut protocols = Vec::new();
+    let mut ca_file = None;
+    let mut has_ssl = false;
+    let mut requires_client_cert = false;
+    let mut min_version = tls.min_version;
     let mut ciphers = None;
     let mut rest = options.iter().copied();
     while let Some(word) = rest.next() {
@@ -156,16 +161,20 @@ fn tls_field(options: &[&str], is_http: bool, tls: &TlsContext<'_>) -> Result<Va
             _ => return Err(format!("`{word}` has no spec field")),
         }
     }
+
     let min_version = min_version.filter(|min_version| min_version.starts_with("TLSv1."));
     let min_version =
         min_version.ok_or("`no-tlsv…` and `force-…` have no spec field; use `ssl-min-ver`")?;
-    if !has_ssl || certificates.is_empty() || requires_client_cert != ca_file.is_some() {
+    // `client_ca` renders `ca-file` together with `verify required`, so the line must have both or neither.
+    let has_partial_client_auth = requires_client_cert != ca_file.is_some();
+    if !has_ssl || certificates.is_empty() || has_partial_client_auth {
         return Err(
             "structured TLS needs `ssl` and `crt`, and client certificates must be either required \
              (`verify required`) or not requested"
                 .to_owned(),
         );
     }
+
     let mut fields = Map::from_iter([("certificates".to_owned(), json!(certificates))]);
     // Omit values that equal the spec's defaults.
     let default_alpn: &[&str] = if is_http { &["h2", "http/1.1"] } else { &[] };

@@ -1,4 +1,7 @@
 //! Tracks which sections of an import become structured fields and which are kept as raw text.
+//!
+//! An import converts a `haproxy.cfg` to a spec. The file may have several `defaults` sections, but a spec has only one.
+//! The most used section, the *base*, becomes the spec's `defaults`, and only proxies that inherit from it can become fields.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -132,8 +135,12 @@ impl<'t> ImportDraft<'t> {
         let base = self.base;
         let lines_of = |index: usize| self.sections[index].lines.iter().map(|(_, line)| *line);
         let inherited = InheritedSettings::new(base.into_iter().flat_map(lines_of));
-        let (mut frontends, mut backends) = (Vec::new(), Vec::new());
-        let (mut raw_groups, mut notes) = (BTreeMap::new(), Vec::new());
+        let mut frontends = Vec::new();
+        let mut backends = Vec::new();
+
+        // The text of the raw sections, grouped by the `defaults` section that they must follow (see `raw_group`).
+        let mut raw_groups = BTreeMap::new();
+        let mut notes = Vec::new();
         let mut has_raw_servers = false;
         for (index, section) in self.sections.iter().enumerate() {
             let defaults_index = self.defaults_indices[index];
@@ -179,6 +186,7 @@ impl<'t> ImportDraft<'t> {
             let inherits_base = defaults_index.is_some() && defaults_index == base;
             append_verbatim(group_text, section, inherits_base);
         }
+
         let global_sections = self
             .sections
             .iter()
@@ -198,8 +206,8 @@ impl<'t> ImportDraft<'t> {
             base.into_iter().flat_map(lines_of),
             &defaults_context,
         );
-        let mut spec = Map::from_iter([("version".to_owned(), json!(spec::Spec::VERSION))]);
 
+        let mut spec = Map::from_iter([("version".to_owned(), json!(spec::Spec::VERSION))]);
         for (name, fields) in [("global", global), ("defaults", defaults)] {
             if !fields.is_empty() {
                 spec.insert(name.into(), Value::Object(fields));

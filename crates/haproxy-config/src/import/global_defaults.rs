@@ -25,7 +25,8 @@ const TIMEOUTS: [&str; 8] = [
 const DEFAULT_OPTIONS: [&str; 2] = ["redispatch", "dontlognull"];
 
 pub(super) fn convert_global<'t>(lines: impl Iterator<Item = &'t str>) -> Map<String, Value> {
-    let (mut fields, mut raw) = (Map::new(), RawLines::default());
+    let mut fields = Map::new();
+    let mut raw = RawLines::default();
     for line in lines {
         let words = split_literal(line);
         let field = match as_strs(&words).as_slice() {
@@ -75,9 +76,16 @@ pub(super) fn convert_defaults<'t>(
     lines: impl Iterator<Item = &'t str>,
     context: &DefaultsContext,
 ) -> Map<String, Value> {
-    let (mut fields, mut raw, mut timeouts) = (Map::new(), RawLines::default(), Map::new());
+    let mut fields = Map::new();
+    let mut raw = RawLines::default();
+    let mut timeouts = Map::new();
     let mut unmentioned_options: Vec<_> = DEFAULT_OPTIONS.to_vec();
-    let (mut mode, mut has_log_line) = ("tcp".to_owned(), false);
+
+    // HAProxy's default mode is `tcp`.
+    let mut mode = "tcp".to_owned();
+    let mut has_log_line = false;
+
+    // Only the last arm keeps a line raw. The `try_set_*` guards store the field if they succeed.
     for line in lines {
         let words = split_literal(line);
         match as_strs(&words).as_slice() {
@@ -102,6 +110,7 @@ pub(super) fn convert_defaults<'t>(
         }
         raw.discard_comments();
     }
+
     // Undo hafleet's defaults (these options, logging and `mode http`) where the original did not have them.
     for option in unmentioned_options {
         raw.add(format!("no option {option}"));

@@ -1,4 +1,4 @@
-//! Parses `option httpchk` and `http-check` lines.
+//! Parses the `option httpchk` and `http-check` lines of an imported `haproxy.cfg`.
 
 use serde_json::{Map, Value, json};
 
@@ -11,7 +11,9 @@ pub(super) fn to_spec<'w>(lines: impl Iterator<Item = &'w [String]>) -> Option<M
     for words in lines {
         check.apply_line(words)?;
     }
-    check.is_enabled.then_some(())?;
+    if !check.is_enabled {
+        return None;
+    }
     let mut fields = Map::new();
     for (name, value, spec_default) in [
         ("method", check.method, "GET"),
@@ -61,6 +63,8 @@ impl HttpCheck {
         match words.as_slice() {
             ["option", "httpchk", request @ ..] => {
                 self.is_enabled = true;
+
+                // After `http-check send`, a second definition of the request cannot be represented.
                 if self.has_send_rule {
                     return request.is_empty().then_some(());
                 }

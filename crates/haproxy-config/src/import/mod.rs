@@ -87,14 +87,17 @@ pub fn import(text: &str, node: &NodeContext, engine: &dyn TemplateEngine) -> Im
              convert the proxies to fields",
         );
     }
+
     // Render the draft, and keep each section that differs from the original as raw text. Repeat until all match.
     let reason = loop {
         let (spec, mut notes) = draft.to_spec();
         let (differing, render_error) = match render_body(&spec, node, engine) {
-            Ok(body) => (
-                original.differences(&NormalizedConfig::parse(&body, &tls)),
-                None,
-            ),
+            Ok(body) => {
+                let rendered = NormalizedConfig::parse(&body, &tls);
+                (original.differences(&rendered), None)
+            }
+
+            // If the draft is invalid, each section with an error counts as differing.
             Err(diagnostics) => {
                 let errors = diagnostics.0.iter();
                 let errors = errors
@@ -103,6 +106,7 @@ pub fn import(text: &str, node: &NodeContext, engine: &dyn TemplateEngine) -> Im
             }
         };
         let Some((SectionName { kind, name }, reason)) = differing.first() else {
+            // No section differs, so the conversion is verified.
             notes.sort_by_key(|note| note.line);
             return Import { spec, notes };
         };

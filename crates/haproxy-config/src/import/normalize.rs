@@ -191,7 +191,8 @@ impl NormalizedSection {
 
     /// Makes defaults explicit, and removes settings that have no effect in this kind of section.
     fn normalize(&mut self, section: &Section<'_>, tls: &TlsContext<'_>) {
-        let (kind, settings) = (section.kind(), &mut self.settings);
+        let kind = section.kind();
+        let settings = &mut self.settings;
         // These options are already part of each server.
         self.default_server.clear();
         let has_clients = ["frontend", "listen"].contains(&kind);
@@ -201,6 +202,7 @@ impl NormalizedSection {
                 .entry("mode".into())
                 .or_insert_with(|| "tcp".into());
         }
+
         // Drop client settings from backends and server settings from frontends. Also drop zero durations, which mean
         // the same as no limit.
         settings.retain(|name, value| {
@@ -208,25 +210,34 @@ impl NormalizedSection {
                 ["maxconn", "timeout client", "default_backend"].contains(&name.as_str());
             let is_for_servers =
                 ["balance", "cookie", "timeout connect", "timeout server"].contains(&name.as_str());
+            if name == "hard-stop-after" && value == "0ms" {
+                return false;
+            }
+            let is_proxy = has_clients || has_servers;
+            if !is_proxy {
+                return true;
+            }
             let is_disabled_timeout = name.starts_with("timeout ") && value == "0ms";
-            let is_global = !has_clients && !has_servers;
-            let is_disabled_hard_stop = name == "hard-stop-after" && value == "0ms";
-            let applies_here = (has_clients || !is_for_clients) && (has_servers || !is_for_servers);
-            !is_disabled_hard_stop && (is_global || (applies_here && !is_disabled_timeout))
+            let has_no_effect =
+                (is_for_clients && !has_clients) || (is_for_servers && !has_servers);
+            !has_no_effect && !is_disabled_timeout
         });
         if has_servers {
             settings
                 .entry("balance".into())
                 .or_insert_with(|| "roundrobin".into());
         }
+
         if !has_servers || !self.check.is_enabled {
             self.check = HttpCheck::default();
         }
         // This flag only records which syntax defined the check's request, so it must not affect the comparison.
         self.check.has_send_rule = false;
+
         let binds = std::mem::take(&mut self.binds);
         self.binds = binds.into_iter().map(|bind| bind.normalized(tls)).collect();
         self.merge_binds();
+
         self.normalize_weights();
         let balance = self.settings.get("balance");
         if !balance.is_some_and(|balance| depends_on_server_order(balance)) {

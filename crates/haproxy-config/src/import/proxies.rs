@@ -81,16 +81,20 @@ pub(super) fn convert_frontend(
         mode: inherited.mode.clone(),
         ..InheritedSettings::default()
     };
-    let (mut fields, mut raw, mut timeouts) =
-        (initial_fields(section), RawLines::default(), Map::new());
+    let mut fields = initial_fields(section);
+    let mut raw = RawLines::default();
+    let mut timeouts = Map::new();
     let lines = split_lines(section);
     for (line, words) in &lines {
         settings.apply_line(line, words);
     }
     set_mode(&settings, &mut fields)?;
+
     // Fields are written in insertion order, so insert a placeholder for `binds` now.
     fields.insert("binds".into(), Value::Null);
-    let (mut binds, mut bind_names, mut note) = (Vec::new(), Vec::new(), None);
+    let mut binds = Vec::new();
+    let mut bind_names = Vec::new();
+    let mut note = None;
     // A line that stays raw keeps the comments before it. The comments before a converted line are discarded.
     for (line, owned_words) in &lines {
         let words = as_strs(owned_words);
@@ -127,6 +131,7 @@ pub(super) fn convert_frontend(
         }
         raw.discard_comments();
     }
+
     if binds.is_empty() {
         return Err(
             note.unwrap_or_else(|| "it has no `bind`, so no client can reach it".to_owned())
@@ -178,6 +183,7 @@ pub(super) fn convert_backend(
     let mut fields = initial_fields(section);
     set_mode(&settings, &mut fields)?;
     let balance = effective_balance(&settings, inherited)?;
+
     // Convert the servers first, because the result decides which of the other lines become fields.
     let mut server_fields = ServerFields {
         always_write_weights: settings.uses_consistent_hashing,
@@ -197,7 +203,8 @@ pub(super) fn convert_backend(
     if balance != "roundrobin" {
         fields.insert("balance".into(), json!(balance));
     }
-    let (mut raw, mut timeouts) = (RawLines::default(), Map::new());
+    let mut raw = RawLines::default();
+    let mut timeouts = Map::new();
     // If an inherited `cookie` line could not become a field, copy it into this backend's raw lines.
     if settings.cookie.is_none() && server_fields.cookie.is_none() && has_structured_servers {
         inherited.cookie.iter().for_each(|line| raw.keep(line));
@@ -219,6 +226,8 @@ pub(super) fn convert_backend(
         }
         raw.discard_comments();
     }
+
+    // The health check and the cookie become fields only together with the servers.
     if has_structured_servers {
         if let Some(mut check) = server_fields.check {
             let kind = if http_check_fields.is_some() {

@@ -106,6 +106,7 @@ impl<'t> DiffRegions<'t> {
         let last_newline = prefix_bytes.iter().rposition(|byte| *byte == b'\n');
         let (prefix, old_rest) = old.split_at(last_newline.map_or(0, |newline| newline + 1));
         let new_rest = new.get(prefix.len()..).unwrap_or_default();
+
         let suffix_len = common_len(
             old_rest.as_bytes().rchunks(COMPARISON_CHUNK_BYTES),
             new_rest.as_bytes().rchunks(COMPARISON_CHUNK_BYTES),
@@ -193,6 +194,7 @@ impl<'t> EntryDiff<'t> {
         // The loop has taken every key of `after` out of `old_values`.
         diff.removed = old_values.into_keys().collect();
         diff.removed.sort_unstable();
+
         let kept_in_old_order = before.iter().map(|(key, _)| *key);
         let kept_in_old_order = kept_in_old_order.filter(|key| new_keys.contains(key));
         let adds_only_at_end = is_at_end || diff.added.is_empty();
@@ -221,6 +223,7 @@ impl<'t> EntryDiff<'t> {
                 || network().is_ok_and(|network| added_networks.contains(&network));
             keys.contains(key) || (!added_networks.is_empty() && is_added_network())
         };
+
         // With few keys, a substring search quickly rules out a text.
         let may_contain = |text: &&str| {
             let can_search = added_networks.is_empty() && keys.len() <= MAX_SUBSTRING_SEARCHES;

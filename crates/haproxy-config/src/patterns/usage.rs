@@ -33,6 +33,8 @@ impl PatternUsage {
     /// Infers the usage from the text that precedes the file name on a configuration line, such as `path,map_beg(`.
     pub fn from_line_prefix(prefix: &str) -> Self {
         let prefix = prefix.trim_end_matches(|c: char| c.is_whitespace() || "\"'\\".contains(c));
+
+        // `opt@` only tells HAProxy that the file may be missing.
         let prefix = prefix.strip_suffix("opt@").unwrap_or(prefix);
         match prefix.strip_suffix('(') {
             Some(converter_call) => {
@@ -64,6 +66,8 @@ impl PatternUsage {
                 ..Self::default()
             };
         };
+
+        // The name has the form `map_MATCH_OUTPUT`: the match method for keys, then the type of values. Both are optional.
         let mut type_names = type_names.split('_').skip(1);
         let (keys, is_ordered) = match type_names.next().unwrap_or("str") {
             "str" | "beg" => (PatternType::Text, false),
@@ -102,6 +106,7 @@ impl PatternUsage {
             _ => PatternType::Other,
         };
         Self {
+            // `-M` loads the file as a map.
             has_values: sample.contains(&"-M"),
             keys,
             ..Self::default()

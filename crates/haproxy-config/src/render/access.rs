@@ -20,12 +20,8 @@ pub(super) fn write_source_rules(
         let mode = frontend.mode;
         if !access.deny.is_empty() {
             let denied = maps.add_networks(&format!("deny:{index}"), &access.deny);
-            denied
-                .append_condition(
-                    start_deny_rule(lines, &path, mode, &condition),
-                    ListMembership::In,
-                )
-                .end();
+            let line = start_deny_rule(lines, &path, mode, &condition);
+            denied.append_condition(line, ListMembership::In).end();
         }
         if let Some(file) = &access.deny_file {
             let line = start_deny_rule(lines, &format!("{path}.deny_file"), mode, &condition);
@@ -34,6 +30,8 @@ pub(super) fn write_source_rules(
                 .literal("}")
                 .end();
         }
+
+        // `allow` and `allow_file` share one rule, which rejects the clients that are in neither list.
         let allowed = access.allow.as_ref();
         let allowed = allowed.map(|allow| maps.add_networks(&format!("allow:{index}"), allow));
         let line = match (&access.allow_file, &allowed) {

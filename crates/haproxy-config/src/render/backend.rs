@@ -145,6 +145,7 @@ pub(super) fn write_backend(
         has_default_maxconn: context.has_default_maxconn,
         ca_files: Arc::clone(context.ca_files),
     };
+
     // A template is a `defaults` section, which cannot contain `use-server`.
     let can_add_at_runtime =
         server_settings.is_dynamic && backend.raw.is_empty() && !has_last_resort;
@@ -299,6 +300,8 @@ fn write_servers(
     let sorted = order
         .iter()
         .filter_map(|index| Some((*index, backend.servers.get(*index)?)));
+
+    // If consistent hashing identifies servers by ID, each server needs a derived ID. Otherwise this list is empty.
     let hash_ids = match settings.hash_key {
         Some(ServerHashKey::Id) => derive_server_ids(&backend.servers),
         Some(ServerHashKey::Address) | None => Vec::new(),
@@ -315,16 +318,18 @@ fn write_servers(
     let has_explicit_ids = backend.servers.len() >= EXPLICIT_IDS_THRESHOLD
         && !has_raw_servers(backend)
         && hash_ids.is_empty();
+
+    // The first pass renders each server, or reuses its previous rendering, in name order.
     let backend_path: Arc<str> = path.into();
     let mut rendered: Vec<Arc<RenderedServer>> = Vec::with_capacity(order.len());
     let origin = |index: usize| Origin::Server(Arc::clone(&backend_path), index);
     let mut backups = Vec::new();
     for (index, source) in sorted {
-        let is_before = |cached: &&Arc<RenderedServer>| {
+        let sorts_before_source = |cached: &&Arc<RenderedServer>| {
             !Arc::ptr_eq(&cached.source, source) && *cached.name < *source.name
         };
         // Both lists are sorted by name, so cached servers before this one no longer exist.
-        while cached_servers.next_if(is_before).is_some() {}
+        while cached_servers.next_if(sorts_before_source).is_some() {}
         let server = match cached_servers.next_if(|cached| cached.source == *source) {
             Some(cached) => Arc::clone(cached),
             None => {
@@ -348,6 +353,7 @@ fn write_servers(
         }
         rendered.push(server);
     }
+
     // The lines are written in a second pass, because backups are reordered.
     backups.sort_by_key(|(index, _)| *index);
     let mut backups_in_spec_order = backups.iter().map(|(index, server)| (index, server));

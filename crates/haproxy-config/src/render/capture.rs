@@ -19,12 +19,15 @@ pub const CAPTURE_MAP: &str = "capture.map";
 /// The name of the ring, and the prefix of the rules' variables.
 pub const CAPTURE_RING: &str = "hafleet_capture";
 
+/// The spec field to which errors in the generated lines are attributed.
 const SPEC_PATH: &str = "traffic_capture";
 
 const RING_SETTINGS: [&str; 3] = ["format raw", "maxlen 8192", "size 1048576"];
 
 /// Saves the request's fields before other rules rewrite them. `field(-1,@)` removes any userinfo from the host. The
 /// `path` fetch is avoided, because HAProxy 2.6 returns part of the query for `http://host?a=/b`.
+///
+/// The first condition looks up the current time in the lease map, and stores N. The second matches one request in N.
 const REQUEST_RULE: &str = concat!(
     r#"http-request set-var-fmt(txn.hafleet_capture) '"%[date(0,us)]","%[var(txn.hafleet_capture_n)]","#,
     r#""%[method,bytes(0,16),json]","%[req.fhdr(host),field(-1,@),bytes(0,255),json]","%[url,field(1,?),bytes(0,512),json]"'"#,
@@ -38,6 +41,7 @@ const TIMER_FIELDS: &str = r#","%[req.timer.queue]","%[bc.timer.connect]","%[res
 
 const FORMAT_ACTION: &str = "http-after-response set-var-fmt(txn.hafleet_capture)";
 const IF_SAMPLED: &str = "if { var(txn.hafleet_capture) -m found }";
+/// Writes the record to the ring, as a side effect of `debug()`. The variable is unset for requests that were not sampled.
 const WRITE_RULE: &str = "http-after-response set-var(txn.hafleet_capture) var(txn.hafleet_capture),debug(capture,hafleet_capture)";
 
 /// The fields that an HAProxy version can capture.
@@ -151,6 +155,7 @@ fn has_rules<'t>(mut lines: impl Iterator<Item = &'t str>) -> bool {
 
 /// Returns the HTTP frontends of the configuration `text` that lack the capture rules.
 pub fn frontends_without_capture(text: &str) -> Vec<String> {
+    // A frontend inherits both `is_http` and `has_capture_rules` from its `defaults` section.
     let mut inheritance = Inheritance::<(bool, bool)>::default();
     let mut uncovered = Vec::new();
     for section in sections(text) {
@@ -158,16 +163,16 @@ pub fn frontends_without_capture(text: &str) -> Vec<String> {
         if !is_frontend && section.kind() != "defaults" {
             continue;
         }
-        let (mut is_http, mut is_covered) = inheritance.inherited_by(&section);
+        let (mut is_http, mut has_capture_rules) = inheritance.inherited_by(&section);
         let lines = section.lines.iter().map(|(_, line)| *line);
         for line in lines.clone() {
             if let ["mode", mode] = plain_words(line)[..] {
                 is_http = mode == "http";
             }
         }
-        is_covered |= has_rules(lines);
-        inheritance.record(&section, &(is_http, is_covered));
-        if is_frontend && is_http && !is_covered {
+        has_capture_rules |= has_rules(lines);
+        inheritance.record(&section, &(is_http, has_capture_rules));
+        if is_frontend && is_http && !has_capture_rules {
             uncovered.extend(section.name().map(str::to_owned));
         }
     }

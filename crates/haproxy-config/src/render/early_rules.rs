@@ -87,11 +87,15 @@ pub(super) fn write_with_raw_lines(
     if tracking.is_some() {
         lines.line(path, COUNTER_TABLE).end();
     }
+
     let mut rules = Vec::from_iter(context.capture.request_rule());
     if context.serves_acme_challenges && frontend.mode == Mode::Http {
         rules.extend(acme::ACME_CHALLENGE_RULES);
     }
-    let mode_index = usize::from(frontend.mode == Mode::Tcp);
+    let mode_index = match frontend.mode {
+        Mode::Http => 0,
+        Mode::Tcp => 1,
+    };
     rules.extend(tracking.map(|(_, by_mode)| by_mode[mode_index]));
     rules.push(BLOCKLIST_DENY_RULES[mode_index]);
     let write_early_rules = |lines: &mut Lines| {
@@ -99,6 +103,7 @@ pub(super) fn write_with_raw_lines(
             lines.line(path, rule).end();
         }
     };
+
     let insertion_point = first_rule(raw, frontend.mode);
     for (index, text) in raw.iter().enumerate() {
         let origin = format!("{path}.raw[{index}]");
@@ -121,7 +126,8 @@ pub(super) fn write_with_raw_lines(
 /// Finds the first rule in `raw` that the early rules must precede. Returns the index in `raw` and the byte offset of
 /// that rule, or of the outermost `.if` around it.
 fn first_rule(raw: &[String], mode: Mode) -> Option<(usize, usize)> {
-    let (mut if_depth, mut outermost_if) = (0_usize, None);
+    let mut if_depth = 0_usize;
+    let mut outermost_if = None;
     for (index, text) in raw.iter().enumerate() {
         let mut offset = 0;
         for line in text.split_inclusive('\n') {
@@ -175,17 +181,23 @@ mod tests {
             in_http(&["acl a src 192.0.2.1", "tcp-request content accept"]),
             None
         );
+
+        // In mode http, the early rules go after `tcp-request` rules, even within one multi-line entry.
         let mixed = [
             "acl a src 192.0.2.1\n  tcp-request content reject if a\n  redirect prefix /x\nacl b always_true",
         ];
         let expected = "  redirect prefix /x\nacl b always_true";
         assert_eq!(in_http(&mixed).as_deref(), Some(expected));
+
+        // If the first rule is conditional, they go before the outermost `.if` around it.
         let conditional = [
             ".if defined(A)\noption httplog\n.endif\n.if defined(B)\n.if defined(C)",
             "http-request deny\n.endif\n.endif",
         ];
         let expected = ".if defined(B)\n.if defined(C)";
         assert_eq!(in_http(&conditional).as_deref(), Some(expected));
+
+        // In mode tcp, only `tcp-request connection` rules stay in front.
         let connections = ["tcp-request connection accept\ntcp-request content accept"];
         let expected = "tcp-request content accept";
         assert_eq!(

@@ -89,6 +89,7 @@ pub(super) fn write_frontend(
     if let Some(compression) = &frontend.compression {
         headers::write_compression(lines, path, compression);
     }
+
     let mut maps = FrontendMaps::new(&frontend.name);
     if let Some(log) = &frontend.log {
         request_log::write_log(lines, path, frontend, log, context);
@@ -97,6 +98,7 @@ pub(super) fn write_frontend(
         forwarded::write_forwarded_headers(lines, path, forwarding, &mut maps);
     }
     forwarded::write_client_cert_headers(lines, path, frontend);
+
     // The early rules (ACME challenges, blocklist and traffic capture) are written together with the `raw` lines.
     let counts_blocked_requests = early_rules::write_with_raw_lines(lines, path, frontend, context);
     if counts_blocked_requests {
@@ -116,6 +118,8 @@ pub(super) fn write_frontend(
         validate_name(lines, &origin, name);
         lines.line(&origin, "default_backend").word(name).end();
     }
+
+    // These start new sections, so they must follow all lines of the frontend.
     access::write_user_lists(lines, path, frontend);
     rate_limits::write_tables(lines, path, frontend);
     aux_files.maps.extend(maps.into_maps());

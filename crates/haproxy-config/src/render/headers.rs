@@ -103,6 +103,7 @@ pub(super) fn write_cors(lines: &mut Lines, path: &str, cors: &Cors) {
             line.literal("}").end();
         }
     }
+
     // Respond to preflight requests.
     let line = lines
         .line(
@@ -120,6 +121,7 @@ pub(super) fn write_cors(lines: &mut Lines, path: &str, cors: &Cors) {
         .literal("if { method OPTIONS } { req.hdr(access-control-request-method) -m found }")
         .literal(ORIGIN_IS_ALLOWED)
         .end();
+
     // Add the response headers.
     let allow_origin_rule = match allows_any_origin {
         true => "http-after-response set-header Access-Control-Allow-Origin * if",

@@ -125,6 +125,7 @@ pub fn in_line(line: &str) -> Vec<Listener> {
     let is_v6_only = bind.has_any_option(&["v6only"]);
     let endpoints = bind.addresses.into_iter().filter_map(parse_socket_address);
     let listeners = endpoints.map(|(address, port)| {
+        // A wildcard becomes `None` (all addresses), except that `::` with `v6only` covers only IPv6.
         let is_specific = !address.is_unspecified() || (is_v6_only && address.is_ipv6());
         Listener {
             address: is_specific.then_some(address),
@@ -175,6 +176,8 @@ mod tests {
             .iter()
             .map(|listener| (listener.port, listener.http))
             .collect();
+
+        // Port 2 is conditional, 4 is disabled, 5 inherits `disabled`, and 7 belongs to a `peers` section.
         assert_eq!(summary, [(1, false), (3, true), (6, true)]);
         assert_eq!(by_line(text).len(), 3);
     }

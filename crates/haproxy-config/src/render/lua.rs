@@ -40,12 +40,12 @@ impl LuaAccess {
             return None;
         }
         // The content of a node-local script is unknown.
-        let is_opaque = !load_lines.iter().all(|line| loads_spec_file(line));
+        let has_unknown_script = !load_lines.iter().all(|line| loads_spec_file(line));
         let mut access = Self {
-            may_read: is_opaque,
-            may_write: is_opaque,
+            may_read: has_unknown_script,
+            may_write: has_unknown_script,
             paths: BTreeSet::new(),
-            has_unknown_paths: is_opaque,
+            has_unknown_paths: has_unknown_script,
         };
         for script in scripts {
             access.may_read |= READERS.iter().any(|name| has_identifier(script, name));
@@ -62,22 +62,24 @@ impl LuaAccess {
 
     /// Returns whether a script may know the path of the spec's file `name`.
     pub(super) fn may_locate(&self, name: &str) -> bool {
-        self.has_unknown_paths || self.paths.iter().any(|path| ends_in_file(path, name))
+        self.has_unknown_paths || self.paths.iter().any(|path| mentions_file(path, name))
     }
 
+    /// Records the text after each locator in `text`. If that text names none of the files in `names`, the script
+    /// computes the path elsewhere, and so may use any file.
     fn add_paths(&mut self, text: &str, names: &[&str]) {
         for locator in LOCATORS {
             for rest in text.split(locator).skip(1) {
                 let path = rest.lines().next().unwrap_or_default();
-                self.has_unknown_paths |= !names.iter().any(|name| ends_in_file(path, name));
+                self.has_unknown_paths |= !names.iter().any(|name| mentions_file(path, name));
                 self.paths.insert(path.to_owned());
             }
         }
     }
 }
 
-/// Returns whether `text` contains a path whose last component is `name`.
-fn ends_in_file(text: &str, name: &str) -> bool {
+/// Returns whether `text` has `name` after a slash, as a path to that file would.
+fn mentions_file(text: &str, name: &str) -> bool {
     text.contains(&format!("/{name}"))
 }
 
@@ -108,7 +110,10 @@ fn has_identifier(script: &str, identifier: &str) -> bool {
 mod tests {
     use super::*;
 
-    /// Returns the maps that `script` may read and write, such as `ra wb`. `load_line` loads the script.
+    /// Describes the access of `script` to `a.map` and `b.map`: `ra wb` means that it may read a and write b.
+    ///
+    /// `load_line` loads the script. There, `$M/` stands for the directory of the spec's files. In `script`, `$M` stands
+    /// for the Lua expression that returns the maps directory.
     fn describe(load_line: &str, script: &str) -> String {
         let load_line = load_line.replace("$M/", &spec_file_path(""));
         let script = script.replace("$M", "os.getenv('HAFLEET_MAPS')");

@@ -202,6 +202,7 @@ pub fn render_with(
     };
     let (mut rendered, file_registry) =
         render_text(spec, node, platform, certificates, engine, previous)?;
+
     // A template or raw text can contain capture rules that the spec forbids, or lack the ACME rules that it needs.
     if let Some(diagnostic) = capture::leftover_rules_error(spec, rendered.body_without_servers()) {
         return Err(Diagnostics::from(diagnostic).into());
@@ -222,6 +223,7 @@ pub fn render_with(
     if !spec_files.is_empty() {
         rendered.set_spec_files(spec_files);
     }
+
     // Find the fleet certificates that the body or a crt-list references.
     let aux_texts = rendered.aux_files.iter().map(|file| file.text.as_str());
     let crt_lists = rendered
@@ -233,6 +235,7 @@ pub fn render_with(
         .chain([rendered.body_without_servers.as_str()])
         .collect();
     rendered.certificates = certificates.used_in(&texts);
+
     if let Some(limit) = spec.global.hard_stop_after {
         rendered.default_drain_timeout = match limit.duration() {
             // A `hard_stop_after` of zero means no limit.

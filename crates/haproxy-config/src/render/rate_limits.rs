@@ -96,12 +96,14 @@ pub(super) fn write_rules(
     let mut free_counters = COUNTERS
         .iter()
         .filter(|counter| !raw_lines.clone().any(|line| line.contains(counter.name)));
+
     let mut limits: Vec<_> = frontend.rate_limits.iter().enumerate().collect();
     // The first matching deny rule sets `Retry-After`, so put the longest wait first. Do not sort if any limit has
     // `count_rejected`: that limit never counts a request that an earlier rule denies, so its position matters.
     if !limits.iter().any(|(_, limit)| limit.count_rejected) {
         limits.sort_by_key(|(_, limit)| Reverse(retry_after_seconds(limit)));
     }
+
     let mut rules_awaiting_track = Vec::new();
     for (index, limit) in limits {
         let path = format!("{path}.rate_limits[{index}]");
@@ -200,6 +202,7 @@ impl LimitRules<'_> {
         if !limit.count_rejected {
             line = self.append_scope(line);
         }
+
         // The converters that compute `hafleet_most` from the limit, which is looked up in a map.
         let mut converters = ",set-var(txn.hafleet_most)";
         if let Some(shared) = SharedRateLimit::for_limit(frontend, index, limit) {
@@ -214,11 +217,13 @@ impl LimitRules<'_> {
         let line = maps
             .append_number(line.literal("{"), &map_key, limit.requests, converters)
             .literal("-m found }");
+
         let line = if limit.count_rejected {
             line.literal(self.counter.over_limit_condition)
         } else {
             // This request is not counted yet, so reaching the limit is enough.
-            let (key, table) = (&self.key, rate_table_name(frontend, index));
+            let key = &self.key;
+            let table = rate_table_name(frontend, index);
             let excess = format!("{key},table_http_req_rate({table}),sub(txn.hafleet_most)");
             line.literal("{").word(excess).literal("ge 0 }")
         };

@@ -40,6 +40,8 @@ impl RawServer {
         {
             return None;
         }
+
+        // Skip the first three words, after which `disabled` is inserted.
         let mut rest = self.text.as_str();
         for _leading_word in ["server", "name", "address"] {
             rest = rest.trim_start();
@@ -108,6 +110,8 @@ pub(super) fn may_define_servers(text: &str) -> bool {
     let mut keywords = text
         .lines()
         .filter_map(|line| line.split_whitespace().next());
+
+    // A quoted or escaped first word could also spell `server`.
     keywords
         .any(|word| ["server", SERVER_TEMPLATE].contains(&word) || word.contains(['"', '\'', '\\']))
 }

@@ -27,6 +27,7 @@ pub(super) fn write_redirect(
         let line = except_paths(condition.append(line), &redirect.except_paths);
         except_hosts(line, &redirect.except_hosts).end();
     };
+
     if redirect.scheme == Some(RedirectScheme::Https) {
         // Rewrite the port, or clients would attempt TLS on the plaintext port.
         let line = lines.line(path, "http-request replace-header host");
@@ -40,6 +41,8 @@ pub(super) fn write_redirect(
                 .literal(scheme_source.plaintext_condition()),
         );
     }
+
+    // A `www` redirect has an absolute target, so keeping the scheme takes one rule for HTTPS and one for HTTP.
     if let Some(www) = redirect.www {
         for (scheme_condition, url_scheme) in [
             (scheme_source.tls_condition(), "https"),
@@ -56,6 +59,7 @@ pub(super) fn write_redirect(
         }
         return;
     }
+
     let line = lines.line(path, "http-request redirect");
     let line = append_target(line, redirect)
         .literal("code")
@@ -89,11 +93,13 @@ fn append_target<'l>(line: Line<'l>, redirect: &Redirect) -> Line<'l> {
     else {
         return line.format_word(redirect.location.as_deref().unwrap_or_default());
     };
+
+    // The location is the new prefix, followed by the request's path and query without the old prefix.
     let new_prefix = escape_log_format(new_prefix.trim_end_matches('/'));
     let old_prefix_length = old_prefix.trim_end_matches('/').len();
     match new_prefix.is_empty() {
         false => line.word(format!("{new_prefix}%[pathq,bytes({old_prefix_length})]")),
-        // A location that starts with two slashes would name another host.
+        // Start the location with exactly one slash, because `//x` would redirect to the host `x`.
         true => line.word(format!("%[pathq,bytes({old_prefix_length}),regsub(^/*,/)]")),
     }
 }

@@ -17,6 +17,7 @@
 //! (see [`super::strip`]).
 
 use std::borrow::Cow;
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use hafleet_model::spec::Route;
@@ -108,7 +109,7 @@ pub(super) fn build_maps(
         is_ordered,
     };
     Some([
-        // Only wildcards depend on the order of their entries (`is_ordered`).
+        // The last argument is `is_ordered`: only wildcards depend on the order of their entries.
         build_map("paths", tables.paths, false),
         build_map("wildcards", tables.wildcards, true),
         build_map("hosts", tables.hosts, false),
@@ -211,8 +212,7 @@ fn compile(routes: &[Route], max_entries: usize) -> Option<Tables> {
 
     tables.paths.sort_unstable();
     // The longest suffix must match first.
-    let longest_first =
-        |(suffix, _): &(String, String)| (usize::MAX - suffix.len(), suffix.clone());
+    let longest_first = |(suffix, _): &(String, String)| (Reverse(suffix.len()), suffix.clone());
     tables.wildcards.sort_by_key(longest_first);
     (tables.paths.len() <= max_entries).then_some(tables)
 }

@@ -51,6 +51,7 @@ pub(super) fn append_target_variable<'l>(line: Line<'l>, route: &Route) -> Line<
 
 /// Writes the backend rules for one prefix length: `/api` becomes `/`, and `/api/x` becomes `/x`.
 pub(super) fn write_rules(lines: &mut Lines, path: &str, length: usize) {
+    // `word(2,/)` extracts the length from `BACKEND/LENGTH`.
     let end_with_condition = |line: Line<'_>, path_length_range: String| {
         line.literal("if { var(txn.hafleet_backend),word(2,/) -m str")
             .word(length)
@@ -59,8 +60,12 @@ pub(super) fn write_rules(lines: &mut Lines, path: &str, length: usize) {
             .literal("}")
             .end();
     };
+
+    // The path is exactly the prefix.
     let exact_rule = lines.line(path, "http-request set-path /");
     end_with_condition(exact_rule, length.to_string());
+
+    // The path is longer than the prefix. The range `N:` means N or more.
     let prefix_rule = lines
         .line(path, "http-request set-path")
         .word(format!("%[path,regsub(^.{{{length}}},)]"));

@@ -110,6 +110,8 @@ proptest! {
     #[test]
     fn no_value_changes_more_than_its_word(field in 0..32_usize, value in r#"\PC{0,12}|.{0,6}|[a-z{}'\"\\$%# ;|-]{1,9}"#) {
         static PLAIN: LazyLock<Spec> = LazyLock::new(|| load(SPEC).unwrap().spec);
+
+        // An arbitrary value must yield the same structure as the harmless value "x".
         let (mut plain, mut spec) = (PLAIN.clone(), PLAIN.clone());
         set_field(&mut plain, field, "x");
         set_field(&mut spec, field, &value);
@@ -117,7 +119,7 @@ proptest! {
             let expected = render(&plain, &node(), &InProcess).unwrap();
             prop_assert_eq!(structure(&config), structure(&expected), "{}", config.body());
             // These `set_field` indices (realm, headers, CORS, `replace_prefix`) are rendered before the `if`, where a
-                        // brace is harmless.
+            // brace is harmless.
             let precedes_condition = [3, 8, 9, 10, 11, 13, 14, 15, 19].contains(&field);
             prop_assert!(precedes_condition || words_outside_acls(&config) == words_outside_acls(&expected), "{}", config.body());
         }
