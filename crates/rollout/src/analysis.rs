@@ -107,6 +107,7 @@ pub(crate) struct Suspect {
     pub(crate) is_alarm: bool,
     /// When the score left zero, in seconds since the analysis began.
     pub(crate) onset: f64,
+    /// The failures and trials since `onset`. Both are zero if the metric is not a ratio.
     pub(crate) ratio: Ratio,
     pub(crate) description: String,
 }
@@ -140,7 +141,9 @@ impl Analysis {
         let frontend_requests = interval.frontend_total().requests;
         let taken_by_frontends = self.taken_over_requests(interval, |proxy| proxy.is_frontend);
         let taken_by_backends = self.taken_over_requests(interval, |proxy| !proxy.is_frontend);
-        let (start, seconds) = (self.totals.seconds, interval.seconds);
+        let start = self.totals.seconds;
+        let seconds = interval.seconds;
+
         // `replaced` proxies were removed but may only have been renamed, so their traffic must reappear elsewhere.
         for proxy in covered.chain(&scope.replaced) {
             if self.rules.accepted.contains(&*proxy.name) {
@@ -243,7 +246,9 @@ impl Analysis {
         if ratio.all == 0 {
             return 0.0;
         }
-        let (mut highest_odds, mut has_reference) = (0.0_f64, false);
+
+        let mut highest_odds = 0.0_f64;
+        let mut has_reference = false;
         for reference in references.iter().map(|counts| metric.ratio(counts)) {
             if reference.all >= MIN_REFERENCE_REQUESTS
                 && reference.fraction() >= ALWAYS_FAILING_FRACTION
@@ -257,6 +262,8 @@ impl Analysis {
         if !has_reference {
             highest_odds = highest_odds.max(metric.prior());
         }
+
+        // The tolerated odds are a multiple of the highest odds, plus the slack.
         let factor = match metric {
             Metric::Errors | Metric::Connects => f64::from(self.rules.stop_at.errors.0),
             Metric::Rejections => f64::from(self.rules.stop_at.refused.0),
@@ -357,8 +364,8 @@ impl Analysis {
         names.any(|name| self.rules.accepted.contains(name))
     }
 
-    /// Returns the suspicious metrics, sorted by metric and proxy. `nodes` is the number of nodes under analysis.
-    pub(crate) fn suspects(&self, nodes: usize) -> Vec<Suspect> {
+    /// Returns the suspicious metrics, sorted by metric and proxy. `node_count` is the number of nodes under analysis.
+    pub(crate) fn suspects(&self, node_count: usize) -> Vec<Suspect> {
         let covered = self
             .totals
             .proxies
@@ -376,7 +383,7 @@ impl Analysis {
             };
             // A score reaches `ln(n)` by chance about once in `n` times. The target is 1 false alarm in 1,000 in total,
             // so multiply 1,000 by the number of tests: nodes, proxies and the 4 metrics that usually have data.
-            let threshold = (4_000.0 * (proxy_count * nodes) as f64).ln();
+            let threshold = (4_000.0 * (proxy_count * node_count) as f64).ln();
             Suspect {
                 proxy: proxy.clone(),
                 metric: *metric,
@@ -398,17 +405,17 @@ impl Analysis {
 
     /// Describes `test`. Also names a backend that lost all its traffic, because its route is the likely cause.
     fn describe_with_cause(&self, proxy: &ProxyId, metric: Metric, test: &MetricTest) -> String {
-        let starved = self.tests.iter().filter(|((metric, other), test)| {
+        let backends_without_traffic = self.tests.iter().filter(|((metric, other), test)| {
             let is_other_backend_traffic =
                 *metric == Metric::Traffic && !other.is_frontend && other != proxy;
             is_other_backend_traffic
                 && test.counts.served() == 0
                 && test.score.0 >= LIKELY_CAUSE_SCORE
         });
-        let starved =
-            starved.max_by(|(_, left), (_, right)| left.score.0.total_cmp(&right.score.0));
+        let likely_cause = backends_without_traffic
+            .max_by(|(_, left), (_, right)| left.score.0.total_cmp(&right.score.0));
         let description = self.describe(proxy, metric, test);
-        match starved.filter(|_| metric != Metric::Traffic) {
+        match likely_cause.filter(|_| metric != Metric::Traffic) {
             Some(((_, other), test)) => {
                 format!(
                     "{description}, and {}",
@@ -440,7 +447,8 @@ impl Analysis {
             // `Servers` never has a test here; `canary` raises and describes that alarm.
             Metric::Saturation | Metric::Servers => return format!("{proxy} has reached maxconn"),
             Metric::Traffic => {
-                let (served, usual) = (test.counts.served(), self.baseline.get(proxy).rate);
+                let served = test.counts.served();
+                let usual = self.baseline.get(proxy).rate;
                 let expected = usual * seconds;
                 return format!(
                     "{proxy} served {served} requests in {seconds:.0} s instead of about {expected:.0}"
@@ -515,6 +523,8 @@ pub(crate) fn assess(analyses: &[&Analysis], rules: &AnalysisRules, seconds: f64
         true => Assessment::Pending(reason),
         false => Assessment::Done(Conclusion::inconclusive(reason)),
     };
+
+    // Sum the traffic of all nodes. A suspicious metric on any node prevents a pass.
     let mut totals = Interval::default();
     for analysis in analyses {
         totals.add(&analysis.totals);
@@ -528,6 +538,7 @@ pub(crate) fn assess(analyses: &[&Analysis], rules: &AnalysisRules, seconds: f64
             return pending_or_inconclusive(suspect.description, can_wait);
         }
     }
+
     // A pass needs enough successes, in total and at each changed proxy. Wait only if the current rate will suffice.
     let timeout = rules.timeout.as_secs_f64();
     let may_suffice_by_timeout = |successes: u64| {
@@ -543,6 +554,7 @@ pub(crate) fn assess(analyses: &[&Analysis], rules: &AnalysisRules, seconds: f64
         };
         return pending_or_inconclusive(reason, may_suffice_by_timeout(successes));
     }
+
     // All nodes share one scope, so the first analysis stands for all of them.
     let undersampled = first.undersampled_proxies(&totals);
     if let Some((proxy, successes)) = undersampled.first() {
@@ -558,6 +570,7 @@ pub(crate) fn assess(analyses: &[&Analysis], rules: &AnalysisRules, seconds: f64
             .any(|(_, successes)| may_suffice_by_timeout(*successes));
         return pending_or_inconclusive(reason, can_wait);
     }
+
     // A pass also needs a baseline to compare with.
     if analyses
         .iter()

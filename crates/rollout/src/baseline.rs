@@ -68,9 +68,12 @@ impl History {
             let entry = baseline.proxies.entry(proxy.clone());
             entry.or_insert_with(ProxyBaseline::unbounded).history += *counts;
         }
+
+        // Take the minimums only from full buckets.
         for (age_in_buckets, bucket) in self.buckets.iter().rev().enumerate() {
             if bucket.seconds >= BUCKET_SECONDS {
-                baseline.update_minimums(bucket, age_in_buckets < RATE_BUCKETS);
+                let update_min_rate = age_in_buckets < RATE_BUCKETS;
+                baseline.update_minimums(bucket, update_min_rate);
             }
         }
         baseline.set_recent(&self.recent.sum());

@@ -1,4 +1,5 @@
-//! The analysis of one wave of a rollout. *Peers* are the nodes that still run the old spec.
+//! The analysis of one wave of a rollout. *Canaries* are the nodes of the wave, and *peers* are the nodes that still run
+//! the old spec. A canary raises an *alarm* if a metric is clearly worse than in its *baseline*, its earlier traffic.
 //!
 //! A before-and-after comparison cannot tell a bad spec from a coincidence, such as a scanner or an application outage.
 //! An alarm therefore first suspends the wave: the nodes return to the old spec, which gives a fresh baseline, and then
@@ -174,6 +175,7 @@ impl Canary {
         let (canaries, peers): (Vec<_>, Vec<_>) =
             (observations.into_iter()).partition(|(id, _)| self.nodes.contains_key(id));
         self.peers.observe(now, peers);
+
         // Unreachable canaries fail the wave only if they are at least a tenth of it, since fewer may fail by chance.
         // If most peers are unreachable too, the leader's network is at fault instead.
         let unreachable = canaries
@@ -181,6 +183,7 @@ impl Canary {
             .filter(|(_, observation)| *observation == Observation::Unreachable);
         let are_canaries_at_fault =
             !self.peers.is_mostly_unreachable && unreachable.count() * 10 >= canaries.len();
+
         let recent_peer_traffic = self.peers.recent.sum();
         for (id, observation) in canaries {
             let node = self.nodes.get_mut(&id)?;
@@ -238,6 +241,7 @@ impl Canary {
         if !is_candidate {
             return;
         }
+
         node.started_at.get_or_insert(now);
         let analysis = node.analysis.get_or_insert_with(|| {
             Analysis::new(
@@ -253,6 +257,8 @@ impl Canary {
             }
             None => {}
         }
+
+        // Track for how long a backend has had most of its servers down on this node, while they work on the peers.
         let down = degraded.into_iter().find(|backend| {
             // `accepted` names the proxies that are exempt from the analysis.
             let is_accepted = self.rules.accepted.contains(&backend.backend);
@@ -277,6 +283,7 @@ impl Canary {
             self.update_assessment(now);
             return None;
         };
+
         let is_confirmed = self.past_alarms.iter().any(|earlier| {
             detection_seconds <= earlier.window_seconds && !earlier.proxies.is_disjoint(&proxies)
         });
@@ -351,12 +358,16 @@ impl Canary {
             let is_late = now >= suspension.since + SUSPENSION_TIMEOUT;
             return is_late.then(|| CanaryAction::Fail(suspension.reason.clone()));
         }
+
+        // Start a new attempt, with the traffic during the suspension as the recent part of each baseline.
         for node in self.nodes.values_mut() {
             let suspended_traffic = std::mem::take(&mut node.suspended_traffic);
             if suspended_traffic.seconds > 0.0 {
                 node.baseline.set_recent(&suspended_traffic);
             }
-            (node.analysis, node.started_at, node.servers_down) = (None, None, None);
+            node.analysis = None;
+            node.started_at = None;
+            node.servers_down = None;
         }
         // The retry must last long enough for a new alarm to confirm the last one.
         let window_seconds = self
@@ -368,7 +379,8 @@ impl Canary {
             .min_duration
             .max(Duration::from_secs_f64(window_seconds));
         self.peers.totals = Interval::default();
-        (self.suspension, self.is_traffic_analysis_done) = (None, false);
+        self.suspension = None;
+        self.is_traffic_analysis_done = false;
         Some(CanaryAction::Retry)
     }
 
@@ -410,7 +422,8 @@ impl Canary {
 /// In the result, `unanswered` is the number of failed TCP connections: those that a frontend could not route, and
 /// those that closed at a backend without any data for the client.
 fn client_totals(interval: &Interval) -> Counts {
-    let (mut totals, backends) = (interval.frontend_total(), interval.backend_total());
+    let mut totals = interval.frontend_total();
+    let backends = interval.backend_total();
     totals.errors = totals.errors.saturating_add(backends.errors);
     totals.rejections = totals.rejections.saturating_add(backends.rejections);
     let tcp_proxies = interval
@@ -454,8 +467,10 @@ impl CanaryNode {
 impl Peers {
     /// Records one poll of the peers, and combines their traffic into one interval.
     fn observe(&mut self, now: Duration, observations: Vec<(NodeId, Observation)>) {
-        let (polled, mut responded) = (observations.len(), 0);
-        let (mut sum, mut seconds) = (Interval::default(), 0.0_f64);
+        let polled = observations.len();
+        let mut responded = 0;
+        let mut sum = Interval::default();
+        let mut seconds = 0.0_f64;
         self.degraded.clear();
         for (id, observation) in observations {
             if let Observation::Running {

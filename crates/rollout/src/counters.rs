@@ -192,7 +192,8 @@ impl ProxyRow {
         let minus = |column, others: &[&str]| sum(&[column]).saturating_sub(sum(others));
         let is_frontend = row.kind() == RowKind::Frontend;
         let is_http = row.number("hrsp_5xx").is_some();
-        let (responses, current_sessions) = (sum(&RESPONSE_COLUMNS), sum(&["scur"]));
+        let responses = sum(&RESPONSE_COLUMNS);
+        let current_sessions = sum(&["scur"]);
         let connections = minus("conn_tot", &["dcon", "dses"]);
         let (requests, completed, routable) = match (is_http, is_frontend) {
             // An HTTP frontend.
@@ -222,9 +223,11 @@ impl ProxyRow {
             responses,
             succeeded: sum(&["hrsp_1xx", "hrsp_2xx", "hrsp_3xx"]),
             errors: sum(&["hrsp_5xx"]),
+            // Errors while connecting to a server, and while reading its response.
             unanswered: sum(&["econ", "eresp"]),
             rejections: sum(&["dcon", "dses", if is_http { "hrsp_4xx" } else { "dreq" }]),
             aborts: sum(&["cli_abrt", "srv_abrt"]),
+            // Retries at the same server, and redispatches to another server.
             retries: sum(&["wretr", "wredis"]),
             connections,
             // A connection counts as a session (`stot`) only after its TLS handshake has succeeded.
@@ -246,7 +249,9 @@ impl ProxyRow {
             is_saturated: is_frontend
                 && connection_limit > 0
                 && current_sessions >= connection_limit,
+            // Active servers and backup servers.
             servers: sum(&["act", "bck"]),
+            // The times spent in the queue, connecting, and waiting for the response.
             mean_response_ms: sum(&["qtime", "ctime", "rtime"]),
         }
     }

@@ -148,12 +148,14 @@ impl Detector {
         let tolerated_odds = DEFAULT_FACTOR * usual_odds + Metric::Errors.slack();
         let evidence = ratio.evidence(tolerated_odds);
         self.score.add(evidence, seconds);
+
         // A frontend's failures are requests that match no route. Scanners send those too, so they count only after a
         // change, and only if the usual ratio is known.
         let counts_unrouted = policy.change.is_some() && knows_usual_ratio;
         if policy.is_frontend && !counts_unrouted {
             self.score = Score::default();
         }
+
         let requests = self.total();
         // The failed fraction that an incident needs. It is lowest just after a change.
         let min_fraction = match (policy.counts_5xx, policy.change) {
@@ -173,6 +175,7 @@ impl Detector {
                 counts_5xx: policy.counts_5xx,
             });
         }
+
         // Cap the score, so that it falls back quickly if no incident opens.
         self.score.0 = self.score.0.min(INCIDENT_SCORE);
     }
@@ -294,7 +297,8 @@ impl Reachability {
     }
 
     pub(crate) fn report(&self, backend: &str) -> BackendPerformance {
-        let (total, means) = (self.total(), self.response_times_ms.iter().copied());
+        let total = self.total();
+        let means = self.response_times_ms.iter().copied();
         let range_ms = means.clone().min().zip(means.max());
         BackendPerformance {
             backend: backend.to_owned(),

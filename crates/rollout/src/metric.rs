@@ -25,11 +25,15 @@ pub(crate) const PRIOR_ERROR_FRACTION: f64 = 0.15;
 pub(crate) enum Metric {
     /// Most servers of a backend are down.
     Servers,
+    /// Requests that got a 5xx response or no response.
     Errors,
+    /// Failed attempts to reach a server, including those that a retry hid from the client.
     Connects,
+    /// Failed TLS handshakes with clients.
     Handshakes,
     /// TCP connections that close without a byte for the client. No error counter shows them.
     Empty,
+    /// Responses with status 4xx, and connections that a rule rejected.
     Rejections,
     /// A frontend has reached `maxconn`.
     Saturation,
@@ -76,6 +80,7 @@ impl Metric {
 }
 
 impl Ratio {
+    /// Returns the failure *odds*: the number of failures per success.
     pub(crate) fn odds(self) -> f64 {
         let succeeded = self.all.saturating_sub(self.failed);
         self.failed as f64 / succeeded.saturating_add(SMOOTHING) as f64
@@ -83,15 +88,17 @@ impl Ratio {
 
     /// Returns the evidence that the failure odds are far above `tolerated`.
     pub(crate) fn evidence(self, tolerated: f64) -> f64 {
+        // This is the binomial log-likelihood ratio of the odds `ODDS_RATIO * tolerated` against the odds `tolerated`.
+        // A trial fails with probability `odds / (1 + odds)`.
         let per_trial = ((1.0 + ODDS_RATIO * tolerated) / (1.0 + tolerated)).ln();
         self.failed as f64 * ODDS_RATIO.ln() - self.all as f64 * per_trial
     }
 
     /// Returns whether these failures are significantly more frequent than those of `reference`, in a single comparison.
     pub fn is_worse_than(self, reference: Self) -> bool {
-        const THRESHOLD: f64 = 12.0;
+        const MIN_EVIDENCE: f64 = 12.0;
         let tolerated = DEFAULT_FACTOR * reference.odds() + Metric::Errors.slack();
-        reference.all > 0 && self.evidence(tolerated) >= THRESHOLD
+        reference.all > 0 && self.evidence(tolerated) >= MIN_EVIDENCE
     }
 }
 

@@ -90,7 +90,8 @@ impl Monitor {
                 true => &mut health.errors,
                 false => &mut health.unanswered,
             };
-            (detector.usual, detector.incident) = (*usual, Some(*incident));
+            detector.usual = *usual;
+            detector.incident = Some(*incident);
         }
     }
 
@@ -140,7 +141,8 @@ impl Monitor {
             stop_at,
             accepted: BTreeSet::new(),
         };
-        let skipped =
+
+        let conclusion_if_skipped =
             Conclusion::inconclusive("no load balancer analysed this revision".to_owned());
         let report = ChangeReport {
             revision,
@@ -150,7 +152,7 @@ impl Monitor {
             } else {
                 0
             },
-            conclusion: scope.is_none().then_some(skipped),
+            conclusion: scope.is_none().then_some(conclusion_if_skipped),
             alarms: Vec::new(),
         };
         let scope = Arc::new(scope.unwrap_or_default());
@@ -159,6 +161,7 @@ impl Monitor {
             .filter(|backend| has_unusual_failures(backend, &self.last_interval, &baseline))
             .cloned()
             .collect();
+
         // A new revision ends any gap in the history.
         self.record_from = self.record_from.min(now);
         self.change = Some(ChangeAnalysis {
@@ -180,6 +183,8 @@ impl Monitor {
             return;
         };
         let length = Duration::from_secs_f64(interval.seconds);
+
+        // Continue the analysis of the latest revision.
         if let Some(change) = self.change.as_mut().filter(|change| change.is_running()) {
             match is_canary {
                 true => change.interrupt(),
@@ -192,12 +197,16 @@ impl Monitor {
                 self.record_from = now;
             }
         }
+
+        // Add the interval to the history, unless it starts in a gap.
         if is_canary {
             self.record_from = now + HISTORY_GAP_AFTER_CANARY;
         }
         if now.saturating_sub(length) >= self.record_from {
             self.history.record(&interval);
         }
+
+        // Look for incidents at each proxy.
         let start_ms = now_ms.saturating_sub(i64::try_from(length.as_millis()).unwrap_or(0));
         for (proxy, counts) in &interval.proxies {
             let proxy_interval = ProxyInterval {
@@ -383,6 +392,7 @@ pub fn combine(
         .filter(|(_, report)| report.revision == revision)
         .collect();
     let total_load: u64 = revision_reports.iter().map(|(_, report)| report.load).sum();
+
     // The first alarm that does not fail the revision. It still makes the verdict inconclusive.
     let mut tolerated_alarm = None;
     for (id, report) in &revision_reports {
@@ -404,6 +414,8 @@ pub fn combine(
             tolerated_alarm.get_or_insert(reason);
         }
     }
+
+    // No alarm fails the revision so far. Any other verdict must wait for all nodes.
     let is_pending = |report: Option<&ChangeReport>| {
         report.is_none_or(|report| {
             report.revision < revision
@@ -413,6 +425,7 @@ pub fn combine(
     if let Some((id, _)) = reports.iter().find(|(_, report)| is_pending(*report)) {
         return Assessment::Pending(format!("{id} is still analysing its traffic"));
     }
+
     // Report one node's conclusion. Prefer a node that passed, and then the busiest node.
     let concluded = revision_reports.iter().filter_map(|(id, report)| {
         let conclusion = report.conclusion.as_ref()?;

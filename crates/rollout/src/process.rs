@@ -7,7 +7,9 @@ use hafleet_model::report::DegradedBackend;
 
 use crate::counters::Sample;
 
+/// How long HAProxy may be unresponsive before the node fails.
 const HAPROXY_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long an agent may be unreachable, or HAProxy may take to respond for the first time, before the node fails.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The result of polling one node.
@@ -25,6 +27,7 @@ pub enum Observation {
     Rejected(String),
     /// The agent reported that HAProxy is not responding, with this error.
     HaproxyDown(String),
+    /// The agent did not respond.
     Unreachable,
 }
 
@@ -51,10 +54,12 @@ impl ProcessCheck {
         node: &NodeId,
         observation: &Observation,
     ) -> Option<String> {
+        // Assume a failure. The `Running` arm clears `failing_since` again.
         let failing_for = now.saturating_sub(*self.failing_since.get_or_insert(now));
         match observation {
             Observation::Running { .. } => {
-                (self.has_responded, self.failing_since) = (true, None);
+                self.has_responded = true;
+                self.failing_since = None;
                 None
             }
             Observation::Rejected(error) => {

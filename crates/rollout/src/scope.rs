@@ -53,6 +53,7 @@ impl Scope {
             ..Self::default()
         };
         let added_or_modified: BTreeSet<_> = new.proxies.keys().filter(differs).cloned().collect();
+
         // Watch the backends of modified frontends.
         for ((backend, _), frontends) in old.routes.iter().chain(&new.routes) {
             let frontends = frontends.iter().map(|name| ProxyId::frontend(name));
@@ -66,6 +67,7 @@ impl Scope {
                 names.insert(frontend.name);
             }
         }
+
         let routed_backends: BTreeSet<&str> =
             new.routes.keys().map(|(backend, _)| *backend).collect();
         let has_dynamic_route = routed_backends.iter().any(|backend| is_dynamic(backend));
@@ -79,14 +81,17 @@ impl Scope {
                 false => scope.watched.insert(proxy.clone()),
             };
         }
+
         // A template can generate any text from the proxies, so any modified proxy then makes the scope global.
         scope.is_global |= old.shared_lines != new.shared_lines
             || (after.template.is_some() && !added_or_modified.is_empty())
-            || (&before.global, &before.defaults, &before.files)
-                != (&after.global, &after.defaults, &after.files)
+            || before.global != after.global
+            || before.defaults != after.defaults
+            || before.files != after.files
             || before.captures_traffic() != after.captures_traffic()
-            || (&before.template, &before.vars, &before.certificates)
-                != (&after.template, &after.vars, &after.certificates);
+            || before.template != after.template
+            || before.vars != after.vars
+            || before.certificates != after.certificates;
         scope
     }
 
