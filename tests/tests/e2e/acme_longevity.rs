@@ -18,7 +18,7 @@ const OUTAGE_DAYS: std::ops::Range<i32> = 58..65;
 /// The orders that the account has already placed, so that the fleet runs into the limit of 300.
 const EARLIER_ORDERS: usize = 100;
 const HOUR: SignedDuration = SignedDuration::from_hours(1);
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(300);
+const ORDERS_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Returns whether certificate `number` can never be issued, which applies to every tenth certificate.
 fn is_broken(number: usize) -> bool {
@@ -40,6 +40,7 @@ fn domain(number: usize) -> String {
 #[ignore = "needs root"]
 fn good_certificates_never_expire_despite_outage_limits_and_leader_changes() {
     let acme = AcmeFleet::start(3);
+    // Point the names at the fleet or at another site, as `domain` describes, and make the CA enforce rate limits.
     let outside = acme.fleet.outside_address();
     let _other_site =
         BackendServer::start(acme.fleet.outside(), (outside, 80).into(), "another site");
@@ -62,11 +63,12 @@ fn good_certificates_never_expire_despite_outage_limits_and_leader_changes() {
     let certificates = (0..DOMAINS).map(|number| format!("names: [{}]", domain(number)));
     acme.apply(&certificates.collect::<Vec<_>>());
     // The account's order limit stops the first pass. The remaining orders follow once the limit has reset.
-    wait_settled(&acme);
+    wait_current_or_backing_off(&acme);
     assert!(!limits.lock().unwrap().exceeded.is_empty());
     acme.advance_clocks(HOUR * 3);
     wait_all_current(&acme, &good);
 
+    // Each simulated day, the leader restarts and then renews the certificates that are due.
     for day in 1..=DAYS {
         match OUTAGE_DAYS.contains(&day) {
             true => acme
@@ -76,7 +78,7 @@ fn good_certificates_never_expire_despite_outage_limits_and_leader_changes() {
         }
         acme.advance_clocks(HOUR * 24);
         acme.restart_leader();
-        wait_settled(&acme);
+        wait_current_or_backing_off(&acme);
         // Each day checks a different tenth of the good names. The required 20 days of validity cover the days until
         // the same name is checked again.
         for number in good
@@ -92,13 +94,14 @@ fn good_certificates_never_expire_despite_outage_limits_and_leader_changes() {
             );
         }
         if day == OUTAGE_DAYS.end - 1 {
-            assert_status_names(&acme, "certificate-missing", &broken);
+            wait_problem_lists_certificates(&acme, "certificate-missing", &broken);
         }
     }
 
+    // In the end, only the broken certificates are missing, and the fleet has wasted no certificate.
     wait_all_current(&acme, &good);
-    assert_status_names(&acme, "certificate-missing", &broken);
-    assert_status_names(&acme, "certificate-late", &[]);
+    wait_problem_lists_certificates(&acme, "certificate-missing", &broken);
+    wait_problem_lists_certificates(&acme, "certificate-late", &[]);
     let (limits, ca) = (limits.lock().unwrap(), acme.ca.state());
     assert_eq!(limits.exceeded_twice, Vec::<String>::new());
     assert_eq!(
@@ -123,7 +126,7 @@ fn good_certificates_never_expire_despite_outage_limits_and_leader_changes() {
 fn wait_orders(acme: &AcmeFleet, is_done: impl Fn(usize, &v1::CertificateOrder) -> bool) {
     wait_for(
         "the leader has processed all certificates",
-        SETTLE_TIMEOUT,
+        ORDERS_TIMEOUT,
         || {
             let orders = acme.orders()?;
             let mut numbered = orders.iter().enumerate();
@@ -141,7 +144,7 @@ fn is_future(acme: &AcmeFleet, time: Option<i64>) -> bool {
 }
 
 /// Waits until each certificate is either current or waiting for a retry.
-fn wait_settled(acme: &AcmeFleet) {
+fn wait_current_or_backing_off(acme: &AcmeFleet) {
     wait_orders(acme, |_, order| {
         // The preflight check of a failing name is repeated within seconds, so its next attempt is never far away.
         let fails_preflight =
@@ -161,11 +164,11 @@ fn wait_all_current(acme: &AcmeFleet, good: &[usize]) {
 }
 
 /// Waits until the problem `id` in `hafleet status` names exactly the certificates with the `expected` numbers.
-fn assert_status_names(acme: &AcmeFleet, id: &str, expected: &[usize]) {
+fn wait_problem_lists_certificates(acme: &AcmeFleet, id: &str, expected: &[usize]) {
     let expected: BTreeSet<_> = expected.iter().map(|number| format!("c{number}")).collect();
     wait_for(
         &format!("{id} names the right certificates"),
-        SETTLE_TIMEOUT,
+        ORDERS_TIMEOUT,
         || {
             let problems = acme.fleet.status_of(1)?.problems;
             let problem = problems.iter().find(|problem| problem.id == id);

@@ -78,12 +78,15 @@ fn order_survives_leader_failure_and_renewal_needs_no_reload() {
         processes.collect::<Vec<_>>()
     };
     let processes_before = haproxy_processes();
+
+    // The leader dies during the first order, which must still complete.
     let leader = fleet.wait_leader();
     fleet.node(leader).wait_logged("ordering a certificate");
     fleet.kill_agent(leader);
     fleet.node(leader).start_agent();
     let first = wait_until_issued(&fleet, None);
 
+    // Neither the first certificate nor its renewal reloads HAProxy.
     let renew = ["certificate", "renew", "shop"];
     fleet.client().run(&renew).expect_code(0);
     wait_until_issued(&fleet, Some(&first));
@@ -225,6 +228,7 @@ enum Stage {
 #[test]
 #[ignore = "needs root"]
 fn leader_failure_wastes_no_certificate_and_leaves_no_txt_records() {
+    // Give every agent the TSIG key of a Knot DNS server, so that any leader can publish DNS-01 challenges.
     let mut fleet = Fleet::builder().prepare();
     let outside = fleet.outside_address();
     let knot = fleet.outside().run(|| Knot::start_at(outside, [].into()));
@@ -259,6 +263,8 @@ fn leader_failure_wastes_no_certificate_and_leaves_no_txt_records() {
         pebble.files_entry(),
         pebble.issuers_entry()
     );
+
+    // For each stage, start an order and kill the leader when the order reaches that stage.
     let stages: &[Stage] = match is_long_run() {
         true => &[
             Stage::ChallengePublished,
@@ -269,7 +275,8 @@ fn leader_failure_wastes_no_certificate_and_leaves_no_txt_records() {
         false => &[Stage::ChallengePublished],
     };
     // `previous_sha256` is empty until the first certificate is issued.
-    let (mut previous_sha256, mut issued_before) = (String::new(), 0);
+    let mut previous_sha256 = String::new();
+    let mut issued_before = 0;
     for stage in stages {
         let leader = fleet.wait_leader();
         let count_logged = |message: &str| {
@@ -304,6 +311,8 @@ fn leader_failure_wastes_no_certificate_and_leaves_no_txt_records() {
                 "the leader should have died before removing the records"
             );
         }
+
+        // The next leader must finish the same order, revoke the previous certificate and remove the TXT records.
         previous_sha256 = wait_for("the next leader completes the order", FLEET_TIMEOUT, || {
             // Query the next node, because the leader's agent is down.
             let client = fleet.client_for(leader % 3 + 1);

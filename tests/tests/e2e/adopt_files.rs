@@ -1,7 +1,8 @@
 //! Adoption of three load balancers whose haproxy.cfg references maps, lists, Lua and error pages.
 //!
-//! One map differs between the nodes. No node may silently receive another node's version, and the most common version
-//! becomes the default.
+//! `hafleet adopt` brings a running HAProxy under the agent's control, and `adopt --merge` combines the adopted
+//! configurations into one spec. One map differs between the nodes. No node may silently receive another node's version
+//! of that map, and the most common version becomes the default.
 
 use std::time::Duration;
 
@@ -37,6 +38,7 @@ fn wait_for_who_response(machine: &SiteMachine, expected: &str) {
 #[test]
 #[ignore = "needs root"]
 fn referenced_files_are_adopted_with_the_config() {
+    // Boot three machines. Only lb3 has a different `who.map`, and only root can read `secret.lst`.
     let site = Site::new();
     let text = GLOBAL.to_owned() + &Site::haproxy_config().replace("\tbind :80\n", RULES);
     let page = "HTTP/1.0 503 Sorry\r\nContent-Length: 0\r\n\r\n";
@@ -70,6 +72,7 @@ fn referenced_files_are_adopted_with_the_config() {
         ("common hello", "other hello")
     );
 
+    // Form a fleet, and adopt each node's HAProxy.
     lb1.hafleet(&["init", "--fleet", "shop"]).expect_code(0);
     lb1.hafleet(&["adopt", "--yes"]).expect_code(0);
     for other in [lb2, lb3] {
@@ -82,6 +85,7 @@ fn referenced_files_are_adopted_with_the_config() {
         other.hafleet(&["adopt", "--yes"]).expect_code(0);
     }
 
+    // The merge copies the world-readable files into the spec, and each node keeps its version of `who.map`.
     let load = site.start_load(&[lb1, lb2, lb3], 200);
     let merged = lb1.hafleet(&["adopt", "--merge", "--yes"]).expect_code(0);
     merged.expect_output(&[
@@ -125,6 +129,7 @@ fn referenced_files_are_adopted_with_the_config() {
     let spec = lb1.hafleet(&["spec", "get"]).expect_code(0).text;
     assert!(!spec.contains("/who common"), "{spec}");
 
+    // After `--undo`, lb3 reads its original `who.map` again, which was changed to "nobody" above.
     lb3.hafleet(&["adopt", "--undo", "--yes"]).expect_code(0);
     assert_eq!(lb3.read(CONFIG), text);
     wait_for_who_response(lb3, "nobody hello");

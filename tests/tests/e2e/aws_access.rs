@@ -41,6 +41,8 @@ fn rotated_credentials_file_is_read_without_a_restart() {
     let cloud = fleet.outside().run(|| MockAws::start_at(outside.into()));
     let route53 = fleet.outside().run(|| cloud.route53());
     let zone = fleet.outside().run(|| route53.add_zone(ZONE));
+
+    // Make a credentials file the agent's only source of AWS credentials.
     let credentials_file = fleet.scratch().new_path("credentials");
     let environment = &mut fleet.node_mut(1).settings_mut().environment;
     environment.extend(cloud.environment());
@@ -69,11 +71,13 @@ fn rotated_credentials_file_is_read_without_a_restart() {
     fleet.node(1).start_agent();
     fleet.wait_formed();
 
+    // The agent reads a file that is created after it has started.
     fleet.apply(1, &spec("web", DNS_NAME));
     fleet.wait_sources(1, "the file is missing", has_error("no credentials"));
     write_credentials("OLDSESSION");
     wait_discovered_and_published(DNS_NAME);
 
+    // The mock now rejects the key `OLDSESSION` as expired, so the agent must read the file again.
     cloud.proxy().set_fault(AwsFault::OldSessionExpired);
     let new_name = format!("new.{ZONE}");
     fleet.apply(1, &spec("web", &new_name));
@@ -93,7 +97,8 @@ fn leader_hands_over_only_to_a_node_with_access() {
     let fleet = &elastic.fleet;
     elastic.add_zone(ZONE);
     let term = || fleet.status_of(1).unwrap().leadership.unwrap().term;
-    let (leader, first_term) = (fleet.wait_leader(), term());
+    let leader = fleet.wait_leader();
+    let first_term = term();
 
     for node in fleet.node_numbers() {
         elastic.set_fault(node, AwsFault::Denied);

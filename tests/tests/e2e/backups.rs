@@ -1,7 +1,7 @@
 //! `hafleet backup` and `hafleet restore`, onto new machines after the loss of all nodes.
 //!
-//! A restored fleet is *on hold*: it leaves DNS records, VIPs, Elastic IPs and ACME CAs alone until
-//! `restore --take-over`.
+//! A restored fleet is *on hold*: it leaves DNS records, VIPs, Elastic IPs and ACME CAs alone until `restore
+//! --take-over`. A backup encrypts its secrets with `age`, to the public keys (*recipients*) in the spec.
 
 use std::fs;
 use std::net::IpAddr;
@@ -31,7 +31,7 @@ use crate::{ANSWER_NO, EXIT_INVALID, EXIT_REFUSED};
 const HOLD_OBSERVATION: Duration = Duration::from_secs(2);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A key pair for `age`, the tool to whose format backups encrypt their secrets.
+/// An `age` key pair, for the encryption of a backup's secrets.
 struct AgeKey {
     /// The file with the private key.
     identity_path: String,
@@ -119,11 +119,10 @@ fn lost_fleet_is_restored_on_new_machines_and_takes_over() {
     // Set up a fleet with every kind of state: a certificate, discovered servers, an attachment, a VIP, DNS records, a
     // block and overrides.
     let mut acme = AcmeFleet::start(2);
-    let (fleet, vip) = (&acme.fleet, IpAddr::from(FREE_ADDRESSES[0]));
-    let (key, server_list) = (
-        AgeKey::generate(fleet),
-        ServerListFile::new(fleet.scratch()),
-    );
+    let fleet = &acme.fleet;
+    let vip = IpAddr::from(FREE_ADDRESSES[0]);
+    let key = AgeKey::generate(fleet);
+    let server_list = ServerListFile::new(fleet.scratch());
     let servers = fleet.start_servers([8101]);
     server_list.write(servers.iter().map(BackendServer::address));
     let page = fleet.scratch().file("page.txt", "from an attachment");
@@ -149,8 +148,10 @@ fn lost_fleet_is_restored_on_new_machines_and_takes_over() {
     run_ok(fleet, "server maint app/s0 -m corrupt-disk");
     // `--wait` also covers the previous override, because both are in one document.
     run_ok(fleet, "server weight app/s1 7 --for 1h --wait 60s");
+
     // `s0` is in maintenance, so only `s1` and the discovered server respond.
     let serving_bodies = ["backend 8002", "s8101"];
+    // Checks the servers, certificate, block and attachment, which must be the same before and after the restore.
     let assert_same_responses = |acme: &AcmeFleet| {
         let fleet = &acme.fleet;
         let responses: Vec<_> = (0..150).map(|_| fleet.http_get(1).unwrap().body).collect();
@@ -174,6 +175,8 @@ fn lost_fleet_is_restored_on_new_machines_and_takes_over() {
             "from an attachment"
         );
     };
+
+    // Drain a node that the new fleet will not have, and then back up.
     wait_until("DNS lists the original nodes", FLEET_TIMEOUT, || {
         acme.knot.addresses("shop.example.com.") == node_addresses(fleet)
     });
@@ -186,13 +189,15 @@ fn lost_fleet_is_restored_on_new_machines_and_takes_over() {
         let list: v1::ListOverridesResponse = run_ok(fleet, "overrides list --output json").json();
         (list.nodes.len(), list.servers.len())
     };
-    let (original_override_counts, backup) = (override_counts(fleet), back_up(fleet));
+    let original_override_counts = override_counts(fleet);
+    let backup = back_up(fleet);
     assert_only_traffic_keys_are_included(&backup, &key);
 
     // Lose all nodes and the discovery source, then restore the backup on new machines with a new root CA.
     server_list.remove();
     drop(acme.fleet.replace_nodes(2, RootCa::New));
-    let (fleet, old_records) = (&acme.fleet, acme.knot.addresses("shop.example.com."));
+    let fleet = &acme.fleet;
+    let old_records = acme.knot.addresses("shop.example.com.");
     let ca_requests_before = acme.ca.state().requests.len();
     start_agents(fleet);
     let _supervisors = [1, 2].map(|number| fleet.start_vrrp(number));
@@ -302,7 +307,8 @@ fn restore_under_the_same_root_ca_keeps_revocations_and_holds_dns() {
     run_ok(fleet, "pki revoke --person mallory --publish");
     dns.publish(", routing: multivalue");
     dns.wait_published(&[1]);
-    let (backup, records) = (back_up(fleet), dns.addresses());
+    let backup = back_up(fleet);
+    let records = dns.addresses();
 
     drop(dns.fleet.replace_nodes(1, RootCa::Same));
     let fleet = &dns.fleet;
@@ -315,6 +321,7 @@ fn restore_under_the_same_root_ca_keeps_revocations_and_holds_dns() {
     let has_access = users.map(|user| fleet.client_as(user, &[1]).status().is_ok());
     assert_eq!(has_access, [true, false, false, false]);
 
+    // No change batch reaches Route 53 until the take-over.
     run(fleet, &format!("dns adopt {DNS_NAME} --yes")).expect_failure(EXIT_REFUSED, &["on hold"]);
     repeat_for(Instant::now(), HOLD_OBSERVATION, || {
         assert_eq!(dns.addresses(), records);
@@ -430,6 +437,7 @@ fn rejected_restore_changes_nothing() {
     let overrides = || run_ok(&fleet, "overrides list --output json").stdout;
     let overrides_before = overrides();
 
+    // A damaged, foreign or invalid backup is rejected, and so is a wrong key.
     let text = fs::read_to_string(&path).unwrap();
     let write_file = |text: &str| path_string(&fleet.scratch().file("backup", text));
     let modified_backup = |modify: fn(&mut Backup)| {
@@ -444,25 +452,25 @@ fn rejected_restore_changes_nothing() {
             .spec
             .push_str("raw: no-such-section\naddresses: [{ip: 10.77.0.50}]\n");
     });
-    let (with_key, with_other_key) = (&key.identity_path, &other_key.identity_path);
+    let (key_path, wrong_key_path) = (&key.identity_path, &other_key.identity_path);
     for (file, key, error) in [
-        (write_file(&text[..text.len() - 9]), with_key, "truncated"),
+        (write_file(&text[..text.len() - 9]), key_path, "truncated"),
         (
             write_file(&fleet.spec("third")),
-            with_key,
+            key_path,
             "not a hafleet backup",
         ),
-        (of_other_fleet, with_key, "belongs to fleet blog"),
-        (with_invalid_spec, with_key, "unknown"),
-        (rejected_by_haproxy, with_key, "no-such-section"),
-        (path.clone(), with_other_key, "cannot decrypt"),
+        (of_other_fleet, key_path, "belongs to fleet blog"),
+        (with_invalid_spec, key_path, "unknown"),
+        (rejected_by_haproxy, key_path, "no-such-section"),
+        (path.clone(), wrong_key_path, "cannot decrypt"),
     ] {
         run(&fleet, &format!("restore {file} --key {key} --yes"))
             .expect_failure(EXIT_INVALID, &[error]);
     }
     // A missing key, a missing or declined confirmation, and a dry run also change nothing.
     run(&fleet, &format!("restore {path} --yes")).expect_failure(EXIT_INVALID, &["--key"]);
-    let arguments = ["restore", &path, "--key", with_key];
+    let arguments = ["restore", &path, "--key", key_path];
     fleet
         .client()
         .run(&arguments)
@@ -476,7 +484,7 @@ fn rejected_restore_changes_nothing() {
     assert_eq!(declined, Some(EXIT_REFUSED));
     run_ok(
         &fleet,
-        &format!("restore {path} --key {with_key} --dry-run --yes"),
+        &format!("restore {path} --key {key_path} --dry-run --yes"),
     );
     assert_eq!(
         (fleet.spec_revision(1), overrides()),
@@ -492,7 +500,7 @@ fn rejected_restore_changes_nothing() {
     });
     run_ok(
         &fleet,
-        &format!("restore {with_expired_weight} --key {with_key} --yes"),
+        &format!("restore {with_expired_weight} --key {key_path} --yes"),
     )
     .expect_stderr(&["expired since the backup: app/s1"]);
     fleet.assert_serves(1, "first");

@@ -7,6 +7,8 @@ use hafleet_tests::client::{CliClient, CommandOutput};
 use hafleet_tests::scratch::ScratchDir;
 use hafleet_tests::spec;
 
+use crate::{EXIT_INVALID, EXIT_UNREACHABLE};
+
 /// Returns a client without an endpoint or an identity.
 fn local_client(scratch: &ScratchDir) -> CliClient<'_> {
     CliClient {
@@ -87,12 +89,12 @@ fn completions_and_man_pages_are_generated() {
 
 #[test]
 fn usage_errors_exit_with_2_and_give_a_hint() {
-    run(&[]).expect_code(2);
-    run(&["aply", "x"]).expect_failure(2, &["apply"]);
-    run(&["status", "--outputt", "json"]).expect_failure(2, &["--output"]);
-    run(&["status", "--output", "xml"]).expect_failure(2, &["table", "json", "yaml"]);
-    run(&["status"]).expect_failure(2, &["--endpoint", "HAFLEET_ENDPOINT"]);
-    run(&["status", "--endpoint", "127.0.0.1:1"]).expect_failure(2, &["--identity"]);
+    run(&[]).expect_code(EXIT_INVALID);
+    run(&["aply", "x"]).expect_failure(EXIT_INVALID, &["apply"]);
+    run(&["status", "--outputt", "json"]).expect_failure(EXIT_INVALID, &["--output"]);
+    run(&["status", "--output", "xml"]).expect_failure(EXIT_INVALID, &["table", "json", "yaml"]);
+    run(&["status"]).expect_failure(EXIT_INVALID, &["--endpoint", "HAFLEET_ENDPOINT"]);
+    run(&["status", "--endpoint", "127.0.0.1:1"]).expect_failure(EXIT_INVALID, &["--identity"]);
     let missing_identity = [
         "status",
         "--endpoint",
@@ -100,11 +102,13 @@ fn usage_errors_exit_with_2_and_give_a_hint() {
         "--identity",
         "/nowhere/me",
     ];
-    run(&missing_identity).expect_failure(2, &["/nowhere/me", "pki issue"]);
-    run(&["apply", "/nowhere/spec.yaml"]).expect_failure(2, &["/nowhere/spec.yaml"]);
-    run(&["apply", "x", "--wait", "30sec"]).expect_failure(2, &["30sec"]);
-    run(&["apply", "x", "--expect", "seven"]).expect_failure(2, &["seven", "TERM.SEQUENCE"]);
-    run(&["agent", "--config", "/nowhere/agent.toml"]).expect_failure(2, &["/nowhere/agent.toml"]);
+    run(&missing_identity).expect_failure(EXIT_INVALID, &["/nowhere/me", "pki issue"]);
+    run(&["apply", "/nowhere/spec.yaml"]).expect_failure(EXIT_INVALID, &["/nowhere/spec.yaml"]);
+    run(&["apply", "x", "--wait", "30sec"]).expect_failure(EXIT_INVALID, &["30sec"]);
+    run(&["apply", "x", "--expect", "seven"])
+        .expect_failure(EXIT_INVALID, &["seven", "TERM.SEQUENCE"]);
+    run(&["agent", "--config", "/nowhere/agent.toml"])
+        .expect_failure(EXIT_INVALID, &["/nowhere/agent.toml"]);
 }
 
 #[test]
@@ -130,7 +134,9 @@ fn unreachable_endpoint_exits_with_4() {
     // Nothing listens on port 1: it belongs to tcpmux (RFC 1078), which has been obsolete for decades.
     let endpoint = "127.0.0.1:1";
     let arguments = ["status", "--endpoint", endpoint, "--identity", &identity];
-    client.run(&arguments).expect_failure(4, &[endpoint]);
+    client
+        .run(&arguments)
+        .expect_failure(EXIT_UNREACHABLE, &[endpoint]);
 }
 
 #[test]
@@ -176,7 +182,7 @@ fn pki_commands_issue_and_show_certificates() {
     // An invalid node name or role is a usage error.
     client
         .run(&[&issue[..], &["--node", "Not A Name", "--out", &path("x")]].concat())
-        .expect_code(2);
+        .expect_code(EXIT_INVALID);
     client
         .run(
             &[
@@ -185,7 +191,7 @@ fn pki_commands_issue_and_show_certificates() {
             ]
             .concat(),
         )
-        .expect_failure(2, &["king"]);
+        .expect_failure(EXIT_INVALID, &["king"]);
 
     for key in ["pki/ca-key.pem", "lb1/key.pem"] {
         let mode = fs::metadata(scratch.path().join(key))
@@ -238,7 +244,9 @@ fn spec_schema_and_examples_are_printed() {
     let example = client.run(&["spec", "examples", "shop"]).expect_code(0);
     let file = write_file(&scratch, "shop.yaml", &example.stdout);
     client.run(&["render", &file]).expect_code(0);
-    client.run(&["spec", "examples", "shops"]).expect_code(2);
+    client
+        .run(&["spec", "examples", "shops"])
+        .expect_code(EXIT_INVALID);
 }
 
 #[test]
@@ -275,7 +283,7 @@ fn spec_check_locates_errors() {
         let file = write_file(&scratch, "bad.yaml", &text);
         client
             .run(&["spec", "check", &file])
-            .expect_failure(2, expected);
+            .expect_failure(EXIT_INVALID, expected);
     }
 }
 
@@ -314,7 +322,7 @@ fn import_reads_a_directory_with_utf16_and_crlf_files() {
     // The result of an import cannot be imported again.
     client
         .run(&["spec", "import", &file])
-        .expect_failure(2, &["is already a spec"]);
+        .expect_failure(EXIT_INVALID, &["is already a spec"]);
 }
 
 #[test]
@@ -407,11 +415,13 @@ fn agent_check_validates_the_config_without_starting() {
         let file = write_file(&scratch, "agent.toml", text);
         client.run(&["agent", "--check", "--config", &file])
     };
-    check("fleet = \"shop\"\naddress = \"127.0.0.1\"\nsead = []\n")
-        .expect_failure(2, &["agent.toml", "sead", "did you mean `seeds`"]);
+    check("fleet = \"shop\"\naddress = \"127.0.0.1\"\nsead = []\n").expect_failure(
+        EXIT_INVALID,
+        &["agent.toml", "sead", "did you mean `seeds`"],
+    );
     check("fleet = \"shop\"\naddress = \"127.0.0.1\"\n[haproxy]\nhandover = \"magic\"\n")
-        .expect_failure(2, &["handover", "magic", "pass-fds"]);
-    check("fleet = \"shop\"\n").expect_failure(2, &["address"]);
+        .expect_failure(EXIT_INVALID, &["handover", "magic", "pass-fds"]);
+    check("fleet = \"shop\"\n").expect_failure(EXIT_INVALID, &["address"]);
 
     // Settings from environment variables are validated too.
     let file = write_file(
@@ -423,5 +433,5 @@ fn agent_check_validates_the_config_without_starting() {
         .run_with(&["agent", "--check", "--config", &file], |command| {
             command.env("HAFLEET_AGENT_PORT", "many");
         })
-        .expect_failure(2, &["port", "many"]);
+        .expect_failure(EXIT_INVALID, &["port", "many"]);
 }

@@ -1,4 +1,7 @@
 //! HAProxy outlives its agent, reloads are hitless, and a rejected spec leaves the running configuration intact.
+//!
+//! A *handover* is the way in which a reload moves the listening sockets to the new process: `pass-fds` or `drop-syn`.
+//! `fleet.spec(marker)` returns a spec that puts `marker` in a response header, so each new marker causes a reload.
 
 use std::fs;
 use std::net::TcpListener;
@@ -179,22 +182,24 @@ fn idle_connections_survive_automatic_and_manual_reloads() {
 #[ignore = "needs root"]
 fn killing_the_agent_during_a_reload_loses_no_requests() {
     let (fleet, _) = Fleet::start_serving();
-    let (victim, leader) = (fleet.wait_follower(), fleet.wait_leader());
+    let follower = fleet.wait_follower();
+    let leader = fleet.wait_leader();
     let load = start_load(&fleet, 150);
     for round in 0_u32..12 {
         let marker = format!("round-{round}");
         fleet.apply(leader, &fleet.spec(&marker));
         // Each round kills the agent at a later point of the reload.
-        let (started, delay) = (Instant::now(), Duration::from_millis(25) * round);
+        let started = Instant::now();
+        let delay = Duration::from_millis(25) * round;
         wait_until("the delay into the reload elapses", FLEET_TIMEOUT, || {
             started.elapsed() >= delay
         });
-        fleet.kill_agent(victim);
-        assert!(fleet.http_get(victim).is_ok(), "round {round}");
-        fleet.restart_agent(victim);
+        fleet.kill_agent(follower);
+        assert!(fleet.http_get(follower).is_ok(), "round {round}");
+        fleet.restart_agent(follower);
         fleet.wait_served(&marker);
     }
-    fleet.node(victim).wait_single_haproxy();
+    fleet.node(follower).wait_single_haproxy();
     load.stop_expecting_no_errors();
 }
 
@@ -207,7 +212,8 @@ fn killing_the_agent_during_drop_syn_does_not_block_traffic() {
         let marker = format!("round-{round}");
         fleet.apply(1, &fleet.spec(&marker));
         // Each round kills the agent at a later point of the handover.
-        let (started, delay) = (Instant::now(), Duration::from_millis(35) * round);
+        let started = Instant::now();
+        let delay = Duration::from_millis(35) * round;
         wait_until("the delay into the handover elapses", FLEET_TIMEOUT, || {
             started.elapsed() >= delay
         });

@@ -1,4 +1,5 @@
-//! The shell steps that `make demo-aws` prints must work, and the user's AWS configuration must have no effect.
+//! `make demo-aws` runs a fleet against an AWS emulator, and prints shell steps for the user to try. The steps must
+//! work, and the user's own AWS configuration must have no effect.
 
 use std::io::ErrorKind;
 use std::net::TcpListener;
@@ -50,7 +51,8 @@ struct Terminal<'a> {
 
 impl Terminal<'_> {
     fn run(&self, commands: &str) -> String {
-        // `$0` is the state file: load it, run the commands, and save the variables and functions again.
+        // `$0` is the state file: load it, run the commands, and save the state again. The state consists of `PATH`,
+        // all `HAFLEET_*` variables, `id` if it is set, and all functions.
         let script = format!(
             ". \"$0\"\n{commands}\n{{ declare -p PATH ${{!HAFLEET_*}} ${{id+id}}; declare -f; }} > \"$0\""
         );
@@ -101,6 +103,7 @@ fn printed_commands_work_and_reach_only_the_emulator() {
     decoy.set_nonblocking(true).unwrap();
     demo.wait_ready();
 
+    // Each printed step is a paragraph that starts with a shell comment.
     let printed = demo.output();
     let steps = printed.split("\n\n").filter(|step| step.starts_with("  #"));
     let [setup, launch, terminate, kill, restart, kill_leader] = steps.collect::<Vec<_>>()[..]
@@ -134,12 +137,14 @@ fn printed_commands_work_and_reach_only_the_emulator() {
             && per_node.all(|pair| pair.iter().any(|body| body.contains(instance_id)))
     });
 
+    // The terminated instance stops serving, and disappears from the server list.
     terminal.run_until_sleep(terminate);
     terminal.wait_for_output(terminate, |output| {
         output.matches("served by").count() == 6 && !output.contains(instance_id)
     });
     terminal.wait_for_output("hafleet servers", |servers| !servers.contains(instance_id));
 
+    // A killed node is removed from DNS, and is added again when it restarts.
     terminal.run_until_sleep(kill);
     assert_eq!(survivors(kill).len(), 2);
     terminal.wait_for_dns_addresses(kill, &survivors(kill));
@@ -147,6 +152,7 @@ fn printed_commands_work_and_reach_only_the_emulator() {
     terminal.run_until_sleep(restart);
     terminal.wait_for_dns_addresses(restart, &all_addresses);
 
+    // DNS failover also works if the killed node is the leader.
     terminal.run_until_sleep(kill_leader);
     assert_eq!(survivors(kill_leader).len(), 2);
     terminal.wait_for_dns_addresses(kill_leader, &survivors(kill_leader));

@@ -52,6 +52,8 @@ fn instances_are_discovered_and_survive_an_ec2_outage() {
         1,
         &spec_with_source("ec2: { security_groups: [app], port_tag: port }", &[]),
     );
+
+    // Traffic follows the instances as they are launched and terminated.
     fleet.wait_routes_to(&fleet.node_numbers(), &servers);
     servers.push(launch_instance(&fleet, &cloud, &group, 8104).1);
     fleet.wait_routes_to(&fleet.node_numbers(), &servers);
@@ -60,6 +62,7 @@ fn instances_are_discovered_and_survive_an_ec2_outage() {
         .run(|| cloud.terminate_instances(&[&ids[0]]));
     fleet.wait_routes_to(&fleet.node_numbers(), &servers[1..]);
 
+    // An EC2 outage leaves the endpoints unchanged, even under a new leader that has never had a response from EC2.
     let revision_before = fleet.endpoints_revision(fleet.wait_follower());
     cloud.start_outage();
     fleet.wait_sources(
@@ -136,6 +139,8 @@ fn containers_serve_all_nodes_and_outlive_their_hosts_agent() {
         .push(docker_config);
     fleet.restart_agent(docker_node);
     fleet.wait_formed();
+
+    // The other nodes reach the containers through the Docker node.
     let gateway = fleet.node(docker_node).address().to_string();
     for number in fleet
         .node_numbers()
@@ -148,6 +153,8 @@ fn containers_serve_all_nodes_and_outlive_their_hosts_agent() {
             .namespace()
             .output(&mut ip_command(&route));
     }
+
+    // Containers with the backend's label become servers on all nodes.
     for name in ["s1", "s2"] {
         docker.run(name, &["hafleet.backend=app"]);
     }
@@ -157,7 +164,8 @@ fn containers_serve_all_nodes_and_outlive_their_hosts_agent() {
     fleet.wait_routes_to_names(&fleet.node_numbers(), &["s1", "s2", "s3"]);
 
     // A new leader keeps the containers as servers until the Docker node has reported them again.
-    let (leader, revision_before) = (fleet.wait_leader(), fleet.endpoints_revision(docker_node));
+    let leader = fleet.wait_leader();
+    let revision_before = fleet.endpoints_revision(docker_node);
     fleet.kill_agent(leader);
     let new_leader = fleet.wait_leader();
     let id = fleet.node(docker_node).id().to_owned();

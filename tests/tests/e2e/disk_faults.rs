@@ -1,4 +1,7 @@
 //! Tests how agents behave when the disk that holds their store fails or fills up.
+//!
+//! A [`FaultRunner`] injects faults under traffic, and checks that no request and no acknowledged write is lost.
+//! `disk::abort_file_system` makes a node's file system read-only until `disk::repair`.
 
 use hafleet_tests::fault::{BrokenDisk, Fault};
 use hafleet_tests::fleet::{FLEET_TIMEOUT, expect_committed};
@@ -32,6 +35,7 @@ fn fleet_keeps_a_leader_when_all_disks_fail() {
     let runner = FaultRunner::new(Fleet::builder().breakable_disks().start());
     let fleet = runner.fleet();
     let data_dir = |number: usize| fleet.node(number).settings().data_dir();
+    // The empty list means that no HAProxy is allowed to fail requests.
     let verdict = runner.run_scenario("all disks fail", [], || {
         fleet
             .node_numbers()
@@ -90,6 +94,7 @@ fn single_node_serves_but_rejects_writes_until_its_disk_is_repaired() {
         .count();
     assert!(error_count <= 6, "{error_count} errors were logged:\n{log}");
 
+    // After the repair, the same agent accepts a write, which then survives a restart.
     disk::repair(&data_dir);
     let revision = wait_for("writes succeed again", FLEET_TIMEOUT, || {
         let output = fleet.client().apply(&fleet.spec("third"), &[]);

@@ -1,5 +1,9 @@
 //! Leadership and DNS: a leader that cannot write to DNS steps down, and no leader ignores the *ownership record*, the
 //! TXT record that names the fleet, leader and term of the last write.
+//!
+//! `wait_owner(nodes, term)` waits until that record names one of `nodes`, with a term above `term`. `wait_held_back`
+//! waits until a leader reports why it cannot publish. `assert_fenced` asserts that Route53 applied no write of a
+//! replaced leader.
 
 use hafleet_tests::aws::ForwardingMode;
 use hafleet_tests::dns_fleet::{DNS_NAME, DnsFleet, Route53Fixture, ZONE};
@@ -51,19 +55,20 @@ fn term_is_learned_from_the_ownership_record() {
     let (route53, zone) = (&dns_fleet.service.route53, &dns_fleet.service.zone_id);
 
     // Pretend that an unknown leader wrote last, in a much higher term, as if the fleet's stores had been lost.
-    let (term, holder) = dns_fleet.owner();
+    let (term, owner_id) = dns_fleet.owner();
     route53.rewrite_ownership(zone, DNS_NAME, |record| {
         let record = record.replace(&format!("term={term},"), &format!("term={},", term + 40));
-        record.replace(&format!("leader={holder},"), "leader=n9,")
+        record.replace(&format!("leader={owner_id},"), "leader=n9,")
     });
+    // The drain makes the leader write to DNS, and thereby notice the changed record.
     dns_fleet.run_node_command("drain", follower, &[leader]);
     dns_fleet.wait_owner(&fleet.node_numbers(), term + 40);
     dns_fleet.wait_published(&dns_fleet.others(follower));
 
     // Pretend that an unknown node wrote in the current term, so the leader has to start a higher term.
-    let (term, holder) = dns_fleet.owner();
+    let (term, owner_id) = dns_fleet.owner();
     route53.rewrite_ownership(zone, DNS_NAME, |record| {
-        record.replace(&format!("leader={holder},"), "leader=n9,")
+        record.replace(&format!("leader={owner_id},"), "leader=n9,")
     });
     dns_fleet.run_node_command("undrain", follower, &fleet.node_numbers());
     dns_fleet.wait_owner(&fleet.node_numbers(), term);

@@ -1,4 +1,7 @@
 //! Elastic IPs fail over to nodes in service, and concurrent leaders do not take them from each other.
+//!
+//! [`ElasticIpFleet::start`] starts three nodes on an EC2 emulator, and allocates the given number of Elastic IPs. The
+//! *holder* of an Elastic IP is the node with which it is associated.
 
 use std::time::{Duration, Instant};
 
@@ -11,9 +14,9 @@ use hafleet_tests::{is_long_run, repeat_for, wait_for, wait_until};
 use crate::CHECK_WARNING;
 
 const ELASTIC_IP_COUNT: u32 = 1;
-/// The ID of the problem that a node fails a check for taking an Elastic IP.
+/// The problem ID that is reported if a node fails one of the checks for receiving an Elastic IP.
 const IMMOVABLE: &str = "elastic-ip-immovable";
-/// The ID of the problem that an Elastic IP is stuck on a node that should not hold it.
+/// The problem ID that is reported if an Elastic IP is stuck on a node that should not hold it.
 const STRANDED: &str = "elastic-ip-stranded";
 /// An instance tag whose value is the error with which the EC2 emulator rejects associations with that instance.
 const ASSOCIATION_ERROR: &str = "test:association-error";
@@ -82,6 +85,8 @@ fn rejected_rebalancing_is_reverted_and_not_repeated() {
     elastic.set_tag(2, ASSOCIATION_ERROR, "Gateway.NotAttached");
     place_on_first_node(&elastic);
     let original_associations = associations(&elastic);
+
+    // n1 holds both addresses, so the leader tries to move one to n2. EC2 rejects that, and the address returns to n1.
     run_node_command(&elastic, "undrain", 2);
     wait_until("the move is attempted", FLEET_TIMEOUT, || {
         associations(&elastic) != original_associations
@@ -184,7 +189,8 @@ fn holder_without_its_private_address_is_reported_and_replaced() {
 fn address_uses_only_private_ips_that_are_bound_and_allowed() {
     // The secondary private IPs are .130 and .131 on n1, .140 and .141 on n2, and .150 and .151 on n3.
     let elastic = ElasticIpFleet::start(2);
-    let (fleet, allocation_id) = (&elastic.fleet, &elastic.allocation_ids[0]);
+    let fleet = &elastic.fleet;
+    let allocation_id = &elastic.allocation_ids[0];
     // All nodes run the same spec, so each must be able to bind the private IPs of the others.
     for number in fleet.node_numbers() {
         let namespace = fleet.node(number).namespace();
@@ -201,6 +207,8 @@ fn address_uses_only_private_ips_that_are_bound_and_allowed() {
         let addresses = format!("addresses: [{{elastic_ip: {allocation_id}, {fields}}}]\n");
         fleet.apply_and_wait(1, &(spec.clone() + &addresses));
     };
+
+    // The address can be placed on n1 and n3, but not on n2.
     fleet.apply_and_wait(1, &spec);
     run_node_command(&elastic, "drain", 3);
     apply_elastic_ip("");
@@ -272,7 +280,8 @@ fn denied_border_group_check_is_skipped_and_reported() {
 #[ignore = "needs root"]
 fn elastic_ip_fails_over_and_a_resumed_leader_does_not_move_it_back() {
     let elastic = ElasticIpFleet::start(ELASTIC_IP_COUNT);
-    let (fleet, allocation_id) = (&elastic.fleet, &elastic.allocation_ids[0]);
+    let fleet = &elastic.fleet;
+    let allocation_id = &elastic.allocation_ids[0];
     let all_nodes = fleet.node_numbers();
     // A missing permission to disassociate the address is reported before a failover needs it.
     all_nodes
@@ -344,7 +353,8 @@ fn partitioned_leader_moves_no_elastic_ip_while_its_successor_renews_dns() {
         return;
     }
     let elastic = ElasticIpFleet::start(ELASTIC_IP_COUNT);
-    let (fleet, allocation_id) = (&elastic.fleet, &elastic.allocation_ids[0]);
+    let fleet = &elastic.fleet;
+    let allocation_id = &elastic.allocation_ids[0];
     elastic.add_zone("example.com");
     let dns = "dns: {lease_ttl: 20s, records: [{zone: example.com, name: www.example.com}]}\n";
     fleet.apply_and_wait(1, &(elastic.spec() + dns));

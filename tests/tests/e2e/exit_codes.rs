@@ -2,11 +2,7 @@
 
 use hafleet_tests::Fleet;
 
-use crate::EXIT_INVALID;
-
-const EXIT_PLAN_HAS_CHANGES: i32 = 5;
-/// The Nagios status UNKNOWN. `hafleet check` uses it for usage errors, because status 2 would mean CRITICAL.
-const CHECK_UNKNOWN: i32 = 3;
+use crate::{CHECK_UNKNOWN, EXIT_HAS_CHANGES, EXIT_INVALID};
 
 #[test]
 #[ignore = "needs root"]
@@ -25,8 +21,8 @@ fn exit_codes_report_plan_changes_and_usage_errors() {
     // Only with `--exit-code` does `plan` report pending changes in its exit status.
     let (unchanged_spec, changed_spec) = (fleet.spec("first"), fleet.spec("second"));
     plan(&unchanged_spec, &["--exit-code"]).expect_code(0);
-    plan(&changed_spec, &["--exit-code"]).expect_code(EXIT_PLAN_HAS_CHANGES);
-    plan(&changed_spec, &["--exit-code", "--output", "json"]).expect_code(EXIT_PLAN_HAS_CHANGES);
+    plan(&changed_spec, &["--exit-code"]).expect_code(EXIT_HAS_CHANGES);
+    plan(&changed_spec, &["--exit-code", "--output", "json"]).expect_code(EXIT_HAS_CHANGES);
     plan(&changed_spec, &[]).expect_code(0);
     plan("version: 9\n", &["--exit-code"]).expect_code(EXIT_INVALID);
 

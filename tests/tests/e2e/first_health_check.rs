@@ -1,4 +1,6 @@
 //! A new server receives traffic and counts as up only after it passes its first health check.
+//!
+//! The test replaces an instance under load through the ELB-compatible API, as a deployment with the AWS CLI would.
 
 #![allow(
     clippy::disallowed_methods,
@@ -47,6 +49,8 @@ fn slow_starting_instance_loses_no_requests() {
     if python().is_none() {
         return;
     }
+
+    // Create a load balancer with a health check and one instance.
     let fleet = Fleet::builder().settings(elb::enable_listener).start();
     let key = elb::create_key(&fleet, "deploy", "admin");
     let _old_server = fleet.start_servers([INSTANCE_PORT]);
@@ -81,6 +85,7 @@ fn slow_starting_instance_loses_no_requests() {
         });
     }
 
+    // Register a second instance that is still booting. The AWS CLI's waiter must not return before it responds.
     let load = Load::start(
         fleet.outside(),
         LoadPlan {
@@ -115,6 +120,8 @@ fn slow_starting_instance_loses_no_requests() {
         );
         boot_thread.join().expect("the new instance starts")
     });
+
+    // Deregister the old instance. No request may have failed since the load started.
     run_aws_elb(
         &fleet,
         &key,

@@ -30,6 +30,7 @@ fn wait_live(fleet: &Fleet, number: usize, ids: &[&str]) -> v1::FleetStatus {
     })
 }
 
+/// Asserts that node 3 creates no join token while another process listens on its join port.
 fn assert_no_token_while_join_port_is_taken(fleet: &Fleet) {
     let address = fleet.node(3).address();
     let port_holder = (fleet.node(3).namespace()).run(|| TcpListener::bind((address, JOIN_PORT)));
@@ -54,6 +55,8 @@ fn any_node_issues_certificates_and_node_revocation_replaces_the_ca() {
             status.nodes.len() == 3 && !leadership.leader.is_empty()
         })
     });
+
+    // Create the intermediate CA. Repeating the command is no error.
     let ca_directory = fleet.ca().directory().clone();
     let run_with_root_ca = |fleet: &Fleet, args: &[&str]| {
         let args = [&["pki"], args, &["--authority", path_str(&ca_directory)]].concat();
@@ -101,6 +104,7 @@ fn any_node_issues_certificates_and_node_revocation_replaces_the_ca() {
     fleet.wait_applied(&[1, 2, 3, 4], &revision);
     let forwarded = fleet.client_as("bob", &[4]).run(&["node", "reload", "n1"]);
     forwarded.expect_code(0);
+
     // Once the revocation is confirmed, other nodes reject bob too.
     let revoke = ["pki", "revoke", "--person", "bob"];
     let warning = "the certificates of bob will be revoked permanently";
@@ -128,6 +132,7 @@ fn any_node_issues_certificates_and_node_revocation_replaces_the_ca() {
             Terminal::run_with_confirmation(&fleet.client_for(1), &args, warning, ANSWER_NO);
         assert_eq!(exit_code, Some(EXIT_REFUSED), "{args:?}");
     }
+
     // An admin whose certificate comes from the old intermediate CA revokes n2, and still has access afterwards.
     let carol = fleet.ca().directory().with_file_name("carol");
     let args = ["pki", "issue", "--person", "carol", "--role", "admin"];

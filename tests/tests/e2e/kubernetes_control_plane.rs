@@ -1,5 +1,7 @@
 //! Discovery from a real kube-apiserver and kube-controller-manager, with the shipped service account, and sign-in with
 //! service account tokens. Only `make test-kubernetes` runs these tests.
+//!
+//! `start_fleet` starts a fleet and the cluster `blue`. Its Service is `shop/web`, and each pod responds with its name.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -78,6 +80,7 @@ fn servers_stay_while_the_api_server_fails() {
     let mut pods = cluster.serve_pods(&fleet, 3);
     let load = start_load(&fleet);
 
+    // No request fails while the API server hangs, and discovery resumes afterwards.
     cluster.control_plane.suspend_api_server();
     wait_source_error(&fleet, "cluster blue is unreachable");
     cluster.control_plane.resume_api_server();
@@ -97,6 +100,7 @@ fn servers_stay_while_the_api_server_fails() {
         list.backends.iter().any(|backend| backend.servers == 4)
     });
 
+    // The servers also stay when the API server dies.
     let load = start_load(&fleet);
     cluster.control_plane.kill_api_server();
     wait_source_error(&fleet, "cluster blue is unreachable");
@@ -110,13 +114,14 @@ fn revoked_permissions_and_a_misspelt_service_are_explained() {
     let (fleet, cluster) = start_fleet();
     let mut pods = cluster.serve_pods(&fleet, 2);
 
+    // Without permissions, the source reports the remedy and keeps its servers.
     cluster
         .control_plane
         .kubectl(&["delete", "clusterrolebinding", "hafleet-reader"]);
     wait_listed(&fleet, "grant list and watch on");
     wait_routes(&fleet, &Pod::names(&pods));
 
-    // The manual's least-privilege alternative.
+    // Discovery resumes with a binding for one namespace, which is the manual's least-privilege alternative.
     let binding = "create rolebinding hafleet-reader --namespace shop --clusterrole hafleet-reader --serviceaccount hafleet:hafleet-reader";
     cluster
         .control_plane
@@ -124,6 +129,7 @@ fn revoked_permissions_and_a_misspelt_service_are_explained() {
     pods.extend(cluster.start_pods(1));
     wait_routes(&fleet, &Pod::names(&pods));
 
+    // The error for a misspelt Service lists the Services that exist.
     let sources = [
         cluster.source("web", "via: pods"),
         cluster.source("wbe", "via: pods"),
@@ -182,6 +188,7 @@ fn follower_reports_an_invalid_token_until_it_is_replaced() {
         );
     };
 
+    // The API server rejects a token for another audience.
     install_token(&["--audience", "other"]);
     let _pods = cluster.serve_pods(&fleet, 1);
     wait_reported(&[fleet.node(follower).id()]);
@@ -200,10 +207,8 @@ fn terminating_pod_drains_and_removal_of_all_pods_is_deferred() {
     );
     fleet.apply_and_wait(1, &format!("{spec}discovery: {{ shrink_confirm: 100 }}\n"));
     wait_routes(&fleet, &Pod::names(&pods));
-    let (jar, url) = (
-        fleet.scratch().new_path("cookies"),
-        format!("http://{}/", fleet.node(1).traffic_address()),
-    );
+    let jar = fleet.scratch().new_path("cookies");
+    let url = format!("http://{}/", fleet.node(1).traffic_address());
     let sticky_request = || {
         let mut curl = Command::new("curl");
         fleet.outside().output(
@@ -216,6 +221,7 @@ fn terminating_pod_drains_and_removal_of_all_pods_is_deferred() {
     let old_pod = pods.remove(0);
     assert_eq!(sticky_request(), old_pod.name);
 
+    // A terminating pod gets no new clients, but keeps its sticky sessions until it exits.
     cluster.terminate(&old_pod);
     let pods = cluster.start_pods(2);
     wait_routes(&fleet, &Pod::names(&pods));
@@ -225,7 +231,8 @@ fn terminating_pod_drains_and_removal_of_all_pods_is_deferred() {
         list.backends.iter().any(|backend| backend.servers == 2)
     });
 
-    // The first removal is within `max_shrink`, and may take effect. The backend must not become empty.
+    // Both pods become unready. Removing the first is within `max_shrink`, the limit for unconfirmed removals, and may
+    // take effect. Removing the last pod must wait for approval, so that the backend does not become empty.
     pods.iter().for_each(|pod| cluster.set_ready(pod, false));
     wait_listed(&fleet, "has no ready pods");
     wait_listed(&fleet, "hafleet source approve app");
@@ -245,6 +252,7 @@ fn node_ports_and_pods_follow_zones_and_traffic_policy() {
     fleet.node_mut(1).settings_mut().zone = Some("b".to_owned());
     let mut cluster = Cluster::start(&fleet, "blue", 1);
     fleet.start_agents();
+    // Add the Kubernetes nodes 2, 3 and 4, in these zones. Only `node-2` is in the same zone as fleet node 1.
     cluster.add_node("b");
     cluster.add_node("c");
     cluster.add_node("c");
@@ -260,6 +268,7 @@ fn node_ports_and_pods_follow_zones_and_traffic_policy() {
         )
     };
 
+    // By default, the servers are the node ports of all ready Kubernetes nodes. Fleet node 2 has no zone to prefer.
     apply("port: http");
     fleet.wait_routes_to_names(&[1], &["blue-node-2"]);
     fleet.wait_routes_to_names(
@@ -268,12 +277,14 @@ fn node_ports_and_pods_follow_zones_and_traffic_policy() {
     );
     cluster.set_node_ready("node-4", false);
     fleet.wait_routes_to_names(&[2], &["blue-node-1", "blue-node-2", "blue-node-3"]);
+    // With the traffic policy `Local`, only Kubernetes nodes that run a pod are used.
     cluster.api().patch(
         &Cluster::path("services/web"),
         &json!({"spec": {"externalTrafficPolicy": "Local"}}),
     );
     fleet.wait_routes_to_names(&[2], &["blue-node-1", "blue-node-2"]);
 
+    // With `via: pods`, the servers are the pods themselves.
     apply("port: 80, via: pods");
     fleet.wait_routes_to_names(&[1], &[&pods[1].name]);
     fleet.wait_routes_to_names(&[2], &Pod::names(&pods));
@@ -335,11 +346,13 @@ fn service_moves_by_weight_from_vms_to_a_cluster_and_to_another() {
     ];
     let load = Load::start(fleet.outside(), LoadPlan { targets, rate: 50 });
 
+    // Shift the traffic from the VM to the cluster `blue`.
     apply(&[&blue_source(10)], &[&vm_field(90)]);
     wait_split(&fleet, &[("s8101", 90), (blue_name, 10)]);
     apply(&[&blue_source(100)], &[&vm_field(0)]);
     wait_split(&fleet, &[(blue_name, 100)]);
 
+    // Shift the traffic from `blue` to `green`, and then shut `blue` down.
     apply(&[&blue_source(100), &green_source(0)], &[]);
     apply(&[&blue_source(75), &green_source(25)], &[]);
     wait_split(&fleet, &[(blue_name, 75), (green_name, 25)]);
@@ -369,10 +382,13 @@ fn service_account_signs_in_with_its_token() {
     ] {
         plane.kubectl(&command.split(' ').collect::<Vec<_>>());
     }
+
+    // The provider `discovered` fetches its keys from the cluster, which the role binding above permits.
     let claims = json!({"/kubernetes.io/namespace": "default", "/kubernetes.io/serviceaccount/name": "deployer"});
     let rules = json!([{"claims": claims, "user": "deployer", "role": "operator"}]);
     let provider = json!({"name": "discovered", "issuer": plane.url(), "audience": "hafleet-shop", "ca": CA_FILE, "rules": rules});
-    // By default, a cluster does not serve its keys to anonymous clients, so the spec must contain them.
+    // By default, a cluster does not serve its keys to anonymous clients, so the provider `static` has them in the
+    // spec.
     let with_keys = merge(
         provider.clone(),
         json!({"name": "static", "ca": null, "keys": "keys.json"}),
@@ -382,6 +398,7 @@ fn service_account_signs_in_with_its_token() {
     let spec = fleet.spec_with_sign_in(&[provider, with_keys], &ca_pem);
     fleet.enable_sign_in(&spec.replace("files: {", &format!("files: {{\"keys.json\": {keys}, ")));
 
+    // With either provider, a token needs both the configured audience and a service account that a rule matches.
     for provider in ["discovered", "static"] {
         let job = fleet.client_as(provider, &[1]);
         let login = |account: &str, options: &[&str]| {

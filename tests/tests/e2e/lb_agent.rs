@@ -1,4 +1,7 @@
 //! The HTTP API that emulates lb-agent, another HAProxy manager. Clients post a haproxy.cfg and query server states.
+//!
+//! A posted file becomes the fleet's spec. With `scope = "node"`, it instead becomes the *local configuration* of the
+//! node that received it, which then ignores the spec (`own_configuration` in the API).
 
 use std::fs;
 use std::io::Write as _;

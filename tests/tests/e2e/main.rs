@@ -103,13 +103,22 @@ mod vips;
 mod without_ec2;
 mod writes;
 
-// Exit statuses of `hafleet`. "Refused" includes a declined prompt, and `hafleet check` has its own statuses.
+// Exit statuses of `hafleet`. "Refused" includes a missing permission and a declined prompt.
 const EXIT_FAILED: i32 = 1;
 const EXIT_INVALID: i32 = 2;
 const EXIT_REFUSED: i32 = 3;
 const EXIT_TIMED_OUT: i32 = 4;
+/// An unreachable agent or service has the same status as a timeout.
+const EXIT_UNREACHABLE: i32 = EXIT_TIMED_OUT;
+/// The status of `plan --exit-code` if applying the spec would change something.
+const EXIT_HAS_CHANGES: i32 = 5;
+
+// `hafleet check` instead uses the exit statuses of a Nagios plugin.
+const CHECK_OK: i32 = 0;
 const CHECK_WARNING: i32 = 1;
 const CHECK_CRITICAL: i32 = 2;
+/// Also the status for usage errors, because `EXIT_INVALID` would mean CRITICAL.
+const CHECK_UNKNOWN: i32 = 3;
 
 /// The keys that decline a confirmation prompt.
 const ANSWER_NO: &str = "n\n";

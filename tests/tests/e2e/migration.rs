@@ -1,10 +1,13 @@
 //! Converting the spec that `hafleet adopt --merge` writes to a structured spec, without losing what it preserved.
+//!
+//! That *merged* spec is a haproxy.cfg template, with a conditional for each difference between the nodes' original
+//! files. A *structured* spec has `frontends` and `backends`, and `hafleet spec import` creates it.
 
 use hafleet_api::v1;
 use hafleet_tests::Fleet;
 use hafleet_tests::spec::{MARKER_HEADER, TRAFFIC_PORT};
 
-const EXIT_INVALID: i32 = 2;
+use crate::EXIT_INVALID;
 
 /// Returns a haproxy.cfg whose backend has the lines `backend`.
 fn haproxy_cfg(backend: &str) -> String {
@@ -24,9 +27,12 @@ fn conversion_keeps_merged_configuration_or_warns() {
     let fleet = Fleet::builder().nodes(2).start();
     let client = fleet.client();
     let write = |name: &str, text: &str| fleet.scratch().file(name, text).display().to_string();
-    let (common, own) = (respond_with("common"), respond_with("own"));
+
+    // Imitate a merged spec in which n2 has one line of its own.
+    let common_line = respond_with("common");
+    let n2_line = respond_with("own");
     let template = haproxy_cfg(&format!(
-        "{{% if node.id == \"n2\" %}}\n{own}{{% else %}}\n{common}{{% endif %}}\n"
+        "{{% if node.id == \"n2\" %}}\n{n2_line}{{% else %}}\n{common_line}{{% endif %}}\n"
     ));
     let merged = serde_json::json!({
         "version": 1,
@@ -38,6 +44,8 @@ fn conversion_keeps_merged_configuration_or_warns() {
         let current = client.run(&["spec", "get"]).expect_code(0).stdout;
         client.run(&["spec", "import", &write("current.yaml", &current)])
     };
+
+    // The merged spec cannot be edited by commands, and cannot be imported while the nodes differ.
     for edit in [
         &["server", "add", "pay/p3", "192.0.2.3:80"][..],
         &["backend", "set", "pay", "balance=leastconn"],
@@ -48,17 +56,22 @@ fn conversion_keeps_merged_configuration_or_warns() {
     import_fleet_spec().expect_failure(EXIT_INVALID, &["--settle"]);
 
     // A spec that is imported from n1's original file lacks n2's line and the tests.
-    let original = write("haproxy.cfg", &haproxy_cfg(&common));
+    let original = write("haproxy.cfg", &haproxy_cfg(&common_line));
     let imported = client.run(&["spec", "import", &original]).expect_code(0);
     let imported = write("imported.yaml", &imported.stdout);
-    let warnings = ["discards per-node", "n2:", own.trim(), "discards `tests`"];
+    let warnings = [
+        "discards per-node",
+        "n2:",
+        n2_line.trim(),
+        "discards `tests`",
+    ];
     for command in ["plan", "apply"] {
         let output = client.run(&[command, &imported]).expect_code(0);
         output.expect_stderr(&warnings);
     }
     client.run(&["rollback", &merged_revision]).expect_code(0);
 
-    // The manual's procedure loses nothing.
+    // The manual's procedure loses nothing. It first resolves difference 1 in favour of n2, and then imports the spec.
     client.run(&["adopt", "--settle", "1=n2"]).expect_code(0);
     let converted = import_fleet_spec().expect_code(0).stdout;
     assert!(converted.contains("shop.test"), "{converted}");

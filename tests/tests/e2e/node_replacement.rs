@@ -1,6 +1,7 @@
-//! Replaces all machines one by one (invariant I13). Writes must succeed even after a node's seeds have all left.
+//! Replaces all machines one by one (invariant I13). Writes must succeed even after all of a node's *seeds*, the peer
+//! addresses in its `agent.toml`, have left the fleet.
 
-use hafleet_api::v1::node_status::Liveness;
+use hafleet_api::v1::{NodeStatus, node_status::Liveness};
 use hafleet_tests::agent::PORT;
 use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::{Fleet, is_long_run, wait_for, wait_until};
@@ -11,17 +12,17 @@ const MACHINE_SETS: usize = 2;
 
 /// Waits until each of `members` sees exactly those nodes as live and counts them towards the quorum.
 #[track_caller]
-fn wait_settled(fleet: &Fleet, members: &[usize]) {
+fn wait_membership(fleet: &Fleet, members: &[usize]) {
     for number in members {
         wait_for("the membership has settled", FLEET_TIMEOUT, || {
             let status = fleet.status_of(*number)?;
-            let is_settled = status.nodes.len() == members.len()
+            let is_established =
+                |node: &NodeStatus| node.liveness() == Liveness::Live && !node.removed && !node.new;
+            // `unmet_seeds` are seeds that the node has never reached, and that it still counts towards the quorum.
+            let is_expected = status.nodes.len() == members.len()
                 && status.unmet_seeds.is_empty()
-                && status
-                    .nodes
-                    .iter()
-                    .all(|node| node.liveness() == Liveness::Live && !node.removed && !node.new);
-            is_settled.then_some(()).ok_or(format!("{status:#?}"))
+                && status.nodes.iter().all(is_established);
+            is_expected.then_some(()).ok_or(format!("{status:#?}"))
         });
     }
 }
@@ -48,13 +49,15 @@ fn writes_succeed_while_all_machines_are_replaced() {
     for number in &members {
         fleet.node(*number).start_agent();
     }
-    wait_settled(&fleet, &members);
+    wait_membership(&fleet, &members);
     let mut writes = 0;
     let mut write_spec_via = |via: usize| {
         writes += 1;
         fleet.apply(via, &fleet.spec(&format!("write-{writes}")));
     };
     write_spec_via(1);
+
+    // Each round adds a new node and lets the oldest node leave. A write must succeed after every step.
     for new_node in FLEET_SIZE + 1..=FLEET_SIZE * MACHINE_SETS {
         let old_node = members.remove(0);
         fleet.node(new_node).start_agent();
@@ -82,9 +85,10 @@ fn writes_succeed_while_all_machines_are_replaced() {
                 fleet.wait_leader_among(&members);
             }
         }
-        wait_settled(&fleet, &members);
+        wait_membership(&fleet, &members);
         write_spec_via(members[0]);
     }
+
     // Whichever node is down, the other two elect a leader and accept writes.
     for number in members.clone() {
         let others: Vec<_> = members
@@ -96,7 +100,7 @@ fn writes_succeed_while_all_machines_are_replaced() {
         fleet.wait_leader_among(&others);
         write_spec_via(others[0]);
         fleet.node(number).start_agent();
-        wait_settled(&fleet, &members);
+        wait_membership(&fleet, &members);
     }
     fleet.wait_served_by(&members, &format!("write-{writes}"));
 }

@@ -1,4 +1,8 @@
-//! The commands for a single part: `plan`, `apply`, `part`, `rollback --part` and `--rollback-on-failure`.
+//! The commands for one *part*, a team's file for one service: `plan`, `apply`, `part`, `rollback --part` and
+//! `--rollback-on-failure`.
+//!
+//! `Service::part` returns a part whose only server has the given port. `shop` and `blog` are clients for members of
+//! the teams with those names.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -9,13 +13,11 @@ use hafleet_tests::fleet::{FLEET_TIMEOUT, expect_committed};
 use hafleet_tests::teams::Service;
 use hafleet_tests::{Fleet, wait_until};
 
-const EXIT_FAILED: i32 = 1;
-const EXIT_INVALID: i32 = 2;
-const EXIT_REJECTED: i32 = 3;
+use crate::{EXIT_FAILED, EXIT_HAS_CHANGES, EXIT_INVALID, EXIT_REFUSED};
 
 /// Nothing listens on this port.
 const DEAD_PORT: u16 = 8199;
-const ROLLBACK: [&str; 3] = ["--wait", "60s", "--rollback-on-failure"];
+const ROLLBACK_ON_FAILURE: [&str; 3] = ["--wait", "60s", "--rollback-on-failure"];
 
 /// Starts a fleet with two teams, and returns a service of each.
 fn start_fleet() -> (Fleet, Service, Service) {
@@ -36,35 +38,44 @@ fn member_plans_applies_removes_and_rolls_back_a_part() {
     let (fleet, cart, posts) = start_fleet();
     let _servers = fleet.start_servers([8101, 8102]);
     let (shop, blog) = (fleet.member_of("shop"), fleet.member_of("blog"));
-    let (old, new) = (cart.part(&fleet, 8101), cart.part(&fleet, 8102));
-    let first = expect_committed(&shop.apply(&old, &["--wait", "30s"]));
+    let (old_part, new_part) = (cart.part(&fleet, 8101), cart.part(&fleet, 8102));
+
+    // A member applies and plans a part, but cannot use the host of another team.
+    let first_revision = expect_committed(&shop.apply(&old_part, &["--wait", "30s"]));
     assert!(cart.is_served(&fleet, 8101));
-    let file = fleet.scratch().file("cart.yaml", &new);
+    let file = fleet.scratch().file("cart.yaml", &new_part);
     let plan = shop.run(&["plan", file.to_str().expect("UTF-8"), "--exit-code"]);
-    assert!(plan.expect_code(5).stdout.contains("port: 8102"));
-    let ungranted = new.replace("{host: shop", "{host: blog");
+    assert!(
+        plan.expect_code(EXIT_HAS_CHANGES)
+            .stdout
+            .contains("port: 8102")
+    );
+    let ungranted = new_part.replace("{host: shop", "{host: blog");
     (shop.apply(&ungranted, &[])).expect_failure(EXIT_INVALID, &["spec.yaml:4:", "blog.test"]);
 
     // `--expect` ignores the changes of other teams.
     blog.apply(&posts.part(&fleet, 8101), &[]).expect_code(0);
-    shop.apply(&new, &["--expect", &first]).expect_code(0);
-    (shop.apply(&old, &["--expect", &first])).expect_code(EXIT_REJECTED);
-    let stored = shop.run(&["part", "get", "shop/cart", &first]);
-    assert_eq!(stored.expect_code(0).stdout, old);
+    shop.apply(&new_part, &["--expect", &first_revision])
+        .expect_code(0);
+    (shop.apply(&old_part, &["--expect", &first_revision])).expect_code(EXIT_REFUSED);
+    let stored = shop.run(&["part", "get", "shop/cart", &first_revision]);
+    assert_eq!(stored.expect_code(0).stdout, old_part);
 
+    // Only its own team can roll a part back, and the rollback leaves other parts alone.
     let rollback = ["rollback", "--part", "shop/cart", "--yes"];
     blog.apply(&posts.part(&fleet, 8102), &[]).expect_code(0);
-    blog.run(&rollback).expect_code(EXIT_REJECTED);
+    blog.run(&rollback).expect_code(EXIT_REFUSED);
     shop.run(&rollback).expect_code(0);
     cart.wait_served(&fleet, 8101);
     posts.wait_served(&fleet, 8102);
 
+    // A rollback also restores a removed part.
     shop.run(&["part", "remove", "shop/cart"]).expect_code(0);
     let list = shop.run(&["part", "list", "--output", "json"]);
     let parts = list.expect_code(0).json::<v1::ListPartsResponse>().parts;
     assert!(matches!(&parts[..], [part] if part.name == "blog/posts"));
     shop.run(&rollback).expect_code(0);
-    assert_eq!(shop.run(&["part", "get", "shop/cart"]).stdout, old);
+    assert_eq!(shop.run(&["part", "get", "shop/cart"]).stdout, old_part);
 }
 
 #[test]
@@ -73,16 +84,17 @@ fn failed_part_is_rolled_back_unless_it_changed_since() {
     let (fleet, cart, posts) = start_fleet();
     let _servers = fleet.start_servers([8101, 8102]);
     let (shop, blog) = (fleet.member_of("shop"), fleet.member_of("blog"));
-    let checked = |port| with_health_check(&cart.part(&fleet, port), "200ms");
-    let stored = || shop.run(&["part", "get", "shop/cart"]);
-    let broken = checked(DEAD_PORT);
-    // The second attempt starts while the status may still report the first outage.
+    let health_checked_part = |port| with_health_check(&cart.part(&fleet, port), "200ms");
+    let get_stored_part = || shop.run(&["part", "get", "shop/cart"]);
+    let broken = health_checked_part(DEAD_PORT);
+
+    // Rolling back a new part removes it. The second attempt starts while the status may still report the first outage.
     for _ in 0..2 {
-        let output = shop.apply(&broken, &ROLLBACK);
+        let output = shop.apply(&broken, &ROLLBACK_ON_FAILURE);
         output.expect_failure(EXIT_FAILED, &["rolled back part shop/cart"]);
-        stored().expect_failure(EXIT_FAILED, &["does not exist"]);
+        get_stored_part().expect_failure(EXIT_FAILED, &["does not exist"]);
     }
-    shop.apply(&checked(8101), &[]).expect_code(0);
+    shop.apply(&health_checked_part(8101), &[]).expect_code(0);
     cart.wait_served(&fleet, 8101);
     wait_until("the outage has ended", FLEET_TIMEOUT, || {
         let is_other = |problem: &v1::Problem| problem.subject != "shop.cart";
@@ -91,17 +103,17 @@ fn failed_part_is_rolled_back_unless_it_changed_since() {
 
     // The slow health check keeps the command watching while two more changes arrive.
     // The other team's failure must not affect the command, and its own team's change must prevent the rollback.
-    let watched = with_health_check(&cart.part(&fleet, 8102), "20s");
+    let slowly_checked_part = with_health_check(&cart.part(&fleet, 8102), "20s");
     thread::scope(|scope| {
-        let command = scope.spawn(|| shop.apply(&watched, &ROLLBACK));
+        let command = scope.spawn(|| shop.apply(&slowly_checked_part, &ROLLBACK_ON_FAILURE));
         cart.wait_served(&fleet, 8102);
         let other = with_health_check(&posts.part(&fleet, DEAD_PORT), "200ms");
-        (blog.apply(&other, &ROLLBACK)).expect_failure(EXIT_FAILED, &["blog.posts"]);
+        (blog.apply(&other, &ROLLBACK_ON_FAILURE)).expect_failure(EXIT_FAILED, &["blog.posts"]);
         shop.apply(&broken, &[]).expect_code(0);
         let output = command.join().expect("the command finishes");
         output.expect_failure(EXIT_FAILED, &["shop.cart", "could not roll back part"]);
     });
-    assert_eq!(stored().stdout, broken);
+    assert_eq!(get_stored_part().stdout, broken);
 }
 
 #[test]
@@ -117,7 +129,7 @@ fn outage_that_a_stalled_agent_reports_late_is_rolled_back() {
     let shop = fleet.member_of("shop");
     let part = with_health_check(&cart.part(&fleet, 8101), "200ms");
     thread::scope(|scope| {
-        let command = scope.spawn(|| shop.apply(&part, &ROLLBACK));
+        let command = scope.spawn(|| shop.apply(&part, &ROLLBACK_ON_FAILURE));
         cart.wait_served(&fleet, 8101);
         // The command watches the health checks for 2.6 s. Stall the agent from just after the start until the end.
         thread::sleep(Duration::from_millis(700));
@@ -135,6 +147,7 @@ fn outage_that_a_stalled_agent_reports_late_is_rolled_back() {
 #[ignore = "needs root"]
 fn failed_part_does_not_roll_back_a_change_of_the_spec() {
     let (fleet, cart, _) = start_fleet();
+    // The health check interval also serves as the spec's marker, which `wait_served` finds in a response header.
     let spec = |interval: &str| {
         let address = fleet.outside_address();
         let backend = format!(
@@ -150,7 +163,7 @@ fn failed_part_does_not_roll_back_a_change_of_the_spec() {
     fleet.apply_and_wait(1, &spec("1s"));
     thread::scope(|scope| {
         // The changed health check is watched for 8 s.
-        let command = scope.spawn(|| admin.apply(&spec("2s"), &ROLLBACK));
+        let command = scope.spawn(|| admin.apply(&spec("2s"), &ROLLBACK_ON_FAILURE));
         fleet.wait_served("2s");
         let broken = with_health_check(&cart.part(&fleet, DEAD_PORT), "200ms");
         shop.apply(&broken, &[]).expect_code(0);
@@ -170,7 +183,8 @@ fn traffic_analysis_judges_a_part_by_its_own_backends() {
     shop.apply(&good, &[]).expect_code(0);
     (blog.apply(&posts.part(&fleet, 8103), &["--wait", "30s"])).expect_code(0);
     let is_done = AtomicBool::new(false);
-    let (failed, restored, unaffected) = thread::scope(|scope| {
+    let (broken_apply, part_after_rollback, harmless_apply) = thread::scope(|scope| {
+        // Two clients per service send the traffic that the commands analyse.
         for service in [&cart, &cart, &posts, &posts] {
             scope.spawn(|| {
                 while !is_done.load(Ordering::SeqCst) {
@@ -179,16 +193,20 @@ fn traffic_analysis_judges_a_part_by_its_own_backends() {
                 }
             });
         }
-        let failed = shop.apply(&cart.part(&fleet, DEAD_PORT), &ROLLBACK);
-        let restored = shop.run(&["part", "get", "shop/cart"]).stdout;
-        // The other team's only server stops, and the shared frontend starts to return errors.
+
+        // This part has no health check, so only the failing requests can cause its rollback.
+        let broken_apply = shop.apply(&cart.part(&fleet, DEAD_PORT), &ROLLBACK_ON_FAILURE);
+        let part_after_rollback = shop.run(&["part", "get", "shop/cart"]).stdout;
+
+        // The other team's only server stops, and the shared frontend starts to return errors. Those errors must not
+        // roll back a harmless change of `cart`.
         drop(blog_server);
         let route = "routes:\n  - {host: shop.test, path_prefix: /basket/, backend: shop.cart}\n";
-        let unaffected = shop.apply(&good.replace("routes:\n", route), &ROLLBACK);
+        let harmless_apply = shop.apply(&good.replace("routes:\n", route), &ROLLBACK_ON_FAILURE);
         is_done.store(true, Ordering::SeqCst);
-        (failed, restored, unaffected)
+        (broken_apply, part_after_rollback, harmless_apply)
     });
-    failed.expect_failure(EXIT_FAILED, &["shop.cart", "rolled back part shop/cart"]);
-    assert_eq!(restored, good);
-    unaffected.expect_code(0);
+    broken_apply.expect_failure(EXIT_FAILED, &["shop.cart", "rolled back part shop/cart"]);
+    assert_eq!(part_after_rollback, good);
+    harmless_apply.expect_code(0);
 }

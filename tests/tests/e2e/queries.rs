@@ -5,11 +5,7 @@ use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::{CommandOutput, Fleet, wait_for};
 use serde_json::Value;
 
-// The exit statuses of a Nagios plugin.
-const OK: i32 = 0;
-const WARNING: i32 = 1;
-const CRITICAL: i32 = 2;
-const UNKNOWN: i32 = 3;
+use crate::{CHECK_CRITICAL, CHECK_OK, CHECK_UNKNOWN, CHECK_WARNING};
 
 /// Returns a spec with two backends. `app` has all `servers`, with health checks, and the last server is a backup.
 /// `solo` has only the first server, without health checks. Each server is named after its port, such as `s8101`.
@@ -39,7 +35,7 @@ fn start_fleet() -> (Fleet, Vec<BackendServer>) {
     let fleet = Fleet::builder().start();
     let servers = fleet.start_servers(8101..8107);
     fleet.apply_and_wait(1, &spec(&servers));
-    wait_check(&fleet, &["up", "app"], OK);
+    wait_check(&fleet, &["up", "app"], CHECK_OK);
     (fleet, servers)
 }
 
@@ -103,7 +99,7 @@ fn assert_queries_on_healthy_fleet(fleet: &Fleet) {
             "true",
         ),
     ] {
-        let result = query(fleet, expression).expect_code(OK);
+        let result = query(fleet, expression).expect_code(CHECK_OK);
         assert_eq!(result.stdout.trim_end(), expected_output, "{expression}");
     }
     // With `--exit-code`, a false result is CRITICAL.
@@ -112,35 +108,36 @@ fn assert_queries_on_healthy_fleet(fleet: &Fleet) {
         .run(&["query", "--exit-code", "up('app') && size(lbs) == 2"]);
     assert_eq!(
         (result.code, result.stdout.trim_end()),
-        (Some(CRITICAL), "false"),
+        (Some(CHECK_CRITICAL), "false"),
         "{result}"
     );
     query(fleet, "lbs.all(lb, lb.nothing)")
-        .expect_failure(UNKNOWN, &["column 16", "has no field nothing"]);
+        .expect_failure(CHECK_UNKNOWN, &["column 16", "has no field nothing"]);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn checks_and_queries_aggregate_all_nodes() {
     let (fleet, mut servers) = start_fleet();
-    let result = check(&fleet, &["rolling-restart", "app", "--at-a-time", "1"]).expect_code(OK);
+    let result =
+        check(&fleet, &["rolling-restart", "app", "--at-a-time", "1"]).expect_code(CHECK_OK);
     assert_eq!(
         first_line(&result),
         "ROLLING-RESTART OK - 3 load balancers can tolerate a rolling restart of app (1 at a time, 80% up) | least_up=5;;;0;5"
     );
     // By default more servers restart at a time, which would leave too few up.
-    check(&fleet, &["rolling-restart", "app"]).expect_code(CRITICAL);
+    check(&fleet, &["rolling-restart", "app"]).expect_code(CHECK_CRITICAL);
     // Restarting the only server is an outage, even if no minimum is required.
     let result = check_rolling_restart(&fleet, "solo", "0%");
-    assert_eq!(result.code, Some(CRITICAL), "{result}");
+    assert_eq!(result.code, Some(CHECK_CRITICAL), "{result}");
 
     // `up` cannot evaluate a backend without health checks, or an unknown one.
-    let result = check(&fleet, &["up", "solo"]).expect_code(UNKNOWN);
+    let result = check(&fleet, &["up", "solo"]).expect_code(CHECK_UNKNOWN);
     assert!(
         result.stdout.contains("1 server without health checks"),
         "{result}"
     );
-    let result = check(&fleet, &["up", "nobody"]).expect_code(UNKNOWN);
+    let result = check(&fleet, &["up", "nobody"]).expect_code(CHECK_UNKNOWN);
     assert!(
         result
             .stdout
@@ -149,7 +146,7 @@ fn checks_and_queries_aggregate_all_nodes() {
     );
 
     // A bare server name stands for that server in every backend.
-    let result = check(&fleet, &["restart-impact", "s8101"]).expect_code(CRITICAL);
+    let result = check(&fleet, &["restart-impact", "s8101"]).expect_code(CHECK_CRITICAL);
     assert!(
         result.stdout.contains("restarting s8101 takes down solo"),
         "{result}"
@@ -160,27 +157,28 @@ fn checks_and_queries_aggregate_all_nodes() {
             .contains("app: 5 of 5 up before, 4 of 4 after"),
         "{result}"
     );
-    check(&fleet, &["restart-impact", "app/s8101", "s8102"]).expect_code(OK);
+    check(&fleet, &["restart-impact", "app/s8101", "s8102"]).expect_code(CHECK_OK);
 
-    check(&fleet, &["converged"]).expect_code(OK);
+    check(&fleet, &["converged"]).expect_code(CHECK_OK);
     // The thresholds appear in the Nagios performance data.
-    let result = check(&fleet, &["connections", "--warn", "500", "--crit", "800"]).expect_code(OK);
+    let result =
+        check(&fleet, &["connections", "--warn", "500", "--crit", "800"]).expect_code(CHECK_OK);
     assert!(first_line(&result).contains(";500;800;0"), "{result}");
-    let result = check(&fleet, &["certificates"]).expect_code(OK);
+    let result = check(&fleet, &["certificates"]).expect_code(CHECK_OK);
     assert!(
         result
             .stdout
             .contains("none of 3 certificates expires soon"),
         "{result}"
     );
-    let result = check(&fleet, &["certificates", "--days", "10000"]).expect_code(WARNING);
+    let result = check(&fleet, &["certificates", "--days", "10000"]).expect_code(CHECK_WARNING);
     assert!(
         result.stdout.contains("certificate of node n1 expires in"),
         "{result}"
     );
 
     // In JSON, `standing` is the overall result, and `verdicts` has one entry per node.
-    let result = check(&fleet, &["up", "app", "--output", "json"]).expect_code(OK);
+    let result = check(&fleet, &["up", "app", "--output", "json"]).expect_code(CHECK_OK);
     let json: Value = result.json();
     assert_eq!(
         (&json["standing"], &json["exit_status"]),
@@ -193,7 +191,7 @@ fn checks_and_queries_aggregate_all_nodes() {
 
     // With `s8102` stopped, the backend is degraded and can no longer tolerate a rolling restart.
     drop(servers.remove(1));
-    let result = wait_check(&fleet, &["up", "app"], WARNING);
+    let result = wait_check(&fleet, &["up", "app"], CHECK_WARNING);
     wait_for("all nodes report the server as down", FLEET_TIMEOUT, || {
         let output = query(
             &fleet,
@@ -209,7 +207,7 @@ fn checks_and_queries_aggregate_all_nodes() {
         first_line(&result).starts_with("UP WARNING - app is up, but degraded on"),
         "{result}"
     );
-    check(&fleet, &["rolling-restart", "app", "--at-a-time", "1"]).expect_code(CRITICAL);
+    check(&fleet, &["rolling-restart", "app", "--at-a-time", "1"]).expect_code(CHECK_CRITICAL);
 }
 
 #[test]
@@ -224,20 +222,20 @@ fn overridden_servers_are_distinguished_from_down_servers() {
     };
     server_command(&["drain", "app/s8101"]);
     server_command(&["maint", "app/s8102"]);
-    let result = check(&fleet, &["up", "app"]).expect_code(OK);
+    let result = check(&fleet, &["up", "app"]).expect_code(CHECK_OK);
     assert!(
         result
             .stdout
             .contains("3 of 5 up; s8101 DRAIN, s8102 MAINT"),
         "{result}"
     );
-    check_rolling_restart(&fleet, "app", "60%").expect_code(CRITICAL);
-    check_rolling_restart(&fleet, "app", "40%").expect_code(OK);
+    check_rolling_restart(&fleet, "app", "60%").expect_code(CHECK_CRITICAL);
+    check_rolling_restart(&fleet, "app", "40%").expect_code(CHECK_OK);
     let states = query(
         &fleet,
         "lbs[0].servers.filter(s, s.backend == 'app').map(s, s.state)",
     )
-    .expect_code(OK);
+    .expect_code(CHECK_OK);
     assert_eq!(
         states.stdout.lines().collect::<Vec<_>>(),
         ["draining", "maintenance", "up", "up", "up", "up"]
@@ -246,12 +244,12 @@ fn overridden_servers_are_distinguished_from_down_servers() {
     for server in ["app/s8103", "app/s8104", "app/s8105"] {
         server_command(&["maint", server]);
     }
-    let result = check(&fleet, &["up", "app"]).expect_code(WARNING);
+    let result = check(&fleet, &["up", "app"]).expect_code(CHECK_WARNING);
     assert!(
         result.stdout.contains("none of 5 up, and 1 backup serving"),
         "{result}"
     );
-    check_rolling_restart(&fleet, "app", "0%").expect_code(CRITICAL);
+    check_rolling_restart(&fleet, "app", "0%").expect_code(CHECK_CRITICAL);
 }
 
 #[test]
@@ -259,14 +257,14 @@ fn overridden_servers_are_distinguished_from_down_servers() {
 fn unresponsive_node_makes_the_result_unknown() {
     let fleet = Fleet::builder().start();
     // Without a spec no node runs HAProxy, so there are no statistics.
-    let result = check(&fleet, &["connections"]).expect_code(UNKNOWN);
+    let result = check(&fleet, &["connections"]).expect_code(CHECK_UNKNOWN);
     assert!(
         result
             .stdout
             .contains("n1: no response: HAProxy is not running"),
         "{result}"
     );
-    check(&fleet, &["converged"]).expect_code(UNKNOWN);
+    check(&fleet, &["converged"]).expect_code(CHECK_UNKNOWN);
 
     let servers = fleet.start_servers(8101..8107);
     let revision = fleet.apply(1, &spec(&servers));
@@ -290,7 +288,7 @@ fn unresponsive_node_makes_the_result_unknown() {
     // A hung agent times out.
     fleet.suspend_agent(3);
     let check_args = ["up", "app", "--node-timeout", "500ms"];
-    let result = check(&fleet, &check_args).expect_code(UNKNOWN);
+    let result = check(&fleet, &check_args).expect_code(CHECK_UNKNOWN);
     assert!(
         first_line(&result).contains("1 of 3 load balancers did not respond: n3"),
         "{result}"
@@ -299,19 +297,19 @@ fn unresponsive_node_makes_the_result_unknown() {
         &fleet,
         &[&check_args[..], &["--allow-missing", "1"]].concat(),
     )
-    .expect_code(OK);
+    .expect_code(CHECK_OK);
     fleet.resume_agent(3);
-    wait_check(&fleet, &["up", "app"], OK);
+    wait_check(&fleet, &["up", "app"], CHECK_OK);
 
     // A dead agent also makes the result unknown, unless the other nodes already make it CRITICAL.
     fleet.kill_agent(3);
-    wait_check(&fleet, &["converged"], UNKNOWN);
-    check(&fleet, &["up", "app"]).expect_code(UNKNOWN);
-    check(&fleet, &["rolling-restart", "app", "--at-a-time", "5"]).expect_code(CRITICAL);
+    wait_check(&fleet, &["converged"], CHECK_UNKNOWN);
+    check(&fleet, &["up", "app"]).expect_code(CHECK_UNKNOWN);
+    check(&fleet, &["rolling-restart", "app", "--at-a-time", "5"]).expect_code(CHECK_CRITICAL);
     let client = fleet.client_for(1);
     let result = client
         .run(&["query", "size(lbs) == 2"])
-        .expect_code(UNKNOWN);
+        .expect_code(CHECK_UNKNOWN);
     assert!(
         result
             .stderr
@@ -320,12 +318,12 @@ fn unresponsive_node_makes_the_result_unknown() {
     );
     let result = client
         .run(&["query", "size(lbs)", "--allow-missing", "1"])
-        .expect_code(OK);
+        .expect_code(CHECK_OK);
     assert_eq!(result.stdout.trim_end(), "2");
     // `wait` ends with UNKNOWN while a node is missing. With `--allow-missing`, a false condition times out instead.
     client
         .run(&["wait", "true", "--timeout", "300ms", "--interval", "100ms"])
-        .expect_code(UNKNOWN);
+        .expect_code(CHECK_UNKNOWN);
     let wait_options = [
         "--timeout",
         "4s",
@@ -346,11 +344,15 @@ fn queries_require_the_viewer_role() {
     let (fleet, _servers) = start_fleet();
     fleet.ca().issue_user("vera", "viewer");
     let viewer = fleet.client_as("vera", &[1]);
-    viewer.run(&["check", "up", "app"]).expect_code(OK);
-    viewer.run(&["query", "connections() >= 0"]).expect_code(OK);
+    viewer.run(&["check", "up", "app"]).expect_code(CHECK_OK);
+    viewer
+        .run(&["query", "connections() >= 0"])
+        .expect_code(CHECK_OK);
     let mut anonymous = fleet.client_for(1);
     anonymous.identity = None;
-    let result = anonymous.run(&["check", "up", "app"]).expect_code(UNKNOWN);
+    let result = anonymous
+        .run(&["check", "up", "app"])
+        .expect_code(CHECK_UNKNOWN);
     assert!(
         first_line(&result).starts_with("UP UNKNOWN - no identity"),
         "{result}"
@@ -359,7 +361,7 @@ fn queries_require_the_viewer_role() {
     fleet
         .client()
         .run(&["check", "uphill"])
-        .expect_code(UNKNOWN);
+        .expect_code(CHECK_UNKNOWN);
 }
 
 #[test]

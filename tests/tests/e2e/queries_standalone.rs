@@ -8,11 +8,7 @@ use hafleet_tests::client::CliClient;
 use hafleet_tests::scratch::ScratchDir;
 use hafleet_tests::{CommandOutput, Namespace, wait_for};
 
-// The exit statuses of a Nagios plugin.
-const OK: i32 = 0;
-const WARNING: i32 = 1;
-const CRITICAL: i32 = 2;
-const UNKNOWN: i32 = 3;
+use crate::{CHECK_CRITICAL, CHECK_OK, CHECK_UNKNOWN, CHECK_WARNING};
 
 const STATS_URL: &str = "http://127.0.0.1:8404/stats";
 
@@ -146,7 +142,7 @@ fn stats_page_sockets_and_files_give_the_same_results() {
             "--min-up",
             "50%",
         ])
-        .expect_code(OK);
+        .expect_code(CHECK_OK);
         assert!(
             result
                 .stdout
@@ -154,21 +150,21 @@ fn stats_page_sockets_and_files_give_the_same_results() {
             "{result}"
         );
         assert!(!result.stdout.contains("pa55word"), "{result}");
-        check(&["rolling-restart", "app"]).expect_code(CRITICAL);
-        check(&["rolling-restart", "empty"]).expect_code(CRITICAL);
-        check(&["up", "app"]).expect_code(WARNING);
-        check(&["up", "missing"]).expect_code(UNKNOWN);
-        check(&["restart-impact", "s1", "s2"]).expect_code(OK);
-        check(&["restart-impact", "s1", "s2", "s3"]).expect_code(CRITICAL);
-        let result = check(&["connections", "--crit", "100"]).expect_code(OK);
+        check(&["rolling-restart", "app"]).expect_code(CHECK_CRITICAL);
+        check(&["rolling-restart", "empty"]).expect_code(CHECK_CRITICAL);
+        check(&["up", "app"]).expect_code(CHECK_WARNING);
+        check(&["up", "missing"]).expect_code(CHECK_UNKNOWN);
+        check(&["restart-impact", "s1", "s2"]).expect_code(CHECK_OK);
+        check(&["restart-impact", "s1", "s2", "s3"]).expect_code(CHECK_CRITICAL);
+        let result = check(&["connections", "--crit", "100"]).expect_code(CHECK_OK);
         // Nagios performance data follows the `|`, and includes the threshold.
         assert!(
             result.stdout.contains("|") && result.stdout.contains(";;100;0"),
             "{result}"
         );
         // These checks need an agent.
-        check(&["converged"]).expect_code(UNKNOWN);
-        check(&["certificates"]).expect_code(UNKNOWN);
+        check(&["converged"]).expect_code(CHECK_UNKNOWN);
+        check(&["certificates"]).expect_code(CHECK_UNKNOWN);
     }
 
     // Each source counts as one load balancer, and can be named.
@@ -181,17 +177,17 @@ fn stats_page_sockets_and_files_give_the_same_results() {
         "two=tcp:127.0.0.1:9999",
     ];
     assert_eq!(
-        haproxy.run(&query_two_sources).expect_code(OK).stdout,
+        haproxy.run(&query_two_sources).expect_code(CHECK_OK).stdout,
         "one\ntwo\n"
     );
     let result = haproxy
         .run(&["query", "lbs[0].info.Pid > 0", "--stats", &socket])
-        .expect_code(OK);
+        .expect_code(CHECK_OK);
     assert_eq!(result.stdout, "true\n");
     // Only sockets provide process information.
     haproxy
         .run(&["query", "lbs[0].info.Pid > 0", "--stats", &url_with_login])
-        .expect_code(UNKNOWN);
+        .expect_code(CHECK_UNKNOWN);
 }
 
 #[test]
@@ -199,7 +195,7 @@ fn stats_page_sockets_and_files_give_the_same_results() {
 fn reads_credentials_from_the_environment_or_netrc() {
     let haproxy = StandaloneHaproxy::start();
     let args = ["check", "up", "app", "--stats", STATS_URL];
-    let result = haproxy.run(&args).expect_code(UNKNOWN);
+    let result = haproxy.run(&args).expect_code(CHECK_UNKNOWN);
     assert!(
         result.stdout.contains("authentication required"),
         "{result}"
@@ -209,16 +205,16 @@ fn reads_credentials_from_the_environment_or_netrc() {
             .env("HAFLEET_STATS_USER", "ada")
             .env("HAFLEET_STATS_PASSWORD", "pa55word");
     });
-    result.expect_code(WARNING);
+    result.expect_code(CHECK_WARNING);
     let netrc = haproxy.write_file("machine 127.0.0.1 login ada password pa55word\n");
     let result = haproxy.run_with(&args, |command| {
         command.env("NETRC", netrc);
     });
-    result.expect_code(WARNING);
+    result.expect_code(CHECK_WARNING);
     let result = haproxy.run_with(&["check", "up", "app"], |command| {
         command.env("HAFLEET_STATS", STATS_URL.replace("//", "//ada:pa55word@"));
     });
-    result.expect_code(WARNING);
+    result.expect_code(CHECK_WARNING);
 }
 
 #[test]
@@ -246,19 +242,19 @@ fn unreadable_or_stale_statistics_are_unknown() {
 
     // `--allow-missing` tolerates an unreachable source, unless no source responds.
     let closed_port = "tcp:127.0.0.1:2";
-    let result = check(&[&socket, closed_port], &[]).expect_code(UNKNOWN);
+    let result = check(&[&socket, closed_port], &[]).expect_code(CHECK_UNKNOWN);
     assert!(
         result
             .stdout
             .contains("1 of 2 load balancers did not respond: 127.0.0.1:2"),
         "{result}"
     );
-    check(&[&socket, closed_port], &["--allow-missing", "1"]).expect_code(OK);
-    check(&[closed_port], &["--allow-missing", "1"]).expect_code(UNKNOWN);
+    check(&[&socket, closed_port], &["--allow-missing", "1"]).expect_code(CHECK_OK);
+    check(&[closed_port], &["--allow-missing", "1"]).expect_code(CHECK_UNKNOWN);
 
     // Files that are not statistics, or are incomplete.
     let page = haproxy.write_file("<html>not statistics</html>");
-    let result = check(&[&page], &[]).expect_code(UNKNOWN);
+    let result = check(&[&page], &[]).expect_code(CHECK_UNKNOWN);
     assert!(
         result
             .stdout
@@ -266,7 +262,7 @@ fn unreadable_or_stale_statistics_are_unknown() {
         "{result}"
     );
     let truncated = haproxy.write_file("# pxname,svname,status,weight,bck,type,\napp,s1,U");
-    let result = check(&[&truncated], &[]).expect_code(UNKNOWN);
+    let result = check(&[&truncated], &[]).expect_code(CHECK_UNKNOWN);
     assert!(result.stdout.contains("the page is truncated"), "{result}");
 
     // A valid file is rejected once it is older than `--max-age`.
@@ -276,7 +272,7 @@ fn unreadable_or_stale_statistics_are_unknown() {
     let stale = haproxy.write_file(&format!(
         "# pxname,svname,status,weight,bck,type,\n{rows}app,BACKEND,UP,1,0,1,\n"
     ));
-    check(&[&stale], &["--max-age", "1h"]).expect_code(OK);
+    check(&[&stale], &["--max-age", "1h"]).expect_code(CHECK_OK);
     let modified_at = std::time::SystemTime::now() - Duration::from_secs(120);
     let file = std::fs::File::options()
         .write(true)
@@ -284,7 +280,7 @@ fn unreadable_or_stale_statistics_are_unknown() {
         .expect("the file is writable");
     file.set_modified(modified_at)
         .expect("the modification time is set");
-    let result = check(&[&stale], &[]).expect_code(UNKNOWN);
+    let result = check(&[&stale], &[]).expect_code(CHECK_UNKNOWN);
     // The age is 120 s or slightly more, so only its first two digits are matched.
     assert!(
         result.stdout.contains("the data is 12") && result.stdout.contains("--max-age (10 s)"),
@@ -292,14 +288,14 @@ fn unreadable_or_stale_statistics_are_unknown() {
     );
 
     // Mistakes in a source or a query come with a hint.
-    let without_scheme = check(&["lb4:8404/stats"], &[]).expect_code(UNKNOWN);
+    let without_scheme = check(&["lb4:8404/stats"], &[]).expect_code(CHECK_UNKNOWN);
     assert!(
         without_scheme.stdout.contains("http://lb4:8404/…"),
         "{without_scheme}"
     );
     let invalid_query = haproxy
         .run(&["query", "lbs.all(lb, lb.server)", "--stats", closed_port])
-        .expect_code(UNKNOWN);
+        .expect_code(CHECK_UNKNOWN);
     invalid_query.expect_stderr(&["column 16", "did you mean servers?"]);
 }
 
@@ -313,14 +309,14 @@ fn https_stats_page_requires_a_trusted_ca() {
     let check = |url: &str, extra_args: &[&str]| {
         haproxy.run(&[&["check", "up", "app", "--stats", url], extra_args].concat())
     };
-    let result = check(url, &["--stats-ca", &ca_file]).expect_code(WARNING);
+    let result = check(url, &["--stats-ca", &ca_file]).expect_code(CHECK_WARNING);
     assert!(result.stdout.contains("s4 DOWN"), "{result}");
     // Without the CA, or with another host name, verification fails and no password is sent.
-    let result = check(url, &[]).expect_code(UNKNOWN);
+    let result = check(url, &[]).expect_code(CHECK_UNKNOWN);
     assert!(result.stdout.contains("TLS handshake failed"), "{result}");
     let other_host = url.replace("localhost", "127.0.0.1");
-    let result = check(&other_host, &["--stats-ca", &ca_file]).expect_code(UNKNOWN);
+    let result = check(&other_host, &["--stats-ca", &ca_file]).expect_code(CHECK_UNKNOWN);
     assert!(result.stdout.contains("TLS handshake failed"), "{result}");
-    let result = check(url, &["--stats-ca", "/nonexistent/ca.pem"]).expect_code(UNKNOWN);
+    let result = check(url, &["--stats-ca", "/nonexistent/ca.pem"]).expect_code(CHECK_UNKNOWN);
     assert!(result.stdout.contains("/nonexistent/ca.pem"), "{result}");
 }

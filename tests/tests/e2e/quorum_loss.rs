@@ -4,7 +4,7 @@ use hafleet_api::v1;
 use hafleet_tests::fleet::{FLEET_TIMEOUT, expect_committed};
 use hafleet_tests::{Fleet, wait_for};
 
-const EXIT_REJECTED: i32 = 3;
+use crate::EXIT_REFUSED;
 
 /// Applies `spec` through the nodes `numbers`, retrying until they accept it, and returns the revision.
 fn apply_with_retry(fleet: &Fleet, numbers: &[usize], spec: &str) -> String {
@@ -39,7 +39,7 @@ fn minority_rejects_writes_unless_forced() {
         FLEET_TIMEOUT,
         || {
             let output = client.apply(&fleet.spec("refused"), &[]);
-            if output.code == Some(EXIT_REJECTED) {
+            if output.code == Some(EXIT_REFUSED) {
                 Ok(output)
             } else {
                 Err(output)
@@ -54,6 +54,7 @@ fn minority_rejects_writes_unless_forced() {
     );
     fleet.assert_serves(isolated, "first");
 
+    // Both sides of the partition write: the majority normally, and the isolated node by force.
     let majority_revision = apply_with_retry(&fleet, &others, &fleet.spec("majority"));
     let forced = client
         .apply(&fleet.spec("forced"), &["--force-without-majority"])
@@ -69,8 +70,9 @@ fn minority_rejects_writes_unless_forced() {
     // Reapplying the same spec still fails, because no quorum has stored it.
     client
         .apply(&fleet.spec("forced"), &[])
-        .expect_failure(EXIT_REJECTED, &["stored by 1 of 3"]);
+        .expect_failure(EXIT_REFUSED, &["stored by 1 of 3"]);
 
+    // After the partition heals, one of the two writes wins on all nodes.
     fleet.heal(isolated);
     fleet.wait_formed();
     wait_for("all nodes serve one spec", FLEET_TIMEOUT, || {
@@ -127,6 +129,7 @@ fn cold_start_serves_the_last_acknowledged_spec_without_peers() {
         assert!(fleet.http_get(number).is_err());
     }
 
+    // Each node starts in isolation, so it can get the spec only from its own store.
     fleet.partition_all();
     fleet
         .node_numbers()

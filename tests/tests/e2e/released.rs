@@ -15,7 +15,7 @@ use hafleet_tests::released::{Release, command_line, protocol, schema};
 use hafleet_tests::{wait_for, wait_until};
 
 /// The time that an upgraded fleet may take to reproduce a recorded response.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(20);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[test]
 fn protocol_is_backward_compatible() {
@@ -124,7 +124,7 @@ fn wait_for_recorded_responses(fleet: &RestoredFleet, release: &Release) {
         for recorded in release.json::<Vec<RecordedCommand>>(file) {
             let description = format!("{}: {}", release.name(), recorded.command.join(" "));
             // Node states take a moment to spread by gossip.
-            wait_for(&description, SETTLE_TIMEOUT, || {
+            wait_for(&description, RESPONSE_TIMEOUT, || {
                 match differences_from(&recorded, match_mode) {
                     differences if differences.is_empty() => Ok(()),
                     differences => Err(differences.join("\n")),
@@ -141,12 +141,14 @@ fn stored_state_of_each_release_survives_an_upgrade() {
         let fleet = RestoredFleet::start(&release, release.last_write());
         wait_for_recorded_responses(&fleet, &release);
         let certificate = fleet.directory().join("lb1/data/haproxy/certificates/www");
-        wait_until("the certificate is decrypted", SETTLE_TIMEOUT, || {
+        wait_until("the certificate is decrypted", RESPONSE_TIMEOUT, || {
             certificate.is_file()
         });
+
+        // Replay the recorded requests to the lb-agent HTTP API. `answer` is the response body.
         for exchange in release.json::<Vec<RecordedExchange>>("lb-agent.json") {
             let description = format!("{}: {} {}", release.name(), exchange.method, exchange.path);
-            wait_for(&description, SETTLE_TIMEOUT, || {
+            wait_for(&description, RESPONSE_TIMEOUT, || {
                 let current = fleet.replay(&exchange);
                 let differences =
                     incompatibilities(&current.answer, &exchange.answer, exchange.match_mode());
@@ -176,7 +178,7 @@ fn files_blocks_vip_acme_and_paused_rollout_survive_an_upgrade() {
             let arguments = ["--interface", source, "-o/dev/null", "-w", write_out, url];
             wait_for(
                 &format!("{url} from {source}: {expected}"),
-                SETTLE_TIMEOUT,
+                RESPONSE_TIMEOUT,
                 || {
                     let output = fleet.curl(&arguments);
                     output.contains(expected).then_some(()).ok_or(output)
@@ -202,7 +204,7 @@ fn files_blocks_vip_acme_and_paused_rollout_survive_an_upgrade() {
                 .directory()
                 .join(name)
                 .join("data/vrrp/keepalived.conf");
-            wait_until("keepalived is given the VIP", SETTLE_TIMEOUT, || {
+            wait_until("keepalived is given the VIP", RESPONSE_TIMEOUT, || {
                 std::fs::read_to_string(&config).is_ok_and(|text| text.contains("192.0.2.20"))
             });
         }

@@ -34,7 +34,8 @@ fn served_marker(fleet: &Fleet, number: usize) -> String {
 }
 
 fn start_canary(fleet: &Fleet, canary_node: usize, marker: &str, extra_args: &[&str]) {
-    let (id, spec) = (fleet.node(canary_node).id().to_owned(), fleet.spec(marker));
+    let id = fleet.node(canary_node).id().to_owned();
+    let spec = fleet.spec(marker);
     let args = [&["--nodes", &id], extra_args].concat();
     // Retry, because the leader may be changing.
     wait_for("the canary starts", FLEET_TIMEOUT, || {
@@ -86,6 +87,7 @@ fn canary_loses_no_requests_under_crashes_and_partitions() {
         let leader = fleet.wait_leader();
         let canary = fleet.all_except(&[leader, old_version_node])[0];
         let others = fleet.all_except(&[canary]);
+        // Asserts throughout `duration` that all other nodes serve the current spec. The canary may serve either spec.
         let assert_only_canary_changed_for = |duration| {
             repeat_for(Instant::now(), duration, || {
                 for other in &others {
@@ -158,6 +160,8 @@ fn two_node_fleet_survives_losing_its_canary() {
         let candidate = format!("candidate-{round}");
         let started = Instant::now();
         start_canary(&fleet, canary, &candidate, &["--for", "8s"]);
+
+        // The canary alternately loses its network and its agent, for longer than the candidate's deadline of 8 s.
         let loses_network = round % 2 == 0;
         if loses_network {
             fleet.isolate(canary);

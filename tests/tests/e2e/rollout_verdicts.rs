@@ -1,4 +1,5 @@
-//! Rollouts, `--rollback-on-failure` and `status` never report success during an outage.
+//! The *verdicts* of traffic analysis: rollouts, `--rollback-on-failure` and `status` never report success during an
+//! outage. Also covers applies that are interrupted, or that wait for another rollout.
 
 use std::time::Duration;
 
@@ -9,6 +10,7 @@ use hafleet_tests::{Fleet, wait_for, wait_until};
 
 use crate::{CHECK_CRITICAL, EXIT_FAILED, EXIT_REFUSED, EXIT_TIMED_OUT};
 
+/// One canary and then all nodes. `settle` is how long each wave is observed.
 const ROLLOUT_POLICY: &str = "rollout: {waves: [1, 100%], settle: 3s}\n";
 const WAIT_ARGS: [&str; 2] = ["--wait", "120s"];
 
@@ -290,13 +292,15 @@ fn interrupted_apply_exits_with_status_1() {
         client.apply(&slow_spec(field), &["--now"]).expect_code(0);
     };
 
-    // The `maxconn` values only make each spec different.
+    // An `apply --now` interrupts either wave. The `maxconn` values only make each spec different.
     interrupt_apply(&slow_spec("maxconn: 501"), Stage::FirstWave, &|| {
         apply_now("maxconn: 701");
     });
     interrupt_apply(&slow_spec("maxconn: 502"), Stage::LastWave, &|| {
         apply_now("maxconn: 702");
     });
+
+    // A rollback, with or without a revision, and an abort also interrupt the apply. The spec with 702 stays current.
     interrupt_apply(&slow_spec("maxconn: 503"), Stage::FirstWave, &|| {
         run(&["rollback", "--yes", "--wait", "30s"]);
     });

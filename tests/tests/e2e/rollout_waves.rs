@@ -9,8 +9,7 @@ use hafleet_tests::load::{Load, LoadPlan};
 use hafleet_tests::spec::{MARKER_HEADER, marked_spec};
 use hafleet_tests::{Fleet, wait_for};
 
-const EXIT_FAILED: i32 = 1;
-const EXIT_REJECTED: i32 = 3;
+use crate::{EXIT_FAILED, EXIT_REFUSED};
 
 /// Adds a two-wave rollout policy to `spec`. `settle_seconds` sets both how long each wave is observed (`settle`) and
 /// how long it waits for enough traffic (`patience`).
@@ -66,7 +65,7 @@ fn change_reaches_one_node_before_the_others() {
     // Applying the same spec again does nothing. Another spec has to wait for the rollout to finish.
     fleet.client().apply(&second, &[]).expect_code(0);
     let third = with_rollout_policy(&fleet.spec("third"), settle_seconds);
-    let rejected = fleet.client().apply(&third, &[]).expect_code(EXIT_REJECTED);
+    let rejected = fleet.client().apply(&third, &[]).expect_code(EXIT_REFUSED);
     assert!(
         rejected.stderr.contains("a rollout by ada (admin)"),
         "{rejected}"
@@ -89,7 +88,7 @@ fn regression_stops_at_the_canary_and_operators_control_rollouts() {
     let fleet = start_fleet(settle_seconds);
     let canary = fleet.wait_follower();
     let load = start_load(&fleet);
-    // Nothing listens on port 9, so every request to the canary fails.
+    // Nothing listens on port 9, so every request to the canary fails, and the change is rolled back.
     let bad = marked_spec("bad", &[(fleet.outside_address(), 9).into()]);
     let bad = with_rollout_policy(&bad, settle_seconds);
     let applied = fleet
@@ -101,9 +100,11 @@ fn regression_stops_at_the_canary_and_operators_control_rollouts() {
     let outcome = load.stop();
     // At 100 requests per second, this is less than ten seconds of traffic.
     assert!(outcome.failed() < 1_000, "{outcome}");
-    let repeated = fleet.client().apply(&bad, &[]).expect_code(EXIT_REJECTED);
+    // A spec that was rolled back is accepted again only with `--again`.
+    let repeated = fleet.client().apply(&bad, &[]).expect_code(EXIT_REFUSED);
     assert!(repeated.stderr.contains("--again"), "{repeated}");
 
+    // An operator pauses, resumes and promotes a good change.
     let second = with_rollout_policy(&fleet.spec("second"), settle_seconds);
     fleet.client().apply(&second, &[]).expect_code(0);
     let run = |args: &[&str]| fleet.client().run(args).expect_code(0);
@@ -125,12 +126,14 @@ fn regression_stops_at_the_canary_and_operators_control_rollouts() {
         assert!(records.all(|line| line.contains(document)), "{audit}");
     }
 
+    // `--now` skips the waves.
     let first = with_rollout_policy(&fleet.spec("first"), settle_seconds);
     fleet
         .client()
         .apply(&first, &["--now", "--wait", "30s"])
         .expect_code(0);
     fleet.wait_served("first");
+
     // Applying the current spec again aborts the rollout.
     fleet.client().apply(&second, &[]).expect_code(0);
     assert_eq!(count_serving(&fleet, "second"), 1);

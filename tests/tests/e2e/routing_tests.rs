@@ -1,11 +1,12 @@
-//! Routing tests and `hafleet route` report what a real client gets, at the lines of the user's file.
+//! Routing tests (the spec's `tests`) and `hafleet route` report what a real client gets, and cite the deciding rules
+//! by their line in the user's file. In a response, `served` means that the request would be forwarded to a server.
 
 use hafleet_api::v1;
 use hafleet_tests::certificate::TestCertificate;
 use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::{Fleet, wait_for};
 
-const EXIT_INVALID: i32 = 2;
+use crate::EXIT_INVALID;
 
 fn route(fleet: &Fleet, arguments: &[&str]) -> v1::GetRouteResponse {
     let arguments = [&["route", "--output", "json"], arguments].concat();
@@ -24,6 +25,7 @@ fn http2_difference_is_rejected_unless_already_stored() {
         .run(&["certificate", "put", "a.pem", &pem, &key])
         .expect_code(0);
     let url = "https://a.test:8443/admin";
+    // The spec denies `/admin` with the HAProxy sample fetch `fetch`, and tests that rule.
     let spec = |fetch: &str| {
         format!(
             "version: 1
@@ -48,7 +50,7 @@ tests:
         .apply(&flawed, &[])
         .expect_failure(EXIT_INVALID, &["tests[0]", difference]);
 
-    // An older agent would have stored this spec.
+    // Store the flawed spec, as an older agent that tested only HTTP/1.1 would have done. The flaw is then reported.
     client.apply(&flawed, &["--without-tests"]).expect_code(0);
     let http1 = route(&fleet, &[url]);
     assert_eq!((http1.status, http1.other_protocols[0].served), (403, true));
@@ -57,6 +59,8 @@ tests:
         let is_reported = status.contains("route-tests-fail") && status.contains("HTTP/2");
         is_reported.then_some(()).ok_or(status)
     });
+
+    // A test that already fails does not block unrelated changes, but does not count as passed either.
     let unrelated = format!("# Moves every line.\n{flawed}global: {{maxconn: 500}}\n");
     let applied = client.apply(&unrelated, &[]).expect_code(0);
     applied.expect_stderr(&[difference, "already fails"]);
@@ -93,6 +97,8 @@ tests: [{{url: '{url}', from: 198.51.100.7, backend: app}}]
 "
     );
     let applied = client.apply(&spec, &["--wait", "30s"]).expect_code(0);
+
+    // `route` takes a block into account.
     client
         .run(&["block", "add", "198.51.100.0/24"])
         .expect_code(0);
@@ -100,16 +106,20 @@ tests: [{{url: '{url}', from: 198.51.100.7, backend: app}}]
     assert_eq!((blocked.served, blocked.status), (false, 403));
     assert!(blocked.rules[0].message.contains("blocked"), "{blocked:?}");
     assert_eq!(route(&fleet, &[url]).backend, "app");
+    // The apply warned that the test cannot evaluate a rule that depends on server health.
     applied.expect_stderr(&[
         "frontends[0].raw[0]",
         "not evaluated by tests[0]",
         "server health",
     ]);
 
+    // `route` also takes maintenance into account.
     client
         .run(&["server", "maint", "app/a", "--yes"])
         .expect_code(0);
     assert_eq!(route(&fleet, &[url]).backend, "spare");
+
+    // The spec's test still passes, although its client is blocked and its server is in maintenance.
     let changed = format!("{spec}global: {{maxconn: 500}}\n");
     client.apply(&changed, &[]).expect_code(0);
 }
@@ -119,6 +129,7 @@ tests: [{{url: '{url}', from: 198.51.100.7, backend: app}}]
 fn rules_are_located_in_the_users_file() {
     let fleet = Fleet::builder().nodes(1).start();
     let url = "http://a.test:8080/b";
+    // The rule marked `# here` denies `url`. Its line must be reported for each way of embedding this configuration.
     let configuration = "\
 defaults
     mode http
@@ -134,7 +145,7 @@ frontend web
         "    http-request deny if { path /a }\n",
         "{% for n in range(3) %}\n    http-request deny if { path /{{ n }} }\n{% endfor %}\n",
     );
-    let block = |field: &str, text: &str| {
+    let block_scalar = |field: &str, text: &str| {
         format!("{field}: |\n  {}\n", text.trim_end().replace('\n', "\n  "))
     };
     // The stored spec gains a line with the digest of this file, which must not shift the reported line numbers.
@@ -146,13 +157,16 @@ frontend web
     for (name, text) in [
         (
             "template.yaml",
-            header.clone() + &block("template", &template),
+            header.clone() + &block_scalar("template", &template),
         ),
         (
             "verbatim.yaml",
-            header.clone() + &block("haproxy_cfg", configuration),
+            header.clone() + &block_scalar("haproxy_cfg", configuration),
         ),
-        ("raw.yaml", header.clone() + &block("raw", configuration)),
+        (
+            "raw.yaml",
+            header.clone() + &block_scalar("raw", configuration),
+        ),
         ("haproxy.cfg", configuration.to_owned()),
     ] {
         let line = 1 + text
@@ -166,6 +180,7 @@ frontend web
             line as u64,
             "{name}"
         );
+        // The test on line 5 expects status 200, so `apply` fails, and cites the lines of both the test and the rule.
         if name.ends_with(".yaml") {
             let rejected = fleet.client().run(&["apply", path]);
             rejected.expect_failure(

@@ -1,4 +1,5 @@
-//! Connection limits and rate limits that apply to the whole fleet.
+//! Connection limits and rate limits that apply to the whole fleet. A server's `maxconn: {fleet: N}` is divided among
+//! the nodes, and a rate limit with `scope: fleet` counts a client's requests to all nodes together.
 
 use std::io::Write as _;
 use std::net::{TcpListener, TcpStream};
@@ -44,12 +45,15 @@ fn connection_and_rate_limits_are_shared_across_nodes() {
     wait_per_node_limit(&fleet, &fleet.node_numbers(), 10);
 
     // The rate limit is 60 requests for the whole fleet. If it applied per node, the three nodes would serve 180.
+    // `before_any` and `before_all` count the requests that were served until one node, or all nodes, rejected the
+    // client.
     let served = fleet.request_until_limited(200);
     assert!(
         served.before_any >= 60 && served.before_all < 120,
         "{served:?}"
     );
 
+    // The limit is divided again when an agent stops, and when it returns.
     let stopped = fleet.wait_follower();
     let remaining = fleet.all_except(&[stopped]);
     let processes_before: Vec<_> = remaining
@@ -69,6 +73,7 @@ fn connection_and_rate_limits_are_shared_across_nodes() {
         "changing the per-node limit needs no reload"
     );
 
+    // A limit below the number of nodes causes a warning.
     let warned = fleet.client().apply(&spec(2), &[]).expect_code(0);
     assert!(
         warned
@@ -143,6 +148,7 @@ fn unsplit_limit_applies_per_process_and_needs_no_agent() {
     // After a reload, the old process keeps its connections, and the new one counts from zero.
     fleet.apply_and_wait(1, &server.spec("second", maxconn));
     server.assert_saturates_at(&fleet, 1, 12);
+    // Node 2 allows six more connections, even without any agent.
     fleet.kill_agent(1);
     fleet.kill_agent(2);
     server.assert_saturates_at(&fleet, 2, 18);

@@ -9,9 +9,7 @@ use hafleet_tests::Fleet;
 use hafleet_tests::fleet::expect_committed;
 use hafleet_tests::teams::Service;
 
-const EXIT_INVALID: i32 = 2;
-const EXIT_REJECTED: i32 = 3;
-const EXIT_HAS_CHANGES: i32 = 5;
+use crate::{EXIT_HAS_CHANGES, EXIT_INVALID, EXIT_REFUSED};
 
 /// A checkout with a spec, a map file, and the parts `shop/cart` and `blog/posts` on port 8101.
 ///
@@ -143,9 +141,9 @@ fn directory_is_one_revision_and_writes_parts_only_on_request() {
     // Removing all parts requires both an empty `parts` directory and `--yes`. A missing directory suggests an
     // incomplete checkout, so it is rejected even with `--yes`.
     fs::remove_dir_all(checkout.0.join("parts")).expect("the directory is removed");
-    run("apply", &["--with-parts", "--yes"]).expect_failure(EXIT_REJECTED, &["shop/cart"]);
+    run("apply", &["--with-parts", "--yes"]).expect_failure(EXIT_REFUSED, &["shop/cart"]);
     checkout.write("parts/.gitkeep", "");
-    run("apply", &["--with-parts"]).expect_failure(EXIT_REJECTED, &["--yes"]);
+    run("apply", &["--with-parts"]).expect_failure(EXIT_REFUSED, &["--yes"]);
     run("apply", &["--with-parts", "--yes"]).expect_code(0);
     assert!(part_names(&fleet).is_empty());
 }

@@ -33,6 +33,7 @@ fn standalone_node_adopts_the_fleets_spec_when_it_joins() {
     }
     let fleet_revision = fleet.apply(1, &fleet.spec("fleet-spec"));
 
+    // Without seeds, the node forms a fleet of its own.
     let joining = fleet.node(STANDALONE_NODE);
     joining.set_seeds_enabled(false);
     joining.start_agent();
@@ -51,6 +52,7 @@ fn standalone_node_adopts_the_fleets_spec_when_it_joins() {
         "{standalone_revision} and {fleet_revision}"
     );
 
+    // When the node joins, every node keeps the fleet's spec and lists the standalone spec as a conflict.
     joining.kill_agent();
     joining.set_seeds_enabled(true);
     joining.start_agent();
@@ -61,7 +63,7 @@ fn standalone_node_adopts_the_fleets_spec_when_it_joins() {
             || {
                 let status = fleet.status_of(number)?;
                 let has_converged = revision(status.spec.as_ref()) == fleet_revision
-                    && status.nodes.len() == STANDALONE_NODE
+                    && status.nodes.len() == fleet.node_numbers().len()
                     && status
                         .conflicts
                         .iter()
@@ -71,7 +73,7 @@ fn standalone_node_adopts_the_fleets_spec_when_it_joins() {
                     .ok_or(format!("{status:#?}"))
             },
         );
-        // `origin` is the wire name of the fleet ID.
+        // Every conflict carries another fleet's ID, whose wire name is `origin`.
         let fleet_id = status.spec.as_ref().map(|spec| spec.origin.clone());
         let conflict_fleet_ids = status.conflicts.iter().map(|conflict| &conflict.origin);
         assert!(

@@ -4,7 +4,8 @@ use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::terminal::Terminal;
 use hafleet_tests::{Fleet, wait_for};
 
-const EXIT_INVALID: i32 = 2;
+use crate::EXIT_INVALID;
+
 const ESCAPE: u8 = 0x1b;
 
 /// Runs `hafleet` on an 80-column terminal of type `term`, and returns its output lines.

@@ -9,12 +9,13 @@ use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::terminal::{CTRL_D, Terminal};
 use hafleet_tests::{Fleet, wait_for, wait_until};
 
+use crate::EXIT_REFUSED;
+
 /// Control sequences that would set the window title, clear the screen and reverse the text direction.
 const CONTROL_SEQUENCES: &str = "\u{1b}]0;owned\u{7}\u{9b}2J\u{202e}";
 /// [`CONTROL_SEQUENCES`] as the CLI prints them.
 const ESCAPED_SEQUENCES: &str = "\\u001b]0;owned\\u0007\\u009b2J\\u202e";
 
-const EXIT_DECLINED: i32 = 3;
 const EMPTY_SPEC: &str = "version: 1\n";
 
 #[track_caller]
@@ -60,6 +61,8 @@ fn fleet_with_hostile_server() -> (Fleet, BackendServer) {
 fn untrusted_text_is_escaped() {
     let (fleet, _server) = fleet_with_hostile_server();
     let client = fleet.client();
+
+    // Store the sequences in comments, and pass them as invalid arguments, which error messages repeat.
     client
         .run(&["server", "maint", "app/s0", "-m", CONTROL_SEQUENCES])
         .expect_code(0);
@@ -76,6 +79,8 @@ fn untrusted_text_is_escaped() {
         assert_ne!(rejected.code, Some(0), "{rejected}");
         assert_no_control_characters(&rejected);
     }
+
+    // Each row has a command, and whether its output must contain the escaped sequences.
     for (args, shows_untrusted_text) in [
         (&["status"][..], true),
         (&["nodes"], true),
@@ -109,6 +114,7 @@ fn untrusted_text_is_escaped() {
         "JSON preserves the original text"
     );
 
+    // The interactive `top` escapes them too.
     let mut terminal = Terminal::start(&client, 160, &["top", "--interval", "200ms"]);
     terminal.wait_for_text("app/s2");
     // Filter for the server, and open its last check result.
@@ -143,7 +149,7 @@ fn destructive_commands_prompt_only_on_a_terminal() {
     for refusal in ["n\n", "\n", CTRL_D] {
         assert_eq!(
             answer_prompt(&apply, port_warning, refusal),
-            Some(EXIT_DECLINED),
+            Some(EXIT_REFUSED),
             "{refusal:?}"
         );
     }
@@ -151,7 +157,7 @@ fn destructive_commands_prompt_only_on_a_terminal() {
     let leave = ["node", "leave"];
     assert_eq!(
         answer_prompt(&leave, "n1 will leave the fleet", "n\n"),
-        Some(EXIT_DECLINED)
+        Some(EXIT_REFUSED)
     );
 
     // Taking out one of two servers needs no confirmation, but taking out the last one does.
@@ -169,7 +175,7 @@ fn destructive_commands_prompt_only_on_a_terminal() {
     ] {
         assert_eq!(
             answer_prompt(args, last_server_warning, "n\n"),
-            Some(EXIT_DECLINED),
+            Some(EXIT_REFUSED),
             "{args:?}"
         );
     }

@@ -1,4 +1,7 @@
-//! Traffic analysis: the fleet reports client errors, and attributes them to a change or a node.
+//! Traffic analysis: the fleet reports the errors that clients get, and attributes them to a change or a node.
+//!
+//! The problem `requests-unanswered` means that requests get no response from a server. `lb-worse` means that one node
+//! has more failures than the others.
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -62,6 +65,7 @@ fn change_that_breaks_routing_is_reported_and_rolled_back() {
         }
     });
 
+    // The load requests `/`, which this spec no longer routes.
     let options = ["--wait", "60s", "--rollback-on-failure"];
     let bad = client.apply(&spec_with_route(&fleet, "/shop", 8101), &options);
     assert_eq!(bad.code, Some(1), "{bad}");

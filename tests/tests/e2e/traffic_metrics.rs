@@ -196,6 +196,8 @@ fn all_interfaces_agree_across_a_reload() {
 
     let request =
         |number, port, path| connect_and_request(&fleet, number, port, path).expect("a response");
+
+    // Before the reload: open three TCP connections, send routed and unrouted requests, and start four slow requests.
     let old_connections: Vec<_> = (0..3).map(|_| request(1, TCP_PORT, "/")).collect();
     for _ in 0..30 {
         request(1, HTTP_PORT, "/app");
@@ -222,6 +224,7 @@ fn all_interfaces_agree_across_a_reload() {
         stream
     };
     let in_flight: Vec<_> = (0..4).map(|_| start_slow_request()).collect();
+
     // The new marker forces a reload.
     fleet.wait_converged(&fleet.apply(1, &spec(&fleet, "second")));
     let new_connections = [
@@ -299,6 +302,7 @@ fn dashboard_totals_match_its_rows() {
         let Some(rows) = rows else {
             return Err("some nodes have not reported yet");
         };
+        // Each total equals the sum of the nodes' rows, apart from rounding.
         let request_sum: f64 = rows.iter().map(|row| row.requests).sum();
         let error_sum: f64 = rows.iter().map(|row| row.errors).sum();
         for (name, sum) in [("Requests", request_sum), ("Errors", error_sum)] {

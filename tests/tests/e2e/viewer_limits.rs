@@ -8,6 +8,8 @@ use hafleet_api::v1::node_status::Liveness;
 use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::{CommandOutput, Fleet, wait_until};
 
+use crate::CHECK_UNKNOWN;
+
 /// Returns a query with eight nested loops over 13 numbers. Before evaluation was limited, a 239-byte query with seven
 /// such loops blocked an agent for 8 s.
 fn nested_loop_query() -> String {
@@ -42,6 +44,8 @@ fn runaway_queries_block_neither_gossip_nor_writes() {
         queries.map(move |query| (viewer, query.as_str()))
     });
     let fleet = &fleet;
+
+    // Every viewer sends both queries to the leader. Meanwhile a write must succeed, and the leader must stay live.
     thread::scope(|scope| {
         let spawn_query = |(viewer, query)| {
             let client = fleet.client_as(viewer, &[leader]);
@@ -61,7 +65,10 @@ fn runaway_queries_block_neither_gossip_nor_writes() {
             let output = handle.join().expect("the command finishes");
             let text = format!("{}{}", output.stdout, output.stderr);
             let is_explained = text.contains("evaluation aborted") || text.contains("try again");
-            assert!(is_explained && output.code == Some(3), "{output}");
+            assert!(
+                is_explained && output.code == Some(CHECK_UNKNOWN),
+                "{output}"
+            );
         }
         fleet.wait_converged(&revision);
     });
@@ -90,6 +97,7 @@ fn running_checks(fleet: &Fleet, number: usize) -> usize {
 fn viewer_checks_are_serialized_and_do_not_block_admins() {
     let (fleet, _) = Fleet::start_serving();
     let leader = fleet.wait_leader();
+    // HAProxy takes long enough to check this spec that the viewers' requests overlap.
     let servers: String = (0..8_000)
         .map(|server| format!("      - {{name: s{server}, address: 192.0.2.1, port: 80}}\n"))
         .collect();
@@ -119,6 +127,7 @@ fn viewer_checks_are_serialized_and_do_not_block_admins() {
             );
             handles.iter().all(ScopedJoinHandle::is_finished)
         });
+        // A request that waits too long may be rejected, but at least one check must succeed.
         let is_acceptable = |output: &CommandOutput| {
             output.code == Some(0) || output.stderr.contains("try again in a moment")
         };

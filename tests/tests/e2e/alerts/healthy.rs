@@ -33,7 +33,8 @@ fn healthy_fleet_fires_no_alerts() {
         rate: 100,
     };
     let load = Load::start(fleet.outside(), plan);
-    let (started, mut round) = (Instant::now(), 0);
+    let started = Instant::now();
+    let mut round = 0;
     // Run long enough to restart each agent at least once.
     while started.elapsed() < short_or_full(CHANGE_INTERVAL * 5, Duration::from_secs(600)) {
         let number = round % 3 + 1;
@@ -45,6 +46,7 @@ fn healthy_fleet_fires_no_alerts() {
             fleet.wait_formed();
         }
         round += 1;
+        // Sleep until the next change is due.
         let next_change_at =
             started + CHANGE_INTERVAL * u32::try_from(round).expect("round should fit in u32");
         hafleet_tests::repeat_for(
@@ -109,6 +111,7 @@ fn target_discovery_lists_down_agents_but_not_removed_ones() {
 #[ignore = "needs root"]
 fn scrape_stays_small_with_two_thousand_servers() {
     let fleet = monitored_fleet().nodes(1).start();
+    // The spec has 300 backends with seven servers each, and every server has its own address.
     let mut spec = "version: 1\nfrontends: [{name: web, binds: [{address: node, port: 8080}], default_backend: b0}]\nbackends:\n"
         .to_owned();
     for backend in 0..300 {
@@ -133,6 +136,7 @@ fn scrape_stays_small_with_two_thousand_servers() {
     });
     prometheus.wait_series("a scrape is small", "scrape_samples_scraped < 20000", 1);
 
+    // Both `?scope=backend` and compression shrink the response to a fraction of its full size.
     let scrape_size = |query: &str, extra_args: &[&str]| {
         let mut curl = Command::new("curl");
         let token = format!("Authorization: Bearer {SCRAPE_TOKEN}");

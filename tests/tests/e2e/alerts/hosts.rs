@@ -15,6 +15,7 @@ pub(crate) const HAPROXY_AND_CLOCK: &[Scenario] = &[
         Box::new(move || haproxy.signal(Signal::CONT))
     })
     .with_client_probe(|fixture| fixture.fails_on(&[2], 8080)),
+    // The clock of node 3 is a minute ahead of the other clocks.
     scenario("clock-apart", |fixture| {
         set_clock(fixture, 60, "server weight app/s0 9");
         Box::new(|| set_clock(fixture, 0, "server weight app/s0"))
@@ -31,11 +32,12 @@ fn set_clock(fixture: &Fixture<'_>, seconds: i64, weight_command: &str) {
     }
 }
 
-/// These scenarios must run separately, because two full disks cause a different problem than one.
+/// These scenarios must run separately, because two full disks cause a different problem than one full disk.
 pub(crate) const FULL_DISKS: &[Scenario] = &[
     scenario("disk-fails", |fixture| {
         fill_disks(fixture, &[fixture.fleet.wait_follower()])
     }),
+    // Two of the three nodes have a full disk, which makes them ineligible to lead.
     scenario("cannot-lead", |fixture| {
         let two_nodes = [fixture.fleet.wait_leader(), fixture.fleet.wait_follower()];
         let undo = fill_disks(fixture, &two_nodes);
@@ -63,8 +65,9 @@ pub(crate) const LOST_ADDRESS: &[Scenario] = &[
     .with_client_probe(|fixture| fixture.fails_on(&[1, 2], 8080)),
 ];
 
-/// Manual overrides that have lasted for over a day. These scenarios run together, and `drain-forgotten` advances all
-/// clocks by 25 hours (1500 minutes). The 1510-minute drain of `drain-ends` then has ten minutes left.
+/// Manual overrides that have lasted for over a day, which the problem IDs call "forgotten". These scenarios run
+/// together, and `drain-forgotten` advances all clocks by 25 hours (1500 minutes). The 1510-minute drain of
+/// `drain-ends` then has ten minutes left, so it is reported as about to expire.
 pub(crate) const OVERRIDES: &[Scenario] = &[
     scenario("server-forgotten", |fixture| {
         let server = |name| format!("{{name: {name}, address: 192.0.2.1, port: 80}}");

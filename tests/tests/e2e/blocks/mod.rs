@@ -52,7 +52,8 @@ fn block_applies_to_all_nodes_and_prevents_lockout() {
     let (fleet, _) = Fleet::start_serving();
     let attacker = fleet.add_external_host(1);
     let stopped = fleet.wait_follower();
-    let (all, running) = (fleet.node_numbers(), fleet.all_except(&[stopped]));
+    let all = fleet.node_numbers();
+    let running = fleet.all_except(&[stopped]);
     assert_served(&fleet, &attacker, &all);
     let processes_before: Vec<_> = all
         .iter()
@@ -188,10 +189,8 @@ fn shorter_block_never_shortens_a_longer_one() {
 fn exact_removal_keeps_and_lists_overlapping_blocks() {
     let (fleet, _) = Fleet::start_serving();
     let (attacker, neighbour) = (fleet.add_external_host(1), fleet.add_external_host(2));
-    let (client, all) = (
-        fleet.client_for(fleet.wait_follower()),
-        fleet.node_numbers(),
-    );
+    let client = fleet.client_for(fleet.wait_follower());
+    let all = fleet.node_numbers();
     let run = |line: &str| client.run(&line.split(' ').collect::<Vec<_>>());
     run("block add 10.77.0.200/30 10.77.0.201").expect_code(0);
     run("block remove 10.77.0.201").expect_failure(EXIT_INVALID, &["10.77.0.200/30", "--exact"]);
@@ -226,6 +225,7 @@ fn exact_removal_keeps_and_lists_overlapping_blocks() {
 fn unenforced_blocks_are_reported_until_the_rule_is_added() {
     let fleet = Fleet::builder().nodes(1).start();
     let attacker = fleet.add_external_host(1);
+    // This spec is a verbatim haproxy.cfg, so HAProxy enforces blocks only if `rule` does.
     let spec = |rule: &str| {
         let address = fleet.node(1).traffic_address();
         format!(
@@ -273,6 +273,8 @@ fn broken_feed_keeps_the_previous_deny_list() {
         let args = ["file", "put", "feed.txt", file.to_str().unwrap_or_default()];
         fleet.client().run(&[&args[..], options].concat())
     };
+
+    // A feed with 21 networks is accepted, with a warning about its one invalid line.
     let networks = |count: u8| (0..count).map(|last| format!("192.0.2.{last}\n"));
     let feed = format!("; header comment\nnowhere\n{ATTACKER} ; scans\n");
     let feed = feed + &networks(20).collect::<String>();
@@ -304,11 +306,9 @@ fn broken_feed_keeps_the_previous_deny_list() {
 #[ignore = "needs root"]
 fn published_lists_are_normalized_and_cause_no_lockout() {
     let fleet = Fleet::builder().nodes(1).start();
-    let (client, attacker, other_client) = (
-        fleet.client(),
-        fleet.add_external_host(1),
-        fleet.add_external_host(2),
-    );
+    let client = fleet.client();
+    let attacker = fleet.add_external_host(1);
+    let other_client = fleet.add_external_host(2);
     let deny_rule = "access: [{deny_file: feed.txt}]\n    default_backend:";
     let spec = fleet
         .spec("first")

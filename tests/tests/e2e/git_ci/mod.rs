@@ -1,4 +1,4 @@
-//! `hafleet plan --output markdown`, and the CI workflows in `deploy/ci`.
+//! Deploying specs from Git: `hafleet plan --output markdown`, and the CI workflows in `deploy/ci`.
 
 mod comments;
 mod workflows;

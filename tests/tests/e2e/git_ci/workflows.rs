@@ -1,5 +1,8 @@
 //! Runs the jobs of the workflows in `deploy/ci` against a fleet. A stub of `curl` stands in for the comment APIs of
 //! GitHub and GitLab, and a fake issuer for their ID tokens. The sign-in rules are those in the manual.
+//!
+//! Each workflow has three jobs: `plan` comments on a pull request, `apply` runs after a merge, and `drift` runs on a
+//! schedule and fails if the fleet differs from the repository.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
@@ -13,16 +16,10 @@ use hafleet_tests::{CommandOutput, Fleet};
 use serde_json::{Value, json};
 
 use super::{PORTS, assert_contains, start_fleet};
-use crate::EXIT_INVALID;
+use crate::{EXIT_HAS_CHANGES, EXIT_INVALID, EXIT_REFUSED, EXIT_UNREACHABLE};
 
-/// The exit status if the caller lacks a permission.
-const EXIT_DENIED: i32 = 3;
-/// The exit status if no agent is reachable.
-const EXIT_UNREACHABLE: i32 = 4;
-/// The exit status of the `drift` job if the fleet differs from the repository.
-const EXIT_DRIFT: i32 = 5;
-
-/// Emulates the comment APIs of GitHub and GitLab, and stores the comments in `comments.json`.
+/// Emulates the comment APIs of GitHub and GitLab, and stores the comments in `comments.json`. The loop visits each
+/// argument as `$url`, which therefore ends up as the last argument.
 const CURL_STUB: &str = r#"#!/bin/sh
 set -eu
 method=GET
@@ -107,12 +104,14 @@ impl<'a> Repository<'a> {
         fs::write(path, content).expect("a file");
     }
 
-    /// Returns the manual's `sign_in` section with the fake issuer, and with `grant` as the permission of merges.
+    /// Returns the manual's `sign_in` section, adapted to the fake issuer. `grant` is the YAML that gives the `apply`
+    /// job its permission, such as `role: admin`.
     fn sign_in_section(&self, grant: &str) -> String {
         let manual = include_str!("../../../../docs/src/git.md");
         let start = manual
             .find("   sign_in:\n")
             .expect("the manual has the rules");
+        // The section is in a code block that is indented by three spaces.
         let lines = manual[start..].lines().map(|line| line.strip_prefix("   "));
         let lines = lines.map_while(|line| line.filter(|line| *line != "```"));
         let lines = lines.map(|line| match line.split_once("issuer: ") {
@@ -168,10 +167,15 @@ impl<'a> Repository<'a> {
         let command = command
             .expect("the job has a command")
             .trim_start_matches([' ', '-']);
+
+        // Pass on the workflow's sign-in settings.
         let names = ["HAFLEET_CA", "HAFLEET_PROVIDER", "HAFLEET_AUDIENCE"].into_iter();
         let settings =
             names.filter_map(|name| Some((name, setting(&self.workflow, name)?.to_owned())));
         let mut variables: Vec<_> = settings.collect();
+
+        // Provide an ID token only if the job requests one: on GitHub through a permission, and on GitLab through the
+        // template that the job extends.
         let mut claims = job_claims(trigger);
         claims["environment"] = json!(setting(job, "environment"));
         // A GitHub job's own permissions replace those of the workflow.
@@ -258,7 +262,7 @@ fn github_workflow_deploys_a_team_without_an_admin_key() {
     // A pull request that edits the workflow to run the `apply` job signs in only as a viewer.
     let denied = repository.run_job_triggered_as("apply", "plan");
     assert_contains(
-        &denied.expect_code(EXIT_DENIED).stdout,
+        &denied.expect_code(EXIT_REFUSED).stdout,
         &["signed in as shop-plan (viewer)"],
     );
 
@@ -267,14 +271,14 @@ fn github_workflow_deploys_a_team_without_an_admin_key() {
     cart.wait_served(&fleet, PORTS[0]);
     repository.run_job("drift").expect_code(0);
     member.apply(&second, &[]).expect_code(0);
-    let drift = repository.run_job("drift").expect_code(EXIT_DRIFT);
+    let drift = repository.run_job("drift").expect_code(EXIT_HAS_CHANGES);
     assert_contains(&drift.stdout, &["port: 9002"]);
 
     // A part that has no file in the repository is drift too.
     repository.write(file, &second);
     let without_file = Service::new("shop", "search").part(&fleet, PORTS[0]);
     member.apply(&without_file, &[]).expect_code(0);
-    let drift = repository.run_job("drift").expect_code(EXIT_DRIFT);
+    let drift = repository.run_job("drift").expect_code(EXIT_HAS_CHANGES);
     assert_contains(&drift.stdout, &["shop/search", "hafleet part remove"]);
 }
 
@@ -308,10 +312,12 @@ fn gitlab_workflow_deploys_the_fleet_and_keeps_the_parts() {
         assert_eq!(comments.len(), 1);
         assert_contains(&comments[0], &["not validated by HAProxy", marker]);
     }
-    repository.run_job("drift").expect_code(EXIT_DRIFT);
+
+    // The changed spec is drift until it is applied, which the token of the scheduled job does not permit.
+    repository.run_job("drift").expect_code(EXIT_HAS_CHANGES);
     repository
         .run_job_triggered_as("apply", "drift")
-        .expect_code(EXIT_DENIED);
+        .expect_code(EXIT_REFUSED);
     repository.run_job("apply").expect_code(0);
     fleet.wait_served("third");
     cart.wait_served(&fleet, PORTS[0]);
@@ -320,7 +326,7 @@ fn gitlab_workflow_deploys_the_fleet_and_keeps_the_parts() {
     // With `WITH_PARTS`, the parts are compared too.
     repository.environment.push(("WITH_PARTS", "true"));
     repository.write("fleet/parts/shop/cart.yaml", &cart.part(&fleet, PORTS[1]));
-    repository.run_job("drift").expect_code(EXIT_DRIFT);
+    repository.run_job("drift").expect_code(EXIT_HAS_CHANGES);
     fleet.kill_agent(1);
     repository.run_job("drift").expect_code(EXIT_UNREACHABLE);
 }

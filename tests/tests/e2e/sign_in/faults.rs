@@ -1,4 +1,6 @@
 //! Sign-in without a quorum, during a provider outage or key rotation, and under a flood of invalid tokens.
+//!
+//! To verify ID tokens, each node fetches the provider's signing keys and caches them.
 
 use std::fs;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -109,11 +111,13 @@ async fn send_until(fleet: &Fleet, token: &str, deadline: Instant, rejections: &
 #[ignore = "needs root"]
 fn invalid_token_flood_causes_one_key_fetch_per_minute_and_spares_other_calls() {
     let (fleet, issuer) = start_fleet(1, |issuer| vec![ci_provider(issuer)]);
+    // Each token is signed with an unknown key, so without the rate limit each request would cause a key fetch.
     let claims = issuer.state().complete(job_claims());
     let tokens = (0..FLOOD_CONNECTIONS)
         .map(|number| SigningKey::generate(&format!("unknown-{number}")).sign(&claims));
     let tokens: Vec<_> = tokens.collect();
-    let (start, rejections) = (Instant::now(), AtomicUsize::new(0));
+    let start = Instant::now();
+    let rejections = AtomicUsize::new(0);
     let deadline = start + short_or_full(Duration::from_secs(5), Duration::from_secs(130));
     let mut latencies = Vec::new();
     thread::scope(|scope| {
@@ -125,6 +129,8 @@ fn invalid_token_flood_causes_one_key_fetch_per_minute_and_spares_other_calls() 
         wait_until("tokens are rejected", FLEET_TIMEOUT, || {
             rejections.load(Ordering::Relaxed) > 0
         });
+
+        // During the flood, a valid sign-in succeeds and `hafleet status` stays responsive.
         login(&fleet, &issuer, &[1]).expect_code(0);
         loop {
             latencies.push(fleet.client().run(&["status"]).expect_code(0).elapsed);
@@ -136,7 +142,8 @@ fn invalid_token_flood_causes_one_key_fetch_per_minute_and_spares_other_calls() 
     latencies.sort();
     let median = latencies[latencies.len() / 2];
     eprintln!("{rejections:?} rejections; median latency of `hafleet status`: {median:?}");
-    // The short form has few samples, and shares the machine with other tests.
+    // Outside `make test-long`, the test has few samples and shares the machine with other tests, so its limit is
+    // higher.
     let limit = short_or_full(Duration::from_secs(10), Duration::from_secs(2));
     assert!(median < limit, "{latencies:?}");
     assert_fetches_are_rate_limited(&issuer, start);

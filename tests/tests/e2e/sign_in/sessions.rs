@@ -1,4 +1,7 @@
-//! Certificates from a sign-in expire, can be revoked, and are never renewed.
+//! A *session* is the lifetime of the certificate that `hafleet login` obtains. Such certificates expire, can be
+//! revoked, and are never renewed.
+//!
+//! The client `job` signs in with a CI job's ID token, which the provider `ci` maps to the user `deployer`.
 
 use std::fs;
 use std::process::Command;
@@ -85,7 +88,9 @@ fn dashboard_reports_an_expired_session_and_resumes_after_login() {
         curl.arg("-b").arg(&cookies).arg("-c").arg(&cookies);
         fleet.outside().output(&mut curl)
     };
-    // The dashboard starts with a long session, and connects only for the first page, with the short one.
+
+    // Start the dashboard with a long session. It connects to the fleet only when the first page is requested, and by
+    // then the short session has replaced the long one.
     login("ci");
     let dashboard = Watcher::start(&job, "dashboard --no-browser");
     dashboard.wait_line("http://");
@@ -124,13 +129,14 @@ fn wait_fails_when_the_session_expires() {
 #[ignore = "needs root"]
 fn revocation_covers_sessions_and_earlier_tokens_on_every_node() {
     let (fleet, issuer) = start_fleet(2, |issuer| vec![ci_provider(issuer)]);
-    let (job, token) = (fleet.client_as("job", &[1]), issuer.token(job_claims()));
+    let job = fleet.client_as("job", &[1]);
+    let token = issuer.token(job_claims());
     fleet
         .login_with_token(&job, "ci", &token, &[])
         .expect_code(0);
     job.run(&["nodes"]).expect_code(0);
 
-    // Node 2 has no record of the sign-in.
+    // The revocation goes through node 2, which has no record of the sign-in.
     let revoke = ["pki", "revoke", "--person", "deployer"];
     fleet.client_for(2).run(&revoke).expect_code(0);
     for number in fleet.node_numbers() {
@@ -139,7 +145,7 @@ fn revocation_covers_sessions_and_earlier_tokens_on_every_node() {
     let replayed = fleet.login_with_token(&job, "ci", &token, &[]);
     replayed.expect_failure(EXIT_REFUSED, &["was revoked"]);
 
-    // The provider decides who can sign in again.
+    // A token issued after the revocation is accepted, because the provider decides who can sign in again.
     wait_until("a newer token is accepted", FLEET_TIMEOUT, || {
         let login = fleet.login_with_token(&job, "ci", &issuer.token(job_claims()), &[]);
         login.code == Some(0)
@@ -151,7 +157,8 @@ fn revocation_covers_sessions_and_earlier_tokens_on_every_node() {
 #[ignore = "needs root"]
 fn revoking_a_name_covers_an_ordinary_namesake_but_a_serial_does_not() {
     let (fleet, issuer) = start_fleet(1, |issuer| vec![ci_provider(issuer)]);
-    let (job, token) = (fleet.client_as("job", &[1]), issuer.token(job_claims()));
+    let job = fleet.client_as("job", &[1]);
+    let token = issuer.token(job_claims());
     let login = fleet.login_with_token(&job, "ci", &token, &["--output", "json"]);
     let session: Value = login.expect_code(0).json();
     let root_ca = fleet.ca().directory().display().to_string();
@@ -161,8 +168,10 @@ fn revoking_a_name_covers_an_ordinary_namesake_but_a_serial_does_not() {
             .client()
             .run(&[&command[..], &[option, value]].concat())
     };
+    // So far only the session has this name. The root CA has no record of it, so the command asks for `--force`.
     revoke("--person", "deployer").expect_failure(EXIT_INVALID, &["hafleet login", "--force"]);
 
+    // The *namesake* is a user with the same name, whose certificate was issued by the root CA instead of a sign-in.
     fleet.ca().issue_user("deployer", "viewer");
     let namesake = fleet.client_as("deployer", &[1]);
     revoke("--serial", session["serial"].as_str().unwrap()).expect_code(0);
@@ -179,8 +188,9 @@ fn old_agent_blocks_sign_in_and_renews_no_session() {
     let Some(previous) = release_0_3() else {
         return;
     };
+    // While node 3 runs the old agent, the fleet rejects a spec with `sign_in`.
     let mut fleet = Fleet::builder().prepare();
-    let upgraded = fleet.node(3).settings().clone();
+    let upgraded_settings = fleet.node(3).settings().clone();
     fleet.node_mut(3).settings_mut().binary = previous;
     fleet.start_agents();
     fleet.create_intermediate_ca();
@@ -190,19 +200,20 @@ fn old_agent_blocks_sign_in_and_renews_no_session() {
     let rejected = fleet.client().apply(&spec, &[]);
     rejected.expect_failure(EXIT_REFUSED, &["upgrade n3"]);
 
+    // Upgrade node 3, so that the spec is accepted. Keep its old store aside for the downgrade below.
     fleet.node(3).terminate_agent();
     let old_store = fleet.scratch().new_path("old-store");
-    fs::rename(upgraded.data_dir(), &old_store).unwrap();
-    fleet.node(3).start_agent_with(&upgraded);
+    fs::rename(upgraded_settings.data_dir(), &old_store).unwrap();
+    fleet.node(3).start_agent_with(&upgraded_settings);
     wait_until("the fleet accepts sign_in", FLEET_TIMEOUT, || {
         fleet.client().apply(&spec, &[]).code == Some(0)
     });
     fleet.wait_sign_in_port(1);
 
-    // The old agent returns with its store, which has the intermediate CA.
+    // The old agent returns with its store, which has the intermediate CA. It still must not renew a session.
     fleet.node(3).terminate_agent();
-    fs::remove_dir_all(upgraded.data_dir()).unwrap();
-    fs::rename(&old_store, upgraded.data_dir()).unwrap();
+    fs::remove_dir_all(upgraded_settings.data_dir()).unwrap();
+    fs::rename(&old_store, upgraded_settings.data_dir()).unwrap();
     fleet.node(3).start_agent();
     wait_until(
         "the old agent can issue certificates",

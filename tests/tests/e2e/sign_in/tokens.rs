@@ -1,4 +1,6 @@
-//! The tokens of CI jobs, and the rejection of invalid tokens.
+//! Sign-in with the ID tokens of CI jobs, the rejection of invalid tokens, and changes to the spec's sign-in rules.
+//!
+//! The provider `ci` has one rule, which admits tokens with the `project_id` 42 that [`job_claims`] returns.
 
 use std::fs;
 
@@ -51,11 +53,14 @@ fn github_and_gitlab_jobs_sign_in_and_are_audited() {
     fleet.enable_sign_in(&spec(
         json!({"repository_id": 456_789, "ref": "refs/heads/main"}),
     ));
+    // All GitHub repositories share one issuer, so a rule that names no repository is rejected.
     let any_repository = spec(json!({"ref": "refs/heads/main"}));
     let rejected = fleet.client().apply(&any_repository, &[]);
     rejected.expect_failure(EXIT_INVALID, &["would admit"]);
 
-    let (job, ca) = (fleet.client_as("job", &[1]), fleet.root_ca_path());
+    // A GitHub job needs the right repository and branch. It may then apply its team's parts, but not reload a node.
+    let job = fleet.client_as("job", &[1]);
+    let ca = fleet.root_ca_path();
     let github_login = |overrides: Value| {
         let claims = json!({
             "iss": GITHUB, "sub": "repo:acme/shop:ref:refs/heads/main", "repository": "acme/shop", "repository_id": "456789",
@@ -86,6 +91,7 @@ fn github_and_gitlab_jobs_sign_in_and_are_audited() {
     let session: Value = login.expect_code(0).json();
     job.run(&["node", "reload", "n1"]).expect_code(0);
 
+    // The audit log identifies each job, its rule and its certificate.
     let audit = fleet.client().run(&["audit", "--output", "json"]);
     let records = audit.json::<v1::ListAuditResponse>().records;
     let record = |caller: &str| {
@@ -98,6 +104,7 @@ fn github_and_gitlab_jobs_sign_in_and_are_audited() {
         assert!(record("shop-deploy").subject.contains(fragment), "{audit}");
     }
     assert_eq!(record("infra-deploy").serial, session["serial"]);
+    // Neither the token's payload nor its signature is logged.
     let log = fleet.node(1).log_tail(usize::MAX);
     for secret in gitlab_token.split('.').skip(1) {
         assert!(!audit.stdout.contains(secret) && !log.contains(secret));
@@ -127,10 +134,8 @@ fn invalid_tokens_are_rejected_with_the_reason() {
             .key
             .sign(&merge(state.complete(job_claims()), overrides))
     };
-    let (now, claims) = (
-        Timestamp::now().as_second(),
-        issuer.state().complete(job_claims()),
-    );
+    let now = Timestamp::now().as_second();
+    let claims = issuer.state().complete(job_claims());
     let hmac = issuer
         .state()
         .key
@@ -158,7 +163,7 @@ fn invalid_tokens_are_rejected_with_the_reason() {
     let oversized = login("ci", &token(json!({"padding": "x".repeat(40_000)})));
     assert_ne!(oversized.expect_stderr(&["too large"]).code, Some(0));
 
-    // A user's token is useless to anyone who did not request it.
+    // A user's token must contain the nonce of this login, so that it is useless to anyone who did not request it.
     for (overrides, reason) in [
         (json!({}), "has no nonce"),
         (json!({"nonce": "other"}), "nonce does not match"),
@@ -168,6 +173,7 @@ fn invalid_tokens_are_rejected_with_the_reason() {
     }
     assert!(!job.identity.as_ref().unwrap().join("cert.pem").exists());
 
+    // A slightly fast clock at the provider and an additional audience are tolerated.
     let soon = Timestamp::now().as_second() + 15;
     let from_fast_clock = token(json!({"iat": soon, "nbf": soon, "aud": ["other", AUDIENCE]}));
     login("ci", &from_fast_clock).expect_code(0);
@@ -177,13 +183,17 @@ fn invalid_tokens_are_rejected_with_the_reason() {
 #[ignore = "needs root"]
 fn login_protects_ordinary_identities_and_requires_the_fleets_ca() {
     let (fleet, issuer) = start_fleet(1, |issuer| vec![ci_provider(issuer)]);
-    let (admin, token) = (fleet.client(), issuer.token(job_claims()));
+    let admin = fleet.client();
+    let token = issuer.token(job_claims());
+
+    // `login` does not overwrite an identity that it did not create.
     let read_key = || fs::read(admin.identity.as_ref().unwrap().join("key.pem")).unwrap();
     let key = read_key();
     let login = fleet.login_with_token(&admin, "ci", &token, &[]);
     login.expect_failure(EXIT_INVALID, &["not created by `hafleet login`"]);
     assert_eq!(read_key(), key);
 
+    // `login` sends the token only to a node that it has verified with the root CA in `--ca`.
     let foreign = hafleet_tests::ca::TestCa::create("shop", fleet.scratch().directory("foreign"));
     let foreign_ca = foreign.issue_user("eve", "viewer").join("ca.pem");
     let token_file = fleet.scratch().file("token", &token);
@@ -211,6 +221,8 @@ fn plan_apply_and_rollback_list_rule_changes() {
             "{text}"
         );
     };
+
+    // Replace the rule for project 42. Both `plan` and `apply` list that change.
     let first_revision = fleet.spec_revision(1);
     let other_project = json!({"rules": [{"claims": {"project_id": 43}}]});
     let provider = merge(ci_provider(&issuer), other_project);
@@ -225,12 +237,16 @@ fn plan_apply_and_rollback_list_rule_changes() {
     });
 
     // A user at a terminal can decline to restore the rule.
-    let (rollback, restored) = (["rollback", &first_revision], "ci: adds rule project_id=42");
-    let declined = Terminal::run_with_confirmation(&admin, &rollback, restored, "n\n");
+    let rollback = ["rollback", &first_revision];
+    let rule_addition = "ci: adds rule project_id=42";
+    let declined = Terminal::run_with_confirmation(&admin, &rollback, rule_addition, "n\n");
     assert_eq!(declined, Some(EXIT_REFUSED));
     login().expect_failure(EXIT_REFUSED, &["no rule"]);
     for option in ["--dry-run", "--yes"] {
-        assert_lists(admin.run(&["rollback", &first_revision, option]), restored);
+        assert_lists(
+            admin.run(&["rollback", &first_revision, option]),
+            rule_addition,
+        );
     }
     wait_until("the rule is restored", FLEET_TIMEOUT, || {
         login().code == Some(0)

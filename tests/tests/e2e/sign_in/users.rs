@@ -1,5 +1,9 @@
 //! Tests `hafleet login` for users: the browser flow and the device flow, their errors, and the role and teams that a
-//! token's claims grant. The provider is either a real one (Glewlwyd) or a fake issuer.
+//! token's claims grant. The OpenID provider is either a real one (Glewlwyd) or a fake issuer.
+//!
+//! In the *browser flow*, the CLI prints the provider's authorization URL. The provider then redirects the browser to a
+//! *callback* URL on localhost, where the CLI receives the authorization code. In the *device flow* (RFC 8628), the
+//! user enters a code on the provider's site, while the CLI polls for the token.
 
 use std::fs;
 use std::net::{TcpListener, TcpStream};
@@ -16,7 +20,7 @@ use serde_json::{Value, json};
 use super::start_fleet;
 use crate::{EXIT_FAILED, EXIT_REFUSED};
 
-/// The settings of the provider `company`, apart from its issuer.
+/// Returns the fields of the spec's `sign_in` entry for the provider `company`, apart from its issuer.
 fn company_fields() -> Value {
     json!({"client_id": CLIENT_ID, "device": true, "rules": [
         {"claims": {"groups": "lb-admins"}, "role": "admin"},
@@ -25,6 +29,7 @@ fn company_fields() -> Value {
     ]})
 }
 
+/// Starts a one-node fleet and Glewlwyd, whose user `grace` is in the group `lb-admins`, and `sam` in `shop`.
 fn start_fleet_with_glewlwyd() -> (Fleet, Glewlwyd) {
     let fleet = Fleet::builder().nodes(1).start();
     let provider = Glewlwyd::start(fleet.outside(), fleet.outside_address());
@@ -33,14 +38,19 @@ fn start_fleet_with_glewlwyd() -> (Fleet, Glewlwyd) {
     (fleet, provider)
 }
 
+/// Starts a one-node fleet and a fake issuer, which approves every sign-in as the admin `grace` without a prompt.
 fn start_fleet_with_fake_issuer() -> (Fleet, FakeIssuer) {
     let (fleet, issuer) = start_fleet(1, |issuer| vec![issuer.entry("company", company_fields())]);
     issuer.state().claims = json!({"preferred_username": "grace", "groups": ["lb-admins"]});
     (fleet, issuer)
 }
 
-fn start_login(fleet: &Fleet, user: &CliClient<'_>, flow: &str) -> Watcher {
-    Watcher::start(user, &format!("login --ca {} {flow}", fleet.root_ca_path()))
+/// Starts `hafleet login` in the background. `flow_option` is `--no-browser` or `--device`.
+fn start_login(fleet: &Fleet, user: &CliClient<'_>, flow_option: &str) -> Watcher {
+    Watcher::start(
+        user,
+        &format!("login --ca {} {flow_option}", fleet.root_ca_path()),
+    )
 }
 
 /// Runs a step of `test_sign_in.py` in Chromium.
@@ -55,7 +65,7 @@ fn run_in_browser(fleet: &Fleet, arguments: &[&str]) {
 }
 
 /// Requests `url` with curl, follows redirects, and returns the last response's status.
-fn open(fleet: &Fleet, url: &str) -> String {
+fn fetch_status(fleet: &Fleet, url: &str) -> String {
     let mut curl = Command::new("curl");
     curl.args(["-skL", "-m60", "-o/dev/null", "-w%{http_code}", url]);
     fleet.outside().output(&mut curl)
@@ -104,7 +114,9 @@ fn device_flow_with_a_real_provider_grants_a_team() {
     assert_eq!(login.wait_exit(), Some(0));
     login.wait_line("signed in as sam (viewer, teams: shop)");
 
-    let (_servers, cart) = (fleet.start_servers([8101]), Service::new("shop", "cart"));
+    // The team member can apply a part, but not the spec.
+    let _servers = fleet.start_servers([8101]);
+    let cart = Service::new("shop", "cart");
     sam.apply(&cart.part(&fleet, 8101), &[]).expect_code(0);
     cart.wait_served(&fleet, 8101);
     sam.apply(&fleet.spec("second"), &[])
@@ -115,35 +127,41 @@ fn device_flow_with_a_real_provider_grants_a_team() {
 #[ignore = "needs root"]
 fn callback_ignores_stray_requests_and_reports_a_denial() {
     let (fleet, _issuer) = start_fleet_with_fake_issuer();
-    let start = |name: &str| {
+    // Returns the running `hafleet login`, and the authorization URL that it printed.
+    let start_browser_flow = |name: &str| {
         let login = start_login(&fleet, &fleet.client_as(name, &[1]), "--no-browser");
         let url = url::Url::parse(login.wait_stderr("/authorize?").trim()).unwrap();
         (login, url)
     };
-    let parameter = |url: &url::Url, name: &str| {
+    let query_parameter = |url: &url::Url, name: &str| {
         let found = url.query_pairs().find(|(key, _)| key == name);
         found.unwrap().1.into_owned()
     };
     // Two users of one machine sign in concurrently.
-    let ((mut approved, url), (mut denied, denied_url)) = (start("first"), start("second"));
+    let (mut approved_login, approved_url) = start_browser_flow("first");
+    let (mut denied_login, denied_url) = start_browser_flow("second");
 
-    let callback = url::Url::parse(&parameter(&url, "redirect_uri")).unwrap();
+    // The first login succeeds, although its callback first receives an idle connection (browsers open these in
+    // advance), a request for an icon, and a code with the wrong `state`.
+    let callback = url::Url::parse(&query_parameter(&approved_url, "redirect_uri")).unwrap();
     let address = ("127.0.0.1", callback.port().unwrap());
-    let _preconnect = fleet.outside().run(|| TcpStream::connect(address)).unwrap();
+    let _idle_connection = fleet.outside().run(|| TcpStream::connect(address)).unwrap();
     for stray in ["/favicon.ico", "?code=other&state=other"] {
-        let status = open(&fleet, callback.join(stray).unwrap().as_str());
+        let status = fetch_status(&fleet, callback.join(stray).unwrap().as_str());
         assert!(status.starts_with('4'), "{stray}: {status}");
     }
-    assert_eq!(open(&fleet, url.as_str()), "200");
-    assert_eq!(approved.wait_exit(), Some(0));
+    assert_eq!(fetch_status(&fleet, approved_url.as_str()), "200");
+    assert_eq!(approved_login.wait_exit(), Some(0));
 
-    let [callback, state] = ["redirect_uri", "state"].map(|name| parameter(&denied_url, name));
-    open(
+    // For the second login, imitate the redirect with which a provider reports that access was denied.
+    let [callback, state] =
+        ["redirect_uri", "state"].map(|name| query_parameter(&denied_url, name));
+    fetch_status(
         &fleet,
         &format!("{callback}?error=access_denied&state={state}"),
     );
-    assert_eq!(denied.wait_exit(), Some(EXIT_FAILED));
-    denied.wait_stderr("access_denied");
+    assert_eq!(denied_login.wait_exit(), Some(EXIT_FAILED));
+    denied_login.wait_stderr("access_denied");
 }
 
 #[test]
@@ -174,6 +192,7 @@ fn claims_determine_access_and_explain_shows_why() {
         login_with_curl(&fleet, &user, options)
     };
 
+    // `--explain` prints the token's claims and the matching rules, and obtains no certificate.
     let both_groups = json!({"preferred_username": "grace", "groups": ["shop", "lb-admins"]});
     let explained = login(both_groups, &["--explain"]).expect_code(0);
     let explained = explained.expect_stderr(&["/authorize?"]);
@@ -185,9 +204,11 @@ fn claims_determine_access_and_explain_shows_why() {
     assert!(unmatched.stdout.contains("visitors"), "{unmatched}");
     assert!(!user.identity.as_ref().unwrap().join("cert.pem").exists());
 
+    // These claims are rejected.
     let email = |verified: Value| json!({"email": "eve@example.com", "email_verified": verified});
     for (claims, reason) in [
         (email(json!(false)), "email_verified"),
+        // Some providers replace a long list of groups with this reference to another source.
         (
             json!({"_claim_names": {"groups": "src1"}}),
             "too many groups",
@@ -200,6 +221,8 @@ fn claims_determine_access_and_explain_shows_why() {
         login(claims, &[]).expect_failure(EXIT_REFUSED, &[reason]);
     }
 
+    // These claims are accepted: `email_verified` may be a string, and `groups` a long list or a single string. The 200
+    // group names are as long as UUIDs.
     let many_groups = (0..200).map(|number| format!("{number:036}"));
     let many_groups: Vec<_> = many_groups.chain(["lb-admins".to_owned()]).collect();
     for (claims, expected) in [
@@ -224,19 +247,25 @@ fn claims_determine_access_and_explain_shows_why() {
 #[ignore = "needs root"]
 fn device_flow_retries_transient_errors_and_reports_final_ones() {
     let (fleet, issuer) = start_fleet_with_fake_issuer();
-    let (user, ca) = (fleet.client_as("grace", &[1]), fleet.root_ca_path());
+    let user = fleet.client_as("grace", &[1]);
+    let ca = fleet.root_ca_path();
+    // The issuer responds to the first polls with `errors`, each of which is an HTTP status and an OAuth error code.
     let login = |errors: &[(u16, &'static str)]| {
         issuer.state().token_errors = errors.iter().copied().collect();
         user.run(&["login", "--ca", &ca, "--device"])
     };
+
+    // A denial and an expired device code are final.
     login(&[(400, "access_denied")]).expect_failure(EXIT_FAILED, &["access_denied"]);
     let expired = login(&[(400, "expired_token")]).expect_stderr(&["expired"]);
     assert_ne!(expired.code, Some(0));
+
+    // The CLI keeps polling after transient errors. `ABCD-EFGH` is the code that the user is asked to enter.
     login(&[(429, "temporarily_unavailable"), (400, "slow_down")])
         .expect_code(0)
         .expect_stderr(&["ABCD-EFGH"]);
 
-    // A repeated login needs neither the address nor the CA.
+    // A repeated login needs neither the fleet's address nor its CA, because the first login saved both.
     let without_endpoints = fleet.client_as("grace", &[]);
     without_endpoints.run(&["login", "--device"]).expect_code(0);
     without_endpoints.run(&["status"]).expect_code(0);

@@ -1,4 +1,7 @@
 //! Teams and admins change the fleet concurrently, and none of them undoes or blocks another's change.
+//!
+//! A [`TeamFleet`] starts with the parts `shop/cart` and `blog/posts`, whose servers are on `OLD_PORT`. Teams change a
+//! part by moving its server to `NEW_PORT`. `assert_ports` checks the ports of these two parts, in that order.
 
 use hafleet_api::v1;
 use hafleet_tests::Fleet;
@@ -22,17 +25,21 @@ fn acknowledged_parts_survive_the_loss_of_the_leader() {
 #[ignore = "needs root"]
 fn admin_apply_and_rollback_keep_the_newest_parts() {
     let teams = TeamFleet::start(Fleet::builder());
-    let (fleet, admin) = (&teams.fleet, teams.fleet.client());
+    let fleet = &teams.fleet;
+    let admin = fleet.client();
+
+    // The admin fetches the spec, and then a team changes one part and adds another.
     let leader = fleet.wait_leader();
     let stale_revision = fleet.spec_revision(leader);
-    let stale = run(&fleet.client_for(leader), "spec get")
+    let stale_spec = run(&fleet.client_for(leader), "spec get")
         .expect_code(0)
         .stdout;
     let search = Service::new("shop", "search");
     teams.deploy(&teams.cart, NEW_PORT);
     teams.deploy(&search, NEW_PORT);
 
-    let edited = stale.replace(" first\n", " second\n");
+    // Those part changes neither fail the admin's `--expect` nor are undone by the admin's apply.
+    let edited = stale_spec.replace(" first\n", " second\n");
     let applied = admin.apply(&edited, &["--expect", &stale_revision]);
     applied.expect_code(0);
     fleet.wait_served("second");
@@ -46,12 +53,14 @@ fn admin_apply_and_rollback_keep_the_newest_parts() {
     assert!(search.is_served(fleet, NEW_PORT));
 
     // Only a change to the same part conflicts with a team's `--expect`.
-    let (shop, expect) = (fleet.member_of("shop"), ["--expect", &stale_revision]);
-    let outdated = shop.apply(&teams.cart.part(fleet, OLD_PORT), &expect);
+    let shop = fleet.member_of("shop");
+    let expect_args = ["--expect", &stale_revision];
+    let outdated = shop.apply(&teams.cart.part(fleet, OLD_PORT), &expect_args);
     outdated.expect_code(EXIT_REFUSED);
     let added = Service::new("shop", "added").part(fleet, OLD_PORT);
-    shop.apply(&added, &expect).expect_code(0);
+    shop.apply(&added, &expect_args).expect_code(0);
 
+    // With `--with-parts`, a rollback restores the old parts too.
     run(&admin, &format!("rollback {stale_revision} --with-parts")).expect_code(0);
     teams.assert_ports(OLD_PORT, OLD_PORT);
     teams.wait_removed(&search);
@@ -61,15 +70,19 @@ fn admin_apply_and_rollback_keep_the_newest_parts() {
 #[ignore = "needs root"]
 fn team_neither_ends_a_rollout_nor_blocks_an_emergency_change() {
     let teams = TeamFleet::start(Fleet::builder());
-    let (fleet, admin) = (&teams.fleet, teams.fleet.client());
-    let (shop, canary) = (fleet.member_of("shop"), fleet.wait_follower());
+    let fleet = &teams.fleet;
+    let admin = fleet.client();
+    let shop = fleet.member_of("shop");
+    let canary = fleet.wait_follower();
     let spec = |marker| fleet.spec_with_teams(marker, &TEAMS);
 
-    // The candidate withdraws a host that the team does not use yet.
-    let wide = spec("first").replace("[shop.test]", "[shop.test, store.test]");
-    fleet.apply_and_wait(1, &wide);
+    // The rollout's candidate removes `store.test`, which the team does not use yet, from the team's grant.
+    let spec_with_wider_grant = spec("first").replace("[shop.test]", "[shop.test, store.test]");
+    fleet.apply_and_wait(1, &spec_with_wider_grant);
     let on_canary = ["--nodes", fleet.node(canary).id()];
     admin.apply(&spec("second"), &on_canary).expect_code(0);
+
+    // During the rollout, the team can change a part, but can neither start using that host nor abort the rollout.
     teams.deploy(&teams.cart, NEW_PORT);
     let store = Service::new("shop", "store").part(fleet, NEW_PORT);
     let rejected = shop.apply(&store.replace("shop.test", "store.test"), &[]);

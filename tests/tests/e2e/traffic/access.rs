@@ -1,4 +1,4 @@
-//! Authorization and auditing of traffic streams.
+//! Authorization and auditing of traffic streams: the live requests that `hafleet tail` and `hafleet top hosts` show.
 
 use hafleet_tests::Fleet;
 use hafleet_tests::teams::Service;
@@ -11,12 +11,14 @@ use crate::EXIT_REFUSED;
 fn team_members_see_only_their_backends_while_granted() {
     let fleet = Fleet::builder().nodes(2).start();
     let _servers = fleet.start_servers([8101]);
-    let ungranted = fleet.spec_with_teams("first", &["shop", "blog"]);
-    let granted = ungranted.replace(
+
+    // Both teams serve a part, but only `shop` has `view_traffic`.
+    let spec_without_view_traffic = fleet.spec_with_teams("first", &["shop", "blog"]);
+    let spec_with_view_traffic = spec_without_view_traffic.replace(
         "members: [shop-ci]",
         "members: [shop-ci], view_traffic: true",
     );
-    fleet.apply_and_wait(1, &granted);
+    fleet.apply_and_wait(1, &spec_with_view_traffic);
     for service in [Service::new("shop", "cart"), Service::new("blog", "posts")] {
         let part = service.part(&fleet, 8101);
         fleet
@@ -27,6 +29,8 @@ fn team_members_see_only_their_backends_while_granted() {
     }
     // A new HAProxy process responds before its reload has finished, and a capture misses requests until then.
     fleet.wait_converged(&fleet.spec_revision(fleet.wait_leader()));
+
+    // `blog` may watch no traffic, and `shop` may not watch all traffic.
     let (shop, blog) = (fleet.member_of("shop"), fleet.member_of("blog"));
     let denied = blog.run(&["tail"]);
     assert!(
@@ -37,9 +41,11 @@ fn team_members_see_only_their_backends_while_granted() {
     );
     shop.run(&["tail", "--all"]).expect_code(EXIT_REFUSED);
 
+    // Of three requests, `shop` sees only the request to its own backend.
     let mut tail = Watcher::start(&shop, "tail --status 2xx");
     let top = Watcher::start(&shop, "top hosts --output json");
     tail.wait_status("2 of 2 nodes; not sampled; 0 lost; only the backends of shop");
+    // Wait until `top` has been counting for a second, so that it misses no request.
     top.wait_ranking(|ranking| ranking.seconds > 1.0);
     for (host, path) in [
         ("blog.test", "/posts/"),
@@ -49,6 +55,7 @@ fn team_members_see_only_their_backends_while_granted() {
         fleet.send_request(2, "192.0.2.1", host, path);
     }
     tail.wait_line("GET shop.test/cart/");
+    // The two lines are the heading and the request.
     assert_eq!(tail.lines().len(), 2, "{:#?}", tail.lines());
     let ranking = top.wait_ranking(|ranking| ranking.rows.iter().any(|row| row.key == "shop.test"));
     assert_eq!(
@@ -56,12 +63,15 @@ fn team_members_see_only_their_backends_while_granted() {
         (1, 1)
     );
 
+    // The audit log has the stream's filter, but none of the requests.
     let audit = fleet.client().run(&["audit", "--output", "json"]);
     let audit = &audit.expect_code(0).stdout;
     assert!(
         audit.contains("requests status=2xx") && !audit.contains("/cart/"),
         "{audit}"
     );
-    fleet.apply(1, &ungranted);
+
+    // Removing `view_traffic` closes the open stream.
+    fleet.apply(1, &spec_without_view_traffic);
     assert_eq!(tail.wait_exit(), Some(EXIT_REFUSED));
 }

@@ -1,4 +1,4 @@
-//! `hafleet tail`: filters, output, reloads and missing nodes.
+//! `hafleet tail`, which prints live requests from all nodes: filters, output, reloads and missing nodes.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -20,6 +20,7 @@ fn filters_select_requests_from_all_nodes() {
     let address = SocketAddr::from((fleet.outside_address(), 8101));
     let _slow =
         BackendServer::start_with_delay(fleet.outside(), address, "slow", Duration::from_secs(2));
+    // This spec takes the client's address from a header, which `send_request` sets, and denies the path `/denied`.
     let spec = fleet.spec_with_client_header("first");
     let spec = spec.replace(
         "    raw:\n",
@@ -30,6 +31,8 @@ fn filters_select_requests_from_all_nodes() {
         address.ip()
     );
     fleet.apply_and_wait(1, &(spec + &backend));
+
+    // Each case has a filter and the paths that it must select. One `tail` per case exits after that many requests.
     let cases: [(&str, &[&str]); 8] = [
         ("--host *.shop.test", &["/a/1"]),
         ("--path /a/", &["/a/1", "/a/2"]),
@@ -64,6 +67,8 @@ fn filters_select_requests_from_all_nodes() {
         paths.sort();
         assert_eq!(paths, expected, "{filter}");
     }
+
+    // An invalid filter is rejected with a message that quotes it.
     for (option, value) in [
         ("--status", "5x"),
         ("--client", "me"),
@@ -85,6 +90,8 @@ fn survives_reloads_and_reports_missing_nodes() {
     fleet.send_request(2, CLIENT, "a\u{9b}2J\u{202e}b", "/escaped");
     tail.wait_line("/escaped");
     assert!(!tail.lines().concat().contains(['\u{9b}', '\u{202e}']));
+
+    // The stream continues after a reload, and after an agent's restart. Requests repeat until one is captured.
     let wait_captured = |number, path: &str| {
         wait_until(path, FLEET_TIMEOUT, || {
             fleet.send_request(number, CLIENT, "shop.test", path);

@@ -1,4 +1,5 @@
-//! `hafleet top clients|paths|hosts`.
+//! `hafleet top clients|paths|hosts`, which counts the live requests of all nodes and prints a *ranking* of the most
+//! frequent clients, paths or hosts.
 
 use hafleet_api::v1;
 use hafleet_tests::Fleet;
@@ -8,12 +9,16 @@ use hafleet_tests::traffic_watch::Watcher;
 #[ignore = "needs root"]
 fn rankings_add_up_all_nodes() {
     let fleet = Fleet::builder().nodes(2).start();
+    // This spec takes the client's address from a header, which `send_request` sets, and denies the path `/denied`.
     fleet.apply_and_wait(1, &fleet.spec_with_client_header("first"));
     let watchers = ["clients", "paths", "hosts"]
         .map(|key| Watcher::start(&fleet.client(), &format!("top {key} --output json")));
+    // Wait until each command has been counting for a second, so that it misses no request.
     for watcher in &watchers {
         watcher.wait_ranking(|ranking| ranking.seconds > 1.0);
     }
+
+    // Send five requests. IPv6 clients count by /64, hosts ignore case and port, and paths ignore the query.
     for number in [1, 2] {
         fleet.send_request(
             number,
@@ -29,6 +34,8 @@ fn rankings_add_up_all_nodes() {
         );
     }
     fleet.send_request(2, "192.0.2.1", "blog.test", "/cart");
+
+    // The rankings of clients, paths and hosts. Each row has a key, its requests and the fraction with a 4xx status.
     let expected: [&[(&str, u64, f64)]; 3] = [
         &[("2001:db8::/64", 4, 0.5), ("192.0.2.1", 1, 0.0)],
         &[

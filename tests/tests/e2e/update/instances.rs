@@ -6,7 +6,8 @@ use std::process::Command;
 
 use hafleet_tests::aws::{ACCESS_KEY_ID, AwsFault, REGION};
 
-use super::{EXIT_INVALID, EXIT_REJECTED, UpdateFixture, WEB_GROUP_ARGS, bind_free_port};
+use super::{UpdateFixture, WEB_GROUP_ARGS, bind_free_port};
+use crate::{EXIT_INVALID, EXIT_REFUSED};
 
 /// Returns an update command with no AWS credentials in its environment.
 fn command_without_credentials(fixture: &UpdateFixture, arguments: &[&str]) -> Command {
@@ -69,7 +70,7 @@ fn honours_group_region_key_and_format_options() {
     // Without the key options there are no credentials, so the update fails.
     fixture
         .run(command_without_credentials(&fixture, &WEB_GROUP_ARGS))
-        .expect_failure(EXIT_REJECTED, &["denied access", "nothing was changed"]);
+        .expect_failure(EXIT_REFUSED, &["denied access", "nothing was changed"]);
 }
 
 #[test]
@@ -120,7 +121,7 @@ fn region_that_supplied_servers_is_never_skipped() {
     for fault in [AwsFault::RegionsDenied, AwsFault::AsiaDenied] {
         fixture.cloud.proxy().set_fault(fault);
         update(&[]).expect_failure(
-            EXIT_REJECTED,
+            EXIT_REFUSED,
             &["ap-south-1", "nothing was changed", "--region"],
         );
         fixture.assert_serves_instances(&[&local_instance, &remote_instance]);
@@ -206,10 +207,8 @@ fn uses_the_standard_aws_credential_and_region_chain() {
             .env("AWS_PROFILE", name);
         fixture.run(command)
     };
-    as_profile("person").expect_failure(
-        EXIT_REJECTED,
-        &["aws login", "export-credentials --profile"],
-    );
+    as_profile("person")
+        .expect_failure(EXIT_REFUSED, &["aws login", "export-credentials --profile"]);
     as_profile("process").expect_code(0);
 
     // A container's credentials endpoint.

@@ -21,10 +21,7 @@ use hafleet_tests::scratch::ScratchDir;
 use hafleet_tests::{wait_for, wait_until};
 use rustix::process::Signal;
 
-const EXIT_FAILED: i32 = 1;
-const EXIT_INVALID: i32 = 2;
-const EXIT_REJECTED: i32 = 3;
-const EXIT_UNAVAILABLE: i32 = 4;
+use crate::{EXIT_FAILED, EXIT_INVALID, EXIT_REFUSED, EXIT_UNREACHABLE};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -240,13 +237,13 @@ fn failed_update_changes_nothing() {
     // AWS faults. The new instance ensures that a successful update would change the file.
     fixture.cloud.launch_instance(&web_group, &[]);
     for (fault, code, message) in [
-        (AwsFault::Down, EXIT_UNAVAILABLE, "is unreachable"),
+        (AwsFault::Down, EXIT_UNREACHABLE, "is unreachable"),
         (
             AwsFault::Throttled,
-            EXIT_UNAVAILABLE,
+            EXIT_UNREACHABLE,
             "RequestLimitExceeded",
         ),
-        (AwsFault::Denied, EXIT_REJECTED, "UnauthorizedOperation"),
+        (AwsFault::Denied, EXIT_REFUSED, "UnauthorizedOperation"),
         (
             AwsFault::CaptivePortal,
             EXIT_FAILED,
@@ -260,7 +257,7 @@ fn failed_update_changes_nothing() {
     fixture.cloud.proxy().set_fault(AwsFault::Hang);
     fixture.expect_failure(
         &["--security-group", "web", "--timeout", "1s"],
-        EXIT_UNAVAILABLE,
+        EXIT_UNREACHABLE,
         &["--timeout"],
     );
     expect_unchanged();
@@ -268,11 +265,11 @@ fn failed_update_changes_nothing() {
 
     // A group without instances.
     let empty_group = ["--security-group", "nobody"];
-    fixture.expect_failure(&empty_group, EXIT_REJECTED, &["nobody", "--allow-empty"]);
+    fixture.expect_failure(&empty_group, EXIT_REFUSED, &["nobody", "--allow-empty"]);
     expect_unchanged();
     fixture.expect_failure(
         &["--security-group", "web", "nobody"],
-        EXIT_REJECTED,
+        EXIT_REFUSED,
         &["no running instance was found in nobody"],
     );
     expect_unchanged();
@@ -334,7 +331,7 @@ backend servers
     // The instance has only just been launched, so `--delay` excludes it.
     fixture
         .update(&[&base_args[..], &["--delay", "3600"]].concat())
-        .expect_failure(EXIT_REJECTED, &["no running instance"]);
+        .expect_failure(EXIT_REFUSED, &["no running instance"]);
     wait_for("the instance is two seconds old", WAIT_TIMEOUT, || {
         let result = fixture.update(&[&base_args[..], &["--delay", "2", "--sleep", "0"]].concat());
         match result.code {

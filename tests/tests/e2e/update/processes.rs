@@ -18,10 +18,8 @@ use hafleet_tests::systemd::Systemd;
 use hafleet_tests::{wait_for, wait_until};
 use rustix::process::Signal;
 
-use super::{
-    EXIT_FAILED, EXIT_REJECTED, UpdateFixture, WAIT_TIMEOUT, WEB_GROUP_ARGS, bind_free_port,
-    request_ids,
-};
+use super::{UpdateFixture, WAIT_TIMEOUT, WEB_GROUP_ARGS, bind_free_port, request_ids};
+use crate::{EXIT_FAILED, EXIT_REFUSED};
 
 const FILE_UID: u32 = 61_990;
 const FILE_GID: u32 = 61_991;
@@ -124,7 +122,7 @@ fn master_is_reloaded_and_foreground_process_is_left_alone() {
     let before = fixture.config();
     fixture.expect_failure(
         &WEB_GROUP_ARGS,
-        EXIT_REJECTED,
+        EXIT_REFUSED,
         &["in the foreground", "-W", "--servicename"],
     );
     assert_eq!(fixture.config(), before, "nothing was written");
@@ -181,7 +179,7 @@ fn master_is_reloaded_and_foreground_process_is_left_alone() {
     command.args(arguments.into_iter().map(replace_config_path));
     fixture
         .run(command)
-        .expect_failure(EXIT_REJECTED, &["haproxy.cfg", "other.cfg", "--output"]);
+        .expect_failure(EXIT_REFUSED, &["haproxy.cfg", "other.cfg", "--output"]);
     assert!(!other_config.exists());
 }
 
@@ -295,7 +293,7 @@ fn systemd_service_is_reloaded_through_systemd() {
 
     // An unknown service name is rejected, and the old version keeps serving.
     let (code, printed) = update(3, &["--servicename", "nothing"]);
-    assert_eq!(code, Some(EXIT_REJECTED), "{printed}");
+    assert_eq!(code, Some(EXIT_REFUSED), "{printed}");
     assert!(printed.contains("has no service nothing"), "{printed}");
     assert_eq!(served().unwrap(), ["2"]);
 }

@@ -1,4 +1,8 @@
-//! The downgrade procedure in `docs/src/upgrading.md`, starting from a fleet that uses the features of 0.4.0.
+//! The downgrade to 0.3.0 that `docs/src/upgrading.md` describes, starting from a fleet that uses the features of
+//! 0.4.0.
+//!
+//! The procedure converts the spec to a form that 0.3.0 accepts, checks each `agent.toml`, and then restarts the agents
+//! with the old binary. `previous` is the path of that binary.
 
 use std::fs;
 use std::path::Path;
@@ -39,56 +43,60 @@ fn acme_issuer(acme: &AcmeFleet) -> String {
 }
 
 /// Returns [`base_spec`] with a team, a sign-in provider and `traffic_capture`.
-fn new_spec(acme: &AcmeFleet, issuer: &FakeIssuer, marker: &str) -> String {
-    let files = format!("files:\n  {CA_FILE}: {:?}\n", issuer.ca_pem());
+fn new_spec(acme: &AcmeFleet, oidc_issuer: &FakeIssuer, marker: &str) -> String {
+    let files = format!("files:\n  {CA_FILE}: {:?}\n", oidc_issuer.ca_pem());
     let team = format!(
         "{{name: shop, frontend: web, hosts: [shop.test, shop.example.com], networks: [{}/32], members: [shop-ci], issuers: [{}]}}",
         acme.fleet.outside_address(),
         acme_issuer(acme)
     );
     let rule = json!({"claims": {"project_id": 42}, "user": "deployer", "role": "operator"});
-    let provider = issuer.entry("ci", json!({"audience": "shop", "rules": [rule]}));
+    let provider = oidc_issuer.entry("ci", json!({"audience": "shop", "rules": [rule]}));
     let spec = base_spec(acme, marker).replacen("files:\n", &files, 1);
     format!("{spec}teams: [{team}]\nsign_in: [{provider}]\ntraffic_capture: true\n")
 }
 
 /// Stores each kind of data that 0.4.0 added, and leaves a rollout of a spec with new fields in progress.
-fn use_new_features(acme: &AcmeFleet, issuer: &FakeIssuer, cart: &Service) {
+fn use_new_features(acme: &AcmeFleet, oidc_issuer: &FakeIssuer, cart: &Service) {
     let fleet = &acme.fleet;
-    let write = |arguments: &str| {
+    let run_ok = |arguments: &str| {
         let arguments: Vec<_> = arguments.split(' ').collect();
         fleet.client().run(&arguments).expect_code(0)
     };
-    fleet.enable_sign_in(&new_spec(acme, issuer, "first"));
+
+    // A team's part with a certificate, a deny list from a feed, blocks with owners, and overrides.
+    fleet.enable_sign_in(&new_spec(acme, oidc_issuer, "first"));
     let part = cart.part(fleet, PART_PORT) + "certificates: [{names: [shop.example.com]}]\n";
     fleet.member_of("shop").apply(&part, &[]).expect_code(0);
     let feed = fleet.scratch().file("feed", "10.77.0.202-10.77.0.203\n");
-    write(&format!("file put deny.txt {} --feed", feed.display()));
-    write(&format!("block add {BLOCKED_CLIENT} --for 2h --owner waf"));
-    write(&format!("block add {BLOCKED_CLIENT} --for 1h --owner ids"));
-    write("server weight shop.cart/one 50");
-    write("node drain n3");
+    run_ok(&format!("file put deny.txt {} --feed", feed.display()));
+    run_ok(&format!("block add {BLOCKED_CLIENT} --for 2h --owner waf"));
+    run_ok(&format!("block add {BLOCKED_CLIENT} --for 1h --owner ids"));
+    run_ok("server weight shop.cart/one 50");
+    run_ok("node drain n3");
 
-    let token = issuer.token(json!({"aud": "shop", "project_id": "42"}));
+    // A signed-in user, `deployer`, and revocations.
+    let token = oidc_issuer.token(json!({"aud": "shop", "project_id": "42"}));
     let job = fleet.client_as("job", &[1]);
     let login = fleet.login_with_token(&job, "ci", &token, &[]);
     login.expect_code(0);
     // Eve's certificate is permanent, so only the revocation makes 0.3.0 reject it.
     for user in ["eve", "bob"] {
         let out = fleet.ca().directory().with_file_name(user);
-        write(&format!(
+        run_ok(&format!(
             "pki issue --person {user} --out {}",
             out.display()
         ));
     }
-    write("pki revoke --person deployer --person eve");
+    run_ok("pki revoke --person deployer --person eve");
 
+    // A rollout that stays in its first wave.
     let directory = fleet.scratch().directory("candidate");
-    write(&format!("spec get --into {}", directory.display()));
+    run_ok(&format!("spec get --into {}", directory.display()));
     edit_spec(&directory, |spec| {
         spec.replace("x-marker first", "x-marker canary")
     });
-    write(&format!("apply {}", directory.display()));
+    run_ok(&format!("apply {}", directory.display()));
 }
 
 fn edit_spec(directory: &Path, edit: impl FnOnce(&str) -> String) {
@@ -101,7 +109,8 @@ fn convert_spec(acme: &AcmeFleet, spec: &str) -> String {
     let new_fields = ["teams:", "sign_in:", "traffic_capture:"];
     let is_old = |line: &&str| !new_fields.iter().any(|field| line.starts_with(field));
     let spec: String = spec.split_inclusive('\n').filter(is_old).collect();
-    let (address, issuer) = (acme.fleet.outside_address(), acme_issuer(acme));
+    let address = acme.fleet.outside_address();
+    let issuer = acme_issuer(acme);
     let routes =
         "    routes: [{host: shop.test, path_prefix: /cart/, backend: shop.cart}]\n    raw:\n";
     let backends = format!(
@@ -164,17 +173,20 @@ fn documented_procedure_loses_no_requests_or_data() {
     let Some(previous) = release_0_3().filter(|_| is_installed("keepalived")) else {
         return;
     };
+
+    // Start a 0.4.0 fleet, and record the state that the downgrade must keep.
     let acme = AcmeFleet::start(3);
     let fleet = &acme.fleet;
     acme.point_at_fleet("shop");
     let _supervisors = [1, 2, 3].map(|number| fleet.start_vrrp(number));
     let _servers = fleet.start_servers([PART_PORT]);
     let blocked_clients = [1, 2].map(|number| fleet.add_external_host(number));
-    let issuer = FakeIssuer::start(fleet.outside(), fleet.outside_address());
+    let oidc_issuer = FakeIssuer::start(fleet.outside(), fleet.outside_address());
     let cart = Service::new("shop", "cart");
-    use_new_features(&acme, &issuer, &cart);
+    use_new_features(&acme, &oidc_issuer, &cart);
     let certificates = HOSTS.map(|host| acme.wait_served(host, None).pem);
     let holder = wait_vip_holder(fleet);
+    // Each query is a command and a JSON pointer into its output.
     let mut queries = vec![
         ("overrides", "/servers"),
         ("overrides", "/nodes"),
@@ -185,6 +197,7 @@ fn documented_procedure_loses_no_requests_or_data() {
     ];
     let mut stored = read_stored(&previous, fleet, &queries);
 
+    // Follow the procedure under load. The conversion adds a revision, so the history is recorded only afterwards.
     let load = start_load(fleet, &[VIP]);
     apply_converted_spec(&acme, &previous);
     let history = ("spec history", "/revisions");
@@ -193,6 +206,7 @@ fn documented_procedure_loses_no_requests_or_data() {
     let rejected = check_agent_config(fleet, &previous, NEW_AGENT_SECTION);
     assert_ne!(rejected.expect_stderr(&["kubernetes"]).code, Some(0));
     check_agent_config(fleet, &previous, "").expect_code(0);
+    // The closure runs after each agent has restarted with the old binary.
     switch_agents(fleet, &previous, || {
         assert_stored(&previous, fleet, &queries, &stored);
         assert!(cart.is_served(fleet, PART_PORT));
@@ -201,6 +215,8 @@ fn documented_procedure_loses_no_requests_or_data() {
         }
         assert_eq!(wait_vip_holder(fleet), holder);
     });
+
+    // The revoked users stay locked out, `bob` keeps his access, and no certificate was reissued.
     for user in ["eve", "job"] {
         assert_rejected(&previous, fleet, user);
     }

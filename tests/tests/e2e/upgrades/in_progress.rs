@@ -1,4 +1,7 @@
 //! Work that the previous release has started continues through an upgrade: rollouts, ACME orders and VIPs.
+//!
+//! `previous_with` returns that release's binary if it has the given command. `switch_agents` upgrades the agents one
+//! at a time, and calls its closure after each.
 
 use std::time::Duration;
 
@@ -14,7 +17,7 @@ use super::{
 };
 
 /// The minimum duration of a wave, which is longer than the upgrade takes.
-const SETTLE: Duration = Duration::from_secs(60);
+const WAVE_DURATION: Duration = Duration::from_secs(60);
 
 fn get_rollout(fleet: &Fleet) -> v1::GetRolloutResponse {
     let output = fleet.client().run(&["rollout", "--output", "json"]);
@@ -28,7 +31,7 @@ fn rollout_continues_and_completes() {
         return;
     };
     let fleet = Fleet::builder().previous_version().start();
-    let policy = format!("rollout: {{waves: [[n2], 100%], settle: {SETTLE:?}}}\n");
+    let policy = format!("rollout: {{waves: [[n2], 100%], settle: {WAVE_DURATION:?}}}\n");
     apply(&previous, &fleet, &(fleet.spec("first") + &policy));
     let load = start_load(&fleet, &[]);
     let candidate = fleet.spec("second") + &policy;
@@ -37,6 +40,7 @@ fn rollout_continues_and_completes() {
     run(&previous, &fleet.client(), &start_rollout).expect_code(0);
     let started = get_rollout(&fleet).rollout.expect("a rollout has started");
 
+    // Throughout the upgrade, the same candidate stays in wave 1, on node 2 only.
     switch_agents(&fleet, &hafleet_binary(), || {
         let response = get_rollout(&fleet);
         let current = response.rollout.clone().unwrap_or_default();
@@ -47,13 +51,17 @@ fn rollout_continues_and_completes() {
         fleet.assert_serves(3, "first");
     });
     // The new leader analyses the wave from its beginning.
-    let finished = wait_for("the rollout ends", 2 * SETTLE + FLEET_TIMEOUT, || {
-        let response = get_rollout(&fleet);
-        match response.rollout {
-            None => Ok(response),
-            Some(rollout) => Err(format!("{rollout:?}")),
-        }
-    });
+    let finished = wait_for(
+        "the rollout ends",
+        2 * WAVE_DURATION + FLEET_TIMEOUT,
+        || {
+            let response = get_rollout(&fleet);
+            match response.rollout {
+                None => Ok(response),
+                Some(rollout) => Err(format!("{rollout:?}")),
+            }
+        },
+    );
     // `taken_back` is the last rollback.
     assert_eq!(finished.taken_back, None);
     fleet.wait_served("second");
@@ -72,7 +80,9 @@ fn pending_acme_order_completes_and_nothing_is_reissued() {
     let certificates = ["names: [www.example.com]", "names: [shop.example.com]"];
     apply(&previous, fleet, &acme.spec(&certificates[..1]));
     let issued = acme.wait_served("www.example.com", None);
-    // The CA accepts challenge responses, but the authorization stays pending.
+
+    // The CA accepts challenge responses, but the authorization stays pending: instead of validating the challenge, the
+    // mock returns it as the authorization lists it.
     acme.ca.intercept(|request, ca| {
         let is_challenge = request.resource == "challenge";
         is_challenge.then(|| {

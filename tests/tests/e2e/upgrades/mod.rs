@@ -150,22 +150,24 @@ fn with_vip(spec: &str) -> String {
 
 /// Waits until [`VIP`] responds and only the node with the highest VRRP priority holds it. Returns that node's number.
 fn wait_vip_holder(fleet: &Fleet) -> usize {
-    let rank_of = |number: &usize| {
+    // The agent writes its node's priority to the file `place-VIP`, which keepalived tracks.
+    let priority_of = |number: &usize| {
         let data_dir = fleet.node(*number).settings().data_dir();
         let text = std::fs::read_to_string(data_dir.join(format!("vrrp/place-{VIP}")));
         text.ok()?
             .trim()
             .parse::<i32>()
             .ok()
-            .filter(|rank| *rank != 0)
+            .filter(|priority| *priority != 0)
     };
     wait_for("the VIP has a stable holder", FLEET_TIMEOUT, || {
-        let ranks: Vec<_> = fleet.node_numbers().iter().map(rank_of).collect();
-        let first = fleet.node_numbers().into_iter().max_by_key(rank_of);
+        let priorities: Vec<_> = fleet.node_numbers().iter().map(priority_of).collect();
+        let top_priority_node = fleet.node_numbers().into_iter().max_by_key(priority_of);
         let holders = fleet.holders_of(VIP.into());
-        let is_stable = ranks.iter().all(Option::is_some) && holders.iter().eq(&first);
+        let is_stable =
+            priorities.iter().all(Option::is_some) && holders.iter().eq(&top_priority_node);
         let response = send_request(fleet.outside(), VIP);
-        let holder = first.filter(|_| is_stable && response.is_ok());
-        holder.ok_or_else(|| format!("holders {holders:?}, ranks {ranks:?}, {response:?}"))
+        let holder = top_priority_node.filter(|_| is_stable && response.is_ok());
+        holder.ok_or_else(|| format!("holders {holders:?}, ranks {priorities:?}, {response:?}"))
     })
 }

@@ -1,4 +1,7 @@
 //! An upgrade keeps the data that the previous release stored, and that release's CLI keeps working.
+//!
+//! `previous_with` returns that release's binary if it has the given command. `switch_agents` upgrades the agents one
+//! at a time, and calls its closure after each. A *query* is a command and a JSON pointer into its output.
 
 use hafleet_tests::Fleet;
 use hafleet_tests::backend::BackendServer;
@@ -20,12 +23,15 @@ fn specs_overrides_certificates_servers_and_revocations_are_kept() {
         return;
     };
     let fleet = Fleet::builder().previous_version().start();
-    let write = |arguments: &str| run(&previous, &fleet.client(), arguments).expect_code(0);
+    let run_previous_cli =
+        |arguments: &str| run(&previous, &fleet.client(), arguments).expect_code(0);
+
+    // Store a certificate, discovered servers, overrides and a revocation with the previous release.
     apply(&previous, &fleet, &fleet.spec("first"));
     let directory = fleet.scratch().directory("www");
     let certificate = TestCertificate::generate(directory, "www.test", "ec:prime256v1");
     let files = ["cert.pem", "chain.pem", "key.pem"].map(|file| certificate.path(file));
-    write(&format!("certificate put www {}", files.join(" ")));
+    run_previous_cli(&format!("certificate put www {}", files.join(" ")));
     let servers = fleet.start_servers([9001, 9002, 9003]);
     let list = ServerListFile::new(fleet.scratch());
     list.write(servers.iter().map(BackendServer::address));
@@ -33,12 +39,12 @@ fn specs_overrides_certificates_servers_and_revocations_are_kept() {
     let spec = list.spec(&[]).replace("binds: [", &tls_bind);
     apply(&previous, &fleet, &spec);
     fleet.wait_routes_to(&fleet.node_numbers(), &servers);
-    write("server drain app/s9003");
-    write("server weight app/s9002 50");
-    write("node drain n3");
+    run_previous_cli("server drain app/s9003");
+    run_previous_cli("server weight app/s9002 50");
+    run_previous_cli("node drain n3");
     fleet.ca().issue_user("eve", "viewer");
     let authority = fleet.ca().directory().display().to_string();
-    write(&format!(
+    run_previous_cli(&format!(
         "pki revoke --person eve --publish --authority {authority}"
     ));
     // Without its source, the fleet can only serve the stored servers.
@@ -75,6 +81,7 @@ fn blocks_and_deny_lists_stay_enforced() {
         return;
     };
     let fleet = Fleet::builder().previous_version().start();
+    // The first client is `BLOCKED_CLIENT`, and the second is on the deny list.
     let clients = [1, 2].map(|number| fleet.add_external_host(number));
     let deny_list = Fleet::external_address(2).to_string();
     let deny_list = fleet.scratch().file("deny.txt", &deny_list);
@@ -83,9 +90,10 @@ fn blocks_and_deny_lists_stay_enforced() {
     let file_name = deny_list.file_name().unwrap().display();
     let spec = format!("{spec}files: {{deny.txt: {{from: {file_name}}}}}\n");
     apply(&previous, &fleet, &spec);
-    let write = |arguments: &str| run(&previous, &fleet.client(), arguments).expect_code(0);
-    write("block 198.51.100.0/24 --for ever -m scanner");
-    write(&format!("block {BLOCKED_CLIENT} --for 1h"));
+    let run_previous_cli =
+        |arguments: &str| run(&previous, &fleet.client(), arguments).expect_code(0);
+    run_previous_cli("block 198.51.100.0/24 --for ever -m scanner");
+    run_previous_cli(&format!("block {BLOCKED_CLIENT} --for 1h"));
     let queries = [
         ("blocks", "/networks/0/provenance"),
         ("blocks", "/networks/1/provenance"),

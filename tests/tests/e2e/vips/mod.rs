@@ -1,4 +1,5 @@
-//! VIP failover between load balancers, with real keepalived processes.
+//! Failover of virtual IPs (VIPs) between load balancers, with real keepalived processes. A VIP's *holder* is the node
+//! that currently has the address.
 
 mod networks;
 
@@ -50,8 +51,10 @@ fn wait_for_holder(fleet: &Fleet, address: IpAddr, numbers: &[usize]) -> usize {
     })
 }
 
-/// Checks that the nodes agree on the failover order of `address`: each has a rank of its own, and the first holds it.
+/// Checks that the nodes agree on the failover order of `address`: each node has a different VRRP priority, and the
+/// node with the highest priority is the only holder.
 fn check_failover_order(fleet: &Fleet, address: IpAddr) -> Result<(), String> {
+    // The agent writes its node's priority to the file `place-VIP`, which keepalived tracks.
     let priority_of = |number: usize| {
         let data_dir = fleet.node(number).settings().data_dir();
         let text = std::fs::read_to_string(data_dir.join(format!("vrrp/place-{address}")));
@@ -61,8 +64,8 @@ fn check_failover_order(fleet: &Fleet, address: IpAddr) -> Result<(), String> {
     let ranked = numbers.iter().filter_map(|n| Some((priority_of(*n)?, *n)));
     let by_priority: BTreeMap<_, _> = ranked.collect();
     let holders = fleet.holders_of(address);
-    let is_held_by_first = holders.iter().eq(by_priority.values().next_back());
-    (by_priority.len() == numbers.len() && is_held_by_first)
+    let is_held_by_top_priority = holders.iter().eq(by_priority.values().next_back());
+    (by_priority.len() == numbers.len() && is_held_by_top_priority)
         .then_some(())
         .ok_or(format!(
             "{address} is on {holders:?}; priorities: {by_priority:?}"
@@ -159,10 +162,9 @@ fn vip_fails_over_to_a_healthy_node() {
     wait_for_problem(&fleet, "address-twice", ProblemState::Reported);
     fleet.network().set_vrrp_allowed(true);
     wait_for_problem(&fleet, "address-twice", ProblemState::Cleared);
-    let (ipv4_vip, ipv6_vip) = (
-        IpAddr::from(FREE_ADDRESSES[0]),
-        IPV6_VIP.parse().expect("an address"),
-    );
+
+    let ipv4_vip = IpAddr::from(FREE_ADDRESSES[0]);
+    let ipv6_vip = IPV6_VIP.parse().expect("an address");
     let all_nodes = fleet.node_numbers();
     // Nodes become eligible one by one, and each may cause a rebalance. Wait until no further move is pending.
     wait_for("the VIPs are on different nodes", FLEET_TIMEOUT, || {
