@@ -1,4 +1,9 @@
-//! `ConfigureHealthCheck` and `ModifyLoadBalancerAttributes`, which validate values against the ranges that AWS allows.
+//! The ELB API actions `ConfigureHealthCheck` and `ModifyLoadBalancerAttributes`, which validate values against the
+//! ranges that AWS allows.
+//!
+//! Each handler reads the request's parameters from a [`Form`], modifies a copy of the spec's load balancer, and
+//! returns the action's result. All handlers share one signature, so these two receive a [`FleetSnapshot`] that they
+//! ignore.
 
 use std::ops::RangeInclusive;
 
@@ -88,6 +93,7 @@ pub(super) fn modify(
         }
         Ok(())
     };
+
     set_flag(&mut attributes.cross_zone, "CrossZoneLoadBalancing.Enabled")?;
     set_flag(
         &mut attributes.connection_draining,
@@ -101,6 +107,7 @@ pub(super) fn modify(
     )?;
     let idle_parameter = "ConnectionSettings.IdleTimeout";
     set_number(&mut attributes.idle_timeout, idle_parameter, 1..=4000)?;
+
     if form.has("AccessLog") {
         let mut log = attributes.access_log.clone().unwrap_or_else(|| AccessLog {
             interval: DEFAULT_EMIT_INTERVAL_MINUTES,
@@ -119,6 +126,8 @@ pub(super) fn modify(
         if let Some(bucket) = log_form.text("S3BucketName") {
             bucket.clone_into(&mut log.bucket);
         }
+        // An empty prefix clears the stored prefix. `text` treats an empty value as missing, so `has` must be used
+        // here.
         if log_form.has("S3BucketPrefix") {
             log_form
                 .text("S3BucketPrefix")
@@ -129,9 +138,11 @@ pub(super) fn modify(
             let message = "AccessLog: S3BucketName is required when access logs are enabled";
             return Err(ElbError::invalid_configuration(message));
         }
+        // A disabled log is kept only if it still names a bucket.
         let is_configured = log.enabled || !log.bucket.is_empty();
         attributes.access_log = Some(log).filter(|_| is_configured);
     }
+
     for member in form.members("AdditionalAttributes") {
         let (key, value) = (member.required_text("Key")?, member.text("Value"));
         if key != DESYNC_MODE {

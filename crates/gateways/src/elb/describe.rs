@@ -1,4 +1,5 @@
-//! The read-only `Describe*` actions, except `DescribeInstanceHealth`.
+//! The read-only `Describe*` actions of the ELB API, except `DescribeInstanceHealth`. Each result is a JSON object with
+//! AWS's element names, which is later serialized as XML.
 
 use hafleet_model::spec::LoadBalancer;
 use hafleet_model::spec::load_balancer::{Listener, Policy, SECURITY_POLICIES};
@@ -118,14 +119,16 @@ fn describe_balancer(fleet: &FleetSnapshot, balancer: &LoadBalancer) -> Value {
         json!({"Listener": describe_listener(listener), "PolicyNames": names})
     });
     let instances = fleet.instances(balancer).into_iter();
-    let of_type = |policy_type: &'static str| {
+
+    // AWS lists policies in three groups: the two kinds of cookie stickiness in full, and all others by name only.
+    let policies_of_type = |policy_type: &'static str| {
         let policies = balancer.policies.iter();
         policies.filter(move |policy| policy.policy_type == policy_type)
     };
-    let app_cookies = of_type(Policy::APP_COOKIE).map(
+    let app_cookies = policies_of_type(Policy::APP_COOKIE).map(
         |policy| json!({"PolicyName": policy.name, "CookieName": policy.attribute("CookieName")}),
     );
-    let lb_cookies = of_type(Policy::LB_COOKIE).map(|policy| {
+    let lb_cookies = policies_of_type(Policy::LB_COOKIE).map(|policy| {
         let period = policy.attribute("CookieExpirationPeriod");
         let period = period.and_then(|period| period.parse::<u64>().ok());
         json!({"PolicyName": policy.name, "CookieExpirationPeriod": period.filter(|period| *period > 0)})
@@ -134,6 +137,8 @@ fn describe_balancer(fleet: &FleetSnapshot, balancer: &LoadBalancer) -> Value {
     let other_policies = all_policies.iter().filter(|policy| {
         ![Policy::APP_COOKIE, Policy::LB_COOKIE].contains(&policy.policy_type.as_str())
     });
+
+    // AWS's "backend server descriptions" are the policies that are attached to instance ports.
     let backend_servers = balancer.instance_policies.iter();
     let backend_servers = backend_servers
         .map(|entry| json!({"InstancePort": entry.instance_port, "PolicyNames": entry.policies}));

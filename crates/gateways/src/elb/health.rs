@@ -96,6 +96,8 @@ struct ServerStats<'a> {
 }
 
 impl<'a> ServerStats<'a> {
+    /// Collects the server rows from each node's response, which `gathered` calls a *part*. The ELB has `backend_count`
+    /// backends, one per listener.
     fn new(gathered: &'a GatheredParts, backend_count: usize) -> Self {
         let mut servers = BTreeMap::<_, Vec<_>>::new();
         let tables = gathered.parts.iter().filter_map(|part| part.table.as_ref());
@@ -149,6 +151,7 @@ impl<'a> ServerStats<'a> {
     }
 }
 
+/// Returns whether ELB would report a server in `state` as in service.
 fn is_serving(state: ServerState) -> bool {
     InstanceHealth::from_server_state(state).state == "InService"
 }
@@ -192,6 +195,8 @@ pub(super) async fn describe(
     let backend_count = backends.len();
     let gathered = agent.server_stats(backends).await;
     let stats = ServerStats::new(&gathered, backend_count);
+
+    // Derive each instance's health from HAProxy and the spec.
     let mut states = Vec::new();
     for id in requested {
         let is_registered = registered.contains(&id);
@@ -221,6 +226,7 @@ pub(super) async fn describe(
         };
         states.push((id, health));
     }
+
     // Query EC2 for a more specific reason why a registered instance is out of service.
     let unhealthy = states.iter().filter(|(id, health)| {
         health.state == "OutOfService"
@@ -229,6 +235,7 @@ pub(super) async fn describe(
     });
     let unhealthy = ec2_ids(unhealthy.map(|(id, _)| id.clone()));
     refine_with_ec2_states(agent, &unhealthy, &mut states).await;
+
     let states = states.into_iter().map(|(id, health)| {
         json!({
             "InstanceId": id,

@@ -1,4 +1,5 @@
-//! The IAM actions that manage server certificates (API version 2010-05-08).
+//! The AWS IAM actions that manage server certificates (API version 2010-05-08). ELB clients use them to upload the
+//! certificates for TLS listeners, so the ELB endpoint serves them too, backed by the fleet's certificates.
 
 use hafleet_api::Failure;
 use hafleet_model::Digest;
@@ -16,6 +17,7 @@ pub(super) const NAMESPACE: &str = "https://iam.amazonaws.com/doc/2010-05-08/";
 /// The length of a `ServerCertificateId` without its `ASCA` prefix. The ID is derived from the certificate's name.
 const CERTIFICATE_ID_CHARS: usize = 16;
 
+/// Runs the IAM `action` and returns its result, which is later serialized as XML.
 pub(super) async fn handle(agent: &dyn Elb, action: &str, form: &Form) -> Result<Value, ElbError> {
     if action == "ListServerCertificates" {
         let names = agent.snapshot()?.certificates.into_iter();
@@ -122,6 +124,7 @@ fn iam_error(failure: Failure, code: &'static str) -> ElbError {
     }
 }
 
+/// Builds a `ServerCertificateMetadata`. Only the response to an upload has an upload date.
 fn metadata(name: &str, uploaded_at: Option<Timestamp>) -> Value {
     let id: String = Digest::of(name.as_bytes())
         .to_string()

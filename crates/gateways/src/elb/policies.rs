@@ -1,4 +1,7 @@
-//! ELB policy types and policy descriptions.
+//! The policy types of the ELB API, and the descriptions of types and policies that `Describe*` actions return.
+//!
+//! A *policy* is a named set of attributes of a load balancer, such as cookie stickiness or TLS settings. Its *type*
+//! defines which attributes it can have.
 
 use hafleet_model::spec::load_balancer::Policy;
 use serde_json::{Value, json};
@@ -53,6 +56,7 @@ const PUBLIC_KEY: &str = "PublicKeyPolicyType";
 /// The policy type that pins the public keys of instances, which HAProxy does not support.
 pub(super) const AUTHENTICATION: &str = "BackendServerAuthenticationPolicyType";
 
+/// Handles `DescribeLoadBalancerPolicyTypes` for the types in `names`, or for all types if `names` is empty.
 pub(super) fn describe_types(names: &[String]) -> Result<Value, ElbError> {
     if let Some(unknown) = names.iter().find(|name| !is_type(name)) {
         return Err(type_not_found(unknown));
@@ -97,6 +101,7 @@ pub(super) fn type_not_found(name: &str) -> ElbError {
     )
 }
 
+/// Creates the error for an unknown policy.
 pub(super) fn not_found(name: &str) -> ElbError {
     let truncated: String = name.chars().take(MAX_QUOTED_CHARS).collect();
     ElbError::new(

@@ -1,4 +1,5 @@
-//! The `[lb_agent]` section of `agent.toml`.
+//! The `[lb_agent]` section of `agent.toml`, which enables the emulated lb-agent HTTP API. Clients of that API post a
+//! complete haproxy.cfg, and read server states from `/getBackends`.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -25,6 +26,7 @@ pub struct Settings {
     /// Restricts `/getBackends` to servers whose names have this prefix.
     #[serde(default)]
     pub only_prefix: String,
+    /// Whether `/getBackends` reports states by HAProxy's names or by ELB's.
     #[serde(default)]
     pub states: StateFormat,
     /// The user certificate that provides the identity of loopback callers without a token.
@@ -32,6 +34,7 @@ pub struct Settings {
     /// The local users, besides root, who may make changes without a token.
     #[serde(default)]
     users: Vec<String>,
+    /// The accepted bearer tokens. If there are any, loopback callers must authenticate too.
     #[serde(default)]
     pub tokens: Vec<TokenFiles>,
 }
@@ -88,6 +91,8 @@ impl Settings {
         }
     }
 
+    /// Returns the identity of callers that present neither a token nor a certificate. Such callers are accepted only
+    /// if the listener is on loopback and no tokens are configured.
     fn loopback_identity(&self) -> LoopbackIdentity {
         match &self.certificate {
             _ if !self.listen.ip().is_loopback() || !self.tokens.is_empty() => {

@@ -1,4 +1,4 @@
-//! The local users who may change the configuration without a token or certificate.
+//! The Unix users who may change the configuration through the lb-agent HTTP API without a token or certificate.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! Queries EC2 for the instances in the configured security groups.
+//! The first step of `hafleet compat update`: queries EC2 for the instances in the configured security groups, which a
+//! template then turns into HAProxy servers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -1,4 +1,5 @@
-//! Renders an HAProxy configuration from a template and the EC2 instances.
+//! Renders the HAProxy configuration of `hafleet compat update` from a template and the EC2 instances. Templates use
+//! Jinja, or the Mako syntax of the haproxy-autoscale script that the command replaces.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -20,6 +21,7 @@ pub struct Template {
     text: String,
 }
 
+/// The variables that a template can use: all instances, and the instances of each security group.
 #[derive(Debug, Serialize)]
 struct Context<'a> {
     instances: Vec<TemplateInstance<'a>>,

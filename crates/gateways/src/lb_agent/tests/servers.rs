@@ -1,4 +1,4 @@
-//! Tests of `/getBackends`, for one node and for the fleet.
+//! Tests of the lb-agent API's `/getBackends`, which lists the servers of the backend `app`, for one node or the fleet.
 
 use super::*;
 
@@ -50,6 +50,8 @@ async fn every_haproxy_status_maps_to_elb_state() {
             stats_by_node: vec![("n1", csv.leak())],
             ..MockAgent::default()
         };
+
+        // In HAProxy's format, the state is the status itself.
         let haproxy_format_agent = MockAgent {
             stats_by_node: agent.stats_by_node.clone(),
             ..MockAgent::default()
@@ -58,6 +60,8 @@ async fn every_haproxy_status_maps_to_elb_state() {
             get_backends_as_viewer(haproxy_format_agent, "", "/getBackends").await;
         let haproxy_state = haproxy_response["message"][0]["state"].as_str().unwrap();
         assert!(haproxy_state.starts_with(status), "{haproxy_response}");
+
+        // In ELB's format, the state is mapped, and the status moves to the description.
         let (_, response) = backends_with_format(StateFormat::Elb, agent, "", "/getBackends").await;
         let server = &response["message"][0];
         assert_eq!(
@@ -84,12 +88,15 @@ async fn response_matches_lb_agent_format_and_order() {
     });
     let expected = serde_json::json!({"success": true, "message": [first, second]});
     assert_eq!((status, response), (StatusCode::OK, expected));
+
+    // `only_prefix` hides the servers with other names.
     let (_, response) = get_backends_as_viewer(agent(), "i-", "/getBackends").await;
     assert_eq!(response["message"], serde_json::json!([first]));
 }
 
 #[tokio::test]
 async fn server_is_up_only_if_all_nodes_agree() {
+    // On n2, `i-1` is down and `web` does not exist. The worst state wins, and the description lists each node's view.
     let down = "app,BACKEND,1,UP,1,,\napp,i-1,2,DOWN,1,Layer4 timeout,\n";
     let agent = MockAgent {
         stats_by_node: vec![("n1", ALL_UP), ("n2", down), ("n3", ALL_UP)],
@@ -106,6 +113,7 @@ async fn server_is_up_only_if_all_nodes_agree() {
     let second = server("web", "not there", "n2: not there; n1, n3: no check");
     assert_eq!(response["message"], serde_json::json!([first, second]));
 
+    // If all nodes agree, the description names no node.
     let agent = MockAgent {
         stats_by_node: vec![("n1", ALL_UP), ("n2", ALL_UP)],
         ..MockAgent::default()

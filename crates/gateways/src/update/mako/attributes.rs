@@ -1,4 +1,6 @@
-//! Maps the attributes that haproxy-autoscale templates use to hafleet's template variables.
+//! Maps the attributes that haproxy-autoscale's Mako templates use to hafleet's Jinja template variables.
+//!
+//! That script passed objects of boto, the Python AWS SDK, to its templates, so they use boto's attribute names.
 
 use super::expression::{Expr, ValueType};
 
@@ -38,6 +40,7 @@ const LOOP_ATTRIBUTES: [(&str, &str); 6] = [
     ("odd", "(loop.index0 % 2 == 1)"),
 ];
 
+/// Translates `base.name` to Jinja. Fails with a suggestion if the type of `base` has no such attribute.
 pub(super) fn translate_attribute_access(base: &Expr, name: &str) -> Result<Expr, String> {
     let Expr { text, kind } = base;
     match kind {
@@ -58,6 +61,7 @@ pub(super) fn translate_attribute_access(base: &Expr, name: &str) -> Result<Expr
             };
             Ok(Expr::new(format!("{text}.{field}"), *kind))
         }
+        // A region is an object in boto, but already its name in hafleet.
         ValueType::Region if name == "name" => Ok(Expr::new(text.clone(), ValueType::Text)),
         ValueType::Loop => match LOOP_ATTRIBUTES
             .iter()
