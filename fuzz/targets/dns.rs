@@ -1,5 +1,5 @@
-//! Fuzzes ownership TXT records, which must round-trip if they parse, and zone transfers, which must yield well-formed
-//! record sets or fail.
+//! Fuzzes two inputs of DNS failover. An *ownership record*, the TXT record that names the leader that last wrote a DNS
+//! name, must round-trip if it parses. A zone transfer must yield well-formed record sets or fail.
 
 #![no_main]
 
@@ -64,6 +64,7 @@ fuzz_target!(|bytes: &[u8]| {
         let reparsed = ownership.to_string().parse::<fence::Ownership>();
         assert_eq!(reparsed.as_ref().ok(), Some(&ownership), "{text:?}");
     }
+    // Normalizing a name is idempotent.
     let normalized = record::normalize_name(text);
     assert_eq!(record::normalize_name(&normalized), normalized, "{text:?}");
     let _ = fence::Ownership::record_name(text);

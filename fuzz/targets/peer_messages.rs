@@ -1,10 +1,12 @@
-//! Fuzzes the decoding of peer RPC messages. A document that decodes must round-trip.
+//! Fuzzes the decoding of the RPC messages that agents send each other, and their conversion to domain types (`wire`).
+//! A document that decodes must round-trip. Where a result is discarded, the call only must not panic.
 
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
 use prost::Message as _;
 
+// These modules are private to their crate, so their source files are included here.
 #[path = "../../crates/cluster/src/facts.rs"]
 #[allow(dead_code)]
 mod facts;
@@ -27,6 +29,7 @@ fuzz_target!(|bytes: &[u8]| {
     }
     if let Ok(request) = proto::FetchDocumentRequest::decode(bytes) {
         let _ = wire::kind(&request.kind);
+        // `stamp` is the wire name of a revision ID.
         let _ = request.stamp.as_ref().map(wire::revision_id);
     }
     if let Ok(request) = proto::StoreDocumentRequest::decode(bytes) {

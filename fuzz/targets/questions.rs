@@ -26,6 +26,9 @@ fuzz_target!(|input: &str| -> Corpus {
     let (Ok(statistics), Ok(expression)) = (statistics, Expression::compile(expression)) else {
         return Corpus::Keep;
     };
+
+    // A query is a map-reduce: each node extracts its partial result (a *part*) from a reading of its HAProxy, and
+    // `answer` combines the parts. Here the fleet has one node.
     let reading = NodeReading {
         node: NodePart::default(),
         statistics,
@@ -41,6 +44,8 @@ fuzz_target!(|input: &str| -> Corpus {
     };
     let part = expression.part_request().extract(&reading);
     let _ = expression.answer(&single_node(part), MAX_MISSING_NODES);
+
+    // Run a built-in check on the same statistics. It requires half of the servers to stay up.
     let check = Check::RollingRestart(RollingRestartCheck {
         backend: "app".to_owned(),
         at_a_time: 1,

@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 
 fuzz_target!(|bytes: &[u8]| {
     static ISSUER: LazyLock<TestIssuer> = LazyLock::new(TestIssuer::new);
+    // The input as a token.
     if let Ok(token) = std::str::from_utf8(bytes) {
         let claims = ISSUER.verify(token, &ISSUER.keys);
         assert_eq!(
@@ -25,10 +26,12 @@ fuzz_target!(|bytes: &[u8]| {
             "accepted a token that the issuer did not sign"
         );
     }
+    // The input as a key set, which cannot contain the issuer's new key.
     if let Ok(keys) = KeySet::parse(bytes) {
         let token = ISSUER.sign(&json!({"iss": ISSUER.provider.issuer}));
         assert_eq!(ISSUER.verify(&token, &keys), None);
     }
+    // The input as claims that the issuer signs.
     if let Ok(payload) = serde_json::from_slice(bytes) {
         ISSUER.check_signed_claims(&payload);
     }
@@ -75,6 +78,7 @@ impl TestIssuer {
         Some(claims)
     }
 
+    /// Signs `payload` as a token. If the token is accepted, asserts its issuer, audience and user name.
     fn check_signed_claims(&self, payload: &Value) {
         let Some(claims) = self.verify(&self.sign(payload), &self.keys) else {
             return;
@@ -83,6 +87,7 @@ impl TestIssuer {
         assert!(payload["aud"].to_string().contains("\"hafleet\""));
         if let Ok(permissions) = self.provider.permissions(&claims) {
             UserName::new(permissions.user).expect("invalid user name");
+            // Only the `email` rule grants the admin role, and it requires a verified address.
             if permissions.role == SignInRole::Admin {
                 assert!(payload["email_verified"].to_string().contains("true"));
             }
