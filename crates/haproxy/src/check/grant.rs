@@ -2,6 +2,7 @@
 //!
 //! Such a user can propose only verbatim lines (raw HAProxy syntax) that the stored spec already has. The sandbox gets
 //! the files and variables that these lines refer to, except that each private key is replaced with a throwaway key.
+//! This [`Grant`] is unrelated to a team's grant of hosts and networks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -1,4 +1,7 @@
 //! Sends requests to a dry-run HAProxy, as a real client would.
+//!
+//! A *dry run* is a sandboxed HAProxy that cannot reach its servers, and that runs routing tests. It listens on one Unix
+//! socket per bind, so each connection starts with a PROXY protocol header that supplies the IP addresses and ports.
 
 use std::convert::Infallible;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

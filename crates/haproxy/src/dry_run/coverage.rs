@@ -1,4 +1,7 @@
 //! Finds the backend selection rules that no routing test covers.
+//!
+//! Each test yields *traces*, which list the rules that routed its request. A rule is represented as a [`Diagnostic`]
+//! that holds only the rule's location in the spec and its text.
 
 use std::collections::BTreeSet;
 
@@ -11,21 +14,25 @@ use crate::text::plain_words;
 /// Returns the backend selection rules of `input` that none of `traces` used. Rules that take a percentage of the
 /// traffic are excluded, because a dry run never takes them.
 pub(super) fn uncovered_rules(input: DryRunInput<'_>, traces: &[RequestTraces]) -> Vec<Diagnostic> {
-    let identity = |rule: &Diagnostic| (rule.path.clone(), rule.line, rule.message.clone());
+    let rule_key = |rule: &Diagnostic| (rule.path.clone(), rule.line, rule.message.clone());
+    // A test has one trace per HTTP version. The first `flatten` skips the tests whose request could not be made.
     let covered = traces
         .iter()
         .flatten()
         .flatten()
         .flat_map(|trace| &trace.rules);
-    let mut seen: BTreeSet<_> = covered.map(identity).collect();
+    let mut covered_or_reported: BTreeSet<_> = covered.map(rule_key).collect();
     let index = RuleIndex::new(input);
-    let rules = written_rules(&index).chain(mapped_routes(input, &index));
-    rules.filter(|rule| seen.insert(identity(rule))).collect()
+    let rules = rules_with_own_line(&index).chain(mapped_routes(input, &index));
+    rules
+        .filter(|rule| covered_or_reported.insert(rule_key(rule)))
+        .collect()
 }
 
 /// Returns the rules that have their own line in the configuration.
-fn written_rules<'a>(index: &'a RuleIndex<'_>) -> impl Iterator<Item = Diagnostic> + 'a {
+fn rules_with_own_line<'a>(index: &'a RuleIndex<'_>) -> impl Iterator<Item = Diagnostic> + 'a {
     let selects_backend = |line: &str| {
+        // A rendered traffic split assigns each request a number from 0 to 99, in the variable `hafleet_drawn`.
         let is_percentage = line.contains("rand(") || line.contains("hafleet_drawn");
         !is_percentage
             && matches!(

@@ -1,4 +1,5 @@
-//! Reads the request log of a dry-run HAProxy. A unique source port identifies each request in it.
+//! Reads the request log of a *dry run*, the sandboxed HAProxy that runs routing tests. Each request has a unique source
+//! port, which identifies its log entry. [`hafleet_haproxy_config::dry_run`] defines the log format.
 
 use std::collections::HashMap;
 use std::io;
@@ -26,7 +27,8 @@ pub(super) struct LogEntry {
     pub(super) backend_rule_line: Option<usize>,
     /// The line of the last rule of any other kind, such as `http-request`, that HAProxy evaluated.
     pub(super) other_rule_line: Option<usize>,
-    /// The IDs of the differences from production that the request encountered.
+    /// The IDs of the *probes* that the request triggered. The dry run adds a probe to each rule that may behave
+    /// differently in production, to record which requests reach that rule.
     pub(super) probes: Vec<usize>,
 }
 

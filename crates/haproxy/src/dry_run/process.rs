@@ -1,4 +1,5 @@
-//! The files and the sandboxed HAProxy process of a dry run.
+//! The files and the sandboxed HAProxy process of a *dry run*, which shows how a configuration routes requests. The
+//! configuration is first rewritten, so that HAProxy listens on UNIX sockets and cannot reach any server.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -162,7 +163,8 @@ impl<'a> DryRunProcess<'a> {
     }
 }
 
-/// Rewrites each `config:LINE` in `stderr` to the line number in the original configuration.
+/// Rewrites each `config:LINE` in `stderr` to the line number in the original configuration. `original_lines` has
+/// that number for each line of the rewritten file `config`.
 fn restore_line_numbers(stderr: &str, config: &Path, original_lines: &[usize]) -> String {
     let marker = format!("{}:", config.display());
     let mut parts = stderr.split(&marker);

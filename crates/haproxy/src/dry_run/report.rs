@@ -1,4 +1,8 @@
-//! The results of a spec's routing tests.
+//! Compares a spec's routing tests with their *traces*, and reports failures and warnings.
+//!
+//! A trace records how a sandboxed HAProxy (the *dry run*) routed a test's request over one HTTP version. It refers to
+//! each rule by a [`Diagnostic`] that holds only the rule's location and text. A trace's *differences* are the rules that
+//! the dry run cannot evaluate as production would.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,7 +36,8 @@ pub struct TestFailure {
 }
 
 impl TestFailure {
-    /// Returns the failure of `test`, which is `tests[index]` in the file of `locate`, or `None` if the test passes.
+    /// Returns the failure of `test`, or `None` if the test passes. `index` is the test's position in the `tests` list of
+    /// its file, and `locate` adds the line number in that file to a diagnostic.
     pub fn of(
         index: usize,
         test: &RouteTest,
@@ -40,7 +45,7 @@ impl TestFailure {
         locate: impl Fn(Diagnostic) -> Diagnostic,
     ) -> Option<Self> {
         let (reason, version_difference) = match traces {
-            Ok(traces) => failure(test, traces)?,
+            Ok(traces) => explain_failure(test, traces)?,
             Err(reason) => (reason.clone(), None),
         };
         let diagnostic =
@@ -81,7 +86,7 @@ impl TestReport {
 }
 
 /// Returns the reason why `test` fails and its [`TestFailure::version_difference`], or `None` if it passes.
-fn failure(test: &RouteTest, traces: &[RouteTrace]) -> Option<(String, Option<String>)> {
+fn explain_failure(test: &RouteTest, traces: &[RouteTrace]) -> Option<(String, Option<String>)> {
     let (trace, mismatch) = traces
         .iter()
         .find_map(|trace| Some((trace, trace.mismatch(test)?)))?;
@@ -119,6 +124,7 @@ fn describe_all(rules: &[Diagnostic]) -> String {
 
 /// Returns one warning for each rule and difference in `traces`, with the tests that it affects.
 fn unevaluated_rules(traces: &[RequestTraces]) -> Vec<Diagnostic> {
+    // Group the indexes of the tests by rule and kind of difference.
     let mut tests_by_rule = BTreeMap::new();
     for (index, traces) in traces.iter().enumerate() {
         for (rule, kind) in traces.iter().flatten().flat_map(|trace| &trace.differences) {

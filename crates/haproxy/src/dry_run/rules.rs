@@ -47,6 +47,8 @@ impl<'a> RuleIndex<'a> {
         } else {
             text
         };
+        // A generated line has no `field_line`. Its spec path identifies it, so it needs no text, except for the
+        // blocklist rule, which is not in the spec.
         let message = match field_line {
             Some(line) if path == HAPROXY_CFG_PATH => format!("line {line}: {text}"),
             None if text != BLOCKED => String::new(),
@@ -79,10 +81,10 @@ pub(super) fn explain(rule: &Diagnostic, explanation: &str) -> Diagnostic {
 
 /// Formats `rule` for use inside a message: its spec path, its line number and, where needed, its text.
 pub(super) fn describe(rule: &Diagnostic) -> String {
-    let (own_line, text) = split_line_number(rule);
-    let location = match (own_line, rule.line) {
-        (Some(own_line), Some(line)) => {
-            format!("{own_line} of {} (line {line} of the spec)", rule.path)
+    let (cfg_line, text) = split_line_number(rule);
+    let location = match (cfg_line, rule.line) {
+        (Some(cfg_line), Some(line)) => {
+            format!("{cfg_line} of {} (line {line} of the spec)", rule.path)
         }
         (None, Some(line)) => format!("{} (line {line})", rule.path),
         (_, None) => rule.path.clone(),

@@ -1,4 +1,7 @@
 //! Sends requests to a dry-run HAProxy, and builds a [`RouteTrace`] from each response and log entry.
+//!
+//! A *dry run* is a sandboxed HAProxy that cannot reach its servers. A trace records how it routed one request, and refers
+//! to each rule by a [`Diagnostic`] that holds only the rule's location in the spec and its text.
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesOrdered;
@@ -46,7 +49,8 @@ impl<'a> RouteTracer<'a> {
     /// Waits until HAProxy listens, and then traces `requests` concurrently. The results are in the same order.
     pub(super) async fn trace_all(&self, requests: &[RouteTest]) -> Vec<RequestTraces> {
         self.log().ready().await;
-        let (mut traces, mut in_flight) = (Vec::new(), FuturesOrdered::new());
+        let mut traces = Vec::new();
+        let mut in_flight = FuturesOrdered::new();
         for request in requests {
             if in_flight.len() == MAX_CONCURRENT_REQUESTS {
                 traces.extend(in_flight.next().await);
@@ -66,6 +70,7 @@ impl<'a> RouteTracer<'a> {
             .client
             .send(&request, request.preferred_version())
             .await?;
+        // If the first request used HTTP/2, repeat it over HTTP/1.1, whose trace is listed first.
         let mut traces = Vec::new();
         if preferred.version == Some(HttpVersion::Http2) && !request.bind.is_http2_only {
             let http1 = self.client.send(&request, Some(HttpVersion::Http1)).await?;

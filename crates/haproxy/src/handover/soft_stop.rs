@@ -1,5 +1,8 @@
 //! Soft-stops the old process and waits for it to close its listeners. HAProxy's `-sf` option would signal the old
 //! process itself; the agent does so instead, once it has verified the new process.
+//!
+//! This is the last step of a reload. Closing a listener resets the TCP handshakes that are in progress on it, so the
+//! agent can first block new SYNs and then wait for those handshakes to complete. That wait is the *settle time*.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -13,7 +16,8 @@ use crate::process::{ListeningSocket, ProcessId, listening, max_rtt, still_open}
 /// Sends SIGUSR1 to `old` and returns whether it closed its listening sockets within `timeout`.
 ///
 /// A `window` is a set of firewall rules that block SYNs while open. If given, it is opened first, and handshakes in
-/// progress get at least `settle` to complete. It is **left open** until [`Window::close`], for at most `max_window`.
+/// progress get at least `settle` to complete. The window is **left open** until [`Window::close`], for at most
+/// `max_window`.
 ///
 /// # Errors
 /// Fails if the process cannot be signalled or the window cannot be opened. In the latter case the process is still

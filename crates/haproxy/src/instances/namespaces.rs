@@ -69,6 +69,7 @@ struct Mount {
 fn mounts(pid_or_self: &str) -> Vec<Mount> {
     let text = fs::read_to_string(format!("/proc/{pid_or_self}/mountinfo")).unwrap_or_default();
     let mounts = text.lines().filter_map(|line| {
+        // Skip the IDs of the mount and its parent. In paths, the kernel writes a space as `\040`.
         let mut fields = line.split(' ').skip(2);
         let device = fields.next()?.to_owned();
         let mut path = || Some(PathBuf::from(fields.next()?.replace("\\040", " ")));

@@ -62,7 +62,7 @@ pub struct AppliedConfig {
     /// The `drain_timeout` of each backend that sets one, including `leaving_backends`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) drain_timeouts: BTreeMap<String, Duration>,
-    /// Whether any server has a `maxconn`. Leaving servers may keep this set.
+    /// Whether any server has a `maxconn`. It stays `true` while leaving servers exist that may still have one.
     #[serde(default)]
     pub(crate) has_limits: bool,
     /// The requested admin states, by `BACKEND/SERVER`. A server of the spec is listed unless it is `ready`; a raw
@@ -261,8 +261,8 @@ impl AppliedConfig {
         }
     }
 
-    /// Lets the planner reuse those `servers` that are not in this summary, in case HAProxy has them in their given
-    /// form. They then count as leaving servers until the next update.
+    /// Records each of `servers` that this summary lacks as a leaving server, until the next update. If HAProxy turns out
+    /// to have such a server already, the planner then reuses it instead of reloading.
     pub(crate) fn allow_reuse<'s>(&mut self, servers: impl Iterator<Item = &'s RenderedServer>) {
         let mut forms_by_backend = BTreeMap::new();
         for server in servers {

@@ -3,6 +3,9 @@
 //! A backend can be added at runtime if its template ([`RenderedBackend::template`]) is among those that the process
 //! has loaded. A *reload signature* is the part of a configuration that only a reload can change. A backend
 //! receives traffic only while it is *published*.
+//!
+//! `running` is the state that HAProxy reports, `applied` is the agent's record of the last configuration, and `desired`
+//! is the configuration to apply now. A *leaving* backend was removed, but HAProxy keeps it until its requests complete.
 
 use std::collections::BTreeSet;
 

@@ -33,7 +33,8 @@ impl HealthChecks {
         })
     }
 
-    /// Adds the steps that enable or disable the health check of `server`, or returns why a reload is required.
+    /// Adds the steps that enable or disable the health check of `server`, or returns why a reload is required. `server`
+    /// has the desired settings, and `state` is what HAProxy reports for it.
     pub(super) fn compare(
         self,
         builder: &mut PlanBuilder,
@@ -48,6 +49,7 @@ impl HealthChecks {
                 ));
             }
             if state.is_check_disabled() {
+                // The agent last applied an enabled check, so something else has disabled it.
                 if self.were_enabled {
                     let message = format!("the health check of {target} was disabled");
                     builder.drift.push(message);
@@ -61,6 +63,7 @@ impl HealthChecks {
             }
             return Ok(());
         }
+
         // The server should have no health check. Nothing can be done about that unless checks can be toggled.
         if !self.can_toggle {
             return Ok(());

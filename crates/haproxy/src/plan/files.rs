@@ -1,4 +1,7 @@
-//! Plans updates of the maps and lists attached to the spec.
+//! Plans Runtime API updates of the HAProxy map files and ACL lists that are attached to the spec.
+//!
+//! A file's *usage* says how the configuration uses its entries. A file without a usage, such as a Lua script, cannot be
+//! edited at runtime, and is skipped here.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Plans changes of connection limits, and re-enables disabled frontends.
+//! Plans the Runtime API steps that change connection limits (`maxconn`) and re-enable disabled frontends.
 
 use super::FrontendState;
 use super::{PlanBuilder, RuntimeState, ServerRef, Step};
@@ -43,6 +43,7 @@ pub(super) fn compare(
             });
         }
     }
+
     for server in desired.servers().filter(|server| !server.inherits_maxconn) {
         let target = ServerRef::for_server(server);
         let actual = running.server_limits.get(&target).copied();
@@ -61,6 +62,8 @@ pub(super) fn compare(
             maxconn: server.maxconn,
         });
     }
+
+    // The agent never lowers the global limit at runtime, so a lowered limit is always drift.
     if let Some(actual) = running.lowered_maxconn {
         builder
             .drift

@@ -7,7 +7,7 @@ use super::{PlanBuilder, RunningMap, Step};
 use crate::render::{RenderedConfig, RenderedMap};
 
 /// Adds the steps that reconcile the `running` maps with `desired`, or returns the reason why a reload is required. If
-/// the configuration `is_unchanged`, any difference is reported as drift.
+/// the configuration `is_unchanged`, any difference is reported as *drift*, a change made outside hafleet.
 ///
 /// Maps are listed in dependency order: a host's paths are added before the host. Removals run in reverse order.
 pub(super) fn compare(
@@ -32,6 +32,7 @@ pub(super) fn compare(
             .collect();
         // Only a manual edit can duplicate a key. Whether `del map` deletes one copy or all depends on the version.
         let has_duplicates = loaded_values.len() < loaded.entries.len();
+        // `add map` can only append, so a map whose order matters is also replaced as a whole.
         if map.is_ordered || has_duplicates {
             builder.steps.push(Step::ReplaceMap {
                 map: map_ref(map, loaded),
@@ -63,6 +64,8 @@ fn map_ref(map: &RenderedMap, loaded: &RunningMap) -> MapRef {
     }
 }
 
+/// Appends the new and changed entries of `map` to `steps`, and the entries that only HAProxy has to `removals`.
+/// `loaded_values` holds the entries of `loaded`, by key.
 fn compare_entries(
     steps: &mut Vec<Step>,
     removals: &mut Vec<Step>,
@@ -71,7 +74,8 @@ fn compare_entries(
     mut loaded_values: BTreeMap<&str, &str>,
 ) {
     for (key, value) in &map.entries {
-        let (map, owned_key) = (map_ref(map, loaded), key.clone());
+        let map = map_ref(map, loaded);
+        let owned_key = key.clone();
         let owned_value = value.clone();
         match loaded_values.remove(key.as_str()) {
             Some(loaded_value) if loaded_value == value => {}
@@ -87,6 +91,7 @@ fn compare_entries(
             }),
         }
     }
+    // The loop has taken every desired key out of `loaded_values`.
     removals.extend(loaded_values.into_keys().map(|key| Step::RemoveEntry {
         map: map_ref(map, loaded),
         key: key.to_owned(),

@@ -2,7 +2,10 @@
 //! A [`TextServer`] is such a server's parsed line. Its state override, if any, is in `desired.raw_servers()`.
 //!
 //! Only lines that were changed, added or removed since the last apply produce steps. External runtime changes to these
-//! servers are not treated as drift.
+//! servers are not reverted.
+//!
+//! `running` is the state that HAProxy reports, `applied` is the agent's record of the last configuration, and `desired`
+//! is the configuration to apply now. Every `Err` is the reason why a reload is required.
 
 use super::servers::slow_start_reason;
 use super::{AppliedConfig, DYNAMIC_SERVERS, PlanBuilder, RuntimeState, ServerRef, Step};
@@ -47,13 +50,14 @@ pub(super) fn compare(
                         builder.steps.push(Step::SetState { target, state });
                     }
                 }
+                // The line is new, but HAProxy still has a server with this name, whose settings are unknown.
                 None if running.servers.get(backend_name, server_name).is_some() => {
                     return Err(format!("server {target} already exists"));
                 }
                 None => {
                     let admin_override =
                         find_raw_server().and_then(|raw_server| raw_server.admin_override);
-                    add(builder, running, backend, target, server, admin_override)?;
+                    add_server(builder, running, backend, target, server, admin_override)?;
                 }
             }
         }
@@ -62,11 +66,12 @@ pub(super) fn compare(
             let target = ServerRef::new(backend_name, server).to_string();
             previous_servers.contains_key(server) || applied.leaving_raw_servers.contains(&target)
         };
-        remove(builder, running, backend_name, backend, was_applied)?;
+        remove_obsolete_servers(builder, running, backend_name, backend, was_applied)?;
     }
     Ok(())
 }
 
+/// Adds the steps for a server whose line has changed. Only its address and weight can change at runtime.
 fn compare_server(
     builder: &mut PlanBuilder,
     backend: &TextBackend,
@@ -103,7 +108,7 @@ fn configured_state(server: &TextServer) -> AdminState {
     }
 }
 
-fn add(
+fn add_server(
     builder: &mut PlanBuilder,
     running: &RuntimeState,
     backend: &TextBackend,
@@ -115,6 +120,8 @@ fn add(
         return Err(format!("server {target} cannot be added at runtime"));
     }
     let admin = admin_override.unwrap_or_else(|| configured_state(server));
+    // Slow start reduces the `maxconn` of a server that is added at runtime, but not after a reload. The reduction is
+    // acceptable only if another server can take the traffic.
     if server.is_limited_by_slow_start() && !has_server_up(running, target.backend(), backend) {
         return Err(slow_start_reason(&target));
     }
@@ -130,7 +137,9 @@ fn has_server_up(running: &RuntimeState, backend_name: &str, backend: &TextBacke
     states.any(ServerState::is_up)
 }
 
-fn remove(
+/// Removes the running servers that `backend` no longer lists. A server for which `was_applied` is false was added
+/// outside hafleet, and stays.
+fn remove_obsolete_servers(
     builder: &mut PlanBuilder,
     running: &RuntimeState,
     backend_name: &str,

@@ -65,23 +65,25 @@ impl ExitHistory {
         self.crash_loop_at(Instant::now())
     }
 
+    /// Returns the crash loop that is ongoing at `now`, if any.
     fn crash_loop_at(&self, now: Instant) -> Option<CrashLoop> {
+        // Measure the time that the latest `CRASH_LOOP_EXITS` exits span. Fewer exits are not a loop.
         let (first_exit, _) = self
             .recent
             .get(self.recent.len().checked_sub(CRASH_LOOP_EXITS)?)?;
         let (last_exit, _) = self.recent.back()?;
         let span = last_exit.saturating_duration_since(*first_exit);
         let since_epoch = self.loop_started_at?.duration_since(SystemTime::UNIX_EPOCH);
-        (now.saturating_duration_since(*last_exit) < span.max(MIN_STABLE_UPTIME)).then(|| {
-            CrashLoop {
-                count: u32::try_from(self.recent.len()).unwrap_or(u32::MAX),
-                since_ms: i64::try_from(since_epoch.unwrap_or_default().as_millis())
-                    .unwrap_or(i64::MAX),
-                last_exit_status: self
-                    .last_status
-                    .map(|status| status.to_string())
-                    .unwrap_or_default(),
-            }
+        let time_since_exit = now.saturating_duration_since(*last_exit);
+        let is_ongoing = time_since_exit < span.max(MIN_STABLE_UPTIME);
+        is_ongoing.then(|| CrashLoop {
+            count: u32::try_from(self.recent.len()).unwrap_or(u32::MAX),
+            since_ms: i64::try_from(since_epoch.unwrap_or_default().as_millis())
+                .unwrap_or(i64::MAX),
+            last_exit_status: self
+                .last_status
+                .map(|status| status.to_string())
+                .unwrap_or_default(),
         })
     }
 }

@@ -1,7 +1,9 @@
 //! Avoids a reload after an agent died between adding servers to HAProxy and recording them in the applied state.
 //!
-//! HAProxy does not report all of a server's options, so the planner normally reloads for a server that it does not
-//! know. An apply writes `haproxy.cfg` before it sends commands, so the interrupted apply's file has those options.
+//! The *applied state* (`applied.json`) is the agent's record of what HAProxy runs. If HAProxy has a server that this
+//! record lacks, the planner normally reloads, because HAProxy does not report all of a server's options. But an apply
+//! writes `haproxy.cfg` before it sends commands, so the file that the interrupted apply left shows those options. If
+//! they are still the desired ones, the planner can keep (*reuse*) the server.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,6 +18,7 @@ impl Proxy {
         &self,
         rendered: &RenderedConfig,
     ) -> Result<(), ApplyError> {
+        // The interrupted apply's file describes HAProxy only until this agent has applied a configuration itself.
         let is_first_apply = self.inspector.shared.last_applied.lock().is_none();
         let interrupted_text = self.interrupted_config.as_ref().filter(|_| is_first_apply);
         let Some(interrupted_text) = interrupted_text else {
@@ -24,15 +27,16 @@ impl Proxy {
         let Some(mut current) = self.current.borrow().clone() else {
             return Ok(());
         };
+
         let desired_text = self.config_text(rendered, &current.socket)?;
         let (interrupted, desired) = (server_lines(interrupted_text), server_lines(&desired_text));
-        let unchanged = rendered.servers().filter(|server| {
+        let servers_with_same_line = rendered.servers().filter(|server| {
             let key = (&*server.backend, &*server.name);
             let line = interrupted.get(&key);
             line.is_some() && line == desired.get(&key)
         });
         if let Some(applied) = &mut current.applied {
-            Arc::make_mut(applied).allow_reuse(unchanged);
+            Arc::make_mut(applied).allow_reuse(servers_with_same_line);
         }
         self.current.send_replace(Some(current));
         Ok(())

@@ -1,5 +1,7 @@
-//! Deletes removed servers from the running process once their connections have closed. They receive no new traffic
-//! meanwhile.
+//! Deletes servers from the running HAProxy after they were removed from the configuration.
+//!
+//! HAProxy rejects `del server` while a server has connections. The server therefore waits in maintenance mode, in which
+//! it receives no new traffic, and each apply retries the deletion.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,4 +1,7 @@
-//! Resolves the arguments that `add server` cannot resolve itself: host names, and paths of files attached to the spec.
+//! Prepares a plan's `AddServer` step for the Runtime API.
+//!
+//! The step has the arguments of a `server` line in `haproxy.cfg`. Unlike that line, the `add server` command neither
+//! resolves host names nor expands the variable in the path of a file attached to the spec, so the agent does both.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -23,6 +26,8 @@ pub(super) async fn resolve_arguments(
         return Ok(step);
     };
     let rejected = |message: String| RuntimeError::Rejected { command, message };
+
+    // The first argument is `HOST:PORT`.
     if let Some(address) = args.first_mut()
         && address.parse::<SocketAddr>().is_err()
     {
@@ -36,6 +41,9 @@ pub(super) async fn resolve_arguments(
         };
         *address = resolved.to_string();
     }
+
+    // A new server can use only a CA file that the process has already loaded. The process may have loaded it from the
+    // directory of an earlier configuration, so ask HAProxy for the path.
     let maps_prefix = format!("${{{MAPS_DIR_VAR}}}/");
     for arg in args.iter_mut() {
         let Some(name) = arg.strip_prefix(&maps_prefix) else {

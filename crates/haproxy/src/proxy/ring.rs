@@ -17,13 +17,18 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The size of one read in bytes.
 pub(super) const READ_SIZE: usize = 64 * 1024;
 
-/// A connection that streams the lines of a ring. It does not keep a replaced process alive after its last client.
+/// A connection that streams the lines of a ring.
+///
+/// A process that a reload has replaced cannot exit while this connection is open. The reader therefore ends the stream
+/// once such a process has no clients left.
 pub(super) struct RingReader {
     stream: UnixStream,
     buffer: Vec<u8>,
     process: ProcessId,
+    /// The process that accepts new connections. It shows when `process` has been replaced.
     active: watch::Receiver<Option<ActiveProcess>>,
     idle_checks: Interval,
+    /// Whether nothing was received since the last tick of `idle_checks`.
     is_idle: bool,
 }
 
@@ -65,7 +70,7 @@ impl RingReader {
                     }
                 }
                 _ = self.idle_checks.tick() => {
-                    // An old process cannot exit while this connection is open, so disconnect after a quiet interval.
+                    // Wait for a whole interval without data, so that the last lines are not lost.
                     if self.is_idle && self.is_replaced_and_drained() {
                         return Ok(None);
                     }

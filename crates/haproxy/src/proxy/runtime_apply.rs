@@ -57,6 +57,8 @@ impl Proxy {
             let files = self.inspector.files();
             files.replace_config_deferred(&text, &mut unsynced_writes)?;
         }
+
+        // Send the commands first, and wait for the disk afterwards.
         self.stopwatch.start("tell the running process");
         let result = self.run_steps(&current, rendered, &plan.steps).await;
         self.stopwatch.start("note what runs");
@@ -71,6 +73,8 @@ impl Proxy {
                 ..Plan::without_steps(ApplyMethod::Reload, reason)
             });
         }
+
+        // Record the new state.
         let applied = self.applied_config_after(&plan, &current, rendered);
         let updated = ActiveProcess {
             applied: Some(applied),
@@ -129,8 +133,10 @@ impl Proxy {
         // A new server is held back (marked down) until it passes a health check, if its backend has other servers.
         let awaiting_first_check =
             pending_servers::servers_to_hold(&mut session, steps, &self.pending_removals).await?;
-        let (mut removed_servers, mut removed_backends) = (Vec::new(), BTreeSet::<String>::new());
+        let mut removed_servers = Vec::new();
+        let mut removed_backends = BTreeSet::<String>::new();
         let maps_root = self.inspector.files().maps_root();
+        // These new backends are *published* (made available to routes) only after their servers' first health checks.
         let mut backends_to_check = pending_servers::backends_to_check(steps);
         for step in steps {
             if matches!(step, Step::PublishBackend(_)) {
@@ -160,6 +166,8 @@ impl Proxy {
             }
         }
         self.pending_servers.track(awaiting_first_check);
+
+        // Delete the removed servers, and then the removed backends.
         let drain_timeout = |target: &ServerRef| {
             // Only the applied configuration still has the settings of a removed backend.
             let backend = target.backend();

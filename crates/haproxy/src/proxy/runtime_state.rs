@@ -1,4 +1,5 @@
-//! Queries the runtime state of a process for the planner.
+//! Queries the state of the running HAProxy through the Runtime API. The planner compares that state with `rendered`, the
+//! desired configuration. The *applied* configuration is the agent's record of what it last gave the process.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -41,7 +42,8 @@ pub(super) async fn query(
         state: FrontendState::from_status(row.status()),
         limit: session_limit(row),
     });
-    // A frontend is closed if all of its binds were omitted at startup. Hide it, so that it is not reported as drift.
+    // HAProxy is started without unavailable binds, such as one whose port is in use, and a frontend that has lost all of
+    // its binds is closed. Hide that frontend, so that the planner does not mistake it for a manual change.
     let has_all_binds = current.omitted.is_empty();
     let frontends =
         frontends.filter(|frontend| has_all_binds || frontend.state == FrontendState::Open);

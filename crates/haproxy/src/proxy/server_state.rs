@@ -1,5 +1,8 @@
 //! Transfers server state, such as health and weight, from the old process to the new one during a reload. The agent
 //! queries the old process and writes a *server state file*, which the new process loads at startup.
+//!
+//! The new process would restart each slow start from zero, so the agent continues unfinished slow starts itself, by
+//! raising the weights of those servers step by step.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -55,6 +58,8 @@ impl Proxy {
         let Some(applied) = applied else {
             return nothing_carried;
         };
+
+        // Keep the rows of unchanged servers. Add rows that make new servers start as down until they pass a check.
         let (text, carried) = match socket.servers_state_file().await {
             Ok(reply) => {
                 let now = Instant::now();
@@ -79,6 +84,7 @@ impl Proxy {
                 return nothing_carried;
             }
         };
+
         // The file also stores the addresses of servers with a host name, which DNS may have changed since the old
         // process resolved them.
         let text =

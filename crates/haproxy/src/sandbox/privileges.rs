@@ -1,4 +1,5 @@
-//! Sets resource limits and drops the user and capabilities of a sandboxed child.
+//! Sets resource limits and drops the user and capabilities of a sandboxed child: a process that the agent starts to
+//! validate a configuration with HAProxy or to expand a template.
 
 use std::io;
 
@@ -37,24 +38,25 @@ pub(super) fn set_limits(limits: ResourceLimits) -> io::Result<()> {
 /// executed afterwards cannot gain privileges.
 pub(super) fn drop_privileges() -> io::Result<()> {
     let read_capability = CapabilitySet::DAC_READ_SEARCH;
-    let may_read = thread::capabilities(None)?
+    let has_read_capability = thread::capabilities(None)?
         .permitted
         .contains(read_capability);
     // In a container, root may lack the capability, or other UIDs may be unmapped. The process then stays root without
     // capabilities, and can still read files that root owns.
-    let is_nobody = may_read && geteuid().is_root() && become_nobody().is_ok();
-    let kept = match is_nobody {
+    let is_nobody = has_read_capability && geteuid().is_root() && become_nobody().is_ok();
+    let kept_capabilities = match is_nobody {
         true => read_capability,
         false => CapabilitySet::empty(),
     };
     thread::clear_ambient_capability_set()?;
     let sets = CapabilitySets {
-        effective: kept,
-        permitted: kept,
-        inheritable: kept,
+        effective: kept_capabilities,
+        permitted: kept_capabilities,
+        inheritable: kept_capabilities,
     };
     thread::set_capabilities(None, sets)?;
     if is_nobody {
+        // For a user other than root, only ambient capabilities survive the `exec` of HAProxy.
         thread::configure_capability_in_ambient_set(read_capability, true)?;
     }
     thread::set_no_new_privs(true)?;
@@ -63,6 +65,7 @@ pub(super) fn drop_privileges() -> io::Result<()> {
 
 fn become_nobody() -> rustix::io::Result<()> {
     let (user, group) = (Uid::from_raw(NOBODY), Gid::from_raw(NOBODY));
+    // Changing the UID would otherwise clear the permitted capabilities.
     thread::set_keep_capabilities(true)?;
     thread::set_thread_groups(&[])?;
     thread::set_thread_res_gid(group, group, group)?;

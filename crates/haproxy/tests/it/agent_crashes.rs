@@ -1,6 +1,6 @@
 //! Kills (SIGKILL) or freezes (SIGSTOP) the agent at every step of a *handover*, in which a reload moves traffic to the
-//! new HAProxy process. Connections must recover, and the next agent must clean up. The agent under test, the *victim*,
-//! is a child process that runs [`victim_agent`].
+//! new HAProxy process. Connections must recover, and the next agent must clean up. The agent under test
+//! is a child process that runs [`child_agent`].
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -17,7 +17,7 @@ use crate::harness::{
 };
 use crate::web::{Traffic, served_by, spawn_app};
 
-const VICTIM_DIR_VAR: &str = "HAFLEET_TEST_VICTIM";
+const AGENT_DIR_VAR: &str = "HAFLEET_TEST_CHILD_AGENT";
 const STRATEGY_VAR: &str = "HAFLEET_TEST_STRATEGY";
 const APP_PORT_VAR: &str = "HAFLEET_TEST_APPLICATION";
 
@@ -55,16 +55,17 @@ fn settings(dir: &Path, strategy: &str) -> Settings {
     settings
 }
 
-fn spawn_victim(home: &Home, strategy: &str, app_port: u16) -> Child {
+/// Starts an agent that reloads HAProxy once. It creates the file `started` in `home` just before the reload.
+fn spawn_child_agent(home: &Home, strategy: &str, app_port: u16) -> Child {
     let _ = std::fs::remove_file(home.path().join("started"));
     Command::new(std::env::current_exe().unwrap())
         .args([
             "--exact",
-            "agent_crashes::victim_agent",
+            "agent_crashes::child_agent",
             "--nocapture",
             "--ignored",
         ])
-        .env(VICTIM_DIR_VAR, home.path())
+        .env(AGENT_DIR_VAR, home.path())
         .env(STRATEGY_VAR, strategy)
         .env(APP_PORT_VAR, app_port.to_string())
         .stdout(std::process::Stdio::null())
@@ -92,18 +93,20 @@ async fn crash_at_every_step(strategy: &str, signal: Signal) {
     apply(&mut proxy, &spec(app_port, 100), 1).await;
     drop(proxy);
     for delay_ms in CRASH_DELAYS_MS {
-        let mut victim = spawn_victim(&home, strategy, app_port);
+        // Interrupt a reload under load.
+        let mut agent = spawn_child_agent(&home, strategy, app_port);
         let traffic = Traffic::start(web(), CLIENTS);
         let started_marker = home.path().join("started");
         wait_until("the reload starts", async || started_marker.exists()).await;
         tokio::time::sleep(Duration::from_millis(delay_ms)).await;
-        kill(victim.id(), signal);
+        kill(agent.id(), signal);
         assert_connections_recover(Instant::now()).await;
         if signal == Signal::STOP {
-            kill(victim.id(), Signal::KILL);
+            kill(agent.id(), Signal::KILL);
         }
-        victim.wait().unwrap();
+        agent.wait().unwrap();
 
+        // The next agent removes the firewall rules and any extra HAProxy process.
         let mut proxy = Proxy::open(settings(home.path(), strategy)).await.unwrap();
         assert_eq!(
             hafleet_rules(),
@@ -171,9 +174,9 @@ crash_tests! {
 /// The agent that the tests above kill. It does nothing when run directly.
 #[test]
 #[ignore = "helper process of other tests"]
-fn victim_agent() {
+fn child_agent() {
     let (Some(dir), Ok(strategy), Ok(app_port)) = (
-        std::env::var_os(VICTIM_DIR_VAR),
+        std::env::var_os(AGENT_DIR_VAR),
         std::env::var(STRATEGY_VAR),
         std::env::var(APP_PORT_VAR),
     ) else {

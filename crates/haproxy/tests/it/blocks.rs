@@ -1,4 +1,4 @@
-//! Blocking clients in a running HAProxy.
+//! The blocklist and deny list files reject clients without a reload. Each test client has its own loopback address.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -18,7 +18,9 @@ const BLOCKED_CLIENT: &str = "127.0.0.5";
 const OTHER_CLIENT: &str = "127.0.0.6";
 const NO_RESPONSE: u16 = 0;
 
-/// Builds a spec with an HTTP and a TCP frontend. With `zero-warning`, any warning is an error.
+/// Builds a spec with an HTTP frontend on port 8080 and a TCP frontend on port 8081. Changing `timeout` forces a reload.
+///
+/// HAProxy warns if the block rules are misordered relative to the `raw` rules, and `zero-warning` makes that an error.
 fn spec(server: SocketAddr, timeout: &str) -> String {
     let port = server.port();
     format!(
@@ -79,6 +81,7 @@ fn block_applies_immediately_and_survives_reload_and_restart() {
         let blocker = Blocker::new(proxy.inspector());
         let mut keep_alive = connect_from(BLOCKED_CLIENT, 8080).await;
         assert_eq!(request_status(&mut keep_alive).await, 200);
+
         let blocked = networks(&[BLOCKED_CLIENT, "198.51.100.0/24"]);
         blocker.block(&blocked).await.unwrap();
         assert_eq!(
@@ -94,6 +97,8 @@ fn block_applies_immediately_and_survives_reload_and_restart() {
         );
         assert_eq!(status_from(OTHER_CLIENT, 8080).await, 200);
         assert_eq!(status_from(OTHER_CLIENT, 8081).await, 200);
+
+        // Each of the three rejections above was counted.
         let rejection_count = async || {
             let (rejections, _) = blocker.counts().await;
             rejections.get(&BLOCKED_CLIENT.parse().unwrap()).copied()
@@ -101,10 +106,12 @@ fn block_applies_immediately_and_survives_reload_and_restart() {
         assert_eq!(rejection_count().await, Some(3));
         assert_eq!(status_from(BLOCKED_CLIENT, 8080).await, 403);
 
+        // The block and the count survive a reload, including the fourth rejection, which was not read before it.
         let reloaded = apply(&mut proxy, &spec(server, "6s"), 2).await;
         assert_eq!(reloaded.change, ApplyMethod::Reload, "{reloaded:?}");
         assert_eq!(status_from(BLOCKED_CLIENT, 8080).await, 403);
         assert_eq!(rejection_count().await, Some(5));
+
         // An HAProxy started manually from the file also blocks the client.
         kill(reloaded.pid, Signal::KILL);
         wait_until("HAProxy exits", async || !is_running(reloaded.pid)).await;
@@ -130,6 +137,7 @@ fn unblocking_works_and_haproxy_cfg_needs_block_rule() {
         blocker.block(&BTreeSet::new()).await.unwrap();
         assert_eq!(status_from(BLOCKED_CLIENT, 8080).await, 200);
 
+        // A verbatim configuration can block clients only if its author has added the deny rule.
         let haproxy_cfg_spec = |rule: &str| {
             format!(
                 "version: 1\nhaproxy_cfg: |\n  defaults\n    mode http\n    timeout client 5s\n    timeout server 5s\n    timeout connect 5s\n  \
@@ -169,6 +177,8 @@ fn updated_deny_file_needs_no_reload() {
         let spec = spec(server, "5s").replacen("default_backend: app", &deny_rule, 1);
         let first = apply(&mut proxy, &spec, 1).await;
         assert_eq!(status_from(BLOCKED_CLIENT, 8080).await, 200);
+
+        // Even a very large update is applied to the running process.
         let many_addresses: String = (0..100_000_u32)
             .map(|number| format!("{}\n", std::net::Ipv4Addr::from(0xc000_0000 + number)))
             .collect();
@@ -185,6 +195,8 @@ fn updated_deny_file_needs_no_reload() {
         assert_eq!(status_from(OTHER_CLIENT, 8080).await, 200);
         let again = apply(&mut proxy, &spec, 1).await;
         assert_eq!(again.change, ApplyMethod::Nothing, "{again:?}");
+
+        // An invalid file is ignored, so the previous list stays in effect.
         write_list("not-an-address\n");
         let rejected = apply(&mut proxy, &spec, 1).await;
         assert_eq!(rejected.change, ApplyMethod::Nothing, "{rejected:?}");

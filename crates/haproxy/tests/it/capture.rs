@@ -1,4 +1,7 @@
 //! Traffic capture with a real HAProxy: records, losses, leases, reloads and hand-written configurations.
+//!
+//! HAProxy writes a *record* for each request while the agent holds a *lease*, which is an entry in a map. Subscribers
+//! receive the records in batches. A frontend without the capture rules is *uncovered*.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -16,6 +19,7 @@ use crate::web::{spawn_app, spawn_slow_app};
 
 const WEB: &str = "127.0.0.1:8080";
 
+/// Builds a spec that denies `/denied` and rewrites all other paths. Changing `maxconn` forces a reload.
 fn spec(app: SocketAddr, maxconn: u16) -> String {
     format!(
         "version: 1\nglobal: {{maxconn: {maxconn}}}\nfrontends:\n- name: web\n  binds: [{{port: 8080}}]\n  default_backend: app\n  \
@@ -65,10 +69,12 @@ fn records_describe_requests_without_credentials() {
         let (home, mut proxy) = Home::with_proxy().await;
         let spec = spec(spawn_slow_app("ok", Duration::from_millis(50)).await, 100);
         apply(&mut proxy, &spec, 1).await;
+        // This request precedes the capture, so it must not appear.
         send("GET /unwatched HTTP/1.1\r\nHost: a").await;
         let mut capture = start_capture(&proxy, Sampling::Adaptive).await;
         let mut second = start_capture(&proxy, Sampling::Adaptive).await;
 
+        // Both subscribers get the record. It has the path before the rewrite, without parameters and query.
         send("GET /a;sid=secret/\"b\"?token=secret HTTP/1.1\r\nHost: shop\r\nCookie: secret").await;
         let record = next_record(&mut capture).await;
         assert_eq!(next_record(&mut second).await, record);
@@ -82,9 +88,12 @@ fn records_describe_requests_without_credentials() {
         let has_timers = proxy.inspector().platform().capture == CaptureLevel::WithTimers;
         assert_eq!(record.response_ms.is_some(), has_timers, "{record:?}");
 
+        // Credentials in an absolute URL are dropped.
         send("GET http://user:secret@shop/x?secret HTTP/1.1\r\nHost: shop").await;
         let record = next_record(&mut capture).await;
         assert_eq!((&*record.host, &*record.path), ("shop", "/x"));
+
+        // A request that the frontend denies has no backend.
         send("GET /denied HTTP/1.1\r\nHost: shop").await;
         let record = next_record(&mut capture).await;
         assert_eq!((&*record.host, record.backend), ("shop", None));
@@ -111,13 +120,17 @@ fn capture_continues_across_reloads() {
         let app = spawn_app("ok").await;
         apply(&mut proxy, &spec(app, 100), 1).await;
         let mut capture = start_capture(&proxy, Sampling::Adaptive).await;
+        // An unfinished request keeps the first process alive after the reload.
         let mut slow = TcpStream::connect(WEB).await.unwrap();
         slow.write_all(b"GET /old HTTP/1.1\r\n").await.unwrap();
 
         apply(&mut proxy, &spec(app, 101), 2).await;
+        // A batch reports a gap, the time that the new process ran without a lease, once that process is capturing.
         while capture.next().await.gap.is_zero() {}
         send("GET /new HTTP/1.1\r\nHost: a").await;
         assert_eq!(next_record(&mut capture).await.path, "/new");
+
+        // The old process is still captured, but exits after its last client.
         slow.write_all(b"Host: a\r\nConnection: close\r\n\r\n")
             .await
             .unwrap();
@@ -126,6 +139,7 @@ fn capture_continues_across_reloads() {
         drop(slow);
         wait_for_old_processes(&mut proxy).await;
 
+        // A subscriber learns that the spec has disabled capture.
         let disabled = spec(app, 101) + "traffic_capture: false\n";
         assert!(!render_spec(&proxy, &disabled).body().contains("capture"));
         apply(&mut proxy, &disabled, 3).await;
@@ -139,11 +153,11 @@ fn slow_subscriber_counts_every_lost_record() {
         let (_home, mut proxy) = Home::with_proxy().await;
         apply(&mut proxy, &spec(spawn_app("ok").await, 100), 1).await;
         let mut stalled = start_capture(&proxy, Sampling::All).await;
-        let mut prompt = start_capture(&proxy, Sampling::All).await;
+        let mut attentive = start_capture(&proxy, Sampling::All).await;
         // Each request is a batch of its own, so these overflow the stalled subscriber's queue.
         for _ in 0..50 {
             send("GET / HTTP/1.1\r\nHost: a").await;
-            next_record(&mut prompt).await;
+            next_record(&mut attentive).await;
         }
         let (mut received, mut lost) = (0, 0);
         while received + lost < 50 {
@@ -159,6 +173,7 @@ fn slow_subscriber_counts_every_lost_record() {
 fn hand_written_configurations_name_uncovered_frontends() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::with_proxy().await;
+        // `field` is `haproxy_cfg` or `template`. Only the frontend `web` gets the `rules`.
         let spec = |field: &str, ring: &str, rules: &str| {
             let text = format!(
                 "{ring}\ndefaults\n mode http\n timeout client 9s\nfrontend web\n bind {WEB}\n{rules}\n http-request deny\n\
@@ -166,21 +181,24 @@ fn hand_written_configurations_name_uncovered_frontends() {
             );
             serde_json::json!({"version": 1, field: text}).to_string()
         };
+
+        // Without any rules, both HTTP frontends are listed, but not the TCP frontend.
         apply(&mut proxy, &spec("haproxy_cfg", "", ""), 1).await;
         let status = proxy.inspector().capture(Sampling::All).next().await.status;
         assert_eq!(status.state, CaptureState::NoRules);
         assert_eq!(status.uncovered_frontends, ["web", "other"]);
 
-        let (ring, rules) = (
-            CaptureLevel::Basic.ring_text(),
-            CaptureLevel::Basic.rules_text(),
-        );
+        // The manual must show the lines that users have to paste.
+        let ring = CaptureLevel::Basic.ring_text();
+        let rules = CaptureLevel::Basic.rules_text();
         let manual = include_str!("../../../../docs/src/spec.md");
         assert!(
             ring.lines()
                 .chain(rules.lines())
                 .all(|line| manual.contains(line))
         );
+
+        // The pasted lines and the template variables both enable capture.
         let pasted = spec("haproxy_cfg", &ring, &rules);
         let template = spec("template", "{{ capture_ring }}", "{{ capture }}");
         for (sequence, spec) in (2..).zip([pasted, template]) {
@@ -191,6 +209,7 @@ fn hand_written_configurations_name_uncovered_frontends() {
             assert_eq!(capture.next().await.status.uncovered_frontends, ["other"]);
         }
 
+        // A spec cannot disable capture and also contain the rules.
         let mut disabled = load(&spec("template", &ring, &rules)).unwrap().spec;
         disabled.traffic_capture = Some(false);
         let error = proxy.render(&disabled).unwrap_err().to_string();

@@ -1,5 +1,10 @@
 //! The `drop-syn` handover drops SYN packets with firewall rules during a reload, so that clients retransmit them. It
 //! loses no connections, and an agent crash leaves no rule that blocks traffic (invariant I7).
+//!
+//! Installed rules drop SYNs only while they are *armed*, and the kernel disarms them after 2 s. The agent arms them,
+//! waits for the *settle time* so that TCP handshakes in progress can complete, and then stops the old HAProxy.
+//!
+//! Each test runs in its own network namespace. The last argument of `apply` is the revision number of the spec.
 
 use std::net::SocketAddr;
 use std::process::Command;
@@ -12,14 +17,17 @@ use tokio::net::TcpStream;
 use crate::harness::{Home, apply, run_with_timeout, sandboxed_as_root, settings_in, wait_until};
 use crate::web::{Traffic, served_by, spawn_app};
 
-const VICTIM_DIR_VAR: &str = "HAFLEET_TEST_VICTIM";
+/// The environment variable that passes the data directory to [`child_agent`].
+const AGENT_DIR_VAR: &str = "HAFLEET_TEST_CHILD_AGENT";
 
+/// The server port for specs whose backend receives no requests.
 const UNUSED_PORT: u16 = 9;
 
-fn web() -> SocketAddr {
+fn frontend_address() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
 }
 
+/// Returns a spec with a wildcard, an IPv4 and an IPv6 bind. Changing `client_timeout_secs` forces a reload.
 fn spec(app_port: u16, client_timeout_secs: u64) -> String {
     format!(
         "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 8080}}, {{port: 8081, address: 127.0.0.1}}, {{port: 8082, address: ::1}}], \
@@ -66,16 +74,22 @@ fn drop_syn_loses_no_connections() {
             .unwrap();
         let app_port = spawn_app("a").await.port();
         apply(&mut proxy, &spec(app_port, 100), 1).await;
-        let traffic = Traffic::start(web(), 8);
+        let client_count = 8;
+        let traffic = Traffic::start(frontend_address(), client_count);
         traffic.wait_for_responses(100).await;
+
+        // Reload under load.
         let applied = apply(&mut proxy, &spec(app_port, 101), 2).await;
         assert_eq!(applied.change, ApplyMethod::Reload);
         assert!(
             applied.handover.as_ref().unwrap().starts_with("drop-syn: "),
             "{applied:?}"
         );
+        // The description of a handover mentions any problem in a clause that starts with "but".
         let reports_problem = applied.handover.unwrap().contains("but");
         assert!(!reports_problem);
+
+        // No request has failed: `stop` returns the clients' errors.
         traffic.wait_for_responses(100).await;
         assert_eq!(traffic.stop().await, Vec::<String>::new());
         assert_eq!(
@@ -83,6 +97,7 @@ fn drop_syn_loses_no_connections() {
             "",
             "the rules are removed after the reload"
         );
+        // This file tells the next agent that rules may be left over.
         let rules_marker = home.path().join("drop-syn");
         assert!(!rules_marker.exists());
         proxy.stop(Duration::from_secs(2)).await;
@@ -107,30 +122,38 @@ fn settle_time_longer_than_window_is_rejected() {
 fn armed_rules_expire_after_agent_crash() {
     sandboxed_as_root(async || {
         let home = Home::new();
-        let mut victim = Command::new(std::env::current_exe().unwrap())
+        // Kill an agent in the middle of a reload, while its rules are armed.
+        let mut agent = Command::new(std::env::current_exe().unwrap())
             .args([
                 "--exact",
-                "drop_syn::victim_agent",
+                "drop_syn::child_agent",
                 "--nocapture",
                 "--ignored",
             ])
-            .env(VICTIM_DIR_VAR, home.path())
+            .env(AGENT_DIR_VAR, home.path())
             .spawn()
             .unwrap();
         wait_until("rules are armed", async || is_armed()).await;
-        victim.kill().unwrap();
-        victim.wait().unwrap();
+        agent.kill().unwrap();
+        agent.wait().unwrap();
         let killed_at = Instant::now();
+
+        // The rules outlive the agent, but block connections only until the kernel disarms them.
         assert!(
             iptables_rules().contains("-j DROP"),
             "the rules are still installed"
         );
-        let blocked =
-            tokio::time::timeout(Duration::from_millis(100), TcpStream::connect(web())).await;
+        let blocked = tokio::time::timeout(
+            Duration::from_millis(100),
+            TcpStream::connect(frontend_address()),
+        )
+        .await;
         assert!(blocked.is_err(), "the rules still block SYNs");
         wait_until("new connections pass again", async || {
-            let attempt =
-                tokio::time::timeout(Duration::from_millis(100), TcpStream::connect(web()));
+            let attempt = tokio::time::timeout(
+                Duration::from_millis(100),
+                TcpStream::connect(frontend_address()),
+            );
             matches!(attempt.await, Ok(Ok(_)))
         })
         .await;
@@ -140,11 +163,12 @@ fn armed_rules_expire_after_agent_crash() {
             killed_at.elapsed()
         );
 
+        // The next agent cleans up, and can apply a spec.
         let mut proxy = home.open().await;
         assert_eq!(iptables_rules(), "", "the next agent removes the rules");
         let app_port = spawn_app("a").await.port();
         apply(&mut proxy, &spec(app_port, 102), 3).await;
-        assert_eq!(served_by(web(), "x", "/").await, "a");
+        assert_eq!(served_by(frontend_address(), "x", "/").await, "a");
         proxy.stop(Duration::from_secs(2)).await;
     });
 }
@@ -152,8 +176,8 @@ fn armed_rules_expire_after_agent_crash() {
 /// The agent that [`armed_rules_expire_after_agent_crash`] kills. It does nothing when run directly.
 #[test]
 #[ignore = "helper process of another test"]
-fn victim_agent() {
-    let Some(dir) = std::env::var_os(VICTIM_DIR_VAR) else {
+fn child_agent() {
+    let Some(dir) = std::env::var_os(AGENT_DIR_VAR) else {
         return;
     };
     run_with_timeout(async || {

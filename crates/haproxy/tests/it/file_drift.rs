@@ -1,4 +1,7 @@
 //! The loaded entries of the spec's maps and lists match their files, except for entries that traffic writes.
+//!
+//! *Drift* is a change made directly through the Runtime API. Every call of `apply` checks for drift and reverts it.
+//! `served_by` returns the response body, in which these specs put the results of their lookups, or else the error status.
 
 use std::net::SocketAddr;
 
@@ -58,6 +61,9 @@ fn manual_entries_are_reverted_and_never_override_a_file() {
         ];
         let first = apply(&mut proxy, &spec(&files, &lines), 1).await;
         let socket = socket(&home, 1);
+
+        // Each case is a manual command (verb, file and arguments), a host whose response the command changes, and the
+        // response that the file specifies for that host.
         let cases = [
             ("add map", "hosts.map", "b two", "b", "[none]"),
             ("set map", "hosts.map", "a two", "a", "[one]"),
@@ -91,7 +97,8 @@ fn manual_entries_are_reverted_and_never_override_a_file() {
             assert_eq!(repaired.pid, first.pid);
         }
 
-        // These changes arrive before the next drift check. The second one empties a value.
+        // A file update must win over a manual entry that no drift check has found yet (`plan_fast` skips that check).
+        // The second update empties the value.
         let path = loaded_path(&socket, "hosts.map").await;
         run_command(&socket, &format!("add map {path} b manual")).await;
         for (content, expected) in [("a one\nb three\n", "[three]"), ("a one\nb\n", "[]")] {
@@ -113,6 +120,7 @@ fn state_created_by_traffic_is_kept_and_causes_no_reload() {
             core.set_map(os.getenv('HAFLEET_MAPS') .. '/files/lua.map', txn.f:req_hdr('host'), 'lua') end)";
         let mut files =
             json!({"script.lua": script, "lua.map": "", "rule.map": "b 1\nc 1\n", "rule.lst": ""});
+        // A response has three values for its host: from `rule.map`, from `lua.map` and from the stick table.
         let lookup = format!(
             "{RETURN} %[req.hdr(host),map(rule.map,-)],%[req.hdr(host),map(lua.map,-)],%[req.hdr(host),table_http_req_cnt(app)]"
         );
@@ -126,6 +134,8 @@ fn state_created_by_traffic_is_kept_and_causes_no_reload() {
             &lookup,
         ];
         let first = apply(&mut proxy, &spec(&files, &lines), 1).await;
+
+        // Requests add the hosts `a` and `d`, and delete `b` and `c`. None of that is drift.
         for (host, path) in [("a", "/add"), ("d", "/add"), ("b", "/del"), ("c", "/del")] {
             served_by(web(), host, path).await;
         }
@@ -175,6 +185,7 @@ fn filling_an_empty_list_invalidates_cached_misses() {
 fn only_files_that_lua_may_have_read_need_a_reload() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::with_proxy().await;
+        // The script reads `read.map` once, at startup, so a runtime update would leave it with the old value.
         let script =
             "local text = io.open(os.getenv('HAFLEET_MAPS') .. '/files/read.map'):read('a')
             core.register_fetches('value', function() return text:match('a (%w+)') end)";

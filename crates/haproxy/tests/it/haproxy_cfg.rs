@@ -14,6 +14,7 @@ fn web() -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], 8080))
 }
 
+/// Builds a spec whose backend has the lines `servers`, and whose `global` section has the line `global`.
 fn spec(servers: &str, global: &str) -> String {
     let lines = servers.lines().map(|line| format!("    {line}\n"));
     let servers: String = lines.collect();
@@ -36,6 +37,8 @@ fn verbatim_servers_change_at_runtime() {
         let text = spec(&server("one", a, "check"), "maxconn 100");
         let first = apply(&mut proxy, &text, 1).await;
         assert_eq!(served_by(web(), "x", "/").await, "a");
+
+        // The cases move a server, disable it and add another, replace both, and change a weight.
         let servers_and_expected_responder = [
             (server("one", b, "check"), "b"),
             (
@@ -86,6 +89,7 @@ fn changed_referenced_file_is_reloaded_unless_invalid() {
             ApplyMethod::Nothing
         );
 
+        // An invalid script causes no reload. The second apply reports the cached rejection.
         let invalid_lua = "site = = 2\n";
         write_backdated(&script, invalid_lua);
         for _ in 0..2 {
@@ -95,6 +99,7 @@ fn changed_referenced_file_is_reloaded_unless_invalid() {
             assert!(reason.contains("rejected the changes to"), "{reason}");
         }
 
+        // A valid change causes exactly one reload.
         write_backdated(&script, "site = 3\n");
         let applied = apply(&mut proxy, &text, 1).await;
         assert_eq!(applied.change, ApplyMethod::Reload, "{applied:?}");

@@ -1,4 +1,5 @@
-//! HTTP/3, with a second HAProxy as the client.
+//! HTTP/3 clients are served across reloads. The test sends HTTP/1.1 requests to a second HAProxy, which forwards them
+//! over HTTP/3 to the HAProxy under test.
 
 use std::net::SocketAddr;
 use std::process::Command;
@@ -24,6 +25,7 @@ fn supports_http3() -> bool {
     is_supported
 }
 
+/// Builds the spec under test, which responds with the request's HTTP version. Changing `maxconn` forces a reload.
 fn server_spec(maxconn: u16) -> String {
     format!(
         "version: 1\nglobal: {{maxconn: {maxconn}}}\nfrontends:\n- name: web\n  binds: [{{port: 443, http3: true, tls: {{certificates: [app.pem]}}}}]\n\

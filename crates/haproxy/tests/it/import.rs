@@ -95,11 +95,15 @@ fn imported_spec_behaves_like_original_configuration() {
         let (home, mut proxy) = Home::with_proxy().await;
         let verbatim = json!({"version": 1, "haproxy_cfg": CONFIG});
         apply(&mut proxy, &verbatim.to_string(), 1).await;
-        let before = snapshot(&home, 1).await;
+        let original_state = snapshot(&home, 1).await;
+
+        // The import must produce structured fields. Applying them reloads HAProxy, which starts process 2.
         let import = import(CONFIG, &settings_in(home.path()).node, &Sandbox::none());
         assert!(import.spec.get("backends").is_some(), "{import:?}");
         apply(&mut proxy, &import.spec.to_string(), 2).await;
-        let after = snapshot(&home, 2).await;
+        let imported_state = snapshot(&home, 2).await;
+
+        // Both specs route these requests in the same way, according to a dry run in a separate HAProxy.
         let urls = [
             "http://a:8080/",
             "http://a:8080/api/x",
@@ -132,7 +136,11 @@ fn imported_spec_behaves_like_original_configuration() {
                 .collect::<Vec<_>>(),
             expected
         );
-        let differences: Vec<_> = before.symmetric_difference(&after).collect();
+
+        // Both processes had the same state.
+        let differences: Vec<_> = original_state
+            .symmetric_difference(&imported_state)
+            .collect();
         assert_eq!(differences, Vec::<&String>::new());
     });
 }

@@ -1,4 +1,7 @@
 //! New servers receive traffic only after they pass a health check.
+//!
+//! The agent marks a new server as down, and marks it as up after its first successful check. HAProxy's `check_status` is
+//! `L4OK` after a successful TCP check, and `L4CON` after a refused connection.
 
 use std::net::SocketAddr;
 
@@ -10,7 +13,8 @@ use crate::harness::{Home, apply, sandboxed, wait_until};
 use crate::health::socket;
 use crate::web::{served_by, spawn_app};
 
-/// Ten successful checks (`rise`) would outlast the timeout, so the tests pass only if a new server needs just one.
+/// Ten successful checks (`rise`) would outlast the timeout of `wait_until`. The tests therefore pass only if a new
+/// server needs just one check.
 const CHECK: &str = "{type: tcp, interval: 4s, rise: 10}";
 
 fn web() -> SocketAddr {
@@ -46,6 +50,7 @@ async fn server_stats(socket: &RuntimeSocket, server: &str) -> ServerStats {
 
 async fn wait_until_up(proxy: &mut Proxy, socket: &RuntimeSocket, server: &str) {
     wait_until(&format!("{server} is up"), async || {
+        // Observing lets the agent mark the servers that have passed a check as up.
         proxy.observe().await;
         let ServerStats {
             status,
@@ -126,9 +131,13 @@ fn new_servers_serve_immediately_if_no_other_is_up() {
             spawn_app("two").await.port(),
         ];
         apply(&mut proxy, &spec(10, &[("old", old)]), 1).await;
+
+        // Replace all servers in one change.
         let replaced = [("one", one), ("two", two)];
         apply(&mut proxy, &spec(10, &replaced), 2).await;
         assert_ne!(served_by(web(), "x", "/").await, "old");
+
+        // Replace them again. This time, the new timeout forces a reload.
         apply(&mut proxy, &spec(11, &[("old", old)]), 3).await;
         assert_eq!(served_by(web(), "x", "/").await, "old");
     });

@@ -87,7 +87,10 @@ fn draining_server_or_backend_returns_without_reload() {
         let servers = servers(spawn_websocket_app().await);
         let complete = spec(Some(json!({"servers": servers})), "1h");
         let first = apply(&mut proxy, &complete, 1).await;
+        // This connection keeps the server draining after its removal.
         let mut websocket = open_websocket().await;
+
+        // The first spec removes the server, and the second removes its whole backend.
         let mut reduced_specs = vec![spec(Some(json!({})), "1h")];
         if proxy.binary().version >= DYNAMIC_BACKENDS_SINCE {
             reduced_specs.push(spec(None, "1h"));
@@ -95,6 +98,8 @@ fn draining_server_or_backend_returns_without_reload() {
         for reduced in &reduced_specs {
             apply(&mut proxy, reduced, 2).await;
             assert_eq!(served_by(web(), "chat.com", "/").await, "503");
+
+            // Even a restarted agent reuses the draining server when it returns to the spec.
             drop(proxy);
             proxy = home.open().await;
             apply(&mut proxy, reduced, 2).await;
@@ -131,14 +136,18 @@ fn removed_backend_keeps_its_drain_timeout() {
             return;
         }
         let servers = servers(spawn_websocket_app().await);
+        // Only the backend's `drain_timeout` may decide whether the connection stays open. `hard_stop_after` has the
+        // opposite value, to detect a fallback to it.
         for (drain_timeout, hard_stop_after, stays_open) in
             [("1h", "100ms", true), ("100ms", "1h", false)]
         {
             let chat = json!({"servers": servers, "drain_timeout": drain_timeout});
             apply(&mut proxy, &spec(Some(chat), hard_stop_after), 1).await;
             let mut websocket = open_websocket().await;
-            // This apply waits longer for connections to close than the shorter timeout.
+            // Remove the backend. An apply waits 500 ms for connections to close, so a 100 ms timeout expires meanwhile.
             apply(&mut proxy, &spec(None, hard_stop_after), 2).await;
+
+            // A restarted agent must still know the timeout, which is no longer in the spec.
             drop(proxy);
             proxy = home.open().await;
             wait_until("the connection is in the expected state", async || {

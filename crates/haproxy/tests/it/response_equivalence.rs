@@ -67,6 +67,7 @@ async fn spawn_server() {
                 }
                 let _ = stream.write_all(head.as_bytes()).await;
                 if request.starts_with(b"GET /hold") {
+                    // Withhold the body until the client closes the connection.
                     let _ = read_request(&mut stream).await;
                 }
                 let _ = stream.write_all(b"ok").await;
@@ -114,7 +115,8 @@ fn any_spec(case: u64) -> impl Strategy<Value = Value> {
         denied,
     );
     (servers, files, select(targets)).prop_map(move |(servers, files, routed)| {
-        let ((plain, sticky, optional), (tenants, tags, denied)) = (servers, files);
+        let (plain, sticky, optional) = servers;
+        let (tenants, tags, denied) = files;
         let check = json!({"type": "tcp", "interval": "50ms", "fall": 2});
         // If slow start lowered the `maxconn` of this server, the concurrent requests would queue and time out.
         let limited = json!({"name": format!("s{}", case / 10), "address": "127.0.0.1", "port": LIVE_SERVER.port(), "maxconn": 50});

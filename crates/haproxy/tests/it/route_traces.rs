@@ -36,10 +36,8 @@ pub(crate) async fn trace_requests(
     let loaded = load(spec).unwrap();
     let node = settings_in(home.path()).node;
     let rendered = render(&loaded.spec, &node, &Sandbox::none()).unwrap();
-    let (binary, sandbox) = (
-        Binary::find(None).await.unwrap(),
-        Sandbox::with_executable(hafleet_binary()),
-    );
+    let binary = Binary::find(None).await.unwrap();
+    let sandbox = Sandbox::with_executable(hafleet_binary());
     let checker = Checker {
         binary: &binary,
         sandbox: &sandbox,
@@ -144,6 +142,7 @@ impl ObservedRequest {
                 let backend =
                     backends.find(|candidate| Some(&candidate.name) == trace.backend.as_ref());
                 let mut servers = backend.unwrap().servers.iter();
+                // The test servers start their response body with `NAME/`.
                 let is_from_server = |name: &str| response.starts_with(&format!("200 {name}/"));
                 assert!(
                     servers.any(|server| is_from_server(&server.name)),

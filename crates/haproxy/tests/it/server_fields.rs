@@ -82,6 +82,9 @@ const CASES: [Case; 15] = [
 ];
 
 /// Builds a spec with one server. Changing `maxconn` forces a reload.
+///
+/// The frontend `origin` acts as that server (port 9000 without TLS, 9443 with TLS). Its response says whether the connection used
+/// TLS and which SNI was sent.
 fn spec(maxconn: u64, name: &str, case: Case) -> String {
     let fields = case.server;
     let check = match case.health_check {
@@ -163,6 +166,7 @@ fn server_fields_behave_the_same_from_file_and_runtime_api() {
             sequence += 1;
             let maxconn = 1000 + sequence;
 
+            // The new `maxconn` starts a new process, which loads the server from the configuration file.
             let reloaded = apply(&mut proxy, &spec(maxconn, &file_server, case), sequence).await;
             assert_ne!(reloaded.change, ApplyMethod::Runtime, "{case:?}");
             let socket =
@@ -176,6 +180,7 @@ fn server_fields_behave_the_same_from_file_and_runtime_api() {
                 "{case:?}: {expected:?}"
             );
 
+            // Renaming the server makes the agent add it through the Runtime API.
             let added_at_runtime = apply(
                 &mut proxy,
                 &spec(maxconn, &runtime_server, case),

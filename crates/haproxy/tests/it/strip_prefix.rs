@@ -69,6 +69,8 @@ fn strip_routes_of_existing_prefix_length_change_at_runtime() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::with_proxy().await;
         let first = apply(&mut proxy, &spec(ROUTES), 1).await;
+
+        // Add one route that strips its prefix and one that does not.
         let extended_routes = format!(
             "{ROUTES}, {{path_prefix: /one, backend: api, strip_prefix: true}}, {{path_prefix: /two, backend: api}}"
         );
@@ -81,6 +83,7 @@ fn strip_routes_of_existing_prefix_length_change_at_runtime() {
         assert_eq!(echoed("x.com", "/one/x").await, "api /x");
         assert_eq!(echoed("x.com", "/two/x").await, "api /two/x");
 
+        // Turn on stripping for an existing route.
         let with_two_stripped = extended_routes.replace(
             "path_prefix: /two, backend: api",
             "path_prefix: /two, backend: api, strip_prefix: true",
@@ -95,6 +98,7 @@ fn strip_routes_of_existing_prefix_length_change_at_runtime() {
         let again = apply(&mut proxy, &spec(&with_two_stripped), 3).await;
         assert_eq!(again.change, ApplyMethod::Nothing, "{again:?}");
 
+        // Remove both routes again.
         let applied = apply(&mut proxy, &spec(ROUTES), 4).await;
         assert_eq!(applied.change, ApplyMethod::Runtime, "{applied:?}");
         assert_eq!(echoed("x.com", "/one/x").await, "fallback /one/x");

@@ -1,4 +1,4 @@
-//! Servers that were taken out of service manually stay out of service when an agent takes over.
+//! Servers that were taken out of service manually stay out of service when an agent starts and finds an existing HAProxy.
 
 use std::process::Command;
 use std::time::Duration;
@@ -137,6 +137,7 @@ fn adopted_service_keeps_servers_out_of_service() {
             let mut proxy = Proxy::open(settings).await.unwrap();
             reconcile(&mut proxy, 100, 1).await;
             let agent_socket = RuntimeSocket::new(home.path().join("run/haproxy-1.sock"));
+            // `one` was put into maintenance above. `three` is `disabled` in the service's configuration.
             for (server, expected) in [
                 ("one", AdminState::Maint),
                 ("two", AdminState::Ready),

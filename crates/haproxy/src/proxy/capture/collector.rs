@@ -1,4 +1,8 @@
-//! The task that starts a tap for each new HAProxy process, adjusts the sampling rate and publishes batches.
+//! The task that coordinates live traffic capture on this node.
+//!
+//! It starts a *tap* for each new HAProxy process. A tap is a task that reads one *record* per captured request from its
+//! process, and renews the *lease* without which the process captures nothing. The collector publishes the records to the
+//! subscribers in batches, and adjusts the sampling rate. A *gap* is time during which requests were not captured.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,18 +20,23 @@ use crate::proxy::ring::POLL_INTERVAL;
 struct Collector {
     inspector: Inspector,
     updates: broadcast::Sender<Update>,
+    /// The sender that is cloned for each new tap.
     events: mpsc::Sender<TapEvent>,
+    /// The sampling rate for all taps: one request in this many is captured.
     one_in: watch::Sender<u32>,
     sampler: Sampler,
     /// The newest process that has a tap.
     tapped: Option<ProcessId>,
     /// `None` until the first tap has reported. Nothing is published before that.
     state: Option<CaptureState>,
+    /// The HTTP frontends that lack the capture rules.
     uncovered_frontends: Vec<String>,
+    /// The sums over all published batches, from which a lagging subscriber computes what it missed.
     published: Totals,
 }
 
-/// Runs until the sender of `unsampled`, the number of subscribers that want every request, is dropped.
+/// Runs the capture. `unsampled` is the number of subscribers that want every request. Its sender is dropped with the
+/// last subscription, and this function then returns.
 pub(super) async fn run(
     inspector: Inspector,
     updates: broadcast::Sender<Update>,
@@ -54,14 +63,16 @@ pub(super) async fn run(
             Ok(()) = active.changed() => collector.tap_active_process(),
             _ = ticks.tick() => {
                 collector.tap_active_process();
-                collector.publish(Vec::new(), 0, Duration::ZERO);
+                collector.publish_status();
             }
             changed = unsampled.changed() => match changed {
-                Ok(()) => collector.publish(Vec::new(), 0, Duration::ZERO),
+                Ok(()) => collector.publish_status(),
                 // The taps release their leases when `tap_events` is dropped.
                 Err(_) => return,
             },
         }
+
+        // Update the sampling rate, and wake the taps only if it has changed.
         let adaptive = collector.sampler.one_in(Instant::now());
         let one_in = if *unsampled.borrow() > 0 { 1 } else { adaptive };
         let update = |current: &mut u32| std::mem::replace(current, one_in) != one_in;
@@ -70,6 +81,7 @@ pub(super) async fn run(
 }
 
 impl Collector {
+    /// Starts a tap for the process that accepts new connections, unless that process already has one.
     fn tap_active_process(&mut self) {
         let Some(current) = self.inspector.live_process() else {
             self.state = Some(CaptureState::NotRunning);
@@ -79,9 +91,10 @@ impl Collector {
         if previous == Some(current.process) {
             return;
         }
-        // A process that started during the capture has been serving requests without a lease.
-        let is_successor = previous.is_some() || self.state.is_some();
-        let age = current.process.age().filter(|_| is_successor);
+        // A process that started during the capture has been serving requests without a lease. Pass its start time to
+        // the tap, which reports the time since then as a gap.
+        let started_during_capture = previous.is_some() || self.state.is_some();
+        let age = current.process.age().filter(|_| started_during_capture);
         let tap = Tap {
             inspector: self.inspector.clone(),
             process: current.process,
@@ -103,10 +116,16 @@ impl Collector {
             TapEvent::State(process, state, uncovered) if Some(process) == self.tapped => {
                 self.state = Some(state);
                 self.uncovered_frontends = uncovered;
-                self.publish(Vec::new(), 0, Duration::ZERO);
+                self.publish_status();
             }
+            // The state of a replaced process is not reported.
             TapEvent::State(..) => {}
         }
+    }
+
+    /// Publishes an empty batch, which carries only the status.
+    fn publish_status(&mut self) {
+        self.publish(Vec::new(), 0, Duration::ZERO);
     }
 
     fn publish(&mut self, records: Vec<RequestRecord>, lost: u64, gap: Duration) {

@@ -78,10 +78,11 @@ impl fmt::Display for CaptureState {
     }
 }
 
-/// A batch, with the totals of all earlier batches, from which a lagging subscriber computes what it missed.
+/// The message that the collector broadcasts to the subscribers.
 #[derive(Debug, Clone)]
 struct Update {
     batch: CaptureBatch,
+    /// The totals of all earlier batches. A lagging subscriber compares them with its own to compute what it missed.
     before: Totals,
 }
 
@@ -93,6 +94,7 @@ struct Totals {
 }
 
 impl Update {
+    /// Returns the totals including this batch.
     fn after(&self) -> Totals {
         Totals {
             records: self.before.records + self.batch.records.len() as u64 + self.batch.lost,
@@ -119,6 +121,7 @@ pub struct CaptureSubscription {
     channels: Arc<Channels>,
     updates: broadcast::Receiver<Update>,
     sampling: Sampling,
+    /// The totals up to and including the last batch that this subscriber received.
     received: Option<Totals>,
 }
 
@@ -135,12 +138,13 @@ impl Inspector {
             })
         });
         let updates = channels.updates.subscribe();
-        // Any change also makes the collector publish its status.
+        // Notify the collector even if the count stays the same, so that it publishes its status for the new subscriber.
         let added = usize::from(sampling == Sampling::All);
         channels.unsampled.send_modify(|count| *count += added);
         if is_new {
             *running = Arc::downgrade(&channels);
-            let (sender, unsampled) = (channels.updates.clone(), channels.unsampled.subscribe());
+            let sender = channels.updates.clone();
+            let unsampled = channels.unsampled.subscribe();
             tokio::spawn(collector::run(self.clone(), sender, unsampled));
         }
         CaptureSubscription {
@@ -164,6 +168,7 @@ impl CaptureSubscription {
             let received = self.received.replace(update.after());
             let received = received.unwrap_or(update.before);
             let mut batch = update.batch;
+            // Report the batches that were skipped since the last call as losses.
             batch.lost += update.before.records.saturating_sub(received.records);
             batch.gap += update.before.gap.saturating_sub(received.gap);
             return batch;

@@ -1,4 +1,5 @@
-//! Parses the lines of the capture ring. `hafleet-haproxy-config` renders the rules that write them.
+//! Parses the lines of the capture ring, the in-memory buffer to which HAProxy writes one line per captured request.
+//! `hafleet-haproxy-config` renders the rules that write the lines.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -56,15 +57,16 @@ fn parse_dropped(line: &str) -> Option<u32> {
 fn parse_record(line: &str) -> Option<RequestRecord> {
     let array = line.split_once('<')?.1.strip_suffix('>')?;
     let fields: Vec<String> = serde_json::from_str(array).ok()?;
-    let (fields, timers) = fields.split_first_chunk::<12>()?;
+    // Every version writes 12 fields. HAProxy 3.0 and later append three timers, the retries and the termination state.
+    let (fields, optional_fields) = fields.split_first_chunk::<12>()?;
     let [start, one_in, method, host, url, response @ ..] = fields;
     let [end, client, status, frontend, backend, server, length] = response;
     let started_at_us: u64 = start.parse().ok()?;
     let duration = end.parse::<u64>().ok()?.saturating_sub(started_at_us);
-    let server = present(server);
+    let server = non_empty(server);
     // HAProxy reports the frontend as the backend until it has selected one.
     let has_backend = backend != frontend || server.is_some();
-    let timer = |index: usize| timers.get(index)?.parse().ok();
+    let optional_number = |index: usize| optional_fields.get(index)?.parse().ok();
     Some(RequestRecord {
         started_at_us,
         duration: Duration::from_micros(duration),
@@ -75,18 +77,18 @@ fn parse_record(line: &str) -> Option<RequestRecord> {
         path: decode_bytes(&sanitized_path(url)),
         status: status.parse().ok()?,
         frontend: frontend.clone(),
-        backend: present(backend).filter(|_| has_backend),
+        backend: non_empty(backend).filter(|_| has_backend),
         server,
         content_length: length.parse().ok(),
-        queue_ms: timer(0),
-        connect_ms: timer(1),
-        response_ms: timer(2),
-        retries: timer(3),
-        termination_state: timers.get(4).and_then(|state| present(state)),
+        queue_ms: optional_number(0),
+        connect_ms: optional_number(1),
+        response_ms: optional_number(2),
+        retries: optional_number(3),
+        termination_state: optional_fields.get(4).and_then(|state| non_empty(state)),
     })
 }
 
-fn present(field: &str) -> Option<String> {
+fn non_empty(field: &str) -> Option<String> {
     (!field.is_empty()).then(|| field.to_owned())
 }
 
@@ -134,6 +136,7 @@ mod tests {
             &record[..70]
         );
         let (records, lost) = parse_lines(lines.as_bytes());
+        // HAProxy dropped 12 + 1 records, and the last line is truncated.
         assert_eq!((records.len(), lost), (1, 14));
         assert_eq!(records[0].client, Some([10, 0, 0, 1].into()));
         assert_eq!((records[0].one_in, &records[0].backend), (8, &None));

@@ -1,11 +1,14 @@
-//! Chooses the sampling rate from the request rate that the captured records imply.
+//! Chooses the sampling rate of live traffic capture, so that a busy node captures only some of its requests.
+//!
+//! The rate `one_in` means that HAProxy writes a *record* for one request in that many. Each record therefore stands for
+//! `one_in` requests. Their sum over a time *window* estimates the request rate, which determines the next `one_in`.
 
 use std::time::{Duration, Instant};
 
 use super::RequestRecord;
 
 /// The record rate per node that adaptive sampling aims to stay below. A captured request costs HAProxy about twice as
-/// much as another, so this limit determines the throughput that a saturated node loses.
+/// much as an uncaptured one, so this limit determines the throughput that a saturated node loses.
 pub const MAX_RECORDS_PER_SECOND: u64 = 1_000;
 
 const WINDOW: Duration = Duration::from_secs(1);
@@ -62,13 +65,17 @@ mod tests {
         let start = Instant::now();
         let at = |millis| start + Duration::from_millis(millis);
         let mut sampler = Sampler::new(start);
+        // The test supplies all records as lost ones, which count the same. 1,000 requests per second need no sampling.
         sampler.count(&[], 1_000, 1);
         assert_eq!(sampler.one_in(at(1_000)), 1);
+        // A burst ends the window early: 5,000 requests in 200 ms are 25,000 per second.
         sampler.count(&[], 5_000, 1);
         assert_eq!(sampler.one_in(at(1_200)), 25);
+        // These records stand for 12,500 requests. The rate changes only when the window ends.
         sampler.count(&[], 500, 25);
         assert_eq!(sampler.one_in(at(1_700)), 25);
         assert_eq!(sampler.one_in(at(2_200)), 13);
+        // A window without requests turns sampling off.
         assert_eq!(sampler.one_in(at(3_200)), 1);
     }
 }

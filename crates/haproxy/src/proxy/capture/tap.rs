@@ -1,4 +1,9 @@
-//! Captures the requests of one HAProxy process: reads its ring and renews its lease.
+//! A *tap* captures the live requests of one HAProxy process, and sends them to the *collector*, the task that publishes
+//! them to subscribers.
+//!
+//! HAProxy writes one *record* per request to a *ring*, an in-memory buffer, but only while a map contains an unexpired
+//! entry, the *lease*. The lease's value is the sampling rate `one_in`: one request in that many is captured. The tap
+//! reads the ring and renews the lease.
 
 use std::io;
 use std::path::PathBuf;
@@ -29,8 +34,9 @@ pub(super) enum TapEvent {
         records: Vec<RequestRecord>,
         lost: u64,
     },
+    /// A time without a lease, during which requests were not captured.
     Gap(Duration),
-    /// The state of a process, and its frontends that lack the rules.
+    /// The state of a process, and its frontends that lack the capture rules.
     State(ProcessId, CaptureState, Vec<String>),
 }
 
@@ -52,7 +58,8 @@ pub(super) struct Tap {
     pub(super) socket: PathBuf,
     pub(super) one_in: watch::Receiver<u32>,
     pub(super) events: mpsc::Sender<TapEvent>,
-    /// The end of the time that a lease or a reported gap covers. `None` before the capture's first lease.
+    /// The time at which the next gap would start, normally the expiry of the lease. `None` before the capture's first
+    /// lease.
     pub(super) covered_until: Option<Instant>,
 }
 
@@ -60,13 +67,13 @@ impl Tap {
     /// Captures until the collector exits, or until the process is replaced and has served its last client.
     pub(super) async fn run(mut self) {
         let config = self.inspector.files().read_config().ok().flatten();
-        let uncovered = frontends_without_capture(&config.unwrap_or_default());
+        let frontends_without_rules = frontends_without_capture(&config.unwrap_or_default());
         while !self.events.is_closed() {
-            let state = match self.capture(&uncovered).await {
+            let state = match self.capture(&frontends_without_rules).await {
                 Ok(()) => return,
                 Err(TapError::NoRules) => self.state_without_rules(),
                 Err(error) => {
-                    self.cover(Duration::ZERO).await;
+                    self.report_gap(Duration::ZERO).await;
                     CaptureState::Failed(with_causes(&error))
                 }
             };
@@ -74,17 +81,26 @@ impl Tap {
             if active.is_none_or(|active| active.process != self.process) {
                 return;
             }
-            self.send(TapEvent::State(self.process, state, uncovered.clone()))
-                .await;
+            self.send(TapEvent::State(
+                self.process,
+                state,
+                frontends_without_rules.clone(),
+            ))
+            .await;
             sleep(POLL_INTERVAL).await;
         }
     }
 
-    async fn capture(&mut self, uncovered: &[String]) -> Result<(), TapError> {
+    /// Forwards records and renews the lease until the ring or the collector closes, and then releases the lease.
+    async fn capture(&mut self, frontends_without_rules: &[String]) -> Result<(), TapError> {
         let mut lease = Lease::open(&RuntimeSocket::new(&self.socket)).await?;
         let mut ring = self.open_ring().await?;
         let mut renew_at = self.renew(&mut lease).await?;
-        let active = TapEvent::State(self.process, CaptureState::Active, uncovered.to_vec());
+        let active = TapEvent::State(
+            self.process,
+            CaptureState::Active,
+            frontends_without_rules.to_vec(),
+        );
         self.send(active).await;
         let mut is_first_read = true;
         loop {
@@ -104,10 +120,9 @@ impl Tap {
     /// Attaches to the end of the ring, because earlier records belong to an earlier capture.
     async fn open_ring(&self) -> io::Result<RingReader> {
         let stream = UnixStream::connect(&self.socket).await?;
-        let (arguments, active) = (
-            format!("{CAPTURE_RING} -w -n"),
-            self.inspector.watch_active(),
-        );
+        // For `show events`, `-w` waits for new records and `-n` skips the existing ones.
+        let arguments = format!("{CAPTURE_RING} -w -n");
+        let active = self.inspector.watch_active();
         let mut ring = RingReader::follow(stream, &arguments, self.process, active).await?;
         // HAProxy sends an empty line when it starts the command. The lease must not start earlier.
         timeout(LEASE_DURATION, ring.next_lines()).await??;
@@ -128,19 +143,21 @@ impl Tap {
     async fn renew(&mut self, lease: &mut Lease) -> Result<Instant, TapError> {
         let one_in = *self.one_in.borrow_and_update();
         lease.replace(Some(one_in)).await?;
-        self.cover(LEASE_DURATION).await;
+        self.report_gap(LEASE_DURATION).await;
         Ok(Instant::now() + RENEWAL_INTERVAL)
     }
 
-    /// Reports any time since the previous lease expired, and records that the next `duration` is covered.
-    async fn cover(&mut self, duration: Duration) {
+    /// Reports the time since `covered_until`, if any, as a gap. `lease_duration` is the length of the lease that starts
+    /// now, or zero if there is none.
+    async fn report_gap(&mut self, lease_duration: Duration) {
         let now = Instant::now();
-        let expiry = self.covered_until.replace(now + duration);
+        let expiry = self.covered_until.replace(now + lease_duration);
         if let Some(gap) = expiry.and_then(|expiry| now.checked_duration_since(expiry)) {
             self.send(TapEvent::Gap(gap)).await;
         }
     }
 
+    /// Returns the reason why the process has no capture rules.
     fn state_without_rules(&self) -> CaptureState {
         let applied = self.inspector.shared.last_applied.lock();
         match (&*applied, self.inspector.platform().capture) {
@@ -162,6 +179,7 @@ struct Lease {
     session: Session,
     /// The map's ID, such as `#3`.
     map: String,
+    /// The key of the current entry: the period in which it is valid, as `FROM:TO` in Unix microseconds.
     key: Option<String>,
 }
 

@@ -1,4 +1,7 @@
 //! Exchanges per-client request counts with HAProxy's stick tables, so that rate limits apply across the fleet.
+//!
+//! Each limit has two tables. HAProxy counts this node's requests in `table`, and the agent writes the other nodes' counts
+//! to `peer_table`.
 
 use super::Inspector;
 use crate::render::SharedRateLimit;
