@@ -27,7 +27,7 @@ use tokio::time::Instant;
 use crate::lockout::LockoutGuard;
 
 /// A file that was modified more recently than this may still be being written.
-const SETTLE_TIME: Duration = Duration::from_secs(2);
+const MIN_FILE_AGE: Duration = Duration::from_secs(2);
 /// How long a rejected update is reported unless it is retried. Feeds are polled at least daily.
 const REJECTION_TTL: Duration = Duration::from_secs(25 * 3_600);
 
@@ -399,7 +399,7 @@ fn is_recently_modified(fingerprint: FileFingerprint) -> bool {
     let mtime_secs = u64::try_from(fingerprint.mtime_secs).unwrap_or_default();
     let age =
         SystemTime::now().duration_since(SystemTime::UNIX_EPOCH + Duration::from_secs(mtime_secs));
-    age.is_ok_and(|age| age < SETTLE_TIME)
+    age.is_ok_and(|age| age < MIN_FILE_AGE)
 }
 
 fn read(path: &str) -> Result<String, String> {

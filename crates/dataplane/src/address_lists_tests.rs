@@ -39,12 +39,16 @@ fn broken_file_keeps_the_old_list_across_restarts_until_approved() {
         None,
         "a missing list is left for HAProxy to report"
     );
+
+    // The first readable version is accepted.
     write(&path, 40);
     assert_eq!(
         (network_count(&lists), hold_reason(&lists)),
         (Some(40), None)
     );
     lists.persist(&spec);
+
+    // A version that has lost most of its networks is held back.
     write(&path, 3);
     assert_eq!(network_count(&lists), Some(40));
     assert!(
@@ -53,6 +57,7 @@ fn broken_file_keeps_the_old_list_across_restarts_until_approved() {
             .contains("shrank from 40 networks to 3")
     );
 
+    // A new cache simulates a restart. It loads the persisted copy.
     let lists = ListsCache::new(home.path(), LockoutGuard::default);
     assert_eq!(network_count(&lists), Some(40), "after a restart");
     fs::remove_file(&path).unwrap();
@@ -63,6 +68,8 @@ fn broken_file_keeps_the_old_list_across_restarts_until_approved() {
         "a missing file cannot be approved"
     );
     assert!(hold_reason(&lists).unwrap().contains("cannot be read"));
+
+    // An empty file takes effect only after an approval.
     write(&path, 0);
     assert_eq!(network_count(&lists), Some(40));
     lists.approve(NO_FORCE);
@@ -71,10 +78,13 @@ fn broken_file_keeps_the_old_list_across_restarts_until_approved() {
         (Some(0), None)
     );
 
+    // For rendering, the local path is replaced with a file in the spec.
     let mut embedded = spec.clone();
     lists.embed_in(&mut embedded);
     let name = embedded.frontends[0].access[0].deny_file.clone().unwrap();
     assert!(embedded.files.contains_key(&name) && !name.contains('/'));
+
+    // The persisted copy is deleted once the spec no longer uses the list.
     lists.persist(&Spec::default());
     let remaining = fs::read_dir(home.path().join("lists")).unwrap();
     assert_eq!(remaining.count(), 0);
@@ -104,7 +114,7 @@ impl Node {
         }
     }
 
-    /// Writes the list, backdated past `SETTLE_TIME` but later than the previous write.
+    /// Writes the list, backdated past `MIN_FILE_AGE` but later than the previous write.
     fn write(&mut self, content: &str) {
         let path = self.home.path().join("list");
         fs::write(&path, content).unwrap();
@@ -139,10 +149,14 @@ fn new_lockout_entry_is_skipped_until_forced() {
     node.write("192.0.2.2\n0.0.0.0/0\n");
     assert_eq!(node.apply(), "192.0.2.2\n");
     assert!(node.problems().contains("line 2 (0.0.0.0/0) is skipped"));
+
+    // Neither a restart nor an ordinary approval accepts the entry.
     node.restart();
     node.apply();
     node.lists.approve(NO_FORCE);
     assert_eq!(node.apply(), "192.0.2.2\n");
+
+    // After a forced approval, later versions may keep the entry.
     node.lists.approve(FORCE);
     assert_eq!(node.apply(), "192.0.2.2\n0.0.0.0/0\n");
     node.write("192.0.2.3\n0.0.0.0/0\n");
@@ -161,6 +175,8 @@ fn upgrade_keeps_the_denied_addresses() {
     node.restart();
     assert_eq!(node.apply(), old_conversion);
     assert!(node.problems().contains("as before 0.4.0"));
+
+    // Rewriting the same content changes nothing. Only new content makes the whole range take effect.
     node.write(file);
     assert_eq!(node.apply(), old_conversion);
     node.write(&format!("{file}192.0.2.99\n"));

@@ -1,4 +1,7 @@
 //! Builds and reports the candidate spec that this node runs as a canary (see [`hafleet_model::rollout`]).
+//!
+//! The overrides store the candidate as a patch to the fleet's spec. A node can also run a *local configuration*: a spec
+//! that an operator has set for this node only. [`SpecSubstitute`] covers both cases.
 
 use std::sync::Arc;
 
@@ -22,7 +25,7 @@ impl Renderer {
         let node = &self.inspector.node().id;
         let now_ms = newest_overrides.clock.now_ms();
         let digest = spec.revision_id().digest;
-        // A local configuration (a spec for this node only) would take precedence, but the caller has ruled that out.
+        // A local configuration would take precedence, but the caller has ruled that out.
         let has_local_config = false;
         let DesiredConfig::Candidate(patch) = desired_config(
             has_local_config,
@@ -46,6 +49,7 @@ impl Renderer {
         let header = Header {
             kind: DocumentKind::Spec,
             id: RevisionId {
+                // This placeholder marks any spec that is not in the fleet's history.
                 revision: Revision::LOCAL,
                 digest: candidate_digest,
             },
@@ -77,8 +81,10 @@ pub(crate) enum SpecSubstitute {
 }
 
 impl SpecSubstitute {
-    /// Builds the gossip report for an apply that ended with `outcome`. `running_candidate` is the candidate that HAProxy runs. A canary
-    /// also reports a local configuration, so that agents without rollout support know that it runs a different spec.
+    /// Builds the gossip report for an apply that ended with `outcome`. `running_candidate` is the candidate that HAProxy runs.
+    ///
+    /// A canary is also reported as having a local configuration. Older agents do not know [`CanaryState`], and this is
+    /// how they learn that the node does not run the fleet's spec.
     pub(crate) fn report(
         &self,
         outcome: &Outcome,

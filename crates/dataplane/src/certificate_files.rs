@@ -44,6 +44,7 @@ struct ParsedSecrets {
 
 impl CertificateFiles {
     pub(crate) fn new(secrets: SecretStore, certificates: Certificates) -> Self {
+        // HAProxy serves the placeholder in place of an ACME certificate that is ordered but not yet issued.
         match Bundle::placeholder() {
             Ok(bundle) => {
                 certificates.set_placeholder(bundle.pem().clone(), bundle.leaf().sha1.clone());
@@ -126,8 +127,10 @@ fn parse_certificates(secrets: &Secrets, previous: &[FleetCertificate]) -> Vec<F
         .collect()
 }
 
-/// Parses a certificate and computes the SHA-1 fingerprint by which HAProxy identifies it. A certificate that cannot be parsed must come
-/// from another agent version, and is skipped so that it does not affect the others.
+/// Parses a certificate and computes the SHA-1 fingerprint by which HAProxy identifies it.
+///
+/// Certificates are validated before they are stored, so parsing fails only if another agent version accepted this one. It
+/// is then skipped, so that the other certificates can still be used.
 fn parse_certificate(name: &CertificateName, pem: &Confidential) -> Option<FleetCertificate> {
     match Bundle::read([pem.expose()]) {
         Ok(bundle) => Some(FleetCertificate {

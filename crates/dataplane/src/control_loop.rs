@@ -33,7 +33,7 @@ use crate::shared_limits::SharedLimits;
 /// The interval between HAProxy health checks, and the backoff for retrying a rejected spec.
 pub const SCHEDULE: Schedule = Schedule::every_ms(1_000).backoff_ms(15_000, 300_000);
 
-/// The interval between full comparisons with HAProxy's running state, which detect drift.
+/// The interval between full comparisons with HAProxy's running state, which detect *drift*: changes made outside hafleet.
 const DRIFT_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long to wait for an encryption key from another node before reporting it as missing.
@@ -97,7 +97,8 @@ impl DataPlaneLoop {
         reload_limiter: ReloadLimiter,
         traces: Traces,
     ) -> Self {
-        let (cluster, local_config) = (local.fleet.cluster, local.local_config);
+        let cluster = local.fleet.cluster;
+        let local_config = local.local_config;
         let composer = Composer::new(local.renderer);
         let mut spec = cluster.document(DocumentKind::Spec);
         // Make the first wait for a change return immediately.
@@ -292,12 +293,15 @@ impl DataPlaneLoop {
         let desired = self.composer.desired()?;
         let started_at = Instant::now();
         let at_ms = jiff::Timestamp::now().as_millisecond();
-        let (reason, planned_change) = (plan.reason.clone(), plan.change);
+        let reason = plan.reason.clone();
+        let planned_change = plan.change;
         self.handled_reload_requests = *self.reload_requests.borrow();
         // Discard the step timings that the proxy recorded before this plan.
         self.proxy.take_steps();
         let mut steps = self.stopwatch.take();
         let result = self.proxy.execute(plan, &desired.rendered, revision).await;
+
+        // A runtime change can escalate to a reload, so prefer the method that was actually used.
         let change = result
             .as_ref()
             .map_or(planned_change, |applied| applied.change);
@@ -313,6 +317,8 @@ impl DataPlaneLoop {
             self.traces
                 .record(&header, Work::Apply, &steps, error.as_deref());
         }
+
+        // Even a failed reload delays the next one, and appears in the reload log.
         if was_reload(&result) {
             let table_sync_timeout = desired.rendered.stick_table_sync_timeout();
             self.reload_limiter
@@ -331,6 +337,7 @@ impl DataPlaneLoop {
                 },
             });
         }
+
         match result {
             Ok(applied) => {
                 // Check the health first, so that the report never shows the new revision with the old process's state.
@@ -572,6 +579,7 @@ impl Reconcile for DataPlaneLoop {
                 return Outcome::Done;
             }
         }
+
         // This round covers all changes so far. `desired_document` marks the spec and local configuration as seen.
         self.secrets.mark_unchanged();
         self.endpoints.mark_unchanged();
@@ -589,6 +597,7 @@ impl Reconcile for DataPlaneLoop {
             self.restart_if_stopped().await;
             return Outcome::Idle("the fleet has no spec yet");
         };
+
         let is_input_change = activation == Activation::Change && !has_haproxy_exited;
         let skip_drift_check =
             is_input_change && is_recent(self.last_drift_check, DRIFT_CHECK_INTERVAL);
@@ -603,6 +612,7 @@ impl Reconcile for DataPlaneLoop {
             self.restore_omitted_resources().await;
             self.refresh_certificates().await;
         }
+
         // Reuse a recent health check, so that a burst of changes causes no more checks than the timer would.
         let is_routine_change = skip_drift_check && self.observed_process == self.proxy.process();
         let can_skip_health_check = is_routine_change

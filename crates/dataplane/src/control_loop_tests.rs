@@ -1,3 +1,8 @@
+//! Tests the data plane's control loop with a real HAProxy.
+//!
+//! The agent runs a *round* (`reconcile`) when `changed` completes or a timer fires. A timer round usually only checks
+//! HAProxy's health, so it must not consume the notification of a change that it does not apply.
+
 use futures_util::FutureExt as _;
 use hafleet_model::NodeId;
 
@@ -26,6 +31,8 @@ async fn change_coinciding_with_timer_is_not_lost() {
         ReloadLimiter::new(Duration::ZERO),
         traces,
     );
+
+    // The first round starts HAProxy.
     let start_outcome = control_loop.reconcile(Activation::Start).await;
     // Drain the notifications caused by the first round.
     while control_loop.changed().now_or_never().is_some() {}
@@ -36,6 +43,8 @@ async fn change_coinciding_with_timer_is_not_lost() {
     control_loop.reconcile(Activation::Timer).await;
     let was_handled = control_loop.last_drift_check != previous_drift_check;
     let is_change_detected = was_handled || control_loop.changed().now_or_never().is_some();
+
+    // Stop HAProxy before asserting, so that a failure leaves no process behind.
     control_loop.proxy.stop(Duration::from_secs(5)).await;
     assert_eq!((start_outcome, is_change_detected), (Outcome::Done, true));
 }

@@ -16,8 +16,11 @@ use crate::local_node::LocalNode;
 /// The time allowed for a reload, including the wait after the previous one. Clients wait for 30 s.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(24);
 
-/// Forces a reload of HAProxy. This also accepts address list files that were held back because they had shrunk and,
-/// with `force_lists`, deny list entries that were skipped as lockouts.
+/// Forces a reload of HAProxy.
+///
+/// The reload also approves suspicious updates of this node's deny list files. The agent normally ignores an update that
+/// loses most of a list's networks, and now accepts it. With `force_lists`, the agent also accepts entries that would lock
+/// out all clients, a node or a trusted proxy.
 pub async fn reload(
     local: &LocalNode,
     request: Request<v1::ReloadNodeRequest>,
@@ -64,6 +67,7 @@ pub async fn follow_fleet(
     }
     Ok(Response::new(v1::FollowFleetResponse {
         node_id: local.fleet.node.to_string(),
+        // The local configuration that was removed, if there was one.
         given_up: removed.map(|config| config.report(None).into()),
     }))
 }
@@ -115,6 +119,7 @@ fn referenced_files(local: &LocalNode, spec: &str) -> Vec<v1::OwnFile> {
         });
         v1::OwnFile {
             name: file.name,
+            // The file's content, or the reason why it cannot be returned.
             found: Some(match content {
                 Ok(content) => Found::Content(content),
                 Err(error) => Found::Fault(error),

@@ -9,6 +9,7 @@ use hafleet_model::{Overrides, Revision, Spec};
 use hafleet_state::Timed;
 use tokio::time::Instant;
 
+/// The unexpired server overrides of one revision of the overrides document.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ActiveOverrides {
     pub(crate) revision: Option<Revision>,
@@ -68,8 +69,9 @@ impl ServerOverrides {
             let Some(backend) = backends.find(|backend| backend.name == path.backend) else {
                 continue;
             };
-            // With `prefer_own_zone`, `use-server` rules select the explicit backups, and those rules ignore a drain.
-            // Weight 0 removes the rule.
+            // With `prefer_own_zone`, each server that the spec marks as `backup` (an *explicit* backup) is selected by a
+            // `use-server` rule. Such a rule ignores a drain, so the server would still get requests. Give it weight 0
+            // instead, for which no rule is rendered.
             let may_need_rule_removed =
                 backend.prefers_own_zone() && values.state == Some(AdminState::Drain);
             if values.weight.is_none() && !may_need_rule_removed {
@@ -97,8 +99,8 @@ impl ServerOverrides {
         }
     }
 
-    /// Applies the state overrides to `rendered`. Overrides of absent servers are kept, because those servers may
-    /// return.
+    /// Applies the state overrides to `rendered`. An override of a server that `rendered` lacks has no effect, but is not
+    /// discarded, because the server may return.
     pub(crate) fn apply_states(&self, rendered: &mut RenderedConfig) {
         for (path, values) in &self.by_server {
             if let Some(state) = values.state {

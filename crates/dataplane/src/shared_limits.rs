@@ -43,11 +43,9 @@ impl SharedLimits {
 
     /// Waits until the count differs from its value when this method last returned. Cancel-safe.
     pub async fn changed(&mut self) {
-        let (overrides, count_with_leader, notified_count) = (
-            &self.overrides,
-            &self.count_with_leader,
-            self.notified_count,
-        );
+        let overrides = &self.overrides;
+        let count_with_leader = &self.count_with_leader;
+        let notified_count = self.notified_count;
         watch_for(&mut self.view, |view| {
             count_and_remember(view, overrides, count_with_leader) != notified_count
         })
@@ -108,7 +106,8 @@ fn count_and_remember(
 /// Witnesses, which run no HAProxy, and removed nodes (`is_counted` is false) are skipped.
 ///
 /// Without a leader, the view is unreliable, so the `previous` count is returned. An agent that has just started has no
-/// previous count. It counts all load balancers and unreached seeds, so that it does not claim the whole limit.
+/// previous count. It counts all load balancers, plus the *seeds* (peer addresses in `agent.toml`) that it has not reached
+/// yet, so that it does not claim the whole limit.
 fn count_in_service(view: &View, is_drained: impl Fn(&NodeId) -> bool, previous: u32) -> u32 {
     let load_balancers = view
         .members

@@ -1,4 +1,6 @@
-//! Checks of a proposed `sign_in` section that need the fleet or the content of files. They fetch nothing.
+//! Validates the `sign_in` section of a proposed spec, which lists the OIDC providers.
+//!
+//! Only the checks that need the fleet's secrets or the content of the spec's files are here. None contacts a provider.
 
 use hafleet_identity::ExternalTrust;
 use hafleet_identity::oidc::KeySet;

@@ -9,7 +9,7 @@ use hafleet_model::{NodeId, Spec};
 
 use crate::network::Networks;
 
-/// Returns the node that uses `address` as its agent or data address.
+/// Returns the node that uses `address` as its agent's address or as its *data address*, on which it serves clients.
 pub fn address_owner(view: &View, address: IpAddr) -> Option<&NodeId> {
     let mut members = view.members.iter();
     let owner = members.find(|member| {
@@ -43,7 +43,8 @@ pub(crate) fn errors(spec: &Spec, current: Option<&Spec>, view: &View) -> Vec<Di
 /// Explains why the network configuration of the reporting node rules out `ip` as a VIP.
 fn conflict_on_node(report: &NodeReport, ip: IpAddr) -> Option<String> {
     let node = &report.id;
-    // The last report of an unreachable node may list a former VIP among the machine's addresses.
+    // An address that the node itself reports as a VIP is no conflict. If the node is unreachable, its last report may
+    // still list a VIP that was removed from the spec and is now being added again.
     if report.machine_addresses.contains(&ip) && !report.vips.contains_key(&ip) {
         return Some(format!(
             "{ip} is already configured on {node}; use an unused address, or remove it from {node} and retry \
