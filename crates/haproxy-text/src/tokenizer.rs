@@ -19,12 +19,13 @@ fn split_first_word(text: &str) -> (&str, &str) {
 
 /// Returns the offset of the first unquoted whitespace or `#`, or the length of `text`.
 fn first_word_end(text: &str) -> usize {
-    let mut quote = None;
+    let mut open_quote = None;
     let mut chars = text.char_indices();
     while let Some((offset, c)) = chars.next() {
-        match (c, quote) {
-            ('\'' | '"', None) => quote = Some(c),
-            (_, Some(open)) if c == open => quote = None,
+        match (c, open_quote) {
+            ('\'' | '"', None) => open_quote = Some(c),
+            (_, Some(open)) if c == open => open_quote = None,
+            // Skip the escaped character. Inside single quotes, a backslash has no special meaning.
             ('\\', None | Some('"')) => drop(chars.next()),
             ('#', None) => return offset,
             (_, None) if is_blank(c) => return offset,
@@ -46,6 +47,7 @@ pub fn normalize_whitespace(line: &str) -> String {
         parts.push(word);
         (word, rest) = split_first_word(rest);
     }
+    // Only the comment is left, in which quotes have no meaning.
     parts.extend(rest.split_whitespace());
     parts.join(" ")
 }
@@ -77,12 +79,13 @@ pub(super) fn strip_redundant_quotes(word: &str) -> &str {
 }
 
 fn unescape(word: &str) -> String {
-    let (mut unescaped, mut quote) = (String::new(), None);
+    let mut unescaped = String::new();
+    let mut open_quote = None;
     let mut chars = word.chars();
     while let Some(c) = chars.next() {
-        match (c, quote) {
-            ('\'' | '"', None) => quote = Some(c),
-            (_, Some(open)) if c == open => quote = None,
+        match (c, open_quote) {
+            ('\'' | '"', None) => open_quote = Some(c),
+            (_, Some(open)) if c == open => open_quote = None,
             ('\\', None | Some('"')) => push_escape(&mut unescaped, &mut chars),
             _ => unescaped.push(c),
         }
@@ -101,6 +104,7 @@ fn push_escape(word: &mut String, rest: &mut std::str::Chars<'_>) {
         Some('x') => {
             let digits = lookahead.as_str().get(..2);
             let code = digits.and_then(|digits| u8::from_str_radix(digits, 16).ok());
+            // Consume both hex digits.
             lookahead.nth(1);
             code.filter(u8::is_ascii).map(char::from)
         }
