@@ -118,12 +118,16 @@ async fn in_flight_bytes_are_limited_per_caller() {
     for sender in [&first_sender, &second_sender, &bob_sender] {
         sender.send(Bytes::from_static(&[0; 60])).await.unwrap();
     }
+
+    // Ada's second request brings her total to 120 bytes. Bob has his own total.
     assert_eq!(next_frame_len(&mut first_body).await, Some(Ok(60)));
     assert_eq!(
         next_frame_len(&mut second_body).await,
         Some(Err(Code::ResourceExhausted))
     );
     assert_eq!(next_frame_len(&mut bob_body).await, Some(Ok(60)));
+
+    // Finished requests no longer count.
     drop((first_body, second_body));
     let (retry_sender, mut retry_body) = limited_body(&guard, &user("ada"));
     retry_sender

@@ -16,6 +16,7 @@ pub(crate) async fn create(
     request: Request<v1::CreateBackupRequest>,
 ) -> RpcResult<v1::CreateBackupResponse> {
     let (audit, author, _) = split_write_request(request)?;
+    // `None` selects the newest revision.
     let spec = trust.fleet.revision(None)?;
     let backup = block_in_place(|| snapshot(trust, &spec, author))?;
     audit.set_subject(match backup.secrets {
@@ -29,12 +30,19 @@ pub(crate) async fn create(
     }))
 }
 
+/// Builds a backup from `spec` and from this node's replicas of the other documents.
 fn snapshot(trust: &TrustApi, spec: &Document, author: String) -> Result<Backup, Failure> {
-    let (fleet, credentials) = (&trust.fleet, trust.revocations.credentials());
-    // The recipients come from the committed spec and never from a canary's candidate, so they are in the history.
+    let fleet = &trust.fleet;
+    let credentials = trust.revocations.credentials();
+    // The secrets are encrypted to the public keys in `backup.recipients`. These keys come from the committed spec and
+    // never from a canary's candidate, so the spec history shows who can decrypt a backup.
     let loaded = fleet.specs.read(spec).map_err(Failure::InvalidSpec)?;
     let secrets = fleet.secrets.decrypt_newest()?;
-    let (overrides, blocks) = (fleet.overrides.newest(), fleet.blocks.newest());
+    let overrides = fleet.overrides.newest();
+    let blocks = fleet.blocks.newest();
+
+    // Of the overrides, a backup keeps only node drains, server overrides and node removals. Expiry times are converted
+    // to this node's wall clock.
     let Overrides {
         nodes,
         servers,
@@ -93,7 +101,8 @@ fn encrypt(secrets: &Secrets, recipients: &[String]) -> Result<Option<String>, F
 
 /// Describes what the backup lacks, or may lack.
 fn warnings(fleet: &Fleet, backup: &Backup) -> Vec<String> {
-    let (mut warnings, node) = (Vec::new(), &fleet.node);
+    let mut warnings = Vec::new();
+    let node = &fleet.node;
     if backup.secrets.is_none() {
         warnings.push(
             "the backup omits the secrets (TLS certificates, ACME accounts and access keys), because the spec \
@@ -107,6 +116,7 @@ fn warnings(fleet: &Fleet, backup: &Backup) -> Vec<String> {
             "a rollout is in progress; the backup has spec {revision}, and not the canaries' candidate"
         ));
     }
+    // An *observed* document, the endpoints, may lag without a warning, because discovery recreates it.
     let is_behind = |kind: DocumentKind| !kind.is_observed() && fleet.is_behind(kind);
     if !fleet.view().has_quorum() {
         warnings.push(format!(

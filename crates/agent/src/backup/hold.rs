@@ -13,13 +13,15 @@ use hafleet_model::{Overrides, Spec};
 use hafleet_state::{Author, Fleet, OverridesUpdate};
 use tonic::{Request, Response};
 
+/// The maximum number of names in an error message.
 const MAX_LISTED: usize = 5;
 
 /// Returns whether restoring the spec `restored` must put the fleet on hold. `active` is the fleet's current spec,
 /// unless it has none or is already on hold.
 ///
-/// A hold would release the addresses that a fleet is serving, so such a fleet never gets one. If the backup also has
-/// other addresses, the caller must agree to take those over.
+/// A hold would release the addresses that a fleet is serving, so a fleet that already serves an address of the backup
+/// is never put on hold. If the backup also has other addresses or ACME certificates, that fleet would manage them
+/// immediately. The function then fails, unless the caller has agreed with `may_take_over`.
 pub(super) fn is_needed(
     active: Option<&Spec>,
     restored: &Spec,
@@ -29,8 +31,8 @@ pub(super) fn is_needed(
         return Ok(true);
     };
     let active_resources = resources(active);
-    let added = resources(restored);
-    let added: Vec<_> = added.difference(&active_resources).collect();
+    let restored_resources = resources(restored);
+    let added: Vec<_> = restored_resources.difference(&active_resources).collect();
     if addresses(active).is_disjoint(&addresses(restored)) {
         return Ok(!added.is_empty());
     }
@@ -75,6 +77,7 @@ pub(crate) async fn take_over(
 ) -> RpcResult<v1::TakeOverResponse> {
     let (_, author, _) = split_write_request(request)?;
     fleet.require_leader()?;
+    // Fail if the fleet has no spec.
     fleet.revision(None)?;
     let lift = |stored: &Overrides| -> Result<Option<OverridesUpdate>, Failure> {
         let mut overrides = stored.clone();
@@ -111,9 +114,12 @@ mod tests {
         let is_needed = |active: &[u8], restored: &[u8], may_take_over| {
             is_needed(Some(&spec(active)), &spec(restored), may_take_over).ok()
         };
+
+        // Without a common address, a hold is needed if the backup adds anything.
         assert_eq!(is_needed(&[], &[], false), Some(false));
         assert_eq!(is_needed(&[], &[1], false), Some(true));
         assert_eq!(is_needed(&[2], &[1], false), Some(true));
+        // With a common address there is no hold, and adding an address is an error (`None`) without a take-over.
         assert_eq!(is_needed(&[1, 2], &[1], false), Some(false));
         assert_eq!(is_needed(&[1], &[1, 2], false), None);
         assert_eq!(is_needed(&[1], &[1, 2], true), Some(false));

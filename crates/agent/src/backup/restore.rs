@@ -124,7 +124,8 @@ async fn restore_overrides(
     needs_hold: bool,
     intent: &WriteIntent,
 ) -> Result<(), Failure> {
-    let (fleet, now_ms) = (&trust.fleet, now_ms());
+    let fleet = &trust.fleet;
+    let now_ms = now_ms();
     let mut restored = backup.overrides.clone().without_expired(now_ms);
     // A node's removal invalidates its certificate, so removals apply only if both fleets have the same root CA. A
     // current member with the name of a removed node is a new machine, so that removal is dropped too.
@@ -138,6 +139,7 @@ async fn restore_overrides(
         since_ms: now_ms,
         until_ms: None,
     });
+
     let merge = |stored: &Overrides| -> Result<Option<OverridesUpdate>, Failure> {
         let mut merged = stored.clone();
         let unexpired = stored.clone().without_expired(now_ms);
@@ -208,7 +210,7 @@ async fn restore_secrets(
     Ok(warnings)
 }
 
-/// Adds the `secrets` that the fleet lacks. Fails if that takes a write which no quorum stores.
+/// Adds the `secrets` that the fleet lacks. If there are any, fails unless a quorum stores them.
 async fn store_secrets(
     trust: &TrustApi,
     secrets: &Secrets,
@@ -221,7 +223,8 @@ async fn store_secrets(
 
 /// Names the overrides that have expired since the backup, because their nodes and servers return to service.
 fn expiry_warning(backup: &Backup) -> Option<String> {
-    let (Overrides { nodes, servers, .. }, now_ms) = (&backup.overrides, now_ms());
+    let Overrides { nodes, servers, .. } = &backup.overrides;
+    let now_ms = now_ms();
     let nodes = nodes
         .iter()
         .map(|(node, drain)| (node.to_string(), &drain.provenance));

@@ -134,6 +134,8 @@ fn process_mode_determines_valid_keys() {
     let unit = "haproxy.service".to_owned();
     assert_eq!(systemd.haproxy.process(), ProcessMode::Systemd { unit });
     assert_eq!(systemd.haproxy.firewall, FirewallChoice::Nft);
+
+    // The arguments of a command are kept verbatim, without word splitting or expansion.
     let command_keys = "process = \"command\"\nreload_command = [\"/opt/a b\", \"$x\"]\n";
     let command = load_with(&format!("{command_keys}{config_file_key}")).unwrap();
     let reload = vec!["/opt/a b".to_owned(), "$x".to_owned()];
@@ -142,6 +144,8 @@ fn process_mode_determines_valid_keys() {
         command.haproxy.process(),
         ProcessMode::Command { reload, start }
     );
+
+    // The error names the key that is missing, or that belongs to another mode.
     let assert_rejected = |haproxy_keys: &str, key: &str| {
         let error = load_with(haproxy_keys).unwrap_err();
         assert!(error.contains(key), "{error}");
@@ -238,6 +242,7 @@ fn audit_and_issuer_defaults_and_bounds() {
     let config = load_with("[audit]\nfile = \"/var/log/audit.jsonl\"").unwrap();
     let audit = config.audit;
     assert_eq!((audit.max_bytes(), audit.keep()), (10_000_000, 5));
+
     // `[issuer]` configures the node's own intermediate CA and the listener for joining nodes.
     let issuer = "[issuer]\ncertificate = \"/i.pem\"\nkey = \"/k.pem\"\n";
     let with_local_ca = load_with(issuer).unwrap();
@@ -270,6 +275,7 @@ fn audit_and_issuer_defaults_and_bounds() {
     }
 }
 
+/// The `[lb_agent]` listener accepts a whole haproxy.cfg. Its `scope` applies that file to the fleet or to this node.
 #[test]
 fn lb_agent_callers_must_be_authenticated_or_local() {
     use hafleet_gateways::lb_agent::LoopbackIdentity;
@@ -279,6 +285,7 @@ fn lb_agent_callers_must_be_authenticated_or_local() {
         load(&format!("{VALID_CONFIG}\n{section}")).map(|config| config.lb_agent.unwrap())
     };
     assert!(load(VALID_CONFIG).unwrap().lb_agent.is_none());
+
     // With node scope, loopback callers act as the node itself.
     let node_scope = load_with("scope = \"node\"").unwrap();
     assert_eq!(node_scope.listen, "127.0.0.1:6666".parse().unwrap());
@@ -286,17 +293,20 @@ fn lb_agent_callers_must_be_authenticated_or_local() {
         (node_scope.scope, node_scope.auth_config().loopback_identity),
         (Scope::ThisNode, LoopbackIdentity::Node)
     );
+
     // With fleet scope, the default, they act as the user in `certificate`.
     let fleet_scope = load_with("certificate = \"/ada.pem\"").unwrap();
     assert_eq!(
         fleet_scope.auth_config().loopback_identity,
         LoopbackIdentity::User("/ada.pem".into())
     );
+
     // Root (UID 0) is allowed without being listed. Unknown names are returned separately.
     let with_users = load_with("scope = \"node\"\nusers = [\"1001\", \"no-such-user\"]").unwrap();
     let (users, unknown) = with_users.local_users();
     assert!(users.contains(0) && users.contains(1001));
     assert_eq!(unknown, ["no-such-user"]);
+
     // With tokens, or with a public TLS listener, loopback callers get no identity by default.
     let token = "tokens = [{ file = \"/t\", certificate = \"/ada.pem\" }]\n";
     let with_token = load_with(token).unwrap();
@@ -313,6 +323,7 @@ fn lb_agent_callers_must_be_authenticated_or_local() {
         public_tls.auth_config().loopback_identity,
         LoopbackIdentity::Rejected
     );
+
     // Unsafe, incomplete or contradictory settings are rejected.
     for (section, expected) in [
         (public, "0.0.0.0:6666 is not loopback"),

@@ -18,6 +18,8 @@ pub async fn check(config: &Config) -> Vec<String> {
     let mut problems = Vec::new();
     let mut add_problem = |problem: Option<String>| problems.extend(problem);
     add_problem(log::filter(&config.log).err());
+
+    // The node certificate, and the settings that can be checked only if it loads. Its own error is added below.
     let credentials = node_certificate::load(config);
     if let (Ok(credentials), Some(ca_files)) = (&credentials, config.issuer.local_ca_files()) {
         add_problem(joins::load_node_ca(&config.fleet, ca_files, credentials).err());
@@ -35,6 +37,8 @@ pub async fn check(config: &Config) -> Vec<String> {
         }
         add_problem(bind_error(config, lb_agent.listen));
     }
+
+    // The other optional listeners.
     if let Some(elb) = &config.elb {
         add_problem(bind_error(config, elb.listen));
     }
@@ -44,12 +48,12 @@ pub async fn check(config: &Config) -> Vec<String> {
         add_problem(bind_error(config, http.listen));
     }
     add_problem(credentials.err().map(|error| error.to_string()));
+
+    // The credentials for discovery sources.
     add_problem(config.etcd.check().err().map(|error| error.to_string()));
     for (name, cluster) in &config.kubernetes {
-        let (read_error, file) = (
-            std::fs::read(&cluster.kubeconfig).err(),
-            cluster.kubeconfig.display(),
-        );
+        let read_error = std::fs::read(&cluster.kubeconfig).err();
+        let file = cluster.kubeconfig.display();
         add_problem(
             read_error.map(|error| format!("kubernetes.{name}.kubeconfig: {file}: {error}")),
         );
@@ -62,6 +66,8 @@ pub async fn check(config: &Config) -> Vec<String> {
         let read_error = std::fs::read(file).err();
         add_problem(read_error.map(|error| format!("docker: {}: {error}", file.display())));
     }
+
+    // The directories and HAProxy. A witness is a node without HAProxy.
     add_problem(
         create_directories(config)
             .err()
@@ -73,6 +79,8 @@ pub async fn check(config: &Config) -> Vec<String> {
         let haproxy = Binary::find(config.haproxy.binary.as_deref()).await;
         add_problem(haproxy.err().map(|error| with_causes(&error)));
     }
+
+    // The gRPC port, and the peer addresses that the agent contacts at startup.
     add_problem(bind_error(config, config.listen()));
     for seed in &config.seeds {
         let unresolved = tokio::net::lookup_host(seed).await.err();

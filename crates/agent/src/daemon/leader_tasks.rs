@@ -38,8 +38,12 @@ pub(super) fn spawn_leader_tasks(
     api: &AdminApi,
     stop: &CancellationToken,
 ) {
-    let (fleet, renderer, ec2) = (&api.fleet, &api.local.renderer, features.ec2_factory());
+    let fleet = &api.fleet;
+    let renderer = &api.local.renderer;
+    let ec2 = features.ec2_factory();
     let fitness = Fitness::default();
+
+    // Service discovery. `kubernetes` is `None` in a binary that was built without that feature.
     let kubernetes = features
         .kubernetes
         .map(|connect| connect(config.kubernetes.clone()));
@@ -57,6 +61,8 @@ pub(super) fn spawn_leader_tasks(
         let check = ClusterCheckLoop::new(fleet, kubernetes, stop.clone());
         tasks.spawn_loop(check, cluster_check::SCHEDULE);
     }
+
+    // DNS records, Elastic IPs and ACME certificates.
     let dns_request_budget = Budget::new(Publication::default().requests_per_second);
     let route53 = Route53::new(Route53Settings::default(), dns_request_budget.clone());
     let zones: Arc<dyn ZoneLookup> = Arc::new(Providers::new(route53, config.dns_keys.clone()));
@@ -78,12 +84,18 @@ pub(super) fn spawn_leader_tasks(
         LeaderLoop::new(fleet, elastic_ips),
         elastic::controller::SCHEDULE,
     );
-    let (writer, handle) = (api.certificates.clone(), api.acme.clone());
-    let acme_controller = AcmeController::new(writer, handle, &api.credentials, Arc::clone(&zones));
+    let acme_controller = AcmeController::new(
+        api.certificates.clone(),
+        api.acme.clone(),
+        &api.credentials,
+        Arc::clone(&zones),
+    );
     tasks.spawn_loop(
         LeaderLoop::new(fleet, acme_controller),
         acme::controller::SCHEDULE,
     );
+
+    // The removal of expired overrides and of dead members.
     let expiry = ExpiryController::new(fleet);
     tasks.spawn_loop(LeaderLoop::new(fleet, expiry), expiry::SCHEDULE);
     let members = MembersController::new(fleet, config.member_retention(), ec2);
@@ -91,13 +103,16 @@ pub(super) fn spawn_leader_tasks(
         LeaderLoop::new(fleet, members),
         members::controller::SCHEDULE,
     );
+
+    // The fitness checks, which run on every node.
     let host_check = HostCheck {
         pending_check: None,
         data_dir: config.data_dir.clone(),
         credentials: Arc::clone(&api.credentials),
     };
     let feature_check = FeatureCheck::new(features, fleet.clone());
-    let (cluster, required) = (&fleet.cluster, RequiredResources::new(fleet.clone()));
+    let cluster = &fleet.cluster;
+    let required = RequiredResources::new(fleet.clone());
     let access_loop = AccessLoop::new(
         cluster.clone(),
         &fitness,
@@ -125,7 +140,8 @@ fn run_discovery(
     fitness: &Fitness,
     stop: CancellationToken,
 ) -> impl Future<Output = ()> + use<> {
-    let (fleet, handle) = (&api.fleet, &api.discovery);
+    let fleet = &api.fleet;
+    let handle = &api.discovery;
     let launcher = Arc::new(launcher);
     let writer = api.certificates.clone();
     let controller = DiscoveryController::new(writer, handle.clone(), fitness.clone(), launcher);

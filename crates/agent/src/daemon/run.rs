@@ -58,6 +58,7 @@ pub async fn run(config: Config, features: Features) -> Result<(), AgentError> {
         tracing::info!("agent stopping; HAProxy keeps running");
         return Ok(());
     };
+
     let (cluster, leave_signal, dns_withdrawal, mut tasks) =
         start(&config, features, standalone, resources, hangups, &stop)?;
     let status_updates = notify::publish_status(cluster.view(), config.fleet.to_string());
@@ -73,6 +74,8 @@ pub async fn run(config: Config, features: Features) -> Result<(), AgentError> {
         failure = panics.wait_for_panic() => Err(AgentError::TaskFailed(failure)),
         failure = tasks.next_failure() => Err(AgentError::TaskFailed(failure)),
     };
+
+    // After a signal, first withdraw the node from DNS if `agent.toml` requests that.
     if let (Ok(None), Some(limit)) = (&result, config.drain_on_stop) {
         tracing::info!(%limit, "removing this node from DNS before the agent stops");
         // A second signal cuts the wait short.
@@ -85,6 +88,7 @@ pub async fn run(config: Config, features: Features) -> Result<(), AgentError> {
             _ = interrupt.recv() => {}
         }
     }
+
     match &result {
         Ok(None) => tracing::info!("agent stopping; HAProxy keeps running"),
         Ok(Some(_)) => tracing::info!("this node has left the fleet; agent stopping"),
@@ -106,8 +110,10 @@ pub async fn run(config: Config, features: Features) -> Result<(), AgentError> {
         tracing::error!("graceful shutdown timed out; aborting the remaining tasks");
     }
     drop(tasks);
+
+    let stops_haproxy = result?.is_some_and(|leave_outcome| leave_outcome.stops_haproxy);
     // A witness is a node without HAProxy.
-    if result?.is_some_and(|leave_outcome| leave_outcome.stops_haproxy) && !config.witness {
+    if stops_haproxy && !config.witness {
         stop_haproxy(&config, HAPROXY_GRACE).await?;
     }
     Ok(())

@@ -100,6 +100,8 @@ impl Standalone {
                 Err(error) if !error.is_retryable() => return Err(error),
                 Err(error) => with_causes(&error),
             };
+
+            // Report the error only if it differs from that of the previous attempt.
             if marker.as_ref().is_none_or(|marker| marker.reason != error) {
                 tracing::error!(
                     reason = error,
@@ -109,6 +111,8 @@ impl Standalone {
                 let since_ms = marker.as_ref().map(|marker| marker.since_ms);
                 marker = Some(StandaloneMarker::write(config, error, since_ms));
             }
+
+            // Keep HAProxy running until the next attempt.
             let retry_at =
                 Instant::now() + MIN_RETRY_DELAY.max(attempt_start.elapsed() * RETRY_DELAY_FACTOR);
             while Instant::now() < retry_at && !stop.is_cancelled() {
@@ -130,7 +134,8 @@ impl Standalone {
         }
     }
 
-    /// Restarts HAProxy if it is down. If HAProxy runs only part of its configuration, retries the omitted parts.
+    /// Restarts HAProxy if it is down. If HAProxy could be started only by omitting some of its configuration, retries
+    /// the omitted pieces.
     async fn ensure_haproxy_running(&mut self) {
         let Some(proxy) = &mut self.proxy else {
             return;

@@ -91,16 +91,16 @@ pub(super) fn start(
     let Standalone {
         proxy, inspector, ..
     } = standalone;
-    let (cluster, credentials) = (resources.cluster, resources.credentials);
+    let cluster = resources.cluster;
+    let credentials = resources.credentials;
     let http_listener = resources.http;
     tracing::info!(node = %config.node_id, fleet = %config.fleet, address = %config.address(), "agent started");
 
     // Set up the documents (`Fleet`), then the component handles that make up the API.
     let mut tasks = Tasks::new(stop);
-    let (fleet_name, node) = (config.fleet.clone(), config.node_id.clone());
     let fleet = Fleet::new(
-        fleet_name,
-        node,
+        config.fleet.clone(),
+        config.node_id.clone(),
         cluster.clone(),
         resources.vault,
         &config.data_dir,
@@ -110,6 +110,8 @@ pub(super) fn start(
         is_witness: config.witness,
         ..Renderer::new(fleet.clone(), inspector, &config.data_dir)
     };
+
+    // `Enrollment` issues the certificates of joining nodes.
     let (tokens, join_port) = resources.joins;
     let enrollment = Arc::new(Enrollment {
         ca_provider: IntermediateCaProvider {
@@ -124,6 +126,7 @@ pub(super) fn start(
         cluster: cluster.clone(),
         audit: resources.audit.clone(),
     });
+
     let (traces, trace_receiver) = Traces::new(config.node_id.clone(), config.traces.is_some());
     let grpc_incoming = Incoming::with_limits(
         resources.grpc_listener,
@@ -131,6 +134,7 @@ pub(super) fn start(
         config.limits.connections(),
     )
     .map_err(|error| AgentError::Server(error.to_string()))?;
+
     let local_node = LocalNode::new(renderer.clone(), resources.local_config, &config.data_dir);
     let status = StatusSource {
         fleet: fleet.clone(),
@@ -147,7 +151,10 @@ pub(super) fn start(
         security: SecurityChecker::new(config),
         permits: Permits::new(MAX_CONCURRENT_QUERIES, "queries"),
     };
-    let (statistics, problems) = (Arc::new(queries.clone()), Arc::new(status.clone()));
+
+    // Rollouts read the statistics of the nodes and the fleet's critical problems through these two handles.
+    let statistics = Arc::new(queries.clone());
+    let problems = Arc::new(status.clone());
     let changes = Changes::new(
         local_node.clone(),
         features,
@@ -158,7 +165,7 @@ pub(super) fn start(
     let blocklist = BlocklistHandle {
         fleet: fleet.clone(),
         lists: renderer.lists.clone(),
-        // A witness has no HAProxy, and therefore no clients to block.
+        // A *witness*, a node that only counts towards the quorum, has no HAProxy and therefore no clients to block.
         blocker: proxy
             .as_ref()
             .map(|_| Blocker::new(renderer.inspector.clone())),
@@ -168,6 +175,7 @@ pub(super) fn start(
         fleet: fleet.clone(),
         renderer,
     };
+
     let api = AdminApi {
         fleet: fleet.clone(),
         local: local_node,
@@ -197,7 +205,7 @@ pub(super) fn start(
         watch_slots: WatchSlots::default(),
     };
 
-    // Start HAProxy's loops before all others. A *witness*, a node that only counts towards the quorum, has no HAProxy.
+    // Start HAProxy's loops before all others, unless this node is a witness.
     if let Some(proxy) = proxy {
         spawn_haproxy_loops(&mut tasks, config, &api, proxy, stop);
     }
@@ -254,6 +262,7 @@ pub(super) fn start(
     );
     tasks.spawn_fallible("ELB listener", elb_server);
     spawn_access_log_writer(&mut tasks, config, &api, stop);
+
     let (health_reporter, services) = build_grpc_services(api.clone(), resources.peers)?;
     let guard = RequestGuard::new(request_limits.clone());
     let relay = Relay::new(Arc::new(fleet.clone()));
@@ -281,6 +290,7 @@ pub(super) fn start(
         stop.clone(),
     );
     tasks.spawn_fallible("HTTP listener", http_server);
+
     let grpc_server = request_limits
         .server()
         .layer(MapResponseLayer::new(clocks::with_date_header))
@@ -317,10 +327,8 @@ fn spawn_access_log_writer(
         node: config.node_id.to_string(),
         address: config.address().ip(),
     };
-    let (specs, inspector) = (
-        api.fleet.specs.clone(),
-        api.local.renderer.inspector.clone(),
-    );
+    let specs = api.fleet.specs.clone();
+    let inspector = api.local.renderer.inspector.clone();
     let newest_spec = move || specs.newest();
     let log_writer = logs.write(inspector, newest_spec, stop.clone());
     tasks.spawn("access logs", log_writer);
@@ -346,7 +354,8 @@ fn spawn_haproxy_loops(
     proxy: Proxy,
     stop: &CancellationToken,
 ) {
-    let (cluster, renderer) = (&api.fleet.cluster, &api.local.renderer);
+    let cluster = &api.fleet.cluster;
+    let renderer = &api.local.renderer;
     let reload_limiter = ReloadLimiter::new(config.haproxy.reload_min_interval.duration());
     let data_plane =
         DataPlaneLoop::new(proxy, api.local.clone(), reload_limiter, api.traces.clone());
@@ -355,10 +364,13 @@ fn spawn_haproxy_loops(
     if let Some(blocklist_controller) = BlocklistController::new(&api.blocklist) {
         tasks.spawn_loop(blocklist_controller, blocklist::controller::SCHEDULE);
     }
+
     let traffic_file = config.data_dir.join("traffic.json");
-    let (specs, monitor) = (api.fleet.specs.clone(), api.queries.monitor.clone());
+    let specs = api.fleet.specs.clone();
+    let monitor = api.queries.monitor.clone();
     let traffic = TrafficTracker::open(cluster.clone(), specs, monitor, traffic_file);
-    let (inspector, activity) = (renderer.inspector.clone(), api.status.activity.clone());
+    let inspector = renderer.inspector.clone();
+    let activity = api.status.activity.clone();
     let backend_monitor_loop = BackendMonitor::new(
         inspector.clone(),
         cluster.clone(),
@@ -366,6 +378,7 @@ fn spawn_haproxy_loops(
         traffic,
     );
     tasks.spawn_loop(backend_monitor_loop, backend_monitor::SCHEDULE);
+
     let rate_limit_controller = RateLimitController {
         renderer: renderer.clone(),
         counts: api.counts.clone(),
@@ -391,7 +404,8 @@ fn spawn_haproxy_loops(
 
 /// Starts the loops that resolve host names, monitor the host and its clock, and manage VIPs.
 fn spawn_node_loops(tasks: &mut Tasks, config: &Config, api: &AdminApi, ports: Ports) {
-    let (fleet, renderer) = (&api.fleet, &api.local.renderer);
+    let fleet = &api.fleet;
+    let renderer = &api.local.renderer;
     let resolver_loop = ResolverLoop::new(renderer.resolver.clone(), fleet.specs.clone());
     tasks.spawn_loop(resolver_loop, resolver::SCHEDULE);
     let unsupervised_vips = UnsupervisedVips::default();
@@ -437,7 +451,8 @@ fn build_grpc_services(
 ) -> Result<(HealthReporter, Routes), AgentError> {
     let server_error = |error| AgentError::Server(with_causes(&error));
     let (reporter, health) = tonic_health::server::health_reporter();
-    let (mut services, queries) = (RoutesBuilder::default(), Arc::new(api.queries.clone()));
+    let mut services = RoutesBuilder::default();
+    let queries = Arc::new(api.queries.clone());
     services
         .add_service(health)
         .add_service(hafleet_api::reflection().map_err(server_error)?)

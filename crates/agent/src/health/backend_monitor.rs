@@ -119,6 +119,8 @@ impl BackendMonitor {
         let (spec_revision, _, pid, _) = self.running;
         self.traffic.observe(&statistics, spec_revision, pid);
         self.poll_count = self.poll_count.wrapping_add(1);
+
+        // Update the snapshots. Only degraded backends need their server rows.
         let backends = || statistics.rows_of_kind(RowKind::Backend);
         let (healthy, degraded): (Vec<_>, Vec<_>) =
             backends().partition(|row| self.is_at_full_capacity(*row));
@@ -132,6 +134,8 @@ impl BackendMonitor {
             let backend_servers = servers.get(row.proxy()).map_or(&[][..], Vec::as_slice);
             self.record_backend(row, backend_servers);
         }
+
+        // Forget the backends that have been removed.
         let existing: std::collections::BTreeSet<_> = backends().map(Row::proxy).collect();
         self.backends
             .retain(|name, _| existing.contains(name.as_str()));
@@ -333,9 +337,12 @@ fn backend_failure(
         .filter(|server| is_down(server.state))
         .collect();
     let is_empty = servers.is_empty();
-    if (is_empty && !needs_servers) || (serving > 0 && down.is_empty()) {
+    let is_intentionally_empty = is_empty && !needs_servers;
+    let is_healthy = serving > 0 && down.is_empty();
+    if is_intentionally_empty || is_healthy {
         return None;
     }
+
     // Returns the primaries or the backups, except for servers that are draining or in maintenance.
     let enabled_servers = |want_backups: bool| {
         let tier = servers
@@ -344,14 +351,17 @@ fn backend_failure(
         tier.filter(|server| is_serving(server.state) || is_down(server.state))
     };
     let primary_servers = || enabled_servers(false);
+    let backup_servers = || enabled_servers(true);
     // `up` counts the serving primary servers, or else the serving backups. `expected` counts enabled primaries.
     let is_on_backups = !primary_servers().any(|server| is_serving(server.state));
     let up_servers = enabled_servers(is_on_backups).filter(|server| is_serving(server.state));
-    let (up, mut expected) = (up_servers.count(), primary_servers().count());
+    let up = up_servers.count();
+    let mut expected = primary_servers().count();
     // More backups can be serving than there are primaries. Then expect the backups too, to keep `up <= expected`.
     if up > expected {
-        expected += enabled_servers(true).count();
+        expected += backup_servers().count();
     }
+
     // `lastchg` is the number of seconds since the last state change.
     let state_age_s = |row: Row<'_>| row.number("lastchg").unwrap_or_default();
     // The failure started when the whole backend went down, or else when its first server did.
@@ -422,7 +432,8 @@ impl Reconcile for BackendMonitor {
             self.backends.clear();
         }
         self.publish_failures();
-        // Publish the verdict last, so that a command that sees it also sees the outages from the same poll.
+        // Publish the traffic analysis last, so that a command that waits for its verdict on a new revision also sees
+        // the outages from the same poll.
         if has_responded {
             self.traffic.publish_report();
         }
@@ -563,14 +574,15 @@ mod tests {
                 "{states:?}"
             );
         }
-        // A template writes the servers in other zones as ordinary backups.
+        // A configuration template has no `last_resorts`: it writes the servers in other zones as ordinary backups.
         assert_eq!(counts(["DOWN", "UP", "UP"], None), Some((false, 3, 4)));
     }
 
     #[test]
     fn empty_backend_that_needs_servers_is_down() {
         let statistics = Statistics::parse(STATS_CSV).unwrap();
-        let (backend, needs_servers) = (statistics.backend("none").unwrap(), true);
+        let backend = statistics.backend("none").unwrap();
+        let needs_servers = true;
         let failure = backend_failure(backend, &[], needs_servers, 100_000).unwrap();
         assert_eq!(
             (failure.is_down, failure.up, failure.expected),

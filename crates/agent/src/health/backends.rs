@@ -1,4 +1,5 @@
-//! Problems with backends whose servers are down, aggregated over all load balancers.
+//! Derives the problems of `hafleet status` for backends whose servers are down. Merges the gossiped failures of all
+//! load balancers into one problem per backend, and names the rollout or spec change that probably caused it.
 
 use std::collections::BTreeMap;
 
@@ -197,8 +198,8 @@ impl BackendFailures<'_> {
         })
     }
 
-    /// Returns whether all `nodes` were canaries at `since_ms`. The last rollback counts too, because servers stay down
-    /// after it until their health checks pass.
+    /// Returns whether all `nodes` were canaries at `since_ms`, in the current rollout or in the last rollout that was
+    /// rolled back. The latter counts because servers stay down after a rollback until their health checks pass.
     fn began_on_canaries_only(
         &self,
         snapshot: &HealthSnapshot<'_>,
@@ -206,6 +207,7 @@ impl BackendFailures<'_> {
         since_ms: i64,
     ) -> bool {
         let overrides = snapshot.overrides;
+        // Describe both rollouts as `(canaries, start_ms, end_ms)`.
         let current = snapshot
             .spec
             .and_then(|spec| overrides.rollout_for(spec.id.digest));
@@ -219,7 +221,8 @@ impl BackendFailures<'_> {
             let period = start_ms.saturating_sub(MAX_CLOCK_SKEW_MS)
                 ..=end_ms.saturating_add(MAX_CLOCK_SKEW_MS);
             let is_canary = |node: &String| canaries.iter().any(|id| id.as_str() == node);
-            // A suspended rollout does not list its canaries. Suspect it if some load balancer is unaffected.
+            // A rollout that is suspended before a retry does not list its canaries. Assume that `nodes` were its
+            // canaries if some load balancer is unaffected.
             let are_canaries = match canaries.is_empty() {
                 true => nodes.len() < self.balancer_count,
                 false => nodes.iter().all(is_canary),
@@ -236,8 +239,9 @@ fn is_caused_by_override(
     failure: &DegradedBackend,
     changed_at_ms: i64,
 ) -> bool {
-    // If health checks have failed too, a later override is a reaction to the outage rather than its cause.
-    let latest_ms = match failure.cause.is_empty() {
+    // A non-empty `cause` means that health checks have failed too. An override that was set after the outage began is
+    // then a reaction to the outage rather than its cause.
+    let latest_override_ms = match failure.cause.is_empty() {
         true => i64::MAX,
         false => failure.since_ms.saturating_add(MAX_CLOCK_SKEW_MS),
     };
@@ -249,6 +253,6 @@ fn is_caused_by_override(
                     || server.weight == Some(0);
             path.backend == failure.backend
                 && is_out_of_service
-                && (changed_at_ms..=latest_ms).contains(&server.provenance.since_ms)
+                && (changed_at_ms..=latest_override_ms).contains(&server.provenance.since_ms)
         })
 }

@@ -1,10 +1,14 @@
 //! Tests of certificate problems. In problem IDs such as `certificate-ends`, "ends" means "expires".
+//!
+//! The fixtures come from `problems_tests.rs`. `fleet()` returns the view of three healthy nodes and their spec header.
 
 use super::*;
 
 /// With an intermediate CA, a certificate gets this close to expiry only if renewal fails.
 #[test]
 fn unrenewed_node_certificates_are_reported() {
+    // Gives lb2 a 30-day certificate with `days_left`. Returns each problem's ID and level, and whether its remedy is
+    // to create an intermediate CA.
     let problems_at = |days_left: i64, has_ca| {
         let (mut view, spec) = fleet();
         let report = Arc::make_mut(&mut view.members[1].report);
@@ -31,16 +35,23 @@ fn unrenewed_node_certificates_are_reported() {
         });
         summaries.collect::<Vec<_>>()
     };
+    let (with_ca, without_ca) = (true, false);
+
     let expiring = "identity-ends".to_owned();
-    assert_eq!(problems_at(10, true), []);
+    assert_eq!(problems_at(10, with_ca), []);
     assert_eq!(
-        problems_at(7, true),
+        problems_at(7, with_ca),
         [(expiring.clone(), Level::Warning, false)]
     );
-    assert_eq!(problems_at(7, false), [(expiring, Level::Warning, true)]);
+    assert_eq!(
+        problems_at(7, without_ca),
+        [(expiring, Level::Warning, true)]
+    );
+
+    // Without a CA, there is a notice even before the certificate is close to expiry.
     let missing_ca = "no-issuer".to_owned();
     assert_eq!(
-        problems_at(10, false),
+        problems_at(10, without_ca),
         [(missing_ca, Level::Information, true)]
     );
 }

@@ -171,6 +171,7 @@ fn outage_after_spec_change_suggests_rollback() {
         "s1, s2: Layer4 connection problem: Connection refused. Started 4 s after spec 4.32"
     );
     assert_eq!(problem.remedy, "hafleet rollback 4.31 --wait 30s");
+
     // A spec that did not change the backend is not blamed.
     let problems = detect_in(&HealthSnapshot {
         view: &view,
@@ -185,6 +186,7 @@ fn outage_after_spec_change_suggests_rollback() {
     });
     assert_eq!(problems[0].remedy, "hafleet server list site");
     assert!(!problems[0].cause.contains("after spec"), "{problems:?}");
+
     // An outage that starts long after the change does not suggest a rollback.
     let later_outage = backend_failure("site", ALL_DOWN, &["s1", "s2"], NOW);
     report_failure(&mut view, &[0, 1, 2], &later_outage);
@@ -236,6 +238,7 @@ fn canary_failure_is_not_blamed_on_the_spec() {
                 .ends_with("refused. Started during a canary rollout")
         );
     }
+
     // The spec is still blamed for a failure on a node that is not a canary, or on all nodes.
     let remedy =
         |view: &View, overrides: &Overrides| detect(view, &spec, overrides).swap_remove(0).remedy;
@@ -251,6 +254,7 @@ fn canary_failure_is_not_blamed_on_the_spec() {
 fn outage_caused_by_an_override_is_not_blamed_on_the_spec() {
     let (mut view, spec) = fleet();
     let since_ms = spec.written_at_ms + 10_000;
+    // Makes all nodes report `failure`, while the server at `path` has an override of its state or weight.
     let mut is_spec_blamed = |failure: &DegradedBackend, path: &str, state, weight, set_at_ms| {
         report_failure(&mut view, &[0, 1, 2], failure);
         let provenance = provenance_since(set_at_ms);
@@ -266,12 +270,16 @@ fn outage_caused_by_an_override_is_not_blamed_on_the_spec() {
         let problem = detect(&view, &spec, &overrides).swap_remove(0);
         problem.remedy.contains("rollback") || problem.cause.contains("after spec")
     };
+
+    // In both outages no server is up. They differ in whether a server has failed its health check.
     let one_failed = backend_failure("site", ALL_DOWN, &["s2"], since_ms);
     let none_failed = DegradedBackend {
         cause: String::new(),
         ..backend_failure("site", ALL_DOWN, &[], since_ms)
     };
     let (drain, maint) = (Some(AdminState::Drain), Some(AdminState::Maint));
+
+    // Overrides that took a server out of service just when the outage began.
     assert!(!is_spec_blamed(
         &none_failed,
         "site/s1",
@@ -293,6 +301,7 @@ fn outage_caused_by_an_override_is_not_blamed_on_the_spec() {
         None,
         since_ms
     ));
+
     // Unrelated overrides: on another backend, with a usable weight, before the spec, or after the outage began.
     assert!(is_spec_blamed(
         &none_failed,
@@ -360,6 +369,7 @@ fn local_and_fleet_wide_server_failures_are_distinguished() {
         "s1 of site is DOWN on lb3 only (1 of 2 up)".into(),
     );
     assert_eq!(ids_and_symptoms(&view, &spec), [on_one_node]);
+
     // The other two nodes see the same server fail.
     report_failure(
         &mut view,
@@ -371,6 +381,7 @@ fn local_and_fleet_wide_server_failures_are_distinguished() {
         ids_and_symptoms(&view, &spec),
         [("server-down".into(), on_all_nodes.into())]
     );
+
     // lb3 also loses the second server.
     report_failure(
         &mut view,
@@ -395,6 +406,7 @@ fn dead_node_and_lost_quorum_are_one_problem_each() {
         &[2],
         &backend_failure("site", ALL_DOWN, &["s1"], 0),
     );
+
     // The dead node's backend failure is stale, so it is not reported.
     view.members[2].liveness = Liveness::Dead {
         reason: "nothing listens on its port".into(),
@@ -404,10 +416,12 @@ fn dead_node_and_lost_quorum_are_one_problem_each() {
         ids_and_symptoms(&view, &spec),
         [("node-silent".into(), expected.into())]
     );
+
     // While there is a quorum, a missing leader is a problem of its own.
     view.leadership.leader = None;
     let problems = ids_and_symptoms(&view, &spec);
     assert!(problems.iter().any(|(id, _)| id == "no-leader"));
+
     // With a second dead node, the lost quorum replaces all of these problems.
     view.members[1].liveness = view.members[2].liveness.clone();
     let problems = ids_and_symptoms(&view, &spec);
@@ -492,6 +506,7 @@ fn problems_sort_by_severity_and_stale_drains_warn() {
             .nodes
             .insert(NodeId::new(node).unwrap(), NodeDrain { provenance });
     };
+
     // HAProxy on lb2 is down, so draining the other two leaves no load balancer in service.
     drain("lb3", NOW - 3 * STALE_OVERRIDE_MS);
     drain("lb1", NOW - 1_000);
@@ -535,6 +550,7 @@ fn rollback_for_regression_is_reported_for_a_day_or_until_next_spec() {
         let problems = detect(&view, spec, &overrides);
         problems.first().map(|problem| problem.symptom.clone())
     };
+
     // The spec is older than each of the following rollbacks.
     spec.written_at_ms = NOW - 2 * STALE_OVERRIDE_MS;
     let expected = "The canary spec by ada on lb3 was rolled back";
@@ -550,6 +566,7 @@ fn rollback_for_regression_is_reported_for_a_day_or_until_next_spec() {
         reported_symptom(&spec, rollback(NOW - STALE_OVERRIDE_MS - 1, regression)),
         None
     );
+
     // A spec that was written after the rollback ends the report.
     spec.written_at_ms = NOW - 1;
     assert_eq!(
@@ -561,6 +578,7 @@ fn rollback_for_regression_is_reported_for_a_day_or_until_next_spec() {
 #[test]
 fn paused_rollout_warns_after_an_hour() {
     let (view, spec) = fleet();
+
     // Returns the ID and cause of the first problem, for a rollout that has been paused for `paused_ms`.
     let first_problem = |paused_ms: i64| {
         let mut patch = rollout::SpecPatch::between("a", "b");
@@ -725,6 +743,7 @@ fn each_haproxy_failure_has_its_own_remedy_or_symptom() {
         remedies,
         expected("haproxy-down", "`kill -KILL 812` on the node")
     );
+
     // HAProxy is up, but a newer version is installed.
     let up = DataPlane {
         health: DataPlaneHealth::Up,
@@ -737,6 +756,7 @@ fn each_haproxy_failure_has_its_own_remedy_or_symptom() {
         remedies,
         expected("haproxy-outdated", "hafleet node reload lb2")
     );
+
     // HAProxy is up, but keeps crashing.
     let crash_loop = CrashLoop {
         count: 4,
@@ -778,6 +798,7 @@ fn stale_server_overrides_are_grouped_by_backend() {
     };
     set_maintenance("site/s1", 72, None);
     set_maintenance("site/s2", 30, None);
+
     // Neither override of `api` is stale: one is recent, and the other has an expiry.
     set_maintenance("api/s1", 1, None);
     set_maintenance("api/s2", 72, Some(NOW + 1));

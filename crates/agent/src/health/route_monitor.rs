@@ -1,8 +1,8 @@
 //! Runs the routing tests of the current spec and of the teams' parts, and reports the first failure.
 //!
 //! A spec that fails its tests is normally rejected. It can still become current through a client that ignores tests, a
-//! rollback or `--without-tests`, and it can start to fail over HTTP/2 after an upgrade. A team's tests can also
-//! fail after any change by an admin. One load balancer of each HAProxy version runs the tests.
+//! rollback or `--without-tests`, and its tests can start failing for HTTP/2 requests after an upgrade. A team's tests
+//! can also fail after any change by an admin. One load balancer of each HAProxy version, the *runner*, runs the tests.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -35,7 +35,7 @@ pub(crate) struct RouteMonitor {
     view: watch::Receiver<Arc<View>>,
     spec: watch::Receiver<Option<Arc<Document>>>,
     /// The result of [`runner_version`] in the last round.
-    last_role: Option<String>,
+    last_runner_version: Option<String>,
     /// The spec and the HAProxy version of the last run.
     tested_spec: Option<(RevisionId, String)>,
     /// The earliest time of the next run.
@@ -50,7 +50,7 @@ impl RouteMonitor {
             view: cluster.view(),
             spec: cluster.document(DocumentKind::Spec),
             cluster,
-            last_role: None,
+            last_runner_version: None,
             tested_spec: None,
             next_run: Instant::now() + MIN_RUN_INTERVAL,
             reported_failure: None,
@@ -93,6 +93,7 @@ fn describe_failures(failures: &[TestFailure]) -> Option<String> {
         .filter_map(|failure| failure.diagnostic.part.as_ref());
     let parts: BTreeSet<_> = parts.collect();
     let names = abridged(&parts, MAX_LISTED_PARTS);
+    // `first.part` is `None` if the first failure is in one of the spec's own tests.
     Some(match (parts.len(), &first.part) {
         (0, _) => first.message.clone(),
         (1, Some(_)) => format!("in part {names}, {}", first.message),
@@ -101,7 +102,8 @@ fn describe_failures(failures: &[TestFailure]) -> Option<String> {
     })
 }
 
-/// Returns this node's HAProxy version if no other live load balancer with that version has a lower ID.
+/// Returns this node's HAProxy version if this node is the runner for that version, which is the case if no other live
+/// load balancer with the version has a lower ID.
 fn runner_version(view: &View) -> Option<String> {
     let balancers = || view.live().filter(|member| !member.report.is_witness);
     let own = &balancers().find(|member| member.is_self)?.report;
@@ -115,22 +117,23 @@ impl Reconcile for RouteMonitor {
     const NAME: &'static str = "tests of routes";
 
     async fn changed(&mut self) {
-        let last_role = self.last_role.clone();
+        let last_runner_version = self.last_runner_version.clone();
         tokio::select! {
             Ok(()) = self.spec.changed() => {}
-            () = watch_for(&mut self.view, |view| runner_version(view) != last_role) => {}
+            () = watch_for(&mut self.view, |view| runner_version(view) != last_runner_version) => {}
         }
         tokio::time::sleep_until(self.next_run).await;
     }
 
     async fn reconcile(&mut self, _: Activation) -> Outcome {
-        self.last_role = runner_version(&self.view.borrow_and_update());
+        self.last_runner_version = runner_version(&self.view.borrow_and_update());
         let document = self.spec.borrow_and_update().clone();
-        let Some((document, version)) = document.zip(self.last_role.clone()) else {
+        let Some((document, version)) = document.zip(self.last_runner_version.clone()) else {
             self.tested_spec = None;
             self.report_failure(None);
             return Outcome::Idle("another load balancer runs the tests, or there is no spec");
         };
+
         let loaded = self.renderer.fleet.specs.read(&document);
         let parts = loaded.iter().flat_map(|loaded| loaded.parts());
         let parts = parts.filter(|part| !part.part.tests.is_empty());
@@ -140,10 +143,11 @@ impl Reconcile for RouteMonitor {
             self.report_failure(None);
             return Outcome::Idle("the spec has no tests");
         }
-        let subject = Some((document.revision_id(), version));
-        if self.tested_spec == subject {
+        let spec_to_test = Some((document.revision_id(), version));
+        if self.tested_spec == spec_to_test {
             return Outcome::Done;
         }
+
         let started = Instant::now();
         let result = self.first_failure(&document, &parts).await;
         let interval = started.elapsed() * INTERVAL_PER_RUN_TIME;
@@ -152,7 +156,7 @@ impl Reconcile for RouteMonitor {
             Ok(failure) => failure,
             Err(reason) => return Outcome::Failed(reason),
         };
-        self.tested_spec = subject;
+        self.tested_spec = spec_to_test;
         if let Some(failure) = &failure {
             let (revision, author) = (document.revision(), &document.header().author);
             tracing::warn!(%revision, author, fault = failure, "the current spec fails a routing test");

@@ -20,6 +20,8 @@ pub(super) fn team_statuses(spec: &Spec) -> Vec<v1::TeamStatus> {
         };
         teams.insert(team.name.as_str(), status);
     }
+
+    // Count each team's backends, and list the first few.
     for backend in &spec.backends {
         if let Some(team) = (backend.part.as_ref()).and_then(|part| teams.get_mut(part.team())) {
             team.backends += 1;
@@ -28,7 +30,10 @@ pub(super) fn team_statuses(spec: &Spec) -> Vec<v1::TeamStatus> {
             }
         }
     }
-    // With the newest change first, a team's first part is its last change, and that part's index ranks the team.
+
+    // Visit the parts from the most to the least recently changed. `record.previous` is the spec revision that preceded
+    // a part's last change. The first part visited for a team is thus the team's latest change, and the position of that
+    // part determines the team's position in the result.
     let mut parts: Vec<_> = spec.parts.iter().collect();
     parts.sort_by_key(|(_, record)| Reverse(record.previous));
     let mut ranks = BTreeMap::new();
@@ -44,6 +49,8 @@ pub(super) fn team_statuses(spec: &Spec) -> Vec<v1::TeamStatus> {
             team.changed_at = record.changed_at.map(|at| timestamp(at.as_millisecond()));
         }
     }
+
+    // Teams without parts come last.
     let mut teams: Vec<_> = teams.into_values().collect();
     teams.sort_by_key(|team| ranks.get(team.name.as_str()).copied().unwrap_or(usize::MAX));
     teams

@@ -43,7 +43,9 @@ pub(crate) struct HostMonitor {
     ports: Ports,
     inspector: Inspector,
     specs: SpecCache,
+    /// The lists of allowed and denied client addresses that the spec refers to.
     lists: ListsCache,
+    /// The VIPs that this node cannot take over, because `hafleet agent vrrp` is not running.
     unsupervised_vips: UnsupervisedVips,
     blocklist: watch::Receiver<BlocklistStatus>,
     reported_conditions: BTreeMap<NodeCondition, String>,
@@ -85,10 +87,11 @@ impl HostMonitor {
     fn publish_machine_addresses(&self, view: &View) {
         let addresses = machine_addresses();
         let reserved_addresses = Networks::read().reserved_addresses();
-        if view.local_member().is_none_or(|local| {
+        let is_report_outdated = view.local_member().is_none_or(|local| {
             local.report.machine_addresses != addresses
                 || local.report.reserved_addresses != reserved_addresses
-        }) {
+        });
+        if is_report_outdated {
             self.cluster.update_report(|report| {
                 report.machine_addresses = addresses;
                 report.reserved_addresses = reserved_addresses;

@@ -26,7 +26,8 @@ pub(crate) const SCHEDULE: Schedule = super::revocations::SCHEDULE;
 const MAX_ADMISSIONS: usize = 20_000;
 const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Admissions keyed by `[holder, role, admitted_by]`. The role is empty if the holder is a node.
+/// Admissions keyed by `[holder, role, admitted_by]`. A holder is written as `person/NAME` (a user) or `node/NAME`.
+/// The role is empty if the holder is a node.
 type Entries = BTreeMap<[String; 3], Admission>;
 
 /// This node's copy of the record. Clones share it.
@@ -217,12 +218,13 @@ impl Reconcile for AdmissionsLoop {
             .retain(|node, _| view.member(node).is_some());
         let mut outcome = Outcome::Done;
         for peer in view.live_peers() {
-            let (node, Some(digest)) = (&peer.report.id, peer.report.admissions) else {
+            let node = &peer.report.id;
+            let Some(digest) = peer.report.admissions else {
                 continue;
             };
-            if self.admissions.digest() == Some(digest)
-                || self.merged_digests.get(node) == Some(&digest)
-            {
+            let has_peer_entries = self.admissions.digest() == Some(digest)
+                || self.merged_digests.get(node) == Some(&digest);
+            if has_peer_entries {
                 continue;
             }
             match self.admissions.fetch_and_merge(&self.cluster, node).await {

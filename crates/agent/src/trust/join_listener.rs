@@ -128,10 +128,13 @@ impl JoinServer {
             .map_err(|error| with_causes(&error))?;
         let address = enrollment.ca_provider.config.issuer_address();
         tracing::info!(%address, "listening for join requests and sign-ins");
-        // Others infer from the advertised address that this node certifies nodes, so sign-in alone does not set it.
+
+        // A `join_address` in this node's report means that new nodes can get their certificates here. It is therefore
+        // not set while the listener is open only for sign-ins.
         let mut is_advertised = false;
         let mut advertise = |accepts_joins: bool| {
-            if std::mem::replace(&mut is_advertised, accepts_joins) != accepts_joins {
+            if is_advertised != accepts_joins {
+                is_advertised = accepts_joins;
                 let join_address = accepts_joins.then_some(address);
                 enrollment
                     .cluster
@@ -140,6 +143,8 @@ impl JoinServer {
         };
         advertise(enrollment.accepts_joins());
         enrollment.listener.is_open.send_replace(true);
+
+        // Serve until the listener is no longer needed, and keep the report up to date in the meantime.
         let shutdown = async {
             self.poll_while_needed(|| advertise(enrollment.accepts_joins()))
                 .await;

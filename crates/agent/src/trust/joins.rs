@@ -115,12 +115,16 @@ impl Enrollment {
         let now = Timestamp::now();
         let node = parse_node_id(&request.node_id)?;
         let addresses = parse_addresses(&request.addresses)?;
-        let expires_at = token_expiry(request.lasting.as_ref(), now)?;
+        let requested_ttl = request.lasting.as_ref();
+        let expires_at = token_expiry(requested_ttl, now)?;
         let root_ca_digest = self.credentials.root_ca_digest().ok_or_else(|| {
             Failure::Internal(
                 "this node's certificate is not signed by a trusted root CA".to_owned(),
             )
         })?;
+
+        // Store only the digest of the secret. The author's certificate is recorded so that its revocation cancels the
+        // token.
         let (id, secret) =
             JoinToken::generate_secret().map_err(|error| Failure::Internal(error.to_string()))?;
         let stored = StoredToken {
@@ -143,6 +147,8 @@ impl Enrollment {
             self.remove_token(&id)?;
             return Err(Failure::Internal(reason));
         }
+
+        // The token for the new node also has what that node needs to find and authenticate this node.
         let token = JoinToken {
             id,
             secret,
@@ -273,6 +279,7 @@ impl Enrollment {
         if token.is_cancelled(&revocations) {
             return Err(JoinTokenError::Cancelled.into());
         }
+
         let node = self.resolve_node_id(&token, requested_id)?;
         // A token cannot readmit a node that was revoked after the token was created. Revoking a node sets a *cutoff*
         // time, `revoked_before`, which invalidates its earlier certificates. The token records the latest cutoff that
@@ -281,6 +288,7 @@ impl Enrollment {
         if revoked_before.is_some_and(|at| at.as_millisecond() > token.revoked_up_to_ms) {
             return Err(JoinTokenError::Revoked(node).into());
         }
+
         let addresses = granted_addresses(&token, &request.addresses, remote)?;
         let issue_request = IssueRequest {
             valid_for: self.config().issuer.valid_for(),
@@ -294,6 +302,7 @@ impl Enrollment {
             self.record_admission(&certificate_pem, &creator)
                 .map_err(JoinError::Internal)?;
         }
+
         // Redeem the token last, so that a failed request does not consume it.
         match self.tokens.redeem(token_id, secret, &node, now) {
             Ok(Ok(())) => Ok((node, certificate_pem)),

@@ -193,6 +193,7 @@ impl RenewalLoop {
                 .map(|_| StoreCaOutcome::Done)
                 .map_err(|error| error.to_string());
         }
+
         let leader = self.cluster.view().borrow().leadership.leader.clone();
         let Some(leader) = leader else {
             return Ok(StoreCaOutcome::NoLeader);
@@ -210,12 +211,14 @@ impl RenewalLoop {
                 .map_err(|error| error.to_string());
         }
         let peer = Peer::new(&self.cluster, &leader).map_err(|error| error.to_string())?;
+        // In this RPC name, "issuer" means the intermediate CA.
         peer.put_issuer(&pending)
             .await
             .map(|()| StoreCaOutcome::Done)
     }
 
-    /// Rejects the old certificates of nodes that an operator or EC2 removed more than [`REJOIN_GRACE_PERIOD_MS`] ago.
+    /// Rejects the old certificates of nodes that were removed more than [`REJOIN_GRACE_PERIOD_MS`] ago, either by an
+    /// operator (`Forgotten`) or because their EC2 instance was terminated.
     fn reject_removed_nodes(&self) {
         let overrides = self.writer.fleet.overrides.newest();
         let cutoff_ms = now_ms().saturating_sub(REJOIN_GRACE_PERIOD_MS);
@@ -317,6 +320,8 @@ impl Reconcile for RenewalLoop {
         // Mark the secrets as seen, so that `changed` waits for the next revision.
         self.secrets.borrow_and_update();
         self.reject_removed_nodes();
+
+        // Reload the files, and renew the certificate if necessary.
         let mut certificate_result = self.reload();
         let ca = self.ca_provider.current().map(Arc::new);
         if let Some(ca) = &ca {
@@ -326,6 +331,8 @@ impl Reconcile for RenewalLoop {
             // An error from the reload takes precedence.
             certificate_result = certificate_result.and(Err(format!("renewal failed: {error}")));
         }
+
+        // Publish the result in the node's report.
         let state = self.certificate_state(certificate_result.as_ref().err().map(String::as_str));
         self.warn_if_expiring(&state);
         self.cluster.update_report(|report| {
@@ -333,6 +340,7 @@ impl Reconcile for RenewalLoop {
                 report.certificate = Some(state.clone());
             }
         });
+
         let store_result = self.store_pending_ca(ca.as_deref()).await;
         match (certificate_result, store_result) {
             (Err(error), _) => {

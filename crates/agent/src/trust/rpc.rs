@@ -41,7 +41,7 @@ pub(crate) async fn publish_revocations(
 }
 
 /// Adds the CRL `list` (DER or PEM), and waits briefly for the peers to receive it. The caller's next write may contain
-/// a new private key, so the peers should already reject the revoked certificates by then.
+/// a new private key, which a revoked node could fetch from any peer that does not have the CRL yet.
 pub(crate) async fn publish_crl(
     trust: &TrustApi,
     list: &[u8],
@@ -89,7 +89,8 @@ pub(crate) async fn create_token(
     trust: &TrustApi,
     request: Request<v1::CreateJoinTokenRequest>,
 ) -> RpcResult<v1::CreateJoinTokenResponse> {
-    let (audit, creator) = (audit_context(&request), caller(&request)?.clone());
+    let audit = audit_context(&request);
+    let creator = caller(&request)?.clone();
     let creator_certificate = trust.confirm_caller(&creator).await?;
     if creator_certificate.is_temporary {
         // The caller's access is meant to expire, but a join token yields a node key, and thus permanent admin access.
@@ -101,6 +102,7 @@ pub(crate) async fn create_token(
         node => node.to_owned(),
     };
     audit.set_subject(node.as_str());
+
     let may_create_here = request.issuer.is_empty() || request.issuer == trust.fleet.node.as_str();
     let created = match may_create_here && trust.enrollment.signing_ca().is_ok() {
         true => trust.enrollment.create_token(&request, &creator).await?,
@@ -173,7 +175,8 @@ pub(crate) async fn put_issuer(
     trust: &TrustApi,
     request: Request<v1::PutIssuerRequest>,
 ) -> RpcResult<v1::WriteCertificateResponse> {
-    let (audit, author) = (audit_context(&request), author(&request)?);
+    let audit = audit_context(&request);
+    let author = author(&request)?;
     let is_node = caller(&request)?.identity.node_id().is_some();
     let request = request.into_inner();
     let pem = [&*request.certificate_pem, &request.key_pem];
@@ -182,6 +185,7 @@ pub(crate) async fn put_issuer(
     let ca = IntermediateCa::from_pem(&trust.fleet.name, pem, source_names);
     let ca = ca.map_err(|error| Failure::invalid("certificate_pem", error.to_string()))?;
     audit.set_subject(ca.details().serial.to_string());
+
     let force = false;
     let intent = WriteIntent::new(author, request.comment, force);
     let credentials = trust.revocations.credentials();
@@ -191,6 +195,7 @@ pub(crate) async fn put_issuer(
         .certificates
         .put_intermediate_ca(&ca, credentials, replace, &intent);
     let written = put.await?;
+
     if !old_ca_crls.is_empty() && !written.is_unchanged {
         // The new CA signs the old CA's revocations again, so that revoked users stay revoked.
         let previous_crls = old_ca_crls.iter().map(AsRef::as_ref);

@@ -2,6 +2,9 @@
 //!
 //! A sign-in reads only this node's copy of the committed spec, never a canary's candidate, and writes only the audit
 //! log. It therefore needs neither a leader nor a quorum.
+//!
+//! Here, an *issuer* is the URL of an identity provider, and *claims* are the fields of its tokens. A request with
+//! `explain` is a dry run: it reports the claims and the resulting permissions or denial, but issues no certificate.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -166,6 +169,8 @@ impl SignInService {
         }
     }
 
+    /// Verifies the request's token, and returns its claims and issue time. The provider's public keys come from a file
+    /// of the spec if `provider.keys` names one, and are otherwise fetched from the issuer.
     async fn verify(
         &self,
         settings: &Spec,
@@ -186,7 +191,7 @@ impl SignInService {
         })?)
     }
 
-    /// Describes the certificate for a token that was `issued_at`. Fails if its user has been revoked since then.
+    /// Describes the certificate to issue. Fails if the user has been revoked since `issued_at`, the token's issue time.
     fn issue_request(
         &self,
         provider: &SignInProvider,
@@ -197,7 +202,7 @@ impl SignInService {
         let name = name.map_err(|error| SignInError::Internal(error.to_string()))?;
         let revocations = self.enrollment.credentials.revocations();
         let revoked_before = revocations.revoked_before(&Holder::User(name.clone()));
-        // Both times are whole seconds, so a token from the second of the revocation may predate it.
+        // Both times are whole seconds, so a token with the same second as the revocation may have been issued before it.
         if revoked_before.is_some_and(|cutoff| issued_at <= cutoff) {
             return Err(SignInError::Revoked(name));
         }
@@ -234,6 +239,7 @@ impl SignInService {
         })?;
         let view = cluster.view();
         let view = view.borrow();
+        // List this node's address first.
         let nodes = view
             .live()
             .filter(|member| member.is_self)
@@ -318,17 +324,17 @@ impl wire::sign_in_server::SignIn for SignInService {
         &self,
         request: Request<wire::SignInRequest>,
     ) -> Result<Response<wire::SignInResponse>, Status> {
-        let (remote, request) = (remote_address(&request)?, request.into_inner());
+        let remote = remote_address(&request)?;
+        let request = request.into_inner();
         let mut details = Vec::new();
         let result = self.handle(&request, &mut details).await;
-        let (audit, record) = (
-            &self.enrollment.audit,
-            audit_record(remote, &details, &result),
-        );
+        let audit = &self.enrollment.audit;
+        let record = audit_record(remote, &details, &result);
         match &result {
             Ok(_) if request.explain => {}
             Ok(_) => audit.record(record),
-            // Every customer of a shared issuer has valid tokens, so their denials are rate-limited too.
+            // Anyone can get a valid token from a public provider such as GitHub. Even a denial of a valid token is
+            // therefore recorded as unauthenticated, which rate-limits the records.
             Err(_) => {
                 audit.record_unauthenticated(remote.ip(), record);
                 tokio::time::sleep(REJECTION_DELAY).await;

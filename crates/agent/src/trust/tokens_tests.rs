@@ -99,6 +99,8 @@ fn rejection_states_the_reason() {
     );
     let expired = check("a", "secret", None, time_at_ms(60_000));
     assert_eq!(expired, Err(JoinTokenError::Expired(time_at_ms(60_000))));
+
+    // A removed token is unknown.
     assert!(tokens.remove("a", time_at_ms(1)).unwrap());
     assert!(!tokens.remove("a", time_at_ms(1)).unwrap());
     assert_eq!(
@@ -117,6 +119,8 @@ fn valid_tokens_are_limited_and_expired_tokens_are_pruned() {
         tokens.tokens.lock().push(token);
     }
     assert!(tokens.add(token("more", None), time_at_ms(0)).is_err());
+
+    // Expired tokens stay listed until the retention period has passed. The next write then prunes them.
     assert_eq!(tokens.list(time_at_ms(61_000)).len(), MAX_VALID_TOKENS);
     let after_retention = time_at_ms(i64::try_from(RETENTION.as_millis()).unwrap() + 60_000);
     tokens

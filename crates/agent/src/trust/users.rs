@@ -21,12 +21,14 @@ pub(crate) async fn certify(
     trust: &TrustApi,
     request: Request<v1::CertifyPersonRequest>,
 ) -> RpcResult<v1::CertifyPersonResponse> {
-    let (audit, caller) = (audit_context(&request), caller(&request)?.clone());
+    let audit = audit_context(&request);
+    let caller = caller(&request)?.clone();
     let request = request.into_inner();
     let name: UserName = required("name", &request.name)?;
     let role: Role = required("role", &request.role)?;
     let principal = Principal::User { name, role };
     audit.set_subject(principal.to_string());
+
     // A node may request a user certificate only from its own agent. That grants nothing new, because a caller with the
     // node's key is already root on this machine.
     let calling_node = caller.identity.node_id();
@@ -38,6 +40,7 @@ pub(crate) async fn certify(
         };
         return Err(denied.into());
     }
+
     let ttl = match request.lasting {
         Some(requested) => Duration::try_from(requested)
             .map_err(|_| Failure::invalid("lasting", "must not be negative"))?,
@@ -45,13 +48,15 @@ pub(crate) async fn certify(
     };
     let caller_certificate = trust.confirm_caller(&caller).await?;
     let ttl = ttl.min(CERTIFICATE_VALIDITY);
+
     // A temporary certificate cannot be renewed. Its holder must not extend their access by issuing another one.
-    if caller_certificate.is_temporary
-        && (!request.temporary || Timestamp::now() + ttl > caller_certificate.not_after)
-    {
+    let would_outlive_caller =
+        || !request.temporary || Timestamp::now() + ttl > caller_certificate.not_after;
+    if caller_certificate.is_temporary && would_outlive_caller() {
         let reason = "can issue only certificates with an earlier --expires-in";
         return Err(Failure::TemporaryCertificate(reason).into());
     }
+
     let credentials = trust.revocations.credentials();
     let revocations = credentials.revocations();
     let issue_request = IssueRequest {
@@ -95,6 +100,7 @@ pub(crate) async fn revoke(
     let previous_crls = previous_crls.iter().map(AsRef::as_ref);
     let crl = ca.revoke(previous_crls, &revoke_request, SystemTime::now());
     let crl = crl.map_err(|error| Failure::Internal(with_causes(&error)))?;
+
     // Make this node trust the CA that signed the CRL. The certificate renewal loop may not have done so yet.
     credentials.set_intermediate_ca(ca);
     Ok(Response::new(publish_crl(trust, crl.as_bytes()).await?))
@@ -111,6 +117,7 @@ pub(crate) async fn list_admissions(
         .iter()
         .map(|node| admission_store.fetch_and_merge(&trust.fleet.cluster, node));
     let failures = join_all(fetches).await.into_iter().filter_map(Result::err);
+
     // Members that count towards the quorum but are not live were not queried, so they are reported as missing too.
     let view = trust.fleet.view();
     let unreachable = view
@@ -120,6 +127,8 @@ pub(crate) async fn list_admissions(
             member.is_counted && !member.is_self && !live_peers.contains(&member.report.id)
         })
         .map(|member| format!("{}: unreachable", member.report.id));
+
+    // Revoking a user or node sets a cutoff time, which invalidates all of its certificates from before that time.
     let revocations = trust.revocations.credentials().revocations();
     let mut admissions = admission_store.list();
     for admission in &mut admissions {

@@ -80,6 +80,7 @@ fn incident_problems(snapshot: &HealthSnapshot<'_>, outliers: &[Outlier<'_>]) ->
             }
         }
     }
+
     incidents_by_proxy.retain(|&Proxy { is_frontend, name }, incidents| {
         let is_outlier = |incident: &Incident<'_>| {
             let id = &incident.member.report.id;
@@ -113,6 +114,7 @@ fn incident_problem(
         true => String::new(),
         false => format!(" on {}", format_names(&node_ids(&nodes))),
     };
+
     let is_unanswered = incidents.iter().any(|incident| incident.is_unanswered);
     let is_critical = match is_unanswered {
         true => requests.fraction() >= CRITICAL_UNANSWERED,
@@ -125,6 +127,7 @@ fn incident_problem(
     } else {
         Level::Warning
     };
+
     let percentage = percent(requests);
     let describe = |symptom| format!("{percentage} of the requests to {name} {symptom}{location}");
     let (base_problem, generic_cause) = match (is_unanswered, is_frontend) {
@@ -145,6 +148,7 @@ fn incident_problem(
             "The servers pass their health checks but respond with errors",
         ),
     };
+
     let since_ms = incidents
         .iter()
         .map(|incident| incident.failures.since_ms)
@@ -184,8 +188,9 @@ fn remedy_for_change(
     let Some((spec, parent)) = newest.and_then(|spec| Some((spec, spec.parent?))) else {
         return format!("hafleet spec diff {change}");
     };
-    // Roll back only the team's part if possible. The header names that part, unless the revision was applied from a
-    // spec directory. In that case the change history shows whether the revision changed the backend's part.
+    // Roll back only the team's part if possible. The revision's header names that part, unless the revision was
+    // applied from a *spec directory*, which holds the spec and all parts. In that case the change history shows
+    // whether the revision changed the part that defines the backend.
     let backend_change =
         (snapshot.find_change)(proxy, since_ms).filter(|found| found.header.id == spec.id);
     let changed_part = backend_change.and_then(|found| found.part);
@@ -213,6 +218,9 @@ fn find_outliers<'a>(snapshot: &'a HealthSnapshot<'_>) -> Vec<Outlier<'a>> {
             reports.push((member, stats));
         }
     }
+
+    // Compare each node with its peers. If a node is an outlier for several backends, keep the backend with the most
+    // failed connection attempts.
     let mut outliers: BTreeMap<_, Outlier<'_>> = BTreeMap::new();
     for reports in backends.values() {
         for &(member, stats) in reports {
@@ -223,9 +231,9 @@ fn find_outliers<'a>(snapshot: &'a HealthSnapshot<'_>) -> Vec<Outlier<'a>> {
                 continue;
             };
             let worst_failure_count = outliers.get(id).map(|worst| worst.stats.failed_attempts);
-            if !snapshot.is_drained(&member.report)
-                && worst_failure_count.is_none_or(|worst| worst < stats.failed_attempts)
-            {
+            let is_worst_so_far =
+                worst_failure_count.is_none_or(|worst| worst < stats.failed_attempts);
+            if !snapshot.is_drained(&member.report) && is_worst_so_far {
                 outliers.insert(id, outlier);
             }
         }
@@ -247,8 +255,10 @@ fn compare_with_peers<'a>(
     let has_more_failures = stats.failing_since_ms.is_some()
         && attempts.is_worse_than(peer_attempts)
         && attempts.fraction() >= OUTLIER_FACTOR as f64 * peer_attempts.fraction();
+
     // Latency is only comparable within a zone. `latency_range_ms` holds a node's lowest and highest recent mean. This
-    // node's lowest must exceed the peers' highest both by the factor and by `SLOW_MS`, to ignore small differences.
+    // node's lowest must exceed the peers' highest both by `OUTLIER_FACTOR` and by `SLOW_MS`, so that small
+    // differences are ignored.
     let same_zone = peers
         .iter()
         .filter(|(peer, _)| peer.report.zone == member.report.zone);
@@ -277,7 +287,8 @@ fn connection_attempts(stats: &BackendPerformance) -> Ratio {
 
 impl Outlier<'_> {
     fn to_problem(&self, snapshot: &HealthSnapshot<'_>) -> Problem {
-        let (id, backend) = (&self.member.report.id, &self.stats.backend);
+        let id = &self.member.report.id;
+        let backend = &self.stats.backend;
         let symptom = match self.peer_latency_ms {
             Some(peer_ms) => {
                 let own_ms = self.stats.latency_range_ms.map_or(0, |(min_ms, _)| min_ms);
@@ -291,6 +302,7 @@ impl Outlier<'_> {
                 percent(self.peer_attempts),
             ),
         };
+
         let client_requests = Ratio {
             all: self.stats.requests,
             failed: self.stats.no_response,

@@ -75,6 +75,8 @@ impl CounterTracker {
             self.add_process(output, &mut pids, &mut batch);
         }
         self.previous_by_pid.retain(|pid, _| pids.contains(pid));
+
+        // Add the node's client traffic. These totals already cover all processes.
         let key = |name| (Subject::Process, name);
         let connections = key("current_connections");
         batch.gauges.insert(connections, clients.connections);
@@ -103,10 +105,12 @@ impl CounterTracker {
         let is_serving = pids.is_empty();
         let is_first_occurrence = pids.insert(pid);
         let uptime = Duration::from_secs(info.number("Uptime_sec").unwrap_or_default());
+
         // The previous agent has already sent the counts of a process that is older than this agent. The first sample
         // of such a process therefore only sets the baseline.
         let was_sent_by_previous_agent =
             !self.previous_by_pid.contains_key(&pid) && uptime > self.started_at.elapsed();
+
         let previous = self.previous_by_pid.entry(pid).or_default();
         let mut add_counter = |subject: &Subject, name, total: u64| {
             let key = (subject.clone(), name);
@@ -122,6 +126,7 @@ impl CounterTracker {
                 *batch.gauges.entry((subject.clone(), name)).or_default() += value;
             }
         };
+
         if let Some(connections) = info.number("CumConns").filter(|_| is_serving) {
             add_gauge(&Subject::Process, "cum_connections", connections);
         }
@@ -134,6 +139,7 @@ impl CounterTracker {
                     add_gauge(&subject, name, value);
                 }
             }
+            // Server states cannot be summed, so they come from the serving process alone.
             match row.kind() {
                 RowKind::Server if is_serving => {
                     let state = ServerState::from_row(row);
