@@ -26,6 +26,7 @@ use crate::rollout_store::{RolloutEnding, RolloutStore};
 use crate::validate::Validator;
 use crate::validate::undo::check_undo;
 
+/// The services that validate, commit and roll out specs. Every RPC handler that changes the spec uses them.
 #[derive(Clone)]
 pub struct Changes {
     pub(crate) fleet: Fleet,
@@ -72,7 +73,8 @@ impl Changes {
         statistics: Arc<dyn NodeStatistics>,
         problems: Arc<dyn CriticalProblems>,
     ) -> Self {
-        let (fleet, specs) = (|| local.fleet.clone(), local.fleet.specs.clone());
+        let fleet = || local.fleet.clone();
+        let specs = local.fleet.specs.clone();
         let store = RolloutStore { fleet: fleet() };
         let validator = Validator {
             fleet: fleet(),
@@ -132,8 +134,11 @@ impl Changes {
         proposal: Proposal,
         intent: WriteIntent,
     ) -> Result<Applied, Failure> {
-        let (writer, rollouts, store) = (&self.writer, &self.rollouts, &self.rollouts.store);
-        let (origin, author) = (proposal.origin, intent.author.as_str());
+        let writer = &self.writer;
+        let rollouts = &self.rollouts;
+        let store = &self.rollouts.store;
+        let origin = proposal.origin;
+        let author = intent.author.as_str();
 
         // Parse the text, and resolve its files and parts.
         let parts_guard = writer.lock_parts().await;
@@ -145,7 +150,8 @@ impl Changes {
             .resolve_proposal(&proposal.text, files, None)
             .await?;
         // Resolving can move lines. `line_shift` maps line numbers in diagnostics back to the caller's text.
-        let (text, line_shift) = (resolved.text.as_str(), resolved.shift);
+        let text = resolved.text.as_str();
+        let line_shift = resolved.shift;
 
         // If the caller gave a base revision, check whether the spec undoes other users' later changes. The result
         // holds only for the current revision, so the write expects that revision unless the caller specified one.

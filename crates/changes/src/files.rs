@@ -3,6 +3,9 @@
 //! A file is either inline text or an *attachment* (`SpecFile::Attached`), which the spec refers to by digest. *Resolving*
 //! finds each attachment's content, among the contents that the caller sent or that the fleet stores, and writes its
 //! digest into the spec text.
+//!
+//! The teams' parts form one more attachment. `split_parts` separates a stored spec into its text and the digest of
+//! that attachment, and `join_parts` combines the two again.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -97,6 +100,7 @@ impl SpecFiles {
             false => block_in_place(|| parse_entries(text))?,
         };
         let mut text = text.to_owned();
+
         for (name, list) in block_in_place(|| self.converted_lists(&loaded, &contents))? {
             // A converted inline list becomes an attachment, so that every agent version can read the stored spec.
             if let Some(entry @ SpecFile::Text(_)) = file_entries.get_mut(&name) {
@@ -105,8 +109,10 @@ impl SpecFiles {
             }
             contents.insert(name, list);
         }
-        let (mut attachments, mut new_digests, mut errors) =
-            (Attachments::default(), Vec::new(), Vec::new());
+
+        let mut attachments = Attachments::default();
+        let mut new_digests = Vec::new();
+        let mut errors = Vec::new();
         let mut add_error = |name: &str, message: String| {
             let diagnostic = Diagnostic::new(format!("files.{name}"), message);
             errors.push(loaded.locate(diagnostic));
@@ -138,6 +144,9 @@ impl SpecFiles {
         if !errors.is_empty() {
             return Err(Failure::InvalidSpec(Diagnostics(errors)));
         }
+
+        // Add the parts, make all attachments available through the spec cache, and write the new digests into the
+        // text.
         if let Some(digest) = parts {
             let missing =
                 || Failure::Internal("this node does not have the teams' parts".to_owned());
@@ -173,7 +182,7 @@ impl SpecFiles {
         }
         Ok(block_in_place(|| {
             let digest = Digest::of(sent.as_bytes());
-            // The cache refers to one copy per digest, so reuse that copy if it exists.
+            // The cache has a weak reference to one copy per digest. Reuse that copy if it exists, to keep it alive.
             let cached = self.specs.file_content(digest);
             (digest, cached.unwrap_or_else(|| sent.into()))
         }))
@@ -257,6 +266,7 @@ impl SpecFiles {
         let content = |digest| Some(specs.file_content(digest)?.as_ref().to_owned());
         let files = new_digests.filter_map(|(name, digest)| Some((name, content(digest)?)));
         let mut files: HashMap<_, _> = files.collect();
+
         let current_parts = current_document.and_then(|current| split_parts(current.body()).1);
         if parts.or(current_parts).is_some() {
             let encoded = parts.and_then(content).unwrap_or_default();
@@ -280,7 +290,7 @@ impl SpecFiles {
         difference
     }
 
-    /// Returns the diff of two spec texts, then that of each changed attachment. The first already shows inline files.
+    /// Returns the diff of two spec texts, which covers their inline files, followed by a diff of each changed attachment.
     fn diff_without_parts(
         &self,
         (old_name, old): (&str, &str),
@@ -296,7 +306,8 @@ impl SpecFiles {
             let [before, after] = [&old, &new].map(|entries| entries.get(name));
             let is_attachment =
                 |file: Option<&SpecFile>| file.and_then(SpecFile::attachment_digest).is_some();
-            if before == after || !(is_attachment(before) || is_attachment(after)) {
+            let involves_attachment = is_attachment(before) || is_attachment(after);
+            if before == after || !involves_attachment {
                 continue;
             }
             let [before, after] = [before, after].map(|file| match file? {

@@ -1,6 +1,7 @@
 //! Translates line numbers from a resolved spec back to the text that the caller submitted.
 //!
-//! Resolving a spec's files adds digests and removes converted inline lists, which moves the lines after `files`.
+//! The leader *resolves* a spec before validating it: it rewrites the `files` section, by adding each file's digest and
+//! moving converted address lists out of the text. That moves all lines after the section.
 
 use hafleet_api::{Failure, failure};
 use hafleet_model::spec::{Diagnostic, Diagnostics};
@@ -8,7 +9,8 @@ use hafleet_model::spec::{Diagnostic, Diagnostics};
 /// The text that precedes a rule's line number in the message of a routing test.
 const LINE_REFERENCE: &str = " (line ";
 
-/// The last line that differs between the two texts, in each of them. Both are 0 if no line has moved.
+/// The number of the last rewritten line, in the submitted and in the resolved text. The two texts are identical after
+/// these lines. Both numbers are 0 if nothing was rewritten.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct LineShift {
     submitted_end: u64,
@@ -21,14 +23,16 @@ impl LineShift {
             return Self::default();
         }
         let pairs = submitted.lines().rev().zip(resolved.lines().rev());
-        let common = pairs.take_while(|(left, right)| left == right).count();
-        let end = |text: &str| (text.lines().count() - common) as u64;
+        let common_trailing_lines = pairs.take_while(|(left, right)| left == right).count();
+        let end = |text: &str| (text.lines().count() - common_trailing_lines) as u64;
         Self {
             submitted_end: end(submitted),
             resolved_end: end(resolved),
         }
     }
 
+    /// Translates a line number of the resolved text. A line after the rewritten lines keeps its distance from them.
+    /// Any other line keeps its number, up to the last rewritten line of the submitted text.
     fn line(self, line: u64) -> u64 {
         match line.checked_sub(self.resolved_end) {
             Some(distance @ 1..) => self.submitted_end + distance,
@@ -37,18 +41,24 @@ impl LineShift {
     }
 
     pub(crate) fn diagnostic(self, mut diagnostic: Diagnostic) -> Diagnostic {
+        // The line numbers of a team's part refer to the part's own file, which is not rewritten.
         if diagnostic.part.is_some() {
             return diagnostic;
         }
         diagnostic.line = diagnostic.line.map(|line| self.line(line));
+        // The message of a routing test also has line numbers, each of which follows a `LINE_REFERENCE`.
         if diagnostic.path.starts_with("tests[") {
-            let mut parts = diagnostic.message.split(LINE_REFERENCE);
-            let first = parts.next().unwrap_or_default().to_owned();
-            let rest = parts.map(|part| {
-                let after = part.trim_start_matches(|c: char| c.is_ascii_digit());
-                match part.strip_suffix(after).unwrap_or_default().parse() {
-                    Ok(line) => format!("{LINE_REFERENCE}{}{after}", self.line(line)),
-                    Err(_) => format!("{LINE_REFERENCE}{part}"),
+            let mut segments = diagnostic.message.split(LINE_REFERENCE);
+            let first = segments.next().unwrap_or_default().to_owned();
+            let rest = segments.map(|segment| {
+                let after_number = segment.trim_start_matches(|c: char| c.is_ascii_digit());
+                match segment
+                    .strip_suffix(after_number)
+                    .unwrap_or_default()
+                    .parse()
+                {
+                    Ok(line) => format!("{LINE_REFERENCE}{}{after_number}", self.line(line)),
+                    Err(_) => format!("{LINE_REFERENCE}{segment}"),
                 }
             });
             diagnostic.message = std::iter::once(first).chain(rest).collect();
@@ -63,7 +73,8 @@ impl LineShift {
             .collect()
     }
 
-    /// Translates the diagnostics of an invalid spec, including those from the peer of a witness.
+    /// Translates the diagnostics of an invalid spec. A `Remote` failure can have diagnostics too, because a node
+    /// without HAProxy (a *witness*) validates specs on a peer.
     pub(crate) fn failure(self, failure: Failure) -> Failure {
         let diagnostics = match &failure {
             Failure::InvalidSpec(diagnostics) => diagnostics.0.clone(),

@@ -1,4 +1,6 @@
 //! Selects, encodes and compares the parts that accompany a spec. [`hafleet_state::StoredParts`] is their stored form.
+//!
+//! All parts are encoded as JSON in one *attachment*, a file that is replicated with the spec.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -19,7 +21,7 @@ const MAX_TEAM_BYTES: usize = 4 * 1024 * 1024;
 /// The texts that replace all parts, by name, or `None` to keep the newest parts.
 pub(crate) type Replacement = Option<HashMap<String, String>>;
 
-/// Interprets the fields `parts` and `with_parts` of a request.
+/// Returns a request's `parts` as a replacement if it sets `with_parts`. Fails if it has parts without that flag.
 pub(crate) fn replacement(
     parts: HashMap<String, String>,
     with_parts: bool,
@@ -30,7 +32,8 @@ pub(crate) fn replacement(
     }
 }
 
-/// Returns the `files` of a proposal with its `replacement` added. Unchanged parts keep their authors.
+/// Adds the `replacement` parts, if any, to the `files` of a submitted spec, under [`PARTS_KEY`]. Unchanged parts keep
+/// their authors.
 pub(crate) fn add_to_files(
     specs: &SpecCache,
     mut files: HashMap<String, String>,
@@ -151,15 +154,13 @@ pub(crate) fn after_part_changes(
     }
     let history = block_in_place(|| fleet.cluster.history(DocumentKind::Spec));
     let history = history.map_err(|error| store_failure(&error))?;
-    for header in history
-        .iter()
-        .rev()
-        .filter(|header| header.part().is_some())
-    {
-        if header
+    let oldest_first = history.iter().rev();
+    let part_changes = oldest_first.filter(|header| header.part().is_some());
+    for header in part_changes {
+        let follows_expected = header
             .parent
-            .is_some_and(|parent| parent.revision == expected)
-        {
+            .is_some_and(|parent| parent.revision == expected);
+        if follows_expected {
             expected = header.id.revision;
         }
     }

@@ -82,6 +82,7 @@ impl SpecWriter {
             author: rollout.provenance.author.clone(),
             reason,
         };
+        // A promoted candidate is still monitored for a while (the *last wave*). A new spec revision would end that.
         if let Some(rollout) = self.fleet.promoted_rollout() {
             return Err(rejection(
                 &rollout,
@@ -91,6 +92,8 @@ impl SpecWriter {
         let Some((rollout, candidate_text)) = self.fleet.rollout() else {
             return Ok(CandidateEffect::None);
         };
+
+        // Give the candidate the part as it is in `next`, or no such part if `next` has removed it.
         let specs = &self.fleet.specs;
         let mut candidate_parts = parts::read(specs, &candidate_text)?;
         let current_parts = parts::read(specs, current.body())?;
@@ -108,6 +111,7 @@ impl SpecWriter {
             .files
             .resolve_proposal(&candidate_text, files, None)
             .await;
+
         let validated = self.validate_candidate(&candidate_text, resolved, next, "change the part");
         let (edited, files) = validated
             .await
@@ -154,8 +158,10 @@ impl SpecWriter {
         Diagnostic::new("", format!("{}: {reason}", canary_ended_message(&rollout)))
     }
 
-    /// Validates `edited` (`candidate_text` after the edits in `description`) as a candidate for the spec `next`. Returns the edited text
-    /// and the files of the old and the edited candidate, or the reason why the edits cannot be applied.
+    /// Validates `edited`, the result of editing `candidate_text`, as a candidate for the spec `next`.
+    ///
+    /// Returns the edited text, and the files that the old and the edited candidate need. The error is the reason why
+    /// the edits cannot be applied, and uses `description` to name them.
     async fn validate_candidate(
         &self,
         candidate_text: &str,
@@ -165,7 +171,8 @@ impl SpecWriter {
     ) -> Result<(String, Attachments), String> {
         let rejection = |failure: Failure| {
             let mut cause = with_causes(&failure);
-            // The candidate is validated with an admin's permission, so other errors may quote what a team may not read.
+            // Add the details only of an error in a part. The candidate is validated with an admin's permission, so other
+            // errors may quote content that a team member is not allowed to read.
             if let Failure::InvalidSpec(errors) = &failure
                 && let Some(error) = errors.0.iter().find(|error| error.part.is_some())
             {
@@ -181,6 +188,7 @@ impl SpecWriter {
         if patch.size() > SpecPatch::MAX_BYTES {
             return Err("the canary's spec would differ too much from the fleet's spec".to_owned());
         }
+
         let validated =
             self.validator
                 .validate(&edited.text, SpecOrigin::Stored, Stopwatch::default());

@@ -22,7 +22,8 @@ impl SpecWriter {
         let Some(newest) = self.fleet.specs.newest() else {
             return Ok(Vec::new());
         };
-        let (lists, deny_list_names) = (&self.validator.renderer.lists, newest.spec.deny_lists());
+        let lists = &self.validator.renderer.lists;
+        let deny_list_names = newest.spec.deny_lists();
         let mut warnings = Vec::new();
         for edit in edits {
             let name = edit.file.as_str();
@@ -31,6 +32,7 @@ impl SpecWriter {
             let Some(previous_content) = previous_content.filter(|_| is_deny_list) else {
                 continue;
             };
+
             // Without `force`, skip new entries that would lock out all clients, a node or a trusted proxy.
             let new_list = block_in_place(|| match edit.force {
                 true => NetworkList::parse(&edit.content),
@@ -38,6 +40,7 @@ impl SpecWriter {
                     .guard()
                     .parse_deny_list(&edit.content, previous_content),
             });
+
             let shrink_warning = block_in_place(|| {
                 new_list.shrink_warning(NetworkList::leading_networks(previous_content).count())
             });
@@ -51,6 +54,7 @@ impl SpecWriter {
                 lists.record_rejection(name, reason, Arc::clone(previous_content));
                 return Err(Failure::invalid("content", problem));
             }
+
             let problems = new_list.problems();
             warnings.extend(
                 problems.map(|problems| Diagnostic::new(format!("files.{name}"), problems)),

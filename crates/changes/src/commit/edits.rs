@@ -2,6 +2,8 @@
 //!
 //! A lock serialises edits so that they do not conflict. Calls by one author that queue up during a commit are batched
 //! into one revision.
+//!
+//! A *feed update* is an edit by a job that replaces one file regularly, with `hafleet file put --feed`.
 
 use std::sync::Arc;
 
@@ -59,6 +61,7 @@ impl SpecWriter {
             let problem = "a feed update must put a file, and be the only edit of its request";
             return Err(Failure::invalid("feed", problem));
         }
+
         // A call can be batched only if it has no expected revision or comment, and neither forces nor skips tests. A
         // feed update needs a revision of its own, which rollbacks skip.
         let can_batch = expected.is_none()
@@ -69,6 +72,8 @@ impl SpecWriter {
         if intent.comment.is_empty() {
             intent.comment = describe_edits(edits);
         }
+
+        // Queue the call before waiting for the lock, so that an earlier call can include it in a batch.
         let (sender, mut receiver) = oneshot::channel();
         if can_batch {
             self.pending_edits.lock().push(PendingEdit {
@@ -147,6 +152,7 @@ impl SpecWriter {
                 (None, None) => Expect::Absent,
                 (None, Some(_)) => return Err(Failure::NoSpec),
             };
+
             let text = current.as_deref().map_or(EMPTY_SPEC, Document::body);
             let edited = self.validator.files.edit(text, edits).await?;
             let edited = edited.map_err(|failure| match failure {

@@ -2,6 +2,8 @@
 //!
 //! A commit also affects any rollout, which is stored in the overrides. A rollout's *candidate* is the spec that its
 //! canaries run. Its *last wave* is the period in which the candidate is the fleet's spec but can still be rolled back.
+//!
+//! A *feed update* is an edit by a job that replaces one file regularly.
 
 mod candidate;
 mod deny_lists;
@@ -46,7 +48,8 @@ pub(crate) struct SpecWriter {
     /// Held while a part changes, and while a write that keeps the newest parts is validated and committed. It is
     /// acquired before `edit_lock`.
     parts_lock: tokio::sync::Mutex<()>,
-    /// Acquired by part changes before `parts_lock`, so that an admin's write waits for at most one part change.
+    /// Acquired by part changes before `parts_lock`. Waiting part changes thus queue here instead of on `parts_lock`, so
+    /// that an admin's write waits for at most one of them.
     team_queue: tokio::sync::Mutex<()>,
 }
 
@@ -101,13 +104,15 @@ impl SpecWriter {
         expect: Expect,
         intent: WriteIntent,
     ) -> Result<WriteResult, Failure> {
-        let (text, author) = (spec.text(), intent.author.as_str());
-        let (current, last_wave_rollout) =
-            (self.fleet.specs.document(), self.fleet.promoted_rollout());
+        let text = spec.text();
+        let author = intent.author.as_str();
+        let current = self.fleet.specs.document();
+        let last_wave_rollout = self.fleet.promoted_rollout();
         let edits = match cause {
             CommitCause::Edits(edits) if !edits.is_empty() => Some(edits),
             _ => None,
         };
+
         // 1a. Write the edited candidate to the overrides.
         let candidate_effect = match (&current, edits, cause) {
             (Some(current), Some(edits), _) => {
@@ -119,7 +124,8 @@ impl SpecWriter {
             }
             _ => CandidateEffect::None,
         };
-        // The stored comment labels a part change or a feed update as such.
+
+        // The stored comment marks the revision as a part change or a feed update, which rollbacks treat specially.
         let label = match cause {
             CommitCause::Part(id) => Some(RevisionLabel::Part(id.as_str())),
             _ => edits
@@ -135,6 +141,7 @@ impl SpecWriter {
             .validator
             .files
             .sign_in_changes(current.as_deref(), text);
+
         // If the text is unchanged, skip steps 1b to 4a, and only confirm that the current revision is replicated.
         let mut written = if let Some(current) = current.filter(is_unchanged) {
             WriteResult::confirm_existing(&self.fleet.cluster, &current, author).await
@@ -175,6 +182,7 @@ impl SpecWriter {
                 .record(&written.header, Work::Write, &spec.stopwatch.take(), None);
             WriteResult::from(written)
         };
+
         // 4b. Record the end of a last wave, unless its spec is still current or the caller is reverting it.
         let revision = Some(written.header.id.revision);
         if let Some(rollout) = last_wave_rollout

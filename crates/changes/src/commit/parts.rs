@@ -1,6 +1,7 @@
 //! Commits changes to one part, and keeps the newest parts when an admin replaces the spec.
 //!
-//! A part change is authorized against the same revision that its write expects, so it cannot outlive a revoked grant.
+//! A part change is authorized against one revision of the spec, and is committed only if that revision is still the
+//! newest. A change therefore cannot be committed after an admin has revoked the team's grant.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -105,12 +106,14 @@ impl SpecWriter {
         change: &PartChange,
         intent: &WriteIntent,
     ) -> Result<(WriteResult, Option<Revision>), Failure> {
-        let (fleet, id) = (&self.fleet, &change.id);
+        let fleet = &self.fleet;
+        let id = &change.id;
         fleet.require_leader()?;
         let current = fleet.specs.document().ok_or(Failure::NoSpec)?;
         change.authorize(fleet, Some(&current))?;
         let mut stored = parts::read(&fleet.specs, current.body())?;
         change.check_precondition(&stored)?;
+
         // `new_text` is `None` if the part is to be removed.
         let (new_text, restored_from) = match &change.action {
             PartAction::Put(text) => (Some(Arc::clone(text)), None),
@@ -126,6 +129,8 @@ impl SpecWriter {
             let written = WriteResult::confirm_existing(&fleet.cluster, &current, &intent.author);
             return Ok((written.await, restored_from));
         }
+
+        // All parts form one attachment of the spec. Commit the current spec with an updated attachment.
         match new_text {
             Some(text) => stored.insert(
                 id.clone(),
@@ -166,7 +171,8 @@ impl SpecWriter {
     /// Commits `spec` in place of the revision `expected`.
     ///
     /// With a `guard` but no `expected`, the write conflicts if the parts have changed since the guard was acquired.
-    /// That can happen despite the lock, because a new leader may learn of newer parts only while it writes.
+    /// That can happen despite the lock, because a new leader may not have the newest revision yet, and may receive it
+    /// only during this write.
     pub(crate) async fn replace(
         &self,
         spec: ValidatedSpec<'_>,

@@ -2,6 +2,9 @@
 //!
 //! A *feed* is a job that replaces one file regularly, with `hafleet file put --feed`. Its revisions are not an
 //! operator's changes, so a rollback keeps the newest content of each feed. It likewise keeps the teams' newest parts.
+//!
+//! A stored spec consists of the admin's text and the digest of the teams' parts. `split_parts` separates the two, and
+//! `join_parts` combines them.
 
 use std::collections::HashMap;
 
@@ -24,6 +27,7 @@ pub(crate) struct RollbackOptions {
     pub(crate) revision: Revision,
     /// The revision that must still be current, apart from the feed updates and part changes that the rollback keeps.
     pub(crate) expected: Option<Revision>,
+    /// Whether the feeds and the parts are rolled back too, instead of keeping their newest content.
     pub(crate) scope: RollbackScope,
 }
 
@@ -44,10 +48,13 @@ impl SpecWriter {
         let history = spec_history(&self.fleet)?;
         let current = self.fleet.revision(None)?;
         let expect = match precondition(&history, &options) {
-            // A new leader may learn of newer parts only while it writes.
+            // The fleet has teams. A new leader may receive a revision with newer parts only during the write, so expect
+            // the current revision to avoid overwriting those parts.
             Expect::Any if parts_guard.is_some() => Expect::Revision(current.revision()),
             expect => expect,
         };
+
+        // Build the text to commit from the earlier spec, the feed updates to keep, and the parts.
         let plan = v1::RollbackPlan::new(history, options.revision, options.scope);
         let text = with_feed_updates(&self.fleet, &earlier, &plan)?;
         let parts_source = if options.scope.parts {
@@ -55,13 +62,17 @@ impl SpecWriter {
         } else {
             &current
         };
-        let has_feed_updates = text != split_parts(earlier.body()).0;
-        let text = join_parts(&text, split_parts(parts_source.body()).1);
+        let (earlier_admin_text, _) = split_parts(earlier.body());
+        let has_feed_updates = text != earlier_admin_text;
+        let (_, parts_digest) = split_parts(parts_source.body());
+        let text = join_parts(&text, parts_digest);
+
         let add_hint = |failure| with_hint(failure, &plan, options.scope);
         if !has_feed_updates {
             let written = self.commit_stored(&text, CommitCause::Replace, expect, intent);
             return Ok((written.await.map_err(add_hint)?, plan));
         }
+
         // No node has run the earlier spec with these files, so it is validated like a new spec.
         let files = self.validator.files.clone();
         let resolved = parse_with_timeout(None, move || files.resolve(&text, HashMap::new()));
@@ -84,7 +95,8 @@ pub(crate) fn restored_text(
     let current = fleet.revision(None)?;
     let parts_source = if scope.parts { earlier } else { &current };
     let text = with_feed_updates(fleet, earlier, &plan)?;
-    Ok(join_parts(&text, split_parts(parts_source.body()).1))
+    let (_, parts_digest) = split_parts(parts_source.body());
+    Ok(join_parts(&text, parts_digest))
 }
 
 /// Returns the spec's revisions, newest first.
@@ -94,14 +106,15 @@ fn spec_history(fleet: &Fleet) -> Result<Vec<v1::RevisionInfo>, Failure> {
     Ok(history.into_iter().map(Into::into).collect())
 }
 
-/// Returns the write's precondition: the expected revision, or a descendant if the rollback undoes nothing between them.
+/// Returns the write's precondition: the expected revision, advanced past the revisions that directly follow it and
+/// that the rollback keeps anyway. A feed update or part change in the meantime therefore causes no conflict.
 fn precondition(history: &[v1::RevisionInfo], options: &RollbackOptions) -> Expect {
     let Some(mut expected) = options.expected else {
         return Expect::Any;
     };
     for info in history.iter().rev() {
-        if info.parent.parse().ok() == Some(expected) && !info.is_undone_by_rollback(options.scope)
-        {
+        let follows_expected = info.parent.parse().ok() == Some(expected);
+        if follows_expected && !info.is_undone_by_rollback(options.scope) {
             expected = info.revision.parse().unwrap_or(expected);
         }
     }
@@ -114,14 +127,16 @@ fn with_feed_updates(
     earlier: &Document,
     plan: &v1::RollbackPlan,
 ) -> Result<String, Failure> {
-    let mut text = split_parts(earlier.body()).0.to_owned();
+    let (admin_text, _) = split_parts(earlier.body());
+    let mut text = admin_text.to_owned();
     for update in &plan.kept {
         // If the history no longer has the update's content, the current spec has the best substitute.
         let document = match fleet.revision(update.revision.parse().ok()) {
             Err(Failure::UnknownRevision(_)) => fleet.revision(None),
             document => document,
         };
-        let (document, name) = (document?, update.feed_file.as_str());
+        let document = document?;
+        let name = update.feed_file.as_str();
         text = block_in_place(|| {
             let entries = parse_entries(document.body())?;
             match entries.get(name).and_then(SpecFile::attachment_digest) {

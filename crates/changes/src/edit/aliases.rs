@@ -1,4 +1,7 @@
-//! Resolves YAML aliases (`*name`), and keeps an edit of an anchored value (`&name`) from changing them.
+//! Resolves YAML aliases (`*name`), and keeps an edit of an anchored value (`&name`) from changing its aliases.
+//!
+//! This supports in-place edits of a spec's text. A [`Node`] is a parsed YAML value with its position in that text, and
+//! a [`Splice`] replaces one range of the text.
 
 use std::collections::HashMap;
 
@@ -137,6 +140,7 @@ impl<'n> Anchors<'n> {
             let (Some(anchor), Some(first_alias)) = (&node.anchor, first_alias) else {
                 continue;
             };
+
             let edited = ancestors
                 .iter()
                 .find(|ancestor| std::ptr::eq(ancestor.node, *node));
@@ -150,8 +154,11 @@ impl<'n> Anchors<'n> {
                     false => start..source.skip_blanks(end),
                 }));
             } else if !is_deleted(anchor.range.start) {
+                // The edit affects neither the anchor nor its aliases.
                 continue;
             }
+
+            // Replace the first alias with the anchor and a copy of the old value.
             let name = source.slice(anchor.range.clone());
             let copy = format!("{name} {}", format::flow(&self.value(node)?));
             splices.push(Splice::new(first_alias.node.range.clone(), copy));

@@ -1,4 +1,5 @@
-//! Formats new values as YAML. Lines are separated by `\n`.
+//! Formats the values that an edit inserts into a spec's text, as YAML in *flow* style (`{a: 1}`) or *block* style (one
+//! indented line per entry). Lines are separated by `\n`.
 
 use hafleet_model::spec;
 use serde_json::Value;
@@ -44,7 +45,8 @@ pub(super) fn block_mapping(fields: &Fields, column: usize) -> String {
 /// Formats `value` as the lines below a key at `column`, if it is a top-level section or a list of mappings. Returns
 /// `None` for other values, which belong on the line of their key.
 pub(super) fn nested_lines(value: &Value, column: usize) -> Option<String> {
-    let (indent, is_section) = (" ".repeat(column + 2), column == 0);
+    let indent = " ".repeat(column + 2);
+    let is_section = column == 0;
     let format_item = |item: &Value| {
         let fields = item.as_object().filter(|fields| !fields.is_empty())?;
         Some(match is_section {
@@ -67,7 +69,8 @@ pub(super) fn nested_lines(value: &Value, column: usize) -> Option<String> {
 fn string(text: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "._/-".contains(c);
     // Strings such as `true` or `80` need quotes to remain strings.
-    let parses_as_string = || spec::parse_yaml(text, 1).is_ok_and(|value| value == text);
+    let max_values = 1;
+    let parses_as_string = || spec::parse_yaml(text, max_values).is_ok_and(|value| value == text);
     match text.chars().all(is_plain) && parses_as_string() {
         true => text.to_owned(),
         false => quoted(text),

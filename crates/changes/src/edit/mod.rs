@@ -96,7 +96,8 @@ fn apply_edit(
     require_structured_backends(spec, &edit.backend)?;
     if edit.server.is_empty() {
         let item_edit = ItemEdit::parse(edit, &edit.backend)?;
-        return item_edit.apply(&mut spec.backends, ROOT, text, 0);
+        let first_index = 0;
+        return item_edit.apply(&mut spec.backends, ROOT, text, first_index);
     }
     let item_edit = ItemEdit::parse(edit, &edit.server)?;
     let index = index_of(&spec.backends, &edit.backend)?;

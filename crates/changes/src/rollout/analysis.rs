@@ -79,9 +79,11 @@ impl Rollouts {
             .collect();
         let baselines = self.fetch_baselines(&nodes).await;
         let coverage = self.scope_of(spec).coverage(&baselines);
+
         let drained = self.fleet.overrides.unexpired().nodes;
         let eligible = members.map(|member| {
-            let (report, id) = (&member.report, &member.report.id);
+            let report = &member.report;
+            let id = &member.report.id;
             EligibleNode {
                 node: id.clone(),
                 version: report.data_plane.version.clone().unwrap_or_default(),
@@ -98,7 +100,8 @@ impl Rollouts {
     }
 
     /// Combines the verdicts of the nodes that received `revision` without a canary. The `accepted` proxies, which the
-    /// user named with `--accept`, cannot fail the revision. With a `part`, only that part's backends can.
+    /// user named with `--accept`, cannot fail the revision. If `part` is given, only the backends of that team's
+    /// part can fail the revision.
     pub(crate) fn assess_revision(
         &self,
         revision: Revision,
@@ -120,16 +123,22 @@ impl Rollouts {
         let reports: Vec<_> = reports
             .map(|report| (&report.id, report.analysis.as_ref()))
             .collect();
+
         let newest = part.and_then(|_| self.fleet.specs.newest());
+        // The closure returns whether to ignore an *alarm*, a suspected regression that involves the proxies `names`.
         combine(revision, &reports, |names| {
             // The first name is that of the proxy that raised the alarm.
             let proxy = names.first().zip(newest.as_ref());
             let owner = proxy.and_then(|(name, newest)| newest.spec.backend_owner(name));
-            owner != part || names.iter().any(|name| accepted.contains(name))
+            // Without a `part`, `newest` and `owner` are `None` too, so no alarm is outside the part.
+            let is_outside_part = owner != part;
+            is_outside_part || names.iter().any(|name| accepted.contains(name))
         })
     }
 }
 
+/// Returns the proxies that a change from `before` to `after` affects, including the proxies that are generated for
+/// emulated ELB load balancers.
 pub fn scope(before: &LoadedSpec, after: &LoadedSpec) -> Scope {
     block_in_place(|| Scope::between(&elb::expanded(&before.spec), &elb::expanded(&after.spec)))
 }

@@ -31,13 +31,17 @@ impl RolloutOutcomes {
     ) {
         let last_rollback = overrides.rollback.as_ref();
         let caused_regression = last_rollback.is_some_and(|last_rollback| {
+            // Both values are the digest of a candidate as it was submitted.
             last_rollback.spec == rollout.submitted && last_rollback.is_regression
         });
         let promoted_revision = overrides
             .promotion
             .as_ref()
             .map(|promotion| promotion.revision);
-        let is_promoted = spec_digest.is_some_and(|spec_digest| rollout.has_candidate(spec_digest))
+        let is_current_spec =
+            spec_digest.is_some_and(|spec_digest| rollout.has_candidate(spec_digest));
+        // A later change may already have replaced the promoted spec, but the overrides still record the promotion.
+        let is_promoted = is_current_spec
             || promoted_revision.is_some_and(|revision| rollout.promoted() == Some(revision));
         let outcome = if is_promoted {
             Self::PROMOTED

@@ -61,9 +61,11 @@ impl Rollouts {
                     .canary_warnings(&candidate.spec, &accepted_proxies.unwrap_or_default()),
             );
         }
+
         let patch = candidate_patch(&base, spec)?;
         // Keep static servers in service until the discovery sources that replace them respond.
         retain_static_servers(&self.fleet, spec, &new_rollout.provenance.author).await;
+
         let previous_rollout = self.fleet.rollout();
         let NewRollout {
             nodes,
@@ -81,6 +83,7 @@ impl Rollouts {
         // Set the deadline from the plan. A manual canary keeps the deadline in its `provenance`.
         rollout.renew(now_ms());
         let rollout = Arc::new(rollout);
+
         let undiscovered = self.undiscovered_backends(&base, spec);
         if !undiscovered.is_empty() {
             // Store the candidate without nodes first, so that its sources are polled before any node runs it.
@@ -97,6 +100,7 @@ impl Rollouts {
             .writer
             .store_candidate(&rollout, &files, expected)
             .await?;
+
         if let Some((previous, _)) = previous_rollout
             && !previous.has_same_candidate(&rollout)
         {

@@ -2,6 +2,8 @@
 //!
 //! An *automatic* rollout has a `plan` of waves, indexed from 0; a manual canary has none. `Rollout::submitted` is the
 //! digest of the candidate as submitted, and identifies the rollout.
+//!
+//! In the *last wave*, the candidate has been promoted to the fleet's spec, but its traffic is still being analysed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -70,6 +72,8 @@ impl Rollouts {
         let Some(current) = self.fleet.specs.document() else {
             return Ok(Delivery::Direct);
         };
+
+        // Handle an unchanged spec, and a rollout that is already in progress.
         let digest = Digest::of(spec.as_bytes());
         let in_progress = self.active_rollout(&current);
         if current.body() == spec {
@@ -91,6 +95,8 @@ impl Rollouts {
             }
             _ => {}
         }
+
+        // Plan a new rollout, and select the canaries of its first wave.
         let Some(mut plan) = self.rollout_plan(&current, spec, options.accepted_proxies) else {
             return Ok(Delivery::Direct);
         };
@@ -216,7 +222,9 @@ impl Rollouts {
         let change = |rollout: &mut Rollout| {
             rollout.nodes.clone_from(&nodes);
             if let Some(plan) = &mut rollout.plan {
-                (plan.wave, plan.paused, plan.conclusion) = (wave, None, None);
+                plan.wave = wave;
+                plan.paused = None;
+                plan.conclusion = None;
             }
         };
         let verify = |stored: &Rollout| expect_same_wave(stored, rollout);
@@ -290,7 +298,8 @@ impl Rollouts {
         Ok(written.await?.into())
     }
 
-    /// Rolls back the canary or the last wave, whichever is in progress. An empty `expected_digest` accepts any.
+    /// Rolls back the canary or the last wave, whichever is in progress. An empty `expected_digest` matches any
+    /// candidate.
     pub(crate) async fn abort(
         &self,
         author: Author<'_>,
@@ -309,6 +318,8 @@ impl Rollouts {
                 .await?;
             return Ok(written.ok_or(Failure::NoRollout)?.into());
         }
+
+        // The candidate has not been promoted, so only the overrides change.
         let rewrite = |stored: &Overrides| -> Result<Option<OverridesUpdate>, Failure> {
             let mut overrides = stored.clone();
             let newest = self.fleet.specs.document().ok_or(Failure::NoSpec)?;

@@ -1,4 +1,4 @@
-//! Computes the results of a plan that need no HAProxy: the diff, and the revisions that a spec would undo.
+//! Computes the results of `hafleet plan` that need no HAProxy: the diff, and the revisions that a spec would undo.
 
 use hafleet_api::{Failure, v1};
 use hafleet_dataplane::RenderedSpec;
@@ -12,7 +12,7 @@ use crate::apply::Changes;
 use crate::parts;
 use crate::validate::undo::{check_undo, undone_part_changes};
 
-/// The spec to plan, with its files already resolved.
+/// The spec to plan, already *resolved*: its text has the digests of its files and of the teams' parts.
 #[derive(Clone, Copy)]
 pub(super) struct PlannedSpec<'a> {
     pub(super) text: &'a str,
@@ -34,13 +34,18 @@ impl Changes {
         let base_revision = base.as_ref().map(|base| base.revision().to_string());
         let base_label = base_revision.as_deref().unwrap_or("nothing");
         let base_text = base.as_ref().map_or("", |base| base.body());
-        // A team may have changed a part since the spec was resolved, which must not appear as a difference.
+
+        // A team may have changed a part since the planned spec was resolved. That change must not appear as a
+        // difference, so take the parts from `base`, unless the planned spec replaces them.
         let parts_source = if planned.replaces_parts {
             planned.text
         } else {
             base_text
         };
-        let spec = &join_parts(split_parts(planned.text).0, split_parts(parts_source).1);
+        let (text_without_parts, _) = split_parts(planned.text);
+        let (_, parts_digest) = split_parts(parts_source);
+        let spec = &join_parts(text_without_parts, parts_digest);
+
         let undone = match planned.author {
             Some(author) => {
                 self.undone_changes((base_text, spec), author, permit)
@@ -66,6 +71,7 @@ impl Changes {
         })
     }
 
+    /// Returns a warning for each recent change by another user, to the spec or to a part, that `spec` would undo.
     async fn undone_changes(
         &self,
         (base_text, spec): (&str, &str),
@@ -74,7 +80,9 @@ impl Changes {
     ) -> Result<Vec<Diagnostic>, Failure> {
         let fleet = &self.fleet;
         let mut undone = check_undo(fleet, spec, author, None, permit).await?;
-        if split_parts(base_text).1 != split_parts(spec).1 {
+        let (_, base_parts_digest) = split_parts(base_text);
+        let (_, planned_parts_digest) = split_parts(spec);
+        if base_parts_digest != planned_parts_digest {
             let [current, proposed] = [base_text, spec].map(|text| parts::read(&fleet.specs, text));
             let parts = (&current?, &proposed?);
             undone.extend(block_in_place(|| undone_part_changes(fleet, parts, author)));
@@ -123,7 +131,8 @@ fn directives(haproxy_cfg: &str) -> String {
     lines.join("\n")
 }
 
-/// Counts the tests that ran for an `accepted` spec, except for the tolerated failures among `warnings`.
+/// Counts the routing tests that an `accepted` spec has passed. A failed test that does not cause a rejection is among
+/// the `warnings`.
 pub(super) fn count_passed_tests(accepted: &RenderedSpec, warnings: &[Diagnostic]) -> u32 {
     if !accepted.enforces_tests {
         return 0;

@@ -23,26 +23,27 @@ pub async fn plan(
     changes: &Changes,
     request: Request<v1::PlanPartRequest>,
 ) -> RpcResult<v1::PlanSpecResponse> {
-    let (caller, audit) = (caller(&request)?.clone(), audit_context(&request));
+    let caller = caller(&request)?.clone();
+    let audit = audit_context(&request);
     let (metadata, extensions, request) = request.into_parts();
     let permit = changes.permits.acquire_for_validation(&caller).await?;
     let part = parse(request.text, permit).await?;
     let id = part.id();
     audit.set_subject(format!("part {id}"));
+
     let current = changes.fleet.revision(None)?;
     let stored = parts::read(&changes.fleet.specs, current.body())?;
     let mut proposed = stored.clone();
     // An unchanged part keeps its author and history.
     if parts::text_of(&stored, id) != Some(part.text()) {
-        let (text, author) = (
-            Arc::clone(part.text()),
-            caller.identity.principal.to_string(),
-        );
+        let text = Arc::clone(part.text());
+        let author = caller.identity.principal.to_string();
         proposed.insert(
             id.clone(),
             StoredPart::new(text, &author, current.revision()),
         );
     }
+
     let (text_without_parts, _) = split_parts(current.body());
     let spec_request = v1::PlanSpecRequest {
         spec: text_without_parts.to_owned(),
@@ -54,6 +55,7 @@ pub async fn plan(
         .await
         .map_err(|status| inline_spec_locations(Failure::Remote(status.into())))?
         .into_inner();
+
     // `PlanSpec` compared with the newest revision, in which another team may have changed its parts since `current`
     // was read. Compare with `current` instead, so that the diff shows only this part.
     plan.base_revision = current.revision().to_string();
@@ -122,7 +124,8 @@ pub async fn list(
     changes: &Changes,
     request: Request<v1::ListPartsRequest>,
 ) -> RpcResult<v1::ListPartsResponse> {
-    let (fleet, request) = (&changes.fleet, request.into_inner());
+    let fleet = &changes.fleet;
+    let request = request.into_inner();
     let name: Option<PartId> = optional("name", &request.name)?;
     let document = fleet.revision(optional("revision", &request.revision)?)?;
     let loaded = fleet.specs.read(&document).map_err(Failure::InvalidSpec)?;
@@ -132,6 +135,7 @@ pub async fn list(
         let matches_team = request.team.is_empty() || request.team == id.team();
         matches_name && matches_team
     });
+
     // Only parts without their own timestamp need the history.
     let history = match stored.values().all(|part| part.changed_at.is_some()) {
         true => Vec::new(),
@@ -197,7 +201,7 @@ fn split_team_request<T>(
     let authorize = |team| access::authorize_for_team(&caller, method, spec, team);
     let mut teams = spec.into_iter().flat_map(|spec| &spec.teams);
     if !teams.any(|team| authorize(Some(&team.name)).is_ok()) {
-        // Without a team, only the method's role authorizes the caller.
+        // The caller is in no team, or the spec has none. The caller then needs the role that `method` requires.
         authorize(None).map_err(|_| Failure::NoTeam(caller.identity.principal.to_string()))?;
     }
     Ok((audit_context(&request), caller, request.into_inner()))

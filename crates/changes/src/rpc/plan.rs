@@ -30,10 +30,8 @@ pub async fn plan(
     let caller = caller(&request)?;
     let permit = changes.permits.acquire_for_validation(caller).await?;
     let permission = access::spec_permission(caller);
-    let (origin, author) = (
-        SpecOrigin::Proposed(permission),
-        caller.identity.principal.to_string(),
-    );
+    let origin = SpecOrigin::Proposed(permission);
+    let author = caller.identity.principal.to_string();
     let v1::PlanSpecRequest {
         spec,
         this_node_only,
@@ -42,6 +40,8 @@ pub async fn plan(
         parts,
         with_parts,
     } = request.into_inner();
+
+    // Resolve the spec: find the contents of its files and parts, and add their digests to its text.
     let replacement = parts::replacement(parts, with_parts)?;
     let files = parts::add_to_files(&changes.fleet.specs, files, replacement, &author)?;
     let replaces_parts = files.contains_key(parts::PARTS_KEY);
@@ -57,8 +57,12 @@ pub async fn plan(
         // Only the node that collects the plans searches for undone changes, which needs the author.
         author: (!this_node_only).then_some(&author),
     };
+
     // Resolving the files moves lines, so map line numbers in errors back to the submitted text.
     let shift_lines = |failure| resolved.shift.failure(failure);
+
+    // Render and validate the spec. With `allow_unvalidated`, a spec with content that only an admin may submit gets a
+    // plan that has only the comparison with the current spec.
     let rendered = changes.local.renderer.read(spec, origin);
     let mut rendered = match rendered.map_err(shift_lines) {
         Err(failure) if allow_unvalidated => {
@@ -76,6 +80,8 @@ pub async fn plan(
     let mut warnings = resolved
         .shift
         .diagnostics(report.map_err(shift_lines)?.warnings);
+
+    // Compute the results that apply to the whole fleet.
     let waves = changes.rollouts.planned_waves(spec);
     if !waves.is_empty() {
         let accepted_frontends = BTreeSet::new();
@@ -88,6 +94,8 @@ pub async fn plan(
     let comparison = changes.compare(planned, permit.as_ref()).await?;
     let passed_tests = count_passed_tests(&rendered, &warnings);
     let orders = changes.certificate_orders(&rendered, permission).await;
+
+    // Collect each node's plan.
     let mut nodes = Vec::new();
     // A witness counts towards the quorum but runs no HAProxy, so it has no plan.
     if !changes.local.renderer.is_witness {

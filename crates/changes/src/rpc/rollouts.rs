@@ -44,6 +44,7 @@ pub async fn start(
     rollouts.fleet.require_leader()?;
     rollouts.ensure_no_automatic_rollout()?;
     let duration = parse_duration(request.lasting)?.unwrap_or(DEFAULT_CANARY_DURATION);
+
     let replacement = parts::replacement(request.parts, request.with_parts)?;
     // The candidate includes the teams' parts, so they must not change until it is stored.
     let _parts_guard = rollouts.writer.lock_parts().await;
@@ -59,6 +60,7 @@ pub async fn start(
         .select_canaries(&request.node_ids, &resolved.text)
         .await?;
     audit.set_subject(node_names(&nodes));
+
     let since_ms = now_ms();
     let duration_ms = i64::try_from(duration.as_millis()).unwrap_or(i64::MAX);
     let new_rollout = NewRollout {
@@ -92,9 +94,10 @@ pub async fn get(
     let request = request.into_inner();
     // Read the rollout first. If it ends between the two reads, the response contains both the rollout and its outcome,
     // rather than neither.
-    let (canary_rollout, promoted_rollout) =
-        (rollouts.fleet.rollout(), rollouts.fleet.promoted_rollout());
+    let canary_rollout = rollouts.fleet.rollout();
+    let promoted_rollout = rollouts.fleet.promoted_rollout();
     let overrides = rollouts.fleet.overrides.newest();
+
     let part = optional("part", &request.part)?;
     let assess = |revision, accepted_proxies| {
         analysis_message(rollouts.assess_revision(revision, &accepted_proxies, part.as_ref()))
@@ -107,12 +110,15 @@ pub async fn get(
             .map(|revision| assess(revision, request.accept.into_iter().collect())),
         ..v1::GetRolloutResponse::default()
     };
+
+    // Without a canary, there is either no rollout, or a promoted one whose last wave is still being monitored.
     let Some((rollout, candidate_text)) = canary_rollout else {
         let view = rollouts.fleet.view();
         response.rollout = promoted_rollout.map(|rollout| rollout_message(&view, &rollout));
         return Ok(Response::new(response));
     };
-    // The controller's status of the wave that it is analysing, which counts only if that wave is of this rollout.
+
+    // Add the progress of the wave that the rollout controller is analysing, unless that wave belongs to another rollout.
     let status = rollouts.status.borrow().clone();
     let status = status.filter(|status| status.candidate_digest == rollout.submitted);
     let mut rollout = Rollout::clone(&rollout);
@@ -120,6 +126,7 @@ pub async fn get(
         // While a rollout is suspended for a retry, its stored node list is empty, so use the list from the status.
         rollout.nodes.clone_from(&status.nodes);
     }
+
     let diff = match request.brief {
         true => String::new(),
         false => {
@@ -171,6 +178,7 @@ pub async fn promote(
         true => Advance::AllNodes,
         false => Advance::NextWave,
     };
+
     let written = rollouts.advance(&rollout, target, intent).await?;
     // A promotion writes the spec, whereas a new wave writes only the overrides.
     if written.header.kind == DocumentKind::Spec {

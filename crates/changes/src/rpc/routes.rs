@@ -1,5 +1,7 @@
 //! The `GetRoute` handler, which reports how HAProxy would route a request. It sends the request through a temporary
 //! HAProxy process (a *dry run*). A witness node has no HAProxy, so it forwards the call.
+//!
+//! A trace's `differences` are the reasons why a real request might be routed differently from the dry run.
 
 use std::mem::take;
 
@@ -31,14 +33,17 @@ pub async fn get<A: Admin>(
     if changes.local.renderer.is_witness {
         return forward_to_peer(&changes.fleet, client, request.into_inner()).await;
     }
+
     // Every caller needs a concurrency permit, because the dry run's HAProxy process may use a lot of memory.
     let permit = changes.permits.acquire(&caller.identity).await?;
     let mut request = request.into_inner();
     let (text, files) = (take(&mut request.spec), take(&mut request.files));
     let test = route_test(request)?;
+
     let renderer = &changes.local.renderer;
     let uses_stored_spec = text.is_empty();
-    // `shift` maps line numbers in the resolved spec back to the text that the caller sent.
+    // Resolving a submitted spec adds the digests of its files to its text, which moves lines. `shift` maps line numbers
+    // back to the text that the caller sent.
     let (spec, shift) = match uses_stored_spec {
         true => {
             let document = changes.fleet.revision(None)?;
@@ -62,6 +67,7 @@ pub async fn get<A: Admin>(
     let mut spec = spec.map_err(|failure| shift.failure(failure))?;
     // The caller's permission limits what HAProxy may read in the sandbox, even for the stored spec.
     spec.permission = permission;
+
     let blocks = changes.fleet.blocks.newest().unexpired().cidrs();
     let state = FleetState::Applied { blocks: &blocks };
     let results = spec.trace_routes(&renderer.inspector, &[test], state).await;

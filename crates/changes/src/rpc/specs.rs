@@ -1,4 +1,7 @@
 //! The RPC handlers that check, render, apply, edit and read specs.
+//!
+//! A *feed* is a job that replaces one of the spec's files regularly. By default, a rollback keeps the newest content
+//! of feeds and of the teams' parts.
 
 use std::sync::Arc;
 
@@ -40,6 +43,7 @@ pub async fn check(
         parts,
         with_parts,
     } = request.into_inner();
+
     let replacement = parts::replacement(parts, with_parts)?;
     let files = parts::add_to_files(&changes.fleet.specs, files, replacement, &author)?;
     let resolved = changes
@@ -52,6 +56,7 @@ pub async fn check(
     let rendered_spec = changes.local.renderer.read(&resolved.text, origin);
     let mut rendered_spec = rendered_spec.map_err(|failure| shift.failure(failure))?;
     rendered_spec.enforces_tests = !without_tests;
+
     // Another agent sets `this_node_only` to use this node's HAProxy, and makes the fleet-wide checks itself.
     let report = match this_node_only {
         true => {
@@ -235,9 +240,10 @@ pub async fn get(
 ) -> RpcResult<v1::GetSpecResponse> {
     let revision = optional("revision", &request.get_ref().revision)?;
     let document = fleet.revision(revision)?;
+    let (text_without_parts, _) = split_parts(document.body());
     Ok(Response::new(v1::GetSpecResponse {
         revision: Some(document.header().clone().into()),
-        spec: split_parts(document.body()).0.to_owned(),
+        spec: text_without_parts.to_owned(),
     }))
 }
 

@@ -1,4 +1,6 @@
-//! Decides whether the results of a spec's routing tests reject it.
+//! Runs a spec's routing tests (its `tests` section) during validation, and decides whether failures reject the spec.
+//!
+//! A test can run over several HTTP versions. A *version difference* describes a test that fails over only one of them.
 
 use std::collections::BTreeSet;
 
@@ -14,14 +16,16 @@ use super::Validator;
 pub(super) struct TestWarnings {
     /// The tolerated failures, and the rules that the tests cannot evaluate.
     pub(super) results: Vec<Diagnostic>,
+    /// The routing rules that no test covers.
     pub(super) uncovered: Vec<Diagnostic>,
 }
 
 impl Validator {
-    /// Runs the routing tests of `rendered`, if they are enforced, and fails if one of them does.
+    /// Runs the routing tests of `rendered`, if they are enforced, and fails if a test fails.
     ///
     /// A test that fails over only one HTTP version is tolerated if the fleet's spec fails it in the same way. Older
-    /// agents tested only HTTP/1.1, and an HAProxy upgrade can enable HTTP/2, so that failure may predate any change.
+    /// agents tested only HTTP/1.1, and an HAProxy upgrade can enable HTTP/2, so such a failure may not be caused by the
+    /// change.
     pub(super) async fn run_routing_tests(
         &self,
         rendered: &RenderedSpec,
@@ -34,10 +38,11 @@ impl Validator {
             unevaluated,
             uncovered,
         } = rendered.run_tests(&self.renderer.inspector).await?;
-        let known_differences = match failures
+
+        let has_version_difference = failures
             .iter()
-            .any(|failure| failure.version_difference.is_some())
-        {
+            .any(|failure| failure.version_difference.is_some());
+        let known_differences = match has_version_difference {
             true => self.stored_version_differences(rendered).await,
             false => BTreeSet::new(),
         };
@@ -50,6 +55,7 @@ impl Validator {
             let errors = errors.into_iter().map(|failure| failure.diagnostic);
             return Err(Failure::InvalidSpec(Diagnostics::truncated(errors)));
         }
+
         let tolerated = tolerated
             .into_iter()
             .map(|TestFailure { diagnostic, .. }| Diagnostic {
@@ -69,6 +75,7 @@ impl Validator {
         let Some(mut stored) = self.renderer.current() else {
             return BTreeSet::new();
         };
+        // The caller's permission limits what HAProxy may read in the sandbox, even for the stored spec.
         stored.permission = proposal.permission;
         let report = stored.run_tests(&self.renderer.inspector).await;
         let failures = report.unwrap_or_default().failures.into_iter();

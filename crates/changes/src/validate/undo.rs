@@ -36,7 +36,9 @@ pub(crate) async fn check_undo(
     // If the newest revision only changed a part, search even if `author` wrote it: an earlier user may have
     // changed the spec outside the parts.
     let may_be_undone = |newest: &Arc<Document>| {
-        let differs_outside_parts = split_parts(newest.body()).0 != split_parts(spec).0;
+        let (newest_text, _parts_digest) = split_parts(newest.body());
+        let (proposed_text, _parts_digest) = split_parts(spec);
+        let differs_outside_parts = newest_text != proposed_text;
         let is_part_change = newest.header().part().is_some();
         differs_outside_parts
             && (is_part_change || is_unseen_or_by_other_author(newest, author, base_revision))
@@ -103,8 +105,10 @@ fn search_history(
     let Some((proposed, current)) = parse_items(spec).zip(parse_items(child.body())) else {
         return Ok(Vec::new());
     };
+
     // Each step examines the change that `child` made: `before` has its parent's items, and `after` its own.
-    let (mut after, mut warnings) = (current.clone(), Vec::new());
+    let mut after = current.clone();
+    let mut warnings = Vec::new();
     for step in 1..=MAX_REVISIONS {
         let direct_parent = child.header().parent.map(|parent| parent.revision);
         // At the limit, compare directly with `base_revision`, which covers all remaining unseen revisions at once.
@@ -122,6 +126,7 @@ fn search_history(
         let Some(before) = parse_items(parent.body()) else {
             break;
         };
+
         let change = (&before, &after);
         let paths = proposed.undoes(change, &current);
         if !paths.is_empty() {
@@ -131,6 +136,7 @@ fn search_history(
             }
             warnings.push(Diagnostic::new("", format!("this spec {description}")));
         }
+
         if !is_unseen_or_by_other_author(&parent, author, base_revision) {
             break;
         }
@@ -152,6 +158,8 @@ pub(crate) fn undone_part_changes(
             SpecItems::from_part(&loaded.part)
         })
     };
+
+    // List other users' recent changes to each part that the proposal changes.
     let mut ids = Vec::from_iter(parts::changed(current, proposed));
     // `previous` is the revision that a part's last change was based on, so it orders the changes.
     ids.sort_by_key(|id| Reverse(current.get(*id).map(|part| part.previous)));
@@ -160,6 +168,8 @@ pub(crate) fn undone_part_changes(
         let by_others = recent.take_while(move |(_, after)| after.author != author);
         by_others.map(move |change| (id, change))
     });
+
+    // Warn about the changes that the proposal undoes.
     let warnings = changes
         .take(MAX_PART_CHANGES)
         .filter_map(|(id, (before, after))| {
@@ -172,7 +182,8 @@ pub(crate) fn undone_part_changes(
                 // Only removing the whole part undoes its creation.
                 None => Vec::from_iter(proposed.is_none().then(|| "the whole part".to_owned())),
             };
-            let (author, listed_paths) = (&after.author, abridged(&paths, MAX_LISTED_PATHS));
+            let author = &after.author;
+            let listed_paths = abridged(&paths, MAX_LISTED_PATHS);
             let message = format!("this undoes a change to {id} by {author} ({listed_paths})");
             (!paths.is_empty()).then(|| Diagnostic {
                 part: Some(id.clone()),

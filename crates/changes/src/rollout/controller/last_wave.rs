@@ -68,7 +68,8 @@ impl LastWave {
 
     /// Polls the monitored HAProxy processes, and returns the first reason to roll back `revision`.
     async fn check_processes(&mut self, rollouts: &Rollouts, revision: Revision) -> Option<String> {
-        let (request, nodes) = (poll::pid_request(), self.processes.keys());
+        let request = poll::pid_request();
+        let nodes = self.processes.keys();
         let responses =
             join_all(nodes.map(|node| rollouts.statistics.query(node, &request, poll::TIMEOUT)))
                 .await;
@@ -111,13 +112,15 @@ impl LastWave {
     ) -> Option<RolloutEnding> {
         let plan = rollout.plan.as_ref()?;
         let process_failure = self.check_processes(rollouts, revision).await;
-        let (elapsed, settle) = (self.started_at.elapsed(), plan.rules.settle.duration());
+        let elapsed = self.started_at.elapsed();
+        let settle = plan.rules.settle.duration();
         let conclusion = match rollouts.assess_revision(revision, &plan.accept, None) {
             Assessment::Done(conclusion) => Some(conclusion),
             Assessment::Pending(reason) => {
                 (elapsed >= settle + GRACE_PERIOD).then(|| Conclusion::inconclusive(reason))
             }
         };
+
         let analysis_failure = conclusion
             .as_ref()
             .filter(|conclusion| conclusion.verdict == Verdict::Failed)
@@ -140,7 +143,8 @@ impl LastWave {
 impl RolloutController {
     /// Polls the last wave once, if there is one. Ends the rollout if the wave has failed or completed.
     pub(super) async fn poll_last_wave(&mut self) -> Result<(), Failure> {
-        let (rollouts, author) = (&self.rollouts, self.author());
+        let rollouts = &self.rollouts;
+        let author = self.author();
         // A promotion takes two writes: first the spec, then the overrides. `promoted_rollout` reports the promotion
         // as soon as the spec is written.
         let promoted = rollouts.fleet.promoted_rollout();
@@ -150,18 +154,21 @@ impl RolloutController {
             self.last_wave = None;
             return Ok(());
         };
+
         // Discard the state of an earlier rollout.
         self.last_wave
             .take_if(|wave| wave.candidate_digest != rollout.submitted);
         let new_wave = || LastWave::new(&self.view.borrow(), &rollout, None);
         let wave = self.last_wave.get_or_insert_with(new_wave);
         self.next_poll = Some(Instant::now() + poll::INTERVAL);
+
         let stored_rollout = rollouts.fleet.overrides.unexpired().rollout;
         // Make the second write if the overrides do not record the promotion yet.
         if stored_rollout.is_some_and(|stored| stored.promoted().is_none()) {
             let conclusion = wave.promotion_conclusion.as_ref();
             return record_promotion(rollouts, &rollout, revision, conclusion, &author).await;
         }
+
         let Some(ending) = wave.evaluate(rollouts, &rollout, revision).await else {
             return Ok(());
         };
@@ -191,7 +198,8 @@ async fn record_promotion(
     };
     let change = |stored: &mut Rollout| {
         if let Some(plan) = &mut stored.plan {
-            (plan.promoted, plan.paused) = (Some(revision), None);
+            plan.promoted = Some(revision);
+            plan.paused = None;
             plan.conclusion = conclusion.cloned();
         }
     };

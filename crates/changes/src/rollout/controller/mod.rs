@@ -95,6 +95,7 @@ impl RolloutController {
             return self.poll_last_wave().await;
         };
         self.last_wave = None;
+
         let mut wave = match self.wave.take() {
             Some(wave) if wave.is_same_wave(&rollout) => wave.with_stored_rollout(rollout),
             _ if rollout.nodes.is_empty() => {
@@ -106,15 +107,18 @@ impl RolloutController {
             }
         };
         self.unassigned_since = None;
+
         let observations = wave.poller.poll(&self.rollouts, &wave.rollout).await;
         if wave.pending_action.is_none() {
             wave.pending_action = wave
                 .analysis
                 .observe(wave.started_at.elapsed(), observations);
         }
-        let (rollout, action) = (Arc::clone(&wave.rollout), wave.pending_action.clone());
+        let rollout = Arc::clone(&wave.rollout);
+        let action = wave.pending_action.clone();
         self.next_poll = Some(Instant::now() + wave.next_poll_delay());
         self.wave = Some(wave);
+
         let Some(action) = action else {
             // The analysis demands no action, so advance or pause the rollout if the wave has a verdict by now.
             return self.act_on_verdict(&rollout).await;
@@ -247,7 +251,8 @@ impl RolloutController {
     ) -> Result<(), Failure> {
         let is_expected = |stored: &Rollout| has_same_candidate_and_nodes(stored, expected);
         let author = self.author();
-        let (rollouts, files) = (&self.rollouts, Attachments::default());
+        let rollouts = &self.rollouts;
+        let files = Attachments::default();
         rollouts
             .store
             .update_overrides(is_expected, &author, comment, &files, change)

@@ -1,4 +1,7 @@
 //! Polls the HAProxy statistics of the canaries and of their *peers*: nodes on the old spec that serve as a comparison.
+//!
+//! The polls use the API of fleet-wide queries, in which a [`Part`] is one node's response. It is unrelated to a team's
+//! part of the spec.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -44,7 +47,9 @@ impl Poller {
         let peers = view.live().filter(|member| {
             let report = &member.report;
             let is_excluded = canaries.contains(&report.id) || drained.contains_key(&report.id);
-            report.local_config.is_none() && !report.is_witness && !is_excluded
+            // A witness has no HAProxy, and a local configuration replaces the fleet's spec.
+            let runs_fleet_spec = report.local_config.is_none() && !report.is_witness;
+            runs_fleet_spec && !is_excluded
         });
         let peers: Vec<_> = peers.map(|member| &member.report).collect();
         let same_zone: Vec<_> = peers
@@ -97,6 +102,7 @@ impl Poller {
         let nodes = || self.canaries.iter().chain(&self.peers);
         let responses =
             join_all(nodes().map(|node| rollouts.statistics.query(node, &request, TIMEOUT))).await;
+
         let tables = responses
             .iter()
             .flatten()

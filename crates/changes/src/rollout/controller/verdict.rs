@@ -74,12 +74,15 @@ impl RolloutController {
                 return Ok(());
             }
         };
+
+        // The wave has a verdict. Advance, unless there are new critical problems or the verdict needs approval.
         let critical = self.rollouts.problems.critical();
         let new_problems: Vec<_> = critical
             .difference(&plan.preexisting_problems)
             .cloned()
             .collect();
-        // If the plan has a conclusion, this wave has already paused for approval, and an admin has resumed it.
+        // With `then: pause`, an inconclusive wave needs an admin's approval. The pause stores the conclusion in the plan,
+        // so a stored conclusion means that this wave has already paused, and that an admin has resumed it.
         let needs_approval = conclusion.verdict != Verdict::Passed
             && plan.rules.then == Then::Pause
             && plan.conclusion.is_none();
@@ -107,10 +110,11 @@ impl RolloutController {
             };
             return self.advance(rollout, Some(conclusion)).await;
         };
+
         let pause = |rollout: &mut Rollout| {
             if let Some(plan) = &mut rollout.plan {
-                (plan.paused, plan.conclusion) =
-                    (Some(pause_reason.clone()), stored_conclusion.clone());
+                plan.paused = Some(pause_reason.clone());
+                plan.conclusion.clone_from(&stored_conclusion);
             }
         };
         self.update_rollout(rollout, &pause_reason, pause).await
@@ -158,8 +162,8 @@ impl RolloutController {
             true => Ok(()),
             false => Err(Failure::NoRollout),
         };
-        let (rollouts, author) = (&self.rollouts, self.author());
-        rollouts
+        let author = self.author();
+        self.rollouts
             .store
             .update_rollout(&author, comment, verify, change)
             .await
