@@ -307,9 +307,11 @@ impl Incoming {
         limits: ConnectionLimits,
     ) -> Result<Self, IncomingError> {
         let acceptor = TlsAcceptor::from(credentials.server_config()?);
-        let (live_credentials, rejections) = (credentials.live(), Arc::<RejectionLog>::default());
+        let live_credentials = credentials.live();
+        let rejections = Arc::<RejectionLog>::default();
         Self::start(listener, limits, move |stream, remote, permit| {
-            let (acceptor, live_credentials) = (acceptor.clone(), Arc::clone(&live_credentials));
+            let acceptor = acceptor.clone();
+            let live_credentials = Arc::clone(&live_credentials);
             let rejections = Arc::clone(&rejections);
             async move {
                 let handshake = accept_tls(&acceptor, stream).await.and_then(|stream| {
@@ -321,9 +323,11 @@ impl Incoming {
                     rejections.warn(remote.ip(), rejection);
                 }
                 let (stream, caller) = handshake?;
+
                 // The identity is known only now, so this is where its connection limit applies.
                 let permit_result = permit.authenticate(&caller.identity);
                 let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+                // The guard closes the connection if a certificate in the chain is revoked later.
                 let revocation_guard = live_credentials.guard(chain);
                 // Only the preface needs a deadline. After it, HTTP/2 enforces its own timeouts.
                 Ok(PeerStream::new(stream, caller)

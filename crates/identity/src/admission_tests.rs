@@ -1,3 +1,6 @@
+//! Tests of a listener's limits on handshakes and connections. Each admitted connection holds a permit, which counts
+//! against the limits until it is dropped.
+
 use hafleet_model::{FleetName, NodeId};
 
 use super::*;
@@ -51,6 +54,7 @@ fn handshake_capacity_is_reserved_for_known_addresses() {
     let permit = admission.admit(address(1)).unwrap();
     drop(permit.authenticate(&node_identity("lb1")).unwrap());
 
+    // Unknown addresses start as many handshakes as they can.
     let mut permits = Vec::new();
     for last_octet in 10..30 {
         permits.extend(admission.admit(address(last_octet)));
@@ -64,6 +68,7 @@ fn handshake_capacity_is_reserved_for_known_addresses() {
     let error = admission.admit(address(99)).unwrap_err();
     assert_eq!(error, ConnectionLimitError::Handshakes);
 
+    // The known address can still use the reserved capacity, up to its own limit.
     let first = admission.admit(address(1)).unwrap();
     let _second = admission.admit(address(1)).unwrap();
     let third = admission.admit(address(1)).unwrap_err();
@@ -71,6 +76,7 @@ fn handshake_capacity_is_reserved_for_known_addresses() {
     // A completed handshake frees capacity.
     let _open = first.authenticate(&node_identity("lb1")).unwrap();
     assert!(admission.admit(address(1)).is_ok());
+    // So does an abandoned handshake.
     permits.pop();
     assert!(admission.admit(address(99)).is_ok());
 }

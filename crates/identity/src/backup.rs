@@ -1,5 +1,7 @@
 //! Encrypts the secrets in a backup in the [age](https://age-encryption.org/v1) format, so that operators can manage
 //! the keys and inspect a backup with the standard tools. Agents only encrypt, and only the CLI decrypts.
+//!
+//! In age's terms, a *recipient* is a public key, and an *identity* is a private key.
 
 #![expect(
     deprecated,
@@ -123,22 +125,25 @@ mod tests {
 
     #[test]
     fn only_recipients_can_decrypt() {
-        let (first, second, other) = (key_pair(), key_pair(), key_pair());
-        let armored = encrypt(&[first.1, second.1], "secret").unwrap();
-        for identity in [first.0, second.0] {
+        let (first_identity, first_recipient) = key_pair();
+        let (second_identity, second_recipient) = key_pair();
+        let (other_identity, other_recipient) = key_pair();
+        let armored = encrypt(&[first_recipient, second_recipient], "secret").unwrap();
+        for identity in [first_identity, second_identity] {
             let plaintext = decrypt(identity.as_bytes(), &armored).unwrap();
             assert_eq!(plaintext.expose(), "secret");
         }
-        let error = decrypt(other.0.as_bytes(), &armored).unwrap_err();
+        let error = decrypt(other_identity.as_bytes(), &armored).unwrap_err();
         assert!(matches!(error, BackupKeyError::WrongKey), "{error}");
-        let error = decrypt(other.1.as_bytes(), &armored).unwrap_err();
+        let error = decrypt(other_recipient.as_bytes(), &armored).unwrap_err();
         assert!(matches!(error, BackupKeyError::InvalidIdentity), "{error}");
     }
 
     #[test]
     fn post_quantum_keys_work_but_cannot_be_mixed_with_others() {
         let identity = pq::Identity::generate();
-        let recipients = [identity.to_public().to_string(), key_pair().1];
+        let (_, x25519_recipient) = key_pair();
+        let recipients = [identity.to_public().to_string(), x25519_recipient];
         assert!(encrypt(&recipients, "secret").is_err());
         let armored = encrypt(&recipients[..1], "secret").unwrap();
         let plaintext = decrypt(identity.to_string().expose_secret().as_bytes(), &armored);

@@ -86,10 +86,12 @@ async fn identify_peer(
         caller,
         uid,
     };
+
     let Some(tls) = tls else {
         let stream = PeerStream::new(Either::Left(stream), peer(None));
         return Ok(stream.with_permit(permit.into_anonymous()));
     };
+
     let stream = accept_tls(&tls.acceptor, stream).await?;
     let caller = peer_caller(&stream, remote)?;
     let permit = match &caller {
@@ -99,6 +101,7 @@ async fn identify_peer(
         None => permit.into_anonymous(),
     };
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+    // The guard closes the connection if a certificate in the chain is revoked later.
     let revocation_guard = tls.credentials.guard(chain);
     let stream = PeerStream::new(Either::Right(Box::new(stream)), peer(caller));
     Ok(stream

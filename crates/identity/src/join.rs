@@ -123,7 +123,8 @@ pub async fn join_channel(token: &JoinToken, target: &str) -> Result<Channel, Co
 pub struct SignInTrust(PinnedCaVerifier);
 
 impl SignInTrust {
-    /// Parses the root CAs, and those of the CRLs that they signed. Returns `None` if `ca_pem` has no certificate.
+    /// Parses the root CAs and the certificate revocation lists (CRLs). Ignores any CRL that none of these CAs signed.
+    /// Returns `None` if `ca_pem` has no certificate.
     pub fn new(ca_pem: &[u8], crls: &[u8]) -> Option<Self> {
         let root_cas: Vec<_> = CertificateDer::pem_slice_iter(ca_pem)
             .map_while(Result::ok)
@@ -160,7 +161,8 @@ async fn connect_with(verifier: PinnedCaVerifier, target: &str) -> Result<Channe
         .with_no_client_auth();
     config.alpn_protocols = vec![HTTP_2.to_vec()];
     config.resumption = rustls::client::Resumption::disabled();
-    let dialer = Dialer::with_config(Arc::new(config), None, target)?;
+    let live_credentials = None;
+    let dialer = Dialer::with_config(Arc::new(config), live_credentials, target)?;
     Ok(dialer.connect().await?.channel)
 }
 
@@ -202,6 +204,7 @@ impl ServerCertVerifier for PinnedCaVerifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
+        // The server sends its root CAs among `intermediates`. Those with a pinned digest become the trust anchors.
         let is_pinned =
             |ca: &&CertificateDer<'_>| self.root_ca_digests.contains(&Digest::of(ca.as_ref()));
         let mut roots = RootCertStore::empty();
@@ -216,6 +219,7 @@ impl ServerCertVerifier for PinnedCaVerifier {
             now,
             algorithms().all,
         )?;
+
         self.check_identity(end_entity).map_err(to_tls_error)?;
         let chain = std::iter::once(end_entity).chain(intermediates);
         let mut chain = chain.filter_map(|presented| certificate::parse_der(presented).ok());

@@ -70,9 +70,11 @@ async fn server_must_match_the_tokens_ca_and_fleet() {
 
 #[tokio::test]
 async fn sign_in_trusts_only_unrevoked_nodes_of_its_cas() {
+    // Two unrelated root CAs with the same fleet name.
     let (shop, other) = (root_ca("shop"), root_ca("shop"));
     let server = issue(&shop, node("lb1"));
     let (address, task) = serve(&server).await;
+    // Returns why a client with these root CAs and this revocation list rejects the server, or `None` if it connects.
     let rejection = async |ca_pem: &str, crl: &str| {
         let trust = SignInTrust::new(ca_pem.as_bytes(), crl.as_bytes()).unwrap();
         match sign_in_channel(&trust, &address.to_string()).await {
@@ -87,7 +89,9 @@ async fn sign_in_trusts_only_unrevoked_nodes_of_its_cas() {
             .unwrap()
     };
     let both_cas = format!("{}{}", other.certificate_pem(), shop.certificate_pem());
+
     assert_eq!(rejection(&both_cas, "").await, None);
+    // A revocation counts only if a trusted CA signed it.
     assert_eq!(
         rejection(shop.certificate_pem(), &revoke(&other)).await,
         None

@@ -1,3 +1,5 @@
+//! Tests for saving and loading the root CA, and for the certificates that it issues.
+
 use std::os::unix::fs::PermissionsExt as _;
 
 use super::*;

@@ -1,4 +1,6 @@
-//! The part of a signed-in user's certificate that its SPIFFE ID cannot hold.
+//! The X.509 extension that records the provider and teams of a user who signed in with `hafleet login`.
+//!
+//! The certificate's SPIFFE ID has no place for either.
 
 use yasna::{ASN1Result, BERReader, DERWriter};
 
@@ -8,7 +10,8 @@ use yasna::{ASN1Result, BERReader, DERWriter};
 pub struct SignInGrant {
     /// The provider's name in the spec.
     pub provider: String,
-    /// The user's only teams. The `members` of a team never include a signed-in user, who may have chosen the name.
+    /// All teams that the user belongs to. A team's `members` list is ignored for signed-in users, because they may
+    /// be able to choose their own name at the provider.
     pub teams: Vec<String>,
 }
 
@@ -85,6 +88,8 @@ mod tests {
             let team = json!({"name": name, "frontend": "web", "hosts": [], "members": [member]});
             serde_json::from_value::<Team>(team).unwrap()
         });
+
+        // `expected` is whether `ada` is a member of `blog`, which lists her name, and of `shop`, which does not.
         for (sign_in, expected) in [
             (None, [true, false]),
             (grant(&[]), [false, false]),

@@ -15,7 +15,7 @@ pub const MAX_TOKEN_BYTES: usize = 32 * 1024;
 /// The tolerated difference between the provider's clock and this node's.
 const LEEWAY: SignedDuration = SignedDuration::from_secs(60);
 /// The maximum age of a user's token. Nodes share no list of used tokens, so this bounds their reuse. A CI job may get
-/// its token long before it signs in, so only `exp` applies there.
+/// its token long before it signs in, so that token is limited only by its expiry (`exp`).
 const MAX_USER_TOKEN_AGE: SignedDuration = SignedDuration::from_mins(5);
 
 /// The reason that a token was not verified. No message contains the token.
@@ -130,7 +130,9 @@ impl<'a> IdToken<'a> {
     fn verify_signature(&self, keys: &KeySet) -> Result<Claims, IdTokenError> {
         let mut signature_only = Validation::new(self.header.alg);
         signature_only.required_spec_claims.clear();
-        (signature_only.validate_exp, signature_only.validate_aud) = (false, false);
+        signature_only.validate_exp = false;
+        signature_only.validate_aud = false;
+
         let mut error = IdTokenError::UnknownKey;
         for key in keys.candidates(&self.header) {
             match jsonwebtoken::decode(self.text, key, &signature_only) {
@@ -143,11 +145,14 @@ impl<'a> IdToken<'a> {
 
     /// Checks that a user's token was requested by `hafleet login`, for the key in `csr`.
     fn check_client(&self, claims: &Claims, csr: &[u8]) -> Result<(), IdTokenError> {
+        // `azp`, the authorized party, is the OAuth client to which the token was issued.
         if let Some(client) = claims.text("azp")
             && client != self.provider.expected_audience()
         {
             return Err(IdTokenError::WrongClient(excerpt(&client)));
         }
+        // `hafleet login` requests the digest of its CSR as the nonce, so a stolen token cannot certify another key.
+        // The nonce may be absent only if the provider has the device flow enabled.
         match claims.text("nonce") {
             Some(found) if found != nonce(csr) => Err(IdTokenError::WrongNonce),
             None if !self.provider.device => Err(IdTokenError::NoNonce),

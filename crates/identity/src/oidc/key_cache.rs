@@ -1,6 +1,6 @@
-//! Fetches and caches the signing keys of providers.
+//! Fetches and caches the public keys with which OpenID Connect providers sign ID tokens.
 //!
-//! Anyone who can reach the join port can send tokens, so no token may cause more than one fetch per minute.
+//! Anyone who can reach the join port can send tokens, so each provider's keys are fetched at most once per minute.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -19,7 +19,8 @@ const MIN_FETCH_INTERVAL: Duration = Duration::from_secs(60);
 const REFRESH_AGE: Duration = Duration::from_mins(10);
 /// The age until which keys stay in use while fetching fails.
 const MAX_AGE: Duration = Duration::from_hours(24);
-/// The timeout for discovery and keys together. It leaves time to respond before the join port closes the connection.
+/// The total timeout for fetching the provider's metadata and then its keys. It leaves time to respond before the join
+/// port closes the connection.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The location of a provider's keys. Providers with the same source share their keys.
@@ -44,7 +45,8 @@ impl KeySource {
 pub struct KeyCache(Mutex<HashMap<KeySource, Arc<CachedKeys>>>);
 
 impl KeyCache {
-    /// Calls `verify` with the keys from `source`, and fetches them first if they are missing, old or do not fit.
+    /// Calls `verify` with the keys from `source`. Fetches the keys if they are missing or old, or if none of them
+    /// verifies the token's signature.
     ///
     /// # Errors
     /// Returns the error of `verify`, or reports that the keys of `provider` are unavailable.
@@ -64,11 +66,12 @@ impl KeyCache {
     }
 }
 
+/// The cache entry of one [`KeySource`].
 #[derive(Debug, Default)]
 pub(super) struct CachedKeys {
     /// The last keys, and when they were fetched.
     keys: Mutex<Option<(Arc<KeySet>, Instant)>>,
-    /// Locked during a fetch. Tokens that fit the current keys do not wait for it.
+    /// Locked during a fetch. A token that the cached keys can verify does not wait for this lock.
     last_fetch: Arc<tokio::sync::Mutex<Option<FetchAttempt>>>,
 }
 
@@ -94,6 +97,8 @@ impl CachedKeys {
         {
             return result;
         }
+
+        // If the fetch fails, fall back to older keys. Report the failure only if the token's key is not among them.
         let fetched = Arc::clone(&self).refresh(fetch).await;
         let keys = self.keys_newer_than(MAX_AGE);
         let result = keys.map_or(Err(IdTokenError::UnknownKey), |keys| verify(&keys));

@@ -1,3 +1,7 @@
+//! Tests of ID token verification, and of the cache of providers' signing keys.
+//!
+//! A user's token is *bound* to a certificate signing request (CSR): its `nonce` claim is the digest of that CSR.
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -18,12 +22,14 @@ const ISSUER: &str = "https://login.example.com";
 const NOW: i64 = 1_800_000_000;
 const CSR: &[u8] = b"signing request";
 
+/// A provider's private signing key, with its optional key ID.
 struct Signer {
     id: Option<String>,
     key: EncodingKey,
 }
 
 impl Signer {
+    /// Generates a key. An empty `id` means that the key has no ID.
     fn new(id: &str) -> Self {
         let pair = rcgen::KeyPair::generate().unwrap();
         Self {
@@ -44,6 +50,7 @@ impl Signer {
         header
     }
 
+    /// Returns a token with valid claims, except for `changes`.
     fn sign(&self, changes: &Value) -> String {
         jsonwebtoken::encode(&self.header(), &claims(changes), &self.key).unwrap()
     }
@@ -64,7 +71,7 @@ fn key_set(keys: &[Value]) -> KeySet {
     KeySet::parse(json!({"keys": keys}).to_string().as_bytes()).unwrap()
 }
 
-/// Returns a provider whose `audience_field` is `client_id` or `audience`.
+/// Returns a provider for users if `audience_field` is `client_id`, or for CI jobs if it is `audience`.
 fn provider(audience_field: &str) -> SignInProvider {
     let fields =
         json!({"name": "company", "issuer": ISSUER, audience_field: "hafleet", "rules": []});
@@ -81,7 +88,8 @@ fn verify(token: &str, provider: &SignInProvider, keys: &KeySet) -> Result<(), I
 #[test]
 fn invalid_claims_are_rejected() {
     let signer = Signer::new("a");
-    let (users, keys) = (provider("client_id"), key_set(&[signer.jwk()]));
+    let user_provider = provider("client_id");
+    let keys = key_set(&[signer.jwk()]);
     for (changes, expected) in [
         (json!({"iss": "https://login.example.com/"}), "issuer is"),
         (json!({"iss": [ISSUER]}), "no \"iss\" claim"),
@@ -106,7 +114,7 @@ fn invalid_claims_are_rejected() {
         (json!({"nonce": null}), "has no nonce"),
         (json!({"padding": "x".repeat(MAX_TOKEN_BYTES)}), "too large"),
     ] {
-        let error = verify(&signer.sign(&changes), &users, &keys).unwrap_err();
+        let error = verify(&signer.sign(&changes), &user_provider, &keys).unwrap_err();
         assert!(error.to_string().contains(expected), "{expected}: {error}");
     }
 }
@@ -114,7 +122,8 @@ fn invalid_claims_are_rejected() {
 #[test]
 fn clock_skew_and_claim_variants_are_accepted() {
     let signer = Signer::new("a");
-    let (users, keys) = (provider("client_id"), key_set(&[signer.jwk()]));
+    let user_provider = provider("client_id");
+    let keys = key_set(&[signer.jwk()]);
     for changes in [
         json!({}),
         json!({"aud": ["account", "hafleet"], "azp": "hafleet"}),
@@ -123,7 +132,7 @@ fn clock_skew_and_claim_variants_are_accepted() {
         json!({"iat": NOW as f64 + 0.5, "exp": NOW as f64 + 600.5}),
     ] {
         assert_eq!(
-            verify(&signer.sign(&changes), &users, &keys),
+            verify(&signer.sign(&changes), &user_provider, &keys),
             Ok(()),
             "{changes}"
         );
@@ -144,9 +153,11 @@ fn only_device_flow_and_ci_tokens_may_be_unbound() {
         check(json!({"nonce": "x"}), &device),
         Err(IdTokenError::WrongNonce)
     );
-    let jobs = provider("audience");
+
+    // A CI job's token also has no age limit other than its expiry.
+    let ci_provider = provider("audience");
     assert_eq!(
-        check(json!({"nonce": null, "iat": NOW - 3000}), &jobs),
+        check(json!({"nonce": null, "iat": NOW - 3000}), &ci_provider),
         Ok(())
     );
 }
@@ -154,20 +165,30 @@ fn only_device_flow_and_ci_tokens_may_be_unbound() {
 #[test]
 fn forged_signatures_are_rejected() {
     let signer = Signer::new("a");
-    let (users, keys) = (provider("client_id"), key_set(&[signer.jwk()]));
+    let user_provider = provider("client_id");
+    let keys = key_set(&[signer.jwk()]);
     let claims = claims(&json!({}));
     let encode = |value: &Value| URL_SAFE_NO_PAD.encode(value.to_string());
     let payload = encode(&claims);
+
+    // Algorithm confusion: a token that uses the provider's public key as an HMAC secret.
     let public_key = EncodingKey::from_secret(signer.jwk().to_string().as_bytes()).unwrap();
     let hmac = jsonwebtoken::encode(&Header::new(Algorithm::HS256), &claims, &public_key);
+
+    // A genuine header and signature, but of another payload.
     let other_token = signer.sign(&json!({"sub": "bob"}));
     let parts: Vec<_> = other_token.split('.').collect();
     let (header, signature) = (parts[0], parts[2]);
-    let stranger = Signer::new("");
-    let mut embedded_key = stranger.header();
-    embedded_key.jwk = serde_json::from_value(stranger.jwk()).unwrap();
-    let embedded_key = jsonwebtoken::encode(&embedded_key, &claims, &stranger.key);
+
+    // A token whose header contains the key that signed it.
+    let unknown_signer = Signer::new("");
+    let mut embedded_key = unknown_signer.header();
+    embedded_key.jwk = serde_json::from_value(unknown_signer.jwk()).unwrap();
+    let embedded_key = jsonwebtoken::encode(&embedded_key, &claims, &unknown_signer.key);
+
+    // A header with an unsupported critical extension.
     let critical = encode(&json!({"alg": "ES256", "crit": ["x"], "x": "y"}));
+
     for (token, expected) in [
         (String::new(), IdTokenError::Malformed),
         (
@@ -191,7 +212,11 @@ fn forged_signatures_are_rejected() {
         ),
         (Signer::new("b").sign(&json!({})), IdTokenError::UnknownKey),
     ] {
-        assert_eq!(verify(&token, &users, &keys), Err(expected), "{token}");
+        assert_eq!(
+            verify(&token, &user_provider, &keys),
+            Err(expected),
+            "{token}"
+        );
     }
 }
 
@@ -210,9 +235,13 @@ fn key_set_skips_unusable_keys_and_needs_no_key_ids() {
     let unusable = KeySet::parse(json!({"keys": keys}).to_string().as_bytes());
     assert!(matches!(unusable, Err(KeySetError::NoSigningKey)));
     keys.extend([Signer::new("c").jwk(), signer.jwk()]);
-    let (users, keys) = (provider("client_id"), key_set(&keys));
-    assert_eq!(verify(&signer.sign(&json!({})), &users, &keys), Ok(()));
-    assert!(verify(&encrypter.sign(&json!({})), &users, &keys).is_err());
+    let user_provider = provider("client_id");
+    let keys = key_set(&keys);
+    assert_eq!(
+        verify(&signer.sign(&json!({})), &user_provider, &keys),
+        Ok(())
+    );
+    assert!(verify(&encrypter.sign(&json!({})), &user_provider, &keys).is_err());
 }
 
 /// A key cache with a simulated provider, whose responses take a second.
@@ -229,15 +258,17 @@ impl CacheFixture {
         signer: &Signer,
         published: Option<&Signer>,
     ) -> Result<(), IdTokenError> {
-        let (fetches, jwk) = (Arc::clone(&self.fetches), published.map(Signer::jwk));
+        let fetches = Arc::clone(&self.fetches);
+        let jwk = published.map(Signer::jwk);
         let fetch = async move {
             fetches.fetch_add(1, Ordering::Relaxed);
             sleep(Duration::from_secs(1)).await;
             jwk.map(|jwk| key_set(&[jwk]))
                 .ok_or_else(|| "connection refused".to_owned())
         };
-        let (token, users) = (signer.sign(&json!({})), provider("client_id"));
-        let check = |keys: &KeySet| verify(&token, &users, keys);
+        let token = signer.sign(&json!({}));
+        let user_provider = provider("client_id");
+        let check = |keys: &KeySet| verify(&token, &user_provider, keys);
         Arc::clone(&self.cache)
             .verify("company", fetch, check)
             .await
@@ -250,17 +281,22 @@ impl CacheFixture {
 
 #[tokio::test(start_paused = true)]
 async fn rotated_keys_are_fetched_at_most_once_per_minute() {
+    // The provider's new key has either the old key's ID or a new ID.
     for new_id in ["a", "b"] {
         let (fixture, old, new) = (
             CacheFixture::default(),
             Signer::new("a"),
             Signer::new(new_id),
         );
+
+        // Concurrent requests share one fetch.
         let concurrent = tokio::join!(
             fixture.verify(&old, Some(&old)),
             fixture.verify(&old, Some(&old))
         );
         assert_eq!(concurrent, (Ok(()), Ok(())));
+
+        // The provider rotates its key, but the cache does not fetch again until a minute has passed.
         for _ in 0..59 {
             advance(Duration::from_secs(1)).await;
             assert!(fixture.verify(&new, Some(&new)).await.is_err());

@@ -56,6 +56,7 @@ fn holder_revocation_applies_only_before_the_cutoff() {
             "{age:?}"
         );
     }
+
     // Validity starts 5 minutes before issue, so certificates issued up to 5 minutes after the cutoff are revoked too.
     assert!(is_revoked(&issue_details(
         &shop,
@@ -67,6 +68,7 @@ fn holder_revocation_applies_only_before_the_cutoff() {
         &request,
         now + 6 * MINUTE
     )));
+
     // A CA that knows the cutoff starts the validity period there, so its new certificate is valid immediately.
     let cutoff = revocations.revoked_before(&lb3_holder());
     assert!(cutoff.is_some());
@@ -75,6 +77,7 @@ fn holder_revocation_applies_only_before_the_cutoff() {
         ..request.clone()
     };
     assert!(!is_revoked(&issue_details(&shop, &reissued, now)));
+
     // A CA without the CRL may renew the old certificate. The renewal inherits `held_since`, so it stays revoked.
     let old = issue_details(&shop, &request, now - MINUTE);
     let renewed = IssueRequest {
@@ -127,9 +130,11 @@ fn per_node_ca_is_revoked_by_node_id() {
     let local = issue(&shop, node("lb1"));
     local.add_crl(crl.as_bytes()).unwrap();
     let revocations = local.revocations();
+
     // A CA of lb3 is revoked, unless it was issued with knowledge of the cutoff.
     assert!(revocations.is_revoked(&issue_ca(&lb3_id, None)));
     assert!(!revocations.is_revoked(&issue_ca(&lb3_id, revocations.revoked_before(&holder))));
+
     // Neither another node's CA nor lb3's node certificate is affected.
     assert!(!revocations.is_revoked(&issue_ca(&lb1_id, None)));
     let lb3_node_certificate = issue(&shop, node("lb3"))
@@ -148,6 +153,7 @@ fn crls_accumulate_in_any_order() {
         let crl = shop.revoke(previous, request, SystemTime::now()).unwrap();
         shop.verify_crl(crl.as_bytes()).unwrap()
     };
+
     // Two admins revoke independently, which gives two CRLs with number 1. The third CRL extends only the first.
     let (first, second) = (
         sign(&[], &revoke_serial(0)),
@@ -164,6 +170,7 @@ fn crls_accumulate_in_any_order() {
         "the CRL adds no entries"
     );
     let revocations = local.revocations();
+
     // `second` and `third` both stay installed, because neither covers the other. The highest CRL number is 2.
     assert_eq!(revocations.lists().count(), 2);
     assert_eq!(revocations.numbers().into_values().collect::<Vec<_>>(), [2]);
@@ -214,6 +221,7 @@ fn standard_verifier_ignores_private_extensions() {
         verified.map(|_| ()).map_err(|error| error.to_string())
     };
     let leaf = |credentials: &Credentials| credentials.live().material().certified.cert[0].clone();
+
     // webpki honours the serial number, but ignores the revoked holders and a renewal's `held_since` extension.
     assert!(
         verify(&leaf(&revoked_by_serial))

@@ -1,4 +1,4 @@
-//! Creation and signing of CRLs.
+//! Creation and signing of certificate revocation lists (CRLs).
 
 use std::collections::BTreeMap;
 use std::time::SystemTime;

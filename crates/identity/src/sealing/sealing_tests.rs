@@ -43,6 +43,8 @@ fn only_recipients_can_decrypt() {
         assert_eq!(fleet_key.id(), original_key.id());
         assert_eq!(parsed.open(&fleet_key, &fleet()).unwrap().as_str(), TEXT);
     }
+
+    // Decryption fails with another node key, fleet name or fleet key.
     assert!(parsed.key_for(&outsider_key, &fleet()).unwrap().is_none());
     let other_fleet = FleetName::new("other").unwrap();
     assert!(parsed.key_for(&lb1_key, &other_fleet).is_err());
