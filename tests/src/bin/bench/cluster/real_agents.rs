@@ -30,14 +30,14 @@ pub(super) fn measure(writes: u32, failures: u32, limits: Limits, results: &mut 
     for round in 1..=failures {
         let failing_node = choose_node_to_fail(&fleet, round);
         killed_times.push(time_detection(&fleet, failing_node, || {
-            fleet.kill_agent(failing_node)
+            fleet.kill_agent(failing_node);
         }));
         fleet.node(failing_node).start_agent();
         fleet.wait_formed();
 
         let failing_node = choose_node_to_fail(&fleet, round);
         lost_times.push(time_detection(&fleet, failing_node, || {
-            fleet.isolate(failing_node)
+            fleet.isolate(failing_node);
         }));
         fleet.reconnect(failing_node);
         fleet.wait_formed();
