@@ -46,6 +46,7 @@ pub fn connect(settings: Ec2Settings) -> Arc<dyn Ec2Api> {
 #[async_trait]
 impl Ec2Api for Ec2Client {
     async fn instances(&self, query: &InstanceQuery) -> Result<Vec<Instance>, SourceError> {
+        // A query may need several `DescribeInstances` calls, each with its own set of filters. The result is their union.
         let filter_sets = query.calls()?;
         let clients = self.clients(query).await?;
         let filter_sets = &filter_sets;
@@ -58,12 +59,14 @@ impl Ec2Api for Ec2Client {
                 all: mut by_id,
                 spot: spot_instances,
             } = instances;
+            // An instance can be running but out of service, according to Auto Scaling or to a Spot interruption notice.
             if self.settings.lifecycle {
                 lifecycle::set_lifecycles(client, &mut by_id).await?;
                 spot::mark_interrupted(client, &spot_instances, &mut by_id).await?;
             }
             Ok(by_id)
         });
+
         let mut by_id = BTreeMap::new();
         for instances in try_join_all(requests).await? {
             by_id.extend(instances);

@@ -30,6 +30,7 @@ async fn stale_client_cannot_steal_reassociated_address() {
     let existing = ec2.elastic_ips(None, &ids).await.unwrap();
     assert_eq!(existing.len(), 1, "the unknown ID is omitted");
 
+    // Associate the Elastic IP with the first node's secondary private address.
     let unassociated = describe(&ec2, &id).await;
     assert_eq!(unassociated.association, None);
     let first_node_addresses = private_addresses(&ec2, &nodes[0]).await;
@@ -81,6 +82,7 @@ async fn stale_client_cannot_steal_reassociated_address() {
             .unwrap()
             .is_some()
     );
+
     // The paused leader resumes with its stale state. `Ok(None)` means that the address is already associated.
     ec2.disassociate(&associated).await.unwrap();
     assert_eq!(
@@ -108,6 +110,8 @@ async fn denial_names_permission_and_moves_are_not_retried() {
             .is_some()
     );
     let associated = describe(&ec2, &id).await;
+
+    // Both the dry run and the real call name the missing permission.
     cloud.proxy().set_fault(AwsFault::DisassociateDenied);
     for result in [
         ec2.dry_run_move(&associated, &target).await,
@@ -118,6 +122,8 @@ async fn denial_names_permission_and_moves_are_not_retried() {
         let fragment = "the permission ec2:DisassociateAddress is missing";
         assert!(error.to_string().contains(fragment), "{error}");
     }
+
+    // A throttled call is made only once, although the client is configured for three attempts.
     cloud.proxy().set_fault(AwsFault::Throttled);
     let calls_before = cloud.proxy().call_count("DisassociateAddress");
     let error = ec2.disassociate(&associated).await.unwrap_err();
