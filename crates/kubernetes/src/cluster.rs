@@ -1,4 +1,7 @@
-//! One cluster, and the reflectors that its sources share.
+//! One Kubernetes cluster, and the reflectors that its discovery sources share.
+//!
+//! A *reflector* is a task that watches one kind of resource (Services, EndpointSlices or Nodes) and caches the objects. Because
+//! sources share reflectors, the number of watches depends on the number of namespaces, not on the number of Services.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -12,7 +15,9 @@ use crate::connection::Connection;
 use crate::reflector::{Collection, Reflector};
 use crate::resources::{Node, Projection, Service, Slice};
 
-/// The running reflectors for one kind of resource, by namespace. A reflector stops with its last source.
+/// The running reflectors for one kind of resource, by namespace. The key is `None` for Nodes, which have no namespace.
+///
+/// The sources hold the strong references, so a reflector stops when its last source stops.
 type Reflectors<P> = Mutex<BTreeMap<Option<String>, Weak<Reflector<P>>>>;
 
 pub(crate) struct Cluster {
@@ -33,17 +38,18 @@ impl Cluster {
     }
 
     pub(crate) fn services(&self, namespace: &str) -> Arc<Reflector<Service>> {
-        self.share(&self.services, Some(namespace))
+        self.get_or_start(&self.services, Some(namespace))
     }
 
     pub(crate) fn slices(&self, namespace: &str) -> Arc<Reflector<Slice>> {
-        self.share(&self.slices, Some(namespace))
+        self.get_or_start(&self.slices, Some(namespace))
     }
 
     pub(crate) fn nodes(&self) -> Arc<Reflector<Node>> {
-        self.share(&self.nodes, None)
+        self.get_or_start(&self.nodes, None)
     }
 
+    /// Checks the permissions to list and watch each kind of resource that `query` needs.
     pub(crate) async fn check_access(&self, query: &KubernetesQuery) -> Result<(), SourceError> {
         let namespace = Some(query.namespace.as_str());
         self.collection::<Service>(namespace).check_access().await?;
@@ -59,7 +65,7 @@ impl Cluster {
     }
 
     /// Returns the reflector for `namespace`, and starts it if necessary.
-    fn share<P: Projection>(
+    fn get_or_start<P: Projection>(
         &self,
         running: &Reflectors<P>,
         namespace: Option<&str>,

@@ -24,9 +24,11 @@ const BUILD_TIMEOUT: Duration = Duration::from_secs(15);
 /// The minimum age of a client before a failure replaces it. This limits the runs of a credential plugin.
 const MIN_CLIENT_AGE: Duration = Duration::from_secs(5);
 
+/// A client that may still be under construction. All callers await the same build, and each gets a clone of its result.
 type PendingClient = Shared<BoxFuture<'static, Result<Client, String>>>;
 
 pub(crate) struct Connection {
+    /// The cluster's name, for messages.
     pub(crate) cluster: String,
     settings: ClusterSettings,
     cached: Mutex<Option<CachedClient>>,
@@ -34,19 +36,23 @@ pub(crate) struct Connection {
 
 struct CachedClient {
     client: PendingClient,
-    kubeconfig: Digest,
+    /// The digest of the file's content when the build started.
+    kubeconfig_digest: Digest,
     created_at: Instant,
+    /// Whether a request has failed since the client was created.
     has_failed: bool,
 }
 
 impl CachedClient {
     /// Returns whether the client should be rebuilt. A build that is still running is not repeated for the same file.
-    fn is_stale(&self, kubeconfig: Digest) -> bool {
+    fn is_stale(&self, kubeconfig_digest: Digest) -> bool {
+        // `peek` returns `None` while the build is running.
         let is_broken = self
             .client
             .peek()
             .is_some_and(|built| built.is_err() || self.has_failed);
-        self.kubeconfig != kubeconfig || (is_broken && self.created_at.elapsed() >= MIN_CLIENT_AGE)
+        let has_file_changed = self.kubeconfig_digest != kubeconfig_digest;
+        has_file_changed || (is_broken && self.created_at.elapsed() >= MIN_CLIENT_AGE)
     }
 }
 
@@ -80,16 +86,17 @@ impl Connection {
         })
     }
 
-    /// Records a failed request. The next client rereads certificates and tokens, and opens new connections.
+    /// Records a failed request, so that the client is replaced once it is [`MIN_CLIENT_AGE`] old. The new client rereads
+    /// certificates and tokens, and opens new connections.
     pub(crate) fn record_failure(&self) {
         if let Some(cached) = &mut *self.cached.lock() {
             cached.has_failed = true;
         }
     }
 
-    fn cached_or_new(&self, kubeconfig: Digest) -> PendingClient {
+    fn cached_or_new(&self, kubeconfig_digest: Digest) -> PendingClient {
         let mut cached = self.cached.lock();
-        cached.take_if(|cached| cached.is_stale(kubeconfig));
+        cached.take_if(|cached| cached.is_stale(kubeconfig_digest));
         let cached = cached.get_or_insert_with(|| {
             let settings = self.settings.clone();
             #[expect(
@@ -100,7 +107,7 @@ impl Connection {
             let client = build.map(|joined| joined.map_err(|error| error.to_string())?);
             CachedClient {
                 client: client.boxed().shared(),
-                kubeconfig,
+                kubeconfig_digest,
                 created_at: Instant::now(),
                 has_failed: false,
             }

@@ -1,4 +1,7 @@
-//! Keeps a cache of one kind of resource current, with a list followed by watches.
+//! A *reflector* keeps a local cache of one kind of Kubernetes resource current. It lists all objects, and then applies the changes
+//! from a series of short watches. Each watch resumes at the *resource version* of the list or of the last event.
+//!
+//! The cache holds only each object's [`Projection`], the type parameter `P`: the few fields that discovery needs.
 //!
 //! `kube::runtime::watcher` is not used, because it reconnects silently and its lists have no time limit. A frozen API
 //! server would look like an idle one.
@@ -86,9 +89,11 @@ impl<P: Projection> Collection<P> {
     pub(crate) async fn check_access(&self) -> Result<(), SourceError> {
         let page = self.list_page(&ListParams::default().limit(1)).await?;
         let version = page.metadata.resource_version.unwrap_or_default();
-        self.open_watch(&version, 1).await.map(drop)
+        let watch_seconds = 1;
+        self.open_watch(&version, watch_seconds).await.map(drop)
     }
 
+    /// Keeps `cache` current indefinitely. After a failure, the cache holds the error until a new list and watch succeed.
     async fn reflect(&self, cache: &watch::Sender<Cache<P>>) {
         let mut backoff = BACKOFF;
         loop {
@@ -107,23 +112,28 @@ impl<P: Projection> Collection<P> {
         backoff: &mut Backoff,
     ) -> Result<(), SourceError> {
         let (objects, mut version) = self.list().await?;
-        let mut listed = Some(objects);
+        let mut unpublished_list = Some(objects);
         loop {
             let started_at = Instant::now();
             let events = self.open_watch(&version, WATCH_SECONDS).await?;
-            // Publish the list only now, so that a missing `watch` permission is a persistent error.
-            if let Some(objects) = listed.take() {
+            // Publish the list only once a watch has opened. Otherwise, without the `watch` permission, the cache would alternate
+            // between a successful list and an error.
+            if let Some(objects) = unpublished_list.take() {
                 cache.send_replace(Some(Ok(objects)));
             }
             let applied = timeout_at(
                 started_at + WATCH_DEADLINE,
                 apply_events(events, cache, &mut version),
             );
-            match applied.await.map_err(|_| self.timed_out(WATCH_DEADLINE))? {
+            match applied
+                .await
+                .map_err(|_| self.record_timeout(WATCH_DEADLINE))?
+            {
                 Err(kube::Error::Api(status)) if status.code == GONE => return Ok(()),
-                Err(error) => return Err(self.failed(&error)),
-                // After an early end, the server may have restarted with other data, or a proxy may be dropping events.
+                Err(error) => return Err(self.record_error(&error)),
+                // The watch ended early. The server may have restarted with other data, or a proxy may be dropping events.
                 Ok(()) if started_at.elapsed() < WATCH_DURATION.mul_f64(0.9) => return Ok(()),
+                // The watch ended on schedule, so the next watch can resume at `version`.
                 Ok(()) => backoff.reset(),
             }
         }
@@ -169,6 +179,7 @@ impl<P: Projection> Collection<P> {
         Ok(page)
     }
 
+    /// Starts a watch for the changes after resource version `version`. The API server ends the watch after `seconds`.
     async fn open_watch(
         &self,
         version: &str,
@@ -192,16 +203,18 @@ impl<P: Projection> Collection<P> {
         request: impl Future<Output = kube::Result<T>>,
     ) -> Result<T, SourceError> {
         let response = timeout(REQUEST_TIMEOUT, request).await;
-        let response = response.map_err(|_| self.timed_out(REQUEST_TIMEOUT))?;
-        response.map_err(|error| self.failed(&error))
+        let response = response.map_err(|_| self.record_timeout(REQUEST_TIMEOUT))?;
+        response.map_err(|error| self.record_error(&error))
     }
 
-    fn failed(&self, error: &kube::Error) -> SourceError {
+    /// Marks the connection as failed, so that its client is rebuilt, and converts `error`.
+    fn record_error(&self, error: &kube::Error) -> SourceError {
         self.connection.record_failure();
         error::classify(&self.connection.cluster, &self.name, error)
     }
 
-    fn timed_out(&self, limit: Duration) -> SourceError {
+    /// Marks the connection as failed, and returns the error for a request that took longer than `limit`.
+    fn record_timeout(&self, limit: Duration) -> SourceError {
         self.connection.record_failure();
         let reason = format!("no complete response for {} within {limit:?}", self.name);
         error::unreachable(&self.connection.cluster, reason)
@@ -228,7 +241,8 @@ async fn apply_events<P: Projection>(
         *version = object.resource_version().ok_or_else(|| {
             kube::Error::SerdeError(serde::de::Error::missing_field("resourceVersion"))
         })?;
-        let (name, new) = (object.name_any(), exists.then(|| P::project(object)));
+        let name = object.name_any();
+        let new = exists.then(|| P::project(object));
         // Many events, such as Node heartbeats, change no projected field, and do not wake the sources.
         cache.send_if_modified(|cache| {
             let Some(Ok(objects)) = cache else {

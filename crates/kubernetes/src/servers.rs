@@ -1,4 +1,7 @@
-//! Computes the servers of a Service from the cached resources. This module does no I/O.
+//! Computes the servers of a Kubernetes Service from the cached resources. This module does no I/O.
+//!
+//! With `via: pods` in the spec, the servers are the pods in the Service's EndpointSlices (*slices*). With `via: nodes`, they are
+//! the Kubernetes Nodes, at the Service's NodePort. [`Readiness`] is ordered from best to worst, so the best value is the minimum.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -40,6 +43,7 @@ pub(crate) fn response(
             ..SourceResponse::default()
         });
     };
+
     let mismatch = |reason| SourceError::unconfigured(&what, reason);
     let port = select_port(service, query.port.as_ref()).map_err(mismatch)?;
     let pods = pods(query, service, port, slices);
@@ -55,15 +59,17 @@ pub(crate) fn response(
             node_servers(query, service, node_port, &pods, nodes)
         }
     };
-    let warning = if !pods
+
+    let has_ready_pod = pods
         .values()
-        .any(|pod| pod.readiness == Readiness::InService)
-    {
-        Some(format!("{what} has no ready pods"))
-    } else {
+        .any(|pod| pod.readiness == Readiness::InService);
+    let warning = if has_ready_pod {
+        // A Service with a ready pod can lack servers only with `via: nodes`.
         servers.is_empty().then(|| {
             "no Node is eligible: a Node must be ready, have an InternalIP, and not be excluded from load balancers".to_owned()
         })
+    } else {
+        Some(format!("{what} has no ready pods"))
     };
     Ok(SourceResponse {
         servers,
@@ -72,6 +78,7 @@ pub(crate) fn response(
     })
 }
 
+/// Returns the Service port that `selector` names. Without a selector, the Service must have exactly one TCP port.
 fn select_port<'a>(
     service: &'a Service,
     selector: Option<&ServicePort>,
@@ -162,8 +169,10 @@ fn node_servers(
             .or_insert(pod.readiness);
         *best = pod.readiness.min(*best);
     }
+
     let eligible = nodes.iter().filter(|(_, node)| node.is_eligible);
     let servers = eligible.filter_map(|(name, node)| {
+        // With `externalTrafficPolicy: Local`, a Node forwards only to its own pods. Otherwise it forwards to all pods.
         let readiness = match service.is_local {
             true => *best_by_node.get(&Some(name))?,
             false => best_in_cluster?,

@@ -1,4 +1,7 @@
-//! The discovery source for one port of a Service.
+//! The discovery source for one port of a Kubernetes Service.
+//!
+//! The source makes no API requests itself. It reads the caches of Services, EndpointSlices and Nodes, which shared background
+//! tasks (*reflectors*) keep current. It sends its result when that result changes, and repeats it once per interval.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +30,7 @@ pub(crate) struct ServiceSource {
 
 impl ServiceSource {
     /// Returns the timer for repeating an unchanged result. All sources repeat theirs at the same moment, so that
-    /// hundreds of Services cause few evaluations.
+    /// hundreds of Services cause the leader to recompute the fleet's endpoints only a few times per interval.
     fn repeat_timer(&self) -> Interval {
         let elapsed_intervals = self.epoch.elapsed().div_duration_f64(self.interval).floor();
         let start = self.epoch + self.interval.mul_f64(elapsed_intervals + 1.0);
@@ -36,13 +39,15 @@ impl ServiceSource {
         timer
     }
 
-    async fn follow(&self, cluster: &Cluster, sender: &ResponseSender) {
+    async fn watch_caches(&self, cluster: &Cluster, sender: &ResponseSender) {
+        // A reflector runs only while a source holds it, so these three bindings must outlive the loop.
         let services_reflector = cluster.services(&self.query.namespace);
         let slices_reflector = cluster.slices(&self.query.namespace);
         let nodes_reflector = (self.query.via == Via::Nodes).then(|| cluster.nodes());
         let mut services = services_reflector.cache.clone();
         let mut slices = slices_reflector.cache.clone();
         let mut nodes = nodes_reflector.as_ref().map(|nodes| nodes.cache.clone());
+
         let mut timer = self.repeat_timer();
         let mut last_sent = None;
         loop {
@@ -58,17 +63,22 @@ impl ServiceSource {
                 sender.send(result.clone());
                 last_sent = Some(result);
             }
+
             let nodes_changed = OptionFuture::from(nodes.as_mut().map(Receiver::changed));
             tokio::select! {
                 Ok(()) = services.changed() => {}
                 Ok(()) = slices.changed() => {}
                 Some(Ok(())) = nodes_changed => {}
+                // Forgetting the last result makes the next iteration send it again, even if it is unchanged.
                 _ = timer.tick() => last_sent = None,
             }
         }
     }
 
-    /// Returns the first error of any cache, or else the response. Returns `None` while a first list is incomplete.
+    /// Returns the first error of any cache, or else the response. Returns `None` while a cache is still waiting for its first list.
+    ///
+    /// A [`Cache`] is an `Option<Result<_>>` that is `None` during that wait. `nodes` is wrapped in a further `Option`, which is
+    /// `None` for `via: pods`.
     fn evaluate(
         &self,
         services: &Cache<Service>,
@@ -94,7 +104,7 @@ impl ServiceSource {
 impl Source for ServiceSource {
     async fn discover(&self, sender: &ResponseSender) {
         match &self.cluster {
-            Ok(cluster) => self.follow(cluster, sender).await,
+            Ok(cluster) => self.watch_caches(cluster, sender).await,
             Err(error) => {
                 let mut timer = self.repeat_timer();
                 loop {
