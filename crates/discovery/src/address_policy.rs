@@ -17,7 +17,8 @@ pub(crate) struct AddressPolicy<'a> {
     agents: &'a AgentPorts,
     /// The grant, if the backend belongs to a team.
     team: Option<ServerPolicy>,
-    /// The backend's current loopback servers. They stay allowed, because older releases did not require the setting.
+    /// The backend's current loopback servers. They stay allowed even without `loopback: true`, because older releases accepted
+    /// them without that setting.
     existing_loopback: BTreeSet<SocketAddr>,
 }
 
@@ -57,7 +58,8 @@ impl<'a> AddressPolicy<'a> {
         rejected
     }
 
-    /// Returns the `stored` servers that the team's grant still covers. The removal guard must not keep the others.
+    /// Returns the `stored` servers that the team's grant still covers. A server outside the grant must be removed immediately, so
+    /// it must not reach the [removal guard](crate::guard), which could defer its removal.
     pub(crate) fn granted(&self, stored: &[Endpoint]) -> Vec<Endpoint> {
         let is_granted = |server: &&Endpoint| self.grant_violation(server.socket_addr()).is_none();
         stored.iter().filter(is_granted).cloned().collect()

@@ -1,4 +1,8 @@
 //! Runs the discovery sources of a spec on the leader and computes the fleet's endpoints from their responses.
+//!
+//! A *source* is a task that runs one [`Query`], such as a DNS lookup, and keeps sending its results. Docker is the exception:
+//! each node queries its own Docker engine and *publishes* the result to the leader. The caller waits for [`Engine::changed`],
+//! and then calls [`Engine::evaluate`] to get the new endpoints.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -132,6 +136,7 @@ impl Engine {
         status(&self.spec, &self.fleet, &self.states, &self.evaluation)
     }
 
+    /// Copies each running source's latest update into `states`, unless that update has already been recorded.
     fn record_updates(&mut self) {
         for (query, running) in &mut self.running {
             let update = running.updates.borrow_and_update().clone();

@@ -1,3 +1,5 @@
+//! Tests of how the engine starts, shares and stops sources, with fake sources in place of real ones.
+
 use std::sync::Mutex;
 
 use async_trait::async_trait;
@@ -8,7 +10,9 @@ use super::*;
 /// Tracks the fake sources. They send nothing on their own: a test sends responses through the senders in `running`.
 #[derive(Default)]
 struct Registry {
+    /// The sender of each running source, by query.
     running: Mutex<BTreeMap<String, ResponseSender>>,
+    /// The queries of all sources that were ever created.
     starts: Mutex<Vec<String>>,
 }
 
@@ -35,6 +39,7 @@ impl Drop for FakeSource {
     }
 }
 
+/// Creates a [`FakeSource`] for every query, except that it fails for etcd queries.
 struct FakeFactory(Arc<Registry>);
 
 impl SourceFactory for FakeFactory {
@@ -91,13 +96,18 @@ async fn shared_query_runs_once_and_stops_with_its_last_backend() {
         "file: {path: /one, port: 80}",
         "file: {path: /two, port: 80}",
     );
+
+    // Two backends share the query for `/one`.
     engine.set_spec(&spec(&[file_one, file_one, file_two]));
     engine.evaluate(&Endpoints::default());
     wait_until(|| running_names(&registry) == ["file /one", "file /two"]).await;
+
+    // The source for `/two` stops. The source for `/one` keeps running, and is not started a second time.
     engine.set_spec(&spec(&[file_one]));
     engine.evaluate(&Endpoints::default());
     wait_until(|| running_names(&registry) == ["file /one"]).await;
     assert_eq!(registry.starts.lock().unwrap().len(), 2);
+
     drop(engine);
     wait_until(|| running_names(&registry).is_empty()).await;
 }
@@ -107,9 +117,11 @@ async fn response_wakes_the_engine_and_appears_in_status() {
     let registry = Arc::new(Registry::default());
     let mut engine = Engine::new("shop", Arc::new(FakeFactory(Arc::clone(&registry))));
     engine.set_spec(&spec(&["file: {path: /one, port: 80}"]));
+    // Consume the wakeup from `set_spec`, so that only the response can complete the next `changed`.
     engine.changed().await;
     engine.evaluate(&Endpoints::default());
     wait_until(|| !running_names(&registry).is_empty()).await;
+
     let sender = registry.running.lock().unwrap()["file /one"].clone();
     sender.send(Ok(SourceResponse::default()));
     engine.changed().await;
@@ -124,6 +136,7 @@ async fn factory_error_appears_in_status() {
     let registry = Arc::new(Registry::default());
     let mut engine = Engine::new("shop", Arc::new(FakeFactory(registry)));
     engine.set_spec(&spec(&["etcd: {port: 80}"]));
+    // The first evaluation tries to start the source. The second evaluation records the resulting error.
     engine.evaluate(&Endpoints::default());
     engine.changed().await;
     engine.evaluate(&Endpoints::default());

@@ -133,6 +133,8 @@ impl Evaluator {
             agents: &agents,
             now,
         };
+
+        // Services come first, because each usable service adds a backend.
         self.evaluate_services(inputs, &mut evaluation);
         let services = evaluation.endpoints.services.clone();
         let by_backend = self.bindings_by_backend(spec, &services);
@@ -140,6 +142,7 @@ impl Evaluator {
             let service = services.iter().find(|service| service.name == *name);
             self.evaluate_backend(inputs, name, bindings, service, &mut evaluation);
         }
+
         // Backends without sources keep only the copies of their static servers.
         let spec_backends = spec.backends.iter();
         for backend in spec_backends.filter(|backend| !by_backend.contains_key(&backend.name)) {
@@ -151,6 +154,7 @@ impl Evaluator {
                     .insert(backend.name.clone(), copies);
             }
         }
+
         self.guards
             .retain(|name, _| name == SERVICES || by_backend.contains_key(name));
         evaluation
@@ -198,7 +202,10 @@ impl Evaluator {
         let policy = AddressPolicy::new(agents, stored, team_policy);
         // From here on, ignore stored servers that are outside the team's grant.
         let stored = &*policy.granted(stored);
+        // The stored servers whose source has not been removed from the backend.
         let still_sourced = servers_with_current_source(stored, bindings, service);
+
+        // Collect the servers that the service lists in etcd (its upstreams), and the servers that the sources report.
         let upstream_servers = match (service, Query::for_services(spec)) {
             (Some(service), Some(query)) => evaluation.filter_allowed(
                 &query.to_string(),
@@ -220,8 +227,9 @@ impl Evaluator {
         // Rule 2: wait for all sources, unless the missing ones are failing and only add to working sources. For
         // example, a cluster that has no servers and is down must not freeze the servers of another cluster.
         let keeps_all_sources = !still_sourced.is_empty() && still_sourced.len() == stored.len();
-        let may_update =
-            desired.waiting.is_empty() || (desired.all_waiting_have_failed && keeps_all_sources);
+        // If every stored server still has its source, then the missing sources do not replace a working one.
+        let may_ignore_waiting = desired.all_waiting_have_failed && keeps_all_sources;
+        let may_update = desired.waiting.is_empty() || may_ignore_waiting;
         let servers = if may_update {
             let mut discovered = desired.servers;
             if let Some(backend) = backend {
@@ -232,6 +240,7 @@ impl Evaluator {
             }
             mapping::keep_names(&mut discovered, stored);
             let discovered = merge(discovered);
+
             // `still_sourced` is empty if all of the backend's sources were replaced. An empty response would then
             // remove every stored server unchecked, so guard all stored servers instead.
             let mut guarded = match discovered.is_empty() && still_sourced.is_empty() {
@@ -309,6 +318,8 @@ impl Evaluator {
         };
         evaluation.certificates.clone_from(&response.certificates);
         evaluation.record_skipped(&query.to_string(), response.skipped.iter().cloned());
+
+        // Keep the previous services that are missing from the response, if the guard defers their removal.
         let names = |list: &[Service]| list.iter().map(|service| service.name.clone()).collect();
         let (current_names, desired_names) = (names(&previous.services), names(&response.services));
         let decision = self.guard_for(SERVICES, spec).check(
@@ -323,6 +334,8 @@ impl Evaluator {
         let is_kept = |service: &&Service| kept_names.contains(&service.name);
         services.extend(previous.services.iter().filter(is_kept).cloned());
         services.sort();
+
+        // Report the services that cannot become backends.
         let skipped = skipped_services(spec, &services)
             .into_iter()
             .map(|item| SkippedItem {
@@ -550,9 +563,11 @@ fn desired_servers(
     policy: &AddressPolicy<'_>,
     evaluation: &mut Evaluation,
 ) -> DesiredServers {
-    let (mut waiting, mut all_waiting_have_failed) = (Vec::new(), true);
+    let mut waiting = Vec::new();
+    let mut all_waiting_have_failed = true;
     for binding in bindings {
         let source_name = binding.query.to_string();
+        // Returns the allowed servers in a source's last response, or `None` if the source has never responded.
         let mut map_response = |source_name: &str, state: &SourceState| {
             let response = state.response()?;
             evaluation.record_skipped(source_name, response.skipped.iter().cloned());
@@ -573,6 +588,7 @@ fn desired_servers(
             servers.extend(containers(states, stored, map_response));
             continue;
         }
+
         let state = states.by_query.get(&binding.query);
         let has_failed = state.is_some_and(|state| state.error.is_some());
         let stored_servers = || {

@@ -172,7 +172,8 @@ backends:
 ";
 
 impl Leader {
-    /// Receives the pods of the clusters `blue` and `green`. Returns the servers as `name=weight`.
+    /// Receives the pods of the clusters `blue` and `green`, and returns the servers as `name=weight`. Each pod is a number and a
+    /// readiness. The number is both the end of the pod's name and the last octet of its address.
     fn receive_pods(&mut self, clusters: [&[(u8, Readiness)]; 2]) -> String {
         self.now += POLL_INTERVAL;
         let bindings = bindings::source_bindings(&self.spec, &[], "shop");
@@ -227,6 +228,8 @@ fn pod_with_the_address_of_a_pod_in_another_cluster_is_reported() {
 fn old_servers_are_kept_until_new_sources_respond() {
     let mut leader = Leader::new(SPEC);
     leader.poll(&[1], &[2]);
+
+    // Replace the source of s2. The server stays while the new source has not responded, and also while that source fails.
     leader.spec = spec::load(&SPEC.replace("/two", "/three")).unwrap().spec;
     leader.receive_file("/one", ok_response(&[1]));
     assert_eq!(leader.evaluate_servers(), "s1 s2");
@@ -278,8 +281,11 @@ fn static_servers_are_kept_until_replacing_sources_respond() {
             .map(|server| server.name.clone())
             .collect::<Vec<_>>()
     };
+
     // The copy of `s8` is dropped, because the spec does not list that server.
     assert_eq!(evaluate_names(&mut leader), ["s9"]);
+
+    // Replace the static server with sources.
     leader.spec = spec::load(SPEC).unwrap().spec;
     assert_eq!(evaluate_names(&mut leader), ["s9"]);
     leader.receive_file("/one", ok_response(&[1]));
@@ -321,6 +327,7 @@ fn empty_response_applies_after_shrink_confirm_polls() {
 fn errors_between_empty_responses_keep_the_servers() {
     let mut leader = Leader::new(SPEC);
     leader.poll(&[1], &[]);
+    // Each error resets the count of confirming polls, so the removal is never confirmed.
     for _ in 0..5 {
         leader.poll(&[], &[]);
         leader.now += POLL_INTERVAL;
@@ -386,6 +393,7 @@ fn containers_are_kept_until_their_node_publishes_again() {
     publish(&mut leader, "a", ok_response(&[2]).unwrap());
     publish(&mut leader, "b", ok_response(&[3]).unwrap());
     assert_eq!(leader.evaluate_servers(), "s1 s2 s3");
+
     let mut leader = leader.successor();
     // Node `a` has not reported to the new leader, so its container s2 stays until it does.
     leader.receive_file("/one", ok_response(&[1]));
@@ -420,6 +428,7 @@ fn services_become_backends_and_their_removal_is_guarded() {
             ..SourceResponse::default()
         })
     };
+
     // `db` has no upstreams and is resolved through DNS. `app` clashes with a backend in the spec.
     let initial = vec![
         service("db", None),
@@ -437,6 +446,7 @@ fn services_become_backends_and_their_removal_is_guarded() {
         skipped[0].name, "app",
         "the spec already has a backend with this name"
     );
+
     // The first two empty responses are deferred, and the third takes effect.
     for _ in 0..2 {
         leader.now += POLL_INTERVAL;
@@ -627,6 +637,7 @@ fn servers_that_share_a_name_are_never_renamed() {
         leader.receive_file("/two", ok_response(&[9]));
         leader.evaluate_servers()
     };
+
     assert_eq!(poll(&[2]), "s9 web");
     // A new server does not take over the name `web`, even though its address sorts first.
     assert_eq!(poll(&[1, 2]), "s9 web web-192.0.2.1:80");
@@ -637,7 +648,8 @@ fn servers_that_share_a_name_are_never_renamed() {
 
 #[test]
 fn servers_outside_a_teams_networks_are_rejected_and_not_guarded() {
-    let merged = |network: &str| {
+    // Returns a spec with a team that may use `network`, merged with a part whose backend has a DNS source.
+    let spec_granting = |network: &str| {
         let text = format!(
             "{SPEC}teams: [{{name: shop, frontend: web, hosts: [shop.example.com], networks: [{network}]}}]"
         );
@@ -645,10 +657,11 @@ fn servers_outside_a_teams_networks_are_rejected_and_not_guarded() {
         let part = spec::load_part(part).unwrap().into();
         spec::load(&text).unwrap().with_parts([part]).unwrap().spec
     };
+
     let mut leader = Leader::new(SPEC);
     // The second grant is narrower. The servers that it excludes are removed without being deferred.
     for (network, accepted) in [("192.0.2.0/30", 3), ("192.0.2.1", 1)] {
-        leader.spec = merged(network);
+        leader.spec = spec_granting(network);
         let binding = bindings::source_bindings(&leader.spec, &[], "shop").pop();
         leader.receive(binding.unwrap().query, ok_response(&[1, 2, 3, 9]));
         let evaluation = leader.preview();

@@ -138,6 +138,7 @@ impl<K: Ord + Clone> RemovalGuard<K> {
         self.update_history(current, desired, now);
         let missing: BTreeSet<K> = current.difference(desired).cloned().collect();
         self.count_poll(&missing, is_poll, now);
+
         // An approval applies to this check only, even if nothing is missing any more.
         let is_approved = std::mem::take(&mut self.is_approved);
         if missing.is_empty() || is_approved {
@@ -147,11 +148,13 @@ impl<K: Ord + Clone> RemovalGuard<K> {
                 deferred: None,
             };
         }
+
+        // Keep each suspect item until it has been missing from enough consecutive polls.
         let shrink_reason = self.excessive_shrink_reason(desired);
         let is_deferred = |key: &K| {
             let is_suspect = shrink_reason.is_some() || self.is_flapping(key);
-            is_suspect
-                && self.absent_polls.get(key).copied().unwrap_or(0) < self.limits.required_polls
+            let absent_polls = self.absent_polls.get(key).copied().unwrap_or(0);
+            is_suspect && absent_polls < self.limits.required_polls
         };
         let kept: BTreeSet<K> = missing
             .iter()
@@ -159,8 +162,10 @@ impl<K: Ord + Clone> RemovalGuard<K> {
             .cloned()
             .collect();
         let removed = missing.difference(&kept).cloned().collect();
+
         let deferred = (!kept.is_empty()).then(|| DeferredRemoval {
             reason: shrink_reason.unwrap_or(DeferralReason::Flapping),
+            // Report the count of the item that is furthest from confirmation.
             polls: kept
                 .iter()
                 .filter_map(|key| self.absent_polls.get(key))
@@ -183,6 +188,7 @@ impl<K: Ord + Clone> RemovalGuard<K> {
             times.retain(|time| now.duration_since(*time) < window);
         }
         self.reappearances.retain(|_, times| !times.is_empty());
+
         for key in desired {
             let was_kept = self.absent_polls.contains_key(key);
             let was_removed = self.removed_at.remove(key).is_some();
@@ -193,6 +199,7 @@ impl<K: Ord + Clone> RemovalGuard<K> {
                     .push_back(now);
             }
         }
+
         match &mut self.baseline {
             Some(baseline)
                 if now.duration_since(baseline.interval_start) < self.limits.interval =>
@@ -251,6 +258,7 @@ impl<K: Ord + Clone> RemovalGuard<K> {
             .is_some_and(|times| times.len() > MAX_REAPPEARANCES)
     }
 
+    /// Records that the `removed` items are gone, so that their return counts as a reappearance.
     fn record_removals(&mut self, removed: &BTreeSet<K>, desired: &BTreeSet<K>, now: Instant) {
         for key in removed {
             self.absent_polls.remove(key);

@@ -1,3 +1,5 @@
+//! Tests of the removal guard. With [`limits`], removing more than half of the items in one interval needs three polls.
+
 use proptest::prelude::*;
 
 use super::*;

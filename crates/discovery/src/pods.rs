@@ -1,4 +1,7 @@
-//! The rules for Kubernetes servers that depend on the other servers of their backend.
+//! The rules for Kubernetes servers that depend on the other servers of their backend. The [evaluator](crate::evaluator) applies
+//! these rules after it has collected the servers of all the backend's sources.
+//!
+//! A pod that is shutting down normally has weight 0, which *drains* it: HAProxy completes its requests, but sends it no new ones.
 
 use std::collections::BTreeMap;
 
@@ -29,12 +32,14 @@ pub(crate) fn fall_back_to_terminating(
     states: &SourceStates,
 ) {
     let mut static_servers = backend.servers.iter();
-    if discovered.iter().any(|endpoint| endpoint.weight > 0)
-        || static_servers.any(|server| server.weight > 0 && !server.backup)
-    {
+    let has_active_server = discovered.iter().any(|endpoint| endpoint.weight > 0)
+        || static_servers.any(|server| server.weight > 0 && !server.backup);
+    if has_active_server {
         return;
     }
-    let mut weights = BTreeMap::new();
+
+    // An endpoint does not record why its weight is 0, so find the terminating servers in the sources' responses.
+    let mut restored_weights = BTreeMap::new();
     for binding in bindings {
         let response = states
             .by_query
@@ -44,17 +49,22 @@ pub(crate) fn fall_back_to_terminating(
             let weight = source.weight.unwrap_or(Server::DEFAULT_WEIGHT);
             let servers = response.servers.iter();
             let terminating = servers.filter(|server| server.readiness == Readiness::Terminating);
-            weights.extend(terminating.map(|server| (server.id.as_str(), weight)));
+            restored_weights.extend(terminating.map(|server| (server.id.as_str(), weight)));
         }
     }
+    // All other servers keep their weight of 0.
     for endpoint in discovered {
-        endpoint.weight = weights.get(endpoint.name.as_str()).copied().unwrap_or(0);
+        endpoint.weight = restored_weights
+            .get(endpoint.name.as_str())
+            .copied()
+            .unwrap_or(0);
     }
 }
 
 /// Returns the source name and the reason for each Kubernetes server whose address and port belong to another
 /// Kubernetes server. This happens if the pod networks of two clusters overlap. The backend uses only the first server.
 pub(crate) fn address_conflicts(discovered: &[Endpoint]) -> Vec<(&str, SkippedItem)> {
+    // The name of the first server at each address.
     let mut owners = BTreeMap::new();
     let servers = discovered
         .iter()

@@ -138,12 +138,14 @@ async fn resolve_addresses(
     })
 }
 
+/// Resolves the SRV records of `name`, and then the addresses of their targets. The TTL is the shortest of all replies.
 async fn resolve_srv(name_servers: &NameServers, name: &Name) -> Result<Lookup, SourceError> {
     let records = name_servers.resolve(name, RecordType::SRV).await?;
     let selected_records = srv::select_targets(records.data.iter().filter_map(|data| match data {
         RData::SRV(srv) => Some(srv),
         _ => None,
     }));
+
     let target_names = selected_records
         .iter()
         .map(|srv_target| srv_target.target.clone());
@@ -156,8 +158,10 @@ async fn resolve_srv(name_servers: &NameServers, name: &Name) -> Result<Lookup, 
         })
         .buffer_unordered(MAX_CONCURRENT_LOOKUPS);
     let addresses_by_target: BTreeMap<Name, TargetAddresses> = lookups.try_collect().await?;
+
     let ttls = addresses_by_target.values().map(|addresses| addresses.ttl);
     let ttl = ttls.chain([records.ttl]).flatten().min();
+
     let mut response = SourceResponse::default();
     for srv_target in &selected_records {
         let ips = addresses_by_target

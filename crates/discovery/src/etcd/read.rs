@@ -51,7 +51,8 @@ async fn read_pages(
 ) -> Result<Option<Keys>, SourceError> {
     let mut values = BTreeMap::new();
     // Revision 0 requests the latest. The first page then fixes the revision for the others.
-    let (mut start_key, mut read_revision) = (prefix.as_bytes().to_vec(), 0);
+    let mut read_revision = 0;
+    let mut start_key = prefix.as_bytes().to_vec();
     loop {
         let options = range(prefix)
             .with_limit(page_size)
@@ -70,6 +71,7 @@ async fn read_pages(
             values.insert(key, value);
         }
         check_key_limit(member, prefix, values.len())?;
+
         let Some(last_key) = values.keys().next_back().filter(|_| has_more) else {
             return Ok(Some(Keys::new(values, read_revision)));
         };

@@ -44,6 +44,7 @@ fn parse_server(name: &[u8], value: &[u8]) -> Result<DiscoveredServer, String> {
     }
     let value = std::str::from_utf8(value).map_err(|_| "value is not valid UTF-8".to_owned())?;
     let value = value.trim();
+
     let ServerEntry {
         address,
         port,
@@ -58,9 +59,11 @@ fn parse_server(name: &[u8], value: &[u8]) -> Result<DiscoveredServer, String> {
             ..ServerEntry::default()
         }
     };
+
     let (ip, address_port) = parse_address(&address).map_err(|reason| {
         format!("{reason}, or JSON such as {{\"address\": \"192.0.2.7\", \"port\": 8080}}")
     })?;
+    // The JSON field `port` takes precedence over a port in the address.
     let port = port.or(address_port);
     if port == Some(0) {
         return Err("invalid port 0: use 1 to 65535".to_owned());
@@ -78,6 +81,7 @@ fn parse_server(name: &[u8], value: &[u8]) -> Result<DiscoveredServer, String> {
             "invalid zone {zone:?}: use printable ASCII without spaces"
         ));
     }
+
     let kind = AddressKind::Private;
     Ok(DiscoveredServer {
         id: name.to_owned(),
@@ -90,6 +94,7 @@ fn parse_server(name: &[u8], value: &[u8]) -> Result<DiscoveredServer, String> {
     })
 }
 
+/// Parses an IP address with an optional port. An IPv6 address without a port may be written with or without brackets.
 pub(crate) fn parse_address(text: &str) -> Result<(IpAddr, Option<u16>), String> {
     let with_port = |socket_addr: SocketAddr| (socket_addr.ip(), Some(socket_addr.port()));
     let unbracketed = text
@@ -105,6 +110,7 @@ pub(crate) fn parse_address(text: &str) -> Result<(IpAddr, Option<u16>), String>
     })
 }
 
+/// Truncates `text` for use in an error message.
 pub(crate) fn excerpt(text: &str) -> String {
     text.chars().take(MAX_EXCERPT_CHARS).collect()
 }

@@ -31,6 +31,7 @@ pub struct EtcdSettings {
 /// The contents of the files that [`EtcdSettings`] refers to.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct EtcdCredentials {
+    /// The user name and password.
     user: Option<(String, Confidential)>,
     ca: Option<Confidential>,
     /// The client certificate and its private key.
@@ -51,11 +52,13 @@ impl EtcdSettings {
             ("username", self.username.as_ref()),
             ("password_file", self.password_file.as_ref()),
         )?;
+        // `user`, `identity` and `ca` each become an `Option<Result<_>>`. Errors from reading their files are returned at the end.
         let user = user.map(|(name, file)| {
             let text = read_secret("password_file", file)?;
             let password = text.expose().trim_end_matches(['\r', '\n']);
             Ok((name.clone(), Confidential::new(password)))
         });
+
         let identity = require_pair(
             ("certificate", self.certificate.as_ref()),
             ("key", self.key.as_ref()),
@@ -66,6 +69,7 @@ impl EtcdSettings {
                 read_secret("key", key)?,
             ))
         });
+
         let ca = self.ca.as_ref().map(|file| read_secret("ca", file));
         Ok(EtcdCredentials {
             user: user.transpose()?,

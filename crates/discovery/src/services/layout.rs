@@ -42,7 +42,9 @@ impl Section {
 pub(super) struct RawService<'a> {
     pub(super) section: Section,
     pub(super) name: &'a str,
+    /// The values by field name, such as `port`.
     fields: BTreeMap<&'a str, &'a str>,
+    /// The service's servers: the value of each key `upstreams/<name>`, by that name.
     pub(super) upstreams: BTreeMap<&'a str, &'a str>,
 }
 
@@ -69,7 +71,9 @@ impl<'a> Layout<'a> {
         let mut services: BTreeMap<(Section, &str), RawService<'_>> = BTreeMap::new();
         let mut skipped = Vec::new();
         for (key, value) in keys.under_prefix(prefix) {
-            let (Ok(key), value) = (std::str::from_utf8(key), std::str::from_utf8(value)) else {
+            // An invalid value is handled by `insert_field`, once the key's service and field are known.
+            let value = std::str::from_utf8(value);
+            let Ok(key) = std::str::from_utf8(key) else {
                 let full_key = format!("{prefix}{}", String::from_utf8_lossy(key));
                 let reason = "key is not valid UTF-8".to_owned();
                 skipped.push(SkippedItem {
@@ -78,6 +82,7 @@ impl<'a> Layout<'a> {
                 });
                 continue;
             };
+
             let mut parts = key.splitn(3, '/');
             let section = parts.next().and_then(Section::from_key_segment);
             let (Some(section), Some(name), Some(field)) = (section, parts.next(), parts.next())
@@ -107,6 +112,7 @@ impl<'a> Layout<'a> {
     }
 }
 
+/// Adds a field or an upstream to `raw`. The error is the reason why the key is skipped.
 fn insert_field<'a>(
     raw: &mut RawService<'a>,
     field: &'a str,

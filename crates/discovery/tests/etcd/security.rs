@@ -18,6 +18,7 @@ async fn requires_a_password_and_read_permission() {
         .wait_for_servers(&["a=192.0.2.1:80", "b=192.0.2.2:80"])
         .await;
 
+    // Access is denied without credentials, and also for a prefix outside the user's permission.
     let watch_with = |settings: EtcdSettings, prefix: &str| {
         SourceWatcher::spawn(Etcd::new(settings).servers(&fixture.query(prefix), SETTINGS))
     };
@@ -70,6 +71,8 @@ async fn requires_a_client_certificate_and_a_trusted_ca() {
     let watch_with = |settings: EtcdSettings| {
         SourceWatcher::spawn(Etcd::new(settings).servers(&fixture.query(PREFIX), SETTINGS))
     };
+
+    // Without a client certificate, etcd rejects the connection.
     let anonymous = EtcdSettings {
         certificate: None,
         key: None,
@@ -78,13 +81,18 @@ async fn requires_a_client_certificate_and_a_trusted_ca() {
     let mut anonymous = watch_with(anonymous);
     let error = anonymous.wait_for_error().await;
     assert!(matches!(error, SourceError::Unreachable { .. }), "{error}");
+
+    // Without a CA certificate, the source cannot use an `https://` endpoint.
     let mut without_ca = watch_with(EtcdSettings::default());
     let error = without_ca.wait_for_error().await;
     assert!(matches!(error, SourceError::Unconfigured { .. }), "{error}");
+
+    // Another cluster's CA does not verify this cluster's certificate.
     let other_cluster = EtcdFixture::with_tls().await;
     let mut wrong_ca = watch_with(other_cluster.settings());
     let error = wrong_ca.wait_for_error().await;
     assert!(error.to_string().contains("certificate"), "{error}");
+
     for running in [anonymous, without_ca, wrong_ca, watcher] {
         running.stop().await;
     }

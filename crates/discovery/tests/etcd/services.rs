@@ -44,6 +44,8 @@ async fn services_are_updated_as_their_keys_change() {
         names.await.result.unwrap()
     };
     wait_for_names(&mut watcher, &[]).await;
+
+    // Define the TCP service `db` completely, and the HTTP service `shop` without a port.
     fixture
         .put("/haproxy-test/services/shop/domain", "shop.test")
         .await;
@@ -56,6 +58,8 @@ async fn services_are_updated_as_their_keys_change() {
     let response = wait_for_names(&mut watcher, &["db"]).await;
     // `shop` is skipped until it has a port.
     assert_eq!(response.skipped[0].name, "/haproxy-test/services/shop");
+
+    // Complete `shop`, and embed a certificate in it.
     fixture.put("/haproxy-test/services/shop/port", "80").await;
     fixture
         .put(
@@ -70,6 +74,8 @@ async fn services_are_updated_as_their_keys_change() {
     });
     let response = complete.await.result.unwrap();
     assert_eq!(response.skipped, []);
+
+    // Deleting `shop` also removes its certificate from the response.
     fixture.delete_prefix("/haproxy-test/services/shop/").await;
     let response = wait_for_names(&mut watcher, &["db"]).await;
     assert!(response.certificates.is_empty());

@@ -34,7 +34,9 @@ fn addresses(count: u8) -> Vec<RData> {
 async fn missing_records_are_an_empty_response_but_failures_are_errors() {
     let fixture = fixture().await;
     let mut watcher = watch_ipv4_records(&fixture);
+    // The name does not exist (NXDOMAIN).
     assert_eq!(watcher.next().await.result, Ok(SourceResponse::default()));
+
     // The name now exists but has no A record: NODATA instead of NXDOMAIN.
     fixture.set_records(
         NAME,
@@ -43,6 +45,8 @@ async fn missing_records_are_an_empty_response_but_failures_are_errors() {
     );
     let result = watcher.next().await.result;
     assert_eq!(result, Ok(SourceResponse::default()));
+
+    // Failure codes are errors.
     for code in [
         ResponseCode::ServFail,
         ResponseCode::FormErr,
@@ -55,15 +59,20 @@ async fn missing_records_are_an_empty_response_but_failures_are_errors() {
         let error = watcher.wait_for_error().await;
         assert!(matches!(error, SourceError::Malformed { .. }), "{error}");
     }
+
+    // REFUSED is classified as denied access.
     fixture.set_mode(ServerMode::Failing(ResponseCode::Refused));
     let is_denied = |update: &hafleet_discovery::source::SourceUpdate| {
         matches!(update.result, Err(SourceError::Denied { .. }))
     };
     watcher.wait_for(is_denied).await;
+
+    // A referral has no records, but does not show that the name has none. Again, the first error may be from the previous mode.
     fixture.set_mode(ServerMode::Referring);
     watcher.wait_for_error().await;
     let error = watcher.wait_for_error().await;
     assert!(error.to_string().contains("referral"), "{error}");
+
     fixture.set_mode(ServerMode::Healthy);
     watcher.wait_for(|update| update.result.is_ok()).await;
     watcher.stop().await;
@@ -161,6 +170,8 @@ async fn fails_over_to_the_next_name_server() {
     let resolvers = [first.address(), second.address()];
     let source = DnsFixture::source_with_resolvers(&resolvers, NAME, DnsRecord::A, SETTINGS);
     let mut watcher = SourceWatcher::spawn(Box::new(source));
+
+    // Each name server in turn fails in three ways, while the other is healthy.
     for (failing, healthy) in [(&first, &second), (&second, &first)] {
         healthy.set_mode(ServerMode::Healthy);
         for mode in [
@@ -176,6 +187,8 @@ async fn fails_over_to_the_next_name_server() {
                 .await;
         }
     }
+
+    // The source never reported an error or an incomplete response.
     for update in &watcher.history {
         assert_eq!(server_count(update), Some(4), "{update:?}");
     }

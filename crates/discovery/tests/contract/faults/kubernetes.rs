@@ -1,4 +1,8 @@
-//! Kubernetes: the selection of pods and Nodes, shared watches, credentials, and faults of the API server.
+//! Tests of the Kubernetes source: the selection of pods and Nodes, shared watches, credentials, and faults of the API server.
+//!
+//! `Fake` is a fake API server for the cluster `blue`. It starts with the Service `shop/web`, whose port `http` (80) has the
+//! NodePort 30080. A *slice* is an EndpointSlice of that Service. Setting `state.failure` to `(text, status)` makes every request
+//! whose URL or headers contain `text` fail with that HTTP status.
 
 use hafleet_discovery::kubernetes::KubernetesQuery;
 use hafleet_discovery::{SourceError, SourceResponse};
@@ -26,6 +30,7 @@ async fn servers(fake: &Fake, via: Via) -> Vec<String> {
     lines.collect()
 }
 
+/// Returns a slice's entry for a pod in zone `a`. With empty `conditions`, the pod is ready.
 fn pod(name: &str, ip: &str, node: &str, conditions: &Value) -> Value {
     json!({"addresses": [ip], "targetRef": {"name": name}, "nodeName": node, "zone": "a", "conditions": conditions})
 }
@@ -46,18 +51,22 @@ async fn slices_are_merged_into_pods_with_zones_and_readiness() {
         ),
     ]);
     fake.put_slice("a", 8080, &first);
+    // The ready pod `new` reuses the address of the terminating pod `old`, and replaces it.
     fake.put_slice(
         "b",
         8080,
         &json!([pod("new", "192.0.2.1", "n1", &json!({}))]),
     );
+    // An endpoint without a pod is named after its address.
     fake.put_slice("c", 9090, &json!([{"addresses": ["192.0.2.5"]}]));
+    // The pod `new` also has an IPv6 address, but must appear only once.
     fake.put_slice(
         "d",
         8080,
         &json!([pod("new", "2001:db8::1", "n1", &json!({}))]),
     );
     fake.put_slice("empty", 8080, &Value::Null);
+
     let expected = [
         "blue.new 192.0.2.1:8080 a InService",
         "blue.leaving 192.0.2.3:8080 a Terminating",
@@ -72,6 +81,7 @@ async fn nodes_follow_their_readiness_and_the_traffic_policy() {
     let fake = Fake::start().await.unwrap();
     let zone = "topology.kubernetes.io/zone";
     let exclude = "node.kubernetes.io/exclude-from-external-load-balancers";
+    // Only n1 and n2 are eligible: n3 is not ready, and n4 has the exclusion label.
     for (number, ready, label) in [
         (1, "True", zone),
         (2, "True", zone),
@@ -84,7 +94,11 @@ async fn nodes_follow_their_readiness_and_the_traffic_policy() {
         let node = json!({"metadata": {"labels": {label: "b"}}, "status": status});
         fake.put("nodes", &format!("n{number}"), node);
     }
+
+    // No Node is a server while the Service has no pods.
     assert!(servers(&fake, Via::Nodes).await.is_empty());
+
+    // By default, one pod is enough for all eligible Nodes.
     fake.put_slice(
         "a",
         8080,
@@ -95,6 +109,8 @@ async fn nodes_follow_their_readiness_and_the_traffic_policy() {
         "blue.n2 198.51.100.2:30080 b InService",
     ];
     assert_eq!(servers(&fake, Via::Nodes).await, expected);
+
+    // With `externalTrafficPolicy: Local`, only the pod's own Node remains.
     let ports = json!([{"name": "http", "port": 80, "nodePort": 30080}]);
     fake.put(
         "services",
@@ -111,9 +127,13 @@ async fn mistakes_in_the_spec_are_explained() {
         service: service.into(),
         ..Fake::query(Via::Nodes)
     };
+
+    // A missing Service is only a warning, which lists the existing Services.
     let response = first_result(&fake, query("wbe")).await.unwrap();
     let warning = "Service shop/wbe does not exist; the namespace has web";
     assert_eq!(response.warnings, [warning.to_owned()].into());
+
+    // These are errors: a Service without a NodePort, an ExternalName Service, an unknown port and an unknown cluster.
     fake.put(
         "services",
         "internal",
@@ -151,16 +171,20 @@ async fn mistakes_in_the_spec_are_explained() {
 #[tokio::test]
 async fn failed_page_or_missing_permission_is_an_error() {
     let mut fake = Fake::start().await.unwrap();
+    // Twelve slices need several pages.
     for number in 1..=12 {
         fake.add(number).await;
     }
     for (failure, expected) in [
+        // A page after the first fails.
         (("continue=", 410), "cluster blue failed: 410"),
+        // The status is 200, but the body is not a list.
         (("services", 200), "invalid response"),
         (
             ("endpointslices", 403),
             "grant list and watch on endpointslices in namespace shop",
         ),
+        // Listing is allowed, but watching is not.
         (("watch=true", 403), "grant list and watch"),
     ] {
         fake.state
@@ -170,6 +194,8 @@ async fn failed_page_or_missing_permission_is_an_error() {
             .unwrap_err();
         assert!(error.to_string().contains(expected), "{error}");
     }
+
+    // The last failure is still in effect, so this shows that the access check also tries to watch.
     assert!(
         fake.client()
             .check_access(&Fake::query(Via::Pods))
@@ -189,24 +215,33 @@ async fn access_check_follows_the_kubeconfig_and_never_quotes_it() {
             .map_err(|error| error.to_string())
     };
     assert_eq!(check().await, Ok(()));
+
+    // The API server rejects the kubeconfig's initial token.
     fake.state
         .send_modify(|state| state.failure = Some(("first-token", 401)));
     assert!(check().await.unwrap_err().contains("invalid or expired"));
+
+    // The same client picks up a new kubeconfig, whose exec plugin provides a valid token.
     let plugin = |script: &str| json!({"exec": {"command": "sh", "args": ["-c", script]}});
     fake.write_kubeconfig(&plugin(r#"echo '{"status": {"token": "second-token"}}'"#));
     assert_eq!(check().await, Ok(()));
+
+    // A failing plugin's stderr is reported, but not its stdout, which may contain credentials.
     fake.write_kubeconfig(&plugin("echo secret; echo no profile >&2; exit 1"));
     let error = check().await.unwrap_err();
     assert!(
         error.contains("no profile") && !error.contains("secret"),
         "{error}"
     );
+
+    // The content of an invalid kubeconfig is not reported either.
     std::fs::write(fake.kubeconfig(), "users: [token: secret").unwrap();
     let error = check().await.unwrap_err();
     assert!(
         error.contains("not a valid kubeconfig") && !error.contains("secret"),
         "{error}"
     );
+
     std::fs::remove_file(fake.kubeconfig()).unwrap();
     assert!(check().await.unwrap_err().contains("No such file"));
 }
@@ -225,7 +260,10 @@ async fn sources_share_watches_and_notice_when_they_are_dead() {
     for watcher in &mut watchers {
         watcher.next().await.result.unwrap();
     }
+    // One watch each for Services, EndpointSlices and Nodes, regardless of the number of sources.
     assert_eq!(fake.state.borrow().watches.len(), 3);
+
+    // Frozen watches stay open but send nothing, so only a timeout can detect them.
     fake.state.send_modify(|state| state.is_frozen = true);
     let error = watchers[0].wait_for_error().await.to_string();
     assert!(
