@@ -67,14 +67,23 @@ impl Printer {
         result: &T,
         format_text: impl FnOnce(&T) -> String,
     ) -> Result<(), Failure> {
+        self.print_if_open(result, format_text).map(drop)
+    }
+
+    /// Like [`Self::print`], but returns whether stdout is still open.
+    pub(crate) fn print_if_open<T: Serialize>(
+        self,
+        result: &T,
+        format_text: impl FnOnce(&T) -> String,
+    ) -> Result<bool, Failure> {
         match self.format {
-            Format::Table => line(&format_text(result)),
+            Format::Table => line_if_open(&format_text(result)),
             Format::Json => {
-                line(&serde_json::to_string_pretty(result).map_err(anyhow::Error::from)?)
+                line_if_open(&serde_json::to_string_pretty(result).map_err(anyhow::Error::from)?)
             }
             Format::Yaml => {
                 let value = serde_json::to_value(result).map_err(anyhow::Error::from)?;
-                file(&serde_saphyr::to_string(&value).map_err(anyhow::Error::from)?)
+                file_if_open(&serde_saphyr::to_string(&value).map_err(anyhow::Error::from)?)
             }
         }
     }
@@ -131,9 +140,14 @@ pub(crate) fn line_if_open(text: &str) -> Result<bool, Failure> {
 
 /// Prints file content, such as a spec. Unlike [`line`], it sanitises the text only if stdout is a terminal.
 pub(crate) fn file(text: &str) -> Result<(), Failure> {
+    file_if_open(text).map(drop)
+}
+
+/// Like [`file()`], but returns whether stdout is still open.
+pub(crate) fn file_if_open(text: &str) -> Result<bool, Failure> {
     match stdout_is_terminal() {
-        true => line(text),
-        false => write_raw_line(text).map(drop),
+        true => line_if_open(text),
+        false => write_raw_line(text),
     }
 }
 

@@ -1,6 +1,9 @@
 //! Output on narrow and dumb terminals: it fits the width, and values that a user may copy are never truncated.
 
+use std::process::Command;
+
 use hafleet_tests::fleet::FLEET_TIMEOUT;
+use hafleet_tests::host::hafleet_binary;
 use hafleet_tests::terminal::Terminal;
 use hafleet_tests::{Fleet, wait_for};
 
@@ -90,4 +93,38 @@ fn dumb_terminal_gets_no_escape_sequences() {
         output.contains("TERM=dumb") && output.contains("--output json"),
         "{output}"
     );
+}
+
+#[test]
+#[ignore = "needs root"]
+fn streaming_commands_exit_when_stdout_is_closed() {
+    let (fleet, _) = Fleet::start_serving();
+    let client = fleet.client_for(1);
+    for args in [
+        "top -o json",
+        "top -o yaml",
+        "status --watch",
+        "status --watch -o json",
+        "status --watch -o yaml",
+    ] {
+        let (reader, writer) = std::io::pipe().unwrap();
+        drop(reader);
+        let mut command = Command::new("timeout");
+        command
+            .arg("30")
+            .arg(hafleet_binary())
+            .args(args.split(' '));
+        command.arg("--endpoint").arg(&client.endpoints[0]);
+        command
+            .arg("--identity")
+            .arg(client.identity.as_ref().unwrap());
+        command.stdout(writer);
+        let status = client
+            .namespace
+            .unwrap()
+            .spawn(&mut command)
+            .wait()
+            .unwrap();
+        assert!(status.success(), "{args}: {status}");
+    }
 }

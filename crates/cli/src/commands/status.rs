@@ -48,7 +48,9 @@ pub(crate) async fn status(
                 if printer.is_human_readable() && print::has_colour() {
                     print::clear_screen()?;
                 }
-                printer.print(&status?, format_status)?;
+                if !printer.print_if_open(&status?, format_status)? {
+                    return Ok(());
+                }
                 if printer.is_human_readable() {
                     print::line("\n")?;
                 }

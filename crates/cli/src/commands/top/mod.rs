@@ -141,11 +141,14 @@ async fn print_snapshots(
             Ok(snapshot) => serde_json::to_value(snapshot).map_err(anyhow::Error::from)?,
             Err(error) => serde_json::json!({"error": error}),
         };
-        if printer.format() == Format::Yaml {
+        let is_open = if printer.format() == Format::Yaml {
             let text = serde_saphyr::to_string(&value).map_err(anyhow::Error::from)?;
-            print::file(&format!("---\n{text}"))?;
+            print::file_if_open(&format!("---\n{text}"))?
         } else {
-            print::line(&value.to_string())?;
+            print::line_if_open(&value.to_string())?
+        };
+        if !is_open {
+            break;
         }
     }
     Ok(())
