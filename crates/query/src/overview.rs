@@ -85,6 +85,14 @@ pub struct ServerView {
     pub performance: Performance,
 }
 
+impl ServerView {
+    /// Returns whether HAProxy considers the server up. This includes a server without health checks (`no check`), and
+    /// a server that has failed too few checks to be marked down (`UP 1/3`).
+    pub fn is_up(&self) -> bool {
+        self.status.starts_with("UP") || self.status == "no check"
+    }
+}
+
 /// Traffic counters that can be summed across nodes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub struct Traffic {

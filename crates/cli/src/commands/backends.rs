@@ -34,7 +34,7 @@ fn backend_states(node: &NodeView) -> Vec<BackendState> {
     for server in &node.servers {
         let (total, up) = counts.entry(server.backend.as_str()).or_default();
         *total += 1;
-        *up += usize::from(server.status.starts_with("UP") || server.status == "no check");
+        *up += usize::from(server.is_up());
     }
 
     // Omit the backends that hafleet generates only to hold a stick table.

@@ -89,7 +89,7 @@ pub(super) fn summarize(overview: &Overview) -> BackendSummaries {
         let mut counts: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
         for server in &node.servers {
             let (up, total) = counts.entry(&server.backend).or_default();
-            *up += usize::from(server.status == "UP" || server.status == "no check");
+            *up += usize::from(server.is_up());
             *total += 1;
         }
         for backend in &node.backends {

@@ -318,11 +318,8 @@ fn table_body(matrix: &Matrix, overrides: &OverrideDescriptions, may_change: boo
 fn row_label(row: &Row, weakest_column: Option<usize>, may_change: bool) -> Markup {
     let names = formatting::names(row.servers.iter().map(String::as_str));
     let is_up = row.is_up();
-    let is_up_on_weakest = weakest_column.is_none_or(|column| {
-        row.cells
-            .get(column)
-            .is_some_and(|cell| cell.state == CellState::Up)
-    });
+    let is_up_on_weakest =
+        weakest_column.is_none_or(|column| row.cells.get(column).is_some_and(|cell| cell.is_up));
     html! {
         @if may_change {
             label {

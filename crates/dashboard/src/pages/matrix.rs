@@ -50,6 +50,8 @@ impl CellState {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Cell {
     pub(super) state: CellState,
+    /// See [`ServerView::is_up`]. A transitioning server can be up or down.
+    pub(super) is_up: bool,
     pub(super) status: String,
     pub(super) sessions: u64,
 }
@@ -91,11 +93,7 @@ impl Row {
 
     /// Returns whether the server is up on at least half of the reachable load balancers.
     pub(super) fn is_up(&self) -> bool {
-        let up_count = self
-            .cells
-            .iter()
-            .filter(|cell| cell.state == CellState::Up)
-            .count();
+        let up_count = self.cells.iter().filter(|cell| cell.is_up).count();
         let reachable = self
             .cells
             .iter()
@@ -170,11 +168,7 @@ impl Matrix {
 
     /// Returns the number of servers that are up on the load balancer in `column`.
     pub(super) fn up_count(&self, column: usize) -> usize {
-        let is_up = |row: &&Row| {
-            row.cells
-                .get(column)
-                .is_some_and(|cell| cell.state == CellState::Up)
-        };
+        let is_up = |row: &&Row| row.cells.get(column).is_some_and(|cell| cell.is_up);
         self.rows
             .iter()
             .filter(is_up)
@@ -227,16 +221,19 @@ fn build_row(
                     CellState::Down if is_down_an_outlier => CellState::Outlier,
                     state => state,
                 },
+                is_up: server.is_up(),
                 status: server.status.clone(),
                 sessions: server.traffic.sessions,
             },
             None if *is_reachable => Cell {
                 state: CellState::Absent,
+                is_up: false,
                 status: "–".to_owned(),
                 sessions: 0,
             },
             None => Cell {
                 state: CellState::Unreachable,
+                is_up: false,
                 status: "?".to_owned(),
                 sessions: 0,
             },
@@ -284,7 +281,8 @@ struct FoldKey {
     health: RowHealth,
     is_error_free: bool,
     is_fast: bool,
-    states: Vec<CellState>,
+    /// Each cell's `state` and `is_up`.
+    states: Vec<(CellState, bool)>,
 }
 
 /// Merges rows that have the same state on every load balancer, and sorts the worst first. Slow or failing servers
@@ -296,7 +294,11 @@ fn fold_rows(rows: Vec<Row>) -> Vec<Row> {
             health: row.health(),
             is_error_free: !row.performance.has_errors(),
             is_fast: !row.is_slow,
-            states: row.cells.iter().map(|cell| cell.state).collect(),
+            states: row
+                .cells
+                .iter()
+                .map(|cell| (cell.state, cell.is_up))
+                .collect(),
         };
         match merged.entry(key) {
             Entry::Vacant(entry) => {
@@ -317,7 +319,7 @@ fn fold_rows(rows: Vec<Row>) -> Vec<Row> {
 
 #[cfg(test)]
 mod tests {
-    use hafleet_query::overview::NodeView;
+    use hafleet_query::overview::{BackendView, NodeView};
 
     use super::*;
 
@@ -419,5 +421,22 @@ mod tests {
         let sizes: Vec<_> = matrix.rows.iter().map(|row| row.servers.len()).collect();
         assert_eq!(sizes, [1, 49]);
         assert_eq!((matrix.server_count, matrix.up_count(1)), (50, 49));
+    }
+
+    #[test]
+    fn matrix_and_list_count_going_down_servers_as_up() {
+        // The larger table is folded.
+        for copies in [1, MAX_ROWS] {
+            let statuses = ["UP", "no check", "UP 1/3", "DOWN 1/2", "DRAIN"].repeat(copies);
+            let (node_ids, mut overview) = fleet(&[statuses.as_slice()]);
+            overview.nodes[0].backends.push(BackendView {
+                name: "app".to_owned(),
+                ..BackendView::default()
+            });
+            let matrix = Matrix::new("app", node_ids, &overview);
+            assert_eq!(matrix.up_count(0), 3 * copies);
+            let summaries = crate::pages::backend_list::summarize(&overview);
+            assert_eq!(summaries["app"].min_up, 3 * copies);
+        }
     }
 }

@@ -1,6 +1,6 @@
 //! Aggregates the nodes, backends and servers that `top` shows across all load balancers. Performs no I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use hafleet_query::overview::{Overview, ServerView, Traffic};
 use hafleet_query::{Missing, Performance};
@@ -71,6 +71,7 @@ impl From<Overview> for Snapshot {
         let mut nodes = Vec::new();
         let mut backends: BTreeMap<String, Backend> = BTreeMap::new();
         let mut servers: BTreeMap<(String, String), Server> = BTreeMap::new();
+        let mut not_up = BTreeSet::new();
         for mut node in overview.nodes {
             for view in std::mem::take(&mut node.backends) {
                 let backend = backends.entry(view.name.clone()).or_default();
@@ -81,6 +82,9 @@ impl From<Overview> for Snapshot {
             }
             for view in std::mem::take(&mut node.servers) {
                 let key = (view.backend.clone(), view.name.clone());
+                if !view.is_up() {
+                    not_up.insert(key.clone());
+                }
                 merge_server_view(servers.entry(key).or_default(), view);
             }
             nodes.push(Node {
@@ -94,10 +98,10 @@ impl From<Overview> for Snapshot {
                 traffic: node.traffic,
             });
         }
-        for server in servers.values() {
+        for (key, server) in &servers {
             let backend = backends.entry(server.backend.clone()).or_default();
             backend.total += 1;
-            let is_up_on_every_node = server.states.keys().eq(["UP"]);
+            let is_up_on_every_node = !not_up.contains(key);
             backend.up += u64::from(is_up_on_every_node);
         }
         Self {
@@ -230,5 +234,25 @@ pub(super) mod tests {
         assert_eq!(format_states(&server.states), "DOWN on 1, UP on 1");
         assert_eq!((server.traffic.sessions, server.traffic.queue), (2, 10));
         assert_eq!(snapshot.missing[0].node_id, "n3");
+    }
+
+    #[test]
+    fn unchecked_and_going_down_servers_count_as_up() {
+        for (statuses, expected) in [
+            (["no check", "no check"], 1),
+            (["UP", "UP 1/3"], 1),
+            (["DOWN 1/2", "UP"], 0),
+            (["UP", "DRAIN"], 0),
+        ] {
+            let nodes = statuses.map(|status| NodeView {
+                servers: vec![server_view("s1", status, Traffic::default())],
+                ..NodeView::default()
+            });
+            let snapshot = Snapshot::from(Overview {
+                nodes: nodes.into(),
+                missing: Vec::new(),
+            });
+            assert_eq!(snapshot.backends[0].up, expected, "{statuses:?}");
+        }
     }
 }
