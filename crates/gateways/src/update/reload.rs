@@ -46,18 +46,20 @@ pub(super) async fn reload(
         RunMode::Stopped => start_daemon(&[], binary, config, pid_file).await,
         RunMode::Daemons(daemons) => start_daemon(daemons, binary, config, pid_file).await,
         RunMode::Master(master) => {
-            let watch = WorkerWatch::new(|| running::workers(*master, binary));
+            let watch = WorkerWatch::new(Some(*master), || running::workers(*master, binary));
             match master.signal(Signal::USR2) {
                 // The flag is whether the process still existed.
-                Ok(true) => watch.wait_for_replacement(Some(*master)).await,
+                Ok(true) => watch.wait_for_replacement().await,
                 Ok(false) => Err("its master process has exited".to_owned()),
                 Err(error) => Err(format!("cannot signal its master process: {error}")),
             }
         }
         RunMode::Service(service) => {
-            let watch = WorkerWatch::new(|| service_workers(service.main_process, binary, config));
+            let watch = WorkerWatch::new(service.main_process, || {
+                service_workers(service.main_process, binary, config)
+            });
             match service.reload().await {
-                Ok(()) => watch.wait_for_replacement(service.main_process).await,
+                Ok(()) => watch.wait_for_replacement().await,
                 Err(message) => Err(message),
             }
         }
@@ -142,28 +144,29 @@ async fn start_daemon(
 /// A record of the workers that serve before a reload, used to detect their replacement. Create it before triggering
 /// the reload.
 struct WorkerWatch<F> {
+    master: Option<ProcessId>,
+    /// The master's count of failed reloads before this reload.
+    failures_before: Option<u32>,
     list_workers: F,
     /// Each old worker with its listening sockets.
     old_workers: Vec<(ProcessId, Vec<ListeningSocket>)>,
 }
 
 impl<F: Fn() -> Vec<ProcessId>> WorkerWatch<F> {
-    fn new(list_workers: F) -> Self {
+    fn new(master: Option<ProcessId>, list_workers: F) -> Self {
         let listening = |process: ProcessId| (process, process.listeners());
         let old_workers = list_workers().into_iter().map(listening).collect();
         Self {
+            master,
+            failures_before: master.map(failed_reloads),
             list_workers,
             old_workers,
         }
     }
 
     /// Waits until a new worker is serving and the old ones have exited or released their sockets. Fails if a new
-    /// worker exits, or if `master` reports a failed reload.
-    async fn wait_for_replacement(
-        self,
-        master: Option<ProcessId>,
-    ) -> Result<ProcessChange, String> {
-        let failures_before = master.map(failed_reloads);
+    /// worker exits, or if the master reports a failed reload.
+    async fn wait_for_replacement(self) -> Result<ProcessChange, String> {
         let deadline = Instant::now() + START_TIMEOUT;
         // The new worker, and when it was first seen.
         let mut new_worker: Option<(ProcessId, Instant)> = None;
@@ -184,7 +187,7 @@ impl<F: Fn() -> Vec<ProcessId>> WorkerWatch<F> {
                 (None, Some(_)) => return Err(load_failed_message.to_owned()),
                 (None, None) => None,
             };
-            if master.map(failed_reloads) > failures_before {
+            if self.master.map(failed_reloads) > self.failures_before {
                 return Err(load_failed_message.to_owned());
             }
             // While a port is in use, the new worker retries and the old one pauses but keeps its sockets.

@@ -297,3 +297,52 @@ fn systemd_service_is_reloaded_through_systemd() {
     assert!(printed.contains("has no service nothing"), "{printed}");
     assert_eq!(served().unwrap(), ["2"]);
 }
+
+#[test]
+#[ignore = "needs root"]
+fn reload_failure_before_systemctl_returns_is_detected() {
+    // A mock master. After one line of input, it reports a failed reload like HAProxy 3.0 and older.
+    const MASTER: &str = "read -r line
+exec env HAPROXY_MWORKER_WAIT_ONLY=1 'HAPROXY_PROCESSES=|type=m;failedreloads=1;' cat";
+    // Runs its arguments with a private /run and a mock `systemctl`, whose `reload` returns only after the failure.
+    const WITH_MOCK_SYSTEMD: &str = r#"
+mount -t tmpfs tmpfs /run
+mkdir -p /run/systemd/system /run/bin
+cat > /run/bin/systemctl <<'END'
+#!/bin/sh
+case $1 in
+show) printf 'LoadState=loaded\nCanReload=yes\nMainPID=%s\n' "$MASTER_PID" ;;
+reload)
+    echo > "/proc/$MASTER_PID/fd/0"
+    until grep -q failedreloads=1 "/proc/$MASTER_PID/environ"; do sleep 0.05; done ;;
+esac
+END
+chmod +x /run/bin/systemctl
+export PATH="/run/bin:$PATH"
+exec "$@"
+"#;
+    let (fixture, _, _) = UpdateFixture::with_instance();
+    let mut master = Command::new("sh")
+        .args(["-c", MASTER, "master", "-f"])
+        .arg(fixture.path("haproxy.cfg"))
+        .stdin(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let update = fixture.command(&["--security-group", "web", "--servicename", "mock"]);
+    let mut command = Command::new("unshare");
+    command
+        .args(["--mount", "sh", "-ec", WITH_MOCK_SYSTEMD, "sh"])
+        .arg(update.get_program())
+        .args(update.get_args())
+        .env("MASTER_PID", master.id().to_string());
+    for (name, value) in update.get_envs() {
+        match value {
+            Some(value) => command.env(name, value),
+            None => command.env_remove(name),
+        };
+    }
+    let output = fixture.run(command);
+    // `wait` closes the master's stdin, which makes it exit.
+    master.wait().unwrap();
+    output.expect_failure(EXIT_FAILED, &["the new process failed to load it"]);
+}
