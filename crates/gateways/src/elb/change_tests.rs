@@ -359,3 +359,31 @@ fn excluded_instances_and_zones_can_be_restored() {
         apply_requests(&fleet, &[&disable, &zone_request("Disable", "b")]).unwrap_err();
     assert_eq!(last_zone_error.code, "InvalidConfigurationRequest");
 }
+
+#[test]
+fn auto_scaling_group_name_must_match_exactly() {
+    let mut fleet = snapshot(
+        "version: 1\nload_balancers: [{name: shop, listeners: [{port: 80, instance_port: 80}], auto_scaling_group: web}]",
+    );
+    for (source, expected) in [
+        ("ec2 asg=web", 1),
+        ("ec2 asg=web subnet-id=subnet-1", 1),
+        ("ec2 asg=web2", 0),
+        ("ec2 asg=web old", 0),
+    ] {
+        let endpoint = Endpoint {
+            name: "i-000000a1".to_owned(),
+            address: [192, 0, 2, 1].into(),
+            port: 80,
+            weight: 100,
+            zone: None,
+            source: source.to_owned(),
+        };
+        fleet.endpoints = Arc::new(Endpoints {
+            backends: [("elb-shop-80".to_owned(), vec![endpoint])].into(),
+            services: Vec::new(),
+        });
+        let instances = fleet.instances(&fleet.spec().load_balancers[0]);
+        assert_eq!(instances.len(), expected, "{source}");
+    }
+}

@@ -174,7 +174,7 @@ impl FleetSnapshot {
             return BTreeSet::new();
         };
         let endpoints = self.discovered(balancer);
-        let endpoints = endpoints.filter(|endpoint| endpoint.source.contains(&group_filter));
+        let endpoints = endpoints.filter(|endpoint| has_field(&endpoint.source, &group_filter));
         endpoints.map(|endpoint| endpoint.name.clone()).collect()
     }
 
@@ -188,6 +188,15 @@ impl FleetSnapshot {
         ids.filter(|id| !is_excluded(id) && unique.insert(id.clone()))
             .collect()
     }
+}
+
+/// Returns whether the query description `source` contains the complete `field`, such as ` asg=web`. A value can
+/// contain spaces, so it extends to the next ` name=`.
+fn has_field(source: &str, field: &str) -> bool {
+    source.split_once(field).is_some_and(|(_, rest)| {
+        let mut words = rest.split(' ');
+        words.next() == Some("") && words.next().is_none_or(|word| word.contains('='))
+    })
 }
 
 struct ListenerState {
