@@ -28,7 +28,13 @@ fuzz_target!(|bytes: &[u8]| {
     }
     // The input as a key set, which cannot contain the issuer's new key.
     if let Ok(keys) = KeySet::parse(bytes) {
-        let token = ISSUER.sign(&json!({"iss": ISSUER.provider.issuer}));
+        let token = ISSUER.sign(&json!({
+            "iss": ISSUER.provider.issuer, "sub": "ada", "aud": "hafleet", "iat": 0, "exp": 60,
+        }));
+        assert!(
+            ISSUER.verify(&token, &ISSUER.keys).is_some(),
+            "rejected a valid token"
+        );
         assert_eq!(ISSUER.verify(&token, &keys), None);
     }
     // The input as claims that the issuer signs.

@@ -356,9 +356,9 @@ fn witness_counts_towards_quorum_and_serves_no_traffic() {
     assert_eq!(fleet.wait_leader(), 3);
     let invalid = fleet
         .spec("bad")
-        .replace("version: 1", "version: 1\nraw: {global: [nonsense]}");
+        .replace("version: 1", "version: 1\nglobal: {raw: [nonsense]}");
     let rejected = fleet.client_for(3).apply(&invalid, &[]);
-    assert_ne!(rejected.code, Some(0), "{rejected}");
+    rejected.expect_failure(EXIT_INVALID, &["unknown keyword", "nonsense"]);
     let revision = fleet.apply(3, &fleet.spec("by-the-witness"));
     fleet.wait_applied(&[1, 2], &revision);
 

@@ -75,13 +75,10 @@ fn standalone_node_adopts_the_fleets_spec_when_it_joins() {
         );
         // Every conflict carries another fleet's ID, whose wire name is `origin`.
         let fleet_id = status.spec.as_ref().map(|spec| spec.origin.clone());
-        let conflict_fleet_ids = status.conflicts.iter().map(|conflict| &conflict.origin);
-        assert!(
-            conflict_fleet_ids
-                .clone()
-                .all(|origin| Some(origin) != fleet_id.as_ref() && !origin.is_empty())
-        );
-        assert_eq!(status.conflicts.len(), conflict_fleet_ids.count());
+        for conflict in &status.conflicts {
+            assert!(!conflict.origin.is_empty(), "{conflict:?}");
+            assert_ne!(Some(&conflict.origin), fleet_id.as_ref());
+        }
     }
     fleet.wait_served("fleet-spec");
     joining.wait_logged("the local documents belong to a different fleet");
