@@ -201,3 +201,11 @@ proptest! {
         assert_matches_full_load(&(lines.join("\n") + "\n"));
     }
 }
+
+#[test]
+fn duplicate_names_among_changed_servers_are_rejected() {
+    let server = "  - {name: c, address: 10.0.0.3, port: 80}\n";
+    let text = format!("{TEXT}{server}{server}");
+    assert!(load(&text).is_err());
+    assert_matches_full_load(&text);
+}

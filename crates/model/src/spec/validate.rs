@@ -84,12 +84,12 @@ pub(super) fn servers_are_valid(servers: &[Arc<Server>], range: Range<usize>) ->
         // The diagnostics are only counted, so they need no path.
         validator.check_server("", server);
     }
-    // Each changed server matches its own name, so any further match is a duplicate.
+    // Each distinct name matches at least one server, so any further match is a duplicate.
     let names: BTreeSet<_> = changed.iter().map(|server| server.name.as_str()).collect();
     let same_name = servers
         .iter()
         .filter(|server| names.contains(server.name.as_str()));
-    let names_are_unique = same_name.count() == changed.len();
+    let names_are_unique = same_name.count() == names.len();
     validator.diagnostics.is_empty() && names_are_unique
 }
 
