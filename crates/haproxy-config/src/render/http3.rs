@@ -39,6 +39,9 @@ pub(super) fn write_bind(
             .word(format!("quic6@[{v6}]:{port}"))
             .flag("v6only", v6.is_unspecified()),
     };
+    // `transparent` lets HAProxy bind a VIP that this node does not hold yet.
+    let is_vip = address.is_some_and(|address| context.vips.contains(&address));
+    let line = line.flag("transparent", is_vip);
     if let Some(tls) = &bind.tls {
         let line = certificates
             .append_to(line.literal("ssl"))

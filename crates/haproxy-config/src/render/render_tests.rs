@@ -673,3 +673,26 @@ defaults
     assert_eq!(config.body(), released);
     assert_eq!(config.digest(), Digest::of(released.as_bytes()));
 }
+
+#[test]
+fn quic_bind_on_a_vip_is_transparent() {
+    let rendered = render_yaml(
+        "
+version: 1
+addresses: [{ip: 192.0.2.20}]
+frontends:
+- name: web
+  binds:
+  - {address: 192.0.2.20, port: 443, http3: true, tls: {certificates: [a.pem]}}
+  - {address: 192.0.2.21, port: 443, http3: true, tls: {certificates: [a.pem]}}
+  default_backend: app
+backends: [{name: app}]
+",
+    );
+    let body = rendered.body_without_servers();
+    assert!(
+        body.contains("quic4@192.0.2.20:443 transparent ssl"),
+        "{body}"
+    );
+    assert!(body.contains("quic4@192.0.2.21:443 ssl"), "{body}");
+}
