@@ -48,8 +48,17 @@ pub(super) fn min_version<'s>(listeners: impl Iterator<Item = BalancerListener<'
 pub(super) fn ciphers<'s>(
     listeners: impl Iterator<Item = BalancerListener<'s>> + Clone,
 ) -> Option<String> {
+    let mut common = common_ciphers(listeners.clone())?;
+    let allows_legacy_tls = min_version(listeners) < TlsVersion::V1_2;
+    common.extend(allows_legacy_tls.then_some(LEGACY_SECURITY_LEVEL));
+    Some(common.join(":"))
+}
+
+/// Returns the intersection of the `listeners`' ciphers, which may be empty, or `None` if no policy restricts them.
+pub(super) fn common_ciphers<'s>(
+    listeners: impl Iterator<Item = BalancerListener<'s>>,
+) -> Option<Vec<&'s str>> {
     let mut cipher_lists = listeners
-        .clone()
         .map(listener_tls_settings)
         .map(|(_, ciphers)| ciphers)
         .filter(|ciphers| !ciphers.is_empty());
@@ -57,9 +66,7 @@ pub(super) fn ciphers<'s>(
     for others in cipher_lists {
         common.retain(|cipher| others.contains(cipher));
     }
-    let allows_legacy_tls = min_version(listeners) < TlsVersion::V1_2;
-    common.extend(allows_legacy_tls.then_some(LEGACY_SECURITY_LEVEL));
-    Some(common.join(":"))
+    Some(common)
 }
 
 fn listener_tls_settings((balancer, listener): BalancerListener<'_>) -> (TlsVersion, Vec<&str>) {

@@ -18,7 +18,7 @@ use hafleet_model::spec::{
     Mode, Route, Server, ServerTls, Source, TimeSpan, Timeouts, name_and_bind_conflicts,
 };
 
-use super::ciphers::{ciphers, min_version};
+use super::ciphers::{ciphers, common_ciphers, min_version};
 use super::log_format;
 
 /// The maximum number of values in one EC2 filter.
@@ -63,8 +63,8 @@ pub fn check_conflicts(loaded: &LoadedSpec) -> Result<(), Diagnostics> {
     Err(Diagnostics::truncated(located))
 }
 
-/// Adds the frontends and backends of the load balancers to `spec`. Conflicting listeners are skipped and returned as
-/// diagnostics.
+/// Adds the frontends and backends of the load balancers to `spec`. Returns a diagnostic for each conflict, and skips
+/// the listeners whose port is in use.
 fn expand(spec: &mut Spec) -> Vec<Diagnostic> {
     let mut diagnostics = Vec::new();
 
@@ -86,6 +86,11 @@ fn expand(spec: &mut Spec) -> Vec<Diagnostic> {
             }
         }
     }
+    diagnostics.extend(
+        ports
+            .values()
+            .filter_map(|positions| cipher_conflict(spec, positions)),
+    );
 
     // Build one frontend per port, and one backend per listener.
     let sections: Vec<_> = ports
@@ -106,6 +111,30 @@ fn expand(spec: &mut Spec) -> Vec<Diagnostic> {
         spec.backends.extend(backends);
     }
     diagnostics
+}
+
+/// Returns an error if the TLS listeners at `positions`, which share a port, have no cipher in common.
+fn cipher_conflict(spec: &Spec, positions: &[ListenerPosition]) -> Option<Diagnostic> {
+    // These specs may not use the generated bind, so HAProxy may have accepted them. Stored specs must still load.
+    if spec.template.is_some() || spec.haproxy_cfg.is_some() {
+        return None;
+    }
+    let listeners = || positions.iter().map(|position| position.resolve(spec));
+    let last = positions.last()?;
+    let (_, listener) = last.resolve(spec);
+    if !listener.protocol.is_tls() || !common_ciphers(listeners())?.is_empty() {
+        return None;
+    }
+    let names: Vec<_> = listeners()
+        .map(|(balancer, _)| balancer.name.as_str())
+        .collect();
+    let message = format!(
+        "load balancers {} share port {}, but their security policies have no cipher in common: enable a common \
+         cipher, or choose another port",
+        names.join(", "),
+        listener.port
+    );
+    Some(Diagnostic::new(format!("{}.port", last.path()), message))
 }
 
 /// The position of a listener in `spec.load_balancers`.

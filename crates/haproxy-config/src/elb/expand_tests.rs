@@ -164,3 +164,26 @@ fn health_checks_use_target_protocol() {
     assert_eq!(check_for(https_backend, "HTTPS:444/up"), (true, Some(true)));
     assert_eq!(check_for(https_backend, "HTTP:80/up"), (true, None));
 }
+
+#[test]
+fn shared_port_needs_a_common_cipher() {
+    let text = "
+version: 1
+load_balancers:
+- name: shop
+  listeners: [{port: 443, protocol: https, instance_port: 80, certificate: a.pem}]
+- name: blog
+  hosts: [blog.example.com]
+  listeners: [{port: 443, protocol: https, instance_port: 80, certificate: a.pem, policies: [p]}]
+  policies:
+  - name: p
+    type: SSLNegotiationPolicyType
+    attributes: [{name: Protocol-TLSv1.2, value: 'true'}, {name: AES128-SHA, value: 'true'}]
+";
+    let error = validation_error(text);
+    assert!(error.contains("shop, blog share port 443"), "{error}");
+    assert!(error.contains("no cipher in common"), "{error}");
+
+    let overlapping = text.replace("AES128-SHA", "AES128-SHA256");
+    check_conflicts(&load(&overlapping).unwrap()).unwrap();
+}
