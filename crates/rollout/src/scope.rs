@@ -151,6 +151,11 @@ fn possibly_renamed_proxies(old: &Outline<'_>, new: &Outline<'_>) -> BTreeSet<Pr
     renamed.cloned().collect()
 }
 
+/// Returns the lines of a frontend's `raw` list, in which one entry can have several lines.
+fn raw_lines(frontend: &Frontend) -> impl Iterator<Item = &str> {
+    frontend.raw.iter().flat_map(|text| text.lines())
+}
+
 /// The part of a spec that defines one proxy.
 #[derive(PartialEq)]
 enum Definition<'a> {
@@ -166,7 +171,7 @@ impl<'a> Definition<'a> {
         let (binds, mut lines): (&[Bind], Vec<_>) = match self {
             Self::Frontend(frontend) => (
                 &frontend.binds,
-                frontend.raw.iter().map(|line| plain_words(line)).collect(),
+                raw_lines(frontend).map(plain_words).collect(),
             ),
             Self::Backend(_) => (&[], Vec::new()),
             Self::Text(lines) => (&[], lines.clone()),
@@ -200,7 +205,7 @@ impl<'a> Outline<'a> {
             if let Some(backend) = &frontend.default_backend {
                 outline.add_route(name, backend, String::new());
             }
-            for line in &frontend.raw {
+            for line in raw_lines(frontend) {
                 outline.add_route_from_line(name, &plain_words(line));
             }
         }

@@ -625,3 +625,11 @@ fn scope_of_a_haproxy_cfg_follows_its_sections() {
     );
     assert!(between("mode http", "mode tcp").is_global);
 }
+
+#[test]
+fn scope_covers_every_line_of_a_raw_entry() {
+    let with_raw = r#"raw: ["option httplog\nbind :81\nuse_backend green if { path /g }"]"#;
+    let scope = scope_of_edit("binds:", &format!("{with_raw}\n    binds:"));
+    assert_eq!(scope.rebound, [ProxyId::frontend("web")].into());
+    assert_eq!(scope.gainers, [ProxyId::backend("green")].into());
+}
