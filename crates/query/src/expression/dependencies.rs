@@ -103,6 +103,12 @@ impl Dependencies {
         }
     }
 
+    /// Like [`Self::add_all_fields`], but includes the `servers` of a load balancer's backends, which a result omits.
+    pub(super) fn add_reachable_fields(&mut self, ty: &Type) {
+        self.add_all_fields(ty);
+        self.nested_servers |= ty.records().contains(&Type::Lb);
+    }
+
     /// Records that a function call uses a backend. `name` is `None` if it is not known at compile time.
     pub(super) fn add_backend(&mut self, name: Option<&str>) {
         match name {

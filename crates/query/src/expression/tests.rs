@@ -443,3 +443,17 @@ fn longest_and_deepest_expressions_terminate() {
             .contains("the limit is 4096")
     );
 }
+
+#[test]
+fn records_keep_their_fields_as_dyn() {
+    for source in [
+        "[lbs[0].servers[0], 1][0].scur",
+        "[lbs[0].servers, [dyn(1)]][0][0].scur",
+        "(true ? lbs[0].servers[0] : dyn(1)).scur",
+        "(lbs[0].servers + [dyn(1)])[0].scur",
+        "{'a': lbs[0].servers[0], 'b': 1}['a'].scur",
+        "{'a': lbs[0], 'b': 1}['a'].backends[0].servers[0].scur",
+    ] {
+        assert_eq!(eval(source), Ok(json!(4)), "{source}");
+    }
+}

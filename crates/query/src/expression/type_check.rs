@@ -108,15 +108,22 @@ impl<'a> Checker<'a> {
         }
     }
 
+    /// Joins the types of two values that flow into one result. Field accesses on a `dyn` value are not tracked, so
+    /// this requests all fields of the records whose type is lost.
+    fn merge(&mut self, left: &Type, right: &Type) -> Option<Type> {
+        let joined = left.join(right);
+        if joined.as_ref().is_none_or(|ty| ty.records().is_empty()) {
+            self.dependencies.add_reachable_fields(left);
+            self.dependencies.add_reachable_fields(right);
+        }
+        joined
+    }
+
     fn list_literal(&mut self, elements: &'a [IdedExpr]) -> TypeResult {
         let mut element_type = Type::Never;
         for item in elements {
             let ty = self.type_of(item)?;
-            element_type = element_type.join(&ty).unwrap_or(Type::Dyn);
-            // Field accesses on a `dyn` value are not tracked, so request all fields.
-            if element_type == Type::Dyn {
-                self.dependencies.add_all_fields(&ty);
-            }
+            element_type = self.merge(&element_type, &ty).unwrap_or(Type::Dyn);
         }
         Ok(Type::list(element_type))
     }
@@ -136,10 +143,8 @@ impl<'a> Checker<'a> {
                 );
                 return Err(self.error(&entry.key, message));
             }
-            // The value type may become `dyn`, whose field accesses are not tracked, so request all fields.
-            self.dependencies.add_all_fields(&value);
             key_type = key_type.join(&key).unwrap_or(Type::Dyn);
-            value_type = value_type.join(&value).unwrap_or(Type::Dyn);
+            value_type = self.merge(&value_type, &value).unwrap_or(Type::Dyn);
         }
         Ok(Type::Map(Box::new(key_type), Box::new(value_type)))
     }
@@ -320,7 +325,7 @@ impl<'a> Checker<'a> {
                 if !may_be(condition_type, &Type::Bool) {
                     return mismatch(self, arguments[0], "a bool", condition_type);
                 }
-                Some(match right.join(else_type) {
+                Some(match self.merge(right, else_type) {
                     Some(joined) => Ok(joined),
                     None => Err(self.error(
                         arguments[2],
@@ -391,14 +396,14 @@ impl<'a> Checker<'a> {
     }
 
     fn arithmetic(
-        &self,
+        &mut self,
         operator: &str,
         arguments: &[&IdedExpr],
         left: &Type,
         right: &Type,
     ) -> TypeResult {
         let is_concatenation = matches!(left, Type::List(_) | Type::String) && operator == op::ADD;
-        match left.join(right) {
+        match self.merge(left, right) {
             Some(joined) if is_concatenation || left.is_dynamic() || right.is_dynamic() => {
                 Ok(joined)
             }
