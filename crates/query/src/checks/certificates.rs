@@ -51,7 +51,12 @@ pub(super) fn answer(gathered: &GatheredParts, check: &CertificatesCheck) -> Che
         return unknown_result("no node reported a certificate");
     }
 
-    let summary = match verdicts.len() {
+    // Nodes apply the unscaled thresholds, so a short-lived certificate can be listed although it is OK.
+    let failing: Vec<_> = verdicts
+        .iter()
+        .filter(|verdict| verdict.standing() != CheckStatus::Ok)
+        .collect();
+    let summary = match failing.len() {
         0 if scale_by_lifetime => {
             format!("none of {} expires soon", pluralize(total, "certificate"))
         }
@@ -60,10 +65,10 @@ pub(super) fn answer(gathered: &GatheredParts, check: &CertificatesCheck) -> Che
             pluralize(total, "certificate")
         ),
         expiring => {
-            let most_urgent = verdicts
+            let most_urgent = failing
                 .iter()
                 .find(|verdict| verdict.standing() == CheckStatus::Critical)
-                .or(verdicts.first())
+                .or(failing.first())
                 .map(|verdict| format!("; {}: {}", verdict.node_id, verdict.words));
             format!(
                 "{expiring} of {} need attention{}",

@@ -374,6 +374,14 @@ fn certificates_warn_before_they_expire() {
         let short_lived = run_check(true, Some(&not_before), &[Some(&not_after)]);
         assert_eq!(short_lived.standing(), standing, "{short_lived:?}");
     }
+    // The summary neither counts nor names a short-lived certificate that is OK.
+    let issued = Some("2025-12-25T00:00:00Z");
+    let expiries = [Some("2026-01-10T00:00:00Z"), Some("2026-01-02T00:00:00Z")];
+    let summary = run_check(true, issued, &expiries[..1]).summary;
+    assert_eq!(summary, "none of 1 certificate expires soon");
+    let summary = run_check(true, issued, &expiries).summary;
+    assert!(summary.starts_with("1 of 2 certificates"), "{summary}");
+    assert!(summary.contains("c1 expires"), "{summary}");
     // The result is UNKNOWN for an unreadable certificate, and also if there is no certificate.
     assert_eq!(run_unscaled(&[None]).standing(), CheckStatus::Unknown);
     assert_eq!(run_unscaled(&[]).standing(), CheckStatus::Unknown);
