@@ -1,12 +1,17 @@
 //! Scenarios for hosts, clocks and manual overrides. Each one triggers the problem whose ID it names (see
 //! `docs/src/problems.md`), and returns a closure that clears the problem.
 
+use std::time::Duration;
+
 use hafleet_tests::{clock, disk, is_long_run};
 use rustix::process::Signal;
 
 use super::fixture::{Fixture, Scenario, Undo, scenario};
 
 const SECONDS_PER_HOUR: i64 = 3_600;
+
+/// The interval between clock comparisons, plus the default time to report a problem.
+const CLOCK_REPORT_TIMEOUT: Duration = Duration::from_secs(45);
 
 pub(crate) const HAPROXY_AND_CLOCK: &[Scenario] = &[
     scenario("haproxy-down", |fixture| {
@@ -20,6 +25,7 @@ pub(crate) const HAPROXY_AND_CLOCK: &[Scenario] = &[
         set_clock(fixture, 60, "server weight app/s0 9");
         Box::new(|| set_clock(fixture, 0, "server weight app/s0"))
     })
+    .with_timeout(CLOCK_REPORT_TIMEOUT)
     .with_client_probe(|fixture| fixture.fails_on(&[3], 8080)),
 ];
 

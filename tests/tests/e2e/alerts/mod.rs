@@ -155,7 +155,7 @@ fn membership_and_connectivity_problems() {
 fn host_problems() {
     let fleet = monitored_fleet().breakable_machines().start();
     let fixture = Fixture::start(&fleet, fleet.spec("first"), &[]);
-    fixture.verify(hosts::HAPROXY_AND_CLOCK);
+    verify_separately(&fixture, hosts::HAPROXY_AND_CLOCK);
     verify_separately(&fixture, hosts::FULL_DISKS);
     fixture.verify(hosts::LOST_ADDRESS);
 }
