@@ -230,6 +230,28 @@ fn specs_are_checked_and_rendered_without_a_fleet() {
 }
 
 #[test]
+fn load_balancers_are_validated_and_rendered_without_a_fleet() {
+    let scratch = ScratchDir::new();
+    let client = local_client(&scratch);
+    for protocol in ["http", "https, certificate: www.pem"] {
+        let spec = format!(
+            "version: 1
+load_balancers:
+  - name: shop
+    listeners: [{{port: 8443, instance_port: 8080, protocol: {protocol}}}]
+    instances: [192.0.2.7]
+    attributes: {{idle_timeout: 30}}
+"
+        );
+        let file = write_file(&scratch, "elb.yaml", &spec);
+        client.run(&["spec", "validate", &file]).expect_code(0);
+        let rendered = client.run(&["spec", "render", &file]).expect_code(0);
+        assert!(rendered.stdout.contains("frontend elb-8443"), "{rendered}");
+        assert!(rendered.stdout.contains("192.0.2.7:8080"), "{rendered}");
+    }
+}
+
+#[test]
 fn spec_schema_and_examples_are_printed() {
     let scratch = ScratchDir::new();
     let client = local_client(&scratch);

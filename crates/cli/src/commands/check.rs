@@ -13,7 +13,7 @@ use hafleet_haproxy::check::Checker;
 use hafleet_haproxy::dry_run::{DryRunInput, FleetState, TestFailure, TestReport};
 use hafleet_haproxy::render::Prelude;
 use hafleet_haproxy::{
-    Binary, BinaryError, CheckError, RenderedConfig, Sandbox, render as render_spec,
+    Binary, BinaryError, CheckError, RenderedConfig, Sandbox, elb, render as render_spec,
 };
 use hafleet_model::NodeId;
 use hafleet_model::report::NodeContext;
@@ -387,20 +387,13 @@ fn with_locations(loaded: &LoadedSpec, diagnostics: Vec<Diagnostic>) -> Vec<Diag
 
 /// Returns whether the spec needs files from a node's certificate directory.
 fn uses_node_certificates(loaded: &LoadedSpec) -> bool {
-    let binds = loaded
-        .spec
-        .frontends
-        .iter()
-        .flat_map(|frontend| &frontend.binds);
-    let servers = loaded
-        .spec
-        .backends
-        .iter()
-        .flat_map(|backend| &backend.servers);
+    let spec = elb::expanded(&loaded.spec);
+    let binds = spec.frontends.iter().flat_map(|frontend| &frontend.binds);
+    let servers = spec.backends.iter().flat_map(|backend| &backend.servers);
     let mut ca_files = servers.filter_map(|server| server.tls.as_ref()?.ca.as_ref());
     // A CA file that the spec does not contain comes from that directory too.
     binds.into_iter().any(|bind| bind.tls.is_some())
-        || ca_files.any(|ca| !loaded.spec.files.contains_key(ca))
+        || ca_files.any(|ca| !spec.files.contains_key(ca))
 }
 
 /// Prints the haproxy.cfg that a node would generate from the spec.
@@ -470,7 +463,8 @@ fn render_locally(
     loaded: &LoadedSpec,
     context: &NodeContext,
 ) -> Result<RenderedConfig, Failure> {
-    render_spec(&loaded.spec, context, &Sandbox::current_exe()).map_err(|error| {
+    let spec = elb::expanded(&loaded.spec);
+    render_spec(&spec, context, &Sandbox::current_exe()).map_err(|error| {
         let Diagnostics(diagnostics) = error.0;
         file.failure(&Diagnostics(with_locations(loaded, diagnostics)))
     })
