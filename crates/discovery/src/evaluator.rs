@@ -280,7 +280,12 @@ impl Evaluator {
         evaluation: &mut Evaluation,
     ) -> Vec<Endpoint> {
         let names = |list: &[Endpoint]| list.iter().map(|endpoint| endpoint.name.clone()).collect();
-        let queries: Vec<_> = bindings.iter().map(|binding| &binding.query).collect();
+        // A service's upstreams have no binding, so the etcd query that lists them must confirm their removal.
+        let uses_upstreams =
+            bindings.is_empty() || guarded.iter().any(|endpoint| endpoint.source == SERVICES);
+        let services_query = Query::for_services(inputs.spec).filter(|_| uses_upstreams);
+        let queries = bindings.iter().map(|binding| &binding.query);
+        let queries: Vec<_> = queries.chain(services_query.as_ref()).collect();
         let (current_names, desired_names) = (names(&guarded), names(&discovered));
         let guard = self.guard_for(name, inputs.spec);
         let decision = guard.check(

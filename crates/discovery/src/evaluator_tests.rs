@@ -460,6 +460,45 @@ fn services_become_backends_and_their_removal_is_guarded() {
     assert!(leader.document.services.is_empty() && leader.document.for_backend("shop").is_empty());
 }
 
+#[test]
+fn etcd_outage_does_not_confirm_the_removal_of_upstreams() {
+    let text = SPEC.replace("frontends:", "discovery:\n  etcd: {endpoints: ['http://192.0.2.1:2379']}\n  services: {prefix: /haproxy-a, frontend: web}\nfrontends:");
+    let mut leader = Leader::new(&text);
+    let query = Query::for_services(&leader.spec).unwrap();
+    let with_upstreams = |count: u8| SourceResponse {
+        services: vec![Service {
+            name: "shop".into(),
+            port: 80,
+            balance: None,
+            upstreams: (1..=count)
+                .map(|octet| std::net::SocketAddr::from(([192, 0, 2, octet], 80)))
+                .collect(),
+            kind: ServiceKind::Http {
+                domain: Some("shop.test".into()),
+                path_prefix: None,
+                certificate: None,
+            },
+        }],
+        ..SourceResponse::default()
+    };
+    let mut servers_after = |result: Result<SourceResponse, SourceError>| {
+        leader.now += POLL_INTERVAL;
+        leader.receive(query.clone(), result);
+        leader.evaluate();
+        leader.document.for_backend("shop").len()
+    };
+
+    assert_eq!(servers_after(Ok(with_upstreams(4))), 4);
+    assert_eq!(servers_after(Ok(with_upstreams(1))), 4);
+    for _ in 0..5 {
+        assert_eq!(servers_after(failure()), 4);
+    }
+    // After the outage, three consecutive responses confirm the removal.
+    for expected in [4, 4, 1] {
+        assert_eq!(servers_after(Ok(with_upstreams(1))), expected);
+    }
+}
+
 /// Returns a server at `socket_addr` that is valid for every kind of source.
 fn server_at(id: &str, socket_addr: &str) -> DiscoveredServer {
     let socket_addr: std::net::SocketAddr = socket_addr.parse().unwrap();
