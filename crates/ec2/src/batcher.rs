@@ -59,8 +59,14 @@ impl InstanceBatcher {
             tokio::time::sleep(BATCH_DELAY).await;
             // Add this caller's IDs again, because they may have been forgotten while it waited for the lock.
             let batch_ids = &self.recent_ids(max_age) | ids;
-            let fetched_at = Instant::now();
+            let started_at = Instant::now();
             let result = fetch(batch_ids.clone()).await;
+            // An error ages from the end of the query. Otherwise, each waiting caller would repeat a slow failure.
+            let fetched_at = if result.is_ok() {
+                started_at
+            } else {
+                Instant::now()
+            };
             let by_id = |instances: Vec<Instance>| {
                 let instances = instances.into_iter();
                 instances
@@ -186,6 +192,21 @@ mod tests {
         tokio::time::sleep(ERROR_TTL * 2).await;
         assert!(aws.get(["i-a1".to_owned()].into()).await.is_err());
         assert_eq!(aws.query_count(), 2);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_failure_is_shared_by_waiting_callers() {
+        let batcher = InstanceBatcher::default();
+        let queries = &AtomicUsize::new(0);
+        let slow_failure = move |_: BTreeSet<String>| async move {
+            queries.fetch_add(1, Ordering::Relaxed);
+            tokio::time::sleep(ERROR_TTL * 2).await;
+            Err(SourceError::malformed("EC2", "invalid response"))
+        };
+        let ids = BTreeSet::from(["i-1".to_owned()]);
+        let results = join_all((0..3).map(|_| batcher.get(&ids, MAX_AGE, slow_failure))).await;
+        assert!(results.iter().all(Result::is_err));
+        assert_eq!(queries.load(Ordering::Relaxed), 1);
     }
 
     #[tokio::test(start_paused = true)]
