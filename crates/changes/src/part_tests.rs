@@ -278,6 +278,31 @@ async fn admin_writes_keep_the_newest_parts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn edit_with_expected_revision_ignores_only_part_changes() {
+    let (_node, changes) = start().await;
+    let first = revision(&changes);
+    apply_part(&changes, "ada", part("cart", 82)).await.unwrap();
+    let set_port = |port: u16| {
+        let request = v1::EditSpecRequest {
+            edits: vec![v1::SpecEdit {
+                action: v1::spec_edit::Action::Set.into(),
+                backend: "app".to_owned(),
+                server: "s1".to_owned(),
+                fields: format!(r#"{{"port": {port}}}"#),
+                ..Default::default()
+            }],
+            expected_revision: first.clone(),
+            ..Default::default()
+        };
+        specs::edit(&changes, by("root", request))
+    };
+    set_port(8081).await.unwrap();
+    assert_eq!(part_texts(&changes).await, [part("cart", 82)]);
+    // An admin's change now follows `first` too.
+    assert_eq!(set_port(8082).await.unwrap_err().code(), Code::Aborted);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn concurrent_admin_and_team_writes_lose_nothing() {
     let (_node, changes) = start().await;
     let teams = (0..4).map(|index| apply_part(&changes, "ada", part(&format!("p{index}"), 81)));

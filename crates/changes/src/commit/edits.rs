@@ -148,7 +148,9 @@ impl SpecWriter {
             let current = self.fleet.specs.document();
             let after_parts = |expected| after_part_changes(&self.fleet, expected);
             let expect = match (&current, expected.map(after_parts).transpose()?) {
-                (Some(current), _) => Expect::Revision(expected.unwrap_or(current.revision())),
+                (Some(current), revision) => {
+                    Expect::Revision(revision.unwrap_or(current.revision()))
+                }
                 (None, None) => Expect::Absent,
                 (None, Some(_)) => return Err(Failure::NoSpec),
             };
