@@ -369,3 +369,30 @@ frontends:
     let audit = fleet.client().run(&["audit"]).expect_code(0).stdout;
     assert_eq!(audit.matches("GetRoute").count(), 2, "{audit}");
 }
+
+#[test]
+#[ignore = "needs root"]
+fn diagnostics_have_the_line_numbers_of_the_submitted_spec() {
+    let fleet = Fleet::builder().nodes(1).start();
+    let spec_dir = SpecDir::new(&fleet);
+    spec_dir.apply("first");
+    // The agent adds a `sha256` line to the file's entry before it finds the port conflict on line 5.
+    let spec = "version: 1
+files:
+  marker.map:
+    from: ./marker.map
+frontends: [{name: web, binds: [{port: 8080}], default_backend: app}]
+backends: [{name: app, servers: [{name: s1, address: 192.0.2.1, port: 80}]}]
+raw: |
+  frontend old
+    bind :8080
+";
+    let path = spec_dir.path("conflict.yaml");
+    fs::write(&path, spec).expect("a file");
+    let client = fleet.client();
+    let expected = ["conflict.yaml:5:", "already in use"];
+    let rendered = client.run(&["render", &path]);
+    rendered.expect_failure(EXIT_INVALID, &expected);
+    let canary = client.run(&["apply", &path, "--yes", "--nodes", fleet.node(1).id()]);
+    canary.expect_failure(EXIT_INVALID, &expected);
+}

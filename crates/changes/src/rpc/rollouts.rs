@@ -76,7 +76,9 @@ pub async fn start(
     let origin = SpecOrigin::to_apply(request.without_tests);
     let (rollout, written, warnings) = rollouts
         .start(&resolved.text, origin, expected, new_rollout)
-        .await?;
+        .await
+        .map_err(|failure| resolved.shift.failure(failure))?;
+    let warnings = resolved.shift.diagnostics(warnings);
     let revision = written.map(|written| written.header.id.revision);
     audit.set_revision(DocumentKind::Overrides, revision);
     Ok(Response::new(v1::StartRolloutResponse {

@@ -115,7 +115,8 @@ pub async fn render(
             changes
                 .local
                 .renderer
-                .read(&resolved.text, SpecOrigin::Proposed(permission))?
+                .read(&resolved.text, SpecOrigin::Proposed(permission))
+                .map_err(|failure| resolved.shift.failure(failure))?
         }
     };
     Ok(Response::new(v1::RenderSpecResponse {
