@@ -22,9 +22,9 @@ pub(crate) const MAX_SOCKET_PATH: usize = 107 - ".4194304.tmp".len();
 /// process on this node, not of an agent run.
 const GENERATION_DIGITS: usize = 8;
 
-/// The name prefixes of temporary files and directories: `candidate-` for configurations being validated, and `.tmp`
-/// for files that [`write`] has not yet renamed into place.
-const TEMPORARY_PREFIXES: [&str; 2] = ["candidate-", ".tmp"];
+/// The name prefixes of temporary files and directories: `candidate-` for configurations being validated, `dry-run-`
+/// for routing tests, and `.tmp` for files that [`write`] has not yet renamed into place.
+const TEMPORARY_PREFIXES: [&str; 3] = ["candidate-", "dry-run-", ".tmp"];
 
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
@@ -430,6 +430,7 @@ mod tests {
     fn open_removes_only_temporary_files() {
         let dir = tempfile::tempdir().unwrap();
         let path_of = |name: &str| dir.path().join(name);
+        fs::create_dir_all(path_of("dry-run-cD4y")).unwrap();
         fs::create_dir_all(path_of("candidate-aB3x")).unwrap();
         fs::write(path_of("candidate-aB3x/hosts.map"), "x").unwrap();
         for name in [
