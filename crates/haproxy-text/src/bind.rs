@@ -59,19 +59,18 @@ impl RawBind<'_> {
 
 /// Returns the binds in `text`, which is either whole sections or the body of one.
 pub fn raw_binds(text: &str) -> Vec<RawBind<'_>> {
-    let (mut binds, mut if_depth) = (Vec::new(), 0_usize);
+    let (mut binds, mut if_depth) = (Vec::<RawBind<'_>>::new(), 0_usize);
     for section in sections(text) {
         let is_frontend = ["frontend", "listen"].contains(&section.kind());
         let name = section.name().filter(|_| is_frontend);
         let section_start = binds.len();
+        let mut is_disabled = false;
         for (_, line) in section.lines {
             match plain_words(line).first().copied() {
                 Some(".if") => if_depth += 1,
                 Some(".endif") => if_depth = if_depth.saturating_sub(1),
-                // A disabled proxy does not listen, so forget the addresses of its binds so far.
-                Some("disabled") => binds[section_start..]
-                    .iter_mut()
-                    .for_each(|bind: &mut RawBind<'_>| bind.address = None),
+                Some("disabled") => is_disabled = true,
+                Some("enabled") if if_depth == 0 => is_disabled = false,
                 _ => {}
             }
             let Some(bind) = Bind::parse(line) else {
@@ -88,6 +87,12 @@ pub fn raw_binds(text: &str) -> Vec<RawBind<'_>> {
                     address: parse_ip_address(host).filter(|_| is_unconditional),
                 })
             }));
+        }
+        // A disabled proxy does not listen on any of its addresses.
+        if is_disabled {
+            for bind in &mut binds[section_start..] {
+                bind.address = None;
+            }
         }
     }
     binds
@@ -155,6 +160,17 @@ mod tests {
             "*",
             80
         ));
+    }
+
+    #[test]
+    fn disabled_applies_to_later_binds_of_its_section() {
+        for (text, is_listening) in [
+            ("frontend old\ndisabled\nbind :80", false),
+            ("frontend old\ndisabled\nbind :80\nenabled", true),
+            ("frontend off\ndisabled\nfrontend old\nbind :80", true),
+        ] {
+            assert_eq!(has_overlap(text, "*", 80), is_listening, "{text}");
+        }
     }
 
     #[test]
