@@ -213,8 +213,8 @@ fn pending_server_cell(column: &str, backend_id: Option<&str>, server: &Rendered
     }
 }
 
-/// Returns the host names of the servers in `state`, a file produced by [`carry_over`]. Names that HAProxy resolves
-/// itself (`resolvers`, SRV records) are excluded.
+/// Returns the host names of the servers in `state`, a file produced by [`carry_over`]. Servers from SRV records are
+/// excluded. Other servers with `resolvers` are included, because the file does not record that option.
 pub(crate) fn host_names(state: &str) -> BTreeSet<String> {
     let rows = StateRows::parse(state)
         .into_iter()
