@@ -57,8 +57,9 @@ pub(super) fn measure(seconds: u32) -> Vec<Measurement> {
     };
     drop(links);
     // Include the changes that happen while the fleets recover.
-    for monitored in [&busy, &throttled, &distant, &paused] {
+    for monitored in [&mut busy, &mut throttled, &mut distant, &mut paused] {
         monitored.fixture.wait_all_published();
+        monitored.poll();
     }
     let cpu_limit = format!("and each agent limited to {CPU_LIMIT_PERCENT}% of a core");
     [
