@@ -43,6 +43,8 @@ fn merge(secrets: &mut Secrets, restored: &Secrets) -> Result<(), SecretsError> 
             secrets.put_access_key(id.clone(), key.clone())?;
         }
     }
+
+    // Merge the ACME account. A fleet without an account takes the backup's account unchanged.
     let Some(restored_account) = restored.acme() else {
         return Ok(());
     };
@@ -54,7 +56,8 @@ fn merge(secrets: &mut Secrets, restored: &Secrets) -> Result<(), SecretsError> 
     for (name, record) in &restored_account.issued {
         let own_record = account.issued.get(name);
         let is_recorded = own_record.is_some_and(|own| own.sha256 == record.sha256);
-        if secrets.get(name) == restored.get(name) && !is_recorded {
+        let has_restored_certificate = secrets.get(name) == restored.get(name);
+        if has_restored_certificate && !is_recorded {
             account.issued.insert(name.clone(), record.clone());
         }
     }
@@ -62,7 +65,8 @@ fn merge(secrets: &mut Secrets, restored: &Secrets) -> Result<(), SecretsError> 
 }
 
 /// Restores the account key and its registrations, unless the fleet has already registered its own key with a CA. In
-/// that case, only the external account bindings are restored, because they do not depend on the key.
+/// that case, only the external account bindings (credentials for a customer account at a CA) are restored, because
+/// they do not depend on the key.
 fn merge_registrations(account: &mut AcmeAccount, restored: &AcmeAccount) {
     let mut registrations = account.registrations.values();
     let is_registered = registrations.any(|registration| registration.account.is_some());
@@ -73,6 +77,7 @@ fn merge_registrations(account: &mut AcmeAccount, restored: &AcmeAccount) {
     }
     for (directory, registration) in &restored.registrations {
         let merged = account.registrations.entry(directory.clone()).or_default();
+        // The fleet's own binding takes precedence over the backup's.
         let binding = merged.binding.take().or(registration.binding.clone());
         if !is_registered {
             *merged = registration.clone();

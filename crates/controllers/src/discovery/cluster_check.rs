@@ -31,10 +31,10 @@ pub struct ClusterCheckLoop {
     conditions: ConditionReporter,
     stop: CancellationToken,
     /// The queries of the last check.
-    checked: Vec<KubernetesQuery>,
+    checked_queries: Vec<KubernetesQuery>,
     next_check_at: Instant,
     /// The condition that the last check found, if any.
-    result: BTreeMap<NodeCondition, String>,
+    current_conditions: BTreeMap<NodeCondition, String>,
 }
 
 impl ClusterCheckLoop {
@@ -44,9 +44,9 @@ impl ClusterCheckLoop {
             required: RequiredResources::new(fleet.clone()),
             conditions: ConditionReporter::new(&fleet.cluster, &[CONDITION]),
             stop,
-            checked: Vec::new(),
+            checked_queries: Vec::new(),
             next_check_at: Instant::now(),
-            result: BTreeMap::new(),
+            current_conditions: BTreeMap::new(),
         }
     }
 
@@ -55,13 +55,14 @@ impl ClusterCheckLoop {
         let mut distinct = BTreeMap::new();
         for probe in self.required.current().values() {
             if let Probe::Kubernetes(query) = probe {
+                // Queries that agree in these three fields need the same permissions, whichever service they name.
                 distinct.insert((&query.cluster, &query.namespace, query.via), query);
             }
         }
         distinct.into_values().cloned().collect()
     }
 
-    /// Checks all clusters concurrently. Returns the inaccessible clusters and the first error, as `blue: error`.
+    /// Checks all clusters concurrently. Returns the inaccessible clusters and the first error, as `NAMES: ERROR`.
     async fn check(&self, queries: &[KubernetesQuery]) -> Option<String> {
         let clusters = queries.chunk_by(|a, b| a.cluster == b.cluster);
         let checks = clusters.map(|queries| async move {
@@ -85,18 +86,19 @@ impl Reconcile for ClusterCheckLoop {
 
     async fn reconcile(&mut self, _: Activation) -> Outcome {
         let queries = self.queries();
-        if queries != self.checked || Instant::now() >= self.next_check_at {
+        if queries != self.checked_queries || Instant::now() >= self.next_check_at {
             // An unreachable cluster must not delay the agent's shutdown.
             let Some(failure) = self.stop.run_until_cancelled(self.check(&queries)).await else {
                 return Outcome::Idle("the agent is stopping");
             };
             let interval = failure.as_ref().map_or(CHECK_INTERVAL, |_| RETRY_INTERVAL);
             self.next_check_at = Instant::now() + interval;
-            self.result = failure.map(|text| (CONDITION, text)).into_iter().collect();
-            self.checked = queries;
+            self.current_conditions = failure.map(|text| (CONDITION, text)).into_iter().collect();
+            self.checked_queries = queries;
         }
-        self.conditions.update(&self.result);
-        match self.checked.is_empty() {
+        // Update in every round, because the reporter publishes a condition only after it has persisted for a while.
+        self.conditions.update(&self.current_conditions);
+        match self.checked_queries.is_empty() {
             true => Outcome::Idle("the spec has no Kubernetes sources"),
             false => Outcome::Done,
         }

@@ -1,4 +1,8 @@
 //! Converts the discovery engine's status to API messages and to *conditions*, the faults that a node reports.
+//!
+//! Discovery *defers* an implausible removal of servers until enough polls confirm it. The API's released names differ
+//! from the engine's: `HeldBack` is a deferred removal, `going` lists its servers, and `seen` and `needed` count its
+//! polls. `left_out` lists the items that a source skipped.
 
 use std::collections::BTreeMap;
 
@@ -52,6 +56,7 @@ impl Clock {
     }
 
     fn source_status_message(&self, source: SourceStatus) -> v1::SourceStatus {
+        // Each node's Docker engine is a separate source, named `docker NODE`.
         let node_id = match source.kind {
             "docker" => source.name.trim_start_matches("docker ").to_owned(),
             _ => String::new(),
@@ -80,7 +85,7 @@ impl Clock {
 }
 
 fn backend_message(status: BackendStatus) -> v1::BackendStatus {
-    let (waiting, held) = match status.state {
+    let (waiting_message, deferred_removal) = match status.state {
         BackendState::InSync => (String::new(), None),
         BackendState::Waiting(sources) => {
             let message = format!("no response yet from {}", sources.join(", "));
@@ -91,12 +96,11 @@ fn backend_message(status: BackendStatus) -> v1::BackendStatus {
     v1::BackendStatus {
         backend: status.name,
         servers: saturating_u32(status.servers),
-        waiting,
-        held,
+        waiting: waiting_message,
+        held: deferred_removal,
     }
 }
 
-/// Encodes a deferred removal. Discovery defers an implausible removal of servers until enough polls confirm it.
 fn deferred_removal_message(deferred: DeferredRemoval<String>) -> v1::HeldBack {
     let reason = match deferred.reason {
         DeferralReason::Empty => "all servers would be removed at once".to_owned(),
@@ -128,6 +132,7 @@ pub(crate) fn source_conditions(status: &Status) -> BTreeMap<NodeCondition, Stri
         let names = failing().map(|source| source.name.as_str());
         format!("{}: {error}", abridged(names, 1))
     });
+
     let deferred_counts = status
         .backends
         .iter()
@@ -141,6 +146,7 @@ pub(crate) fn source_conditions(status: &Status) -> BTreeMap<NodeCondition, Stri
         let names = abridged(deferred_counts.iter().map(|(name, _)| *name), 1);
         format!("{names}: {removals} would be removed at once")
     });
+
     let messages = [
         (NodeCondition::SourcesFailing, failure_message),
         (NodeCondition::RemovalsDeferred, deferral_message),

@@ -3,6 +3,9 @@
 //! Each round probes HAProxy on nodes whose agent is unreachable, because gossip alone does not show whether HAProxy
 //! still serves. In a steady state no probes are sent. The round then runs the `Publisher`, which compares and writes
 //! the records. A *rival* is another leader of this fleet whose writes the publisher has found in DNS.
+//!
+//! Each DNS name has an *ownership record*, which leases the name to one leader. The *claimant* is the identity (fleet,
+//! node and term) under which this leader acquires those leases.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -58,7 +61,7 @@ pub struct DnsController {
     service_state: ServiceState,
     term_state: Option<TermState>,
     conditions: ConditionReporter,
-    /// The term in which this node holds every *ownership record*, the DNS record that leases a name to one leader.
+    /// The term in which this node holds every ownership record.
     leases_held: watch::Sender<Option<Term>>,
 }
 
@@ -132,6 +135,7 @@ impl DnsController {
                 reported_term: None,
             });
         }
+
         let newest = self.spec.borrow_and_update().clone();
         let is_on_hold = self.fleet.is_on_hold();
         // The spec must also be loaded again when a hold starts or ends.
@@ -144,6 +148,7 @@ impl DnsController {
         let Some(document) = unloaded else {
             return Ok(());
         };
+
         let loaded = self.fleet.specs.read(&document);
         let loaded = loaded.map_err(|error| error.to_string())?;
         let mut publication = loaded.spec.dns.clone();
@@ -180,19 +185,19 @@ impl DnsController {
         state: &ServiceState,
     ) -> BTreeMap<NodeId, NodeObservation> {
         // Resolves to `true` if the view shows a quorum that does not respond.
-        let check_staleness = async {
+        let check_view_staleness = async {
             let confirmation = timeout(
                 QUORUM_TIMEOUT,
                 self.fleet.cluster.confirm_term(term_state.term),
             );
-            let is_needed =
+            let may_remove_node =
                 !term_state.publication.records.is_empty() && state.has_unreachable_node();
             // The quorum is queried only here, when `confirmation` is awaited.
-            is_needed && state.has_quorum && confirmation.await != Ok(true)
+            may_remove_node && state.has_quorum && confirmation.await != Ok(true)
         };
         let (mut nodes, is_view_stale) = tokio::join!(
             term_state.listeners.observe_nodes(&state.nodes),
-            check_staleness
+            check_view_staleness
         );
         if is_view_stale {
             for node in nodes.values_mut().filter(|node| !node.is_live) {
@@ -237,6 +242,7 @@ impl DnsController {
         }
         let input = self.publication_input(&term_state, state).await;
         let is_quorum_unconfirmed = state.has_quorum && !input.claimant.has_quorum;
+
         let mut plan_replies = Vec::new();
         for request in self.handle.take_requests() {
             handle_request(
@@ -249,7 +255,9 @@ impl DnsController {
         }
         let round = term_state.publisher.run_round(&input).await;
 
-        let (rival, next_round_in) = (round.rival.clone(), round.next_round_in);
+        // Share the result with other controllers, `hafleet status` and the RPC handlers.
+        let rival = round.rival.clone();
+        let next_round_in = round.next_round_in;
         let lease_term = holds_all_leases(&round, &input.claimant).then_some(term_state.term);
         self.leases_held.send_replace(lease_term);
         self.fitness
@@ -261,6 +269,7 @@ impl DnsController {
         self.serve_plans(&mut term_state.publisher, &input, plan_replies)
             .await;
 
+        // Schedule the next round.
         let has_uncertain_node = input
             .nodes
             .values()

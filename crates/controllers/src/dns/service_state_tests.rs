@@ -35,6 +35,7 @@ fn member(id: &str, liveness: Liveness) -> Member {
     }
 }
 
+/// Returns a member that is still live in gossip, but to which the leader's direct connection (its *link*) is broken.
 fn suspect(id: &str) -> Member {
     let reason = "no response".to_owned();
     member(id, Liveness::Suspect { reason })
@@ -60,6 +61,8 @@ fn leader_state(others: Vec<Member>) -> ServiceState {
     ServiceState::from_view(&view, &[NodeId::new("drained").unwrap()].into())
 }
 
+/// Returns the state of node `id` after the leader's `probe` of its HAProxy. `None` means that there is no port to
+/// probe.
 fn publication_state(
     state: &ServiceState,
     id: &str,
@@ -123,6 +126,7 @@ fn quorum_decides_when_no_listener_can_be_probed() {
 
 #[test]
 fn restarted_agent_is_uncertain_with_a_spec_and_out_of_service_without() {
+    // A restarted agent has applied nothing, and has not reported HAProxy's health yet.
     let mut without_spec = member("a", Liveness::Live);
     let report = Arc::make_mut(&mut without_spec.report);
     report.apply = ApplyState::Waiting;

@@ -1,4 +1,8 @@
 //! Converts the DNS publisher's status to node conditions and to API messages, whose fields keep their released names.
+//!
+//! In those names, `wanted` is the desired records, `held_back` lists the reasons why a name's changes are deferred,
+//! and `standing` is a node's `PublicationState`. A name's `holder` is the leader that its ownership record in DNS
+//! names.
 
 use std::collections::BTreeMap;
 use std::time::{SystemTime, UNIX_EPOCH};

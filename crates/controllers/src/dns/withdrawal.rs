@@ -61,6 +61,7 @@ fn is_withdrawal_finished(status: &v1::ListDnsResponse, node: &str) -> bool {
         return false;
     }
     let is_published = |name: &v1::DnsName| name.nodes.iter().any(|id| id == node);
-    let is_in_service = |node: &v1::DnsNode| node.standing() == v1::dns_node::Standing::InService;
-    !status.names.iter().any(is_published) || !status.nodes.iter().any(is_in_service)
+    let is_in_service = |other: &v1::DnsNode| other.standing() == v1::dns_node::Standing::InService;
+    let has_left_all_records = !status.names.iter().any(is_published);
+    has_left_all_records || !status.nodes.iter().any(is_in_service)
 }

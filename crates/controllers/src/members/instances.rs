@@ -1,4 +1,6 @@
 //! Queries EC2 to find out which dead nodes have been terminated.
+//!
+//! The leader removes a terminated node from the fleet without waiting for the retention period of dead nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,6 +33,7 @@ pub(super) struct TerminationTracker {
 impl TerminationTracker {
     pub(super) fn new(create_client: Ec2Factory) -> Self {
         let settings = Ec2Settings {
+            // Auto Scaling lifecycle states are not needed.
             lifecycle: false,
             ..Ec2Settings::default()
         };

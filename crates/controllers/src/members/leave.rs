@@ -71,6 +71,7 @@ pub async fn leave<A: Admin>(
         return Err(Failure::LastNode(fleet.node.clone()).into());
     }
     tracing::info!(by = author, "leaving the fleet");
+    // Step down if this node leads, and stay out of elections.
     fleet.cluster.resign(Some(UNFIT_REASON));
     match request_removal(fleet, client, &request).await {
         Ok(response) => {
@@ -103,7 +104,8 @@ pub async fn accept(
     let node = node.ok_or_else(|| Failure::NoLeader {
         reason: format!("{} became the leader again while leaving", local.fleet.node),
     })?;
-    let (audit, author) = (audit_context(&request), author(&request)?);
+    let audit = audit_context(&request);
+    let author = author(&request)?;
     audit.set_subject(node.as_str());
     wait_until_unfit(&local.fleet, &node).await?;
     let write = OverrideWrite::leave(author, node, request.into_inner());

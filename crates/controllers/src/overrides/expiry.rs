@@ -35,7 +35,7 @@ pub struct ExpiryController {
     overrides_changes: watch::Receiver<Option<Arc<Document>>>,
     spec: watch::Receiver<Option<Arc<Document>>>,
     /// The time of the next removal.
-    due: Option<Instant>,
+    removal_at: Option<Instant>,
     /// The time at which this node noticed that the rollout is stale.
     stale_since: Option<Instant>,
 }
@@ -47,13 +47,13 @@ impl ExpiryController {
             overrides_cache: fleet.overrides.clone(),
             overrides_changes: fleet.cluster.document(DocumentKind::Overrides),
             spec: fleet.cluster.document(DocumentKind::Spec),
-            due: None,
+            removal_at: None,
             stale_since: None,
         }
     }
 
     /// Returns the time of the next removal: [`REMOVAL_DELAY`] after an entry expires or the rollout becomes stale.
-    fn next_due(&self) -> Option<Instant> {
+    fn next_removal_at(&self) -> Option<Instant> {
         let newest = self.overrides_cache.newest();
         let next_expiry = newest
             .value
@@ -74,7 +74,7 @@ impl LeaderTask for ExpiryController {
 
     async fn changed(&mut self) {
         tokio::select! {
-            () = wait_until(self.due) => {}
+            () = wait_until(self.removal_at) => {}
             Ok(()) = self.overrides_changes.changed() => {}
             Ok(()) = self.spec.changed() => {}
             else => std::future::pending().await,
@@ -89,15 +89,15 @@ impl LeaderTask for ExpiryController {
         self.stale_since = stale_reason
             .is_some()
             .then(|| self.stale_since.unwrap_or_else(Instant::now));
-        // Only `lead` sets `due`, so a follower never wakes for an expiry.
-        self.due = None;
+        // Only `lead` sets `removal_at`, so a follower never wakes for an expiry.
+        self.removal_at = None;
     }
 
     async fn lead(&mut self, _: Term, _: &View) -> Outcome {
         let spec = self.spec.borrow().clone();
-        let due = self.next_due();
-        if due.is_none_or(|due| due > Instant::now()) {
-            self.due = due;
+        let removal_at = self.next_removal_at();
+        if removal_at.is_none_or(|removal_at| removal_at > Instant::now()) {
+            self.removal_at = removal_at;
             return Outcome::Done;
         }
         let author = format!("{} (expiry)", self.node);
@@ -108,7 +108,7 @@ impl LeaderTask for ExpiryController {
         match rewritten.await {
             Ok(_) => {
                 self.stale_since = None;
-                self.due = self.next_due();
+                self.removal_at = self.next_removal_at();
                 Outcome::Done
             }
             Err(UpdateError::Write(WriteError::NotLeader { .. } | WriteError::Superseded)) => {
@@ -142,6 +142,7 @@ fn remove_expired(stored: &Overrides, spec: Option<&Document>) -> Option<Overrid
     let stale_reason = stale_rollout_reason(stored, spec);
     let ended_rollout =
         rollout.filter(|rollout| stale_reason.is_some() || !rollout.provenance.is_active(now_ms));
+
     // The revision comment keeps its released wording: "over" means expired, and "what X tried" is X's rollout.
     let expired = expired_nodes
         .map(|(node, _)| node.to_string())
@@ -152,6 +153,7 @@ fn remove_expired(stored: &Overrides, spec: Option<&Document>) -> Option<Overrid
         return None;
     }
     let comment = format!("over: {}", abridged(expired, MAX_LISTED));
+
     let mut overrides = stored.clone();
     let spec_digest = spec.map(|spec| spec.revision_id().digest);
     match ended_rollout {

@@ -1,4 +1,7 @@
-//! Decides which requests a caller may see.
+//! Decides which captured HTTP requests a caller of `hafleet tail` or `hafleet top` may see.
+//!
+//! Operators and admins see all requests. Any other user needs a team with `view_traffic`, and sees only the requests
+//! that were routed to the backends of such teams.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -47,11 +50,14 @@ impl Access {
                 "your certificate is no longer valid: {rejection}; {remedy}"
             ))
         })?;
+
         let principal = &self.caller.identity.principal;
         let denied = || Failure::NoTrafficAccess(principal.to_string());
         if matches!(principal, Principal::User { role, .. } if *role >= Role::Operator) {
             return Ok(());
         }
+
+        // Restrict the caller to the backends that the parts of the caller's teams define.
         let loaded = self.fleet.specs.newest().ok_or_else(denied)?;
         let spec = &loaded.spec;
         let teams = spec

@@ -1,7 +1,10 @@
-//! Merges the traffic streams of all nodes.
+//! Serves `WatchTraffic` by merging the traffic streams of all nodes.
 //!
-//! One task per node drains that node's stream into a bounded queue, however slowly the caller reads. A stalled stream
-//! would otherwise exhaust the flow-control window of the peer connection, which gossip also uses.
+//! One *reader* task per node drains that node's stream into a bounded queue, however slowly the caller reads. A
+//! stalled stream would otherwise exhaust the flow-control window of the peer connection, which gossip also uses.
+//!
+//! Captured requests are passed on as they arrive. A *report* is the periodic update that is sent even without
+//! requests, and that carries the ranking of the most frequent clients, paths or hosts.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -33,8 +36,10 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(8);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The delay after a node has rejected the call, which adds a record to its audit log.
 const RETRY_DELAY_AFTER_REJECTION: Duration = Duration::from_secs(15);
+/// The `reason` in a node's status until its reader gets the first response or error.
 const CONNECTING: &str = "connecting";
 
+/// The state of one `WatchTraffic` stream. Dropping it stops the readers.
 pub(super) struct FleetWatch<A> {
     context: Arc<Context>,
     client: InProcessClient<A>,
@@ -52,6 +57,7 @@ struct Context {
     inbox: Mutex<Inbox>,
 }
 
+/// The data that the readers have received, from which the next update is built.
 struct Inbox {
     queue: RequestQueue,
     nodes: BTreeMap<NodeId, NodeState>,
@@ -61,8 +67,9 @@ struct Inbox {
 struct NodeState {
     /// The last status from the current connection, or the reason why there is no connection.
     reported: v1::CaptureStatus,
-    /// The counters of earlier connections and of the fleet-wide queue.
-    carried: v1::CaptureStatus,
+    /// The losses that `reported` does not count: those of earlier connections, reconnects and the fleet-wide queue.
+    other_losses: v1::CaptureStatus,
+    /// The node's latest counts for the ranking.
     summary: Option<v1::TrafficSummary>,
     last_update_at: Option<Instant>,
     /// The time of the last update before the connection broke.
@@ -107,6 +114,7 @@ impl<A: Admin> FleetWatch<A> {
             if is_report_due {
                 self.access.refresh()?;
                 self.follow_membership();
+                // The loop wakes only once per `FLUSH_INTERVAL`, so aim that much earlier.
                 self.next_report = Some(now + REPORT_INTERVAL - FLUSH_INTERVAL);
             }
             let mut inbox = self.context.inbox.lock();
@@ -144,7 +152,9 @@ impl<A: Admin> FleetWatch<A> {
     /// Starts a reader for each new node, and stops the readers of nodes that have left the fleet.
     fn follow_membership(&mut self) {
         let context = &self.context;
-        let (view, selected) = (context.fleet.view(), &context.options.node_ids);
+        let view = context.fleet.view();
+        let selected = &context.options.node_ids;
+        // Without a selection, watch every member or live node, except witnesses, which run no HAProxy.
         let members = view
             .members
             .iter()
@@ -155,6 +165,7 @@ impl<A: Admin> FleetWatch<A> {
                 false => selected.contains(&member.report.id.to_string()),
             });
         let watched: Vec<_> = members.map(|member| &member.report.id).collect();
+
         let mut inbox = context.inbox.lock();
         inbox.nodes.retain(|id, _| watched.contains(&id));
         self.readers.retain(|id, _| watched.contains(&id));
@@ -164,7 +175,7 @@ impl<A: Admin> FleetWatch<A> {
                     .nodes
                     .entry(id.clone())
                     .or_default()
-                    .disconnect(CONNECTING);
+                    .mark_disconnected(CONNECTING);
                 let reader = Arc::clone(context).follow_node(self.client.clone(), id.clone());
                 let reader = delegation::on_behalf_of(context.caller.clone(), reader);
                 AbortOnDropHandle::new(tokio::spawn(reader))
@@ -183,7 +194,7 @@ impl Context {
                 .map(|member| member.report.generation)
         };
         loop {
-            let tried_generation = generation();
+            let generation_at_attempt = generation();
             let Err(error) = Box::pin(self.read_stream(&mut client, &id)).await;
             let reason = match error.code() {
                 Code::Unimplemented => "the agent is too old to capture traffic; upgrade it",
@@ -192,12 +203,12 @@ impl Context {
             };
             tracing::debug!(node = %id, %error, "traffic stream failed");
             if let Some(node) = self.inbox.lock().nodes.get_mut(&id) {
-                node.disconnect(reason);
+                node.mark_disconnected(reason);
             }
             match error.code() {
                 // Only a restart can upgrade the agent.
                 Code::Unimplemented => {
-                    while generation() == tried_generation {
+                    while generation() == generation_at_attempt {
                         sleep(RETRY_DELAY).await;
                     }
                 }
@@ -209,6 +220,7 @@ impl Context {
         }
     }
 
+    /// Opens the stream of node `id`, and moves its updates to the inbox until the stream fails.
     async fn read_stream<A: Admin>(
         &self,
         client: &mut InProcessClient<A>,
@@ -238,7 +250,7 @@ impl Inbox {
         };
         if let Some(since) = node.interrupted_at.take() {
             let gap_ms = since.elapsed().as_millis().try_into().unwrap_or(u32::MAX);
-            node.carried.gap_ms = node.carried.gap_ms.saturating_add(gap_ms);
+            node.other_losses.gap_ms = node.other_losses.gap_ms.saturating_add(gap_ms);
         }
         node.last_update_at = Some(Instant::now());
         node.reported = update.status.unwrap_or_default();
@@ -247,7 +259,7 @@ impl Inbox {
         for request in update.requests {
             self.queue.push(request, &mut dropped);
         }
-        add_counters(&mut node.carried, &dropped);
+        add_losses(&mut node.other_losses, &dropped);
     }
 
     fn ranking(&self, options: &v1::WatchTrafficRequest) -> Option<v1::TrafficRanking> {
@@ -262,12 +274,13 @@ impl Inbox {
 }
 
 impl NodeState {
-    fn disconnect(&mut self, reason: &str) {
+    /// Replaces the node's status with `reason`, but keeps the losses counted so far.
+    fn mark_disconnected(&mut self, reason: &str) {
         let last = std::mem::take(&mut self.reported);
         if last.capturing {
             self.interrupted_at = self.last_update_at;
         }
-        add_counters(&mut self.carried, &last);
+        add_losses(&mut self.other_losses, &last);
         reason.clone_into(&mut self.reported.reason);
         self.summary = None;
     }
@@ -275,12 +288,13 @@ impl NodeState {
     fn status(&self, id: &NodeId) -> v1::CaptureStatus {
         let mut status = self.reported.clone();
         status.node_id = id.to_string();
-        add_counters(&mut status, &self.carried);
+        add_losses(&mut status, &self.other_losses);
         status
     }
 }
 
-fn add_counters(sum: &mut v1::CaptureStatus, other: &v1::CaptureStatus) {
+/// Adds up the requests that were `lost` to a full buffer or `skipped` by the rate limit, and the time without capture.
+fn add_losses(sum: &mut v1::CaptureStatus, other: &v1::CaptureStatus) {
     sum.lost = sum.lost.saturating_add(other.lost);
     sum.skipped = sum.skipped.saturating_add(other.skipped);
     sum.gap_ms = sum.gap_ms.saturating_add(other.gap_ms);

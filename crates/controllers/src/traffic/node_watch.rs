@@ -1,4 +1,8 @@
 //! One node's part of a traffic stream: filters and counts the requests that its HAProxy captures.
+//!
+//! Matching requests are passed on as they arrive. A *report* is the periodic update that is sent even without
+//! requests, and that carries the counts for a ranking. A busy node samples its traffic, and captures one in `one_in`
+//! requests.
 
 use hafleet_api::traffic::{Filter, host_name};
 use hafleet_api::v1;
@@ -16,6 +20,7 @@ use super::request_queue::RequestQueue;
 use super::top_keys::TopKeys;
 use super::{FLUSH_INTERVAL, REPORT_INTERVAL};
 
+/// The state of one `WatchNodeTraffic` stream.
 pub(super) struct NodeWatch {
     subscription: CaptureSubscription,
     access: Access,
@@ -25,6 +30,7 @@ pub(super) struct NodeWatch {
     top_keys: TopKeys,
     status: v1::CaptureStatus,
     next_report: Instant,
+    /// Counts this stream against the node's limit on concurrent watches.
     _permit: OwnedSemaphorePermit,
 }
 
@@ -82,6 +88,7 @@ impl NodeWatch {
         }
     }
 
+    /// Updates the status from `batch`, then counts and queues the matching requests that the caller may see.
     fn process(&mut self, batch: &CaptureBatch) {
         let status = &mut self.status;
         status.capturing = batch.status.state == CaptureState::Active;
@@ -98,6 +105,7 @@ impl NodeWatch {
         status.gap_ms = status
             .gap_ms
             .saturating_add(batch.gap.as_millis().try_into().unwrap_or(u32::MAX));
+
         for record in batch.records.iter() {
             let request = to_message(record, &status.node_id);
             if !self.access.allows(record.backend.as_deref()) || !self.filter.matches(&request) {
@@ -111,6 +119,8 @@ impl NodeWatch {
     }
 }
 
+/// Returns the key under which `request` is counted, or `None` if the caller wants no ranking. IPv6 clients are grouped
+/// by their /64.
 fn ranking_key(rank_by: v1::TrafficKey, request: &v1::CapturedRequest) -> Option<String> {
     match rank_by {
         v1::TrafficKey::Unspecified => None,

@@ -1,13 +1,17 @@
 //! Adds up request counts and latency histograms, and merges the nodes' summaries into a ranking.
+//!
+//! `hafleet top` ranks *keys*: clients, paths or hosts. A node's summary lists only its most frequent keys, and any
+//! other key had at most `max_unlisted` requests there. A count can therefore be too low, by at most `max_uncounted`.
 
 use std::collections::BTreeMap;
 
 use hafleet_api::v1;
 
-/// The resolution of latency histograms. The middle of a bucket is within 5 % of all its values.
+/// The resolution of latency histograms: bucket `i` starts at 2^(i/8) microseconds.
+/// The middle of a bucket is within 5 % of all its values.
 const BUCKETS_PER_DOUBLING: f64 = 8.0;
 
-/// Counts `request` as the number of requests from which it was sampled.
+/// Adds `request` to `counts`. A request that was sampled at a rate of one in N counts N times.
 pub(super) fn add_request(counts: &mut v1::TrafficCounts, request: &v1::CapturedRequest) {
     let weight = u64::from(request.one_in);
     counts.requests += weight;
@@ -17,11 +21,8 @@ pub(super) fn add_request(counts: &mut v1::TrafficCounts, request: &v1::Captured
         _ => {}
     }
     let microseconds = (request.duration_ms * 1e3).max(1.0);
-    add_latency(
-        counts,
-        (microseconds.log2() * BUCKETS_PER_DOUBLING) as u32,
-        weight,
-    );
+    let bucket_index = (microseconds.log2() * BUCKETS_PER_DOUBLING) as u32;
+    add_latency(counts, bucket_index, weight);
 }
 
 /// Adds `other` to `sum`. The additions saturate, because `other` may come from a peer.
@@ -51,8 +52,9 @@ fn percentile_ms(counts: &v1::TrafficCounts, fraction: f64) -> f64 {
         remaining <= 0.0
     });
     bucket.map_or(0.0, |bucket| {
-        let middle = (f64::from(bucket.index) + 0.5) / BUCKETS_PER_DOUBLING;
-        middle.exp2().round() / 1e3
+        // Use the middle of the bucket.
+        let log2_microseconds = (f64::from(bucket.index) + 0.5) / BUCKETS_PER_DOUBLING;
+        log2_microseconds.exp2().round() / 1e3
     })
 }
 
@@ -65,7 +67,9 @@ pub(super) fn rank(summaries: &[&v1::TrafficSummary], max_rows: usize) -> v1::Tr
     }
     let mut ranked: Vec<_> = requests_by_key.into_iter().collect();
     ranked.sort_by_key(|(_, requests)| std::cmp::Reverse(*requests));
+
     let mut total = merge_row(summaries, |summary| summary.total.as_ref());
+    // The share of the total is 1, or 0 if there were no requests.
     total.share = ratio(total.requests, total.requests);
     let rows = ranked
         .into_iter()
@@ -95,6 +99,7 @@ fn merge_row(
     let mut requests_per_second = 0.0;
     for summary in summaries {
         let Some(counts) = select(summary) else {
+            // This node does not list the key, but may still have had requests for it.
             sum.max_uncounted = sum.max_uncounted.saturating_add(summary.max_unlisted);
             continue;
         };

@@ -1,4 +1,4 @@
-//! The bounded, rate-limited queue of requests that a stream has yet to send.
+//! The bounded, rate-limited queue of captured HTTP requests that a live traffic stream has yet to send.
 
 use std::time::Duration;
 
@@ -10,8 +10,9 @@ use tokio::time::Instant;
 const CAPACITY: usize = 2000;
 
 pub(super) struct RequestQueue {
-    /// `None` if the caller wants no requests.
+    /// The caller's rate limit. `None` if that limit is zero, because the caller wants no individual requests.
     quota: Option<RateQuota>,
+    /// The state of the rate limiter: the time at which its token bucket will be full again.
     quota_full_at: Option<Instant>,
     requests: Vec<v1::CapturedRequest>,
 }
@@ -27,7 +28,7 @@ impl RequestQueue {
         }
     }
 
-    /// Queues `request`, or counts it in `status` as skipped or lost.
+    /// Queues `request`, or counts it in `status` as `skipped` (over the rate limit) or `lost` (the queue is full).
     pub(super) fn push(&mut self, request: v1::CapturedRequest, status: &mut v1::CaptureStatus) {
         let Some(quota) = self.quota else { return };
         let (full_at, wait) = quota.reserve(self.quota_full_at, Instant::now());

@@ -1,4 +1,5 @@
-//! The handlers of `WatchTraffic` and `WatchNodeTraffic`.
+//! RPC handlers for live traffic. `WatchTraffic` streams the whole fleet's requests to a user. To get them, it calls
+//! `WatchNodeTraffic` on each node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,7 +45,9 @@ impl WatchSlots {
     fn acquire(&self, access: &Access) -> Result<OwnedSemaphorePermit, Failure> {
         let used = MAX_WATCHES - self.0.available_permits();
         let permit = Arc::clone(&self.0).try_acquire_owned().ok();
-        let permit = permit.filter(|_| access.teams.is_empty() || used < MAX_TEAM_WATCHES);
+        // Only operators and admins are not restricted to teams.
+        let is_operator = access.teams.is_empty();
+        let permit = permit.filter(|_| is_operator || used < MAX_TEAM_WATCHES);
         permit.ok_or_else(|| {
             Failure::Busy(format!("{used} traffic watches are already running; stop one (`hafleet audit` shows their users)"))
         })
@@ -58,7 +61,8 @@ pub fn watch<A: Admin>(
     request: &Request<v1::WatchTrafficRequest>,
 ) -> RpcResult<UpdateStream<v1::TrafficUpdate>> {
     let options = request.get_ref();
-    let (_, access) = admit(fleet, credentials, request, options)?;
+    // The filter is only validated here. Each node applies the filter itself.
+    let (_, access) = validate_and_authorize(fleet, credentials, request, options)?;
     for node_id in &options.node_ids {
         let node = required("node_ids", node_id)?;
         if !fleet.is_member(&node) {
@@ -81,7 +85,7 @@ pub fn watch_node(
 ) -> RpcResult<UpdateStream<v1::NodeTrafficUpdate>> {
     validate_node_id(&request.get_ref().node_id)?;
     let options = request.get_ref().watch.clone().unwrap_or_default();
-    let (filter, access) = admit(&local.fleet, credentials, request, &options)?;
+    let (filter, access) = validate_and_authorize(&local.fleet, credentials, request, &options)?;
     let permit = slots.acquire(&access)?;
     let watch = NodeWatch::start(local, &options, filter, access, permit);
     let updates = stream::unfold(watch, |mut watch| async {
@@ -91,7 +95,7 @@ pub fn watch_node(
 }
 
 /// Validates `options`, describes them in the audit record, and authorizes the caller.
-fn admit<T>(
+fn validate_and_authorize<T>(
     fleet: &Fleet,
     credentials: &Arc<Credentials>,
     request: &Request<T>,
@@ -99,9 +103,10 @@ fn admit<T>(
 ) -> Result<(Filter, Access), Status> {
     let caller = caller(request)?;
     let filter = Filter::parse(options)?;
-    audit_context(request).set_subject(describe(options, &filter));
+    audit_context(request).set_subject(audit_subject(options, &filter));
     let access = Access::new(fleet, credentials, caller)?;
-    if options.unsampled && !access.teams.is_empty() {
+    let is_restricted_to_teams = !access.teams.is_empty();
+    if options.unsampled && is_restricted_to_teams {
         // Sampling protects the throughput of the whole node, not only of the team's backends.
         return Err(Status::from(Failure::Denied {
             caller: caller.identity.principal.to_string(),
@@ -112,7 +117,7 @@ fn admit<T>(
     Ok((filter, access))
 }
 
-fn describe(options: &v1::WatchTrafficRequest, filter: &Filter) -> String {
+fn audit_subject(options: &v1::WatchTrafficRequest, filter: &Filter) -> String {
     let ranking = match options.rank_by() {
         v1::TrafficKey::Unspecified => None,
         v1::TrafficKey::Client => Some("top clients"),

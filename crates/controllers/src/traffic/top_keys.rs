@@ -1,7 +1,10 @@
-//! Counts one node's most frequent keys over the last minute, in bounded memory.
+//! Counts one node's most frequent *keys* (clients, paths or hosts) over the last minute, in bounded memory.
 //!
 //! The minute consists of six slices. Each slice uses the Space-Saving algorithm (Metwally et al., 2005), but evicts half
 //! of its keys at a time. A key's count is too low by at most `2 / KEYS_PER_SLICE` of all requests.
+//!
+//! An evicted key loses its count. If the key returns, its `max_uncounted` records how many requests it may have had
+//! before, so its true count is between `requests` and `requests + max_uncounted`.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
@@ -56,8 +59,11 @@ impl TopKeys {
                 *requests_by_key.entry(key).or_default() += counts.requests;
             }
         }
+
         let mut ranked: Vec<_> = requests_by_key.into_iter().collect();
         ranked.sort_unstable_by_key(|(key, requests)| (std::cmp::Reverse(*requests), *key));
+        // The summary omits all keys after the first `MAX_ROWS`. None of them has a higher count than the first omitted
+        // key.
         summary.max_unlisted += ranked.get(MAX_ROWS).map_or(0, |(_, requests)| *requests);
         let listed = ranked.into_iter().take(MAX_ROWS);
         summary.keys = listed
@@ -67,6 +73,7 @@ impl TopKeys {
         summary
     }
 
+    /// Sums the counts of `key` over all slices.
     fn counts(&self, key: &str) -> v1::TrafficCounts {
         let mut sum = v1::TrafficCounts::default();
         for slice in &self.slices {
@@ -160,6 +167,7 @@ mod tests {
         assert_eq!(ranking.rows.len(), 10);
         for row in ranking.rows {
             assert!(row.key.starts_with("frequent"), "{row:?}");
+            // Each frequent key occurred 1,000 times, and the error bound is 100,000 * 2 / 800.
             assert!((row.requests..=row.requests + row.max_uncounted).contains(&1000));
             assert!(row.max_uncounted <= 250, "{row:?}");
         }
@@ -180,6 +188,7 @@ mod tests {
     #[test]
     fn nodes_are_merged_by_their_sampling_weights() {
         let start = Instant::now();
+        // Each node captures one request. After sampling, these stand for 98 fast successes and 2 slow failures.
         let [busy, slow] = [request(200, 10.0, 98), request(503, 2000.0, 2)].map(|request| {
             let mut top = TopKeys::new(start);
             top.add("key".to_owned(), &request);

@@ -1,5 +1,8 @@
 //! Certificate revocation and account key rollover. Pending jobs are recorded in the secrets, so a new leader resumes
 //! them.
+//!
+//! A *rollover* switches the fleet's account at one ACME CA to a new key. Until it is done, the registration for that
+//! CA keeps the old key in `former_key`. `to_revoke` lists the replaced certificates that await revocation.
 
 use std::collections::BTreeMap;
 
@@ -81,8 +84,13 @@ impl MaintenanceQueue {
             Err(error) => {
                 tracing::warn!(chore = ?job, %error, "ACME revocation or key rollover failed; will retry");
                 state.failures = state.failures.saturating_add(1);
-                let next = now + retry_delay(state.failures, DEFAULT_LIFETIME);
-                state.retry_at = Some(error.retry_after.map_or(next, |at| at.max(next)));
+                let backoff_end = now + retry_delay(state.failures, DEFAULT_LIFETIME);
+                // The CA's `Retry-After` can only lengthen the backoff.
+                state.retry_at = Some(
+                    error
+                        .retry_after
+                        .map_or(backoff_end, |at| at.max(backoff_end)),
+                );
                 state.last_error = error.message;
             }
         }

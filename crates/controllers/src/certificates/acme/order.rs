@@ -1,4 +1,8 @@
-//! Runs one step of a certificate order, as chosen by the scheduler.
+//! Runs one step of an ACME certificate order, as chosen by the scheduler.
+//!
+//! `Place` creates the order and runs its challenges. `Resume` finalizes the order and downloads the certificate.
+//! `Place` may first run the challenges against the CA's *staging* (test) environment, where a failure does not count
+//! against the production rate limits.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -121,6 +125,7 @@ impl OrderJob {
     }
 
     /// Advances the order at `url`, and removes its challenge records unless the CA may still query them.
+    /// Without the certificate's `key`, the order is not finalized.
     async fn advance(
         &self,
         client: &CaClient,

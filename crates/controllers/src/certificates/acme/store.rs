@@ -54,6 +54,7 @@ impl AcmeController {
         if read_secrets()?.acme().is_none() {
             return Ok(Vec::new());
         }
+
         let action = if revoke { "revoked" } else { "renewed" };
         let comment = format!("to be {action}: {}", names.join(", "));
         let comment = comment.chars().take(MAX_COMMENT_CHARS).collect();
@@ -68,6 +69,7 @@ impl AcmeController {
                 issued.is_renewal_requested = true;
                 issued.is_exposed |= revoke;
             }
+            // An order in progress already has its key in the secrets, so that key counts as compromised too.
             let orders = account.progress.orders.iter_mut();
             let orders = orders.filter(|(name, _)| names.contains(name));
             for pending in orders.filter_map(|(_, order)| order.pending.as_mut()) {
@@ -81,6 +83,7 @@ impl AcmeController {
         if !revoke {
             return Ok(Vec::new());
         }
+
         // A certificate was uploaded if its fingerprint differs from that of the last one issued under its name.
         let secrets = read_secrets()?;
         let uploaded = secrets.iter().filter(|(name, pem)| {
@@ -110,7 +113,8 @@ impl AcmeController {
         };
         let comment = comment.chars().take(MAX_COMMENT_CHARS).collect();
         let intent = unforced_intent(self.author.clone(), comment);
-        let (scheduler, completed) = (&state.scheduler, state.maintenance.completed());
+        let scheduler = &state.scheduler;
+        let completed = state.maintenance.completed();
         let written = self.writer.edit(KeyChoice::Current, &intent, |secrets| {
             let before = secrets.clone();
             if let Some(mut account) = secrets.acme().cloned() {

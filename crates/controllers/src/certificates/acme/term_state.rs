@@ -1,6 +1,9 @@
 //! The ACME controller's state for one leadership term: the scheduler, its running tasks, and the clients for the CAs.
 //!
 //! A *preflight check* tests whether a challenge would succeed before an order is placed.
+//!
+//! The `Scheduler` does no I/O. Each round of the controller spawns the tasks that the scheduler requests, and passes
+//! the results of finished tasks back to the scheduler.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -59,7 +62,9 @@ impl TermState {
         zones: ChallengeZones,
         writer: CertificateWriter,
     ) -> Self {
-        let (zones, mut running, mut swept_zones) = (Arc::new(zones), JoinSet::new(), Vec::new());
+        let zones = Arc::new(zones);
+        let mut running = JoinSet::new();
+        let mut swept_zones = Vec::new();
         for zone in spec
             .certificates
             .iter()
@@ -142,6 +147,7 @@ impl TermState {
                 Task::RenewalInfo { name, ca, pem } => {
                     let client = self.client(&ca);
                     self.running.spawn(async move {
+                        // The inner block makes a missing client the task's result.
                         let result = async { client?.renewal_info(pem.expose()).await }.await;
                         if let Err(error) = &result {
                             tracing::debug!(certificate = %name, %error, "cannot get renewal information from the ACME CA");
@@ -179,8 +185,10 @@ impl TermState {
         spec: &Spec,
         account: &AcmeAccount,
     ) {
-        let (names, challenge) = (order.request().names, order.challenge());
-        let (zones, writable_zones) = (Arc::clone(&self.zones), spec.challenge_zones(order));
+        let names = order.request().names;
+        let challenge = order.challenge();
+        let zones = Arc::clone(&self.zones);
+        let writable_zones = spec.challenge_zones(order);
         let thumbprint = account.thumbprint.clone();
         self.running.spawn(async move {
             let check = async {

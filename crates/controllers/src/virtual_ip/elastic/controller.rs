@@ -4,6 +4,10 @@
 //! [`super::plan`] decides the moves. A *target* is a private address that can hold an Elastic IP, and an Elastic IP
 //! is *working* while clients may be reaching it. Here, a *dry run* is an EC2 call with `DryRun` set, which tests
 //! the permission for a move without performing it.
+//!
+//! During a partition, two leaders may want to move the same address. The *fence* delays this leader's moves until no
+//! other leader can still be active. Without a quorum, it relies on the *DNS leases*: ownership records in DNS that
+//! only one leader can hold.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -124,7 +128,8 @@ impl TermState {
 
     /// Records that this leader has associated the address of `planned` with a target, or left it with none.
     fn record_association(&mut self, planned: &Move, to: Option<(Association, PrivateAddress)>) {
-        let (id, previous) = (&planned.address.id, planned.address.association.clone());
+        let id = &planned.address.id;
+        let previous = planned.address.association.clone();
         let now = Instant::now().into_std();
         self.snapshot.set_association(id, to.as_ref());
         match (to, previous) {
@@ -229,7 +234,8 @@ impl ElasticIpController {
         if !term_state.allocation_ids.is_empty() {
             let config = self.renderer.read(document.body(), SpecOrigin::Stored);
             let config = config.map_err(|error| error.to_string())?;
-            let (spec, rendered) = (&config.spec, config.rendered());
+            let spec = &config.spec;
+            let rendered = config.rendered();
             let local_address = self.renderer.inspector.node().address;
             term_state.listeners = Listeners::new(&spec.dns, rendered.listeners(), local_address);
             term_state.rules = TargetRules::new(spec, rendered, local_address);
@@ -281,6 +287,8 @@ impl ElasticIpController {
                 Err(error) => read_error = Some(error),
             }
         }
+
+        // `blockers` collects the reason why each address could not move, by allocation ID.
         let mut blockers = BTreeMap::new();
         let mut needs_recheck = false;
         if read_error.is_none() {
@@ -294,6 +302,7 @@ impl ElasticIpController {
                 .fence
                 .set_quorum(service_state.has_quorum, Instant::now().into_std());
         }
+
         self.report_problems(term_state, &nodes, &blockers, read_error.as_ref());
         self.report_placements(term_state, view, &nodes);
         match read_error.as_ref().or(term_state.last_move_error.as_ref()) {
@@ -350,6 +359,7 @@ impl ElasticIpController {
         let planned_count = planned.len();
         let mut moves = self.verify_moves(term_state, planned).await;
         let has_rejected_move = moves.len() != planned_count;
+
         // Gossip notices a partition late, so a quorum has to confirm the term before every move.
         let is_quorum_confirmed = view_has_quorum
             && (moves.is_empty() || self.cluster.confirm_term(term_state.term).await);
@@ -368,13 +378,15 @@ impl ElasticIpController {
             blockers.extend(blocker.map(|blocker| (id.clone(), blocker)));
             may_move
         });
+
         // A failed move may leave the address disassociated, so its retry must remember the original cause.
         for planned in &moves {
             let id = planned.address.id.clone();
             let cause = term_state.pending_causes.entry(id);
             cause.or_insert_with(|| planned.cause.to_string());
         }
-        let (term, snapshot) = (term_state.term, &term_state.snapshot);
+        let term = term_state.term;
+        let snapshot = &term_state.snapshot;
         let outcomes = join_all(moves.iter().map(|planned| {
             let previous = snapshot.current_target(&planned.address);
             let revert_to = previous.filter(|_| planned.is_working);
@@ -390,6 +402,7 @@ impl ElasticIpController {
             let blocker = term_state.record_outcome(planned, outcome);
             blockers.extend(blocker.map(|blocker| (planned.address.id.clone(), blocker)));
         }
+
         let has_confirmation_failed = view_has_quorum && !is_quorum_confirmed;
         let has_attempted_move = !moves.is_empty();
         has_rejected_move || has_confirmation_failed || has_attempted_move
@@ -441,7 +454,8 @@ impl ElasticIpController {
 
     /// Runs the dry runs that are longest overdue, so that a missing permission is reported before a failover.
     async fn check_permissions(&self, term_state: &mut TermState, nodes: &Nodes) {
-        let (history, now) = (&term_state.history, Instant::now());
+        let history = &term_state.history;
+        let now = Instant::now();
         let mut due = term_state.planner(nodes).possible_moves();
         due.retain(|(address, target)| {
             history

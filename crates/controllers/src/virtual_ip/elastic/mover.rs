@@ -1,4 +1,5 @@
-//! Performs the EC2 calls of one move, and reverts a failed move of a working address.
+//! Moves one Elastic IP with two EC2 calls: it disassociates the address, then associates it with the new *target*, a
+//! private IP of a node. If the second call fails, the address is on no node, so the move may be reverted.
 
 use hafleet_aws::{Association, ElasticIpApi, PrivateAddress, SourceError};
 
@@ -17,7 +18,9 @@ pub(super) enum MoveOutcome {
 }
 
 /// Moves an address. If the association fails and `may_revert` resolves to true, associates the address with
-/// `revert_to`. Neither association can take the address from another client.
+/// `revert_to`, its previous target. `revert_to` is `None` if clients could not reach the address there.
+///
+/// If another EC2 client, such as another leader, associates the address in between, that client keeps it.
 pub(super) async fn move_address(
     ec2: &dyn ElasticIpApi,
     planned: &Move,

@@ -82,7 +82,8 @@ impl Node {
     /// This is unknown if the agent is unreachable, because its report may be outdated. It is also unknown above the
     /// highest address of a full report, because gossip carries only the lowest [`MAX_MACHINE_ADDRESSES`].
     pub(super) fn lacks(&self, target: &PrivateAddress) -> bool {
-        let (address, reported) = (IpAddr::from(target.address), &self.machine_addresses);
+        let address = IpAddr::from(target.address);
+        let reported = &self.machine_addresses;
         let may_be_truncated = reported.len() == MAX_MACHINE_ADDRESSES;
         let is_in_reported_range = reported
             .last()
@@ -319,7 +320,9 @@ impl<'a> Planner<'a> {
             .filter(|address| !self.is_stranded(address) && !self.is_misplaced(address))
             .filter_map(|address| Some((address.id.clone(), self.holder(address)?.0.clone())));
         let holders: BTreeMap<_, _> = holders.collect();
-        let hosts = self.nodes.iter().map(|(id, node)| {
+
+        // Describe each node for the planner that VIPs also use: which addresses it can hold, and how many.
+        let failover_hosts = self.nodes.iter().map(|(id, node)| {
             let held_count = holders.values().filter(|holder| *holder == id).count();
             let free = self
                 .targets(node)
@@ -335,9 +338,9 @@ impl<'a> Planner<'a> {
             };
             (id.clone(), host)
         });
-        let orders = floating_ip::plan(&hosts.collect(), &holders).into_iter();
+        let failover_orders = floating_ip::plan(&failover_hosts.collect(), &holders).into_iter();
         // `cause` is `None` if the address need not move. The first ranked node is the new holder.
-        orders
+        failover_orders
             .filter(|(_, order)| order.cause.is_some())
             .filter_map(|(id, order)| Some((id, order.nodes.into_iter().next()?)))
             .collect()
@@ -374,7 +377,7 @@ impl<'a> Planner<'a> {
                 }
             }
         }
-        candidates.sort_by_key(|(rank, _)| *rank);
+        candidates.sort_by_key(|(rank_and_failure_time, _)| *rank_and_failure_time);
         candidates
             .into_iter()
             .map(|(_, candidate)| candidate)

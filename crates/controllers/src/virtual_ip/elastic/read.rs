@@ -16,21 +16,23 @@ pub(super) async fn read_snapshot(
     instances: Vec<Ec2Instance>,
     ids: &BTreeSet<String>,
 ) -> Result<Ec2Snapshot, SourceError> {
-    let mut regions: BTreeMap<Option<String>, BTreeSet<String>> = BTreeMap::new();
+    let mut instances_by_region: BTreeMap<Option<String>, BTreeSet<String>> = BTreeMap::new();
     for instance in instances {
-        regions
+        instances_by_region
             .entry(instance.region)
             .or_default()
             .insert(instance.id);
     }
     let mut snapshot = Ec2Snapshot::default();
-    for (region, instances) in &regions {
+    for (region, instances) in &instances_by_region {
         let region = region.as_deref();
         let (addresses, mut private_addresses) = try_join(
             ec2.elastic_ips(region, ids),
             ec2.private_addresses(region, instances),
         )
         .await?;
+        // An Elastic IP works only within its network border group, which differs from the region only in an edge zone
+        // (a Local or Wavelength Zone). If IAM denies reading the groups, the planner skips that check.
         if private_addresses
             .iter()
             .any(PrivateAddress::is_in_edge_zone)
@@ -47,15 +49,19 @@ pub(super) async fn read_snapshot(
                 Err(error) => return Err(error),
             }
         }
+
         // Reverting a move needs the previous private address, even that of an instance outside the fleet.
         let holders = addresses
             .iter()
             .filter_map(|address| address.association.as_ref()?.instance.clone());
-        let outsiders: BTreeSet<_> = holders
+        let holders_outside_fleet: BTreeSet<_> = holders
             .filter(|holder| !instances.contains(holder))
             .collect();
-        if !outsiders.is_empty() {
-            private_addresses.extend(ec2.private_addresses(region, &outsiders).await?);
+        if !holders_outside_fleet.is_empty() {
+            private_addresses.extend(
+                ec2.private_addresses(region, &holders_outside_fleet)
+                    .await?,
+            );
         }
         let addresses = addresses.into_iter();
         snapshot
@@ -66,7 +72,8 @@ pub(super) async fn read_snapshot(
     Ok(snapshot)
 }
 
-/// Checks with dry runs that this node may move the Elastic IPs with the allocation `ids` to at least one interface.
+/// Checks that this node may move the Elastic IPs with the allocation `ids` to at least one network interface. The
+/// EC2 calls set `DryRun`, so nothing moves.
 pub(crate) async fn check_access(
     ec2: &dyn ElasticIpApi,
     view: &View,
@@ -82,6 +89,8 @@ pub(crate) async fn check_access(
     let Some(address) = addresses.max_by_key(|address| address.association.is_some()) else {
         return Ok(());
     };
+
+    // Try each interface through its primary address, until a call is not denied.
     let mut result = Ok(());
     let interfaces = snapshot.private_addresses.iter().filter(|target| {
         target.is_primary && snapshot.location_mismatch(address, target).is_none()

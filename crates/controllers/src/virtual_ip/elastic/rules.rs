@@ -1,4 +1,7 @@
 //! The spec's rules for the private addresses that may hold an Elastic IP. The module performs no I/O.
+//!
+//! EC2 forwards an Elastic IP's traffic to one private address of an instance, called the *target*. A node's *data
+//! address* is its own address for client traffic.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -24,16 +27,19 @@ pub(super) struct TargetRules {
 impl TargetRules {
     /// Derives the rules from `spec` and its configuration for the node with the data address `local_address`.
     pub(super) fn new(spec: &Spec, config: &RenderedConfig, local_address: IpAddr) -> Self {
-        // A bind from a template or a raw line can differ between nodes, or use a host name or a variable.
+        // A bind from a template or a raw line can differ between nodes, or use a host name or a variable. The
+        // bind addresses then count as unknown.
         let has_verbatim_bind = config
             .verbatim_lines()
             .any(|line| Bind::parse(line).is_some());
         let listeners = config.listeners().iter();
+        // A wildcard listener has no address, which makes the whole result `None`.
         let bind_addresses: Option<BTreeSet<_>> =
             listeners.map(|listener| listener.address).collect();
         let bind_addresses = bind_addresses
             .filter(|_| !has_verbatim_bind)
             .unwrap_or_default();
+
         let restricted = spec
             .addresses
             .iter()

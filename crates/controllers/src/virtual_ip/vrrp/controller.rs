@@ -1,5 +1,8 @@
 //! Configures keepalived for the spec's VIPs, and reports which VIPs this node holds. For each VIP, every agent derives
 //! the same failover order from gossip. A node's position in that order, its *rank*, sets its VRRP priority.
+//!
+//! The agent does not run keepalived. A separate *supervisor* process (`hafleet agent vrrp`) does, and the two
+//! communicate through files. Each VIP has a *rank file*, from which keepalived reads the priority adjustment.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -30,7 +33,7 @@ use crate::virtual_ip::status::holders_of;
 
 /// The loop's polling interval bounds the delay before a VIP move is reported.
 pub const SCHEDULE: Schedule = Schedule::every_ms(500).backoff_ms(1_000, 10_000);
-/// How long keepalived's *supervisor* (`hafleet agent vrrp`) must run without a crash before VIPs are rebalanced here.
+/// How long the supervisor must run without a crash before VIPs are rebalanced here.
 const MIN_UPTIME_FOR_REBALANCE: Duration = Duration::from_secs(10);
 /// For this long after a VIP has moved, newer gossip may still correct the recorded cause.
 const CAUSE_CORRECTION_WINDOW_MS: i64 = 10_000;
@@ -83,7 +86,8 @@ pub struct VrrpController {
 
 impl VrrpController {
     pub fn new(fleet: Fleet, data_dir: &Path, unsupervised: UnsupervisedVips) -> Self {
-        let (cluster, files) = (&fleet.cluster, VrrpFiles::new(data_dir));
+        let cluster = &fleet.cluster;
+        let files = VrrpFiles::new(data_dir);
         Self {
             view: cluster.view(),
             spec: cluster.document(DocumentKind::Spec),
@@ -149,6 +153,7 @@ impl VrrpController {
         let view = Arc::clone(&self.view.borrow_and_update());
         let vips = self.select_instances(spec, &view);
         self.update_added_vips(&vips, &view);
+
         // Report a missing supervisor even if the write fails, and return the error afterwards.
         let write_result = self.write_configuration(&vips);
         // A running supervisor holds a lock on the directory.
@@ -161,6 +166,7 @@ impl VrrpController {
         });
         *self.unsupervised.lock() = unsupervised;
         write_result?;
+
         let drained = self.fleet.overrides.unexpired().nodes;
         let drained: BTreeSet<_> = drained.into_keys().collect();
         let mut hosts = failover_hosts(&view, &drained);
@@ -180,7 +186,8 @@ impl VrrpController {
 
     /// Updates `added_vips`. It must run before [`Self::write_configuration`] creates the rank files of new VIPs.
     fn update_added_vips(&mut self, vips: &[VrrpInstance], view: &View) {
-        let (addresses, now) = (vips.iter().map(|vip| vip.address), Instant::now());
+        let addresses = vips.iter().map(|vip| vip.address);
+        let now = Instant::now();
         // Without a running supervisor, this is the first configuration and not an addition to an existing one.
         if self.supervised_since.is_some() {
             let added = addresses
@@ -192,8 +199,8 @@ impl VrrpController {
             if holders_of(view, *added).next().is_none() {
                 *unassigned_at = now;
             }
-            addresses.clone().any(|address| address == *added)
-                && now < *unassigned_at + ADDED_VIP_SETTLE_TIME
+            let is_still_configured = addresses.clone().any(|address| address == *added);
+            is_still_configured && now < *unassigned_at + ADDED_VIP_SETTLE_TIME
         });
     }
 
@@ -380,6 +387,7 @@ impl Reconcile for VrrpController {
         // On hold, an empty spec takes the place of the real one.
         let empty_spec = self.fleet.is_on_hold().then(Spec::default);
         let spec = empty_spec.as_ref().unwrap_or(&loaded.spec);
+
         let has_vips = spec.virtual_routers().next().is_some();
         // After the last VIP is removed, become idle only once `sync_vips` has removed keepalived's configuration.
         self.is_idle = !has_vips && (self.is_idle || !self.files.configuration().exists());
@@ -389,6 +397,7 @@ impl Reconcile for VrrpController {
                 "the spec has no VIPs, or the fleet is on hold",
             );
         }
+
         let is_joining_unicast = first_spec_at.elapsed() < UNICAST_JOIN_DELAY
             && spec.addresses.iter().any(|vip| vip.unicast);
         // Delay only the first configuration of keepalived. An existing configuration is always kept up to date.

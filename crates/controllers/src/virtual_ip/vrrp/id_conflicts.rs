@@ -2,7 +2,7 @@
 //!
 //! Before 2.3.3, keepalived ignores the advertisements of such a router. Later versions yield to the router, so that no
 //! node holds the VIP. keepalived's log differs between versions and does not show when a conflict ends, so the
-//! supervisor reads the advertisements itself.
+//! process that supervises keepalived (`hafleet agent vrrp`) reads the advertisements itself.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -159,14 +159,17 @@ mod tests {
         };
         let interval_ms = |version_and_type: u8, id: u8, interval: u8, address: [u8; 4]| {
             let header = [version_and_type, id, 100, 1, 0, interval, 0, 0];
+            // A 20-byte IPv4 header precedes the 8-byte VRRP header. A packet that ends within the headers is ignored.
             let packet = [&[0x45][..], &[0; 19], &header, &address].concat();
             for length in 0..28 {
                 assert_eq!(conflicting_interval(&router, &packet[..length]), None);
             }
             conflicting_interval(&router, &packet).map(|interval| interval.as_millis())
         };
+        // The fleet's own advertisement and one with another ID are not conflicts.
         assert_eq!(interval_ms(0x31, 20, 30, [192, 0, 2, 20]), None);
         assert_eq!(interval_ms(0x31, 21, 30, [198, 51, 100, 20]), None);
+        // The same ID conflicts if the address or the VRRP version differs.
         assert_eq!(interval_ms(0x31, 20, 30, [198, 51, 100, 20]), Some(300));
         assert_eq!(interval_ms(0x21, 20, 255, [192, 0, 2, 20]), Some(255_000));
     }

@@ -68,9 +68,14 @@ impl VipMonitor {
         let probes = routers.iter().filter_map(|&(vip, _)| {
             let holder = holder_to_probe(&view, vip)?;
             let ports = ports_to_probe(&listening, vip);
-            Some(async move { Some(((vip, holder), probe(vip, &ports).await?)) })
+            Some(async move {
+                let fault = probe(vip, &ports).await?;
+                Some(((vip, holder), fault))
+            })
         });
         let results = join_all(probes).await;
+
+        // Keep only the counts of probes that failed again, so that a success or a new holder resets the count.
         let previous = std::mem::take(&mut self.failures);
         let mut faults = Vec::new();
         for ((vip, holder), fault) in results.into_iter().flatten() {
@@ -109,10 +114,12 @@ impl Reconcile for VipMonitor {
 /// Returns the holder of `vip` if a probe would be informative: this node is on the VIP's network, and no other problem
 /// already explains a failure.
 fn holder_to_probe(view: &View, vip: IpAddr) -> Option<NodeId> {
+    // A node's report lists every VIP that the node can hold.
     let is_on_network = view.local_member()?.report.vips.contains_key(&vip);
     let mut holders = holders_of(view, vip);
     let holder = &holders.next()?.report;
     let is_serving = holder.data_plane.health == DataPlaneHealth::Up;
+    // A failed HAProxy and a VIP with several holders are reported as separate problems.
     (is_on_network && is_serving && holders.next().is_none()).then(|| holder.id.clone())
 }
 
@@ -147,8 +154,10 @@ async fn probe(vip: IpAddr, ports: &[u16]) -> Option<VipFault> {
             .map(|result| result.map_err(|error| error.kind()))
         {
             Ok(Err(io::ErrorKind::ConnectionRefused)) => Some(VipFault::Refused { port }),
-            Ok(Err(io::ErrorKind::HostUnreachable)) | Err(_) => Some(VipFault::NoResponse { port }),
-            // Other errors are local, such as a missing route to a VIP in another subnet.
+            Ok(Err(io::ErrorKind::HostUnreachable)) | Err(_timeout) => {
+                Some(VipFault::NoResponse { port })
+            }
+            // The port responded, or the error is local, such as a missing route to a VIP in another subnet.
             Ok(_) => None,
         }
     });

@@ -26,6 +26,7 @@ pub(super) struct PeerSelector<'a> {
 impl PeerSelector<'_> {
     /// Returns the peers of `vip`, whose advertisements leave through `interface`.
     pub(super) fn peers(&self, vip: IpAddr, interface: &str) -> Peers {
+        // Witnesses run no HAProxy. A removed node (one that is not counted) stays a peer only while it is live.
         let members = self.view.members.iter().filter(|member| {
             !member.report.is_witness && (member.is_counted || member.liveness.is_live())
         });
@@ -43,14 +44,19 @@ impl PeerSelector<'_> {
             .previous
             .get(&vip)
             .and_then(|peers| peers.get(&report.id));
-        // An agent that has just started has not reported its machine's addresses yet. A node that has lost its agent
-        // address cannot gossip a new source, so it keeps the old source, and keepalived stays in the fault state.
+        // An agent that has just started has not reported its machine's addresses yet, so keep its previous address.
+        let is_unreported = report.machine_addresses.is_empty();
+        // If this node has lost the address on which its agent listens, it cannot gossip a new source address to its
+        // peers. It therefore keeps the old source, and its keepalived stays in the fault state.
+        let is_own_lost_address = |address: IpAddr| {
+            member.is_self && address == report.address.ip() && !has_address(address)
+        };
         if let Some(&previous) = previous
-            && (report.machine_addresses.is_empty()
-                || (member.is_self && previous == report.address.ip() && !has_address(previous)))
+            && (is_unreported || is_own_lost_address(previous))
         {
             return Some(previous);
         }
+
         let is_vip = |address: IpAddr| {
             report.vips.contains_key(&address)
                 || self.spec.virtual_routers().any(|(vip, _)| vip == address)
@@ -59,12 +65,11 @@ impl PeerSelector<'_> {
             .into_iter()
             .chain(report.machine_addresses.iter().copied())
             .filter(|address| address.is_ipv4() == vip.is_ipv4() && !is_vip(*address));
-        // An address that the machine does not have is behind NAT.
+        // Prefer an address on the interface's network, then an address that the machine itself has.
         candidates.min_by_key(|address| {
-            (
-                self.networks.interface(*address) != Some(interface),
-                !report.machine_addresses.contains(address),
-            )
+            let is_on_other_network = self.networks.interface(*address) != Some(interface);
+            let is_behind_nat = !report.machine_addresses.contains(address);
+            (is_on_other_network, is_behind_nat)
         })
     }
 }
