@@ -1,4 +1,7 @@
 //! Limits the published nodes to the number that the provider supports per name. Performs no I/O.
+//!
+//! With multivalue or weighted routing, each node has its own record set, so the number of sets is the limit. With
+//! simple or failover routing, nodes share a set, so the number of addresses in that set is the limit.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,6 +47,8 @@ pub fn enforce_capacity(
         Routing::Weighted => selection.draining.iter().cloned().collect(),
         _ => Vec::new(),
     };
+
+    // Admit the nodes in order of priority, as long as they fit.
     let mut used: BTreeMap<Bucket, usize> = BTreeMap::new();
     let mut excluded = Vec::new();
     for id in already_published.into_iter().chain(new).chain(draining) {
@@ -172,6 +177,7 @@ mod tests {
             excluded_nodes(multivalue, &["n5", "n6"], &[]),
             ["n2", "n3", "n4"]
         );
+        // With simple routing, the limit is four addresses in one set.
         assert_eq!(excluded_nodes("", &["n6"], &[]), ["n4", "n5"]);
         let two_addresses = ", addresses: [public, private]";
         assert_eq!(
@@ -185,6 +191,7 @@ mod tests {
         let weighted = ", routing: weighted";
         let excluded = excluded_nodes(weighted, &[], &["n1", "n2", "n3", "n4"]);
         assert_eq!(excluded, ["n2", "n3", "n4"]);
+        // The primary n1 has its own set, and only four of the other five nodes fit in the secondary set.
         let failover = ", routing: {failover: {primary: [n1]}}, health_check: {port: 80}";
         assert_eq!(excluded_nodes(failover, &[], &[]), ["n6"]);
     }

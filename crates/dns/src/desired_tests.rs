@@ -1,3 +1,5 @@
+//! Tests the record sets that each routing policy produces for a DNS name and its aliases.
+
 use hafleet_model::spec::{DnsAlias, NodeAddress, TimeSpan};
 
 use super::*;
@@ -73,6 +75,7 @@ fn desired_sets(routing: Routing) -> BTreeMap<String, Vec<RecordSet>> {
     )
 }
 
+/// Formats each set as `NAME TYPE [IDENTIFIER] VALUES POLICY HEALTH_CHECK`.
 fn format_sets(sets: &[RecordSet]) -> Vec<String> {
     let line = |set: &RecordSet| {
         let values = match &set.data {
@@ -154,6 +157,7 @@ fn weighted_routing_uses_node_weights_and_zero_when_drained() {
 
 #[test]
 fn multivalue_has_a_set_for_each_node_in_service() {
+    // Nodes a and b each have an A set and an AAAA set.
     assert_eq!(
         desired_sets(Routing::Multivalue)["www.example.com"].len(),
         4

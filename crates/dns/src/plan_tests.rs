@@ -1,3 +1,6 @@
+//! Tests the changes that turn a DNS name's current records into the desired ones. Each name has a TXT *ownership
+//! record* that identifies its last writer. `with_fence` makes a write replace that record, as a compare-and-swap.
+
 use hafleet_model::{NodeId, Term};
 use proptest::prelude::*;
 
@@ -88,6 +91,7 @@ fn foreign_records_are_never_modified() {
     };
     let ownership_record = ownership(1).record("www.test");
     for (sets, expected_in_error) in [
+        // The name has records, but no ownership record.
         (vec![a_record("192.0.2.1")], "adopt www.test"),
         (vec![invalid_ownership], "not a valid ownership record"),
         (
@@ -95,6 +99,7 @@ fn foreign_records_are_never_modified() {
             "www.test A theirs",
         ),
         (
+            // This set belongs to the fleet `shop2`, not `shop`.
             vec![ownership_record.clone(), multivalue_set("hafleet-shop2-a")],
             "hafleet-shop2-a",
         ),

@@ -1,4 +1,7 @@
-//! Derives a name's published nodes and health checks from its current records. Performs no I/O.
+//! Derives a DNS name's published nodes and health checks from its current record sets. Performs no I/O.
+//!
+//! A set belongs to a node if it contains one of the node's addresses, or if its Route 53 *set identifier* names the
+//! node. A set with weight 0 belongs to a drained node, and receives no clients.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,6 +36,7 @@ pub(super) fn published_nodes(
     published.map(|(id, _)| id.clone()).collect()
 }
 
+/// Returns the IDs of the provider's health checks that `sets` currently refer to.
 pub(super) fn attached_checks(
     sets: &[RecordSet],
     fleet: &FleetName,

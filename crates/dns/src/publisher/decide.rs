@@ -122,9 +122,11 @@ pub(super) struct Decisions {
 impl DecisionContext<'_> {
     pub(super) fn decide(&self) -> Decisions {
         let mut decisions = Decisions::default();
-        for published in self.spec_names {
-            self.decide_spec_name(published, &mut decisions);
+        for spec_name in self.spec_names {
+            self.decide_spec_name(spec_name, &mut decisions);
         }
+
+        // Release the names that the fleet owns but no longer publishes.
         let decided_names = decisions.names.iter().map(|decision| decision.name.clone());
         let decided_names: BTreeSet<_> = decided_names.collect();
         if self.all_zones_resolved {
@@ -143,27 +145,28 @@ impl DecisionContext<'_> {
     }
 
     /// Adds the decisions about a main name and its aliases, and their desired health checks, to `decisions`.
-    fn decide_spec_name(&self, published: &PublishedName, decisions: &mut Decisions) {
+    fn decide_spec_name(&self, spec_name: &PublishedName, decisions: &mut Decisions) {
         let PublicationInput {
             claimant, nodes, ..
         } = self.input;
         let fleet = &claimant.fleet;
-        let current = plan::current_records(&published.name, self.records);
-        let previous_nodes = self.previously_published_nodes(&published.name, &current);
-        let mut selection = select_nodes(nodes, &previous_nodes, published.min_published);
+        let current = plan::current_records(&spec_name.name, self.records);
+        let previous_nodes = self.previously_published_nodes(&spec_name.name, &current);
+        let mut selection = select_nodes(nodes, &previous_nodes, spec_name.min_published);
         let excluded = capacity::enforce_capacity(
-            published,
+            spec_name,
             nodes,
             &previous_nodes,
             &mut selection,
             self.capacity,
         );
-        let checks = self.usable_checks(published, &current);
-        let wait_reason = self.primary_check_wait_reason(published, &selection, &checks);
-        let main_name = crate::record::normalize_name(&published.name);
-        let allowed = allowed_addresses(published, &selection, nodes);
+        let checks = self.usable_checks(spec_name, &current);
+        let wait_reason = self.primary_check_wait_reason(spec_name, &selection, &checks);
+        let main_name = crate::record::normalize_name(&spec_name.name);
+        let allowed = allowed_addresses(spec_name, &selection, nodes);
+
         // Decide the action for the main name and for each alias.
-        for (name, mut sets) in desired_records(published, fleet, nodes, &selection, &checks) {
+        for (name, mut sets) in desired_records(spec_name, fleet, nodes, &selection, &checks) {
             if self.released.contains(&name) {
                 continue;
             }
@@ -177,20 +180,20 @@ impl DecisionContext<'_> {
             // An alias has to wait only while its target, the main name, has no records.
             let must_wait = is_main || current.sets.is_empty();
             let wait_reason = wait_reason.clone().filter(|_| must_wait);
-            let spec_zone = SpecZone::of(published);
+            let spec_zone = SpecZone::of(spec_name);
             let mut decision = self.decide_name(name, spec_zone, sets, &allowed, wait_reason);
             if is_main {
                 decision.held_back.extend(selection.held_back.clone());
                 decision
                     .held_back
-                    .extend(self.capacity_message(published, &excluded));
+                    .extend(self.capacity_message(spec_name, &excluded));
                 if decision.lease.may_write() {
                     let required_checks =
-                        desired_checks(published, nodes, &selection, &self.input.tls_ports);
+                        desired_checks(spec_name, nodes, &selection, &self.input.tls_ports);
                     decisions.checks.extend(required_checks);
                     decision
                         .held_back
-                        .extend(self.missing_check_messages(published, &selection));
+                        .extend(self.missing_check_messages(spec_name, &selection));
                 }
             }
             decisions.names.push(decision);
@@ -212,8 +215,8 @@ impl DecisionContext<'_> {
 
     /// Returns the health checks that the name's records can use. A record keeps its current check until the
     /// replacement exists.
-    fn usable_checks(&self, published: &PublishedName, current: &CurrentRecords) -> HealthCheckIds {
-        if published.health_check.is_none() {
+    fn usable_checks(&self, spec_name: &PublishedName, current: &CurrentRecords) -> HealthCheckIds {
+        if spec_name.health_check.is_none() {
             return HealthCheckIds::default();
         }
         let PublicationInput {
@@ -221,7 +224,7 @@ impl DecisionContext<'_> {
         } = self.input;
         let mut checks = attached_checks(&current.sets, &claimant.fleet, nodes);
         if let Some(ids) = self.check_ids {
-            let existing_checks = check_ids_for(&published.name, ids);
+            let existing_checks = check_ids_for(&spec_name.name, ids);
             checks.by_node.extend(existing_checks.by_node);
             checks.primaries = existing_checks.primaries.or(checks.primaries);
         }
@@ -232,11 +235,11 @@ impl DecisionContext<'_> {
     /// (Amazon Route 53 API Reference, `ResourceRecordSet`, `Failover`).
     fn primary_check_wait_reason(
         &self,
-        published: &PublishedName,
+        spec_name: &PublishedName,
         selection: &NodeSelection,
         checks: &HealthCheckIds,
     ) -> Option<String> {
-        let Routing::Failover { primary } = &published.routing else {
+        let Routing::Failover { primary } = &spec_name.routing else {
             return None;
         };
         let mut primary_nodes = primary.iter();
@@ -246,8 +249,8 @@ impl DecisionContext<'_> {
         })
     }
 
-    fn capacity_message(&self, published: &PublishedName, excluded: &[NodeId]) -> Option<String> {
-        let limit = match published.routing {
+    fn capacity_message(&self, spec_name: &PublishedName, excluded: &[NodeId]) -> Option<String> {
+        let limit = match spec_name.routing {
             Routing::Multivalue | Routing::Weighted => format!("{} nodes", self.capacity.max_sets),
             Routing::Simple | Routing::Failover { .. } => {
                 format!("{} addresses per record set", self.capacity.max_values)
@@ -263,10 +266,10 @@ impl DecisionContext<'_> {
 
     fn missing_check_messages(
         &self,
-        published: &PublishedName,
+        spec_name: &PublishedName,
         selection: &NodeSelection,
     ) -> Vec<String> {
-        let private_nodes = uncheckable_nodes(published, &self.input.nodes, selection);
+        let private_nodes = uncheckable_nodes(spec_name, &self.input.nodes, selection);
         let private_nodes: Vec<_> = private_nodes.into_iter().cloned().collect();
         let message = (!private_nodes.is_empty()).then(|| {
             format!(
@@ -277,7 +280,7 @@ impl DecisionContext<'_> {
         });
         let error = self
             .checks_error
-            .filter(|_| published.health_check.is_some());
+            .filter(|_| spec_name.health_check.is_some());
         message
             .into_iter()
             .chain(error.map(str::to_owned))
@@ -298,6 +301,7 @@ impl DecisionContext<'_> {
         let lease = self.lease(&current, state);
         let mut held_back: Vec<_> = describe_lease_conflict(&lease).into_iter().collect();
         held_back.extend(plan::delegation(&name, self.records).map(describe_delegation));
+        // This leader wrote an ownership record that is now missing. A newer leader may have released the name.
         let is_ownership_deleted = current.ownership_record.is_none() && state.has_written();
         let may_write =
             lease.may_write() && (self.input.claimant.has_quorum || !is_ownership_deleted);
@@ -307,6 +311,7 @@ impl DecisionContext<'_> {
                     .to_owned(),
             );
         }
+
         // Compute the changes, and drop them if they have to wait or were recently rejected.
         let fleet = &self.input.claimant.fleet;
         let all_changes = self.required_changes(&name, &current, &desired, &mut held_back);
@@ -334,6 +339,7 @@ impl DecisionContext<'_> {
                 .repeated_repairs(self.now)
                 .map(describe_repeated_drift),
         );
+
         // Decide whether to write. Even without record changes, the lease may need a write.
         let is_write_due = match lease {
             Lease::Held => !changes.is_empty() || self.is_renewal_due(state),
@@ -472,8 +478,9 @@ impl DecisionContext<'_> {
     ) -> Option<Drift> {
         let is_drift = !changes.is_empty()
             && state.is_last_write(current.ownership.as_ref())
-            && state.written_sets().is_some_and(|sets| {
-                are_same_sets(sets, desired) && !are_same_sets(sets, &current.sets)
+            && state.written_sets().is_some_and(|written| {
+                // This leader already wrote the desired sets, but the zone no longer has them.
+                are_same_sets(written, desired) && !are_same_sets(written, &current.sets)
             });
         is_drift.then_some(self.input.publication.drift)
     }
@@ -517,14 +524,14 @@ impl DecisionContext<'_> {
     }
 }
 
-/// Returns the addresses that may remain in the records of `published`: its VIPs, and those of the selected nodes.
+/// Returns the addresses that may remain in the records of `spec_name`: its VIPs, and those of the selected nodes.
 fn allowed_addresses(
-    published: &PublishedName,
+    spec_name: &PublishedName,
     selection: &NodeSelection,
     nodes: &BTreeMap<NodeId, NodeObservation>,
 ) -> AllowedAddresses {
     let mut serving = node_addresses(&selection.published, nodes);
-    serving.extend(published.vips.iter().map(ToString::to_string));
+    serving.extend(spec_name.vips.iter().map(ToString::to_string));
     AllowedAddresses {
         serving,
         draining: node_addresses(&selection.draining, nodes),

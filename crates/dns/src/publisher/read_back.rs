@@ -2,6 +2,9 @@
 //!
 //! A read-back follows each change, and repeats while a member is unreachable. Status output shows the result of that
 //! read, rather than what the leader believes it wrote.
+//!
+//! An unreachable member may be a second leader across a partition, so the repeated reads detect its writes early. The
+//! fleet is called *degraded* during that time.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
@@ -42,6 +45,7 @@ impl ZoneReconciler {
                 last_read.at
             });
         }
+
         // `degraded_since` is set while a member is unreachable. Even the first read waits a full interval, so that it
         // does not delay removing that member from DNS.
         let interval_start = self.degraded_since?.max(last_read.at);
@@ -49,10 +53,10 @@ impl ZoneReconciler {
         // budget.
         let records = input.publication.records.iter();
         let zones: BTreeSet<_> = records.map(|record| &record.zone).collect();
-        let requests = self
+        let requests_per_zone = self
             .requests_to_read_zone()
-            .min(self.requests_to_read_names())
-            * zones.len();
+            .min(self.requests_to_read_names());
+        let requests = requests_per_zone * zones.len();
         let requests = u32::try_from(requests).unwrap_or(u32::MAX);
         let requests_per_second = u32::from(input.publication.requests_per_second.max(1));
         let rate_limited_interval = Duration::from_secs(2) * requests / requests_per_second;
@@ -65,6 +69,8 @@ impl ZoneReconciler {
         let Some(mut records) = self.records.clone().filter(|_| !is_full_read_cheaper) else {
             return self.read().await;
         };
+
+        // Read each name and its ownership record, the TXT record that identifies the name's last writer.
         let names = self.name_states.keys();
         let names = names.flat_map(|name| [name.clone(), Ownership::record_name(name)]);
         let names: BTreeSet<_> = names.collect();
@@ -74,6 +80,8 @@ impl ZoneReconciler {
         // Pages may overlap.
         fresh.sort();
         fresh.dedup_by(|left, right| left.key == right.key);
+
+        // Replace the cached sets of these names, and keep the rest of the cached zone.
         records.retain(|set| !names.contains(&set.key.name));
         records.extend(fresh);
         self.record_read(records, started);

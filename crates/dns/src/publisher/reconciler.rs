@@ -187,6 +187,7 @@ impl ZoneReconciler {
         let is_degraded = input.nodes.values().any(|node| !node.is_live);
         self.degraded_since = is_degraded.then(|| self.degraded_since.unwrap_or_else(Instant::now));
         self.is_unfinished = false;
+
         let is_read_due = self.is_read_due(input);
         if is_read_due {
             self.read().await?;
@@ -203,6 +204,8 @@ impl ZoneReconciler {
             self.decide(input, spec_names, all_zones_resolved);
         }
         self.checks.detect_inherited_checks(&self.decisions);
+
+        // Write until no name has a pending action.
         for _ in 0..MAX_PASSES {
             let mut pending = self.decisions.names.clone();
             pending.retain(|decision| decision.action != Action::Skip);
@@ -213,6 +216,7 @@ impl ZoneReconciler {
             // Decide again, so that the status is current and changes that waited for removals can follow.
             self.decide(input, spec_names, all_zones_resolved);
         }
+
         // Re-read the names for the status output (the *read-back*) last, because writes are more urgent.
         if self
             .next_read_back_at(input)
@@ -287,6 +291,7 @@ impl ZoneReconciler {
             now: Instant::now(),
         }
         .decide();
+
         // Keep exactly one `NameState` per decided name.
         let read_at = self.full_read_at.unwrap_or_else(Instant::now);
         let decided_names: BTreeSet<_> = decisions
@@ -373,6 +378,8 @@ impl ZoneReconciler {
         if self.is_unfinished {
             return now + MIN_ROUND_DELAY;
         }
+
+        // Otherwise, wake for the earliest lease renewal, read or poll.
         let renew_after = renewal_interval(input.publication.lease_ttl.duration());
         let held_names = self
             .decisions

@@ -68,6 +68,7 @@ impl ZoneReconciler {
                 .or_insert_with(|| (Arc::clone(provider), Vec::new()));
             client_decisions.push(decision);
         }
+
         for (identity, (provider, decisions)) in by_client {
             let now = Instant::now();
             let client = self.clients.by_identity(&identity);
@@ -134,6 +135,7 @@ impl ZoneReconciler {
                 break;
             }
         }
+
         for (decision, error) in denied {
             // If the client wrote nothing in this round, the denial concerns the whole zone rather than one name.
             if !self.authorized_identities.contains(provider.identity()) {
@@ -193,6 +195,7 @@ impl ZoneReconciler {
             (_, RecordData::Values { .. }) => 1,
             (_, RecordData::Alias { .. }) => 2,
         });
+        // Record each attempt first, so that a later read can recognise the write if the response is lost.
         for attempt in batch {
             let state = self
                 .name_states
@@ -202,6 +205,7 @@ impl ZoneReconciler {
                 state.record_attempt(attempt.decision.current.ownership.clone(), next.clone());
             }
         }
+
         let sent_at = Instant::now();
         // The zone's state is unknown until the response arrives, and must stay unknown if this future is dropped.
         let cached_records = self.records.take();
@@ -348,6 +352,8 @@ impl ZoneReconciler {
             let mut changes = attempt.fenced.changes.iter();
             changes.any(|change| matches!(change.record().data, RecordData::Alias { .. }))
         });
+
+        // Group the names by which other names they may share a batch with.
         let (mut removals, mut shared, mut isolated) = (Vec::new(), Vec::new(), Vec::new());
         for attempt in attempts {
             let state = self.name_states.get(&attempt.decision.name);
@@ -359,6 +365,7 @@ impl ZoneReconciler {
                 _ => isolated.push(vec![attempt]),
             }
         }
+
         let mut ordered = Vec::new();
         for group in [removals, shared].into_iter().chain(isolated) {
             let (batches, too_large) = plan::pack_batches(group, max_changes, max_characters);

@@ -59,6 +59,7 @@ fn digest(number: usize) -> String {
     format!("{number:_>43}")
 }
 
+/// Builds the challenges of one order. Each entry is a domain and the numbers of its digests.
 fn challenges(entries: &[(&str, &[usize])]) -> ChallengeDigests {
     let entries = entries.iter().map(|(name, digests)| {
         let digests = digests.iter().copied().map(digest);
@@ -165,6 +166,7 @@ async fn sweep_removes_only_stale_values_of_own_fleet() {
     let values = txt_values(&server).await;
     assert_eq!(values.len(), 1, "{values:?}");
     let values = &values["_acme-challenge.example.com"];
+    // The longer values are the markers that say which fleet wrote each digest.
     let digests = values.iter().filter(|text| text.len() == 43);
     assert_eq!(digests.collect::<Vec<_>>(), [&digest(3), &digest(4)]);
     assert_eq!(new_leader.sweep(&[digest(4)].into()).await, Ok(0));
@@ -174,6 +176,7 @@ async fn sweep_removes_only_stale_values_of_own_fleet() {
 async fn wildcard_shadowing_and_invalid_digests_are_rejected() {
     let (_knot, server) = start(&[("*.example.com", RecordType::A, "192.0.2.1")]).await;
     let zone = challenge_zone(&server, "shop").await;
+    // A record below `www` would make that name exist, so the wildcard would stop matching it.
     let error = zone.put(&challenges(&[("www.example.com", &[1])])).await;
     let error = error.unwrap_err();
     assert!(
@@ -181,8 +184,12 @@ async fn wildcard_shadowing_and_invalid_digests_are_rejected() {
         "{error}"
     );
     assert!(error.to_string().contains("certificate for *.example.com"));
+
+    // The challenge for the wildcard itself is directly below the apex, and hides nothing.
     let wildcard_order = challenges(&[("example.com", &[1])]);
     zone.put(&wildcard_order).await.unwrap();
+
+    // Quotes in a digest could inject another TXT string.
     let injected = BTreeSet::from(["\" \"x".to_owned()]);
     let error = zone
         .put(&[(record_name("example.com"), injected)].into())

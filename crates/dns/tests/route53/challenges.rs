@@ -1,4 +1,4 @@
-//! DNS-01 challenge records in Route 53.
+//! Tests the TXT records of ACME DNS-01 challenges against moto, a mock Route 53.
 
 use std::collections::BTreeMap;
 
@@ -34,6 +34,7 @@ async fn challenges_are_written_and_removed_in_a_paginated_zone() {
         a_record("*.shop.example.com", "192.0.2.1"),
         txt("_acme-challenge.www.example.com", "of another"),
     ];
+    // The harness reads three sets per page, so these records spread the zone over several pages.
     let filler = (0..6).map(|number| a_record(&format!("a{number}.example.com"), "192.0.2.1"));
     let batch: Vec<_> = filler.chain(sets.clone()).map(Change::Create).collect();
     provider.change(&batch).await.unwrap();
@@ -46,10 +47,10 @@ async fn challenges_are_written_and_removed_in_a_paginated_zone() {
     };
     let zone = ChallengeZone::open(&zones, &DnsProvider::Route53, "example.com", owner).await;
     let zone = zone.unwrap();
-    let (www, shop) = (
-        challenges("www.example.com", &['a', 'b']),
-        challenges("shop.example.com", &['c']),
-    );
+
+    // Two concurrent writes succeed despite the throttling, and keep the other program's TXT value.
+    let www = challenges("www.example.com", &['a', 'b']);
+    let shop = challenges("shop.example.com", &['c']);
     let (www_written, shop_written) = tokio::join!(zone.put(&www), zone.put(&shop));
     shop_written.unwrap();
     let www_written = www_written.unwrap();
@@ -60,6 +61,8 @@ async fn challenges_are_written_and_removed_in_a_paginated_zone() {
     let records = provider.records().await.unwrap();
     let mut formatted = records.iter().map(|set| format!("{set:?}"));
     assert!(formatted.any(|set| set.contains("of another") && set.contains(&"b".repeat(43))));
+
+    // A record below `x.shop` would make that name exist, so `*.shop` would stop matching it.
     let under_wildcard = zone.put(&challenges("x.shop.example.com", &['d'])).await;
     assert!(matches!(
         under_wildcard,

@@ -1,4 +1,7 @@
 //! Route 53 health checks are created, updated and deleted along with the published nodes.
+//!
+//! `publication_input(leader, term, names)` has the healthy nodes n1 to n3. `node(3, false)` is n3 after it has failed.
+//! `held_back` lists the reasons why the publisher deferred a name's changes.
 
 use std::time::Duration;
 
@@ -57,6 +60,8 @@ async fn health_checks_follow_published_nodes_and_spec() {
     let mut input = publication_input("n1", 1, vec![multivalue]);
     let mut publisher = publisher(&harness);
     run_until_settled(&mut publisher, &input).await;
+
+    // Each node gets a TCP check of its own address, tagged with the fleet's name.
     let created = list_checks(&harness).await;
     assert_eq!(created.len(), 3);
     for set in sets_with_identifier(&harness).await {
@@ -131,6 +136,7 @@ async fn health_checks_follow_published_nodes_and_spec() {
                 .any(|check| Some(check.id()) == set.health_check.as_deref())
         );
     }
+
     // If the port uses TLS, the check must use HTTPS, because HAProxy closes plaintext connections to that port.
     input.tls_ports = [80].into();
     run_until_settled(&mut successor, &input).await;
@@ -168,6 +174,8 @@ async fn failover_primary_uses_calculated_check() {
     let mut publisher = publisher(&harness);
     let round = run_until_settled(&mut publisher, &input).await;
     assert_eq!(round.names[0].held_back, [""; 0]);
+
+    // A calculated check combines other checks. The primary set's check passes while either primary node is healthy.
     let checks = list_checks(&harness).await;
     let calculated = checks.iter().find(|check| {
         check.health_check_config().unwrap().r#type() == &HealthCheckType::Calculated

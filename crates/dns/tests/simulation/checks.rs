@@ -1,6 +1,9 @@
 //! The DNS provider's health checks are created and deleted in the background, without delaying record changes.
 //! `publication_input("a", 1)` has leader `a` in term 1, and the healthy nodes `n1` to `n3`. `held_back` gives the
 //! reasons why changes were deferred.
+//!
+//! `take_calls` returns the provider methods called since its last use: `records` reads the zone, `change` writes it,
+//! `status` polls a write, `sync_checks` creates checks, and `prune_checks` deletes unused checks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -102,6 +105,8 @@ async fn new_leader_prunes_checks_that_its_spec_lacks() {
         .run_for(&with_checks(publication_input("a", 1)), SYNC_TIME)
         .await;
     assert_eq!(attached_check_ids(&zone).len(), 3);
+
+    // The new leader's spec has no health checks, so it detaches the old checks and then deletes them.
     new_leader
         .run_for(&publication_input("b", 2), SYNC_TIME)
         .await;
@@ -109,6 +114,8 @@ async fn new_leader_prunes_checks_that_its_spec_lacks() {
     calls.retain(|call| *call != "status");
     assert_eq!(calls, ["records", "change", "records", "prune_checks"]);
     assert_eq!(attached_check_ids(&zone), [""; 0]);
+
+    // The pruning is not repeated.
     new_leader
         .run_for(&publication_input("b", 2), SYNC_TIME)
         .await;
@@ -123,6 +130,7 @@ async fn failover_primaries_wait_for_their_check_but_removals_do_not() {
         ..Faults::default()
     });
     let mut input = with_checks(publication_input("a", 1));
+    // Route 53 rejects a primary set without a health check, and no check can be created yet.
     input.publication.records[0].routing = Routing::Failover {
         primary: vec![id("n1"), id("n2")],
     };
@@ -134,6 +142,8 @@ async fn failover_primaries_wait_for_their_check_but_removals_do_not() {
         0,
         "a change that would be rejected must not be sent"
     );
+
+    // Once the check exists, the name is published. A failed primary is then removed in a single round.
     harness.client.set_faults(Faults::default());
     harness.run_for(&input, Duration::from_secs(30)).await;
     assert_eq!(harness.zone.values("each.test").len(), 3);
