@@ -2,6 +2,9 @@
 //!
 //! CAs limit failed validations, whereas this check can be repeated freely. Its result is only a hint, because the
 //! leader may see another DNS view or network path than the CA.
+//!
+//! HAProxy responds to any challenge token with `TOKEN.THUMBPRINT`, where the thumbprint identifies the fleet's ACME
+//! account key. The check therefore requests a dummy token from each name, and looks for that response.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -96,6 +99,7 @@ pub async fn check_http(names: &BTreeSet<String>, thumbprint: &str) -> Preflight
             }
         }
     }
+
     if !failures.is_empty() {
         return PreflightOutcome::from_failures(&failures);
     }
@@ -136,6 +140,7 @@ impl Prober {
         {
             return (self.probe_addresses(name, &current).await, current);
         }
+
         for _ in 0..REFUSED_RETRIES {
             if probe == ProbeResult::Refused {
                 sleep(REFUSED_RETRY_DELAY).await;
@@ -221,10 +226,8 @@ async fn get(url: &Url, addresses: &BTreeSet<IpAddr>) -> io::Result<String> {
         .collect();
     let stream = TcpStream::connect(sockets.as_slice()).await?;
     // `Url` has percent-encoded both parts, so a redirect cannot inject headers.
-    let (host, path) = (
-        url.host_str().unwrap_or_default(),
-        &url[url::Position::BeforePath..url::Position::AfterQuery],
-    );
+    let host = url.host_str().unwrap_or_default();
+    let path = &url[url::Position::BeforePath..url::Position::AfterQuery];
     // Never treat the response as complete before the server closes the connection.
     let read_until_closed = |_: &[u8]| false;
     let no_headers = "";

@@ -1,4 +1,6 @@
 //! Finds or creates the fleet's account at a CA, and keeps its key and contacts up to date (RFC 8555, section 7.3).
+//!
+//! Some CAs require an *external account binding*: credentials that link the ACME account to a customer account.
 
 use aws_lc_rs::hmac;
 use base64::Engine as _;
@@ -66,6 +68,8 @@ async fn find_or_create(
             .post(url, &json!({"onlyReturnExisting": true}))
             .await
         {
+            // A permanent error other than a deactivation is taken to mean that the account does not exist, so it is
+            // created below.
             Err(error)
                 if !is_transient(&error) && error.kind != AcmeErrorKind::AccountDeactivated => {}
             result => return result,
@@ -104,14 +108,16 @@ pub(crate) async fn roll_over_key(
         );
         return Ok(());
     };
-    let mut former = Session::new(session.transport.clone(), &directory.new_nonce, former_key)?;
-    former.account_url = Some(account_url.to_owned());
+    let mut former_key_session =
+        Session::new(session.transport.clone(), &directory.new_nonce, former_key)?;
+    former_key_session.account_url = Some(account_url.to_owned());
+    // The request proves possession of both keys: the new key signs the payload, and the former key signs the request.
     let signed_by_new_key = build_jws(
         &json!({"alg": "ES256", "jwk": session.signer.jwk, "url": url}),
-        Some(&json!({"account": account_url, "oldKey": former.signer.jwk})),
+        Some(&json!({"account": account_url, "oldKey": former_key_session.signer.jwk})),
         |input| session.signer.sign(input),
     )?;
-    match former.post(url, &signed_by_new_key).await {
+    match former_key_session.post(url, &signed_by_new_key).await {
         Ok(_) => Ok(()),
         Err(error) if is_transient(&error) => Err(error),
         // Either the rollover has already happened, or the account is gone and a new one is needed.

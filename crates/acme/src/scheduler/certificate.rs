@@ -1,6 +1,10 @@
 //! The scheduler's state for one entry in the spec's `certificates`, and the rule for when that certificate is due.
 //!
 //! `next_step` decides what to do about a due certificate, `results` records what happened, and `status` reports it.
+//!
+//! An ACME CA is identified by its *directory* URL. A *pending* order has been placed but not completed. A *preflight
+//! check* tests whether a challenge would succeed, and *renewal information* (RFC 9773) is the CA's advice on when to
+//! renew. An *early renewal* happens within the first third of the previous certificate's lifetime.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -40,7 +44,7 @@ pub(super) struct ManagedCertificate {
     jitter: Jitter,
     /// When the stored certificate should be renewed, or `None` if a new one is needed immediately.
     pub(super) renewal_time: Option<Timestamp>,
-    /// When a third of the stored certificate's lifetime is left.
+    /// The time at which only a third of the stored certificate's lifetime is left.
     renewal_deadline: Option<Timestamp>,
     /// The digest of the spec entry and its CAs. If `progress.settings` differs, the entry has changed.
     settings_digest: String,
@@ -111,7 +115,8 @@ impl ManagedCertificate {
             let ca_ids: Vec<_> = issuers.iter().map(|issuer| &issuer.ca.id).collect();
             self.settings_digest =
                 Digest::of(json!([order, ca_ids]).to_string().as_bytes()).short();
-            (self.order, self.issuers) = (Arc::new(order.clone()), issuers);
+            self.order = Arc::new(order.clone());
+            self.issuers = issuers;
         }
         if self.progress.settings != self.settings_digest {
             self.discard_outdated_progress(order, now);
@@ -121,7 +126,8 @@ impl ManagedCertificate {
     /// Discards the progress that does not apply to the changed spec entry `order`. The fleet's own backoffs end,
     /// because the change may have fixed their cause. A CA's `Retry-After` still applies, unless the names changed.
     fn discard_outdated_progress(&mut self, order: &CertificateOrder, now: Timestamp) {
-        let (progress, request) = (&mut self.progress, order.request());
+        let progress = &mut self.progress;
+        let request = order.request();
         if progress.request.names != request.names {
             progress.backoffs.clear();
             progress.failing_since = None;
@@ -135,6 +141,7 @@ impl ManagedCertificate {
         progress
             .pending
             .take_if(|pending| !is_same_request || !is_listed(&pending.directory));
+
         // Keep only backoffs with a running `Retry-After`, and end the fleet's own delay (`until`) in those too.
         progress
             .backoffs
@@ -165,9 +172,11 @@ impl ManagedCertificate {
         if sha256 != previous_sha256.as_ref() {
             self.renewal_info.reset();
         }
+
         // Without a certificate the jitter is unused, so any seed will do.
         let thumbprint = secrets.acme().map_or("", |account| &account.thumbprint);
         self.jitter = Jitter::new(sha256.map_or("", String::as_str), thumbprint);
+
         // `is_exposed` is the stored name for "key compromised".
         let is_replacement_requested = self
             .record()
@@ -199,8 +208,8 @@ impl ManagedCertificate {
             return;
         };
         let previous = previous.filter(|previous| previous.sha256 == record.sha256);
-        let known = previous.and_then(|previous| previous.request);
-        record.request = known.or_else(|| matches_spec.then(|| self.order.request()));
+        let previous_request = previous.and_then(|previous| previous.request);
+        record.request = previous_request.or_else(|| matches_spec.then(|| self.order.request()));
     }
 
     /// Recomputes the renewal time, after the stored certificate or the CA's advice has changed.

@@ -1,5 +1,9 @@
-//! The timing of the two recurring checks of a certificate: the preflight check, and the query for renewal information.
-//! Neither is stored, because a new leader can repeat both at no cost.
+//! The timing of the two recurring checks that the ACME scheduler runs for a certificate:
+//!
+//! - The *preflight check* tests whether the CA's challenge would succeed, before an order is placed.
+//! - The query for *renewal information* (RFC 9773) asks the CA when to renew the current certificate.
+//!
+//! Neither result is stored, because a new leader can repeat both at no cost.
 
 use jiff::{SignedDuration, Timestamp};
 
@@ -15,7 +19,7 @@ pub(super) const MAX_PREFLIGHT_INTERVAL: SignedDuration = SignedDuration::from_s
 
 /// Whether a check is running, and whether its result will still apply.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-enum Run {
+enum RunState {
     #[default]
     Idle,
     Running,
@@ -23,7 +27,8 @@ enum Run {
     Outdated,
 }
 
-impl Run {
+impl RunState {
+    /// Returns the state after the certificate has changed: a running check continues, but its result is discarded.
     fn invalidated(self) -> Self {
         if self == Self::Idle {
             Self::Idle
@@ -40,7 +45,7 @@ impl Run {
 
 #[derive(Debug, Default)]
 pub(super) struct PreflightCheck {
-    run: Run,
+    run: RunState,
     /// The latest outcome, or `None` before the first check.
     pub(super) outcome: Option<PreflightOutcome>,
     first_checked_at: Option<Timestamp>,
@@ -57,7 +62,7 @@ impl PreflightCheck {
     }
 
     pub(super) fn is_running(&self) -> bool {
-        self.run != Run::Idle
+        self.run != RunState::Idle
     }
 
     /// Returns the earliest time of the next check, or `None` before the first check.
@@ -80,7 +85,7 @@ impl PreflightCheck {
     }
 
     pub(super) fn start(&mut self) {
-        self.run = Run::Running;
+        self.run = RunState::Running;
     }
 
     pub(super) fn record(&mut self, outcome: PreflightOutcome, now: Timestamp) {
@@ -98,7 +103,7 @@ impl PreflightCheck {
 
 #[derive(Debug, Default)]
 pub(super) struct RenewalInfoQuery {
-    run: Run,
+    run: RunState,
     /// The CA's latest advice. It outlasts failed queries.
     pub(super) latest: Option<RenewalInfo>,
     failures: u32,
@@ -115,7 +120,7 @@ impl RenewalInfoQuery {
     }
 
     pub(super) fn is_running(&self) -> bool {
-        self.run != Run::Idle
+        self.run != RunState::Idle
     }
 
     pub(super) fn is_due(&self, now: Timestamp) -> bool {
@@ -123,7 +128,7 @@ impl RenewalInfoQuery {
     }
 
     pub(super) fn start(&mut self) {
-        self.run = Run::Running;
+        self.run = RunState::Running;
     }
 
     /// Schedules the next query. Temporary errors are retried sooner than permanent ones (RFC 9773, section 4.3.3).
@@ -133,7 +138,8 @@ impl RenewalInfoQuery {
         }
         match result {
             Ok(info) => {
-                (self.failures, self.next_query) = (0, Some(info.next_poll));
+                self.failures = 0;
+                self.next_query = Some(info.next_poll);
                 self.latest = Some(info);
             }
             Err(error) => {
@@ -142,6 +148,7 @@ impl RenewalInfoQuery {
                     AcmeErrorKind::Rejected => DEFAULT_POLL_INTERVAL,
                     _ => retry_delay(self.failures, DEFAULT_LIFETIME).min(DEFAULT_POLL_INTERVAL),
                 };
+                // `None` is less than any `Some`, so the CA's `Retry-After` can only lengthen the delay.
                 self.next_query = Some(now + delay).max(error.retry_after);
             }
         }

@@ -1,4 +1,7 @@
-//! Chooses the next task for one certificate.
+//! Chooses the ACME scheduler's next task for one certificate.
+//!
+//! An *issuer* is one of the CAs that the spec lists for the certificate, identified by its *directory* URL. A
+//! *pending* order has been placed but not completed. A *preflight check* tests whether a challenge would succeed.
 //!
 //! The preflight check, the CAA check and the staging environment exist only to avoid failed validations, which CAs
 //! limit. Each of them can be wrong, so none holds up an *urgent* renewal, where at most a third of the lifetime is
@@ -108,7 +111,8 @@ impl ManagedCertificate {
         ))
     }
 
-    /// Returns the earliest time at which the pending order is polled again.
+    /// Returns the earliest time at which the pending order is polled again. Only long delays are stored for the next
+    /// leader, so this is the later of the stored time and the one in memory.
     pub(super) fn poll_time(&self) -> Option<Timestamp> {
         let stored = self.progress.pending.as_ref()?.poll_at;
         stored.max(self.next_poll.as_ref().map(|(at, _)| *at))
@@ -164,9 +168,9 @@ impl ManagedCertificate {
     /// check, in case the CA sees other records. Then the check resumes, because it notices a fix sooner than a retry.
     fn should_check_caa(&self, issuer: &Issuer, now: Timestamp) -> bool {
         let backoff = self.progress.backoffs.get(issuer.directory());
-        let tries_anyway = self.is_grace_period_over(now)
+        let orders_despite_caa = self.is_grace_period_over(now)
             && backoff.is_none_or(|backoff| backoff.failures < MAX_ORDERS_DESPITE_CAA);
-        !tries_anyway && !self.is_urgent(now) && !self.skips_caa_check
+        !orders_despite_caa && !self.is_urgent(now) && !self.skips_caa_check
     }
 
     /// Returns whether to order from the CA's staging environment first, because validation is likely to fail. Staging
@@ -174,7 +178,8 @@ impl ManagedCertificate {
     /// validations.
     fn should_try_staging(&self, issuer: &Issuer, now: Timestamp) -> bool {
         let backoff = self.progress.backoffs.get(issuer.directory());
-        (self.preflight.failure().is_some() || self.has_failed_validation())
+        let is_likely_to_fail = self.preflight.failure().is_some() || self.has_failed_validation();
+        is_likely_to_fail
             && backoff.is_none_or(|backoff| backoff.failures < FAILURES_AT_MAX_DELAY)
             && !self.is_urgent(now)
             && !self.is_expedited

@@ -1,4 +1,5 @@
-//! Writes the scheduler's durable state to the secrets.
+//! Writes the ACME scheduler's durable state to the secrets: new certificates, account details, and the *progress*
+//! (unfinished orders and backoffs) from which the next leader continues.
 //!
 //! Each write replicates all certificates to all nodes, so changes are collected while other orders are running.
 
@@ -33,6 +34,7 @@ impl Scheduler {
         let since = *self.unsaved_since.get_or_insert(now);
         let mut certificates = self.certificates.values();
         let expects_more_changes = certificates.any(|certificate| {
+            // A certificate's first preflight check is normally followed by an order.
             let is_first_check =
                 certificate.preflight.is_running() && certificate.preflight.outcome.is_none();
             certificate.running.is_some() || is_first_check
@@ -48,23 +50,28 @@ impl Scheduler {
             .certificates
             .values()
             .any(|certificate| certificate.is_due(now));
-        if (is_any_due && self.connections.backoffs != self.saved.ca_backoffs)
+        let has_unsaved_backoff = is_any_due && self.connections.backoffs != self.saved.ca_backoffs;
+        if has_unsaved_backoff
             || !self.connections.unsaved_registrations.is_empty()
             || self.should_replace_account_key(now)
         {
             return Some(MAX_PRIORITY_BATCH_DELAY);
         }
+
         let changed = self.certificates.values().filter(|certificate| {
             certificate.issued.is_some()
                 || certificate.progress_to_store()
                     != self.saved.orders.get(certificate.name.as_str())
         });
         let delays = changed.map(|certificate| {
-            match certificate.needs_replacement || certificate.progress.failing_since.is_some() {
+            let is_urgent =
+                certificate.needs_replacement || certificate.progress.failing_since.is_some();
+            match is_urgent {
                 true => MAX_PRIORITY_BATCH_DELAY,
                 false => MAX_BATCH_DELAY,
             }
         });
+
         // A write is also needed to delete the stored progress, including the key, of a certificate that left the spec.
         let is_listed = |name: &String| {
             name.parse()
@@ -74,6 +81,8 @@ impl Scheduler {
         delays.chain(has_obsolete.then_some(MAX_BATCH_DELAY)).min()
     }
 
+    /// Returns whether a CA's deactivation of the account blocks a needed certificate, and the key may be replaced
+    /// again.
     fn should_replace_account_key(&self, now: Timestamp) -> bool {
         let last = self.saved.key_replaced_at;
         let mut certificates = self.certificates.values();
@@ -148,6 +157,7 @@ impl Scheduler {
 }
 
 impl ManagedCertificate {
+    /// Stores the newly issued certificate, if any, and queues its predecessor for revocation if that is compromised.
     fn write_to(&self, secrets: &mut Secrets, account: &mut AcmeAccount) -> Result<(), AcmeError> {
         // Records from older releases lack `request`, and `complete_record` fills it in only in memory. That triggers
         // no write of its own, so every write copies the field.

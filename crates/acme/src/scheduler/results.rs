@@ -1,4 +1,8 @@
 //! Records the results of one certificate's preflight checks and order tasks.
+//!
+//! A *preflight check* tests whether an ACME challenge would succeed. An order is *pending* from when a CA accepts it
+//! until the certificate is downloaded. Each CA is identified by its *directory* URL. In stored records, `is_exposed`
+//! means that the key may be compromised.
 
 use hafleet_identity::Bundle;
 use hafleet_model::secrets::{BackoffCause, IssuanceRecord, OrderBackoff, PendingOrder};
@@ -47,6 +51,7 @@ impl ManagedCertificate {
         if outcome.summary() == progress.preflight {
             return;
         }
+
         let max_early_retries = match outcome {
             PreflightOutcome::Confirmed => MAX_EARLY_RETRIES,
             PreflightOutcome::Inconclusive { .. } => MAX_INCONCLUSIVE_RETRIES,
@@ -155,6 +160,7 @@ impl ManagedCertificate {
             );
             return self.record_waiting(Some(leaf.not_before), &reason, now);
         }
+
         // Only a scheduled renewal can count as early, not a required replacement.
         let predecessor = self.stored.as_ref().filter(|_| !self.needs_replacement);
         // A renewal is early if it comes within the first third of the predecessor's lifetime.
@@ -188,13 +194,15 @@ impl ManagedCertificate {
                 leaf.not_after
             ));
         }
-        // The order would time out before the certificate becomes valid. `record_issued` waits for an earlier start.
+        // The order would time out before the certificate becomes valid. If the validity starts sooner than that,
+        // `record_issued` waits for it.
         if leaf.not_before > now + ORDER_TIMEOUT {
             return Err(format!(
                 "it is not valid before {}; check the leader's clock",
                 leaf.not_before
             ));
         }
+
         let covered: Vec<_> = leaf.names.iter().map(|name| canonical_name(name)).collect();
         let is_covered = |name: &&String| {
             let wildcard = name

@@ -1,4 +1,7 @@
 //! Describes the state of one certificate for `hafleet certificate list` and `hafleet status`.
+//!
+//! An issuer is one of the CAs that the spec lists for the certificate, in order of preference. The preflight check
+//! tests whether validation would succeed, before the leader places an order.
 
 use hafleet_model::secrets::{BackoffCause, OrderBackoff, OrderProblem};
 use jiff::{SignedDuration, Timestamp};
@@ -106,6 +109,7 @@ impl ManagedCertificate {
         ca_backoff.or(self.progress.backoffs.get(issuer.directory()))
     }
 
+    /// Returns whether something went wrong, as opposed to a delay that ends by itself.
     fn has_failed(&self, connections: &Connections, now: Timestamp) -> bool {
         if let Some(pending) = &self.progress.pending {
             return pending.failed_polls > 0;
@@ -129,6 +133,7 @@ impl ManagedCertificate {
         let issuers = self.issuers.iter();
         let ends =
             issuers.map(|issuer| self.blocked_until(issuer, connections, now).unwrap_or(now));
+        // `Timestamp::MAX` means that the CA has paused the names until a user acts.
         ends.min().filter(|end| *end < Timestamp::MAX)
     }
 
@@ -136,14 +141,15 @@ impl ManagedCertificate {
     /// retry delay: a day, or 1/24 of the lifetime of a short-lived certificate.
     pub(super) fn problem(&self, now: Timestamp) -> Option<OrderProblem> {
         let failing_for = now.duration_since(self.progress.failing_since?);
-        if self
+        let has_valid_certificate = self
             .stored
             .as_ref()
-            .is_some_and(|stored| stored.leaf.not_after > now)
-        {
+            .is_some_and(|stored| stored.leaf.not_after > now);
+        if has_valid_certificate {
             let grace_period = retry_delay(FAILURES_AT_MAX_DELAY, self.lifetime());
             return (failing_for >= grace_period).then_some(OrderProblem::Overdue);
         }
+        // A missing certificate is only a problem if something in the spec references it.
         (failing_for >= REPORT_MISSING_AFTER && !self.users.is_empty())
             .then_some(OrderProblem::Missing)
     }
