@@ -1,4 +1,7 @@
 //! Validates a `TrafficFilter`, and matches requests against it.
+//!
+//! The filter selects the requests that `hafleet tail` and `hafleet top` show. A request must meet every condition, and
+//! an empty field matches all requests.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -14,6 +17,7 @@ const MAX_STATUSES: usize = 32;
 /// A validated [`v1::TrafficFilter`].
 #[derive(Debug, Clone)]
 pub struct Filter {
+    /// The filter as the client sent it. The other fields hold the parts that need parsing.
     fields: v1::TrafficFilter,
     host: String,
     client: Option<Network>,
@@ -28,7 +32,8 @@ impl Filter {
     /// Returns [`Failure::InvalidArgument`] for a field that is malformed or could never match.
     pub fn parse(request: &v1::WatchTrafficRequest) -> Result<Self, Failure> {
         let fields = request.filter.clone().unwrap_or_default();
-        let (host, path) = (&fields.host, &fields.path_prefix);
+        let host = &fields.host;
+        let path = &fields.path_prefix;
         if host.contains('/') || host.strip_prefix("*.").unwrap_or(host).contains('*') {
             let problem = format!("{host:?} is not a host; use shop.example.com or *.example.com");
             return Err(invalid("host", problem));
@@ -69,6 +74,7 @@ impl Filter {
             && self.matches_host(&request.host)
     }
 
+    /// The filter has the form `BACKEND/SERVER`, or `SERVER` to match in any backend.
     fn matches_server(&self, request: &v1::CapturedRequest) -> bool {
         let server = &self.fields.server;
         match server.split_once('/') {

@@ -16,10 +16,13 @@ pub fn coverage(update: &v1::TrafficUpdate) -> String {
     let sum = |counter: fn(&v1::CaptureStatus) -> u64| {
         nodes.iter().map(counter).fold(0, u64::saturating_add)
     };
+
     let mut parts = vec![format!("{} of {} nodes", capturing().count(), nodes.len())];
+    // A sampling node captures one request out of every `one_in`.
     let sampled = capturing().filter(|node| node.one_in > 1);
     parts.extend(sampled.map(|node| format!("{} sampled 1:{}", node.node_id, node.one_in)));
-    if parts.len() == 1 {
+    let is_unsampled = parts.len() == 1;
+    if is_unsampled {
         parts.push("not sampled".to_owned());
     }
     parts.push(format!("{} lost", sum(|node| node.lost)));
@@ -30,6 +33,7 @@ pub fn coverage(update: &v1::TrafficUpdate) -> String {
     if !update.teams.is_empty() {
         parts.push(format!("only the backends of {}", update.teams.join(", ")));
     }
+
     for node in nodes {
         let id = &node.node_id;
         if node.gap_ms > 0 {
