@@ -1,4 +1,6 @@
 //! The error type of discovery sources, and the classification of SDK errors.
+//!
+//! The Route 53 and Elastic IP clients use the same type for their failed calls.
 
 use std::error::Error;
 
