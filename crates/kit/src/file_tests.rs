@@ -85,12 +85,17 @@ fn symlink_race_does_not_affect_target() {
     let before = fs::metadata(&victim).unwrap();
     let user_metadata = fs::metadata(&user_directory).unwrap();
     let staged = StagedFile::in_directory(&user_directory, b"new", PRIVATE).unwrap();
+
+    // The user replaces the staged file with a symlink to root's file before its owner changes.
     fs::remove_file(staged.path()).unwrap();
     untrusted_symlink(&victim, staged.path());
     staged.copy_owner_and_mode(&user_metadata).unwrap();
+
+    // The user replaces the whole directory with a symlink to root's directory before the final rename.
     fs::rename(&user_directory, home.join("moved")).unwrap();
     untrusted_symlink(&etc, &user_directory);
     staged.replace(&user_directory.join("victim")).unwrap();
+
     let after = fs::metadata(&victim).unwrap();
     assert_eq!(fs::read(&victim).unwrap(), b"root's");
     assert_eq!((after.uid(), after.mode()), (before.uid(), before.mode()));
