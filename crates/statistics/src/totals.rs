@@ -1,4 +1,8 @@
 //! The single definition of how hafleet counts connections, requests and errors.
+//!
+//! The column names are HAProxy's. `scur`, `stot` and `rate` count sessions: open, in total and per second. `req_tot`
+//! and `req_rate` count HTTP requests. `econ` counts failures to connect to a server, and `eresp` counts response
+//! errors.
 
 use crate::{RowKind, Statistics};
 
@@ -74,6 +78,7 @@ pub fn count_errors(kind: RowKind, value: impl Fn(&str) -> Option<u64>) -> u64 {
         // A server's `hrsp_5xx` excludes the error responses that HAProxy generates for it.
         (RowKind::Server, Some(responses)) => responses.saturating_add(server_errors()),
         (_, Some(responses)) => responses,
+        // In TCP mode, `hrsp_5xx` is empty.
         (RowKind::Backend | RowKind::Server, None) => server_errors(),
         (RowKind::Frontend | RowKind::Listener, None) => 0,
     }
