@@ -98,7 +98,7 @@ const fn leader(verify_command: &'static str) -> HandledBy {
 const LEADER_SPECS: HandledBy = leader("hafleet spec history");
 const LEADER_PARTS: HandledBy = leader("hafleet part list");
 const LEADER_CERTIFICATES: HandledBy = leader("hafleet certificate list");
-const LEADER_KEYS: HandledBy = leader("hafleet elb key list");
+const LEADER_KEYS: HandledBy = leader("hafleet compat elb key list");
 const LEADER_SOURCES: HandledBy = leader("hafleet sources");
 const LEADER_OVERRIDES: HandledBy = leader("hafleet overrides");
 const LEADER_BLOCKS: HandledBy = leader("hafleet blocks");
