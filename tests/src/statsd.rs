@@ -72,6 +72,21 @@ impl Statsd {
         gauges.next()?.as_f64()
     }
 
+    fn wait_for_stable_total(&self, counter_name: &str, description: &str) -> f64 {
+        let mut last_total = None;
+        let mut changed_at = Instant::now();
+        wait_for(description, FLEET_TIMEOUT, || {
+            let total = self.counter_total(counter_name);
+            if last_total != Some(total) {
+                last_total = Some(total);
+                changed_at = Instant::now();
+            }
+            // Allow for several pushes by the agent and flushes by the server.
+            let is_stable = total > 0.0 && changed_at.elapsed() > Duration::from_secs(4);
+            is_stable.then_some(total).ok_or(total)
+        })
+    }
+
     fn flushes(&self) -> Vec<Flush> {
         let output = fs::read_to_string(&self.output_path).unwrap_or_default();
         let lines = output.lines().filter(|line| line.starts_with('{'));
@@ -109,22 +124,6 @@ pub fn count_across_reloads(fleet: &Fleet, reloads: u32, rate: u32) -> ResponseC
     let node = fleet.node(1);
     let statsd = Statsd::start(node.namespace(), fleet.scratch());
     let counter_name = format!("hafleet.{}.frontend.web.responses_2xx", node.id());
-    // Returns the counter's total once it has stopped changing.
-    let wait_for_stable_total = |description: &str| {
-        // NaN differs from every total, so the first poll counts as a change.
-        let mut last_total = f64::NAN;
-        let mut changed_at = Instant::now();
-        wait_for(description, FLEET_TIMEOUT, || {
-            let total = statsd.counter_total(&counter_name);
-            if total.to_bits() != last_total.to_bits() {
-                last_total = total;
-                changed_at = Instant::now();
-            }
-            // Allow for several pushes by the agent and flushes by the server.
-            let is_stable = total > 0.0 && changed_at.elapsed() > Duration::from_secs(4);
-            is_stable.then_some(total).ok_or(total)
-        })
-    };
 
     let revision = fleet.apply(1, &fleet.spec("before"));
     fleet.wait_applied(&[1], &revision);
@@ -137,7 +136,8 @@ pub fn count_across_reloads(fleet: &Fleet, reloads: u32, rate: u32) -> ResponseC
             .then_some(())
             .ok_or("the counter is still zero".to_owned())
     });
-    let total_before = wait_for_stable_total("the counter is stable before the reloads");
+    let total_before =
+        statsd.wait_for_stable_total(&counter_name, "the counter is stable before the reloads");
 
     let plan = LoadPlan {
         targets: vec![node.traffic_address()],
@@ -150,13 +150,14 @@ pub fn count_across_reloads(fleet: &Fleet, reloads: u32, rate: u32) -> ResponseC
     }
     let stats = load.stop();
 
-    let reported = wait_for_stable_total("the counter is stable after the reloads") - total_before;
+    let total_after =
+        statsd.wait_for_stable_total(&counter_name, "the counter is stable after the reloads");
     #[expect(
         clippy::cast_possible_truncation,
         clippy::cast_sign_loss,
         reason = "the value is a count of responses"
     )]
-    let reported = reported as u64;
+    let reported = (total_after - total_before) as u64;
     ResponseCounts {
         reported,
         received: stats.sent - stats.failed(),

@@ -108,10 +108,10 @@ impl Watcher {
             let update: v1::TrafficUpdate =
                 serde_json::from_str(&line).expect("line should be JSON");
             let is_complete = update.nodes.iter().all(|node| node.capturing);
-            update
-                .ranking
-                .filter(|ranking| is_complete && accept(ranking))
-                .ok_or(line)
+            match update.ranking {
+                Some(ranking) if is_complete && accept(&ranking) => Ok(ranking),
+                _ => Err(line),
+            }
         })
     }
 
@@ -134,8 +134,11 @@ impl Watcher {
 
 impl Drop for Watcher {
     fn drop(&mut self) {
-        let _ = (self.child.kill(), self.child.wait());
-        if let (true, Ok(lines)) = (std::thread::panicking(), self.stderr.lock()) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+        if std::thread::panicking()
+            && let Ok(lines) = self.stderr.lock()
+        {
             eprintln!("--- stderr of the background command:");
             lines.iter().for_each(|(_, line)| eprintln!("{line}"));
         }

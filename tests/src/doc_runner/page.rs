@@ -66,40 +66,40 @@ fn parse_block(language: &str, block: &[(usize, &str)]) -> Vec<Step> {
         return parse_console_block(block);
     }
 
-    let header = BlockHeader::parse(first_line);
-    let hosts = match header.as_ref().map(|header| header.hosts.clone()) {
-        Some(hosts) if !hosts.is_empty() => hosts,
-        _ => vec![DEFAULT_HOST.to_owned()],
+    let (mut header, commands) = match BlockHeader::parse(first_line) {
+        Some(header) => (header, rest),
+        None => (BlockHeader::default(), block),
     };
-    let path = header.as_ref().and_then(|header| header.path.clone());
-    let step = |line: usize, host: &String, action: Action| Step {
-        line,
-        host: host.clone(),
-        action,
-    };
+    if header.hosts.is_empty() {
+        header.hosts.push(DEFAULT_HOST.to_owned());
+    }
 
     // A block that names a file is that file's content. Of the other blocks, only `sh` blocks are executed.
-    if let (Some(path), Some(header)) = (path, &header) {
+    let mut actions = Vec::new();
+    if let Some(path) = header.path {
         let text: String = block.iter().flat_map(|(_, line)| [*line, "\n"]).collect();
         let action = match header.appends {
             true => Action::Append(path, text),
             false => Action::Write(path, text),
         };
-        let steps = hosts
-            .iter()
-            .map(|host| step(*first_line_number, host, action.clone()));
-        return steps.collect();
+        actions.push((*first_line_number, action));
+    } else if language == "sh" {
+        for &(line, command) in commands {
+            actions.push((line, Action::Type(command.to_owned())));
+        }
     }
 
-    if language != "sh" {
-        return Vec::new();
+    let mut steps = Vec::new();
+    for host in &header.hosts {
+        for (line, action) in &actions {
+            steps.push(Step {
+                line: *line,
+                host: host.clone(),
+                action: action.clone(),
+            });
+        }
     }
-    let commands = if header.is_some() { rest } else { block };
-    let steps = hosts.iter().flat_map(|host| {
-        let lines = commands.iter();
-        lines.map(move |(line, text)| step(*line, host, Action::Type((*text).to_owned())))
-    });
-    steps.collect()
+    steps
 }
 
 /// Parses a `console` block. Lines with a prompt such as `lb4# ` are commands, and the others are expected output.
@@ -157,24 +157,21 @@ fn is_host_name(host: &str) -> bool {
 /// Returns whether `line` matches `expected`, in which `…` is a wildcard.
 pub(super) fn matches_pattern(line: &str, expected: &str) -> bool {
     let mut parts = expected.split(ELLIPSIS);
-    let Some(mut rest) = line.strip_prefix(parts.next().unwrap_or_default()) else {
+    let prefix = parts.next().unwrap_or_default();
+    let Some(suffix) = parts.next_back() else {
+        // The pattern has no wildcard.
+        return line == expected;
+    };
+    let Some(mut rest) = line.strip_prefix(prefix) else {
         return false;
     };
-    let mut parts = parts.peekable();
-    // Without a wildcard, the whole line must match. Otherwise the last part must match the end of the line.
-    if parts.peek().is_none() {
-        return rest.is_empty();
+    for infix in parts {
+        let Some((_, after)) = rest.split_once(infix) else {
+            return false;
+        };
+        rest = after;
     }
-    while let Some(part) = parts.next() {
-        if parts.peek().is_none() {
-            return rest.ends_with(part);
-        }
-        match rest.split_once(part) {
-            Some((_, after)) => rest = after,
-            None => return false,
-        }
-    }
-    true
+    rest.ends_with(suffix)
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 //! The shell's prompts are marked with control characters, so that the end of a command can be detected in its output.
 
 use std::io::{Read as _, Write as _};
-use std::process::{Child, Stdio};
+use std::process::{Child, ChildStdout, Stdio};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread;
 use std::time::Duration;
@@ -66,20 +66,11 @@ impl Shell {
             .stderr(Stdio::null());
         let mut process = command.spawn().expect("nsenter should start");
 
-        // A background thread collects the shell's output until the pipe closes.
         let output = Arc::new(Mutex::new(Vec::new()));
-        let mut stdout = process.stdout.take();
-        let sink = Arc::clone(&output);
-        thread::spawn(move || {
-            let mut buffer = [0; 4096];
-            while let Some(length) = stdout.as_mut().and_then(|pipe| pipe.read(&mut buffer).ok()) {
-                let chunk = buffer.get(..length).filter(|chunk| !chunk.is_empty());
-                let Some(chunk) = chunk else { return };
-                sink.lock()
-                    .expect("mutex should not be poisoned")
-                    .extend(chunk);
-            }
-        });
+        if let Some(stdout) = process.stdout.take() {
+            let sink = Arc::clone(&output);
+            thread::spawn(move || collect_until_closed(stdout, &sink));
+        }
 
         let mut shell = Self {
             process,
@@ -125,31 +116,22 @@ impl Shell {
             let output = self.output().get(self.consumed..).map(<[u8]>::to_vec);
             let output = output.unwrap_or_default();
             let text = String::from_utf8_lossy(&output).into_owned();
-            // After a command has exited, the output ends with the prompt: the exit status between two delimiters.
-            let result = match text
-                .strip_suffix(PROMPT_DELIMITER)
-                .and_then(|rest| rest.rsplit_once(PROMPT_DELIMITER))
+            if let Some(result) = parse_if_at_prompt(&text) {
+                self.consumed += output.len();
+                return Ok(result);
+            }
+
+            // The command is still running, and may be waiting for input. `Err` makes `wait_for` poll again.
+            if output.len() > responded_up_to
+                && let Some(response) = respond(&text)
             {
-                Some((text, code)) => {
-                    LineResult::Exited(code.parse().unwrap_or(-1), visible_text(text))
-                }
-                None if text.ends_with(CONTINUATION_PROMPT) => LineResult::Incomplete,
-                // The command is still running, and may be waiting for input. `Err` makes `wait_for` poll again.
-                None => {
-                    if output.len() > responded_up_to
-                        && let Some(response) = respond(&text)
-                    {
-                        // Echo is off, so record the input as a terminal would show it.
-                        let echo = format!("{response}\n");
-                        self.output().extend(echo.bytes());
-                        responded_up_to = output.len() + echo.len();
-                        self.send_line(&response);
-                    }
-                    return Err(visible_text(&text));
-                }
-            };
-            self.consumed += output.len();
-            Ok(result)
+                // Echo is off, so record the input as a terminal would show it.
+                let echo = format!("{response}\n");
+                self.output().extend(echo.bytes());
+                responded_up_to = output.len() + echo.len();
+                self.send_line(&response);
+            }
+            Err(visible_text(&text))
         })
     }
 
@@ -158,22 +140,43 @@ impl Shell {
     }
 }
 
+fn collect_until_closed(mut stdout: ChildStdout, sink: &Mutex<Vec<u8>>) {
+    let mut buffer = [0; 4096];
+    while let Ok(length) = stdout.read(&mut buffer)
+        && length > 0
+    {
+        let mut output = sink.lock().expect("mutex should not be poisoned");
+        output.extend_from_slice(&buffer[..length]);
+    }
+}
+
+fn parse_if_at_prompt(text: &str) -> Option<LineResult> {
+    if text.ends_with(CONTINUATION_PROMPT) {
+        return Some(LineResult::Incomplete);
+    }
+    // After a command has exited, the output ends with the prompt: the exit status between two delimiters.
+    let text = text.strip_suffix(PROMPT_DELIMITER)?;
+    let (output, code) = text.rsplit_once(PROMPT_DELIMITER)?;
+    let code = code.parse().unwrap_or(-1);
+    Some(LineResult::Exited(code, visible_text(output)))
+}
+
 /// Returns the text that remains visible on a terminal, without colour codes and erased lines.
 fn visible_text(text: &str) -> String {
     // An escape sequence starts with `ESC [` and ends with a letter, so each later part starts with the rest of a sequence.
     let mut parts = text.split("\u{1b}[");
-    let first = parts.next().unwrap_or_default().to_owned();
-    let text = parts.fold(first, |text, part| {
+    let mut visible = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
         let end = part.find(|c: char| c.is_ascii_alphabetic());
         let (escape_sequence, rest) = part.split_at(end.map_or(0, |end| end + 1));
         // `K` is the "erase in line" sequence, so discard the current line.
-        let text = match escape_sequence.ends_with('K') {
-            true => text.rfind('\n').map_or("", |end| &text[..=end]).to_owned(),
-            false => text,
-        };
-        text + rest
-    });
-    text.replace('\r', "")
+        if escape_sequence.ends_with('K') {
+            let line_start = visible.rfind('\n').map_or(0, |newline| newline + 1);
+            visible.truncate(line_start);
+        }
+        visible.push_str(rest);
+    }
+    visible.replace('\r', "")
 }
 
 #[cfg(test)]

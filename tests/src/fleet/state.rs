@@ -31,10 +31,10 @@ impl Fleet {
             let leader = numbers
                 .iter()
                 .find(|number| self.node(**number).id() == leaders[0].leader_id);
-            leader
-                .copied()
-                .filter(|_| agreed)
-                .ok_or_else(|| format!("nodes {numbers:?} report {leaders:?}"))
+            match leader {
+                Some(&leader) if agreed => Ok(leader),
+                _ => Err(format!("nodes {numbers:?} report {leaders:?}")),
+            }
         })
     }
 

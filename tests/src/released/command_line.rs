@@ -111,21 +111,27 @@ fn usage_examples(command_path: &[String], help: &str) -> [String; 2] {
             .collect(),
     };
     let is_optional = |token: &str| token.starts_with('[') || token.ends_with(']');
-    [false, true].map(|with_optional| {
-        let selected = tokens
-            .iter()
-            .filter(|token| with_optional || !is_optional(token));
-        let arguments = selected.map(|token| match token.trim_matches(['[', ']', '.']) {
-            "--" => "--",
-            option if option.starts_with("--") => option,
-            value_name => {
-                let value_name = value_name.trim_matches(['<', '>', '.']);
-                first_possible_value(help, value_name).unwrap_or_else(|| example_value(value_name))
-            }
-        });
-        let command_path = command_path.iter().map(String::as_str);
-        command_path.chain(arguments).collect::<Vec<_>>().join(" ")
-    })
+    let mut required_tokens = tokens.clone();
+    required_tokens.retain(|token| !is_optional(token));
+    [
+        fill_usage(command_path, &required_tokens, help),
+        fill_usage(command_path, &tokens, help),
+    ]
+}
+
+fn fill_usage(command_path: &[String], tokens: &[&str], help: &str) -> String {
+    let mut arguments: Vec<&str> = command_path.iter().map(String::as_str).collect();
+    for token in tokens {
+        let token = token.trim_matches(['[', ']', '.']);
+        if token.starts_with("--") {
+            arguments.push(token);
+        } else {
+            let value_name = token.trim_matches(['<', '>', '.']);
+            let listed_value = first_possible_value(help, value_name);
+            arguments.push(listed_value.unwrap_or_else(|| example_value(value_name)));
+        }
+    }
+    arguments.join(" ")
 }
 
 /// Returns the first value that the help lists under `[possible values: ...]` for the argument `value_name`.
@@ -198,12 +204,16 @@ impl HelpOption {
             Some(_) => self.possible_values.iter().map(String::as_str).collect(),
             None => Vec::new(),
         };
-        let names = names.split(", ").map(str::trim);
-        let spellings = names.flat_map(|name| {
-            let with_value = values.iter().map(move |value| format!("{name} {value}"));
-            with_value.chain(allows_no_value.then(|| name.to_owned()))
-        });
-        spellings.collect()
+        let mut spellings = Vec::new();
+        for name in names.split(", ").map(str::trim) {
+            for value in &values {
+                spellings.push(format!("{name} {value}"));
+            }
+            if allows_no_value {
+                spellings.push(name.to_owned());
+            }
+        }
+        spellings
     }
 }
 

@@ -55,8 +55,10 @@ pub fn breaking_changes<'a>(
 /// Returns the key and the value's schema if `node` is an object with exactly one key, such as `{dns: …}`.
 fn enum_variant(node: &Value) -> Option<(&String, &Value)> {
     let properties = node["properties"].as_object()?;
-    let is_variant = properties.len() == 1 && node["additionalProperties"] == false;
-    properties.iter().next().filter(|_| is_variant)
+    if properties.len() != 1 || node["additionalProperties"] != false {
+        return None;
+    }
+    properties.iter().next()
 }
 
 struct SchemaWalker<'a> {
@@ -80,32 +82,20 @@ impl<'a> SchemaWalker<'a> {
         }
 
         for combinator in ["anyOf", "oneOf", "allOf"] {
-            for node in node[combinator].as_array().into_iter().flatten() {
-                match enum_variant(node).filter(|_| combinator == "oneOf") {
+            for subschema in node[combinator].as_array().into_iter().flatten() {
+                if combinator == "oneOf"
+                    && let Some((name, value)) = enum_variant(subschema)
+                {
                     // The key only selects the variant, so a new variant requires nothing of existing specs.
-                    Some((name, value)) => {
-                        self.lines.insert(format!("{path}: object"));
-                        self.visit(&format!("{path}.{name}"), value);
-                    }
-                    None => self.visit(path, node),
+                    self.lines.insert(format!("{path}: object"));
+                    self.visit(&format!("{path}.{name}"), value);
+                } else {
+                    self.visit(path, subschema);
                 }
             }
         }
 
-        // List the accepted values if the schema enumerates them, and otherwise the accepted types.
-        let values = node["enum"].as_array().into_iter().flatten();
-        let values: Vec<_> = values.chain(node.get("const")).collect();
-        for value in &values {
-            self.lines.insert(format!("{path}: {value}"));
-        }
-        let types = match &node["type"] {
-            Value::String(type_name) => vec![type_name.as_str()],
-            Value::Array(type_names) => type_names.iter().filter_map(Value::as_str).collect(),
-            _ => Vec::new(),
-        };
-        for type_name in types.into_iter().filter(|_| values.is_empty()) {
-            self.lines.insert(format!("{path}: {type_name}"));
-        }
+        self.add_values_or_types(path, node);
 
         let required = node["required"].as_array().into_iter().flatten();
         for name in required.filter_map(Value::as_str) {
@@ -119,6 +109,26 @@ impl<'a> SchemaWalker<'a> {
             if node[key].is_object() {
                 self.visit(&format!("{path}{suffix}"), &node[key]);
             }
+        }
+    }
+
+    /// Lists the accepted values if `node` enumerates them, and otherwise the accepted types.
+    fn add_values_or_types(&mut self, path: &str, node: &Value) {
+        let values = node["enum"].as_array().into_iter().flatten();
+        let values: Vec<_> = values.chain(node.get("const")).collect();
+        if !values.is_empty() {
+            for value in &values {
+                self.lines.insert(format!("{path}: {value}"));
+            }
+            return;
+        }
+        let types = match &node["type"] {
+            Value::String(type_name) => vec![type_name.as_str()],
+            Value::Array(type_names) => type_names.iter().filter_map(Value::as_str).collect(),
+            _ => Vec::new(),
+        };
+        for type_name in types {
+            self.lines.insert(format!("{path}: {type_name}"));
         }
     }
 }

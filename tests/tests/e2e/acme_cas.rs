@@ -63,17 +63,20 @@ fn contact_and_single_use_binding_are_sent_at_registration() {
     acme.ca.intercept(move |request, _| {
         let is_registration =
             request.resource == "new-account" && request.payload["onlyReturnExisting"] != true;
+        if !is_registration {
+            return None;
+        }
         let is_complete = request.payload["contact"].is_array()
             && request.payload["externalAccountBinding"].is_object();
-        let is_rejected =
-            is_registration && (!is_complete || std::mem::replace(&mut is_binding_used, true));
-        is_rejected.then(|| {
-            Response::problem(
-                400,
-                "malformed",
-                "a contact and an unused binding are required",
-            )
-        })
+        if is_complete && !is_binding_used {
+            is_binding_used = true;
+            return None;
+        }
+        Some(Response::problem(
+            400,
+            "malformed",
+            "a contact and an unused binding are required",
+        ))
     });
     let with_contact = |user: &str| {
         [format!(
@@ -279,16 +282,14 @@ fn deactivated_account_leads_to_the_next_ca_or_a_new_account() {
     let acme = AcmeFleet::start(1);
     // The CA deactivates its first account, and only that one.
     acme.ca.intercept(|request, ca| {
-        let first_key = &ca
-            .requests
-            .iter()
-            .find(|request| request.resource == "new-account")?
-            .protected["jwk"];
-        let is_first_account = request.protected["kid"]
-            .as_str()
-            .is_some_and(|url| url.ends_with("/0"))
-            || (request.protected["jwk"] == *first_key && ca.count("new-account") > 1);
-        is_first_account
+        let mut requests = ca.requests.iter();
+        let first_registration = requests.find(|request| request.resource == "new-account")?;
+        let account_url = request.protected["kid"].as_str().unwrap_or_default();
+        let uses_first_account = account_url.ends_with("/0");
+        let registers_first_key_again = request.protected["jwk"]
+            == first_registration.protected["jwk"]
+            && ca.count("new-account") > 1;
+        (uses_first_account || registers_first_key_again)
             .then(|| Response::problem(401, "unauthorized", "this account is deactivated"))
     });
     acme.apply(&[TWO_CAS]);

@@ -140,7 +140,8 @@ fn wait_orders(acme: &AcmeFleet, is_done: impl Fn(usize, &v1::CertificateOrder) 
 
 /// Returns whether `time` is set, and more than a few seconds ahead of the simulated clock.
 fn is_future(acme: &AcmeFleet, time: Option<i64>) -> bool {
-    time > Some(acme.ca.state().now().as_second() + 5)
+    let now = acme.ca.state().now().as_second();
+    time.is_some_and(|time| time > now + 5)
 }
 
 /// Waits until each certificate is either current or waiting for a retry.
@@ -150,9 +151,8 @@ fn wait_current_or_backing_off(acme: &AcmeFleet) {
         let fails_preflight =
             order.problem.contains("no A or AAAA") || order.problem.contains("not an HAProxy");
         fails_preflight
-            || [order.due, order.next_attempt]
-                .iter()
-                .any(|time| is_future(acme, time.map(|time| time.seconds)))
+            || is_future(acme, order.due.map(|time| time.seconds))
+            || is_future(acme, order.next_attempt.map(|time| time.seconds))
     });
 }
 
@@ -172,11 +172,16 @@ fn wait_problem_lists_certificates(acme: &AcmeFleet, id: &str, expected: &[usize
         || {
             let problems = acme.fleet.status_of(1)?.problems;
             let problem = problems.iter().find(|problem| problem.id == id);
-            let names = problem.and_then(|problem| problem.sentence.split_once(": "));
-            let names = names.into_iter().flat_map(|(_, names)| names.split(", "));
-            (names.map(str::to_owned).collect::<BTreeSet<_>>() == expected)
-                .then_some(())
-                .ok_or_else(|| format!("{problems:?}"))
+            let mut listed = BTreeSet::<String>::new();
+            if let Some(problem) = problem
+                && let Some((_, names)) = problem.sentence.split_once(": ")
+            {
+                listed.extend(names.split(", ").map(str::to_owned));
+            }
+            match listed == expected {
+                true => Ok(()),
+                false => Err(format!("{problems:?}")),
+            }
         },
     );
 }

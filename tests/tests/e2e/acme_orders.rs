@@ -47,15 +47,14 @@ fn wait_until_issued(fleet: &Fleet, previous: Option<&str>) -> String {
                 let address: SocketAddr = (fleet.node(number).address(), TLS_PORT).into();
                 served_pem_from_issuer(&fleet.client(), fleet.outside(), address, "Pebble")
             });
-            let presented: Option<Vec<_>> = presented.collect();
-            let identical =
-                presented.filter(|presented| presented.iter().all(|pem| *pem == presented[0]));
-            let new = identical.and_then(|identical| {
-                identical
-                    .into_iter()
-                    .find(|pem| Some(pem.as_str()) != previous)
-            });
-            new.ok_or_else(|| format!("{:?}", list_certificates(fleet)))
+            if let Some(pems) = presented.collect::<Option<Vec<String>>>()
+                && let Some(first) = pems.first()
+                && pems.iter().all(|pem| pem == first)
+                && Some(first.as_str()) != previous
+            {
+                return Ok(first.clone());
+            }
+            Err(format!("{:?}", list_certificates(fleet)))
         },
     )
 }
@@ -274,8 +273,7 @@ fn leader_failure_wastes_no_certificate_and_leaves_no_txt_records() {
         ],
         false => &[Stage::ChallengePublished],
     };
-    // `previous_sha256` is empty until the first certificate is issued.
-    let mut previous_sha256 = String::new();
+    let mut previous_sha256: Option<String> = None;
     let mut issued_before = 0;
     for stage in stages {
         let leader = fleet.wait_leader();
@@ -287,12 +285,11 @@ fn leader_failure_wastes_no_certificate_and_leaves_no_txt_records() {
             ("ordering a certificate", "stored a new certificate");
         let [ordered_before, stored_before] = [ordered_message, stored_message].map(count_logged);
         // The first round orders the certificate, and later rounds renew it.
-        match previous_sha256.is_empty() {
-            true => drop(fleet.apply(1, &spec)),
-            false => {
-                let renew = ["certificate", "renew", "shop", "--revoke"];
-                fleet.client().run(&renew).expect_code(0);
-            }
+        if previous_sha256.is_none() {
+            fleet.apply(1, &spec);
+        } else {
+            let renew = ["certificate", "renew", "shop", "--revoke"];
+            fleet.client().run(&renew).expect_code(0);
         }
         wait_until(
             "the order reaches the stage",
@@ -312,35 +309,45 @@ fn leader_failure_wastes_no_certificate_and_leaves_no_txt_records() {
             );
         }
 
-        // The next leader must finish the same order, revoke the previous certificate and remove the TXT records.
-        previous_sha256 = wait_for("the next leader completes the order", FLEET_TIMEOUT, || {
-            // Query the next node, because the leader's agent is down.
-            let client = fleet.client_for(leader % 3 + 1);
-            let args = ["certificate", "list", "--output", "json"];
-            let listed = client.run(&args);
-            if listed.code != Some(0) {
-                return Err(listed.to_string());
-            }
-            let listed: v1::ListCertificatesResponse = listed.json();
-            let certificate = listed.certificates.first();
-            let certificate = certificate.and_then(|info| info.certificate.as_ref());
-            let sha256 =
-                certificate.map_or_else(String::new, |certificate| certificate.sha256.clone());
-            let is_previous_revoked = listed
-                .orders
-                .first()
-                .is_some_and(|order| order.unrevoked.is_empty());
-            let txt_records = knot.txt_records();
-            let is_new = !sha256.is_empty() && sha256 != previous_sha256;
-            match is_new && is_previous_revoked && txt_records.is_empty() {
-                true => Ok(sha256),
-                false => Err(format!("{txt_records:?}, {listed:?}")),
-            }
-        });
+        let survivor = leader % 3 + 1;
+        let sha256 = wait_order_completed(&fleet, survivor, &knot, previous_sha256.as_deref());
+        previous_sha256 = Some(sha256);
         let issued = pebble.count_log_lines("Issued certificate");
         assert_eq!(issued - issued_before, 1, "{stage:?}");
         issued_before = issued;
         fleet.node(leader).start_agent();
         fleet.wait_formed();
     }
+}
+
+/// Waits until node `number` lists a new certificate, the previous certificate is revoked, and the TXT records are removed.
+/// Returns the new certificate's SHA-256 digest.
+fn wait_order_completed(
+    fleet: &Fleet,
+    number: usize,
+    knot: &Knot,
+    previous_sha256: Option<&str>,
+) -> String {
+    wait_for("the next leader completes the order", FLEET_TIMEOUT, || {
+        let client = fleet.client_for(number);
+        let args = ["certificate", "list", "--output", "json"];
+        let listed = client.run(&args);
+        if listed.code != Some(0) {
+            return Err(listed.to_string());
+        }
+        let listed: v1::ListCertificatesResponse = listed.json();
+        let certificate = listed.certificates.first();
+        let certificate = certificate.and_then(|info| info.certificate.as_ref());
+        let sha256 = certificate.map_or_else(String::new, |certificate| certificate.sha256.clone());
+        let is_previous_revoked = listed
+            .orders
+            .first()
+            .is_some_and(|order| order.unrevoked.is_empty());
+        let txt_records = knot.txt_records();
+        let is_new = !sha256.is_empty() && Some(sha256.as_str()) != previous_sha256;
+        match is_new && is_previous_revoked && txt_records.is_empty() {
+            true => Ok(sha256),
+            false => Err(format!("{txt_records:?}, {listed:?}")),
+        }
+    })
 }

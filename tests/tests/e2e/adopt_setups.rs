@@ -95,11 +95,8 @@ fn adoption_preserves_maintenance_via_any_admin_interface() {
         .systemd
         .write(HAPROXY_UNIT_FILE, &Distribution::RedHat.unit());
     machine.systemd.systemctl_checked(&["daemon-reload"]);
-    for (config, maint_command) in [
-        (config_with(tcp_socket, ""), maint_via_tcp),
-        (config_with("", stats_page), maint_via_page),
-    ] {
-        machine.systemd.write(CONFIG, &config);
+    let assert_adoption_keeps_maint = |config: &str, maint_command: &str| {
+        machine.systemd.write(CONFIG, config);
         machine
             .systemd
             .systemctl_checked(&["restart", "haproxy.service"]);
@@ -108,13 +105,12 @@ fn adoption_preserves_maintenance_via_any_admin_interface() {
         let adopted = machine.hafleet(&["adopt", "--yes"]).expect_code(0);
         adopted.expect_output(&[maint_preserved_message, "HAProxy is still running"]);
         assert_eq!(site2_state(&machine), "MAINT", "{config}");
-        // Undo the first adoption to prepare for the second, which the rest of the test uses.
-        if maint_command == maint_via_tcp {
-            machine
-                .hafleet(&["adopt", "--undo", "--yes"])
-                .expect_code(0);
-        }
-    }
+    };
+    assert_adoption_keeps_maint(&config_with(tcp_socket, ""), maint_via_tcp);
+    machine
+        .hafleet(&["adopt", "--undo", "--yes"])
+        .expect_code(0);
+    assert_adoption_keeps_maint(&config_with("", stats_page), maint_via_page);
 
     // `hafleet server ready` returns the server to service, even before the configuration is merged into the spec.
     wait_haproxy_up(&machine);

@@ -143,6 +143,65 @@ impl RollFixture {
         fleet.wait_routes_to(&fleet.node_numbers(), servers);
     }
 
+    /// Waits until all nodes report `count` servers as down. Until then, a stopped server still gets requests, so
+    /// rolling it would count against `--min-up`.
+    fn wait_down(&self, count: usize) {
+        let expression = format!(
+            "size(lbs) == 3 && lbs.all(lb, size(lb.servers.filter(s, s.state == 'down')) == {count})"
+        );
+        wait_for(
+            "all nodes report the servers as down",
+            FLEET_TIMEOUT,
+            || {
+                let result = self
+                    .fleet
+                    .client()
+                    .run(&["query", "--exit-code", &expression]);
+                match result.code {
+                    Some(0) => Ok(()),
+                    _ => Err(result),
+                }
+            },
+        );
+    }
+
+    /// Runs a roll whose command waits until its marker file is removed. Meanwhile, restarts the servers on `ports`.
+    fn roll_and_restart_servers(&self, args: &[&str], ports: &[u16]) -> Vec<BackendServer> {
+        let running_marker = self.state_dir.join("running");
+        let path = running_marker.display();
+        let script = self.recording_script(&format!(
+            "touch {path}; while test -e {path}; do sleep 0.05; done"
+        ));
+        let args = [args, &["--", "sh", "-c", &script]].concat();
+        std::thread::scope(|scope| {
+            let roll = scope.spawn(|| self.roll(&args));
+            wait_until(
+                "the command starts or the roll exits",
+                FLEET_TIMEOUT,
+                || running_marker.exists() || roll.is_finished(),
+            );
+            if !running_marker.exists() {
+                panic!(
+                    "no command ran: {}",
+                    roll.join().expect("the roll thread finishes")
+                );
+            }
+            let servers: Vec<_> = ports
+                .iter()
+                .map(|port| self.restart_server(*port))
+                .collect();
+            // Keep removing the marker, so that the commands for the remaining servers finish immediately.
+            while !roll.is_finished() {
+                let _ = fs::remove_file(&running_marker);
+                std::thread::yield_now();
+            }
+            roll.join()
+                .expect("the roll thread finishes")
+                .expect_code(0);
+            servers
+        })
+    }
+
     fn start_load(&self) -> Load {
         let numbers = self.fleet.node_numbers().into_iter();
         let targets = numbers.map(|number| self.fleet.node(number).traffic_address());
@@ -507,66 +566,9 @@ fn sticky_sessions_avoid_a_server_while_its_command_runs() {
 #[ignore = "needs root"]
 fn down_servers_are_rolled_first_even_if_all_are_down() {
     let mut fixture = RollFixture::with_static_servers();
-    let running_marker = fixture.state_dir.join("running");
-    let path = running_marker.display();
-    let script = fixture.recording_script(&format!(
-        "touch {path}; while test -e {path}; do sleep 0.05; done"
-    ));
-    // Waits until all nodes report `count` servers as down. Until then, a stopped server still gets requests, so
-    // rolling it would count against `--min-up`.
-    let wait_down = |fixture: &RollFixture, count: usize| {
-        let expression = format!(
-            "size(lbs) == 3 && lbs.all(lb, size(lb.servers.filter(s, s.state == 'down')) == {count})"
-        );
-        wait_for(
-            "all nodes report the servers as down",
-            FLEET_TIMEOUT,
-            || {
-                let result = fixture
-                    .fleet
-                    .client()
-                    .run(&["query", "--exit-code", &expression]);
-                match result.code {
-                    Some(0) => Ok(()),
-                    _ => Err(result),
-                }
-            },
-        );
-    };
-    // Runs the roll. While its command waits for the marker to be removed, restarts the servers on `ports`.
-    let roll_and_restart_servers = |fixture: &RollFixture, args: &[&str], ports: &[u16]| {
-        let args = [args, &["--", "sh", "-c", &script]].concat();
-        std::thread::scope(|scope| {
-            let roll = scope.spawn(|| fixture.roll(&args));
-            wait_until(
-                "the command starts or the roll exits",
-                FLEET_TIMEOUT,
-                || running_marker.exists() || roll.is_finished(),
-            );
-            if !running_marker.exists() {
-                panic!(
-                    "no command ran: {}",
-                    roll.join().expect("the roll thread finishes")
-                );
-            }
-            let servers: Vec<_> = ports
-                .iter()
-                .map(|port| fixture.restart_server(*port))
-                .collect();
-            // Keep removing the marker, so that the commands for the remaining servers finish immediately.
-            while !roll.is_finished() {
-                let _ = fs::remove_file(&running_marker);
-                std::thread::yield_now();
-            }
-            roll.join()
-                .expect("the roll thread finishes")
-                .expect_code(0);
-            servers
-        })
-    };
     // s8103 is down, so it is rolled before s8101.
     drop(fixture.servers.remove(2));
-    wait_down(&fixture, 1);
+    fixture.wait_down(1);
     let one_at_a_time = [
         "--server",
         "s8101,s8103",
@@ -575,18 +577,15 @@ fn down_servers_are_rolled_first_even_if_all_are_down() {
         "--min-up",
         "75%",
     ];
-    let servers = roll_and_restart_servers(&fixture, &one_at_a_time, &[8103]);
+    let servers = fixture.roll_and_restart_servers(&one_at_a_time, &[8103]);
     assert_eq!(fixture.recorded_servers(), ["s8103", "s8101"]);
     fixture.servers.extend(servers);
 
     // All servers are down, so all four can be rolled together.
     fixture.servers.clear();
-    wait_down(&fixture, 4);
-    let servers = roll_and_restart_servers(
-        &fixture,
-        &["--at-a-time", "100%"],
-        &[8101, 8102, 8103, 8104],
-    );
+    fixture.wait_down(4);
+    let servers =
+        fixture.roll_and_restart_servers(&["--at-a-time", "100%"], &[8101, 8102, 8103, 8104]);
     assert_eq!(fixture.recorded_servers().len(), 6);
     fixture.wait_served_by(&servers);
 }

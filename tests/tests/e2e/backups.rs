@@ -495,7 +495,9 @@ fn rejected_restore_changes_nothing() {
     let with_expired_weight = modified_backup(|backup| {
         // Move each expiry time into the past. Only the weight override has one.
         for server in backup.overrides.servers.values_mut() {
-            server.provenance.until_ms = server.provenance.until_ms.and(Some(1));
+            if let Some(until_ms) = &mut server.provenance.until_ms {
+                *until_ms = 1;
+            }
         }
     });
     run_ok(

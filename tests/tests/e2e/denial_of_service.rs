@@ -273,6 +273,27 @@ fn apply_stays_fast_during_a_connection_flood() {
         .wait_logged("rejecting connections that exceed a limit");
 }
 
+fn is_closed_by_peer(mut stream: TcpStream) -> bool {
+    let timeout = Some(Duration::from_secs(2));
+    stream.set_read_timeout(timeout).expect("a valid timeout");
+    match stream.read(&mut [0; 16]) {
+        Ok(length) => length == 0,
+        Err(error) => error.kind() == std::io::ErrorKind::ConnectionReset,
+    }
+}
+
+fn count_closed_concurrently(streams: Vec<TcpStream>) -> usize {
+    let checks: Vec<_> = streams
+        .into_iter()
+        .map(|stream| std::thread::spawn(move || is_closed_by_peer(stream)))
+        .collect();
+    checks
+        .into_iter()
+        .filter_map(|thread| thread.join().ok())
+        .filter(|closed| *closed)
+        .count()
+}
+
 #[test]
 #[ignore = "needs root"]
 fn configured_limits_are_enforced() {
@@ -289,24 +310,8 @@ fn configured_limits_are_enforced() {
     let closed = attacker.run(|| {
         let connect = |_| TcpStream::connect(target).expect("the port is open");
         let streams: Vec<_> = (0..10).map(connect).collect();
-        let is_closed = |mut stream: TcpStream| {
-            let timeout = Some(Duration::from_secs(2));
-            stream.set_read_timeout(timeout).expect("a valid timeout");
-            match stream.read(&mut [0; 16]) {
-                Ok(length) => length == 0,
-                Err(error) => error.kind() == std::io::ErrorKind::ConnectionReset,
-            }
-        };
         // Check all connections concurrently, to finish before the handshake timeout.
-        let checks: Vec<_> = streams
-            .into_iter()
-            .map(|stream| std::thread::spawn(move || is_closed(stream)))
-            .collect();
-        checks
-            .into_iter()
-            .filter_map(|thread| thread.join().ok())
-            .filter(|closed| *closed)
-            .count()
+        count_closed_concurrently(streams)
     });
     assert_eq!(closed, 5);
 

@@ -34,6 +34,17 @@ fn run_aws_elb(
     Some(elb::run_client(fleet, number, key, command))
 }
 
+/// Splits curl's output, in which ` connects=N` and a newline follow each response. N is 0 if curl reused a connection.
+fn responses_with_connect_counts(mut output: &str) -> Vec<(&str, &str)> {
+    let mut responses = Vec::new();
+    while let Some((body, rest)) = output.split_once(" connects=") {
+        let (connects, rest) = rest.split_once('\n').unwrap_or((rest, ""));
+        responses.push((body, connects));
+        output = rest;
+    }
+    responses
+}
+
 #[test]
 #[ignore = "needs root"]
 fn unauthenticated_requests_cannot_flood_the_audit_log() {
@@ -57,13 +68,13 @@ fn unauthenticated_requests_cannot_flood_the_audit_log() {
         command.args(arguments.split(' '));
         let output = fleet.client().run_command(command);
         // Each failed attempt must need a new connection, because connections are rate limited on every port.
-        // curl prints ` connects=N` after each response, where N is 0 if it reused a connection. In each pair of
-        // parts, the first therefore holds a response and the second starts with that response's N.
-        let parts: Vec<_> = output.stdout.split(" connects=").collect();
-        let responses = parts.windows(2).filter(|pair| pair[0].contains(code));
-        let on_reused_connection = responses.clone().filter(|pair| !pair[1].starts_with('1'));
+        let mut responses = responses_with_connect_counts(&output.stdout);
+        responses.retain(|(body, _)| body.contains(code));
+        let on_reused_connection = responses
+            .iter()
+            .filter(|(_, connects)| !connects.starts_with('1'));
         assert_eq!(
-            (responses.count() > 1, on_reused_connection.count()),
+            (responses.len() > 1, on_reused_connection.count()),
             (true, 0),
             "{output}"
         );

@@ -198,19 +198,25 @@ fn prometheus_scrapes_metrics_and_problems() {
 /// Returns the series of a metrics page as `name labels`, except those whose value is NaN. The labels are sorted, and
 /// exclude `fleet` and `node`, which only the agent adds.
 fn series_in(page: &str) -> BTreeSet<String> {
-    let lines = page.lines().filter(|line| !line.starts_with('#'));
-    let lines = lines.filter_map(|line| line.rsplit_once(' '));
-    let samples = lines.filter(|(_, value)| *value != "NaN");
-    let samples = samples.map(|(series, _)| {
-        let (name, labels) = series.split_once('{').unwrap_or((series, ""));
-        let labels = labels.trim_end_matches(['}', ',']).split(',');
-        let is_haproxy_label =
-            |label: &&str| !label.starts_with("fleet=") && !label.starts_with("node=");
-        let mut labels: Vec<_> = labels.filter(is_haproxy_label).collect();
-        labels.sort_unstable();
-        format!("{name} {}", labels.join(","))
-    });
-    samples.collect()
+    let mut all_series = BTreeSet::new();
+    for line in page.lines().filter(|line| !line.starts_with('#')) {
+        if let Some((series, value)) = line.rsplit_once(' ')
+            && value != "NaN"
+        {
+            all_series.insert(normalize_series(series));
+        }
+    }
+    all_series
+}
+
+fn normalize_series(series: &str) -> String {
+    let (name, labels) = series.split_once('{').unwrap_or((series, ""));
+    let labels = labels.trim_end_matches(['}', ',']).split(',');
+    let is_haproxy_label =
+        |label: &&str| !label.starts_with("fleet=") && !label.starts_with("node=");
+    let mut labels: Vec<_> = labels.filter(is_haproxy_label).collect();
+    labels.sort_unstable();
+    format!("{name} {}", labels.join(","))
 }
 
 #[test]

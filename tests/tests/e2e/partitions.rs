@@ -287,14 +287,13 @@ fn new_nodes_give_a_minority_a_quorum_only_after_the_majority_is_terminated() {
     fleet.wait_applied(&[1, 2, 3], &revision);
 
     // Nodes 1, 4 and 5 outnumber nodes 2 and 3, but only node 1 is an established member.
-    for (minority, majority) in [1, 4, 5]
-        .into_iter()
-        .flat_map(|node| [(node, 2), (node, 3)])
-    {
-        fleet.network().partition(
-            fleet.node(minority).address(),
-            fleet.node(majority).address(),
-        );
+    for minority in [1, 4, 5] {
+        for majority in [2, 3] {
+            fleet.network().partition(
+                fleet.node(minority).address(),
+                fleet.node(majority).address(),
+            );
+        }
     }
     // The new nodes join before n1 has detected the partition.
     (4..=5).for_each(|number| fleet.node(number).start_agent());

@@ -63,9 +63,12 @@ fn every_spec_field_unknown_to_a_release_has_a_capability() {
         // A *capability* guards a group of spec fields, which are rejected until every agent supports them. If the
         // release has any field of a group, it already advertises that capability, which then cannot guard a new field.
         let is_released = |field: &&str| released.iter().any(|line| covers(field, line));
-        let groups = Capability::SPEC_FIELDS.iter().map(|(_, fields)| *fields);
-        let unreleased_groups = groups.filter(|fields| !fields.iter().any(is_released));
-        let guarded: Vec<_> = unreleased_groups.flatten().collect();
+        let mut guarded: Vec<&str> = Vec::new();
+        for group in Capability::SPEC_FIELDS.iter().map(|(_, fields)| *fields) {
+            if !group.iter().any(is_released) {
+                guarded.extend_from_slice(group);
+            }
+        }
         let unguarded: Vec<_> = current
             .difference(&released)
             .filter(|line| !line.ends_with(" is required"))

@@ -67,7 +67,9 @@ fn canary_loses_no_requests_under_crashes_and_partitions() {
         .is_some_and(|program| !has_command(program, "rollout"));
     let old_version_node = 4;
     let fleet = Fleet::builder().nodes(4).settings(move |settings| {
-        if let Some(previous) = previous.as_ref().filter(|_| settings.id == "n4") {
+        if settings.id == "n4"
+            && let Some(previous) = &previous
+        {
             settings.binary.clone_from(previous);
         }
     });

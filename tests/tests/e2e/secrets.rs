@@ -402,20 +402,23 @@ fn rotated_key_is_withheld_from_a_just_revoked_node() {
     );
 
     // The key is rotated immediately after the revocation, as an operator or a script would do it.
-    let revoked_id = format!("n{revoked}");
     let ca_directory = fleet.ca().directory();
     let ca_directory = ca_directory.to_str().expect("a UTF-8 path");
-    let revoke = [
-        "pki",
-        "revoke",
-        "--node",
-        &revoked_id,
-        "--publish",
-        "--authority",
-        ca_directory,
-    ];
     let client = fleet.client_for(others[0]);
-    client.run(&revoke).expect_code(0);
+    let revoke_node = |number: usize| {
+        let id = format!("n{number}");
+        let revoke = [
+            "pki",
+            "revoke",
+            "--node",
+            &id,
+            "--publish",
+            "--authority",
+            ca_directory,
+        ];
+        client.run(&revoke).expect_code(0);
+    };
+    revoke_node(revoked);
     let rotate = ["certificate", "rotate-key", "--output", "json"];
     let rotated: v1::WriteCertificateResponse = client.run(&rotate).expect_code(0).json();
     assert!(rotated.committed, "{rotated:?}");
@@ -449,15 +452,7 @@ fn rotated_key_is_withheld_from_a_just_revoked_node() {
         check.contains("[secrets-of-revoked]")
     };
     assert!(!is_reported());
-    let second_revoked_id = format!("n{}", others[1]);
-    let revoke_second = revoke.map(|arg| {
-        if arg == revoked_id {
-            &*second_revoked_id
-        } else {
-            arg
-        }
-    });
-    client.run(&revoke_second).expect_code(0);
+    revoke_node(others[1]);
     wait_until(
         "the security check reports the exposed key",
         FLEET_TIMEOUT,

@@ -226,9 +226,11 @@ fn unit_runs_confines_and_restarts_the_agent() {
     let haproxy = fleet.node(SYSTEMD_NODE).wait_single_haproxy();
     assert_confined(&haproxy);
     assert_spec_checks_are_sandboxed(&fleet);
-    let nfqueue_strategy = Some("hold-syn").filter(|_| host::supports_nfqueue());
-    let strategies = ["pass-fds", "migrate", "drop-syn"].into_iter();
-    for strategy in strategies.chain(nfqueue_strategy) {
+    let mut strategies = vec!["pass-fds", "migrate", "drop-syn"];
+    if host::supports_nfqueue() {
+        strategies.push("hold-syn");
+    }
+    for strategy in strategies {
         systemd.write(AGENT_CONFIG, &agent_config(&fleet, strategy));
         let old_haproxy = fleet.node(SYSTEMD_NODE).wait_single_haproxy();
         systemd.systemctl_checked(&["restart", UNIT]);

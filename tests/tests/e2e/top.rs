@@ -159,13 +159,13 @@ fn viewer_sees_error_rates_and_response_times() {
             let output = run_under_load(&["top", "--count", "2", "--output", "json"]);
             let last_line = output.stdout.lines().last().unwrap_or_default();
             let snapshot: Value = serde_json::from_str(last_line).expect("JSON");
+            check_servers(&snapshot["servers"])?;
             let backend = &snapshot["backends"][0];
             let percent = backend["error_percent"].as_f64().unwrap_or_default();
             // The failed requests must not lower the backend's response time.
             let is_measured =
                 (25.0..75.0).contains(&percent) && backend["response_ms"].as_f64() > Some(200.0);
-            check_servers(&snapshot["servers"])
-                .and(is_measured.then_some(()).ok_or(backend.to_string()))
+            is_measured.then_some(()).ok_or(backend.to_string())
         },
     );
 }

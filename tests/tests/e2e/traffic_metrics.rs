@@ -93,6 +93,12 @@ struct Counts {
     errors: Option<f64>,
 }
 
+impl Counts {
+    fn provides_any(&self) -> bool {
+        self.connections.is_some() || self.requests.is_some() || self.errors.is_some()
+    }
+}
+
 /// Returns the name of each interface with the counts that it reports for node 1.
 fn read_all_interfaces(
     fleet: &Fleet,
@@ -242,23 +248,18 @@ fn all_interfaces_agree_across_a_reload() {
     // Node 1 has 3 old and 2 new open connections. It served 3 TCP, 30 routed, 10 unrouted, 4 slow and 2 new requests,
     // of which the unrouted and the slow ones are errors.
     let (connections, requests, errors) = (5.0, 49.0, 14.0);
-    let expected = [connections, requests, errors];
     wait_for("all interfaces agree", FLEET_TIMEOUT, || {
         let readings = read_all_interfaces(&fleet, &viewer_identity, &statsd);
-        let is_correct = |(_, counts): &(_, Counts)| {
-            let values = [counts.connections, counts.requests, counts.errors];
-            // An interface must provide at least one count, and each count that it provides must match.
-            values.iter().any(Option::is_some)
-                && values
-                    .iter()
-                    .zip(expected)
-                    .all(|(value, expected)| value.is_none_or(|value| value == expected))
-        };
-        readings
-            .iter()
-            .all(is_correct)
-            .then_some(())
-            .ok_or(format!("{readings:?}"))
+        for (_, counts) in &readings {
+            let is_correct = counts.provides_any()
+                && counts.connections.is_none_or(|count| count == connections)
+                && counts.requests.is_none_or(|count| count == requests)
+                && counts.errors.is_none_or(|count| count == errors);
+            if !is_correct {
+                return Err(format!("{readings:?}"));
+            }
+        }
+        Ok(())
     });
     // The sixth connection is on node 2.
     let check = fleet.client().run(&["check", "connections"]).expect_code(0);

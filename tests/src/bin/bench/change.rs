@@ -51,12 +51,12 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, name_filter: &str) -> Vec<Meas
         let fleet = Fleet::builder().nodes(nodes).start();
         fleet.apply_and_wait(1, &spec(&fleet, servers, NO_SERVICES));
         results.push(add_server_latency(&fleet, &name, scale(100), limit_ms));
-        if let (1, Some(program)) = (nodes, env::var_os("BASELINE")) {
-            results.push(baseline_latency(program.into(), &name, servers, scale(100)));
-        }
         // The remaining measurements run only on single-node fleets.
         if nodes > 1 {
             continue;
+        }
+        if let Some(program) = env::var_os("BASELINE") {
+            results.push(baseline_latency(program.into(), &name, servers, scale(100)));
         }
         if servers == 1_000 {
             let changes_per_second = 20;
@@ -328,14 +328,7 @@ fn add_backend_latency(fleet: &Fleet, servers: usize, rounds: u32) -> Measuremen
         let path = format!("/new{round}/");
         let started = Instant::now();
         api.apply(text);
-        let probe_new_backend = || {
-            let mut connection =
-                KeepAliveConnection::open(fleet.outside(), fleet.node(1).traffic_address()).ok()?;
-            let response = connection.get(&path).ok()?;
-            // Only the default backend sets this header.
-            response.header("x-from").is_none().then_some(())
-        };
-        while probe_new_backend().is_none() {
+        while !is_served_by_new_backend(fleet, &path) {
             assert!(
                 started.elapsed() < CHANGE_TIMEOUT,
                 "timed out waiting for a response at {path}"
@@ -354,6 +347,17 @@ fn add_backend_latency(fleet: &Fleet, servers: usize, rounds: u32) -> Measuremen
         ok: result.ok && outcome.failed() == 0,
         ..result.with_note(note)
     }
+}
+
+fn is_served_by_new_backend(fleet: &Fleet, path: &str) -> bool {
+    let address = fleet.node(1).traffic_address();
+    let Ok(mut connection) = KeepAliveConnection::open(fleet.outside(), address) else {
+        return false;
+    };
+    // Only the default backend sets this header.
+    connection
+        .get(path)
+        .is_ok_and(|response| response.header("x-from").is_none())
 }
 
 /// Measures how much the p99.9 request latency increases while servers are added at `changes_per_second`.

@@ -163,16 +163,20 @@ impl<'f> Fixture<'f> {
                 levels.insert(id.clone(), problem.level);
             }
             // Informational problems have no alert and do not appear on the dashboard.
-            pending.retain(|(id, channel)| {
-                let shows_informational = !matches!(channel, Channel::Metric | Channel::Dashboard);
-                shows_informational || levels.get(*id) != Some(&Level::Information)
-            });
+            for scenario in scenarios {
+                if levels.get(scenario.id) == Some(&Level::Information) {
+                    pending.remove(&(scenario.id, Channel::Metric));
+                    pending.remove(&(scenario.id, Channel::Dashboard));
+                }
+            }
             let channels: BTreeSet<_> = pending.iter().map(|(_, channel)| *channel).collect();
             for channel in channels {
                 let reported = self.reported_ids(channel, &problems);
-                pending.retain(|(id, pending_channel)| {
-                    *pending_channel != channel || !reported.contains(*id)
-                });
+                for scenario in scenarios {
+                    if reported.contains(scenario.id) {
+                        pending.remove(&(scenario.id, channel));
+                    }
+                }
             }
             match pending.is_empty() {
                 true => Ok(()),

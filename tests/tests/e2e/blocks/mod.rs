@@ -377,6 +377,25 @@ fn published_lists_are_normalized_and_cause_no_lockout() {
     assert_served(&fleet, &other_client, &[1]);
 }
 
+/// Restarts the leader until one of the nodes `numbers` leads. Each restart moves the leadership, because a
+/// restarted agent waits before it claims leadership.
+fn move_leadership_to_one_of(fleet: &Fleet, numbers: &[usize]) {
+    let mut kills = 0;
+    while !numbers.contains(&fleet.wait_leader()) {
+        let leader = fleet.wait_leader();
+        fleet.kill_agent(leader);
+        fleet.wait_leader_among(&fleet.all_except(&[leader]));
+        fleet.restart_agent(leader);
+        fleet.wait_formed();
+        kills += 1;
+        assert!(
+            kills < 10,
+            "node {} is still the leader",
+            fleet.wait_leader()
+        );
+    }
+}
+
 /// Node 1, which wins elections because it has the lowest ID, runs the binary in `HAFLEET_PREVIOUS` if that is set.
 ///
 /// If that binary supports blocks, they work under any leader. Otherwise, nodes 2 and 3 keep enforcing existing
@@ -389,34 +408,17 @@ fn blocks_survive_a_leader_of_the_previous_version() {
         .as_deref()
         .is_some_and(|program| !has_command(program, "block"));
     let fleet = Fleet::builder().settings(move |settings| {
-        if let Some(previous) = previous.as_ref().filter(|_| settings.id == "n1") {
+        if settings.id == "n1"
+            && let Some(previous) = &previous
+        {
             settings.binary.clone_from(previous);
         }
     });
     let fleet = fleet.start();
     let attacker = fleet.add_external_host(1);
     let enforcing_nodes: &[usize] = if lacks_blocks { &[2, 3] } else { &[1, 2, 3] };
-    // Restarts the leader until n1's role matches `should_n1_lead`. Each restart moves the leadership, because a
-    // restarted agent waits before it claims leadership.
-    let force_leader = |should_n1_lead: bool| {
-        let mut kills = 0;
-        while (fleet.wait_leader() == 1) != should_n1_lead {
-            let leader = fleet.wait_leader();
-            fleet.kill_agent(leader);
-            fleet.wait_leader_among(&fleet.all_except(&[leader]));
-            fleet.restart_agent(leader);
-            fleet.wait_formed();
-            kills += 1;
-            assert!(
-                kills < 10,
-                "node {} is still the leader",
-                fleet.wait_leader()
-            );
-        }
-    };
-    let (n1_leads, n1_follows) = (true, false);
 
-    force_leader(n1_follows);
+    move_leadership_to_one_of(&fleet, &[2, 3]);
     fleet.apply_and_wait(2, &fleet.spec("first"));
     let block = |network: &str| fleet.client_for(2).run(&["block", network]);
     // The command fails if a node cannot enforce the change.
@@ -426,7 +428,7 @@ fn blocks_survive_a_leader_of_the_previous_version() {
     assert_eq!(blocked.stderr.contains(warning), lacks_blocks, "{blocked}");
     assert_blocked(&fleet, &attacker, enforcing_nodes);
 
-    force_leader(n1_leads);
+    move_leadership_to_one_of(&fleet, &[1]);
     // The block survives the old leader's writes to the spec and the overrides.
     fleet.apply_and_wait(2, &fleet.spec("second"));
     for args in [["node", "drain", "n3"], ["node", "undrain", "n3"]] {
@@ -448,7 +450,7 @@ fn blocks_survive_a_leader_of_the_previous_version() {
     );
     assert_blocked(&fleet, &attacker, enforcing_nodes);
 
-    force_leader(n1_follows);
+    move_leadership_to_one_of(&fleet, &[2, 3]);
     let unblocked = fleet.client_for(2).run(&["unblock", ATTACKER]);
     unblocked.expect_code(expected_code);
     assert_served(&fleet, &attacker, &fleet.node_numbers());

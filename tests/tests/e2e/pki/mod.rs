@@ -253,17 +253,14 @@ fn revoked_nodes_and_users_stay_locked_out() {
 
 /// Returns whether `rule` permits a direct call by a user with `role`, or by a node if `role` is `None`.
 fn is_allowed(rule: AccessRule, role: Option<Role>) -> bool {
-    match (rule, role) {
-        (AccessRule::Anyone, _) | (AccessRule::Node | AccessRule::NodeOrRole(_), None) => true,
-        (
-            AccessRule::Role(minimum)
-            | AccessRule::RoleOrTeam(minimum)
-            | AccessRule::NodeOrRole(minimum),
-            Some(role),
-        ) => role >= minimum,
-        (AccessRule::Role(_) | AccessRule::RoleOrTeam(_), None)
-        | (AccessRule::Node, Some(_))
-        | (AccessRule::NodeOnBehalfOf(_), _) => false,
+    let is_node = role.is_none();
+    let has_role = |minimum: Role| role.is_some_and(|role| role >= minimum);
+    match rule {
+        AccessRule::Anyone => true,
+        AccessRule::Node => is_node,
+        AccessRule::NodeOrRole(minimum) => is_node || has_role(minimum),
+        AccessRule::Role(minimum) | AccessRule::RoleOrTeam(minimum) => has_role(minimum),
+        AccessRule::NodeOnBehalfOf(_) => false,
     }
 }
 

@@ -164,10 +164,16 @@ fn wait_vip_holder(fleet: &Fleet) -> usize {
         let priorities: Vec<_> = fleet.node_numbers().iter().map(priority_of).collect();
         let top_priority_node = fleet.node_numbers().into_iter().max_by_key(priority_of);
         let holders = fleet.holders_of(VIP.into());
-        let is_stable =
-            priorities.iter().all(Option::is_some) && holders.iter().eq(&top_priority_node);
         let response = send_request(fleet.outside(), VIP);
-        let holder = top_priority_node.filter(|_| is_stable && response.is_ok());
-        holder.ok_or_else(|| format!("holders {holders:?}, ranks {priorities:?}, {response:?}"))
+        if let Some(top_node) = top_priority_node
+            && priorities.iter().all(Option::is_some)
+            && holders == [top_node]
+            && response.is_ok()
+        {
+            return Ok(top_node);
+        }
+        Err(format!(
+            "holders {holders:?}, ranks {priorities:?}, {response:?}"
+        ))
     })
 }

@@ -61,15 +61,20 @@ fn check_failover_order(fleet: &Fleet, address: IpAddr) -> Result<(), String> {
         text.ok()?.trim().parse::<u8>().ok().filter(|p| *p > 0)
     };
     let numbers = fleet.node_numbers();
-    let ranked = numbers.iter().filter_map(|n| Some((priority_of(*n)?, *n)));
-    let by_priority: BTreeMap<_, _> = ranked.collect();
+    let mut by_priority = BTreeMap::<u8, usize>::new();
+    for &number in &numbers {
+        if let Some(priority) = priority_of(number) {
+            by_priority.insert(priority, number);
+        }
+    }
+    let has_distinct_priorities = by_priority.len() == numbers.len();
     let holders = fleet.holders_of(address);
-    let is_held_by_top_priority = holders.iter().eq(by_priority.values().next_back());
-    (by_priority.len() == numbers.len() && is_held_by_top_priority)
-        .then_some(())
-        .ok_or(format!(
+    match by_priority.last_key_value() {
+        Some((_, &top_node)) if has_distinct_priorities && holders == [top_node] => Ok(()),
+        _ => Err(format!(
             "{address} is on {holders:?}; priorities: {by_priority:?}"
-        ))
+        )),
+    }
 }
 
 /// Returns the holder of `address` and the cause of the last failover, as reported by node `number`.

@@ -45,20 +45,8 @@ impl Clients {
             .spawn_thread(move || runtime().block_on(send_requests(target, rate, &stopped)));
         let stopped = Arc::clone(&stop);
         let address = target.ip().to_string();
-        let arp_watcher = namespace.spawn_thread(move || {
-            runtime().block_on(async {
-                let (mut last_mac, mut announced_at) = (None, None);
-                while !stopped.load(Ordering::Relaxed) {
-                    let mac = mac_address(&address);
-                    if mac.is_some() && last_mac.is_some() && mac != last_mac {
-                        announced_at = Some(Instant::now());
-                    }
-                    last_mac = mac.or(last_mac);
-                    tokio::time::sleep(Duration::from_millis(1)).await;
-                }
-                announced_at
-            })
-        });
+        let arp_watcher = namespace
+            .spawn_thread(move || runtime().block_on(watch_mac_changes(&address, &stopped)));
         Self {
             stop,
             requests,
@@ -102,6 +90,21 @@ async fn send_requests(target: SocketAddr, rate: u32, stopped: &AtomicBool) -> V
         finished.push(request);
     }
     finished
+}
+
+async fn watch_mac_changes(address: &str, stopped: &AtomicBool) -> Option<Instant> {
+    let mut last_mac: Option<String> = None;
+    let mut last_changed_at = None;
+    while !stopped.load(Ordering::Relaxed) {
+        if let Some(mac) = mac_address(address) {
+            if last_mac.is_some_and(|last_mac| last_mac != mac) {
+                last_changed_at = Some(Instant::now());
+            }
+            last_mac = Some(mac);
+        }
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    last_changed_at
 }
 
 /// Returns the MAC address of `address` from the ARP table of this thread's network namespace.

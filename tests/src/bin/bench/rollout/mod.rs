@@ -53,18 +53,23 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, filter: &str) -> Vec<Measureme
     let replays = scale(4_000);
     let recording_length = Duration::from_secs(scale(1_800).max(400).into());
 
-    let mut results = std::thread::scope(|scope| {
-        let threads = [
-            is_selected("bad").then(|| scope.spawn(|| measure_bad_changes(bad_runs))),
+    let mut results = Vec::new();
+    std::thread::scope(|scope| {
+        let mut threads = Vec::new();
+        if is_selected("bad") {
+            threads.push(scope.spawn(|| measure_bad_changes(bad_runs)));
+        }
+        if is_selected("good") {
             // A full run has only ten good changes per topology, so a quick run does not reduce them.
-            is_selected("good").then(|| scope.spawn(|| measure_good_changes(good_runs.max(10)))),
-            is_selected("replay")
-                .then(|| scope.spawn(|| replay::measure(recording_length, replays))),
-        ];
-        let threads = threads.into_iter().flatten();
-        Vec::from_iter(threads.flat_map(|thread| {
-            log_results(thread.join().expect("the benchmark thread does not panic"))
-        }))
+            threads.push(scope.spawn(|| measure_good_changes(good_runs.max(10))));
+        }
+        if is_selected("replay") {
+            threads.push(scope.spawn(|| replay::measure(recording_length, replays)));
+        }
+        for thread in threads {
+            let measurements = thread.join().expect("the benchmark thread does not panic");
+            results.extend(log_results(measurements));
+        }
     });
 
     // These two benchmarks share a larger fleet, and run after the others have finished.
@@ -258,7 +263,8 @@ fn measure_good_changes(run_count: u32) -> Vec<Measurement> {
         let mut clients = Some(clients);
         let run_good_change = |run: u32| {
             // Stop the clients before the last change, so that it is applied to an idle fleet.
-            if clients.take_if(|_| run + 1 == run_count).is_some() {
+            if run + 1 == run_count {
+                drop(clients.take());
                 sleep_for(WARM_UP);
             }
             // Each topology starts at a different change, so that together they cover all of `GOOD`.

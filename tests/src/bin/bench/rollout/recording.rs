@@ -108,6 +108,49 @@ fn backend_traffic_at(seconds: f64) -> Vec<BackendTraffic> {
     backends
 }
 
+fn scanner_at(node: usize, seconds: f64) -> Option<Scanner> {
+    let mut rng = episode(node, SCANNER_PERIOD_SECS, seconds)?;
+    // The scanner requests either one of the ten busiest hosts, or the host number `BACKENDS`, which has no route.
+    let host = [BACKENDS, rng.random_range(0..10)][rng.random_range(0..2)];
+    Some(Scanner {
+        rate: rng.random_range(1.0..20.0),
+        host,
+        path: ["/missing", "/broken"][rng.random_range(0..2)],
+    })
+}
+
+/// Returns the host index and path of the request in one of a node's [`SLOTS_PER_SECOND`] slots, if it has a request.
+fn draw_request(
+    scanner: Option<Scanner>,
+    backends: &[BackendTraffic],
+    rng: &mut StdRng,
+) -> Option<(usize, &'static str)> {
+    // The scanner and each backend own consecutive intervals as wide as their rates. A draw beyond them sends nothing.
+    let mut drawn: f64 = rng.random_range(0.0..f64::from(SLOTS_PER_SECOND));
+    if let Some(scanner) = scanner {
+        drawn -= scanner.rate;
+        if drawn < 0.0 {
+            return Some((scanner.host, scanner.path));
+        }
+    }
+    for (host, backend) in backends.iter().enumerate() {
+        drawn -= backend.rate;
+        if drawn < 0.0 {
+            return Some((host, draw_path(backend, rng)));
+        }
+    }
+    None
+}
+
+fn draw_path(backend: &BackendTraffic, rng: &mut StdRng) -> &'static str {
+    // Besides the backend's own errors (500), up to 2% of ordinary requests get a 404.
+    match rng.random::<f64>() {
+        outcome if outcome < backend.error_ratio => "/broken",
+        outcome if outcome > 0.98 => "/missing",
+        _ => "/",
+    }
+}
+
 /// Returns the request generator for [`Clients::start`]. It recomputes the rates of backends and scanners once per second.
 fn traffic() -> impl FnMut(f64, usize, &mut StdRng) -> Option<Request> {
     // The whole second for which `backends` and `scanners` were computed. It starts negative, so the first call computes them.
@@ -117,37 +160,9 @@ fn traffic() -> impl FnMut(f64, usize, &mut StdRng) -> Option<Request> {
         if seconds.floor() > second {
             second = seconds.floor();
             backends = backend_traffic_at(second);
-            scanners = Vec::from_iter((1..=NODES).map(|node| {
-                let mut rng = episode(node, SCANNER_PERIOD_SECS, second)?;
-                // The scanner requests either one of the ten busiest hosts, or the host number `BACKENDS`, which has no route.
-                let host = [BACKENDS, rng.random_range(0..10)][rng.random_range(0..2)];
-                Some(Scanner {
-                    rate: rng.random_range(1.0..20.0),
-                    host,
-                    path: ["/missing", "/broken"][rng.random_range(0..2)],
-                })
-            }));
+            scanners = Vec::from_iter((1..=NODES).map(|node| scanner_at(node, second)));
         }
-
-        // A node has `SLOTS_PER_SECOND` chances per second to get a request. Draw a number below that count. The
-        // scanner and each backend own consecutive intervals as wide as their rates. A draw beyond them sends nothing.
-        let mut drawn = rng.random_range(0.0..f64::from(SLOTS_PER_SECOND));
-        let mut is_drawn = |rate: f64| {
-            drawn -= rate;
-            drawn < 0.0
-        };
-        let (host, path) = match scanners[node - 1].filter(|scanner| is_drawn(scanner.rate)) {
-            Some(scanner) => (scanner.host, scanner.path),
-            None => {
-                let host = backends.iter().position(|backend| is_drawn(backend.rate))?;
-                // Besides the backend's own errors (500), up to 2% of ordinary requests get a 404.
-                match rng.random::<f64>() {
-                    outcome if outcome < backends[host].error_ratio => (host, "/broken"),
-                    outcome if outcome > 0.98 => (host, "/missing"),
-                    _ => (host, "/"),
-                }
-            }
-        };
+        let (host, path) = draw_request(scanners[node - 1], &backends, rng)?;
         Some(Request {
             port: 8080,
             trust: None,

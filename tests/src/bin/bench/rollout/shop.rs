@@ -8,6 +8,7 @@ use hafleet_tests::certificate::TestCertificate;
 use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::{Fleet, wait_until};
 use rand::RngExt as _;
+use rand::rngs::StdRng;
 
 use super::clients::{Clients, Request, SLOTS_PER_SECOND, TLS_HOST_NAME};
 
@@ -156,6 +157,18 @@ backends:
     text
 }
 
+/// Picks a service with the probabilities in [`TRAFFIC_FRACTIONS`]. `None` selects the TCP frontend.
+fn draw_http_service(rng: &mut StdRng) -> Option<usize> {
+    let mut drawn = rng.random::<f64>();
+    for (service, fraction) in TRAFFIC_FRACTIONS.iter().enumerate() {
+        drawn -= fraction;
+        if drawn < 0.0 {
+            return Some(service);
+        }
+    }
+    None
+}
+
 /// A fleet that serves the shop.
 pub(super) struct Shop {
     _application: Application,
@@ -202,12 +215,7 @@ impl Shop {
             if !rng.random_ratio(REQUESTS_PER_SECOND_PER_NODE, SLOTS_PER_SECOND) {
                 return None;
             }
-            // Pick a service with the probabilities in `TRAFFIC_FRACTIONS`. `None` selects the TCP frontend.
-            let mut drawn = rng.random::<f64>();
-            let service = TRAFFIC_FRACTIONS.iter().position(|fraction| {
-                drawn -= fraction;
-                drawn < 0.0
-            });
+            let service = draw_http_service(rng);
             // Each node is scanned in one of every 60 half-minutes. The primes stagger the nodes.
             let is_scanned = (seconds as usize / 30 * 7 + node * 13).is_multiple_of(60);
             let not_found_ratio = if is_scanned { 0.2 } else { 0.02 };
@@ -216,12 +224,12 @@ impl Shop {
                 drawn if drawn > 0.999 => ("/broken", "500"),
                 _ => ("/", "200"),
             };
-            // A request uses TLS if it has a `trust`.
-            let trust = (service.is_some() && rng.random_bool(0.05)).then(|| trust.clone());
-            let port = match (service, &trust) {
-                (None, _) => TCP_PORT,
-                (Some(_), None) => HTTP_PORT,
-                (Some(_), Some(_)) => TLS_PORT,
+            let (port, trust) = if service.is_none() {
+                (TCP_PORT, None)
+            } else if rng.random_bool(0.05) {
+                (TLS_PORT, Some(trust.clone()))
+            } else {
+                (HTTP_PORT, None)
             };
             Some(Request {
                 port,
