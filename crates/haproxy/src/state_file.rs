@@ -63,7 +63,7 @@ pub(crate) fn carry_over(
     let mut options_by_backend: BTreeMap<&str, BTreeMap<&str, &str>> = BTreeMap::new();
     let desired_checks = desired.health_check_digests();
     for line in lines {
-        let mut row: Vec<&str> = line.split_whitespace().collect();
+        let row: Vec<&str> = line.split_whitespace().collect();
         let (Some(backend), Some(name)) =
             (columns.get(&row, "be_name"), columns.get(&row, "srv_name"))
         else {
@@ -92,32 +92,45 @@ pub(crate) fn carry_over(
             continue;
         }
         // Continue a slow start, whether the agent or the old process was running it.
-        let slow_start_elapsed = slow_starts
-            .elapsed(server, now)
-            .or_else(|| columns.slow_start_elapsed(&row))
-            .filter(|_| server.can_set_weight);
-        let ramp_weight =
-            slow_start_elapsed.and_then(|elapsed| continuing.resume(server, elapsed, now));
-        let weight = server.weight.to_string();
-        let ramp_weight_text = ramp_weight.map(|ramp_weight| ramp_weight.to_string());
+        let mut ramp_weight = None;
         if server.can_set_weight {
-            // Overwrite the row's weights, so that a weight set at runtime does not override the desired weight.
-            let current_weight = ramp_weight_text.as_deref().unwrap_or(&weight);
-            columns.set(&mut row, "srv_uweight", current_weight);
-            columns.set(&mut row, "srv_iweight", &weight);
+            let elapsed = slow_starts
+                .elapsed(server, now)
+                .or_else(|| columns.slow_start_elapsed(&row));
+            if let Some(elapsed) = elapsed {
+                ramp_weight = continuing.resume(server, elapsed, now);
+            }
         }
-        if let Some(name) = server.host_name() {
-            // The row lacks the host name if the server was added at runtime, because HAProxy got only its address.
-            columns.set(&mut row, "srv_fqdn", name);
-        }
-        if ramp_weight.is_some() && columns.get(&row, "srv_op_state") == Some(STARTING) {
-            // The agent ramps up the weight, so HAProxy must not run its own slow start as well.
-            columns.set(&mut row, "srv_op_state", RUNNING);
-        }
-        carried.push_str(&row.join(" "));
+        carried.push_str(&updated_line(&columns, row, server, ramp_weight));
         carried.push('\n');
     }
     (carried, continuing)
+}
+
+fn updated_line(
+    columns: &Columns<'_>,
+    old_row: Vec<&str>,
+    server: &RenderedServer,
+    ramp_weight: Option<u16>,
+) -> String {
+    let weight = server.weight.to_string();
+    let ramp_weight_text = ramp_weight.map(|ramp_weight| ramp_weight.to_string());
+    let mut row = old_row;
+    if server.can_set_weight {
+        // Overwrite the row's weights, so that a weight set at runtime does not override the desired weight.
+        let current_weight = ramp_weight_text.as_deref().unwrap_or(&weight);
+        columns.set(&mut row, "srv_uweight", current_weight);
+        columns.set(&mut row, "srv_iweight", &weight);
+    }
+    if let Some(name) = server.host_name() {
+        // The row lacks the host name if the server was added at runtime, because HAProxy got only its address.
+        columns.set(&mut row, "srv_fqdn", name);
+    }
+    if ramp_weight.is_some() && columns.get(&row, "srv_op_state") == Some(STARTING) {
+        // The agent ramps up the weight, so HAProxy must not run its own slow start as well.
+        columns.set(&mut row, "srv_op_state", RUNNING);
+    }
+    row.join(" ")
 }
 
 /// Returns whether `backend` is a raw section, and neither that section nor the line of its server `name` has changed.
@@ -274,8 +287,10 @@ impl StateRows {
         let rows = lines.map(|line| {
             let row: Vec<_> = line.split_whitespace().collect();
             let cell = |column| columns.get(&row, column).filter(|word| *word != "-");
-            let name = cell("srv_fqdn").filter(|_| cell("srvrecord").is_none());
-            let host_name = name.map(str::to_owned);
+            let host_name = match cell("srvrecord") {
+                Some(_) => None,
+                None => cell("srv_fqdn").map(str::to_owned),
+            };
             let cells = row.into_iter().map(str::to_owned).collect();
             StateRow { cells, host_name }
         });
@@ -294,10 +309,12 @@ fn raw_server_admin_states<'a>(
     desired: &'a RenderedConfig,
 ) -> BTreeMap<(&'a str, &'a str), AdminState> {
     let requested = desired.raw_servers().iter().filter_map(|server| {
-        // Once an override is lifted, the server returns to the state in its `server` line.
-        let previous_override = applied.raw_server_override(server);
-        let state_after_override = previous_override.map(|_| server.configured_state);
-        let requested = server.admin_override.or(state_after_override)?;
+        let requested = match server.admin_override {
+            Some(state) => state,
+            // Once an override is lifted, the server returns to the state in its `server` line.
+            None if applied.raw_server_override(server).is_some() => server.configured_state,
+            None => return None,
+        };
         Some(((server.backend.as_str(), server.name.as_str()), requested))
     });
     requested.collect()
@@ -337,8 +354,9 @@ impl<'a> Columns<'a> {
 
     /// Returns how long the server has been in HAProxy's own slow start, or `None` if it is not.
     fn slow_start_elapsed(&self, row: &[&str]) -> Option<Duration> {
-        self.get(row, "srv_op_state")
-            .filter(|state| *state == STARTING)?;
+        if self.get(row, "srv_op_state") != Some(STARTING) {
+            return None;
+        }
         let secs = self.get(row, "srv_time_since_last_change")?.parse().ok()?;
         Some(Duration::from_secs(secs))
     }

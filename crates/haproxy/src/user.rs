@@ -191,11 +191,7 @@ fn needs_root(body: &str) -> Option<String> {
             }
             // An unindented `program NAME` starts a section.
             ["program", _] if !line.starts_with(char::is_whitespace) => "it runs external programs",
-            ["server" | "server-template", _, address, ..]
-                if ["/", "unix@", "abns@"]
-                    .iter()
-                    .any(|prefix| address.starts_with(prefix)) =>
-            {
+            ["server" | "server-template", _, address, ..] if is_unix_socket(address) => {
                 "a server is a UNIX socket, which may be owned by root"
             }
             ["bind", address, ..] if address.contains("quic") => {
@@ -203,17 +199,25 @@ fn needs_root(body: &str) -> Option<String> {
             }
             // Sockets are bound before privileges are dropped, so the routing keywords below are harmless in a `bind`.
             ["bind", ..] => return None,
-            words
-                if words
-                    .iter()
-                    .any(|word| PRIVILEGED_ROUTING_KEYWORDS.contains(word)) =>
-            {
+            words if has_privileged_routing_keyword(words) => {
                 "outgoing connections use an option that requires root"
             }
             _ => return None,
         };
         Some(format!("{reason} (`{}`)", line.trim()))
     })
+}
+
+fn is_unix_socket(address: &str) -> bool {
+    ["/", "unix@", "abns@"]
+        .iter()
+        .any(|prefix| address.starts_with(prefix))
+}
+
+fn has_privileged_routing_keyword(words: &[&str]) -> bool {
+    words
+        .iter()
+        .any(|word| PRIVILEGED_ROUTING_KEYWORDS.contains(word))
 }
 
 /// Returns the keyword of each line in the `global` sections.

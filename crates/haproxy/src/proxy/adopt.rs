@@ -114,15 +114,15 @@ pub(super) async fn adopt(files: &Files) -> Result<Adopted, FileError> {
         }
     };
     // If the recorded process is not in `managed`, it may have been started from another data directory.
-    let recorded_but_not_found = recorded
-        .as_deref()
-        .filter(|state| !contains(&managed, state.process));
-    let relocated = recorded_but_not_found.and_then(|state| find_relocated(state, files));
     let mut previous_dir_lock = None;
-    if let Some((found, lock)) = relocated {
+    if let Some(state) = &recorded
+        && !contains(&managed, state.process)
+        && let Some((found, lock)) = find_relocated(state, files)
+    {
         managed.push(found);
         previous_dir_lock = lock;
     }
+
     let mut interrupted_config = None;
     let current = match &recorded {
         Some(state) if is_still_active(state, files, &managed).await => {
@@ -134,13 +134,19 @@ pub(super) async fn adopt(files: &Files) -> Result<Adopted, FileError> {
     };
     let active_process = current.as_ref().map(|current| current.process);
     let old = soft_stop_all_except(active_process, &managed, files);
-    let generations = managed.iter().map(|found| found.generation);
-    let recorded_generation = recorded.as_ref().map(|state| state.generation);
-    let mut generations_in_use: Vec<_> = generations.clone().collect();
+
+    let mut generations_in_use: Vec<_> = managed.iter().map(|found| found.generation).collect();
     generations_in_use.extend(current.as_ref().map(|current| current.generation));
     files.remove_stale_generations(&generations_in_use);
+
+    let newest_running = managed
+        .iter()
+        .map(|found| found.generation)
+        .max()
+        .unwrap_or(0);
+    let recorded_generation = recorded.as_ref().map_or(0, |state| state.generation);
     Ok(Adopted {
-        generation: generations.chain(recorded_generation).max().unwrap_or(0),
+        generation: newest_running.max(recorded_generation),
         was_applied: recorded.is_some() || current.is_some(),
         manual_states: recorded
             .map(|state| state.manual_states)

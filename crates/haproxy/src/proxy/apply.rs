@@ -91,7 +91,10 @@ impl Proxy {
             // Without a previous rendering there is no incremental plan, so the IDs are not needed.
             None => false,
         };
-        let Some(current) = self.inspector.live_process().filter(|_| have_maps_changed) else {
+        if !have_maps_changed {
+            return BTreeMap::new();
+        }
+        let Some(current) = self.inspector.live_process() else {
             return BTreeMap::new();
         };
         let socket = RuntimeSocket::new(&current.socket);
@@ -116,11 +119,12 @@ impl Proxy {
             && self.pending_removals.is_empty()
             && current.slow_starts.is_empty()
             && current.omitted.is_empty();
-        let applied = current.applied.filter(|_| is_state_known)?;
-        Some((
-            plan::plan_incrementally(previous, rendered, &applied, map_ids)?,
-            applied,
-        ))
+        if !is_state_known {
+            return None;
+        }
+        let applied = current.applied?;
+        let plan = plan::plan_incrementally(previous, rendered, &applied, map_ids)?;
+        Some((plan, applied))
     }
 
     /// Plans and executes the change to `rendered`, the configuration of the spec's `revision`.

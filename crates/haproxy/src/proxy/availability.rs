@@ -2,7 +2,7 @@
 //! address or certificate is missing. HAProxy is then started with those binds omitted, so that the others can serve.
 
 use std::fs;
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 
 use hafleet_model::spec::Diagnostic;
@@ -61,24 +61,22 @@ impl Inspector {
                 .iter()
                 .any(|other| other.has_same_address(listener))
         };
-        let mut new_listeners = desired.iter().filter(is_new).peekable();
-        if new_listeners.peek().is_none() || self.is_in_another_network() {
+        let new_listeners: Vec<Listener> = desired.iter().filter(is_new).copied().collect();
+        if new_listeners.is_empty() || self.is_in_another_network() {
             return Vec::new();
         }
         let foreign_sockets = foreign_listeners(&self.managed_processes());
-        let new_listeners: Vec<Listener> = new_listeners.copied().collect();
-        let conflicts = new_listeners.iter().filter_map(|listener| {
-            let mut foreign_sockets = foreign_sockets.iter();
-            let foreign = foreign_sockets.find(|foreign| {
-                let mut same_bind_listeners = new_listeners
-                    .iter()
-                    .filter(|other| is_same_bind(other, listener));
-                same_bind_listeners.any(|other| other.overlaps(foreign.address))
-            })?;
-            let message = format!("port {} is taken by {}", listener.port, foreign.owner());
-            Some((*listener, message))
-        });
-        conflicts.collect()
+        let mut conflicts = Vec::new();
+        for listener in &new_listeners {
+            let conflict = foreign_sockets
+                .iter()
+                .find(|foreign| bind_overlaps(listener, &new_listeners, foreign.address));
+            if let Some(foreign) = conflict {
+                let message = format!("port {} is taken by {}", listener.port, foreign.owner());
+                conflicts.push((*listener, message));
+            }
+        }
+        conflicts
     }
 
     /// Returns the binds in the configuration `text` that are unavailable, as far as is known without starting HAProxy.
@@ -129,7 +127,7 @@ impl Inspector {
     }
 
     /// Returns the addresses of the active process's listening TCP sockets.
-    pub fn listening_addresses(&self) -> Vec<std::net::SocketAddr> {
+    pub fn listening_addresses(&self) -> Vec<SocketAddr> {
         self.live_process().map_or_else(Vec::new, |current| {
             current
                 .sockets
@@ -143,15 +141,18 @@ impl Inspector {
 /// Checks `path`, a file that a bind refers to, and returns it if it is missing. For a `crt-list` in `maps_dir`,
 /// returns the first missing certificate in that list instead.
 fn missing_file(path: &Path, maps_dir: Option<&Path>) -> Option<PathBuf> {
-    let is_missing = |path: &&Path| path.is_absolute() && !path.exists();
-    let crt_list = path.strip_prefix(format!("${{{MAPS_DIR_VAR}}}")).ok();
-    let crt_list = crt_list.filter(|crt_list| CertificateList::is_crt_list(crt_list));
-    let Some((maps_dir, crt_list)) = maps_dir.zip(crt_list) else {
-        return Some(path).filter(is_missing).map(Path::to_owned);
-    };
-    let certificate_paths = fs::read_to_string(maps_dir.join(crt_list)).ok()?;
-    let missing = certificate_paths.lines().map(Path::new).find(is_missing);
-    missing.map(Path::to_owned)
+    let is_missing = |path: &Path| path.is_absolute() && !path.exists();
+    if let Some(maps_dir) = maps_dir
+        && let Ok(relative_path) = path.strip_prefix(format!("${{{MAPS_DIR_VAR}}}"))
+        && CertificateList::is_crt_list(relative_path)
+    {
+        let crt_list = fs::read_to_string(maps_dir.join(relative_path)).ok()?;
+        let mut certificates = crt_list.lines().map(Path::new);
+        return certificates
+            .find(|certificate| is_missing(certificate))
+            .map(Path::to_owned);
+    }
+    is_missing(path).then(|| path.to_owned())
 }
 
 /// Adds the binds of `text` that use the ports in `conflicts`, with the conflict as the reason.
@@ -166,6 +167,12 @@ pub(super) fn add_binds(
             conflicts.find(|(conflicting, _)| conflicting.has_same_address(listener))?;
         Some(message.clone())
     });
+}
+
+fn bind_overlaps(listener: &Listener, all_listeners: &[Listener], address: SocketAddr) -> bool {
+    all_listeners
+        .iter()
+        .any(|other| is_same_bind(other, listener) && other.overlaps(address))
 }
 
 /// Returns whether two listeners belong to one bind. A wildcard bind has an IPv4 and an IPv6 listener, and a conflict

@@ -59,8 +59,10 @@ impl Proxy {
         mut plan: Plan,
         rendered: &RenderedConfig,
     ) -> Result<Plan, RuntimeError> {
-        let current = self.inspector.live_process();
-        let Some(current) = current.filter(|_| plan.change < ApplyMethod::Reload) else {
+        if plan.change >= ApplyMethod::Reload {
+            return Ok(plan);
+        }
+        let Some(current) = self.inspector.live_process() else {
             return Ok(plan);
         };
         let files_to_check = rendered.spec_files().iter().filter(|file| {
@@ -82,10 +84,10 @@ impl Proxy {
         let loaded = socket.loaded_patterns().await?;
         let mut steps = Vec::new();
         for file in files_to_check {
-            if self
-                .has_drifted(&socket, current.process, &loaded, file)
-                .await
-            {
+            let has_drifted = self
+                .check_drift_and_record_read(&socket, current.process, &loaded, file)
+                .await;
+            if has_drifted {
                 let name = file.name().to_owned();
                 plan.drift
                     .push(format!("the entries of file {name} were changed"));
@@ -147,7 +149,7 @@ impl Proxy {
     }
 
     /// Reads the loaded entries of `file` if that is due, and returns whether they differ from its text.
-    async fn has_drifted(
+    async fn check_drift_and_record_read(
         &mut self,
         socket: &RuntimeSocket,
         process: ProcessId,
@@ -194,8 +196,11 @@ fn has_same_entries(dump: &str, text: &str, usage: PatternUsage) -> bool {
     let loaded = || {
         dump.lines().map(|line| {
             let (_id, entry) = line.split_once(' ').unwrap_or_default();
-            let pair = entry.split_once(' ').filter(|_| usage.has_values);
-            pair.unwrap_or((entry, ""))
+            if usage.has_values {
+                entry.split_once(' ').unwrap_or((entry, ""))
+            } else {
+                (entry, "")
+            }
         })
     };
     let desired = || entries(text, usage.has_values);

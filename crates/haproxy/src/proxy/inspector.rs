@@ -210,34 +210,33 @@ impl Inspector {
         }
         let platform = self.platform();
         let last = self.shared.last_render.lock().clone();
-        let cache_hit = last.as_ref().filter(|last| {
-            last.platform == platform
-                && last.certificates.renders_same_as(&installed)
-                && last.spec == spec
-        });
-        let rendered = match cache_hit {
-            Some(last) if Arc::ptr_eq(&last.certificates, &installed) => Ok(last.rendered.clone()),
+        if let Some(last) = &last
+            && last.platform == platform
+            && last.certificates.renders_same_as(&installed)
+            && last.spec == spec
+        {
+            if Arc::ptr_eq(&last.certificates, &installed) {
+                return Ok(last.rendered.clone());
+            }
             // The certificates have changed, but not in a way that affects the text.
-            Some(last) => Ok(last.rendered.with_certificates(&installed)),
-            None => render::render_with(
-                &spec,
-                self.node(),
-                platform,
-                &installed,
-                self.sandbox(),
-                last.as_ref().map(|last| &last.rendered),
-            ),
-        };
-        if let (None, Ok(rendered)) = (cache_hit, &rendered) {
-            let cached = CachedRender {
-                spec,
-                platform,
-                certificates: installed,
-                rendered: rendered.clone(),
-            };
-            *self.shared.last_render.lock() = Some(Arc::new(cached));
+            return Ok(last.rendered.with_certificates(&installed));
         }
-        rendered
+        let rendered = render::render_with(
+            &spec,
+            self.node(),
+            platform,
+            &installed,
+            self.sandbox(),
+            last.as_ref().map(|last| &last.rendered),
+        )?;
+        let cached = CachedRender {
+            spec,
+            platform,
+            certificates: installed,
+            rendered: rendered.clone(),
+        };
+        *self.shared.last_render.lock() = Some(Arc::new(cached));
+        Ok(rendered)
     }
 
     /// Returns the states of servers that an operator drained or disabled before the agent took over HAProxy.
@@ -355,19 +354,13 @@ impl Inspector {
         }
         let processes = self.service_processes();
         // The environment matters only if the configuration expands a variable.
-        let process_to_inspect = processes.first().filter(|_| rendered.body().contains('$'));
-        let environment = process_to_inspect.map(|process| process.environment());
-        let is_passed_on = |name: &OsStr| {
-            let name = name.to_string_lossy();
-            // The dynamic linker's variables (ld.so(8)) would also affect the program that launches the validation,
-            // which runs with the agent's privileges.
-            let is_linker_variable = name.starts_with("LD_") || name == "GLIBC_TUNABLES";
-            let reserved = ["NOTIFY_SOCKET", "PATH"];
-            !is_linker_variable && !name.starts_with("HAPROXY_") && !reserved.contains(&&*name)
+        let mut variables = match processes.first() {
+            Some(process) if rendered.body().contains('$') => process.environment(),
+            _ => Vec::new(),
         };
-        let environment = environment.unwrap_or_default().into_iter();
+        variables.retain(|(name, _)| is_passed_to_validation(name));
         StartContext {
-            variables: environment.filter(|(name, _)| is_passed_on(name)).collect(),
+            variables,
             directory: start_dir(&processes),
             config_dir: processes.first().and_then(|process| config_dir(*process)),
         }
@@ -397,15 +390,15 @@ impl Inspector {
     /// (`is_known_valid`), and every server has an IP address. Only a validation shows whether a host name resolves.
     pub fn cached_warnings(&self, rendered: &RenderedConfig) -> Option<Vec<Diagnostic>> {
         let current = self.live_process()?;
-        let all_servers_have_addresses =
-            || rendered.servers().all(|server| server.address.is_some());
-        let needs_no_validation =
-            is_known_valid(&current, rendered) && all_servers_have_addresses();
+        if !is_known_valid(&current, rendered)
+            || rendered.servers().any(|server| server.address.is_none())
+        {
+            return None;
+        }
         let validation = self.shared.last_validation.lock();
-        let warnings = validation
+        validation
             .as_ref()
-            .map(|validation| validation.warnings.clone());
-        warnings.filter(|_| needs_no_validation)
+            .map(|validation| validation.warnings.clone())
     }
 
     pub(super) fn rejected_files(&self) -> &RejectedFiles {
@@ -548,7 +541,18 @@ impl Inspector {
         let applied = running
             .applied
             .unwrap_or_else(|| Arc::new(AppliedConfig::new(rendered)));
-        Ok(match self.check_external_files(&applied, rendered).await {
+        Ok(self
+            .adjust_for_external_files(plan, &applied, rendered)
+            .await)
+    }
+
+    async fn adjust_for_external_files(
+        &self,
+        plan: Plan,
+        applied: &AppliedConfig,
+        rendered: &RenderedConfig,
+    ) -> Plan {
+        match self.check_external_files(applied, rendered).await {
             ChangedFiles::Unchanged => plan,
             ChangedFiles::Lists(steps) => plan.with_steps(steps, "list files changed on this node"),
             ChangedFiles::NeedsReload(reason) => Plan::without_steps(ApplyMethod::Reload, reason),
@@ -557,7 +561,7 @@ impl Inspector {
                 reason: format!("{}; {reason}", plan.reason),
                 ..plan
             },
-        })
+        }
     }
 
     pub(super) fn watch_active(&self) -> watch::Receiver<Option<ActiveProcess>> {
@@ -582,6 +586,15 @@ impl Inspector {
         let current = self.current.borrow().clone();
         current.filter(|current| current.process.is_alive())
     }
+}
+
+fn is_passed_to_validation(variable: &OsStr) -> bool {
+    let name = variable.to_string_lossy();
+    // The dynamic linker's variables (ld.so(8)) would also affect the program that launches the validation,
+    // which runs with the agent's privileges.
+    let is_linker_variable = name.starts_with("LD_") || name == "GLIBC_TUNABLES";
+    let reserved = ["NOTIFY_SOCKET", "PATH"];
+    !is_linker_variable && !name.starts_with("HAPROXY_") && !reserved.contains(&&*name)
 }
 
 /// Detects whether the kernel supports IPv6 by attempting the same bind as a wildcard listener.

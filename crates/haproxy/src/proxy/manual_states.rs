@@ -138,14 +138,13 @@ impl Proxy {
         &self,
         current: &ActiveProcess,
     ) -> BTreeMap<String, AdminState> {
-        // An interrupted apply may have set these states, in which case they must not be mistaken for manual states.
-        let Some(states) = self
-            .query_server_states()
-            .await
-            .filter(|_| self.interrupted_config.is_none())
-        else {
+        let Some(states) = self.query_server_states().await else {
             return BTreeMap::new();
         };
+        // An interrupted apply may have set these states, in which case they must not be mistaken for manual states.
+        if self.interrupted_config.is_some() {
+            return BTreeMap::new();
+        }
         // If the applied configuration is unknown, every server that is out of service counts as manual.
         let Some(applied) = &current.applied else {
             return out_of_service(states.iter());
@@ -189,8 +188,10 @@ impl Proxy {
 
     /// Returns HAProxy's existing configuration file, if something other than the agent starts HAProxy.
     fn unmanaged_config(&self) -> Option<String> {
-        let config = self.inspector.files().read_config().ok().flatten();
-        config.filter(|_| self.inspector.settings().process.is_service())
+        if !self.inspector.settings().process.is_service() {
+            return None;
+        }
+        self.inspector.files().read_config().ok().flatten()
     }
 
     /// Returns the configuration text and a responsive runtime socket of an HAProxy that hafleet does not manage yet.

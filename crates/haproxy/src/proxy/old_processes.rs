@@ -158,11 +158,11 @@ fn overdue_signal(age: Duration, limit: Option<Duration>) -> Option<Signal> {
 /// Returns the last `hard-stop-after` in `config` (Configuration Manual, section 3.1), or `None` if it is
 /// missing, malformed or zero.
 pub(super) fn hard_stop_after(config: &str) -> Option<Duration> {
-    let mut limits = config.lines().rev().filter_map(|line| {
-        let mut words = line.split_whitespace();
-        (words.next() == Some("hard-stop-after")).then(|| words.next().and_then(parse_duration))
-    });
-    limits.next().flatten().filter(|limit| !limit.is_zero())
+    let line = config
+        .lines()
+        .rfind(|line| line.split_whitespace().next() == Some("hard-stop-after"))?;
+    let value = line.split_whitespace().nth(1)?;
+    parse_duration(value).filter(|limit| !limit.is_zero())
 }
 
 /// Parses HAProxy's time format (Configuration Manual, section 2.5): a number with the unit `us`, `ms`, `s`, `m`, `h`

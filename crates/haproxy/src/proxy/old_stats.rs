@@ -123,8 +123,8 @@ impl OldStats {
         }
         // During a reload, the active process may already be soft-stopped and reject new connections to its runtime
         // socket. `active_sample` is therefore used only if no session has sampled that process.
-        if let Some((process, query_result)) =
-            active_sample.filter(|(process, _)| !samples.contains_key(process))
+        if let Some((process, query_result)) = active_sample
+            && !samples.contains_key(&process)
         {
             match query_result {
                 Ok(counters) => samples.insert(process, counters),

@@ -62,12 +62,14 @@ impl PendingServers {
 
     /// Returns the backends that are due for a poll, and records the poll.
     fn take_due_backends(&mut self, now: Instant) -> BTreeSet<String> {
-        let due = self.0.iter_mut().filter(|(_, timer)| timer.is_due(now));
-        due.map(|(target, timer)| {
-            timer.last_polled = now;
-            target.backend().to_owned()
-        })
-        .collect()
+        let mut backends = BTreeSet::new();
+        for (target, timer) in &mut self.0 {
+            if timer.is_due(now) {
+                timer.last_polled = now;
+                backends.insert(target.backend().to_owned());
+            }
+        }
+        backends
     }
 
     /// Returns the pending servers of `backend` that have passed a check according to `server_stats`. Stops tracking
@@ -179,18 +181,23 @@ pub(super) async fn servers_to_hold(
     }
     let command = show_backend_stats();
     let backend_stats = parse_statistics(&session.query(&command).await?, &command)?;
-    // `act` and `bck` count the usable active and backup servers.
-    let keeps_serving = |backend: &str| {
-        let usable_count = backend_stats.backend(backend).map_or(0, |row| {
-            let count = |column| row.number(column).unwrap_or_default();
-            count("act") + count("bck")
-        });
-        usable_count > leaving_counts.get(backend).copied().unwrap_or_default()
+    let mut to_hold = BTreeSet::new();
+    for target in checked_in_existing_backends {
+        let leaving_count = leaving_counts.get(target.backend()).copied().unwrap_or(0);
+        if usable_server_count(&backend_stats, target.backend()) > leaving_count {
+            to_hold.insert(target.clone());
+        }
+    }
+    Ok(to_hold)
+}
+
+fn usable_server_count(backend_stats: &Statistics, backend: &str) -> u64 {
+    let Some(row) = backend_stats.backend(backend) else {
+        return 0;
     };
-    let to_hold = checked_in_existing_backends
-        .into_iter()
-        .filter(|target| keeps_serving(target.backend()));
-    Ok(to_hold.cloned().collect())
+    let active = row.number("act").unwrap_or_default();
+    let backup = row.number("bck").unwrap_or_default();
+    active + backup
 }
 
 /// Returns the new backends in `steps` that are published only after their servers have been checked.
@@ -198,6 +205,9 @@ pub(super) async fn servers_to_hold(
 /// Waiting delays the change. It is worthwhile only if existing routes may move to the backend, and if the backend has
 /// several servers, so that traffic can avoid a failing one.
 pub(super) fn backends_to_check(steps: &[Step]) -> BTreeSet<&str> {
+    if !may_move_traffic(steps) {
+        return BTreeSet::new();
+    }
     let mut servers_per_new_backend: BTreeMap<&str, usize> = BTreeMap::new();
     for step in steps {
         match step {
@@ -212,8 +222,7 @@ pub(super) fn backends_to_check(steps: &[Step]) -> BTreeSet<&str> {
             _ => {}
         }
     }
-    let moves_traffic = may_move_traffic(steps);
-    servers_per_new_backend.retain(|_, count| moves_traffic && *count > 1);
+    servers_per_new_backend.retain(|_, count| *count > 1);
     servers_per_new_backend.into_keys().collect()
 }
 

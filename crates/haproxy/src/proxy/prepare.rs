@@ -47,7 +47,7 @@ impl Inspector {
         let firewall_obstacle = handover::firewall_obstacle(settings.firewall);
         let running_config = self.files().read_config().ok().flatten();
         let texts = running_config.as_deref().into_iter().chain(next_config);
-        let obstacles = HandoverObstacles {
+        let mut obstacles = HandoverObstacles {
             pass_fds: self.pass_fds_obstacle().await,
             reuse_port: texts.filter_map(reuse_port_obstacle).next(),
             migrate: handover::migration_obstacle(),
@@ -58,18 +58,15 @@ impl Inspector {
         if !settings.process.is_service() {
             return obstacles;
         }
+        obstacles.pass_fds = Some("HAProxy is started by the service, not by the agent".to_owned());
+        obstacles.reuse_port = None;
         // The firewall strategies are used with a service only if the agent's configuration selects one.
-        let auto_mode_obstacle = || {
-            (settings.handover == HandoverChoice::Auto)
-                .then(|| "the service performs its own handover".to_owned())
-        };
-        HandoverObstacles {
-            pass_fds: Some("HAProxy is started by the service, not by the agent".to_owned()),
-            reuse_port: None,
-            hold_syn: auto_mode_obstacle().or(obstacles.hold_syn),
-            drop_syn: auto_mode_obstacle().or(obstacles.drop_syn),
-            ..obstacles
+        if settings.handover == HandoverChoice::Auto {
+            let reason = "the service performs its own handover";
+            obstacles.hold_syn = Some(reason.to_owned());
+            obstacles.drop_syn = Some(reason.to_owned());
         }
+        obstacles
     }
 
     /// Returns why the sockets cannot be passed. The new process fetches them over the old runtime socket, which must

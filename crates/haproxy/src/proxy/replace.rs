@@ -147,37 +147,39 @@ impl Proxy {
         next: &NextProcess<'_>,
         old: Option<ActiveProcess>,
     ) -> Result<Option<String>, ApplyError> {
-        let prepared = match &old {
-            Some(old) => Some(self.prepare_handover(old, &next.text, None).await?),
+        let handover_from = match &old {
+            Some(old) => Some((self.prepare_handover(old, &next.text, None).await?, old)),
             None => None,
         };
-        let may_retry_stopping_first = prepared
-            .as_ref()
-            .is_some_and(|prepared| self.may_retry_stopping_first(prepared, next));
         self.inspector
             .files()
             .replace_config(&next.startup_text())?;
-        let mut result = match (prepared, &old) {
-            (Some(prepared), Some(old)) if prepared.choice.stops_old_first => {
-                self.replace_stopping_first(next, old, prepared).await
-            }
-            (prepared, old) => {
-                self.replace_overlapping(next, prepared.zip(old.as_ref()))
-                    .await
-            }
+        let result = match handover_from {
+            Some((prepared, old)) => self.replace_with_fallback(next, old, prepared).await,
+            None => self.replace_overlapping(next, None).await,
         };
-        if may_retry_stopping_first
-            && let Err(ApplyError::Start(StartError::Rejected(diagnostics))) = &result
-            && let Some(old) = &old
-        {
-            let reason = format!("the new process did not accept the sockets: {diagnostics}");
-            result = match self.prepare_handover(old, &next.text, Some(reason)).await {
-                Ok(prepared) => self.replace_stopping_first(next, old, prepared).await,
-                Err(error) => Err(error.into()),
-            };
-        }
         if result.is_err() {
             self.restore_file();
+        }
+        result
+    }
+
+    async fn replace_with_fallback(
+        &mut self,
+        next: &NextProcess<'_>,
+        old: &ActiveProcess,
+        prepared: PreparedHandover,
+    ) -> Result<Option<String>, ApplyError> {
+        let may_retry = self.may_retry_stopping_first(&prepared, next);
+        let result = if prepared.choice.stops_old_first {
+            self.replace_stopping_first(next, old, prepared).await
+        } else {
+            self.replace_overlapping(next, Some((prepared, old))).await
+        };
+        if may_retry && let Err(ApplyError::Start(StartError::Rejected(diagnostics))) = &result {
+            let reason = format!("the new process did not accept the sockets: {diagnostics}");
+            let fallback = self.prepare_handover(old, &next.text, Some(reason)).await?;
+            return self.replace_stopping_first(next, old, fallback).await;
         }
         result
     }
@@ -209,14 +211,14 @@ impl Proxy {
             .start(next.rendered, next.generation, take_sockets_from.as_deref())
             .await?;
         self.stopwatch.start("wait until it serves");
-        self.verify(next, process).await?;
+        self.verify_or_abort(next, process).await?;
         self.stopwatch.start("note what runs");
         if let Some((_, old)) = &handover_from {
             // Open the statistics session before the switch, so that the old process's clients are counted without a
             // gap.
             self.inspector.old_stats().attach(old).await;
         }
-        self.activate(next, process).await?;
+        self.activate_or_abort(next, process).await?;
         // The new process is serving, so later failures are reported but do not fail the apply.
         let Some((mut prepared, old)) = handover_from else {
             return Ok(None);
@@ -278,8 +280,8 @@ impl Proxy {
         let window_result = prepared.close_window().await;
         let process = started?;
         self.stopwatch.start("wait until it serves");
-        let activation = match self.verify(next, process).await {
-            Ok(()) => self.activate(next, process).await,
+        let activation = match self.verify_or_abort(next, process).await {
+            Ok(()) => self.activate_or_abort(next, process).await,
             Err(error) => Err(error.into()),
         };
         if let Err(error) = activation {
@@ -366,7 +368,7 @@ impl Proxy {
     }
 
     /// Waits until `process` is serving, and stops it if it fails to.
-    async fn verify(
+    async fn verify_or_abort(
         &mut self,
         next: &NextProcess<'_>,
         process: ProcessId,
@@ -383,7 +385,7 @@ impl Proxy {
 
     /// Records `process` as active, or stops it if that fails. Recording precedes the soft stop of the old process, so
     /// that the recorded process is serving no matter when the agent dies.
-    async fn activate(
+    async fn activate_or_abort(
         &mut self,
         next: &NextProcess<'_>,
         process: ProcessId,

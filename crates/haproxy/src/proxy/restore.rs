@@ -199,8 +199,8 @@ impl Proxy {
     }
 
     /// Returns the last configuration with its prelude and certificate paths updated, in case directories have moved
-    /// since it was written. Returns `None` if the file has no valid prelude.
-    fn with_current_paths(&self, last: &LastConfig, generation: u64) -> Option<String> {
+    /// since it was written. Also updates the crt-lists on disk. Returns `None` if the file has no valid prelude.
+    fn update_moved_paths(&self, last: &LastConfig, generation: u64) -> Option<String> {
         let files = self.inspector.files();
         let (prelude, body) = Prelude::split_file(&last.text)?;
         let maps_dir = Prelude::value(prelude, &format!("setenv {MAPS_DIR_VAR}"))?;
@@ -247,7 +247,7 @@ impl Proxy {
 
     /// Starts HAProxy from the agent: first with updated paths, and if that fails, with the unmodified file.
     async fn start_directly(&mut self, last: &LastConfig) -> Result<ActiveProcess, ApplyError> {
-        let with_updated_paths = self.with_current_paths(last, last.generation);
+        let with_updated_paths = self.update_moved_paths(last, last.generation);
         let with_updated_paths = with_updated_paths.filter(|text| *text != last.text);
         let mut first_error = None;
         for text in with_updated_paths.iter().chain([&last.text]) {
@@ -276,7 +276,7 @@ impl Proxy {
         let mut unavailable = UnavailableBinds::default();
         // Check for port conflicts first, because two HAProxy processes of the same user would silently share a port.
         self.inspector.add_port_conflicts(&mut unavailable, text);
-        let mut unresolved_servers_note = None;
+        let mut allows_unresolved_servers = false;
         let mut stderr = String::new();
         for _ in 0..MAX_START_ATTEMPTS {
             // The partial text is on disk only during the start. The complete file is written back afterwards.
@@ -287,7 +287,7 @@ impl Proxy {
                 config: &config,
                 pid_file: &pid_file,
                 take_sockets_from: None,
-                allows_unresolved_servers: unresolved_servers_note.is_some(),
+                allows_unresolved_servers,
                 timeout: self.inspector.settings().start_timeout,
             });
             stderr = match started.await? {
@@ -295,13 +295,13 @@ impl Proxy {
                     if startup_text != text {
                         files.overwrite_config(text)?;
                     }
-                    let omitted = unavailable
-                        .messages()
-                        .into_iter()
-                        .chain(unresolved_servers_note);
+                    let mut omitted = unavailable.messages();
+                    if allows_unresolved_servers {
+                        omitted.push("servers whose names cannot be resolved".to_owned());
+                    }
                     return Ok(StartedProcess {
                         process,
-                        omitted: omitted.collect(),
+                        omitted,
                         startup_text,
                     });
                 }
@@ -312,12 +312,10 @@ impl Proxy {
                 continue;
             }
             // As a last resort, retry once while tolerating server names that do not resolve.
-            let may_tolerate_unresolved =
-                unresolved_servers_note.is_none() && stderr.contains("could not resolve address");
-            if !may_tolerate_unresolved {
+            if allows_unresolved_servers || !stderr.contains("could not resolve address") {
                 break;
             }
-            unresolved_servers_note = Some("servers whose names cannot be resolved".to_owned());
+            allows_unresolved_servers = true;
         }
         let rendered = RenderedConfig::from_text(text, NO_SPEC_PATH);
         Err(StartError::from_stderr(&stderr, &config, &rendered).into())
@@ -349,10 +347,10 @@ impl Proxy {
         let settings = self.inspector.settings();
         let socket = files.socket(last.generation);
         let has_socket_moved = socket_in(&last.text).as_ref() != Some(&socket);
-        let with_updated_paths = self
-            .with_current_paths(last, last.generation)
-            .filter(|_| has_socket_moved);
-        let text = with_updated_paths.unwrap_or_else(|| last.text.clone());
+        let text = match self.update_moved_paths(last, last.generation) {
+            Some(updated) if has_socket_moved => updated,
+            _ => last.text.clone(),
+        };
         if text != last.text {
             files.replace_config(&text)?;
         }
@@ -360,21 +358,27 @@ impl Proxy {
             // systemd does not start a unit that has failed too often until it is reset. Resetting is always harmless.
             let _ = call_service(&command, settings.start_timeout).await;
         }
-        let mut start_result = self.trigger_and_wait(ServiceAction::Start, &socket).await;
-        let mut unavailable = UnavailableBinds::default();
-        if start_result.is_err() {
-            unavailable = self.inspector.unavailable_binds(&text);
-        }
-        let startup_text = unavailable.remove_from(&text);
-        if !unavailable.is_empty() {
-            files.replace_config(&startup_text)?;
-            start_result = self.trigger_and_wait(ServiceAction::Start, &socket).await;
-            files.overwrite_config(&text)?;
-        }
-        let started = StartedProcess {
-            process: start_result?,
-            omitted: unavailable.messages(),
-            startup_text,
+        let started = match self.trigger_and_wait(ServiceAction::Start, &socket).await {
+            Ok(process) => StartedProcess {
+                process,
+                omitted: Vec::new(),
+                startup_text: text.clone(),
+            },
+            Err(error) => {
+                let unavailable = self.inspector.unavailable_binds(&text);
+                if unavailable.is_empty() {
+                    return Err(error.into());
+                }
+                let startup_text = unavailable.remove_from(&text);
+                files.replace_config(&startup_text)?;
+                let retry_result = self.trigger_and_wait(ServiceAction::Start, &socket).await;
+                files.overwrite_config(&text)?;
+                StartedProcess {
+                    process: retry_result?,
+                    omitted: unavailable.messages(),
+                    startup_text,
+                }
+            }
         };
         Ok(self.activate_restored(last, started, &text).await)
     }
@@ -383,11 +387,11 @@ impl Proxy {
     async fn reload_complete(&mut self, last: &LastConfig) -> Result<ActiveProcess, ApplyError> {
         self.generation += 1;
         let generation = self.generation;
-        let text = self.with_current_paths(last, generation);
+        let text = self.update_moved_paths(last, generation);
         // The caller has checked `recorded`. The text is missing if the file lacks hafleet's prelude.
-        let (text, recorded) = text
-            .zip(last.recorded.as_ref())
-            .ok_or_else(foreign_config_error)?;
+        let (Some(text), Some(recorded)) = (text, &last.recorded) else {
+            return Err(foreign_config_error().into());
+        };
         let body = Prelude::split_file(&text).map_or(text.as_str(), |(_, body)| body);
         let rendered = RenderedConfig::from_text(body, NO_SPEC_PATH);
         let next = NextProcess {

@@ -25,6 +25,12 @@ use crate::runtime::{AdminState, Command, PatternRef, RuntimeError, RuntimeSocke
 const EFFECT_TIMEOUT: Duration = Duration::from_secs(1);
 const EFFECT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
+#[derive(Default)]
+struct Removals {
+    servers: Vec<ServerRef>,
+    backends: BTreeSet<String>,
+}
+
 impl Proxy {
     /// Executes a plan that needs no reload, and returns it. If a step fails, returns a reload plan instead. If HAProxy
     /// is not running, returns a start plan.
@@ -133,8 +139,7 @@ impl Proxy {
         // A new server is held back (marked down) until it passes a health check, if its backend has other servers.
         let awaiting_first_check =
             pending_servers::servers_to_hold(&mut session, steps, &self.pending_removals).await?;
-        let mut removed_servers = Vec::new();
-        let mut removed_backends = BTreeSet::<String>::new();
+        let mut removed = Removals::default();
         let maps_root = self.inspector.files().maps_root();
         // These new backends are *published* (made available to routes) only after their servers' first health checks.
         let mut backends_to_check = pending_servers::backends_to_check(steps);
@@ -158,35 +163,48 @@ impl Proxy {
             }
             // A removal step only takes its target out of service. The deletion follows after all steps.
             match step {
-                Step::RemoveServer(target) => removed_servers.push(target.clone()),
+                Step::RemoveServer(target) => removed.servers.push(target.clone()),
                 Step::RemoveBackend(name) => {
-                    removed_backends.insert(name.clone());
+                    removed.backends.insert(name.clone());
                 }
                 _ => {}
             }
         }
         self.pending_servers.track(awaiting_first_check);
-
-        // Delete the removed servers, and then the removed backends.
-        let drain_timeout = |target: &ServerRef| {
-            // Only the applied configuration still has the settings of a removed backend.
-            let backend = target.backend();
-            let applied = current
-                .applied
-                .as_ref()
-                .filter(|_| removed_backends.contains(backend));
-            let timeout = applied.and_then(|applied| applied.drain_timeouts.get(backend).copied());
-            timeout.unwrap_or_else(|| rendered.drain_timeout(backend))
-        };
-        self.pending_removals
-            .remove(&mut session, removed_servers, drain_timeout)
+        self.delete_unused(&socket, &mut session, current, rendered, removed)
             .await?;
-        // A backend that still has servers or requests cannot be deleted yet, and stays pending.
-        self.pending_removals.backends = socket.delete_backends(removed_backends).await?;
         if steps.iter().all(Step::is_immediate) {
             return Ok(());
         }
         self.wait_for_effect(current, rendered, steps).await
+    }
+
+    /// Deletes the `removed` servers, and then the `removed` backends.
+    async fn delete_unused(
+        &mut self,
+        socket: &RuntimeSocket,
+        session: &mut Session,
+        current: &ActiveProcess,
+        rendered: &RenderedConfig,
+        removed: Removals,
+    ) -> Result<(), RuntimeError> {
+        let drain_timeout = |target: &ServerRef| {
+            // Only the applied configuration still has the settings of a removed backend.
+            let backend = target.backend();
+            if removed.backends.contains(backend)
+                && let Some(applied) = &current.applied
+                && let Some(timeout) = applied.drain_timeouts.get(backend)
+            {
+                return *timeout;
+            }
+            rendered.drain_timeout(backend)
+        };
+        self.pending_removals
+            .remove(session, removed.servers, drain_timeout)
+            .await?;
+        // A backend that still has servers or requests cannot be deleted yet, and stays pending.
+        self.pending_removals.backends = socket.delete_backends(removed.backends).await?;
+        Ok(())
     }
 
     /// Polls HAProxy until `steps` have taken effect, and fails after [`EFFECT_TIMEOUT`].
@@ -265,38 +283,44 @@ pub(super) fn is_known_valid(current: &ActiveProcess, rendered: &RenderedConfig)
     let Some(applied) = &current.applied else {
         return false;
     };
-    let health_checks_are_accepted = || {
-        rendered.backends().iter().all(|backend| {
-            let is_new = !applied.servers.has_backend(&backend.name);
-            is_new || applied.checks.get(&backend.name) == backend.check_digest.as_ref()
-        })
-    };
-    let attached_files_are_valid = || {
-        rendered.spec_files().iter().all(|file| {
-            // `usage` is `None` unless the file is a map or list.
-            let is_unchanged = applied.attachment_digests.get(file.name()) == Some(&file.digest());
-            file.usage().is_none() || file.is_known_valid() || is_unchanged
-        })
-    };
-    let server_forms_are_accepted = || {
-        rendered.backends().iter().all(|backend| {
-            let mut forms = backend.options();
-            forms.all(|form| {
-                let mut others = rendered.backends().iter();
-                applied.servers.has_form(&backend.name, form)
-                    || others.any(|other| {
-                        applied.servers.has_form(&other.name, form)
-                            && other.accepts_same_servers(backend)
-                    })
-            })
-        })
-    };
     plan::static_difference(applied, rendered).is_none()
         && plan::backend_changes_are_valid(applied, rendered)
-        && health_checks_are_accepted()
+        && health_checks_are_accepted(applied, rendered)
         && applied.has_accepted_options_of(rendered)
-        && attached_files_are_valid()
-        && server_forms_are_accepted()
+        && attached_files_are_valid(applied, rendered)
+        && server_forms_are_accepted(applied, rendered)
+}
+
+fn health_checks_are_accepted(applied: &AppliedConfig, rendered: &RenderedConfig) -> bool {
+    rendered.backends().iter().all(|backend| {
+        let is_new = !applied.servers.has_backend(&backend.name);
+        is_new || applied.checks.get(&backend.name) == backend.check_digest.as_ref()
+    })
+}
+
+fn attached_files_are_valid(applied: &AppliedConfig, rendered: &RenderedConfig) -> bool {
+    rendered.spec_files().iter().all(|file| {
+        let is_map_or_list = file.usage().is_some();
+        let is_unchanged = applied.attachment_digests.get(file.name()) == Some(&file.digest());
+        !is_map_or_list || file.is_known_valid() || is_unchanged
+    })
+}
+
+fn server_forms_are_accepted(applied: &AppliedConfig, rendered: &RenderedConfig) -> bool {
+    for backend in rendered.backends() {
+        for form in backend.options() {
+            if applied.servers.has_form(&backend.name, form) {
+                continue;
+            }
+            let is_used_in_equivalent_backend = rendered.backends().iter().any(|other| {
+                applied.servers.has_form(&other.name, form) && other.accepts_same_servers(backend)
+            });
+            if !is_used_in_equivalent_backend {
+                return false;
+            }
+        }
+    }
+    true
 }
 
 /// Runs one step other than a file edit. The process has loaded its maps and attached files from below `maps_root`.

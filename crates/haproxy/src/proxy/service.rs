@@ -66,20 +66,13 @@ impl Proxy {
         if let (Some(prepared), Some(old)) = (&mut prepared, &old) {
             window_open_result = self.open_window(prepared, old).await;
         }
-        let settings = self.inspector.settings();
         let action = match self.inspector.service_processes().is_empty() {
             true => ServiceAction::Start,
             false => ServiceAction::Reload,
         };
-        let may_migrate = matches!(
-            settings.handover,
-            HandoverChoice::Auto | HandoverChoice::Migrate
-        );
         let is_takeover = old.is_none() && action == ServiceAction::Reload;
-        if is_takeover && may_migrate {
-            // hafleet is taking over this HAProxy and does not know how the service hands over. Socket migration keeps
-            // the connections in the old process's accept queue from being reset.
-            let _ = handover::enable_migration();
+        if is_takeover {
+            self.enable_migration_for_takeover();
         }
         self.stopwatch.start("have the service reload");
         if let Some(old) = &old {
@@ -103,7 +96,7 @@ impl Proxy {
             self.roll_back_service(old.as_ref()).await;
             return Err(error);
         }
-        let Some((prepared, old)) = prepared.zip(old) else {
+        let (Some(prepared), Some(old)) = (prepared, old) else {
             return Ok(None);
         };
         if old.process != process {
@@ -117,6 +110,15 @@ impl Proxy {
             listeners_closed,
             window_open_result.and(window_close_result),
         )))
+    }
+
+    /// Keeps the connections in the old process's accept queue from being reset. When hafleet takes over an HAProxy, it
+    /// does not know how the service hands over.
+    fn enable_migration_for_takeover(&self) {
+        let requested = self.inspector.settings().handover;
+        if matches!(requested, HandoverChoice::Auto | HandoverChoice::Migrate) {
+            let _ = handover::enable_migration();
+        }
     }
 
     /// Opens the *window* in which a firewall holds or drops SYN packets, if the handover needs one. Then waits for TCP

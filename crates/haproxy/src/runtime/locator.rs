@@ -42,7 +42,10 @@ impl<F: Fn(&Path) -> PathBuf> SocketLocator<'_, F> {
         if path.starts_with('/') {
             return Some(RuntimeSocket::new((self.resolve_path)(Path::new(path))));
         }
-        let (address, port) = parse_socket_address(address).filter(|_| self.shares_network)?;
+        if !self.shares_network {
+            return None;
+        }
+        let (address, port) = parse_socket_address(address)?;
         let address = match address.is_unspecified() {
             true => Ipv4Addr::LOCALHOST.into(),
             false => address,

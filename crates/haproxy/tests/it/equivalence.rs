@@ -14,7 +14,7 @@
 //!
 //! `response_equivalence` compares the responses of real servers, and also varies the spec's files.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use hafleet_haproxy::render::DYNAMIC_BACKENDS_SINCE;
@@ -131,30 +131,42 @@ fn any_spec(variation: Variation) -> impl Strategy<Value = String> {
         Variation::Runtime | Variation::Unrestricted => 0..1,
     };
     let extra_backends = prop::collection::btree_map("c[0-4]", any_backend(variation), extra_count);
-    (backends, routes, extra_backends).prop_map(move |(backends, mut routes, extra_backends)| {
-        let names = extra_backends.keys();
-        routes.extend(names.map(|name| format!("{{host: {name}.com, backend: {name}}}")));
-        let mut text = format!(
-            "version: 1\nglobal: {{maxconn: 1000}}\nfrontends:\n- {{name: web, binds: [{{port: 8080}}], default_backend: b0, routes: [{}]}}\nbackends:\n",
-            routes.join(", ")
-        );
-        for (name, fields) in BACKENDS.iter().zip(backends) {
-            let fields = match variation {
-                Variation::Backends => "servers: []".to_owned(),
-                Variation::Runtime | Variation::Unrestricted => fields,
-            };
-            let return_rule = format!("http-request return status 200 content-type text/plain string {name}");
-            text.push_str(&format!("- {{name: {name}, raw: ['{return_rule}'], {fields}}}\n"));
-        }
-        if variation == Variation::Backends {
-            // These provide the backend templates from which other backends can be created.
-            text.push_str("- {name: k0}\n- {name: k1, cookie: {name: S}}\n");
-        }
-        for (name, fields) in extra_backends {
-            text.push_str(&format!("- {{name: {name}, {fields}}}\n"));
-        }
-        text
+    (backends, routes, extra_backends).prop_map(move |(backends, routes, extra_backends)| {
+        spec_text(variation, backends, routes, extra_backends)
     })
+}
+
+fn spec_text(
+    variation: Variation,
+    backends: Vec<String>,
+    mut routes: Vec<String>,
+    extra_backends: BTreeMap<String, String>,
+) -> String {
+    let names = extra_backends.keys();
+    routes.extend(names.map(|name| format!("{{host: {name}.com, backend: {name}}}")));
+    let mut text = format!(
+        "version: 1\nglobal: {{maxconn: 1000}}\nfrontends:\n- {{name: web, binds: [{{port: 8080}}], default_backend: b0, routes: [{}]}}\nbackends:\n",
+        routes.join(", ")
+    );
+    for (name, fields) in BACKENDS.iter().zip(backends) {
+        let fields = match variation {
+            Variation::Backends => "servers: []".to_owned(),
+            Variation::Runtime | Variation::Unrestricted => fields,
+        };
+        let return_rule =
+            format!("http-request return status 200 content-type text/plain string {name}");
+        text.push_str(&format!(
+            "- {{name: {name}, raw: ['{return_rule}'], {fields}}}\n"
+        ));
+    }
+    if variation == Variation::Backends {
+        // These provide the backend templates from which other backends can be created.
+        text.push_str("- {name: k0}\n- {name: k1, cookie: {name: S}}\n");
+    }
+    for (name, fields) in extra_backends {
+        text.push_str(&format!("- {{name: {name}, {fields}}}\n"));
+    }
+    text
 }
 
 /// Generates (backend, server, admin state) overrides. The servers need not exist.
@@ -230,7 +242,13 @@ async fn snapshot(home: &Home) -> BTreeSet<String> {
             "slim" => stat.service() != "BACKEND",
             _ => true,
         };
-        let fields = fields.map(|name| stat.field(name).filter(|_| is_compared(name)));
+        let fields = fields.map(|name| {
+            if is_compared(name) {
+                stat.field(name)
+            } else {
+                None
+            }
+        });
         rows.insert(format!(
             "{} {} {} {fields:?}",
             stat.proxy(),

@@ -308,11 +308,14 @@ async fn assert_tcp_responses(name: &str, spec: &Spec) -> Vec<ObservedRequest> {
         assert_eq!(tcp_exchange(denied_client, 5432, b"select").await, None);
         observed.push(ObservedRequest::from_tcp(denied_client, 5432, None));
     }
-    observed.extend(tcp_cases.iter().map(|(from, port, _)| {
-        let mut frontends = spec.frontends.iter();
-        let frontend = frontends.find(|frontend| frontend.binds[0].port == *port);
-        ObservedRequest::from_tcp(from, *port, frontend.unwrap().default_backend.clone())
-    }));
+    for (from, port, _) in tcp_cases {
+        let frontend = spec
+            .frontends
+            .iter()
+            .find(|frontend| frontend.binds[0].port == *port);
+        let backend = frontend.unwrap().default_backend.clone();
+        observed.push(ObservedRequest::from_tcp(from, *port, backend));
+    }
     observed
 }
 
@@ -348,10 +351,8 @@ fn every_example_applies_and_serves_requests() {
                 .iter()
                 .map(|request| request.test.clone())
                 .collect();
-            for (request, traces) in observed
-                .iter()
-                .zip(trace_requests(&home, example.spec, &tests).await)
-            {
+            let traces_per_request = trace_requests(&home, example.spec, &tests).await;
+            for (request, traces) in observed.iter().zip(traces_per_request) {
                 for trace in &traces {
                     request.assert_matches(&spec, trace);
                 }

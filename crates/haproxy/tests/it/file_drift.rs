@@ -22,11 +22,10 @@ fn web() -> SocketAddr {
 
 /// Builds a spec with `files` and the frontend `lines`. It loads `script.lua` if that is among the files.
 fn spec(files: &Value, lines: &[&str]) -> String {
-    let load_lines: Vec<_> = files
-        .get("script.lua")
-        .map(|_| "lua-load script.lua")
-        .into_iter()
-        .collect();
+    let mut load_lines = Vec::new();
+    if files.get("script.lua").is_some() {
+        load_lines.push("lua-load script.lua");
+    }
     let spec = json!({
         "version": 1,
         "files": files,

@@ -180,11 +180,15 @@ async fn request_on(stream: &mut TcpStream, host: &str, path: &str) -> String {
         let length = stream.read(&mut chunk).await.unwrap();
         assert!(length > 0, "the connection was closed: {response:?}");
         response.push_str(std::str::from_utf8(&chunk[..length]).unwrap());
-        let complete = response.split_once("\r\n\r\n").filter(|(head, body)| {
-            let header = format!("content-length: {}", body.len());
-            head.to_ascii_lowercase().lines().any(|line| line == header)
-        });
-        if let Some((_, body)) = complete {
+        let Some((head, body)) = response.split_once("\r\n\r\n") else {
+            continue;
+        };
+        let length_header = format!("content-length: {}", body.len());
+        let is_complete = head
+            .to_ascii_lowercase()
+            .lines()
+            .any(|line| line == length_header);
+        if is_complete {
             return body.to_owned();
         }
     }
@@ -415,60 +419,63 @@ fn any_entries() -> impl Strategy<Value = String> {
     prop::collection::vec(line, 0..7).prop_map(|lines| lines.concat())
 }
 
+const CONVERTERS: [&str; 5] = ["map", "map_end", "map_beg", "map_sub", "map_ip"];
+
+/// Builds a spec with one map per converter, and an ACL list from the last of `file_contents`.
+fn lookup_spec(file_contents: &[String]) -> String {
+    let return_rule = "http-request return status 200 content-type text/plain lf-string";
+    let mut files = json!({});
+    let mut lines = Vec::new();
+    for (index, name) in CONVERTERS.iter().enumerate() {
+        // `map_ip` accepts only addresses as keys.
+        let keys = file_contents[index]
+            .lines()
+            .filter(|line| *name != "map_ip" || line.starts_with("10"));
+        let text: String = keys.map(|line| format!("{line}\n")).collect();
+        files[format!("{name}.map")] = text.into();
+        lines.push(format!(
+            "{return_rule} %[req.hdr(host),{name}({name}.map,-)] if {{ path /{name} }}"
+        ));
+    }
+    let keys = file_contents[CONVERTERS.len()]
+        .lines()
+        // Strip the one-digit value and its space, leaving the key.
+        .map(|line| &line[..line.len() - 2]);
+    let list: String = keys.map(|key| format!("{key}\n")).collect();
+    files["list.lst"] = list.into();
+    lines.push(format!(
+        "{return_rule} found if {{ path /list }} {{ req.hdr(host) -m sub -f list.lst }}"
+    ));
+    json!({"version": 1, "files": files,
+        "frontends": [{"name": "web", "binds": [{"port": 8080}], "default_backend": "app", "raw": lines}], "backends": [{"name": "app"}]}).to_string()
+}
+
+/// Returns the result of looking up each sample host in each file.
+async fn snapshot() -> Vec<String> {
+    let mut responses = Vec::new();
+    for path in CONVERTERS.iter().chain(&["list"]) {
+        for host in ["a", "b", "a.b", "x.b.a", "10.0.0.1", "10.9.9.9", "z"] {
+            responses.push(format!(
+                "{path} {host} {}",
+                served_by(web(), host, &format!("/{path}")).await
+            ));
+        }
+    }
+    responses
+}
+
 #[test]
 fn map_updated_at_runtime_equals_fresh_start() {
     sandboxed(async || {
-        let converters = ["map", "map_end", "map_beg", "map_sub", "map_ip"];
-        let return_rule = "http-request return status 200 content-type text/plain lf-string";
-        // Builds a spec with one map per converter, and an ACL list from the last of `file_contents`.
-        let spec = |file_contents: &[String]| {
-            let mut files = json!({});
-            let mut lines = Vec::new();
-            for (index, name) in converters.iter().enumerate() {
-                // `map_ip` accepts only addresses as keys.
-                let keys = file_contents[index]
-                    .lines()
-                    .filter(|line| *name != "map_ip" || line.starts_with("10"));
-                let text: String = keys.map(|line| format!("{line}\n")).collect();
-                files[format!("{name}.map")] = text.into();
-                lines.push(format!(
-                    "{return_rule} %[req.hdr(host),{name}({name}.map,-)] if {{ path /{name} }}"
-                ));
-            }
-            let keys = file_contents[converters.len()]
-                .lines()
-                // Strip the one-digit value and its space, leaving the key.
-                .map(|line| &line[..line.len() - 2]);
-            let list: String = keys.map(|key| format!("{key}\n")).collect();
-            files["list.lst"] = list.into();
-            lines.push(format!(
-                "{return_rule} found if {{ path /list }} {{ req.hdr(host) -m sub -f list.lst }}"
-            ));
-            json!({"version": 1, "files": files,
-                "frontends": [{"name": "web", "binds": [{"port": 8080}], "default_backend": "app", "raw": lines}], "backends": [{"name": "app"}]}).to_string()
-        };
-        // Returns the result of looking up each sample host in each file.
-        let snapshot = async || {
-            let mut responses = Vec::new();
-            for path in converters.iter().chain(&["list"]) {
-                for host in ["a", "b", "a.b", "x.b.a", "10.0.0.1", "10.9.9.9", "z"] {
-                    responses.push(format!(
-                        "{path} {host} {}",
-                        served_by(web(), host, &format!("/{path}")).await
-                    ));
-                }
-            }
-            responses
-        };
         let mut runner = TestRunner::deterministic();
         let mut generate = || {
-            let strategy = prop::collection::vec(any_entries(), converters.len() + 1);
+            let strategy = prop::collection::vec(any_entries(), CONVERTERS.len() + 1);
             strategy.new_tree(&mut runner).unwrap().current()
         };
         let (home, mut proxy) = Home::with_proxy().await;
-        let mut previous_apply = apply(&mut proxy, &spec(&generate()), 1).await;
+        let mut previous_apply = apply(&mut proxy, &lookup_spec(&generate()), 1).await;
         for case in 0..16 {
-            let desired = spec(&generate());
+            let desired = lookup_spec(&generate());
             let applied = apply(&mut proxy, &desired, case + 2).await;
             // The update needed no reload.
             assert_eq!(applied.pid, previous_apply.pid, "{applied:?}");

@@ -48,6 +48,17 @@ async fn run_command(socket: &RuntimeSocket, command: &str) {
         .unwrap();
 }
 
+fn server_ids_by_name(servers_state: &str) -> BTreeMap<String, String> {
+    let mut ids = BTreeMap::new();
+    for line in servers_state.lines() {
+        let cells: Vec<_> = line.split(' ').collect();
+        if let [_backend_id, _backend, id, name, ..] = cells[..] {
+            ids.insert(name.to_owned(), id.to_owned());
+        }
+    }
+    ids
+}
+
 #[test]
 fn explicit_server_ids_match_those_haproxy_assigns() {
     sandboxed(async || {
@@ -62,18 +73,9 @@ fn explicit_server_ids_match_those_haproxy_assigns() {
             assert_eq!(has_explicit_ids, count == EXPLICIT_IDS_THRESHOLD);
             let command = Command::new(&["show", "servers", "state", "app"]).unwrap();
             let response = socket(&home, 1).query(&command).await.unwrap();
-            // The third and fourth columns are the server's ID and name.
-            let rows = response
-                .lines()
-                .map(|line| line.split(' ').collect::<Vec<_>>());
-            let ids = rows.filter_map(|row| {
-                let (id, name) = (row.get(2)?, row.get(3)?);
-                Some((name.to_string(), id.to_string()))
-            });
-            ids_by_run.push(
-                ids.filter(|(name, _)| name != "s500")
-                    .collect::<BTreeMap<_, _>>(),
-            );
+            let mut ids = server_ids_by_name(&response);
+            ids.remove("s500");
+            ids_by_run.push(ids);
             proxy.stop(Duration::ZERO).await;
         }
         let (assigned_ids, explicit_ids) = (&ids_by_run[0], &ids_by_run[1]);

@@ -106,7 +106,10 @@ impl Tap {
         loop {
             tokio::select! {
                 lines = ring.next_lines() => match lines? {
-                    Some(lines) => self.forward(&lines, std::mem::take(&mut is_first_read)).await,
+                    Some(lines) => {
+                        self.forward(&lines, is_first_read).await;
+                        is_first_read = false;
+                    }
                     None => break,
                 },
                 () = sleep_until(renew_at.into()) => renew_at = self.renew(&mut lease).await?,
@@ -114,7 +117,7 @@ impl Tap {
                 () = self.events.closed() => break,
             }
         }
-        lease.replace(None).await
+        lease.release().await
     }
 
     /// Attaches to the end of the ring, because earlier records belong to an earlier capture.
@@ -142,7 +145,7 @@ impl Tap {
     /// Renews the lease with the current sampling rate, and returns the time of the next renewal.
     async fn renew(&mut self, lease: &mut Lease) -> Result<Instant, TapError> {
         let one_in = *self.one_in.borrow_and_update();
-        lease.replace(Some(one_in)).await?;
+        lease.renew(one_in).await?;
         self.report_gap(LEASE_DURATION).await;
         Ok(Instant::now() + RENEWAL_INTERVAL)
     }
@@ -200,19 +203,26 @@ impl Lease {
         })
     }
 
-    /// Adds an entry for `one_in`, if given, and then deletes the previous entry, so that a renewal leaves no gap.
-    async fn replace(&mut self, one_in: Option<u32>) -> Result<(), TapError> {
+    /// Adds an entry for `one_in` and then deletes the previous entry, so that a renewal leaves no gap.
+    async fn renew(&mut self, one_in: u32) -> Result<(), TapError> {
         let previous = self.key.take();
-        if let Some(one_in) = one_in {
-            let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-            // The lower bound also ends the lease if the clock is set back.
-            let (from, to) = (now.saturating_sub(LEASE_DURATION), now + LEASE_DURATION);
-            let key = format!("{}:{}", from.as_micros(), to.as_micros());
-            let add = Command::new(&["add", "map", &self.map, &key, &one_in.to_string()])?;
-            self.session.execute(&add).await?;
-            self.key = Some(key);
-        }
-        if let Some(key) = previous {
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        // The lower bound also ends the lease if the clock is set back.
+        let (from, to) = (now.saturating_sub(LEASE_DURATION), now + LEASE_DURATION);
+        let key = format!("{}:{}", from.as_micros(), to.as_micros());
+        let add = Command::new(&["add", "map", &self.map, &key, &one_in.to_string()])?;
+        self.session.execute(&add).await?;
+        self.key = Some(key);
+        self.delete_entry(previous).await
+    }
+
+    async fn release(&mut self) -> Result<(), TapError> {
+        let key = self.key.take();
+        self.delete_entry(key).await
+    }
+
+    async fn delete_entry(&mut self, key: Option<String>) -> Result<(), TapError> {
+        if let Some(key) = key {
             // The reply is ignored, because a newer capture may have cleared the map.
             let delete = Command::new(&["del", "map", &self.map, &key])?;
             self.session.query(&delete).await?;
