@@ -262,6 +262,18 @@ pub(crate) async fn accept_tls(
         })
 }
 
+async fn accept_mtls(
+    acceptor: &TlsAcceptor,
+    stream: TcpStream,
+    remote: SocketAddr,
+) -> Result<(TlsStream<TcpStream>, Caller), HandshakeError> {
+    let stream = accept_tls(acceptor, stream).await?;
+    match peer_caller(&stream, remote)? {
+        Some(caller) => Ok((stream, caller)),
+        None => Err(HandshakeError::Rejected(TlsRejection::Missing)),
+    }
+}
+
 /// Returns the holder of the client certificate on `stream`, or `None` if the client presented none.
 pub(crate) fn peer_caller(
     stream: &TlsStream<TcpStream>,
@@ -314,11 +326,7 @@ impl Incoming {
             let live_credentials = Arc::clone(&live_credentials);
             let rejections = Arc::clone(&rejections);
             async move {
-                let handshake = accept_tls(&acceptor, stream).await.and_then(|stream| {
-                    let caller = peer_caller(&stream, remote)?;
-                    let caller = caller.ok_or(HandshakeError::Rejected(TlsRejection::Missing))?;
-                    Ok((stream, caller))
-                });
+                let handshake = accept_mtls(&acceptor, stream, remote).await;
                 if let Err(HandshakeError::Rejected(rejection)) = &handshake {
                     rejections.warn(remote.ip(), rejection);
                 }

@@ -312,12 +312,14 @@ impl RootCa {
             .subject
             .strip_prefix("CN=")
             .and_then(|name| name.strip_prefix(NAME_PREFIX));
-        let fleet = name_in_subject
-            .and_then(|name| FleetName::new(name).ok())
-            .filter(|_| details.is_ca);
-        let fleet = fleet.ok_or_else(|| CaError::NotARootCa {
-            path: certificate_path.clone(),
-        })?;
+        let fleet = match name_in_subject.and_then(|name| FleetName::new(name).ok()) {
+            Some(fleet) if details.is_ca => fleet,
+            _ => {
+                return Err(CaError::NotARootCa {
+                    path: certificate_path,
+                });
+            }
+        };
         if !matches_key(&certificate_pem, &key) {
             return Err(CaError::WrongKey { path: key_path });
         }
@@ -492,14 +494,19 @@ pub(crate) fn random_serial() -> Result<SerialNumber, CaError> {
 /// Returns the subject alternative names: the SPIFFE ID, a node's ID and the other host names, and the addresses.
 fn alternative_names(identity: &Identity, request: &IssueRequest) -> Result<Vec<SanType>, CaError> {
     let is_temporary = request.is_temporary || request.sign_in.is_some();
-    let temporary = identity.to_temporary_uri().filter(|_| is_temporary);
-    let uri = temporary.unwrap_or_else(|| identity.to_uri());
+    let uri = match identity.to_temporary_uri() {
+        Some(temporary_uri) if is_temporary => temporary_uri,
+        _ => identity.to_uri(),
+    };
     let mut names = vec![SanType::URI(Ia5String::try_from(uri)?)];
-    let node_name = identity.node_id().map(|id| id.as_str().to_owned());
-    let extra_names = request.host_names.iter().cloned();
-    let extra_names = extra_names.filter(|host| node_name.as_ref() != Some(host));
-    for host in node_name.iter().cloned().chain(extra_names) {
-        names.push(SanType::DnsName(Ia5String::try_from(host)?));
+    let node_name = identity.node_id().map(NodeId::as_str);
+    if let Some(node_name) = node_name {
+        names.push(SanType::DnsName(Ia5String::try_from(node_name.to_owned())?));
+    }
+    for host in &request.host_names {
+        if Some(host.as_str()) != node_name {
+            names.push(SanType::DnsName(Ia5String::try_from(host.clone())?));
+        }
     }
     names.extend(
         request
