@@ -121,14 +121,11 @@ impl<P: Projection> Collection<P> {
             if let Some(objects) = unpublished_list.take() {
                 cache.send_replace(Some(Ok(objects)));
             }
-            let applied = timeout_at(
-                started_at + WATCH_DEADLINE,
-                apply_events(events, cache, &mut version),
-            );
-            match applied
-                .await
-                .map_err(|_| self.record_timeout(WATCH_DEADLINE))?
-            {
+            let watching = apply_events(events, cache, &mut version);
+            let Ok(watch_result) = timeout_at(started_at + WATCH_DEADLINE, watching).await else {
+                return Err(self.record_timeout(WATCH_DEADLINE));
+            };
+            match watch_result {
                 Err(kube::Error::Api(status)) if status.code == GONE => return Ok(()),
                 Err(error) => return Err(self.record_error(&error)),
                 // The watch ended early. The server may have restarted with other data, or a proxy may be dropping events.
@@ -248,8 +245,11 @@ async fn apply_events<P: Projection>(
             let Some(Ok(objects)) = cache else {
                 return false;
             };
-            let is_modified = objects.remove(&name) != new;
-            objects.extend(new.map(|new| (name, new)));
+            let old = objects.remove(&name);
+            let is_modified = old != new;
+            if let Some(new) = new {
+                objects.insert(name, new);
+            }
             is_modified
         });
     }

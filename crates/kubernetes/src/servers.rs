@@ -92,22 +92,27 @@ fn select_port<'a>(
     let port = match selector {
         Some(ServicePort::Name(name)) => ports.find(|port| port.name == *name),
         Some(ServicePort::Number(number)) => ports.find(|port| port.number == *number),
-        None => ports.next().filter(|_| service.ports.len() == 1),
+        None if service.ports.len() == 1 => ports.next(),
+        None => None,
     };
-    port.ok_or_else(|| {
-        let ports = service.ports.iter().map(|port| match port.name.as_str() {
-            "" => port.number.to_string(),
-            name => format!("{name} ({})", port.number),
-        });
-        let ports = ports.collect::<Vec<_>>().join(", ");
-        match selector {
-            _ if ports.is_empty() => "it has no TCP ports: add one to the Service".to_owned(),
-            Some(selector) => {
-                format!("it has no TCP port \"{selector}\": set `port` to one of {ports}")
-            }
-            None => format!("it has several TCP ports: set `port` to one of {ports}"),
+    port.ok_or_else(|| port_mismatch_reason(service, selector))
+}
+
+fn port_mismatch_reason(service: &Service, selector: Option<&ServicePort>) -> String {
+    if service.ports.is_empty() {
+        return "it has no TCP ports: add one to the Service".to_owned();
+    }
+    let ports = service.ports.iter().map(|port| match port.name.as_str() {
+        "" => port.number.to_string(),
+        name => format!("{name} ({})", port.number),
+    });
+    let ports = ports.collect::<Vec<_>>().join(", ");
+    match selector {
+        Some(selector) => {
+            format!("it has no TCP port \"{selector}\": set `port` to one of {ports}")
         }
-    })
+        None => format!("it has several TCP ports: set `port` to one of {ports}"),
+    }
 }
 
 /// Merges the slices of the Service. An address can be in several slices, or belong to both a terminating pod and its
