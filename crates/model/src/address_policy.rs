@@ -66,8 +66,11 @@ impl AgentPorts {
     pub fn node_at(&self, socket: SocketAddr) -> Option<&NodeId> {
         let nodes = self.0.get(&socket.port())?;
         let address = canonical_ip(socket.ip());
-        let any_if_loopback = || nodes.values().next().filter(|_| address.is_loopback());
-        nodes.get(&address).or_else(any_if_loopback)
+        match nodes.get(&address) {
+            Some(node) => Some(node),
+            None if address.is_loopback() => nodes.values().next(),
+            None => None,
+        }
     }
 
     /// Returns a node whose agent listens on `port` at any address, which prevents a wildcard bind on that port.
@@ -82,19 +85,32 @@ impl AgentPorts {
 
     /// Warns about static servers in `spec` that point to an agent. They are allowed, but almost always a mistake.
     pub fn warnings(&self, spec: &Spec) -> Vec<Diagnostic> {
-        // Collect each server's literal address with its path in the spec, from fields and from raw configuration.
+        let mut warnings = Vec::new();
+        for (path, socket) in self.literal_server_addresses(spec) {
+            let Some(node) = self.node_at(socket) else {
+                continue;
+            };
+            let message = format!(
+                "{socket} is an agent port of {node}, which would be exposed to clients: use the \
+                 application's address and port"
+            );
+            warnings.push(Diagnostic::new(path, message));
+        }
+        warnings
+    }
+
+    /// Returns the spec path and address of each server that might point to an agent, from fields and raw configuration.
+    fn literal_server_addresses(&self, spec: &Spec) -> Vec<(String, SocketAddr)> {
         let mut targets = Vec::new();
         for (backend_index, backend) in spec.backends.iter().enumerate() {
-            // Skipping servers on other ports saves parsing their addresses.
-            let servers = backend.servers.iter().enumerate();
-            for (index, server) in servers.filter(|(_, server)| self.0.contains_key(&server.port)) {
-                let socket = literal_socket(&server.address, server.port);
-                targets.extend(socket.map(|socket| {
-                    (
-                        format!("backends[{backend_index}].servers[{index}].port"),
-                        socket,
-                    )
-                }));
+            for (index, server) in backend.servers.iter().enumerate() {
+                // Skipping servers on other ports saves parsing their addresses.
+                if self.0.contains_key(&server.port)
+                    && let Some(socket) = literal_socket(&server.address, server.port)
+                {
+                    let path = format!("backends[{backend_index}].servers[{index}].port");
+                    targets.push((path, socket));
+                }
             }
             for (index, text) in backend.raw.iter().enumerate() {
                 let path = format!("backends[{backend_index}].raw[{index}]");
@@ -110,15 +126,7 @@ impl AgentPorts {
             let servers = text.iter().flat_map(|text| raw_servers(text));
             targets.extend(servers.map(|socket| (path.to_owned(), socket)));
         }
-        let warnings = targets.into_iter().filter_map(|(path, socket)| {
-            let node = self.node_at(socket)?;
-            let message = format!(
-                "{socket} is an agent port of {node}, which would be exposed to clients: use the \
-                 application's address and port"
-            );
-            Some(Diagnostic::new(path, message))
-        });
-        warnings.collect()
+        targets
     }
 
     /// Decides whether discovery or an API may add a server at `socket`.

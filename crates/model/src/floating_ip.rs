@@ -177,69 +177,98 @@ fn assign<A: Ord + Clone>(
     failed: &BTreeSet<NodeId>,
     holders: &Holders<A>,
 ) -> Holders<A> {
-    let remaining = hosts.iter().filter(|(id, _)| !failed.contains(*id));
-    // Returns the in-service nodes that can hold `address`. If there are none, falls back to failing nodes.
-    let best_hosts = |address: &A| {
-        let eligible = remaining.clone().filter(|(_, host)| {
-            host.eligibility <= Eligibility::Failing
+    let mut assigner = Assigner {
+        hosts,
+        failed,
+        assignment: Holders::new(),
+        held_counts: BTreeMap::new(),
+    };
+    let addresses: BTreeSet<&A> = hosts
+        .iter()
+        .filter(|(id, _)| !failed.contains(*id))
+        .flat_map(|(_, host)| &host.assignable)
+        .collect();
+    for &address in &addresses {
+        if let Some(holder) = holders.get(address)
+            && assigner.available_hosts(address).contains(&holder)
+        {
+            assigner.set_holder(address, holder);
+        }
+    }
+    for &address in &addresses {
+        if !assigner.assignment.contains_key(address)
+            && let Some(node) = assigner.least_loaded_host(address)
+        {
+            assigner.set_holder(address, node);
+        }
+    }
+    // Each move narrows the gap between two nodes, so the loop terminates.
+    while let Some((address, node)) = assigner.next_rebalancing_move(&addresses) {
+        assigner.set_holder(address, node);
+    }
+    assigner.assignment
+}
+
+/// An assignment under construction.
+struct Assigner<'h, A> {
+    hosts: &'h BTreeMap<NodeId, FailoverHost<A>>,
+    failed: &'h BTreeSet<NodeId>,
+    assignment: Holders<A>,
+    held_counts: BTreeMap<&'h NodeId, usize>,
+}
+
+impl<'h, A: Ord + Clone> Assigner<'h, A> {
+    fn held_count(&self, node: &NodeId) -> usize {
+        self.held_counts.get(node).copied().unwrap_or_default()
+    }
+
+    fn set_holder(&mut self, address: &A, node: &'h NodeId) {
+        let previous = self.assignment.insert(address.clone(), node.clone());
+        if let Some(previous) = previous
+            && let Some(count) = self.held_counts.get_mut(&previous)
+        {
+            *count -= 1;
+        }
+        *self.held_counts.entry(node).or_default() += 1;
+    }
+
+    /// Returns the in-service nodes that have room for `address`. Falls back to failing nodes if no in-service node can
+    /// hold the address at all, but not if those nodes are merely full.
+    fn available_hosts(&self, address: &A) -> Vec<&'h NodeId> {
+        let eligible = self.hosts.iter().filter(|(id, host)| {
+            !self.failed.contains(*id)
+                && host.eligibility <= Eligibility::Failing
                 && host.assignable.contains(address)
                 && host.capacity > 0
         });
         let best_eligibility = eligible.clone().map(|(_, host)| host.eligibility).min();
-        let best = eligible.filter(|(_, host)| Some(host.eligibility) == best_eligibility);
-        best.collect::<Vec<_>>()
-    };
-    let addresses: BTreeSet<_> = remaining
-        .clone()
-        .flat_map(|(_, host)| &host.assignable)
-        .collect();
-    let mut assignment = Holders::new();
-    let mut held_counts: BTreeMap<&NodeId, usize> = BTreeMap::new();
-
-    // Keep addresses on holders that are still among the best hosts.
-    for address in &addresses {
-        let holder = holders.get(*address);
-        let kept = best_hosts(address).into_iter().find(|(id, host)| {
-            Some(*id) == holder && held_counts.get(id).copied().unwrap_or_default() < host.capacity
-        });
-        if let Some((id, _)) = kept {
-            assignment.insert((*address).clone(), id.clone());
-            *held_counts.entry(id).or_default() += 1;
+        let mut available = Vec::new();
+        for (id, host) in eligible {
+            if Some(host.eligibility) == best_eligibility && self.held_count(id) < host.capacity {
+                available.push(id);
+            }
         }
+        available
     }
 
-    // Among the best hosts with spare capacity, returns the one with the fewest addresses, as `(count, node)`.
-    let least_loaded = |address: &A, held_counts: &BTreeMap<&NodeId, usize>| {
-        let with_spare_capacity = best_hosts(address).into_iter().filter_map(|(id, host)| {
-            let count = held_counts.get(id).copied().unwrap_or_default();
-            (count < host.capacity).then_some((count, id))
-        });
-        with_spare_capacity.min()
-    };
-    // Give each unassigned address to the least loaded node.
-    for address in &addresses {
-        if assignment.contains_key(*address) {
-            continue;
-        }
-        if let Some((_, id)) = least_loaded(address, &held_counts) {
-            assignment.insert((*address).clone(), id.clone());
-            *held_counts.entry(id).or_default() += 1;
-        }
+    fn least_loaded_host(&self, address: &A) -> Option<&'h NodeId> {
+        self.available_hosts(address)
+            .into_iter()
+            .min_by_key(|node| self.held_count(node))
     }
 
-    // Rebalance: move an address while its holder has at least two more than another node that can hold it. Each move
-    // narrows the gap between two nodes, so the loop terminates.
-    while let Some((address, from, to)) = addresses.iter().find_map(|address| {
-        let from = assignment.get(*address)?;
-        let (from, from_count) = held_counts.get_key_value(from)?;
-        let (to_count, to) = least_loaded(address, &held_counts)?;
-        (*from_count >= to_count + 2).then_some((*address, *from, to))
-    }) {
-        assignment.insert(address.clone(), to.clone());
-        *held_counts.entry(from).or_default() -= 1;
-        *held_counts.entry(to).or_default() += 1;
+    /// Returns an address and its new holder, which has at least two addresses fewer than the current holder.
+    fn next_rebalancing_move(&self, addresses: &BTreeSet<&'h A>) -> Option<(&'h A, &'h NodeId)> {
+        for &address in addresses {
+            if let Some(holder) = self.assignment.get(address)
+                && let Some(node) = self.least_loaded_host(address)
+                && self.held_count(holder) >= self.held_count(node) + 2
+            {
+                return Some((address, node));
+            }
+        }
+        None
     }
-    assignment
 }
 
 #[cfg(test)]

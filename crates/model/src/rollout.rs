@@ -217,11 +217,13 @@ impl Rollout {
     pub fn needs_renewal(&self, now_ms: i64) -> bool {
         let mut renewed = self.clone();
         renewed.renew(now_ms);
-        let deadlines = renewed.provenance.until_ms.zip(self.provenance.until_ms);
+        let (Some(renewed_ms), Some(current_ms)) =
+            (renewed.provenance.until_ms, self.provenance.until_ms)
+        else {
+            return false;
+        };
         let tolerance_ms = i64::try_from(DEADLINE_MARGIN.as_millis() / 2).unwrap_or(i64::MAX);
-        deadlines.is_some_and(|(renewed_ms, current_ms)| {
-            renewed_ms.saturating_sub(current_ms) > tolerance_ms
-        })
+        renewed_ms.saturating_sub(current_ms) > tolerance_ms
     }
 
     /// Returns the time at which the rollout was paused, in Unix milliseconds, and the reason.
@@ -279,11 +281,12 @@ impl Rollout {
         let old_patch = self.patch_for(Digest::of(old_spec.as_bytes())).cloned();
         let new_patch = SpecPatch::between(new_spec, candidate);
         // If the edit left the spec text unchanged, the new patch replaces the old one.
-        let retained_patch = old_patch
-            .filter(|old_patch| old_patch.base != new_patch.base)
-            .into_iter();
+        let patches = match old_patch {
+            Some(old_patch) if old_patch.base != new_patch.base => vec![old_patch, new_patch],
+            _ => vec![new_patch],
+        };
         Self {
-            patches: retained_patch.chain([new_patch]).collect(),
+            patches,
             ..self.clone()
         }
     }

@@ -185,12 +185,13 @@ fn perform(history: &mut Vec<Snapshot>, index: usize, operation: Operation) {
     let mut snapshot = history.last().unwrap().clone();
     let spec_digest = digest(&snapshot.spec);
     let rollout = snapshot.overrides.rollout_for(spec_digest).cloned();
-    let candidate = rollout.as_ref().map(|rollout| {
+    let active = rollout.map(|rollout| {
         let patch = rollout.patch_for(spec_digest).unwrap();
-        patch.apply(&snapshot.spec).unwrap()
+        let candidate = patch.apply(&snapshot.spec).unwrap();
+        (rollout, candidate)
     });
     let edited = |text: &str| format!("{text}edit {index}\n");
-    match (operation, rollout.zip(candidate)) {
+    match (operation, active) {
         (Operation::Start, _) => {
             let candidate = format!("{}candidate {index}\n", snapshot.spec);
             let rollout = Rollout {
@@ -237,7 +238,9 @@ fn perform(history: &mut Vec<Snapshot>, index: usize, operation: Operation) {
                 history.push(snapshot.clone());
             }
             // The rollout stays active only if the spec text does not change.
-            snapshot.started_by = snapshot.started_by.filter(|_| next_spec == snapshot.spec);
+            if next_spec != snapshot.spec {
+                snapshot.started_by = None;
+            }
             snapshot.spec = next_spec;
             history.push(snapshot);
         }
@@ -295,7 +298,11 @@ fn assert_candidate_runs_only_during_rollout(history: &[Snapshot], operations: &
         );
         let last_candidate = text.lines().rfind(|line| line.starts_with("candidate "));
         // A promoted candidate leaves its line in the spec, which does not count as running a candidate.
-        let running = last_candidate.filter(|_| text != snapshot.spec);
+        let running = if text == snapshot.spec {
+            None
+        } else {
+            last_candidate
+        };
         let expected = snapshot
             .started_by
             .map(|started_by| format!("candidate {started_by}"));

@@ -35,7 +35,9 @@ pub fn effective_spec(
             false => &[],
         };
         let added = add_servers(&spec, backend, discovered, agents);
-        if let Some(zone) = zone.filter(|_| backend.prefers_own_zone()) {
+        if let Some(zone) = zone
+            && backend.prefers_own_zone()
+        {
             demote_other_zones(backend, &added, zone);
         }
     }
@@ -53,9 +55,9 @@ fn add_servers<'a>(
         return Vec::new();
     }
     let policy = ServerPolicy::for_backend(spec, backend);
-    let is_granted = |endpoint: &&Endpoint| {
-        let rejection = |policy: &ServerPolicy| policy.rejection(endpoint.socket_addr(), agents);
-        policy.as_ref().and_then(rejection).is_none()
+    let is_granted = |endpoint: &&Endpoint| match &policy {
+        Some(policy) => policy.rejection(endpoint.socket_addr(), agents).is_none(),
+        None => true,
     };
     let static_names: BTreeSet<_> = backend.servers.iter().map(|server| &server.name).collect();
     let added: Vec<_> = endpoints
@@ -73,26 +75,43 @@ fn add_servers<'a>(
     added
 }
 
+#[derive(PartialEq)]
+enum Locality {
+    OwnZone,
+    OtherZone,
+    /// A static server that has no zone, or is already a backup. It is left unchanged.
+    Exempt,
+}
+
+fn locality_of(server_zone: Option<&str>, own_zone: &str) -> Locality {
+    if server_zone == Some(own_zone) {
+        Locality::OwnZone
+    } else {
+        Locality::OtherZone
+    }
+}
+
 /// Turns the servers outside `zone` into backups, provided that `zone` has a server. The last servers of `backend` are the
 /// `discovered` ones. A static server without a zone stays active, whereas a discovered one counts as outside.
 fn demote_other_zones(backend: &mut Backend, discovered: &[&Endpoint], zone: &str) {
     let static_count = backend.servers.len().saturating_sub(discovered.len());
-    let static_servers = backend.servers.iter().take(static_count);
-    // A static server that has no zone, or is already a backup, gets `None` and is left unchanged.
-    let static_is_local = static_servers.map(|server| {
-        let server_zone = server.zone.as_deref().filter(|_| !server.backup);
-        server_zone.map(|server_zone| server_zone == zone)
-    });
-    let discovered_is_local = discovered
-        .iter()
-        .map(|endpoint| Some(endpoint.zone.as_deref() == Some(zone)));
-    let is_local: Vec<Option<bool>> = static_is_local.chain(discovered_is_local).collect();
+    let mut localities = Vec::with_capacity(backend.servers.len());
+    for server in backend.servers.iter().take(static_count) {
+        localities.push(if server.backup || server.zone.is_none() {
+            Locality::Exempt
+        } else {
+            locality_of(server.zone.as_deref(), zone)
+        });
+    }
+    for endpoint in discovered {
+        localities.push(locality_of(endpoint.zone.as_deref(), zone));
+    }
 
-    if !is_local.contains(&Some(true)) {
+    if !localities.contains(&Locality::OwnZone) {
         return;
     }
-    for (server, is_local) in backend.servers.iter_mut().zip(is_local) {
-        if is_local == Some(false) {
+    for (server, locality) in backend.servers.iter_mut().zip(localities) {
+        if locality == Locality::OtherZone {
             let server = Arc::make_mut(server);
             server.backup = true;
             server.is_zone_backup = true;

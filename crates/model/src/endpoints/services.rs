@@ -109,27 +109,38 @@ type RouteKey = (Option<String>, String);
 
 impl UsedResources {
     fn from_spec(spec: &Spec) -> Self {
-        let frontends = spec.frontends.iter();
-        let route_keys = frontends.clone().map(|frontend| {
-            let simple_routes = frontend
-                .routes
-                .iter()
-                .filter(|route| route.matches_only_host_and_path());
-            let keys = simple_routes.map(route_key);
-            (frontend.name.clone(), keys.collect())
-        });
-        let backends = spec.backends.iter().map(|backend| backend.name.clone());
-        let names = frontends.clone().map(|frontend| frontend.name.clone());
-        let binds = frontends.clone().flat_map(|frontend| &frontend.binds);
         let mut in_use = Self {
-            route_keys: route_keys.collect(),
-            names: names.chain(backends).collect(),
-            ports: binds.map(|bind| bind.port).collect(),
+            names: spec
+                .backends
+                .iter()
+                .map(|backend| backend.name.clone())
+                .collect(),
+            ports: BTreeSet::new(),
+            route_keys: BTreeMap::new(),
         };
-        let raw = frontends.flat_map(|frontend| &frontend.raw);
-        raw.chain(&spec.raw)
-            .for_each(|text| in_use.record_raw(text));
+        for frontend in &spec.frontends {
+            in_use.record_frontend(frontend);
+        }
+        if let Some(text) = &spec.raw {
+            in_use.record_raw(text);
+        }
         in_use
+    }
+
+    fn record_frontend(&mut self, frontend: &Frontend) {
+        self.names.insert(frontend.name.clone());
+        self.ports
+            .extend(frontend.binds.iter().map(|bind| bind.port));
+        let route_keys = frontend
+            .routes
+            .iter()
+            .filter(|route| route.matches_only_host_and_path())
+            .map(route_key)
+            .collect();
+        self.route_keys.insert(frontend.name.clone(), route_keys);
+        for text in &frontend.raw {
+            self.record_raw(text);
+        }
     }
 
     /// Records the section names and the numeric bind ports in raw HAProxy configuration.
@@ -189,16 +200,14 @@ fn add_routes(
         strip_prefix: source.strip_prefix && path_prefix.is_some(),
         ..Route::default()
     };
-    // Only a service with a certificate has a TLS frontend, which defaults to `source.frontend`.
     let tls_frontend = source.tls_frontend.as_ref().or(source.frontend.as_ref());
-    let tls_frontend = tls_frontend.filter(|_| certificate.is_some());
     let mut skip_reason =
         "no frontend is configured for the service: set `discovery.services.frontend`, and \
          `tls_frontend` for services with `cert`"
             .to_owned();
     let mut is_added = false;
     for frontend in &mut spec.frontends {
-        let is_tls = tls_frontend == Some(&frontend.name);
+        let is_tls = certificate.is_some() && tls_frontend == Some(&frontend.name);
         let is_main = source.frontend.as_ref() == Some(&frontend.name);
         if !is_tls && !is_main {
             continue;
@@ -212,7 +221,7 @@ fn add_routes(
         }
         frontend.routes.push(route.clone());
         is_added = true;
-        if let Some(certificate) = certificate.as_ref().filter(|_| is_tls) {
+        if is_tls && let Some(certificate) = certificate {
             add_certificate(frontend, certificate);
         }
     }
