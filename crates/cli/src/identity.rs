@@ -48,17 +48,17 @@ pub(crate) async fn connect_as_admin(target: &Target) -> Result<Client, Failure>
         Ok(client) => return Ok(client),
         Err(failure) => failure,
     };
-    let config = Config::load(Path::new(AGENT_CONFIG_PATH)).ok();
-    let config = config.filter(|_| rustix::process::geteuid().is_root());
-    let local_agent = config.and_then(|config| {
-        let credentials = hafleet_agent::own_credentials(&config).ok()?;
-        Some((credentials, config.address().to_string()))
-    });
-    let Some((credentials, address)) = local_agent else {
+    let Ok(config) = Config::load(Path::new(AGENT_CONFIG_PATH)) else {
+        return Err(failure);
+    };
+    if !rustix::process::geteuid().is_root() {
+        return Err(failure);
+    }
+    let Ok(credentials) = hafleet_agent::own_credentials(&config) else {
         return Err(failure);
     };
     let local_target = Target {
-        endpoint: vec![address],
+        endpoint: vec![config.address().to_string()],
         identity: None,
         timeout: target.timeout,
     };

@@ -118,25 +118,24 @@ pub(crate) fn wrap(line: &str, indent: usize, width: Option<u16>) -> String {
     else {
         return line.to_owned();
     };
-    let mut text = String::new();
-    let mut column = 0;
-    let mut is_first = true;
-    for word in split_words(line) {
+    let mut words = split_words(line).into_iter();
+    let mut text = words.next().unwrap_or_default();
+    let mut column = char_count(&text);
+    for word in words {
         let length = char_count(&word);
         let overflows = column + 1 + length > width;
         // At or before the indentation, a new line would gain no room.
         let gains_room = column > indent;
-        if !is_first && overflows && gains_room {
+        if overflows && gains_room {
             text.push('\n');
             text.push_str(&" ".repeat(indent));
             column = indent;
-        } else if !is_first {
+        } else {
             text.push(' ');
             column += 1;
         }
         text.push_str(&word);
         column += length;
-        is_first = false;
     }
     text
 }
@@ -146,12 +145,12 @@ fn split_words(line: &str) -> Vec<String> {
     let mut words = Vec::<String>::new();
     let mut in_backticks = false;
     for part in line.split(' ') {
-        match words.last_mut().filter(|_| in_backticks) {
-            Some(last) => {
+        match words.last_mut() {
+            Some(last) if in_backticks => {
                 last.push(' ');
                 last.push_str(part);
             }
-            None => words.push(part.to_owned()),
+            _ => words.push(part.to_owned()),
         }
         let has_unpaired_backtick = part.matches('`').count() % 2 == 1;
         in_backticks ^= has_unpaired_backtick;

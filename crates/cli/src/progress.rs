@@ -25,19 +25,24 @@ impl Log {
     /// Returns whether to print `line`, and records it if so. A line is suppressed if it was printed before, or if it
     /// differs only in its numbers from a line that was printed within [`UPDATE_INTERVAL`].
     fn should_print(&mut self, line: &str, now: Instant) -> bool {
-        let words = line.split(' ');
-        let words = words.filter(|word| !word.bytes().all(|byte| byte.is_ascii_digit()));
-        let without_numbers = words.collect::<Vec<_>>().join(" ");
+        let without_numbers = strip_numbers(line);
         let previous = self.printed_at.get(&without_numbers);
         let is_recent =
             previous.is_some_and(|printed_at| now.duration_since(*printed_at) < UPDATE_INTERVAL);
-        if is_recent || !self.lines.insert(line.to_owned()) {
+        if is_recent || self.lines.contains(line) {
             return false;
         }
+        self.lines.insert(line.to_owned());
         self.printed_at.insert(without_numbers, now);
         line.clone_into(&mut self.last);
         true
     }
+}
+
+fn strip_numbers(line: &str) -> String {
+    let is_number = |word: &str| word.bytes().all(|byte| byte.is_ascii_digit());
+    let words: Vec<_> = line.split(' ').filter(|word| !is_number(word)).collect();
+    words.join(" ")
 }
 
 /// A progress indicator for one wait, with a message that can be updated.

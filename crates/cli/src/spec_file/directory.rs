@@ -66,14 +66,23 @@ pub(super) fn find_spec(directory: &Path) -> Result<Option<PathBuf>, Failure> {
 
 /// Returns the paths from which the spec at `path` may read its `files`. An invalid spec has none.
 fn referenced_paths(directory: &Path, path: &Path) -> BTreeSet<PathBuf> {
-    let source = SourceFile::read(path).ok();
-    let loaded = source.and_then(|source| spec::load(&source.text).ok());
-    let files = loaded.iter().flat_map(|loaded| &loaded.spec.files);
-    let names = files.flat_map(|(name, file)| match file {
-        spec::SpecFile::Attached(attached) => [Some(name), attached.from.as_ref()],
-        spec::SpecFile::Text(_) => [None, None],
-    });
-    names.flatten().map(|name| directory.join(name)).collect()
+    let Ok(source) = SourceFile::read(path) else {
+        return BTreeSet::new();
+    };
+    let Ok(loaded) = spec::load(&source.text) else {
+        return BTreeSet::new();
+    };
+    let mut paths = BTreeSet::new();
+    for (name, file) in &loaded.spec.files {
+        let spec::SpecFile::Attached(attached) = file else {
+            continue;
+        };
+        paths.insert(directory.join(name));
+        if let Some(from) = &attached.from {
+            paths.insert(directory.join(from));
+        }
+    }
+    paths
 }
 
 /// Returns the files that HAProxy would load from `directory` (Management Guide, section 3, `-f`).

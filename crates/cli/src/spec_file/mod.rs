@@ -176,7 +176,10 @@ impl SpecFile {
 
     /// Returns the text of each part to send with the spec, by name.
     pub(crate) fn part_texts(&self) -> HashMap<String, String> {
-        let parts = self.parts.iter().filter(|_| self.with_parts);
+        if !self.with_parts {
+            return HashMap::new();
+        }
+        let parts = self.parts.iter();
         let texts = parts.map(|(id, part)| (id.to_string(), part.loaded.text().to_string()));
         texts.collect()
     }
@@ -236,8 +239,10 @@ impl SpecFile {
                 self.name
             )));
         }
-        let parts = self.parts.values().filter(|_| self.with_parts);
-        let parts = parts.map(|part| part.loaded.clone());
+        let mut parts = Vec::new();
+        if self.with_parts {
+            parts.extend(self.parts.values().map(|part| part.loaded.clone()));
+        }
         let loaded = spec::load(&self.text).and_then(|loaded| loaded.with_parts(parts));
         let validated = loaded.and_then(|loaded| elb::check_conflicts(&loaded).map(|()| loaded));
         validated.map_err(|diagnostics| self.failure(&diagnostics))
@@ -331,17 +336,21 @@ impl SpecFile {
 
     /// Replaces each "line N of haproxy_cfg (…)" in the message of a routing test with a file name and line.
     fn with_source_locations(&self, message: &str) -> String {
-        let translate = || {
-            let (before, after) = message.split_once(&format!(" of {HAPROXY_CFG_FIELD} ("))?;
-            let (before, line) = before.rsplit_once("line ")?;
-            let (name, line) = self.source_location(line.parse().ok()?)?;
-            let (_, after) = after.split_once(')')?;
-            Some(format!(
-                "{before}{name}:{line}{}",
-                self.with_source_locations(after)
-            ))
-        };
-        translate().unwrap_or_else(|| message.to_owned())
+        let mut translated = String::new();
+        let mut rest = message;
+        while let Some((prefix, remainder)) = self.translate_first_location(rest) {
+            translated.push_str(&prefix);
+            rest = remainder;
+        }
+        translated + rest
+    }
+
+    fn translate_first_location<'a>(&self, message: &'a str) -> Option<(String, &'a str)> {
+        let (before, after) = message.split_once(&format!(" of {HAPROXY_CFG_FIELD} ("))?;
+        let (before, joined_line) = before.rsplit_once("line ")?;
+        let (name, line) = self.source_location(joined_line.parse().ok()?)?;
+        let (_, remainder) = after.split_once(')')?;
+        Some((format!("{before}{name}:{line}"), remainder))
     }
 
     /// Maps a line of the joined haproxy.cfg to a file name and a line in that file. Line numbers start at 1.
@@ -401,10 +410,10 @@ fn expand_path(path: &Path) -> Result<Vec<PathBuf>, Failure> {
 fn excerpt(text: &str, diagnostic: &Diagnostic) -> String {
     // Only a syntax error has a position but no field path.
     let is_syntax_error = diagnostic.path.is_empty() && diagnostic.column.is_some();
-    let Some(line) = diagnostic.line.filter(|_| is_syntax_error) else {
-        return String::new();
+    let line = match diagnostic.line {
+        Some(line) if is_syntax_error => usize::try_from(line).unwrap_or(usize::MAX),
+        _ => return String::new(),
     };
-    let line = usize::try_from(line).unwrap_or(usize::MAX);
     let numbered = text.lines().zip(1_usize..);
     let context = numbered.filter(|(_, number)| (line.saturating_sub(1)..=line).contains(number));
     let quoted = context.map(|(text, number)| {

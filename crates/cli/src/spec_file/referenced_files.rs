@@ -30,34 +30,18 @@ pub(super) fn read_all(
         let SpecFile::Attached(AttachedFile { from, sha256 }) = file else {
             continue;
         };
-        let source = from.as_ref().map(|from| (from, directory.join(from)));
-        // Without a digest, a missing `from` file is an error, which is reported below.
-        let source = source.filter(|(_, path)| sha256.is_none() || path.exists());
-        let Some((from, path)) = source else {
-            if let Some(content) = read_exported(&directory.join(name), *sha256) {
-                contents.insert(name.clone(), content);
+        let content = match from {
+            // Without a digest, a missing `from` file is an error, which `read_source` reports.
+            Some(from) if sha256.is_none() || directory.join(from).exists() => {
+                read_source(directory, name, from)?
             }
-            continue;
+            _ => {
+                if let Some(exported) = read_exported(&directory.join(name), *sha256) {
+                    contents.insert(name.clone(), exported);
+                }
+                continue;
+            }
         };
-
-        let invalid =
-            |problem: &str| Failure::invalid(format_args!("files.{name}: {from}: {problem}"));
-        // The placeholder file name "spec" makes `parent_directory` show an empty `directory` as ".".
-        let metadata = path.metadata().map_err(|error| {
-            invalid(&format!(
-                "{error} (relative to {}, the directory of the spec file)",
-                parent_directory(&directory.join("spec")).display()
-            ))
-        })?;
-        if metadata.is_dir() {
-            return Err(invalid("is a directory; specify a file"));
-        }
-        if !metadata.is_file() {
-            return Err(invalid("not a regular file; copy its content to one"));
-        }
-
-        let content = read(&path)
-            .map_err(|failure| Failure::new(failure.exit, format!("files.{name}: {failure}")))?;
         total_bytes += content.len();
         if total_bytes > Attachments::MAX_BYTES {
             return Err(Failure::invalid(format_args!(
@@ -68,6 +52,26 @@ pub(super) fn read_all(
         contents.insert(name.clone(), content);
     }
     Ok(contents)
+}
+
+fn read_source(directory: &Path, name: &str, from: &str) -> Result<String, Failure> {
+    let path = directory.join(from);
+    let invalid = |problem: &str| Failure::invalid(format_args!("files.{name}: {from}: {problem}"));
+    // The placeholder file name "spec" makes `parent_directory` show an empty `directory` as ".".
+    let metadata = path.metadata().map_err(|error| {
+        invalid(&format!(
+            "{error} (relative to {}, the directory of the spec file)",
+            parent_directory(&directory.join("spec")).display()
+        ))
+    })?;
+    if metadata.is_dir() {
+        return Err(invalid("is a directory; specify a file"));
+    }
+    if !metadata.is_file() {
+        return Err(invalid("not a regular file; copy its content to one"));
+    }
+
+    read(&path).map_err(|failure| Failure::new(failure.exit, format!("files.{name}: {failure}")))
 }
 
 /// Returns the content of the file that `hafleet spec get --into` wrote to `path`, if it has the digest `sha256`.
