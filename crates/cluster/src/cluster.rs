@@ -346,8 +346,10 @@ impl Cluster {
     pub async fn ensure_fleet_id(&self, author: &str) -> Result<(), WriteError> {
         let view = Arc::clone(&self.shared.view.borrow());
         let spec = self.shared.documents.newest(DocumentKind::Spec);
-        let may_generate = view.leadership.is_leader() && view.can_generate_fleet_id();
-        let Some(spec) = spec.filter(|_| may_generate) else {
+        if !view.leadership.is_leader() || !view.can_generate_fleet_id() {
+            return Ok(());
+        }
+        let Some(spec) = spec else {
             return Ok(());
         };
         if let Some(fleet_id) = spec.header().fleet_id {

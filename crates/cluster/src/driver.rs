@@ -5,7 +5,7 @@
 //! [`MAX_FULL_MESH_NODES`] nodes. In such a fleet, only the *hubs* (the leader and its likely successors) have links to
 //! all nodes.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -103,9 +103,13 @@ impl Driver {
                         continue;
                     }
                 }
-                Event::GossipProcessed if !self.has_gossip_changes().await => continue,
                 Event::Changed => self.coalesce(Duration::ZERO).await,
-                Event::GossipProcessed => self.coalesce(GOSSIP_DEBOUNCE_PER_NODE).await,
+                Event::GossipProcessed => {
+                    if !self.has_gossip_changes().await {
+                        continue;
+                    }
+                    self.coalesce(GOSSIP_DEBOUNCE_PER_NODE).await;
+                }
                 Event::StreamOpened(address) => {
                     self.links.ensure(address);
                     self.links.retry_now(address);
@@ -210,7 +214,7 @@ impl Driver {
         };
 
         let peers = self.reconcile_links(&update);
-        update.facts.gone = self.gone_nodes(&update.view, &peers);
+        update.facts.gone = self.gone_nodes_to_advertise(&update.view, &peers);
         // Update the view before gossiping, so that peers never learn of this node's new state before this agent does.
         self.view.send_if_modified(|current| {
             let has_changed = **current != update.view;
@@ -302,29 +306,25 @@ impl Driver {
             can_lead: member.liveness.is_live() && member.report.unfit_reason.is_none(),
         };
         let others: Vec<_> = view.others().map(to_node).collect();
-        let peers = view
-            .local_member()
-            .map(to_node)
-            .map_or(PeerSet::All, |local_node| {
-                PeerSet::select(&local_node, &others, view.leadership.leader.as_ref())
-            });
+        let peers = match view.local_member() {
+            Some(local) => {
+                PeerSet::select(&to_node(local), &others, view.leadership.leader.as_ref())
+            }
+            None => PeerSet::All,
+        };
 
-        // In a large fleet, most peers have no permanent link, so `Links` needs their addresses to connect on demand.
+        let mut peer_addresses = HashMap::new();
+        let mut gone_addresses = HashSet::new();
         let is_large = others.len() >= MAX_FULL_MESH_NODES; // `others` excludes this node.
-        let peer_addresses = others
-            .iter()
-            .filter(|_| is_large)
-            .map(|node| (node.id.clone(), node.address));
-        self.links
-            .set_peers(peers.clone(), peer_addresses.collect());
+        if is_large {
+            // Most peers have no permanent link, so `Links` needs their addresses to connect on demand.
+            peer_addresses.extend(others.iter().map(|node| (node.id.clone(), node.address)));
+            gone_addresses = self.addresses_reported_gone(view);
+        }
+        self.links.set_peers(peers.clone(), peer_addresses);
 
         // Link to the selected peers and to unreached seeds. Also link to nodes that a hub reports as *gone* (unreachable),
         // so that this node can confirm the failure itself.
-        let gone_members = view.others().filter(|member| {
-            let id_and_generation = (member.report.id.clone(), member.report.generation);
-            is_large && self.gossip_reader.gone().contains(&id_and_generation)
-        });
-        let gone_addresses: HashSet<_> = gone_members.map(|member| member.report.address).collect();
         let member_addresses: HashSet<_> = others.iter().map(|node| node.address).collect();
         let desired: HashSet<_> = update
             .addresses
@@ -344,11 +344,19 @@ impl Driver {
         peers
     }
 
+    fn addresses_reported_gone(&self, view: &View) -> HashSet<SocketAddr> {
+        let gone_members = view.others().filter(|member| {
+            let id_and_generation = (member.report.id.clone(), member.report.generation);
+            self.gossip_reader.gone().contains(&id_and_generation)
+        });
+        gone_members.map(|member| member.report.address).collect()
+    }
+
     /// Returns the nodes to advertise as gone, with their generations.
     ///
     /// In a large fleet, most nodes have no link to a failed node, so they cannot notice the failure. The leader has a
     /// link and advertises the failure. If there is no leader, the other hubs advertise it.
-    fn gone_nodes(&self, view: &View, peers: &PeerSet) -> BTreeMap<NodeId, u64> {
+    fn gone_nodes_to_advertise(&self, view: &View, peers: &PeerSet) -> BTreeMap<NodeId, u64> {
         let has_other_leader = view.leadership.leader.is_some() && !view.leadership.is_leader();
         let is_large = view.members.len() > MAX_FULL_MESH_NODES;
         let is_hub = peers.is_all();

@@ -390,10 +390,9 @@ pub(crate) fn from_gossip<'a>(
                     report
                         .stored_revisions
                         .insert(kind, parse_revision_id(key, value)?);
-                } else if let (Some(kind), Some(digest)) = (
-                    document_kind_in_key(CONFLICTS_PREFIX, key),
-                    non_empty(value),
-                ) {
+                } else if let Some(kind) = document_kind_in_key(CONFLICTS_PREFIX, key)
+                    && let Some(digest) = non_empty(value)
+                {
                     conflict_digests.insert(kind, parse(key, digest)?);
                 }
             }
@@ -469,18 +468,26 @@ fn shorten_analysis(analysis: &mut ChangeReport) -> bool {
 /// Clears the longest failover cause of a VIP. Returns `false` if all causes were already empty.
 fn shorten_vips(vips: &mut BTreeMap<IpAddr, Option<VipOwnership>>) -> bool {
     let ownerships = vips.values_mut().flatten();
-    let longest = ownerships.max_by_key(|ownership| ownership.cause.len());
-    longest.is_some_and(|ownership| !std::mem::take(&mut ownership.cause).is_empty())
+    clear_longest(ownerships.map(|ownership| &mut ownership.cause))
 }
 
 /// Clears the longest cause of an Elastic IP move, or drops an address once all causes are empty.
 fn shorten_elastic_ips(elastic_ips: &mut BTreeMap<Ipv4Addr, ElasticIpPlacement>) -> bool {
-    let longest = elastic_ips
-        .values_mut()
-        .max_by_key(|placement| placement.cause.len());
-    let is_shorter =
-        longest.is_some_and(|placement| !std::mem::take(&mut placement.cause).is_empty());
-    is_shorter || elastic_ips.pop_last().is_some()
+    let placements = elastic_ips.values_mut();
+    let has_cleared_cause = clear_longest(placements.map(|placement| &mut placement.cause));
+    if has_cleared_cause {
+        return true;
+    }
+    elastic_ips.pop_last().is_some()
+}
+
+fn clear_longest<'a>(texts: impl Iterator<Item = &'a mut String>) -> bool {
+    let Some(longest) = texts.max_by_key(|text| text.len()) else {
+        return false;
+    };
+    let had_content = !longest.is_empty();
+    longest.clear();
+    had_content
 }
 
 fn limit_addresses(addresses: &BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {

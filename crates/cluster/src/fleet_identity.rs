@@ -94,43 +94,40 @@ impl<F: Fn(RevisionId) -> bool> FleetIdInputs<'_, F> {
         }
 
         // No fleet has a majority. The highest ID wins, but only if every node is live and has a committed ID.
-        let ids_if_all_committed: Option<Vec<_>> =
-            self.peers.iter().map(|peer| peer.committed_id).collect();
-        let highest = ids_if_all_committed
-            .filter(|_| self.are_all_live())
-            .and_then(|fleet_ids| fleet_ids.into_iter().max());
-        match highest.filter(|highest| *highest > local_fleet_id) {
-            Some(highest) => FleetIdDecision::Switch(Some(highest)),
-            None => FleetIdDecision::Keep,
+        let are_all_committed = self.peers.iter().all(|peer| peer.committed_id.is_some());
+        if !self.are_all_live() || !are_all_committed {
+            return FleetIdDecision::Keep;
+        }
+        match self.highest_peer_fleet_id() {
+            Some(highest) if highest > local_fleet_id => FleetIdDecision::Switch(Some(highest)),
+            _ => FleetIdDecision::Keep,
         }
     }
 
     fn decide_without_committed_id(&self) -> FleetIdDecision {
         // If a peer with the same documents has a committed ID, that ID is this node's too.
-        let shares_local_documents = |peer: &&NodeFleetState| {
-            let has_id_of_local_spec = peer.committed_id == self.spec_fleet_id;
+        for peer in self.peers {
+            let Some(fleet_id) = peer.committed_id else {
+                continue;
+            };
+            let has_id_of_local_spec = self.spec_fleet_id == Some(fleet_id);
             let has_same_spec = self.local.spec.is_some() && peer.spec == self.local.spec;
-            peer.committed_id.is_some() && (has_id_of_local_spec || has_same_spec)
-        };
-        if let Some(fleet_id) = self
-            .peers
-            .iter()
-            .find(shares_local_documents)
-            .and_then(|peer| peer.committed_id)
-        {
-            return FleetIdDecision::Adopt(fleet_id);
+            if has_id_of_local_spec || has_same_spec {
+                return FleetIdDecision::Adopt(fleet_id);
+            }
         }
 
-        // No peer with a committed ID shares the local documents. Find the fleet that this node would have to join.
-        let Some(fleet_id) = self.majority_fleet_id().or_else(|| self.tie_break_winner()) else {
-            return FleetIdDecision::Keep;
-        };
         // A node without a spec has nothing to give up, but adopts an ID only from a majority.
         let Some(local_spec) = self.local.spec else {
             return match self.majority_fleet_id() {
                 Some(fleet_id) => FleetIdDecision::Adopt(fleet_id),
                 None => FleetIdDecision::Keep,
             };
+        };
+
+        // No peer with a committed ID shares the local documents. Find the fleet that this node would have to join.
+        let Some(fleet_id) = self.majority_fleet_id().or_else(|| self.tie_break_winner()) else {
+            return FleetIdDecision::Keep;
         };
 
         // If that fleet has a newer spec, this node may only be lagging. Keep the documents until `Repairer` has
@@ -163,6 +160,10 @@ impl<F: Fn(RevisionId) -> bool> FleetIdInputs<'_, F> {
         if !self.are_all_live() || has_local_majority {
             return None;
         }
+        self.highest_peer_fleet_id()
+    }
+
+    fn highest_peer_fleet_id(&self) -> Option<FleetId> {
         self.peers.iter().filter_map(|peer| peer.committed_id).max()
     }
 }

@@ -138,21 +138,16 @@ impl History {
 
     /// Classifies a revision that is newer than the head, by finding its newest ancestor that is in the history.
     fn classify_newer(&self, incoming: RevisionId, ancestry: &[RevisionId]) -> Classification {
-        let common_ancestor = ancestry
-            .iter()
-            .enumerate()
-            .find_map(|(ancestry_index, ancestor)| {
-                let history_index = self.position(*ancestor)?;
-                Some((ancestry_index, history_index))
-            });
-        if let Some((ancestry_index, history_index)) = common_ancestor {
-            let between = oldest_first(ancestry.get(..ancestry_index).unwrap_or_default());
-            let lost = self
-                .revision_ids
-                .get(history_index + 1..)
-                .unwrap_or_default()
-                .to_vec();
-            return Classification::Adopt(Adoption { between, lost });
+        for (ancestry_index, ancestor) in ancestry.iter().enumerate() {
+            if let Some(history_index) = self.position(*ancestor) {
+                let between = oldest_first(ancestry.get(..ancestry_index).unwrap_or_default());
+                let lost = self
+                    .revision_ids
+                    .get(history_index + 1..)
+                    .unwrap_or_default()
+                    .to_vec();
+                return Classification::Adopt(Adoption { between, lost });
+            }
         }
         // Without a common ancestor, only an ancestry that reaches the first revision proves a fork.
         let oldest = ancestry.last().copied().unwrap_or(incoming);

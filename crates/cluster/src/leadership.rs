@@ -201,10 +201,10 @@ impl Leadership {
         if responsive_leader(&observation.peers).is_some() {
             return None;
         }
-        promised_term.filter(|term| {
-            *term == observation.highest_term
-                && winning_peer_claim.is_none_or(|(claimed_term, _)| claimed_term < term)
-        })
+        let term = promised_term?;
+        let exceeds_peer_claims =
+            winning_peer_claim.is_none_or(|(claimed_term, _)| *claimed_term < term);
+        (term == observation.highest_term && exceeds_peer_claims).then_some(term)
     }
 
     /// Returns whether to start a succession attempt. That requires that this node can lead and has lost its leader.
@@ -243,7 +243,10 @@ impl Leadership {
     ) -> Duration {
         let backoff = self.succession_timer.on_attempt_finished(now, &self.timing);
         self.promised_term = promised_term;
-        promised_term.map_or(backoff, |_| Duration::ZERO)
+        match promised_term {
+            Some(_) => Duration::ZERO,
+            None => backoff,
+        }
     }
 
     /// Returns whether the leader has been unreachable for long enough that peers would have noticed a real failure
@@ -298,7 +301,9 @@ impl Leadership {
         };
         self.stale_until = self.stale_until.max(Some(now + recovery_delay));
         // Restart any vacancy, because this node could not have seen a claim during the stall.
-        self.vacant_since = self.vacant_since.map(|_| now);
+        if self.vacant_since.is_some() {
+            self.vacant_since = Some(now);
+        }
     }
 
     fn step_ineligible(
@@ -443,9 +448,10 @@ impl Leadership {
             return None;
         }
         let last_leader = self.find_last_leader(observation)?;
-        last_leader
-            .unreachable_since
-            .filter(|_| last_leader.presence == Presence::Silent)
+        match last_leader.presence {
+            Presence::Silent => last_leader.unreachable_since,
+            Presence::Live | Presence::Gone => None,
+        }
     }
 
     /// Returns the current state of the last leader, if that leader is a known peer.

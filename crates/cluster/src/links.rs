@@ -392,13 +392,14 @@ impl LinkTable {
     /// A frame is either a `Syn`, which starts a gossip exchange, or a reply. Any peer can respond to a `Syn`, so a
     /// neighbour receives it if there is no link to `to`. A very large fleet sends only a sample of its `Syn` frames,
     /// because their size grows with the fleet.
-    fn destination(&mut self, to: SocketAddr, is_syn: bool) -> Option<SocketAddr> {
+    fn route_frame(&mut self, to: SocketAddr, is_syn: bool) -> Option<SocketAddr> {
         let PeerSet::Partial { neighbours, .. } = &self.peers else {
             // This node links to every peer, so it neither samples nor redirects frames.
             return Some(to);
         };
         // Pushes and replies bypass sampling.
-        if self.pending_pushes.remove(&to) {
+        let is_push = self.pending_pushes.remove(&to);
+        if is_push {
             return Some(to);
         }
         let is_linked = self.links.contains_key(&to);
@@ -424,7 +425,7 @@ impl LinkTable {
 impl FrameSender for Links {
     fn send_frame(&self, to: SocketAddr, frame: Bytes, is_syn: bool) {
         let mut table = self.table.lock();
-        let Some(to) = table.destination(to, is_syn) else {
+        let Some(to) = table.route_frame(to, is_syn) else {
             return;
         };
         // Without a working link, use the connection that the peer opened.

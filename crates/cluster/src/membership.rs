@@ -228,7 +228,7 @@ impl Membership {
         let mut facts = self.local_facts();
         facts.successor = self.successor(&observations);
         let view = self.view(observations, seed_status, &facts, highest);
-        facts.admitted = self.admitted_nodes(&view);
+        facts.admitted = self.admit_new_nodes(&view);
         MembershipUpdate {
             view,
             facts,
@@ -304,20 +304,9 @@ impl Membership {
     /// Returns the new nodes that this node admits, if it is an established leader with a quorum.
     ///
     /// A node must first be live for `confirmation_delay`, so that a partitioned leader notices the loss of its quorum.
-    fn admitted_nodes(&mut self, view: &View) -> BTreeSet<NodeId> {
+    fn admit_new_nodes(&mut self, view: &View) -> BTreeSet<NodeId> {
         let now = self.clock.now();
-        let joining = view
-            .live_peers()
-            .filter(|member| member.is_counted && member.report.is_new);
-        let joining = joining.map(|member| {
-            let id = &member.report.id;
-            (
-                id.clone(),
-                self.joining_since.get(id).copied().unwrap_or(now),
-            )
-        });
-        self.joining_since = joining.collect();
-
+        self.track_joining_nodes(view, now);
         let may_admit =
             self.roster.is_established() && view.leadership.is_leader() && view.has_quorum();
         if !may_admit {
@@ -328,6 +317,17 @@ impl Membership {
             .iter()
             .filter(|(_, since)| now.saturating_duration_since(**since) >= self.confirmation_delay);
         due.take(MAX_ADMITTED).map(|(id, _)| id.clone()).collect()
+    }
+
+    fn track_joining_nodes(&mut self, view: &View, now: Instant) {
+        let previous = std::mem::take(&mut self.joining_since);
+        for member in view.live_peers() {
+            if member.is_counted && member.report.is_new {
+                let id = &member.report.id;
+                let since = previous.get(id).copied().unwrap_or(now);
+                self.joining_since.insert(id.clone(), since);
+            }
+        }
     }
 
     /// Returns the reason why this node should leave leadership to its peers, if any.
@@ -365,52 +365,48 @@ impl Membership {
     ) {
         let decision = self.decide_fleet_id(observations, unreached_seed_count);
         let now = self.clock.now();
-        let (result, message) = match decision {
-            FleetIdDecision::Keep => {
-                self.pending_switch = None;
-                return;
-            }
+        match decision {
+            FleetIdDecision::Keep => self.pending_switch = None,
             FleetIdDecision::Adopt(fleet_id) => {
                 self.pending_switch = None;
-                (
-                    self.documents.set_fleet_id(Some(fleet_id)),
-                    "adopted the fleet identity",
-                )
-            }
-            FleetIdDecision::Switch(fleet_id) => {
-                let previous = self
-                    .pending_switch
-                    .filter(|pending| pending.fleet_id == fleet_id);
-                let decided_at = previous.map_or(now, |pending| pending.decided_at);
-                self.pending_switch = Some(PendingFleetSwitch {
-                    fleet_id,
-                    decided_at,
-                });
-                if now.saturating_duration_since(decided_at) < self.confirmation_delay {
-                    return;
+                match self.documents.set_fleet_id(Some(fleet_id)) {
+                    Ok(()) => tracing::info!("adopted the fleet identity"),
+                    Err(error) => self.log_fleet_id_error(&error, now),
                 }
-                tracing::warn!(
-                    origin = ?fleet_id,
-                    "the local documents belong to a different fleet than the majority's; keeping \
-                     them as conflicts and fetching the majority's documents"
-                );
-                let result = self.documents.switch_fleet(fleet_id);
-                if result.is_ok() {
-                    self.pending_switch = None;
-                }
-                (
-                    result,
-                    "replaced the local fleet identity and kept the old documents as conflicts",
-                )
             }
+            FleetIdDecision::Switch(fleet_id) => self.switch_fleet_once_stable(fleet_id, now),
+        }
+    }
+
+    fn switch_fleet_once_stable(&mut self, fleet_id: Option<FleetId>, now: Instant) {
+        let decided_at = match self.pending_switch {
+            Some(pending) if pending.fleet_id == fleet_id => pending.decided_at,
+            _ => now,
         };
-        match result {
-            Ok(()) => tracing::info!("{message}"),
-            Err(error) => {
-                if self.throttle.should_log(now, "origin", &error.to_string()) {
-                    tracing::error!(%error, "failed to persist the fleet identity");
-                }
-            }
+        self.pending_switch = Some(PendingFleetSwitch {
+            fleet_id,
+            decided_at,
+        });
+        if now.saturating_duration_since(decided_at) < self.confirmation_delay {
+            return;
+        }
+
+        tracing::warn!(
+            origin = ?fleet_id,
+            "the local documents belong to a different fleet than the majority's; keeping \
+             them as conflicts and fetching the majority's documents"
+        );
+        if let Err(error) = self.documents.switch_fleet(fleet_id) {
+            self.log_fleet_id_error(&error, now);
+            return;
+        }
+        self.pending_switch = None;
+        tracing::info!("replaced the local fleet identity and kept the old documents as conflicts");
+    }
+
+    fn log_fleet_id_error(&mut self, error: &StoreError, now: Instant) {
+        if self.throttle.should_log(now, "origin", &error.to_string()) {
+            tracing::error!(%error, "failed to persist the fleet identity");
         }
     }
 
@@ -496,17 +492,7 @@ impl Membership {
             self.raise_term(majority_term);
         }
 
-        // Drop the peers' implausible terms.
-        for (id, observation) in &mut *observations {
-            let reported_term = terms::highest_reported(&observation.report);
-            if terms::strip_implausible(&mut observation.report, known_term)
-                && self
-                    .throttle
-                    .should_log(self.clock.now(), "far term", id.as_str())
-            {
-                tracing::warn!(node = %id, term = %reported_term, known = %known_term, "ignoring an implausibly high term reported by a peer");
-            }
-        }
+        self.strip_implausible_peer_terms(observations, known_term);
 
         // Check this node's own term.
         if has_established_peers {
@@ -521,6 +507,24 @@ impl Membership {
             .max();
         !observations.is_empty()
             && terms::is_far_above(local_term, written_term.unwrap_or_default())
+    }
+
+    fn strip_implausible_peer_terms(
+        &mut self,
+        observations: &mut BTreeMap<NodeId, PeerObservation>,
+        known_term: Term,
+    ) {
+        for (id, observation) in observations {
+            let reported_term = terms::highest_reported(&observation.report);
+            let was_stripped = terms::strip_implausible(&mut observation.report, known_term);
+            if !was_stripped {
+                continue;
+            }
+            let now = self.clock.now();
+            if self.throttle.should_log(now, "far term", id.as_str()) {
+                tracing::warn!(node = %id, term = %reported_term, known = %known_term, "ignoring an implausibly high term reported by a peer");
+            }
+        }
     }
 
     /// Establishes this node if it was admitted or can found a fleet.

@@ -259,15 +259,8 @@ impl View {
 
         let live = || self.counted().filter(|other| other.liveness.is_live());
         let live_without_id = || live().filter(|other| other.report.fleet_id.is_none());
-        let live_with_id =
-            |fleet_id: FleetId| live().filter(move |other| other.report.fleet_id == Some(fleet_id));
-
-        let fleet_ids: BTreeSet<_> = live().filter_map(|other| other.report.fleet_id).collect();
-        let count_per_id = fleet_ids
-            .into_iter()
-            .map(|fleet_id| (live_with_id(fleet_id).count(), fleet_id));
-        let rival_count = match count_per_id.max() {
-            Some((count, most_common_id)) if Some(most_common_id) != member_fleet_id => count,
+        let rival_count = match self.most_common_live_fleet_id() {
+            Some((most_common_id, count)) if Some(most_common_id) != member_fleet_id => count,
             _ => 0,
         };
         let opposing_count = live_without_id().count() + rival_count;
@@ -279,6 +272,17 @@ impl View {
                 .contains_key(&DocumentKind::Spec)
         };
         opposing_count * 2 > self.known_count() && live_without_id().any(has_spec)
+    }
+
+    fn most_common_live_fleet_id(&self) -> Option<(FleetId, usize)> {
+        let mut counts: BTreeMap<FleetId, usize> = BTreeMap::new();
+        let live = self.counted().filter(|member| member.liveness.is_live());
+        for fleet_id in live.filter_map(|member| member.report.fleet_id) {
+            *counts.entry(fleet_id).or_default() += 1;
+        }
+        counts
+            .into_iter()
+            .max_by_key(|&(fleet_id, count)| (count, fleet_id))
     }
 
     /// Returns the live members whose agents predate fleet IDs. The fleet gets no ID while there are any.
@@ -316,18 +320,23 @@ impl View {
             reason: "a seed that this node has never reached".to_owned(),
             last_seen_ago: None,
         });
+        let mut absent: Vec<_> = dead.chain(unreached).collect();
+
         // Seeds that are not live are usually listed above, as dead members. List them as seeds only if most members are
         // live, because only the seeds can then explain the missing quorum.
-        let shortfall = self.seed_shortfall.iter().filter(|_| self.are_most_live());
-        let unreachable_seeds = shortfall
-            .flat_map(|shortfall| &shortfall.unreachable)
-            .filter(|seed| !self.unreached_seeds.contains(seed))
-            .map(|seed| AbsentNode {
-                name: seed.clone(),
-                reason: "a seed; a new fleet needs more than half of its seeds".to_owned(),
-                last_seen_ago: None,
-            });
-        dead.chain(unreached).chain(unreachable_seeds).collect()
+        if let Some(shortfall) = &self.seed_shortfall
+            && self.are_most_live()
+        {
+            let seeds = shortfall.unreachable.iter();
+            for seed in seeds.filter(|seed| !self.unreached_seeds.contains(seed)) {
+                absent.push(AbsentNode {
+                    name: seed.clone(),
+                    reason: "a seed; a new fleet needs more than half of its seeds".to_owned(),
+                    last_seen_ago: None,
+                });
+            }
+        }
+        absent
     }
 
     /// Returns the live members that report this revision as their newest of `kind`.
@@ -449,7 +458,11 @@ impl PeerObservation {
             is_eligible: self.report.unfit_reason.is_none(),
             is_settling: self.report.is_settling,
             // A claim stored before this agent started is no evidence of current leadership.
-            claim: self.report.claim.filter(|_| self.is_current),
+            claim: if self.is_current {
+                self.report.claim
+            } else {
+                None
+            },
             is_responsive: self.is_responsive(),
             successor: self.successor.clone(),
             unreachable_since: match &self.link {

@@ -374,13 +374,14 @@ impl Documents {
         self.disk_health
             .write_finished(&result, due_at, self.clock.now());
         let cache = self.cache(kind);
-        if result.is_err() {
+        if let Err(error) = result {
             cache.needs_reload.store(true, Ordering::Relaxed);
+            // `None` invalidates the cached list, because a failed change may still have reached the disk.
+            cache.update_missing(None);
+            return Err(error);
         }
-        // `None` invalidates the cached list, because a failed change may still have reached the disk.
-        cache.update_missing(result.is_ok().then_some(change));
-        result?;
 
+        cache.update_missing(Some(change));
         self.update_sizes(kind, change);
         let adds_conflicts = !change.lost.is_empty() || change.conflict.is_some();
         // Any change can also remove existing conflicts, so reload them unless there are none.
@@ -429,10 +430,13 @@ impl Documents {
         &self,
         header: Option<Header>,
     ) -> Result<Option<Document>, StoreError> {
-        let document = header.map_or(Ok(None), |header| read_document(&*self.store, header))?;
-        document
-            .map(|document| self.add_attachments(document))
-            .transpose()
+        let Some(header) = header else {
+            return Ok(None);
+        };
+        let Some(document) = read_document(&*self.store, header)? else {
+            return Ok(None);
+        };
+        self.add_attachments(document).map(Some)
     }
 
     fn cache(&self, kind: DocumentKind) -> &DocumentCache {

@@ -91,20 +91,20 @@ fn over_limit<'s>(
     limit: usize,
 ) -> Vec<RevisionId> {
     let mut total_bytes = 0_usize;
-    let mut counted_files = BTreeSet::new();
+    let mut seen_files = BTreeSet::new();
     let mut evicted = Vec::new();
     for (index_from_end, revision_id) in revision_ids.iter().rev().enumerate() {
         let is_newest = index_from_end == 0;
         let Some(size) = size_of(*revision_id) else {
             continue;
         };
-        let files = size.attachments.iter();
-        let new_files = files.filter(|(digest, _)| counted_files.insert(*digest));
-        let new_file_bytes: usize = new_files.map(|(_, length)| length).sum();
-        let file_bytes = if is_newest { 0 } else { new_file_bytes };
-        total_bytes = total_bytes
-            .saturating_add(size.body_bytes)
-            .saturating_add(file_bytes);
+        total_bytes = total_bytes.saturating_add(size.body_bytes);
+        for (digest, length) in &size.attachments {
+            let is_first_use = seen_files.insert(*digest);
+            if is_first_use && !is_newest {
+                total_bytes = total_bytes.saturating_add(*length);
+            }
+        }
         if !is_newest && total_bytes > limit {
             evicted.push(*revision_id);
         }
@@ -121,10 +121,12 @@ fn eviction_order<'s>(
     let mut order = revision_ids.to_vec();
     let is_ordinary =
         |id: &RevisionId| size_of(*id).is_some_and(|size| !size.is_skipped_by_rollback);
-    if let Some((_newest, older)) = order.split_last_mut()
-        && let Some(undone_index) = revision_ids.iter().rposition(is_ordinary)
-        && let Some(from_parent) = older.get_mut(undone_index.saturating_sub(1)..)
-    {
+    let Some(undone_index) = revision_ids.iter().rposition(is_ordinary) else {
+        return order;
+    };
+    let parent_index = undone_index.saturating_sub(1);
+    let newest_index = order.len() - 1;
+    if let Some(from_parent) = order.get_mut(parent_index..newest_index) {
         // Move the first two, the parent and the undone revision, to the end.
         from_parent.rotate_left(from_parent.len().min(2));
     }

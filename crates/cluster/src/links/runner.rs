@@ -156,7 +156,7 @@ impl LinkRunner {
         let (links, address) = (Arc::clone(&self.links), self.address);
         let receive = async {
             let mut incoming = client.gossip_both_ways(stream).await?.into_inner();
-            let Some((inbox, peer)) = links.inbox.get().zip(peer) else {
+            let (Some(inbox), Some(peer)) = (links.inbox.get(), peer) else {
                 // Without an inbox (the queue for received gossip) or a peer ID, the frames can only be discarded.
                 while incoming.message().await?.is_some() {}
                 return Ok(());
@@ -208,24 +208,7 @@ impl LinkRunner {
         let now = Instant::now();
         self.links.update_status(self.address, |status| {
             status.channel = None;
-            // Keep the start time for as long as the failure is of the same kind.
-            let since = match (&status.state, error.is_refused()) {
-                (LinkState::Refused { since }, true)
-                | (LinkState::Unreachable { since, .. }, false) => *since,
-                _ => now,
-            };
-            status.state = match error.is_refused() {
-                true => LinkState::Refused { since },
-                false => LinkState::Unreachable {
-                    since,
-                    reason: error.to_string(),
-                    rejected_by: match error {
-                        ConnectError::RejectedLocally { .. } => Some(ConnectionSide::Local),
-                        ConnectError::RejectedByPeer { .. } => Some(ConnectionSide::Remote),
-                        _ => None,
-                    },
-                },
-            };
+            status.state = state_after_failure(&status.state, error, now);
         });
     }
 
@@ -242,5 +225,30 @@ impl LinkRunner {
             }
             _ => tracing::debug!(address = %self.address, "connection failed: {message}"),
         }
+    }
+}
+
+/// Returns a link's state after `error`. The start time is kept for as long as the failure is of the same kind.
+fn state_after_failure(previous: &LinkState, error: &ConnectError, now: Instant) -> LinkState {
+    if error.is_refused() {
+        let since = match previous {
+            LinkState::Refused { since } => *since,
+            _ => now,
+        };
+        return LinkState::Refused { since };
+    }
+    let since = match previous {
+        LinkState::Unreachable { since, .. } => *since,
+        _ => now,
+    };
+    let rejected_by = match error {
+        ConnectError::RejectedLocally { .. } => Some(ConnectionSide::Local),
+        ConnectError::RejectedByPeer { .. } => Some(ConnectionSide::Remote),
+        _ => None,
+    };
+    LinkState::Unreachable {
+        since,
+        reason: error.to_string(),
+        rejected_by,
     }
 }

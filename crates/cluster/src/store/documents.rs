@@ -134,7 +134,9 @@ impl Store {
     pub fn newest(&self, kind: DocumentKind) -> Result<Option<Document>, StoreError> {
         for record in self.history(kind)?.into_iter().rev() {
             let body = self.body(kind, record.id)?;
-            if let Some((header, body)) = record.header.zip(body) {
+            if let Some(header) = record.header
+                && let Some(body) = body
+            {
                 return Ok(Document::new(header, body).ok());
             }
         }

@@ -274,13 +274,14 @@ impl PendingWrite {
         let Header { kind, fleet_id, .. } = receipt.header;
         let is_committed_spec =
             receipt.committed && kind == DocumentKind::Spec && !self.request.force;
-        match fleet_id.filter(|_| is_committed_spec && documents.fleet_id().is_none()) {
-            Some(fleet_id) => {
-                tracing::info!(origin = %fleet_id, "a quorum has stored the fleet identity");
-                documents.set_fleet_id(Some(fleet_id))
-            }
-            None => Ok(()),
+        let Some(fleet_id) = fleet_id else {
+            return Ok(());
+        };
+        if !is_committed_spec || documents.fleet_id().is_some() {
+            return Ok(());
         }
+        tracing::info!(origin = %fleet_id, "a quorum has stored the fleet identity");
+        documents.set_fleet_id(Some(fleet_id))
     }
 
     /// Builds the error for a write in which too few peers responded, although enough appeared live.
@@ -398,18 +399,21 @@ pub(super) fn holder_of_newer_head<'r>(
         member.is_some_and(|member| view.is_foreign(fleet_id, member))
     };
     let same_fleet = responses.iter().filter(|(id, _)| !is_foreign(id));
-    let heads = same_fleet.flat_map(|(id, response)| {
-        let heads = response.as_ref().map(Vec::as_slice).unwrap_or_default();
-        heads
-            .iter()
-            .filter(|(head_kind, revision_id)| {
-                *head_kind == kind
-                    && !is_far_above(revision_id.revision.term, term)
-                    && !documents.is_foreign_conflict(kind, *revision_id)
-            })
-            .map(move |(_, revision_id)| (*revision_id, id))
-    });
-    let (highest, holder) = heads.max()?;
+    let mut highest_head: Option<(RevisionId, &NodeId)> = None;
+    for (peer, response) in same_fleet {
+        let Ok(heads) = response else {
+            continue;
+        };
+        for &(head_kind, head) in heads {
+            let is_usable = head_kind == kind
+                && !is_far_above(head.revision.term, term)
+                && !documents.is_foreign_conflict(kind, head);
+            if is_usable {
+                highest_head = highest_head.max(Some((head, peer)));
+            }
+        }
+    }
+    let (highest, holder) = highest_head?;
     let local_head = documents.newest(kind).map(|newest| newest.revision_id());
     local_head
         .is_none_or(|local_head| local_head < highest)

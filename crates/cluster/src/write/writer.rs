@@ -72,12 +72,14 @@ impl Writer {
             let result = self
                 .write_once(request.clone(), &view, &mut prepared_term)
                 .await;
+            if !matches!(result, Err(WriteError::Superseded)) {
+                return result;
+            }
             // Repeat a superseded write if this node is re-elected in a later term.
-            let should_repeat = matches!(result, Err(WriteError::Superseded))
-                && self
-                    .wait_for_reelection(view.leadership.term, deadline)
-                    .await;
-            if !should_repeat {
+            let is_reelected = self
+                .wait_for_reelection(view.leadership.term, deadline)
+                .await;
+            if !is_reelected {
                 return result;
             }
         }
@@ -199,14 +201,13 @@ impl Writer {
         }
 
         let acknowledged = self.acknowledged.lock();
-        let matching_write = acknowledged
-            .get(&kind)
-            .filter(|last_write| last_write.revision_id == revision_id);
-        let acknowledging_nodes = matching_write
-            .iter()
-            .flat_map(|last_write| &last_write.stored_by);
+        let stored_by: &[NodeId] = match acknowledged.get(&kind) {
+            Some(last_write) if last_write.revision_id == revision_id => &last_write.stored_by,
+            _ => &[],
+        };
         // Ignore nodes that have been removed from the fleet since the write.
-        let acknowledging_nodes = acknowledging_nodes
+        let acknowledging_nodes = stored_by
+            .iter()
             .filter(|id| view.member(id).is_some())
             .cloned();
         replication_status(&view, &acknowledging_nodes.collect(), &head_holders)
