@@ -96,7 +96,8 @@ impl AccessLoop {
         let to_u32 = |nodes: usize| u32::try_from(nodes).unwrap_or(u32::MAX);
         // This node's position among the live nodes delays its first probe, so that the nodes do not all probe at once.
         let position = view.live().position(|member| member.is_self).unwrap_or(0);
-        let (now, mut due) = (Instant::now(), Vec::new());
+        let now = Instant::now();
+        let mut due = Vec::new();
         let mut results = BTreeMap::new();
         for (resource, probe) in self.required.current() {
             let key = resource.key();
@@ -112,6 +113,7 @@ impl AccessLoop {
                 results.insert(key, state);
             }
         }
+
         let outcomes = join_all(due.iter().map(|(_, probe)| self.probe(probe, view))).await;
         let interval = MIN_INTERVAL.max(INTERVAL_PER_NODE * to_u32(view.live_count()));
         let next_probe_at = Instant::now() + interval;
@@ -139,13 +141,16 @@ impl AccessLoop {
 
 /// Returns the keys of the resources that the leader cannot access, or `None` if this node is the leader.
 fn requested_keys(view: &View) -> Option<BTreeSet<String>> {
+    if view.leadership.is_leader() {
+        return None;
+    }
     let leader = view.leadership.leader.as_ref();
     let access = leader.and_then(|leader| view.member(leader)?.report.aws_access.as_ref());
     let denied = access
         .into_iter()
         .flatten()
         .filter(|(_, has_access)| !**has_access);
-    (!view.leadership.is_leader()).then(|| denied.map(|(key, _)| key.clone()).collect())
+    Some(denied.map(|(key, _)| key.clone()).collect())
 }
 
 impl Reconcile for AccessLoop {

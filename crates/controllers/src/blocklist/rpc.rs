@@ -128,26 +128,37 @@ pub async fn unblock(
     let networks = BTreeSet::from_iter(networks);
     blocklist
         .change_blocks(&intent, &summary, &audit, |blocks, _| {
-            let mut has_changed = false;
-            for &network in &networks {
-                has_changed |= blocks.remove(network, owner.as_deref());
-            }
-            let mut overlaps = networks.iter().flat_map(|&network| {
-                let overlapping = blocks.overlapping(network);
-                overlapping.map(move |other| (network, other))
-            });
-            if !is_exact && let Some((network, other)) = overlaps.next() {
+            remove_blocks(blocks, &networks, owner.as_deref(), is_exact)
+        })
+        .await
+}
+
+fn remove_blocks(
+    blocks: &mut Blocklist,
+    networks: &BTreeSet<Network>,
+    owner: Option<&str>,
+    is_exact: bool,
+) -> Result<EditOutcome, Failure> {
+    let mut has_changed = false;
+    for &network in networks {
+        has_changed |= blocks.remove(network, owner);
+    }
+    let mut remaining = BTreeSet::new();
+    for &network in networks {
+        for other in blocks.overlapping(network) {
+            if !is_exact {
                 let problem = format!(
                     "{other} is also blocked and overlaps {network}; unblock it too, or keep it with --exact"
                 );
                 return Err(Failure::invalid("networks", problem));
             }
-            Ok(EditOutcome {
-                has_changed,
-                remaining: overlaps.map(|(_, other)| other).collect(),
-            })
-        })
-        .await
+            remaining.insert(other);
+        }
+    }
+    Ok(EditOutcome {
+        has_changed,
+        remaining,
+    })
 }
 
 pub async fn list(
@@ -213,17 +224,7 @@ impl BlocklistHandle {
         let mut remaining = Vec::new();
         // `cache.update` calls this again if a concurrent write intervenes. `None` means that nothing has to change.
         let mut draft = |current: Option<&Document>| -> Result<Option<Draft>, Failure> {
-            if let Some(current) = current {
-                // Do not overwrite a blocklist that this agent cannot parse, such as one from a newer release.
-                let parsed = Blocklist::parse(current.body());
-                parsed.map_err(|error| Failure::Internal(with_causes(&error)))?;
-            }
-            // Stored expiry times use the previous writer's clock. Convert them to this leader's clock, keeping the
-            // remaining time.
-            cache.sync_clock(now_ms());
-            let stored = cache.newest();
-            let clock_offset_ms = now_ms().saturating_sub(stored.clock.now_ms());
-            let mut blocks = stored.unexpired().with_clock_offset(clock_offset_ms);
+            let mut blocks = self.blocks_for_edit(current)?;
             let outcome = change(&mut blocks, now_ms())?;
             let entries = outcome.remaining.into_iter().filter_map(|network| {
                 let entry = blocks.networks.get(&network)?;
@@ -261,6 +262,21 @@ impl BlocklistHandle {
         };
         response.get_mut().remaining = remaining;
         Ok(response)
+    }
+
+    fn blocks_for_edit(&self, current: Option<&Document>) -> Result<Blocklist, Failure> {
+        if let Some(current) = current {
+            // Do not overwrite a blocklist that this agent cannot parse, such as one from a newer release.
+            let parsed = Blocklist::parse(current.body());
+            parsed.map_err(|error| Failure::Internal(with_causes(&error)))?;
+        }
+        // Stored expiry times use the previous writer's clock. Convert them to this leader's clock, keeping the
+        // remaining time.
+        let cache = &self.fleet.blocks;
+        cache.sync_clock(now_ms());
+        let stored = cache.newest();
+        let clock_offset_ms = now_ms().saturating_sub(stored.clock.now_ms());
+        Ok(stored.unexpired().with_clock_offset(clock_offset_ms))
     }
 
     /// Builds the response to a request that changed nothing. `current` is `None` if no blocklist was ever written.

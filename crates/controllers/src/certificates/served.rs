@@ -13,6 +13,7 @@ use hafleet_identity::Bundle;
 use hafleet_kit::block_in_place;
 use hafleet_model::expiry::{MAX_EXPIRY_WARNING, expiry_warning_period};
 use hafleet_model::report::{CertificateWarnings, ExpiringCertificate, UncoveredHosts};
+use hafleet_model::spec::Frontend;
 use hafleet_model::{Document, DocumentKind, Secrets, Spec, with_causes};
 use hafleet_state::{Activation, Outcome, Reconcile, Schedule, watch_for};
 use jiff::Timestamp;
@@ -105,10 +106,12 @@ pub async fn query_certificates(renderer: &Renderer) -> Result<Vec<LoadedCertifi
     let secrets = secrets.map_err(|error| with_causes(&error))?;
     let certificates = served.into_iter().map(|certificate| {
         let (name, is_managed) = inspector.certificate_name(&certificate.file);
-        let chain_expiry = is_managed
-            .then(|| earliest_chain_expiry(&secrets, &name))
-            .flatten();
-        from_runtime(certificate, (name, is_managed), chain_expiry)
+        let chain_expiry = if is_managed {
+            earliest_chain_expiry(&secrets, &name)
+        } else {
+            None
+        };
+        from_runtime(certificate, name, is_managed, chain_expiry)
     });
     Ok(block_in_place(|| certificates.collect()))
 }
@@ -117,7 +120,8 @@ pub async fn query_certificates(renderer: &Renderer) -> Result<Vec<LoadedCertifi
 /// `chain_expiry`, because clients also reject a certificate whose chain has expired.
 fn from_runtime(
     certificate: ServedCertificate,
-    (name, is_managed): (String, bool),
+    name: String,
+    is_managed: bool,
     chain_expiry: Option<Timestamp>,
 ) -> LoadedCertificate {
     let expiry = certificate
@@ -206,42 +210,55 @@ fn uncovered_frontends(served: &[LoadedCertificate], spec: &Spec) -> Vec<Uncover
     if spec.template.is_some() {
         return Vec::new();
     }
-    let frontends = spec.frontends.iter().filter_map(|frontend| {
-        let mut hosts = Vec::new();
-        for tls in frontend.binds.iter().filter_map(|bind| bind.tls.as_ref()) {
-            let loaded_for = |name: &String| {
-                served
-                    .iter()
-                    .filter(|certificate| certificate.is_loaded_by(name))
-                    .collect()
-            };
-            let bind_certificates: Vec<Vec<&LoadedCertificate>> =
-                tls.certificates.iter().map(loaded_for).collect();
-            if bind_certificates.iter().any(Vec::is_empty) {
-                // HAProxy has not loaded this bind's certificates yet, or does not report them.
-                continue;
-            }
-            let routes = frontend.routes.iter();
-            let route_hosts = routes.filter_map(|route| route.host.as_ref());
-            // HAProxy does not report a certificate's IP addresses.
-            let route_hosts = route_hosts.filter(|host| host.parse::<IpAddr>().is_err());
-            let uncovered = route_hosts.filter(|host| {
-                !bind_certificates
-                    .iter()
-                    .flatten()
-                    .any(|certificate| certificate.covers(host))
+    let mut uncovered = Vec::new();
+    for frontend in &spec.frontends {
+        let hosts = uncovered_hosts(served, frontend);
+        if !hosts.is_empty() {
+            uncovered.push(UncoveredHosts {
+                frontend: frontend.name.clone(),
+                hosts,
             });
-            hosts.extend(uncovered.cloned());
         }
-        hosts.sort_unstable();
-        hosts.dedup();
-        hosts.truncate(UncoveredHosts::MAX_LISTED_HOSTS);
-        (!hosts.is_empty()).then(|| UncoveredHosts {
-            frontend: frontend.name.clone(),
-            hosts,
-        })
-    });
-    frontends.collect()
+    }
+    uncovered
+}
+
+fn uncovered_hosts(served: &[LoadedCertificate], frontend: &Frontend) -> Vec<String> {
+    let mut hosts = Vec::new();
+    for tls in frontend.binds.iter().filter_map(|bind| bind.tls.as_ref()) {
+        let Some(certificates) = certificates_if_all_loaded(served, &tls.certificates) else {
+            // HAProxy has not loaded this bind's certificates yet, or does not report them.
+            continue;
+        };
+        let routes = frontend.routes.iter();
+        for host in routes.filter_map(|route| route.host.as_ref()) {
+            // HAProxy does not report a certificate's IP addresses.
+            let is_ip_address = host.parse::<IpAddr>().is_ok();
+            if !is_ip_address && !certificates.iter().any(|loaded| loaded.covers(host)) {
+                hosts.push(host.clone());
+            }
+        }
+    }
+    hosts.sort_unstable();
+    hosts.dedup();
+    hosts.truncate(UncoveredHosts::MAX_LISTED_HOSTS);
+    hosts
+}
+
+fn certificates_if_all_loaded<'s>(
+    served: &'s [LoadedCertificate],
+    listed_names: &[String],
+) -> Option<Vec<&'s LoadedCertificate>> {
+    let mut certificates = Vec::new();
+    for name in listed_names {
+        let matching = served.iter().filter(|loaded| loaded.is_loaded_by(name));
+        let matching: Vec<_> = matching.collect();
+        if matching.is_empty() {
+            return None;
+        }
+        certificates.extend(matching);
+    }
+    Some(certificates)
 }
 
 /// Checks the certificates of the local HAProxy periodically and after changes.

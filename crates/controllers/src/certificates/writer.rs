@@ -80,7 +80,7 @@ impl CertificateWriter {
         };
         let intent = WriteIntent::new(intent.author.clone(), comment, intent.force);
         let written = self.edit(key_choice, &intent, |secrets| {
-            self.apply_change(secrets, (name, change), bundle_to_put.as_ref())
+            self.apply_change(secrets, name, change, bundle_to_put.as_ref())
         });
         Ok(written.await?.with_warnings(warnings))
     }
@@ -235,7 +235,8 @@ impl CertificateWriter {
     fn apply_change(
         &self,
         secrets: &mut Secrets,
-        (name, change): (&CertificateName, &CertificateChange),
+        name: &CertificateName,
+        change: &CertificateChange,
         bundle_to_put: Option<&Bundle>,
     ) -> Result<bool, Failure> {
         Ok(match (change, bundle_to_put) {
@@ -274,12 +275,11 @@ impl CertificateWriter {
                 result.map_err(|error| Failure::invalid("access_key_id", error.to_string()))?
             }
             (CertificateChange::PutIntermediateCa { ca_key, replace }, _) => {
-                let should_store = *replace || secrets.intermediate_ca().is_none();
-                let result = should_store.then(|| secrets.put_intermediate_ca(ca_key.clone()));
-                let result = result
-                    .transpose()
-                    .map_err(|error| Failure::invalid("certificate_pem", error.to_string()))?;
-                result.unwrap_or(false)
+                if !replace && secrets.intermediate_ca().is_some() {
+                    return Ok(false);
+                }
+                let result = secrets.put_intermediate_ca(ca_key.clone());
+                result.map_err(|error| Failure::invalid("certificate_pem", error.to_string()))?
             }
             (CertificateChange::RemoveAccessKey, _) => {
                 if !secrets.remove_access_key(name) {
@@ -348,9 +348,11 @@ fn users_in(current: &RenderedSpec, name: &CertificateName) -> Vec<String> {
     };
     // A `template` generates all of `haproxy.cfg` and may ignore the binds, so the frontends then do not count.
     let is_template = current.spec.template.is_some();
-    let frontends = current.spec.frontends.iter().filter(lists_certificate);
-    let frontends = frontends.filter(|_| !is_template);
-    let mut users: Vec<_> = frontends.map(|frontend| frontend.name.clone()).collect();
+    let mut users = Vec::new();
+    if !is_template {
+        let frontends = current.spec.frontends.iter().filter(lists_certificate);
+        users.extend(frontends.map(|frontend| frontend.name.clone()));
+    }
     let mut installed = current.rendered().certificates().iter();
     if users.is_empty()
         && installed.any(|installed: &InstalledCertificate| installed.name() == name)

@@ -123,38 +123,38 @@ fn saturating_u32(number: usize) -> u32 {
 
 /// Returns the conditions for failing sources and deferred removals. Each names only the first source or backend.
 pub(crate) fn source_conditions(status: &Status) -> BTreeMap<NodeCondition, String> {
-    let failing = || {
-        let sources = status.sources.iter();
-        sources.filter(|source| source.error.is_some())
-    };
-    let error = failing().next().and_then(|source| source.error.as_ref());
-    let failure_message = error.map(|(_, error)| {
-        let names = failing().map(|source| source.name.as_str());
-        format!("{}: {error}", abridged(names, 1))
-    });
+    let mut conditions = BTreeMap::new();
+    if let Some(message) = describe_failing_sources(status) {
+        conditions.insert(NodeCondition::SourcesFailing, message);
+    }
+    if let Some(message) = describe_deferred_removals(status) {
+        conditions.insert(NodeCondition::RemovalsDeferred, message);
+    }
+    conditions
+}
 
-    let deferred_counts = status
-        .backends
-        .iter()
-        .filter_map(|backend| match &backend.state {
-            BackendState::Deferred(removal) => Some((backend.name.as_str(), removal.items.len())),
-            BackendState::InSync | BackendState::Waiting(_) => None,
-        });
-    let deferred_counts: Vec<_> = deferred_counts.collect();
-    let removals: usize = deferred_counts.iter().map(|(_, removals)| removals).sum();
-    let deferral_message = (!deferred_counts.is_empty()).then(|| {
-        let names = abridged(deferred_counts.iter().map(|(name, _)| *name), 1);
-        format!("{names}: {removals} would be removed at once")
-    });
+fn describe_failing_sources(status: &Status) -> Option<String> {
+    let sources = &status.sources;
+    let (_, first_error) = sources.iter().find_map(|source| source.error.as_ref())?;
+    let failing = sources.iter().filter(|source| source.error.is_some());
+    let names = abridged(failing.map(|source| source.name.as_str()), 1);
+    Some(format!("{names}: {first_error}"))
+}
 
-    let messages = [
-        (NodeCondition::SourcesFailing, failure_message),
-        (NodeCondition::RemovalsDeferred, deferral_message),
-    ];
-    let messages = messages.into_iter();
-    messages
-        .filter_map(|(kind, message)| Some((kind, message?)))
-        .collect()
+fn describe_deferred_removals(status: &Status) -> Option<String> {
+    let mut backends = Vec::new();
+    let mut removals = 0_usize;
+    for backend in &status.backends {
+        if let BackendState::Deferred(removal) = &backend.state {
+            backends.push(backend.name.as_str());
+            removals += removal.items.len();
+        }
+    }
+    if backends.is_empty() {
+        return None;
+    }
+    let names = abridged(backends, 1);
+    Some(format!("{names}: {removals} would be removed at once"))
 }
 
 /// Returns the conditions for discovered servers and ELB instances whose addresses are rejected or on loopback.

@@ -48,15 +48,17 @@ impl TermState {
         specs: &SpecCache,
     ) -> Result<(), String> {
         let digest = candidate.map(|text| Digest::of(text.as_bytes()));
-        if (self.spec, self.candidate) != (Some(document.revision_id()), digest) {
-            let loaded = specs.read(document).map_err(|error| error.to_string())?;
-            let mut spec = elb::expanded(&loaded.spec).into_owned();
-            if let Some(Ok(candidate)) = candidate.map(|text| specs.read_text(text)) {
-                add_sources(&mut spec, &elb::expanded(&candidate.spec));
-            }
-            self.engine.set_spec(&spec);
-            (self.spec, self.candidate) = (Some(document.revision_id()), digest);
+        if self.spec == Some(document.revision_id()) && self.candidate == digest {
+            return Ok(());
         }
+        let loaded = specs.read(document).map_err(|error| error.to_string())?;
+        let mut spec = elb::expanded(&loaded.spec).into_owned();
+        if let Some(Ok(candidate)) = candidate.map(|text| specs.read_text(text)) {
+            add_sources(&mut spec, &elb::expanded(&candidate.spec));
+        }
+        self.engine.set_spec(&spec);
+        self.spec = Some(document.revision_id());
+        self.candidate = digest;
         Ok(())
     }
 
@@ -109,9 +111,10 @@ impl TermState {
         let nodes = servers.filter_map(|server| server.source.strip_prefix("docker "));
         let nodes: BTreeSet<_> = nodes.filter_map(|node| NodeId::new(node).ok()).collect();
         for node in nodes {
-            if !members.contains(&node) && self.forgotten.insert(node.clone()) {
+            if !members.contains(&node) && !self.forgotten.contains(&node) {
                 tracing::info!(%node, "node is no longer a member; removing its containers");
                 self.engine.forget(&node);
+                self.forgotten.insert(node);
             }
         }
     }

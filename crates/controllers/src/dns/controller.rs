@@ -138,16 +138,14 @@ impl DnsController {
 
         let newest = self.spec.borrow_and_update().clone();
         let is_on_hold = self.fleet.is_on_hold();
-        // The spec must also be loaded again when a hold starts or ends.
-        let loaded_revision = self
-            .term_state
-            .as_ref()
-            .filter(|term_state| term_state.is_on_hold == is_on_hold)
-            .and_then(|term_state| term_state.loaded_spec);
-        let unloaded = newest.filter(|document| loaded_revision != Some(document.revision_id()));
-        let Some(document) = unloaded else {
+        let (Some(term_state), Some(document)) = (&mut self.term_state, newest) else {
             return Ok(());
         };
+        let has_spec_changed = term_state.loaded_spec != Some(document.revision_id());
+        let has_hold_changed = term_state.is_on_hold != is_on_hold;
+        if !has_spec_changed && !has_hold_changed {
+            return Ok(());
+        }
 
         let loaded = self.fleet.specs.read(&document);
         let loaded = loaded.map_err(|error| error.to_string())?;
@@ -166,12 +164,10 @@ impl DnsController {
             true => Listeners::default(),
             false => Listeners::from_spec(&self.renderer, &document)?,
         };
-        if let Some(term_state) = &mut self.term_state {
-            term_state.loaded_spec = Some(document.revision_id());
-            term_state.is_on_hold = is_on_hold;
-            term_state.publication = publication;
-            term_state.listeners = listeners;
-        }
+        term_state.loaded_spec = Some(document.revision_id());
+        term_state.is_on_hold = is_on_hold;
+        term_state.publication = publication;
+        term_state.listeners = listeners;
         Ok(())
     }
 
@@ -186,14 +182,13 @@ impl DnsController {
     ) -> BTreeMap<NodeId, NodeObservation> {
         // Resolves to `true` if the view shows a quorum that does not respond.
         let check_view_staleness = async {
-            let confirmation = timeout(
-                QUORUM_TIMEOUT,
-                self.fleet.cluster.confirm_term(term_state.term),
-            );
             let may_remove_node =
                 !term_state.publication.records.is_empty() && state.has_unreachable_node();
-            // The quorum is queried only here, when `confirmation` is awaited.
-            may_remove_node && state.has_quorum && confirmation.await != Ok(true)
+            if !may_remove_node || !state.has_quorum {
+                return false;
+            }
+            let confirmation = self.fleet.cluster.confirm_term(term_state.term);
+            timeout(QUORUM_TIMEOUT, confirmation).await != Ok(true)
         };
         let (mut nodes, is_view_stale) = tokio::join!(
             term_state.listeners.observe_nodes(&state.nodes),

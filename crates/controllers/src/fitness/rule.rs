@@ -149,9 +149,10 @@ impl FitnessRule {
             self.healthy_since = None;
             // A follower is unfit only if its store fails and another node can lead. If elected, it would have to
             // step down immediately. Reporting the fault also shows why the follower is not replicating.
-            let storage_fault = faults.get(&Job::Storage);
-            let storage_fault = storage_fault.filter(|_| leadership.is_another_fit);
-            return storage_fault.map(JobFault::to_string);
+            if !leadership.is_another_fit {
+                return None;
+            }
+            return faults.get(&Job::Storage).map(JobFault::to_string);
         }
         self.decide_as_leader(now, leadership.is_another_fit, faults)
     }

@@ -56,9 +56,9 @@ impl MembersController {
         let dead = plan::dead_instances(&view);
         let terminated = self.terminations.poll_terminated(dead).await;
         let removed = &self.fleet.overrides.newest().value.removed;
-        let is_clock_stable =
-            self.clock_jumps
-                .is_stable_for(self.retention, Instant::now(), now_ms());
+        let now = Instant::now();
+        self.clock_jumps.record_reading(now, now_ms());
+        let is_clock_stable = self.clock_jumps.is_stable_for(self.retention, now);
         let is_clock_in_sync = !clocks::skews(&view).contains_key(&self.fleet.node);
         // A node *expires* when it has been dead for `retention`. With an unreliable clock, no node may expire.
         let retention = match is_clock_stable && is_clock_in_sync {
@@ -216,9 +216,8 @@ struct ClockJumpDetector {
 }
 
 impl ClockJumpDetector {
-    /// Records a reading of the monotonic clock (`now`) and the wall clock (`now_ms`). Returns `false` if the wall
-    /// clock has jumped within the last `span`.
-    fn is_stable_for(&mut self, span: Duration, now: Instant, now_ms: i64) -> bool {
+    /// Records a reading of the monotonic clock (`now`) and the wall clock (`now_ms`).
+    fn record_reading(&mut self, now: Instant, now_ms: i64) {
         if let Some((last_instant, last_ms)) = self.last_reading.replace((now, now_ms)) {
             let elapsed_ms = i64::try_from((now - last_instant).as_millis()).unwrap_or(i64::MAX);
             let drift_ms = now_ms.saturating_sub(last_ms).saturating_sub(elapsed_ms);
@@ -230,6 +229,10 @@ impl ClockJumpDetector {
                 self.jumped_at = Some(now);
             }
         }
+    }
+
+    /// Returns `false` if the wall clock has jumped within the last `span`.
+    fn is_stable_for(&self, span: Duration, now: Instant) -> bool {
         self.jumped_at
             .is_none_or(|jumped_at| now - jumped_at > span)
     }
@@ -245,7 +248,8 @@ mod tests {
         let mut detector = ClockJumpDetector::default();
         let mut is_stable = |monotonic_secs: u64, wall_clock_secs: i64| {
             let now = start + Duration::from_secs(monotonic_secs);
-            detector.is_stable_for(day, now, wall_clock_secs * 1_000)
+            detector.record_reading(now, wall_clock_secs * 1_000);
+            detector.is_stable_for(day, now)
         };
         // The arguments are the monotonic and wall-clock seconds. A drift of 8 s is tolerated.
         assert!(is_stable(0, 0) && is_stable(5, 5) && is_stable(10, 18));

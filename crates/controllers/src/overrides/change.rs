@@ -97,6 +97,12 @@ enum ServerSetting {
     Weight(Option<u16>),
 }
 
+impl ServerSetting {
+    fn is_clearing(self) -> bool {
+        matches!(self, Self::State(None) | Self::Weight(None))
+    }
+}
+
 /// The author, comment and time of a request.
 struct WriteContext<'a> {
     intent: &'a WriteIntent,
@@ -201,28 +207,10 @@ impl WriteContext<'_> {
             Some(existing) => (existing.state, existing.weight),
             None => (None, None),
         };
-        let (was_set, is_set) = match setting {
-            ServerSetting::State(new_state) => (old_state.is_some(), new_state.is_some()),
-            ServerSetting::Weight(new_weight) => (old_weight.is_some(), new_weight.is_some()),
+        let provenance = match &existing {
+            Some(existing) => self.updated_provenance(existing, path, setting, ttl)?,
+            None => self.provenance(ttl),
         };
-        // The setting that is kept, as text for the error message.
-        let other_setting = match setting {
-            ServerSetting::State(_) => old_weight.map(|weight| format!("weight {weight}")),
-            ServerSetting::Weight(_) => old_state.map(|state| state.as_str().to_owned()),
-        };
-        let mut provenance = self.provenance(ttl);
-        if let (Some(other_setting), Some(existing)) = (&other_setting, &existing) {
-            if ttl.is_some() {
-                return Err(conflicting_expiry(path, other_setting));
-            }
-            provenance.until_ms = existing.provenance.until_ms;
-            if !is_set {
-                // Clearing one setting preserves the author and comment of the other.
-                provenance = existing.provenance.clone();
-            } else if provenance.comment.is_empty() {
-                provenance.comment.clone_from(&existing.provenance.comment);
-            }
-        }
         let (state, weight) = match setting {
             ServerSetting::State(new_state) => (new_state, old_weight),
             ServerSetting::Weight(new_weight) => (old_state, new_weight),
@@ -235,7 +223,36 @@ impl WriteContext<'_> {
             };
             active.servers.insert(path.clone(), server);
         }
-        Ok(is_set || was_set)
+        Ok(!setting.is_clearing() || state != old_state || weight != old_weight)
+    }
+
+    fn updated_provenance(
+        &self,
+        existing: &ServerOverride,
+        path: &ServerPath,
+        setting: ServerSetting,
+        ttl: Option<Duration>,
+    ) -> Result<Provenance, Failure> {
+        let other_setting = match setting {
+            ServerSetting::State(_) => existing.weight.map(|weight| format!("weight {weight}")),
+            ServerSetting::Weight(_) => existing.state.map(|state| state.as_str().to_owned()),
+        };
+        let Some(other_setting) = other_setting else {
+            return Ok(self.provenance(ttl));
+        };
+        if ttl.is_some() {
+            return Err(conflicting_expiry(path, &other_setting));
+        }
+        if setting.is_clearing() {
+            // Clearing one setting preserves the author and comment of the other.
+            return Ok(existing.provenance.clone());
+        }
+        let mut provenance = self.provenance(None);
+        provenance.until_ms = existing.provenance.until_ms;
+        if provenance.comment.is_empty() {
+            provenance.comment.clone_from(&existing.provenance.comment);
+        }
+        Ok(provenance)
     }
 }
 

@@ -86,9 +86,11 @@ impl LeaderTask for ExpiryController {
         let spec = self.spec.borrow_and_update().clone();
         let stale_reason =
             stale_rollout_reason(&self.overrides_cache.newest().value, spec.as_deref());
-        self.stale_since = stale_reason
-            .is_some()
-            .then(|| self.stale_since.unwrap_or_else(Instant::now));
+        if stale_reason.is_none() {
+            self.stale_since = None;
+        } else if self.stale_since.is_none() {
+            self.stale_since = Some(Instant::now());
+        }
         // Only `lead` sets `removal_at`, so a follower never wakes for an expiry.
         self.removal_at = None;
     }

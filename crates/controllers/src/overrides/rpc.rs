@@ -15,7 +15,6 @@ use hafleet_cluster::Member;
 use hafleet_dataplane::{LocalNode, SpecOrigin};
 use hafleet_identity::Caller;
 use hafleet_model::overrides::{AdminState, MAX_OVERRIDES, NodeDrain, ServerOverride, ServerPath};
-use hafleet_model::spec::PartId;
 use hafleet_model::{DocumentKind, NodeId, Overrides};
 use hafleet_state::{Author, Fleet, OverridesUpdate, WriteResult, now_ms};
 use tonic::{Request, Response};
@@ -160,9 +159,10 @@ impl ServerTarget<'_> {
             .map(|part| format!(" (team {}, part {part})", part.team()))
             .unwrap_or_default();
         audit.set_subject(format!("{}/{}{owner}", self.backend, self.server));
-        let permitted_team = part
-            .filter(|_| !self.is_forced && self.is_within_team_quota(fleet))
-            .map(PartId::team);
+        let permitted_team = match part {
+            Some(part) if !self.is_forced && self.is_within_team_quota(fleet) => Some(part.team()),
+            _ => None,
+        };
         access::authorize_for_team(caller, method, spec, permitted_team)?;
         fleet.require_leader()
     }

@@ -123,9 +123,11 @@ impl<A: Admin> FleetWatch<A> {
                 requests.sort_by_key(|request| request.time.map(|time| (time.seconds, time.nanos)));
                 return Ok(v1::TrafficUpdate {
                     requests,
-                    ranking: is_report_due
-                        .then(|| inbox.ranking(&self.context.options))
-                        .flatten(),
+                    ranking: if is_report_due {
+                        inbox.ranking(&self.context.options)
+                    } else {
+                        None
+                    },
                     nodes: inbox
                         .nodes
                         .iter()
@@ -170,16 +172,15 @@ impl<A: Admin> FleetWatch<A> {
         inbox.nodes.retain(|id, _| watched.contains(&id));
         self.readers.retain(|id, _| watched.contains(&id));
         for id in watched {
-            self.readers.entry(id.clone()).or_insert_with(|| {
-                inbox
-                    .nodes
-                    .entry(id.clone())
-                    .or_default()
-                    .mark_disconnected(CONNECTING);
-                let reader = Arc::clone(context).follow_node(self.client.clone(), id.clone());
-                let reader = delegation::on_behalf_of(context.caller.clone(), reader);
-                AbortOnDropHandle::new(tokio::spawn(reader))
-            });
+            if self.readers.contains_key(id) {
+                continue;
+            }
+            let node = inbox.nodes.entry(id.clone()).or_default();
+            node.mark_disconnected(CONNECTING);
+            let reader = Arc::clone(context).follow_node(self.client.clone(), id.clone());
+            let reader = delegation::on_behalf_of(context.caller.clone(), reader);
+            let task = AbortOnDropHandle::new(tokio::spawn(reader));
+            self.readers.insert(id.clone(), task);
         }
     }
 }

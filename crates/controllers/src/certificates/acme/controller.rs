@@ -149,13 +149,10 @@ impl AcmeController {
     ) -> Result<Arc<Secrets>, String> {
         let store = &self.writer.fleet.secrets;
         let document = store.document();
-        let secrets = document
-            .as_ref()
-            .map(|document| store.read(document))
-            .transpose();
-        let secrets = secrets
-            .map_err(|error| with_causes(&error))?
-            .unwrap_or_default();
+        let secrets = match &document {
+            Some(document) => store.read(document).map_err(|error| with_causes(&error))?,
+            None => Arc::default(),
+        };
         let revisions = Some((spec_id, document.map(|document| document.revision_id())));
         if state.synced != revisions {
             block_in_place(|| state.scheduler.sync(spec, &secrets, Timestamp::now()));

@@ -38,20 +38,20 @@ pub(super) struct MaintenanceQueue(BTreeMap<MaintenanceJob, JobState>);
 impl MaintenanceQueue {
     /// Updates the queue to match the jobs recorded in `account`. An expired certificate needs no revocation.
     pub(super) fn sync_with(&mut self, account: &AcmeAccount, now: Timestamp) {
-        let registrations = account.registrations.iter();
-        let with_former_key =
-            registrations.filter(|(_, registration)| registration.former_key.is_some());
-        // Each job is paired with whether it is obsolete. A rollover never is.
-        let rollovers = with_former_key
-            .map(|(directory, _)| (MaintenanceJob::ChangeKey(directory.clone()), false));
-        let revocations = account.to_revoke.iter().map(|(sha256, replaced)| {
+        let mut previous = std::mem::take(&mut self.0);
+        for (directory, registration) in &account.registrations {
+            if registration.former_key.is_some() {
+                let job = MaintenanceJob::ChangeKey(directory.clone());
+                let state = previous.remove(&job).unwrap_or_default();
+                self.0.insert(job, state);
+            }
+        }
+        for (sha256, replaced) in &account.to_revoke {
+            let job = MaintenanceJob::Revoke(sha256.clone());
+            let mut state = previous.remove(&job).unwrap_or_default();
             let has_expired = replaced.until <= now.as_second();
-            (MaintenanceJob::Revoke(sha256.clone()), has_expired)
-        });
-        let pending: BTreeMap<_, _> = rollovers.chain(revocations).collect();
-        self.0.retain(|job, _| pending.contains_key(job));
-        for (job, is_obsolete) in pending {
-            self.0.entry(job).or_default().is_done |= is_obsolete;
+            state.is_done |= has_expired;
+            self.0.insert(job, state);
         }
     }
 

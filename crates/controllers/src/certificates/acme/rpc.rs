@@ -1,8 +1,6 @@
 //! RPC handlers for ACME orders and accounts. In the API, an *issuer* is an ACME CA. Some CAs require an *external
 //! account binding*: a key ID and an HMAC key that link the ACME account to a customer account at the CA.
 
-use std::collections::BTreeMap;
-
 use hafleet_acme::{account_from_pem, new_account};
 use hafleet_api::call::{RpcResult, WriteIntent, required, split_write_request};
 use hafleet_api::{Failure, v1};
@@ -73,10 +71,13 @@ pub async fn order(
         "immediate certificate renewal requested"
     );
     let secrets = fleet.secrets.decrypt_newest().map_err(Failure::from)?;
-    let unmanaged = secrets.iter().map(|(name, _)| name.to_string());
-    let unmanaged = unmanaged.filter(|name| request.all && !ordered.contains(name));
+    let mut unmanaged = Vec::new();
+    if request.all {
+        let stored = secrets.iter().map(|(name, _)| name.to_string());
+        unmanaged.extend(stored.filter(|name| !ordered.contains(name)));
+    }
     Ok(Response::new(v1::OrderCertificateResponse {
-        others: unmanaged.collect(),
+        others: unmanaged,
         ordered,
         unrevoked,
     }))
@@ -156,7 +157,8 @@ pub async fn put_issuer(
             secrets,
             imported.as_ref(),
             &generated,
-            (&request.directory, binding.as_ref()),
+            &request.directory,
+            binding.as_ref(),
         )
     });
     Ok(written.await?.into_response(&audit))
@@ -196,21 +198,21 @@ fn put_account(
     secrets: &mut Secrets,
     imported: Option<&AcmeAccount>,
     generated: &AcmeAccount,
-    (directory, binding): (&str, Option<&AccountBinding>),
+    directory: &str,
+    binding: Option<&AccountBinding>,
 ) -> Result<bool, Failure> {
     let mut account = secrets.acme().unwrap_or(generated).clone();
     if let Some(imported) = imported.filter(|imported| imported.thumbprint != account.thumbprint) {
         // The accounts at the CAs belong to the replaced key, so only the external account bindings are kept.
-        let registrations = std::mem::take(&mut account.registrations).into_iter();
-        let with_binding = registrations.filter_map(|(directory, mut registration)| {
-            (registration.account, registration.former_key) = (None, None);
-            registration
-                .binding
-                .is_some()
-                .then_some((directory, registration))
-        });
-        account.registrations = with_binding.collect::<BTreeMap<_, _>>();
-        (account.key, account.thumbprint) = (imported.key.clone(), imported.thumbprint.clone());
+        account
+            .registrations
+            .retain(|_, registration| registration.binding.is_some());
+        for registration in account.registrations.values_mut() {
+            registration.account = None;
+            registration.former_key = None;
+        }
+        account.key = imported.key.clone();
+        account.thumbprint.clone_from(&imported.thumbprint);
     }
     if let Some(binding) = binding {
         let registration = account

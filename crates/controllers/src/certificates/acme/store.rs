@@ -4,7 +4,7 @@ use hafleet_acme::new_account;
 use hafleet_api::Failure;
 use hafleet_api::call::WriteIntent;
 use hafleet_identity::Bundle;
-use hafleet_model::secrets::{CertificateName, SecretsError};
+use hafleet_model::secrets::{AcmeAccount, CertificateName, SecretsError};
 use hafleet_model::with_causes;
 use hafleet_state::{KeyChoice, Outcome};
 use jiff::Timestamp;
@@ -63,18 +63,7 @@ impl AcmeController {
             let Some(mut account) = secrets.acme().cloned() else {
                 return Ok(false);
             };
-            let issued = account.issued.iter_mut();
-            for (_, issued) in issued.filter(|(name, _)| contains_name(names, name)) {
-                // `is_exposed` is the stored name for "key compromised".
-                issued.is_renewal_requested = true;
-                issued.is_exposed |= revoke;
-            }
-            // An order in progress already has its key in the secrets, so that key counts as compromised too.
-            let orders = account.progress.orders.iter_mut();
-            let orders = orders.filter(|(name, _)| names.contains(name));
-            for pending in orders.filter_map(|(_, order)| order.pending.as_mut()) {
-                pending.is_exposed |= revoke;
-            }
+            mark_for_renewal(&mut account, names, revoke);
             secrets
                 .put_acme(account)
                 .map_err(|error| storage_failure(&error))
@@ -136,6 +125,21 @@ impl AcmeController {
             tracing::info!(certificate = name, "stored a new certificate");
         }
         Ok(())
+    }
+}
+
+fn mark_for_renewal(account: &mut AcmeAccount, names: &[String], revoke: bool) {
+    let issued = account.issued.iter_mut();
+    for (_, issued) in issued.filter(|(name, _)| contains_name(names, name)) {
+        // `is_exposed` is the stored name for "key compromised".
+        issued.is_renewal_requested = true;
+        issued.is_exposed |= revoke;
+    }
+    // An order in progress already has its key in the secrets, so that key counts as compromised too.
+    let orders = account.progress.orders.iter_mut();
+    let orders = orders.filter(|(name, _)| names.contains(name));
+    for pending in orders.filter_map(|(_, order)| order.pending.as_mut()) {
+        pending.is_exposed |= revoke;
     }
 }
 

@@ -101,14 +101,14 @@ impl TermState {
         for finished in std::mem::take(&mut self.finished) {
             match finished {
                 Finished::Connect(ca, client) => {
-                    let client = *client;
-                    let result = client
-                        .as_ref()
-                        .map(CaClient::registration)
-                        .map_err(Clone::clone);
-                    if let Ok(client) = client {
-                        self.clients.insert(ca.id.clone(), client);
-                    }
+                    let result = match *client {
+                        Ok(client) => {
+                            let registration = client.registration();
+                            self.clients.insert(ca.id.clone(), client);
+                            Ok(registration)
+                        }
+                        Err(error) => Err(error),
+                    };
                     self.scheduler
                         .record(TaskResult::Connect { ca, result }, now);
                 }
@@ -147,8 +147,10 @@ impl TermState {
                 Task::RenewalInfo { name, ca, pem } => {
                     let client = self.client(&ca);
                     self.running.spawn(async move {
-                        // The inner block makes a missing client the task's result.
-                        let result = async { client?.renewal_info(pem.expose()).await }.await;
+                        let result = match client {
+                            Ok(client) => client.renewal_info(pem.expose()).await,
+                            Err(error) => Err(error),
+                        };
                         if let Err(error) = &result {
                             tracing::debug!(certificate = %name, %error, "cannot get renewal information from the ACME CA");
                         }
@@ -226,7 +228,10 @@ impl TermState {
         });
         self.running.spawn(async move {
             // A missing client becomes the task's result, so that the scheduler records it like any other failure.
-            let result = async { Box::pin(job?.run()).await }.await;
+            let result = match job {
+                Ok(job) => Box::pin(job.run()).await,
+                Err(error) => Err(error),
+            };
             Finished::Scheduled(TaskResult::Order { name, ca, result })
         });
     }

@@ -39,6 +39,7 @@ struct OpenZone {
 
 /// Challenge records, grouped by the zone that holds them. `ChallengeDigests` maps record names to their TXT values.
 type RecordsByZone = Vec<(Arc<OpenZone>, ChallengeDigests)>;
+type RecordsByApex = BTreeMap<String, (Arc<OpenZone>, ChallengeDigests)>;
 
 /// The DNS zones that this node has opened during its leadership term, and the records that it has written to them.
 pub(super) struct ChallengeZones {
@@ -190,25 +191,19 @@ impl ChallengeZones {
     ) -> Result<RecordsByZone, String> {
         let mut grouped = RecordsByZone::new();
         for _ in 0..MAX_CNAME_DEPTH {
-            let mut by_apex: BTreeMap<String, (Arc<OpenZone>, ChallengeDigests)> = BTreeMap::new();
-            for (name, values) in std::mem::take(&mut pending) {
-                let (zone, name) = self.follow_to_zone(name, writable).await?;
-                let (_, in_zone) = by_apex
-                    .entry(zone.apex.clone())
-                    .or_insert((zone, ChallengeDigests::new()));
-                in_zone.entry(name).or_default().extend(values);
-            }
+            let by_apex = self
+                .assign_to_zones(std::mem::take(&mut pending), writable)
+                .await?;
             // If a name is a CNAME that points outside its zone, the next iteration continues from the CNAME's target.
             for (zone, mut in_zone) in by_apex.into_values() {
                 let targets = zone
                     .client
                     .external_targets(&in_zone.keys().cloned().collect())
                     .await;
-                for (name, target) in targets.map_err(|error| self.handle_error(&zone, &error))? {
-                    pending
-                        .entry(target)
-                        .or_default()
-                        .extend(in_zone.remove(&name).unwrap_or_default());
+                let targets = targets.map_err(|error| self.handle_error(&zone, &error))?;
+                for (name, target) in targets {
+                    let values = in_zone.remove(&name).unwrap_or_default();
+                    pending.entry(target).or_default().extend(values);
                 }
                 grouped.push((zone, in_zone));
             }
@@ -217,6 +212,22 @@ impl ChallengeZones {
             }
         }
         Err("the CNAME records at _acme-challenge form a loop".to_owned())
+    }
+
+    async fn assign_to_zones(
+        &self,
+        records: ChallengeDigests,
+        writable: &[WritableZone],
+    ) -> Result<RecordsByApex, String> {
+        let mut by_apex = RecordsByApex::new();
+        for (name, values) in records {
+            let (zone, name) = self.follow_to_zone(name, writable).await?;
+            let (_, in_zone) = by_apex
+                .entry(zone.apex.clone())
+                .or_insert((zone, ChallengeDigests::new()));
+            in_zone.entry(name).or_default().extend(values);
+        }
+        Ok(by_apex)
     }
 
     /// Follows public CNAME records from `name` until a `writable` zone contains the name. Returns that zone and name.

@@ -357,27 +357,28 @@ impl ElasticIpController {
         term_state.last_move_error = None;
         let planned = term_state.planner(nodes).moves();
         let planned_count = planned.len();
-        let mut moves = self.verify_moves(term_state, planned).await;
-        let has_rejected_move = moves.len() != planned_count;
+        let verified = self.verify_moves(term_state, planned).await;
+        let has_rejected_move = verified.len() != planned_count;
 
         // Gossip notices a partition late, so a quorum has to confirm the term before every move.
         let is_quorum_confirmed = view_has_quorum
-            && (moves.is_empty() || self.cluster.confirm_term(term_state.term).await);
+            && (verified.is_empty() || self.cluster.confirm_term(term_state.term).await);
         let now = Instant::now().into_std();
         term_state.fence.set_quorum(is_quorum_confirmed, now);
         let holds_dns_leases = *self.leases_held.borrow() == Some(term_state.term);
-        // Drop the moves that the fence delays.
-        moves.retain(|planned| {
+        let mut moves = Vec::new();
+        for planned in verified {
             let id = &planned.address.id;
             let fence_reason =
                 term_state
                     .fence
                     .hold_reason(id, holds_dns_leases, term_state.lease_ttl, now);
-            let blocker = fence_reason.map(|reason| reason.to_string());
-            let may_move = blocker.is_none();
-            blockers.extend(blocker.map(|blocker| (id.clone(), blocker)));
-            may_move
-        });
+            if let Some(reason) = fence_reason {
+                blockers.insert(id.clone(), reason.to_string());
+            } else {
+                moves.push(planned);
+            }
+        }
 
         // A failed move may leave the address disassociated, so its retry must remember the original cause.
         for planned in &moves {
@@ -389,7 +390,7 @@ impl ElasticIpController {
         let snapshot = &term_state.snapshot;
         let outcomes = join_all(moves.iter().map(|planned| {
             let previous = snapshot.current_target(&planned.address);
-            let revert_to = previous.filter(|_| planned.is_working);
+            let revert_to = if planned.is_working { previous } else { None };
             move_address(
                 &*self.ec2,
                 planned,
@@ -400,7 +401,9 @@ impl ElasticIpController {
         .await;
         for (planned, outcome) in moves.iter().zip(outcomes) {
             let blocker = term_state.record_outcome(planned, outcome);
-            blockers.extend(blocker.map(|blocker| (planned.address.id.clone(), blocker)));
+            if let Some(blocker) = blocker {
+                blockers.insert(planned.address.id.clone(), blocker);
+            }
         }
 
         let has_confirmation_failed = view_has_quorum && !is_quorum_confirmed;
@@ -493,7 +496,11 @@ impl ElasticIpController {
             .collect();
         // Report AWS failures to `fitness`, which may hand over leadership. A missing permission counts only if an
         // address is *stranded*, which means that it is on no node in service.
-        let blocking_denial = planner.general_denial().filter(|_| !stranded.is_empty());
+        let blocking_denial = if stranded.is_empty() {
+            None
+        } else {
+            planner.general_denial()
+        };
         let failure = read_error
             .or(term_state.last_move_error.as_ref())
             .or(blocking_denial);
@@ -515,8 +522,8 @@ impl ElasticIpController {
         let stranded: Vec<_> = stranded.collect();
         let mut obstacles = planner.obstacles(&term_state.allocation_ids);
         // A failure to read the snapshot affects all addresses. So does another AWS failure that no obstacle explains.
-        let unexplained_failure = failure.filter(|_| obstacles.is_empty());
-        if let Some(error) = read_error.or(unexplained_failure) {
+        let affects_all_addresses = read_error.is_some() || obstacles.is_empty();
+        if affects_all_addresses && let Some(error) = failure {
             let ids = term_state.allocation_ids.iter();
             obstacles = ids.map(|id| (id.clone(), error.to_string())).collect();
         }
