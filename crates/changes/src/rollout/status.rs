@@ -27,13 +27,13 @@ pub fn rollout_message(view: &View, rollout: &Rollout) -> v1::Rollout {
         None => plan.wave + 1,
     });
     // After the promotion, all nodes run the spec, so no canaries are listed.
-    let nodes = rollout
-        .nodes
-        .iter()
-        .filter(|_| rollout.promoted().is_none());
+    let nodes = match rollout.promoted() {
+        Some(_) => Vec::new(),
+        None => rollout.nodes.iter().map(node).collect(),
+    };
     v1::Rollout {
         digest: rollout.submitted.to_string(),
-        nodes: nodes.map(node).collect(),
+        nodes,
         provenance: Some(rollout.provenance.clone().into()),
         waves: waves.iter().map(ToString::to_string).collect(),
         wave: u32::try_from(wave_number).unwrap_or(u32::MAX),
@@ -52,20 +52,21 @@ fn node_state(member: Option<&Member>, rollout: &Rollout) -> (v1::rollout_node::
     let Some(member) = member.filter(|member| member.liveness.is_live()) else {
         return (State::Silent, String::new());
     };
-    let (local_config, canary_state) = (&member.report.local_config, member.report.canary);
-    let error = local_config
-        .as_ref()
-        .and_then(|local_config| local_config.error.clone());
+    let local_config = member.report.local_config.as_ref();
+    let Some(canary) = member.report.canary else {
+        return match local_config {
+            Some(_) => (State::Apart, String::new()),
+            None => (State::Waiting, String::new()),
+        };
+    };
     // The node may still report its state for the candidate of an earlier rollout.
-    let state_for_this_rollout =
-        canary_state.filter(|canary_state| rollout.has_candidate(canary_state.candidate));
-    match (state_for_this_rollout, error) {
-        (Some(_), Some(error)) => (State::Refused, error),
-        (Some(canary_state), None) if canary_state.is_running => (State::Running, String::new()),
-        (None, _) if local_config.is_some() && canary_state.is_none() => {
-            (State::Apart, String::new())
-        }
-        _ => (State::Waiting, String::new()),
+    if !rollout.has_candidate(canary.candidate) {
+        return (State::Waiting, String::new());
+    }
+    match local_config.and_then(|local_config| local_config.error.clone()) {
+        Some(error) => (State::Refused, error),
+        None if canary.is_running => (State::Running, String::new()),
+        None => (State::Waiting, String::new()),
     }
 }
 

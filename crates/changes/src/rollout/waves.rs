@@ -204,20 +204,18 @@ impl Rollouts {
         target: Advance,
         intent: WriteIntent,
     ) -> Result<WriteResult, Failure> {
-        // `next_step` is `None` if no waves apply: the canary is manual, or the caller skips the remaining waves.
-        let next_step = match &rollout.plan {
-            Some(plan) if target == Advance::NextWave => {
-                Some(self.select_next_wave(rollout, plan).await)
-            }
-            _ => None,
-        };
-        if next_step == Some(NextWave::All) && rollout.nodes.is_empty() {
-            // No canary has run the candidate, so it must not be promoted.
-            return Err(Failure::NoRollout);
-        }
-        let Some(NextWave::Wave(wave, nodes)) = next_step else {
+        let (Some(plan), Advance::NextWave) = (&rollout.plan, target) else {
+            // No waves apply: the canary is manual, or the caller skips the remaining waves.
             return self.writer.promote(rollout, intent).await;
         };
+        let NextWave::Wave(wave, nodes) = self.select_next_wave(rollout, plan).await else {
+            if rollout.nodes.is_empty() {
+                // No canary has run the candidate, so it must not be promoted.
+                return Err(Failure::NoRollout);
+            }
+            return self.writer.promote(rollout, intent).await;
+        };
+
         let comment = format!("wave {} of a rollout", wave + 1);
         let change = |rollout: &mut Rollout| {
             rollout.nodes.clone_from(&nodes);
@@ -241,7 +239,11 @@ impl Rollouts {
             None => Vec::new(),
         };
         // A rollout without nodes has not started its current wave, or must restart it.
-        let first_wave = plan.wave + usize::from(!rollout.nodes.is_empty());
+        let first_wave = if rollout.nodes.is_empty() {
+            plan.wave
+        } else {
+            plan.wave + 1
+        };
         next_wave(&plan.rules.waves, first_wave, &rollout.nodes, &eligible)
     }
 

@@ -44,25 +44,18 @@ pub async fn get<A: Admin>(
     let uses_stored_spec = text.is_empty();
     // Resolving a submitted spec adds the digests of its files to its text, which moves lines. `shift` maps line numbers
     // back to the text that the caller sent.
-    let (spec, shift) = match uses_stored_spec {
-        true => {
-            let document = changes.fleet.revision(None)?;
-            (
-                renderer.read(document.body(), SpecOrigin::Stored),
-                LineShift::default(),
-            )
-        }
-        false => {
-            let resolved = changes
-                .validator
-                .files
-                .resolve_proposal(&text, files, Some(&permit));
-            let resolved = resolved.await?;
-            (
-                renderer.read(&resolved.text, SpecOrigin::Proposed(permission)),
-                resolved.shift,
-            )
-        }
+    let (spec, shift) = if uses_stored_spec {
+        let document = changes.fleet.revision(None)?;
+        let spec = renderer.read(document.body(), SpecOrigin::Stored);
+        (spec, LineShift::default())
+    } else {
+        let resolved = changes
+            .validator
+            .files
+            .resolve_proposal(&text, files, Some(&permit))
+            .await?;
+        let spec = renderer.read(&resolved.text, SpecOrigin::Proposed(permission));
+        (spec, resolved.shift)
     };
     let mut spec = spec.map_err(|failure| shift.failure(failure))?;
     // The caller's permission limits what HAProxy may read in the sandbox, even for the stored spec.
@@ -73,9 +66,11 @@ pub async fn get<A: Admin>(
     let results = spec.trace_routes(&renderer.inspector, &[test], state).await;
     // Take the result of the only test. That result has one trace per HTTP version.
     let result = results.map_err(|failure| shift.failure(failure))?.pop();
-    let mut traces = result
-        .unwrap_or(Ok(Vec::new()))
-        .map_err(|reason| invalid_field("url", reason))?;
+    let mut traces = match result {
+        Some(Ok(traces)) => traces,
+        Some(Err(reason)) => return Err(invalid_field("url", reason).into()),
+        None => Vec::new(),
+    };
     shift_rule_lines(&mut traces, shift);
     let mut route = route_message(traces)
         .ok_or_else(|| Failure::Internal("the HAProxy dry run returned no result".to_owned()))?;

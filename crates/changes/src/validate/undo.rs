@@ -32,20 +32,21 @@ pub(crate) async fn check_undo(
     base_revision: Option<Revision>,
     permit: Option<&Permit>,
 ) -> Result<Vec<Diagnostic>, Failure> {
-    let newest = fleet.specs.document();
-    // If the newest revision only changed a part, search even if `author` wrote it: an earlier user may have
-    // changed the spec outside the parts.
-    let may_be_undone = |newest: &Arc<Document>| {
-        let (newest_text, _parts_digest) = split_parts(newest.body());
-        let (proposed_text, _parts_digest) = split_parts(spec);
-        let differs_outside_parts = newest_text != proposed_text;
-        let is_part_change = newest.header().part().is_some();
-        differs_outside_parts
-            && (is_part_change || is_unseen_or_by_other_author(newest, author, base_revision))
-    };
-    let Some(newest) = newest.filter(may_be_undone) else {
+    let Some(newest) = fleet.specs.document() else {
         return Ok(Vec::new());
     };
+    let (newest_text, _parts_digest) = split_parts(newest.body());
+    let (proposed_text, _parts_digest) = split_parts(spec);
+    if newest_text == proposed_text {
+        return Ok(Vec::new());
+    }
+    // If the newest revision only changed a part, search even if `author` wrote it: an earlier user may have
+    // changed the spec outside the parts.
+    let is_part_change = newest.header().part().is_some();
+    if !is_part_change && !is_unseen_or_by_other_author(&newest, author, base_revision) {
+        return Ok(Vec::new());
+    }
+
     let (fleet, spec, author) = (fleet.clone(), spec.to_owned(), author.to_owned());
     let search = move || search_history(&fleet, newest, &spec, &author, base_revision);
     parse_with_timeout(permit.cloned(), search).await?
@@ -56,8 +57,11 @@ fn is_unseen_or_by_other_author(
     author: &str,
     base_revision: Option<Revision>,
 ) -> bool {
+    is_unseen(document, base_revision) || document.header().author != author
+}
+
+fn is_unseen(document: &Document, base_revision: Option<Revision>) -> bool {
     base_revision.is_some_and(|base_revision| document.revision() > base_revision)
-        || document.header().author != author
 }
 
 /// Returns a function that walks back from a revision to the nearest one, possibly itself, that is not a part change.
@@ -91,9 +95,6 @@ fn search_history(
     author: &str,
     base_revision: Option<Revision>,
 ) -> Result<Vec<Diagnostic>, Failure> {
-    let is_unseen = |document: &Document| {
-        base_revision.is_some_and(|base_revision| document.revision() > base_revision)
-    };
     let last_spec_change = spec_change_finder(fleet);
     let Some(mut child) = last_spec_change(newest)
         .filter(|document| is_unseen_or_by_other_author(document, author, base_revision))
@@ -102,7 +103,7 @@ fn search_history(
     };
     // Parse each text directly, because the spec cache would replace the digests of files with their contents.
     let parse_items = |text: &str| Some(SpecItems::from_spec(&spec::load(text).ok()?.spec));
-    let Some((proposed, current)) = parse_items(spec).zip(parse_items(child.body())) else {
+    let (Some(proposed), Some(current)) = (parse_items(spec), parse_items(child.body())) else {
         return Ok(Vec::new());
     };
 
@@ -112,8 +113,9 @@ fn search_history(
     for step in 1..=MAX_REVISIONS {
         let direct_parent = child.header().parent.map(|parent| parent.revision);
         // At the limit, compare directly with `base_revision`, which covers all remaining unseen revisions at once.
-        let skips_to_base =
-            step == MAX_REVISIONS && is_unseen(&child) && direct_parent != base_revision;
+        let skips_to_base = step == MAX_REVISIONS
+            && is_unseen(&child, base_revision)
+            && direct_parent != base_revision;
         let compared_with = if skips_to_base {
             base_revision
         } else {
@@ -131,7 +133,7 @@ fn search_history(
         let paths = proposed.undoes(change, &current);
         if !paths.is_empty() {
             let description = describe_undo(&child, skips_to_base, &paths);
-            if is_unseen(&child) {
+            if is_unseen(&child, base_revision) {
                 return Err(Failure::WouldUndo(description));
             }
             warnings.push(Diagnostic::new("", format!("this spec {description}")));
@@ -152,46 +154,63 @@ pub(crate) fn undone_part_changes(
     (current, proposed): (&StoredParts, &StoredParts),
     author: &str,
 ) -> Vec<Diagnostic> {
-    let items = |part: Option<&StoredPart>| {
-        let loaded = part.and_then(|part| spec::load_part(&part.text).ok());
-        loaded.map_or_else(SpecItems::default, |loaded| {
-            SpecItems::from_part(&loaded.part)
-        })
-    };
-
     // List other users' recent changes to each part that the proposal changes.
     let mut ids = Vec::from_iter(parts::changed(current, proposed));
     // `previous` is the revision that a part's last change was based on, so it orders the changes.
     ids.sort_by_key(|id| Reverse(current.get(*id).map(|part| part.previous)));
     let changes = ids.into_iter().flat_map(|id| {
         let recent = part_changes(fleet, id, current.get(id).cloned()).take(MAX_REVISIONS);
-        let by_others = recent.take_while(move |(_, after)| after.author != author);
+        let by_others = recent.take_while(move |change| change.after.author != author);
         by_others.map(move |change| (id, change))
     });
 
-    // Warn about the changes that the proposal undoes.
-    let warnings = changes
-        .take(MAX_PART_CHANGES)
-        .filter_map(|(id, (before, after))| {
-            let (proposed, current) = (proposed.get(id), current.get(id));
-            let paths = match before {
-                Some(before) => {
-                    let change = (&items(Some(&before)), &items(Some(&after)));
-                    items(proposed).undoes(change, &items(current))
-                }
-                // Only removing the whole part undoes its creation.
-                None => Vec::from_iter(proposed.is_none().then(|| "the whole part".to_owned())),
-            };
-            let author = &after.author;
-            let listed_paths = abridged(&paths, MAX_LISTED_PATHS);
-            let message = format!("this undoes a change to {id} by {author} ({listed_paths})");
-            (!paths.is_empty()).then(|| Diagnostic {
-                part: Some(id.clone()),
-                ..Diagnostic::new("", message)
-            })
+    let mut warnings = Vec::new();
+    for (id, change) in changes.take(MAX_PART_CHANGES) {
+        let paths = change.undone_paths(current.get(id), proposed.get(id));
+        if paths.is_empty() {
+            continue;
+        }
+        let author = &change.after.author;
+        let listed_paths = abridged(&paths, MAX_LISTED_PATHS);
+        let message = format!("this undoes a change to {id} by {author} ({listed_paths})");
+        warnings.push(Diagnostic {
+            part: Some(id.clone()),
+            ..Diagnostic::new("", message)
         });
-    let removals = undone_removals(fleet, (current, proposed), author);
-    warnings.chain(removals).collect()
+    }
+    warnings.extend(undone_removals(fleet, (current, proposed), author));
+    warnings
+}
+
+struct PastPartChange {
+    /// `None` if the change created the part.
+    before: Option<StoredPart>,
+    after: StoredPart,
+}
+
+impl PastPartChange {
+    fn undone_paths(
+        &self,
+        current: Option<&StoredPart>,
+        proposed: Option<&StoredPart>,
+    ) -> Vec<String> {
+        let Some(before) = &self.before else {
+            // Only removing the whole part undoes its creation.
+            return match proposed {
+                Some(_) => Vec::new(),
+                None => vec!["the whole part".to_owned()],
+            };
+        };
+        let change = (&part_items(Some(before)), &part_items(Some(&self.after)));
+        part_items(proposed).undoes(change, &part_items(current))
+    }
+}
+
+fn part_items(part: Option<&StoredPart>) -> SpecItems {
+    match part.and_then(|part| spec::load_part(&part.text).ok()) {
+        Some(loaded) => SpecItems::from_part(&loaded.part),
+        None => SpecItems::default(),
+    }
 }
 
 /// Returns a warning for each of the `proposed` parts that a user other than `author` has removed.
@@ -225,17 +244,20 @@ fn undone_removals(
     warnings.collect()
 }
 
-/// Iterates over the changes that led to the `newest` version of the part `id`, as `(before, after)` and newest first.
+/// Iterates over the changes that led to the `newest` version of the part `id`, newest first.
 fn part_changes(
     fleet: &Fleet,
     id: &PartId,
     mut newest: Option<StoredPart>,
-) -> impl Iterator<Item = (Option<StoredPart>, StoredPart)> {
+) -> impl Iterator<Item = PastPartChange> {
     std::iter::from_fn(move || {
         let after = newest.take()?;
         let document = fleet.revision(Some(after.previous?)).ok()?;
         newest = parts::read(&fleet.specs, document.body()).ok()?.remove(id);
-        Some((newest.clone(), after))
+        Some(PastPartChange {
+            before: newest.clone(),
+            after,
+        })
     })
 }
 

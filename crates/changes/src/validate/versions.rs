@@ -136,10 +136,18 @@ impl Validator {
     ) -> VersionCheck {
         let names = nodes.iter().map(|member| member.report.id.to_string());
         let names = abridged(names, MAX_LISTED_NODES);
+        let unavailable = |reason: String| VersionCheck {
+            label: format!("HAProxy {version} on {names}"),
+            verdict: Verdict::Unavailable(reason),
+        };
         let mut live: Vec<_> = nodes
             .into_iter()
             .filter(|member| member.liveness.is_live())
             .collect();
+        if live.is_empty() {
+            return unavailable("no node with this version is live".to_owned());
+        }
+
         // Query nodes that are behind last, because their rejection would only be a warning.
         live.sort_by_key(|member| has_failed_to_apply(member));
         let attempts = live.into_iter().take(MAX_NODES_PER_VERSION).zip(0..);
@@ -153,17 +161,13 @@ impl Validator {
             attempt.boxed()
         });
         let attempts: Vec<_> = attempts.collect();
-        let reason = match attempts.is_empty() {
-            true => "no node with this version is live".to_owned(),
-            false => match tokio::time::timeout(VERSION_CHECK_TIMEOUT, select_ok(attempts)).await {
-                Ok(Ok((check, _))) => return check,
-                Ok(Err(reason)) => reason,
-                Err(_) => format!("no response within {} s", VERSION_CHECK_TIMEOUT.as_secs()),
-            },
-        };
-        VersionCheck {
-            label: format!("HAProxy {version} on {names}"),
-            verdict: Verdict::Unavailable(reason),
+        match tokio::time::timeout(VERSION_CHECK_TIMEOUT, select_ok(attempts)).await {
+            Ok(Ok((check, _))) => check,
+            Ok(Err(reason)) => unavailable(reason),
+            Err(_) => unavailable(format!(
+                "no response within {} s",
+                VERSION_CHECK_TIMEOUT.as_secs()
+            )),
         }
     }
 

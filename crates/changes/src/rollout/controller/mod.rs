@@ -266,21 +266,22 @@ impl RolloutController {
             .active_rollout()
             .or_else(|| rollouts.fleet.promoted_rollout().map(Arc::new));
         let previous = std::mem::replace(&mut self.previous_rollout, current.clone());
-        let has_ended = |rollout: &Arc<Rollout>| {
-            current.is_none_or(|current| !current.has_same_candidate(rollout))
+        let Some(previous) = previous else {
+            return;
         };
-        if let Some(rollout) = previous.filter(has_ended) {
-            let spec_digest = rollouts
-                .fleet
-                .specs
-                .document()
-                .map(|spec| spec.revision_id().digest);
-            rollouts.outcomes.record(
-                &rollout,
-                spec_digest,
-                &rollouts.fleet.overrides.newest().value,
-            );
+        if current.is_some_and(|current| current.has_same_candidate(&previous)) {
+            return;
         }
+        let spec_digest = rollouts
+            .fleet
+            .specs
+            .document()
+            .map(|spec| spec.revision_id().digest);
+        rollouts.outcomes.record(
+            &previous,
+            spec_digest,
+            &rollouts.fleet.overrides.newest().value,
+        );
     }
 
     fn publish_status(&self) {

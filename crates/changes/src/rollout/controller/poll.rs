@@ -166,12 +166,9 @@ fn runs_candidate(member: Option<&Member>, rollout: &Rollout) -> bool {
 /// describes any configuration that a node uses instead of the fleet's spec, including a candidate.
 fn rejection_error(member: Option<&Member>, rollout: &Rollout) -> Option<String> {
     let report = &member?.report;
-    let canary = report
-        .canary
-        .filter(|canary| rollout.has_candidate(canary.candidate))?;
-    let candidate_config = report.local_config.as_ref()?;
-    candidate_config
-        .error
-        .clone()
-        .filter(|_| !canary.is_running)
+    let canary = report.canary?;
+    if !rollout.has_candidate(canary.candidate) || canary.is_running {
+        return None;
+    }
+    report.local_config.as_ref()?.error.clone()
 }

@@ -81,12 +81,7 @@ impl RolloutController {
             .difference(&plan.preexisting_problems)
             .cloned()
             .collect();
-        // With `then: pause`, an inconclusive wave needs an admin's approval. The pause stores the conclusion in the plan,
-        // so a stored conclusion means that this wave has already paused, and that an admin has resumed it.
-        let needs_approval = conclusion.verdict != Verdict::Passed
-            && plan.rules.then == Then::Pause
-            && plan.conclusion.is_none();
-        let (pause_reason, stored_conclusion) = if !new_problems.is_empty() {
+        if !new_problems.is_empty() {
             // New critical problems delay the next wave, and pause the rollout if they outlast the analysis timeout.
             let reason = format!(
                 "there are new critical problems: {}",
@@ -96,28 +91,40 @@ impl RolloutController {
                 wave.wait_reason = reason;
                 return Ok(());
             }
-            (reason, plan.conclusion.clone())
-        } else if needs_approval {
-            (
-                format!("inconclusive: {}", conclusion.reason),
-                Some(conclusion),
-            )
-        } else {
-            let reason = format!("in wave {}, {}", plan.wave + 1, conclusion.reason);
-            let conclusion = Conclusion {
-                reason,
-                ..conclusion
-            };
-            return self.advance(rollout, Some(conclusion)).await;
-        };
+            return self.pause(rollout, &reason, plan.conclusion.as_ref()).await;
+        }
 
-        let pause = |rollout: &mut Rollout| {
+        // With `then: pause`, an inconclusive wave needs an admin's approval. The pause stores the conclusion in the plan,
+        // so a stored conclusion means that this wave has already paused, and that an admin has resumed it.
+        let needs_approval = conclusion.verdict != Verdict::Passed
+            && plan.rules.then == Then::Pause
+            && plan.conclusion.is_none();
+        if needs_approval {
+            let reason = format!("inconclusive: {}", conclusion.reason);
+            return self.pause(rollout, &reason, Some(&conclusion)).await;
+        }
+
+        let reason = format!("in wave {}, {}", plan.wave + 1, conclusion.reason);
+        let conclusion = Conclusion {
+            reason,
+            ..conclusion
+        };
+        self.advance(rollout, Some(conclusion)).await
+    }
+
+    async fn pause(
+        &self,
+        rollout: &Arc<Rollout>,
+        reason: &str,
+        conclusion: Option<&Conclusion>,
+    ) -> Result<(), Failure> {
+        let change = |rollout: &mut Rollout| {
             if let Some(plan) = &mut rollout.plan {
-                plan.paused = Some(pause_reason.clone());
-                plan.conclusion.clone_from(&stored_conclusion);
+                plan.paused = Some(reason.to_owned());
+                plan.conclusion = conclusion.cloned();
             }
         };
-        self.update_rollout(rollout, &pause_reason, pause).await
+        self.update_rollout(rollout, reason, change).await
     }
 
     /// Starts the next wave, or promotes the candidate. `conclusion` is the verdict of the previous wave.
@@ -189,11 +196,9 @@ impl Wave {
 
     /// Returns the poll interval, or the time until the next wave can begin if that is shorter.
     pub(super) fn next_poll_delay(&self) -> Duration {
-        let remaining = self
-            .time_until_next_wave()
-            .filter(|remaining| !remaining.is_zero());
-        remaining.map_or(self.poller.interval, |remaining| {
-            remaining.min(self.poller.interval)
-        })
+        match self.time_until_next_wave() {
+            Some(remaining) if !remaining.is_zero() => remaining.min(self.poller.interval),
+            _ => self.poller.interval,
+        }
     }
 }
