@@ -235,14 +235,10 @@ pub(crate) fn load_credentials(
 
 /// Creates the error for a missing or expired identity, with a hint for issuing one in `directory`.
 fn identity_error(message: String, directory: Option<&Path>) -> Failure {
-    let hint = directory.and_then(identity::issue_hint);
-    Failure::invalid(
-        [Some(message), hint]
-            .into_iter()
-            .flatten()
-            .collect::<Vec<_>>()
-            .join("\n"),
-    )
+    match directory.and_then(identity::issue_hint) {
+        Some(hint) => Failure::invalid(format!("{message}\n{hint}")),
+        None => Failure::invalid(message),
+    }
 }
 
 pub(crate) fn with_default_port(endpoint: &str) -> String {
@@ -259,11 +255,14 @@ pub(crate) fn parse_join_host(text: &str) -> (String, String) {
 /// Splits `HOST[:PORT]`, and removes the brackets around an IPv6 address.
 pub(crate) fn split_port(address: &str) -> (&str, Option<u16>) {
     // The last colon of an IPv6 address without brackets does not start a port.
-    let host_and_port = address
-        .rsplit_once(':')
-        .filter(|_| !is_ipv6(address))
-        .and_then(|(host, port)| Some((host, Some(port.parse().ok()?))));
-    let (host, port) = host_and_port.unwrap_or((address, None));
+    let (host, port) = if !is_ipv6(address)
+        && let Some((host, port)) = address.rsplit_once(':')
+        && let Ok(port) = port.parse::<u16>()
+    {
+        (host, Some(port))
+    } else {
+        (address, None)
+    };
     let unbracketed = host.trim_matches(['[', ']']);
     match is_ipv6(unbracketed) {
         true => (unbracketed, port),

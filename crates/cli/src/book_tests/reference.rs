@@ -156,12 +156,11 @@ fn is_documented(argument: &Arg) -> bool {
 fn write_command(command: &Command, path: &str, common: &CommonOptions, text: &mut String) {
     let about = command.get_about().map(ToString::to_string);
     let about = about.unwrap_or_default();
-    let arguments = command
-        .get_arguments()
-        .filter(|argument| is_documented(argument));
     // An alias does not repeat the arguments or examples of its target.
     let is_alias = about.starts_with("Alias for ");
-    let arguments = arguments.filter(|_| !is_alias);
+    let arguments = command
+        .get_arguments()
+        .filter(|argument| !is_alias && is_documented(argument));
     let (common_arguments, specific_arguments): (Vec<_>, Vec<_>) =
         arguments.partition(|argument| common.contains(argument));
     let has_arguments = !specific_arguments.is_empty() || !common_arguments.is_empty();
@@ -173,15 +172,7 @@ fn write_command(command: &Command, path: &str, common: &CommonOptions, text: &m
     }
     let period = if about.ends_with('?') { "" } else { "." };
     write!(text, "{about}{period}").unwrap();
-    // The text after the help has examples, notes and a pointer to the global options. Keep only the notes.
-    let after_help = command.get_after_help().map(ToString::to_string);
-    let after_help = after_help.unwrap_or_default();
-    let notes = after_help.split("\n\n").filter(|part| {
-        !part.starts_with("Examples:") && !part.starts_with("For more options, see ")
-    });
-    for note in notes.filter(|note| !note.is_empty()) {
-        write!(text, " {}", note.replace('\n', " ")).unwrap();
-    }
+    write_notes(command, text);
     text.push('\n');
     if has_arguments {
         write!(
@@ -207,6 +198,18 @@ fn write_command(command: &Command, path: &str, common: &CommonOptions, text: &m
     for subcommand in visible_subcommands(command) {
         let path = format!("{path} {}", subcommand.get_name());
         write_command(subcommand, &path, common, text);
+    }
+}
+
+fn write_notes(command: &Command, text: &mut String) {
+    // The text after the help has examples, notes and a pointer to the global options. Keep only the notes.
+    let after_help = command.get_after_help().map(ToString::to_string);
+    let after_help = after_help.unwrap_or_default();
+    let notes = after_help.split("\n\n").filter(|part| {
+        !part.starts_with("Examples:") && !part.starts_with("For more options, see ")
+    });
+    for note in notes.filter(|note| !note.is_empty()) {
+        write!(text, " {}", note.replace('\n', " ")).unwrap();
     }
 }
 

@@ -81,8 +81,10 @@ pub(crate) async fn apply(
     args.waves.add_to(&mut request, &args.write);
     // If a rollout is in progress, the write may have to wait for it, and the spec may change in the meantime. Without
     // `--overwrite`, the write must not undo such changes, so pass the revision that was current before the wait.
-    let base_revision = watcher.as_ref().filter(|_| !args.waves.overwrite);
-    let base_revision = base_revision.map(|watcher| watcher.base_revision.as_str());
+    let base_revision = match &watcher {
+        Some(watcher) if !args.waves.overwrite => Some(watcher.base_revision.as_str()),
+        _ => None,
+    };
     let response = waves::apply_queued(&mut client, request, base_revision, args.write.wait).await;
     let response = response.map_err(|status| apply_failure(&file, &status))?;
     print_warnings(&response.warnings, &file);
@@ -136,34 +138,31 @@ pub(crate) async fn finish(
     printer: Printer,
 ) -> Result<(), Failure> {
     printer.print(response, format_write)?;
-    if let Some(watcher) = watcher {
-        let result = watcher.watch(&mut client, response, write).await;
-        if write.explain {
-            let revision = response.revision.clone().unwrap_or_default().revision;
-            trace::show(&mut client, &revision, printer).await?;
-        }
-
-        // `Exit::Failed` means that the change itself is bad, as opposed to a timeout or an unreachable agent.
-        let is_change_failure = |failure: &Failure| failure.exit == Exit::Failed;
-        if result.as_ref().is_err_and(is_change_failure) {
-            // The leader may *guard* a change: analyse its traffic and roll it back on failure. If the leader has
-            // already done so, report that instead of rolling back again. With a deadline of now, this does not wait.
-            let revision = response.revision.clone().unwrap_or_default();
-            waves::wait_for_guard(&mut client, &revision, tokio::time::Instant::now()).await?;
-        }
-        match result {
-            Err(failure) if write.rollback_on_failure && is_change_failure(&failure) => {
-                return Err(
-                    roll_back_failed_write(&mut client, response, &watcher.scope, failure).await,
-                );
-            }
-            Err(failure) if is_change_failure(&failure) => {
-                return Err(with_rollback_hint(&failure, response, &watcher.scope));
-            }
-            result => result?,
-        }
+    let Some(watcher) = watcher else {
+        return ensure_committed(response, write);
+    };
+    let result = watcher.watch(&mut client, response, write).await;
+    if write.explain {
+        let revision = response.revision.clone().unwrap_or_default().revision;
+        trace::show(&mut client, &revision, printer).await?;
     }
-    ensure_committed(response, write)
+    let Err(failure) = result else {
+        return ensure_committed(response, write);
+    };
+    // `Exit::Failed` means that the change itself is bad, as opposed to a timeout or an unreachable agent.
+    if failure.exit != Exit::Failed {
+        return Err(failure);
+    }
+
+    // The leader may *guard* a change: analyse its traffic and roll it back on failure. If the leader has
+    // already done so, report that instead of rolling back again. With a deadline of now, this does not wait.
+    let revision = response.revision.clone().unwrap_or_default();
+    waves::wait_for_guard(&mut client, &revision, tokio::time::Instant::now()).await?;
+    if write.rollback_on_failure {
+        Err(roll_back_failed_write(&mut client, response, &watcher.scope, failure).await)
+    } else {
+        Err(with_rollback_hint(&failure, response, &watcher.scope))
+    }
 }
 
 pub(super) fn ensure_committed(

@@ -82,37 +82,15 @@ pub(super) fn table(list: &v1::ListCertificatesResponse) -> String {
     let mut orders_by_name: BTreeMap<_, _> = orders.collect();
     let now = Timestamp::now();
     let problem_lines: String = list.orders.iter().map(format_problems).collect();
-    let mut rows: Vec<_> = list
-        .certificates
-        .iter()
-        .map(|info| {
-            let order = orders_by_name.remove(info.name.as_str());
-            let (domains, expires) = match &info.certificate {
-                Some(certificate) => (format_domains(certificate), format_expiry(certificate, now)),
-                None => ("-".to_owned(), (info.error.clone(), Tone::Bad)),
-            };
-            let renewal = order.map_or_else(|| plain("manual"), |order| format_renewal(order, now));
-            vec![
-                plain(&info.name),
-                plain(domains),
-                expires,
-                renewal,
-                plain(format_used_by(&info.used_by)),
-            ]
-        })
-        .collect();
+    let mut rows = Vec::new();
+    for info in &list.certificates {
+        let order = orders_by_name.remove(info.name.as_str());
+        rows.push(certificate_row(info, order, now));
+    }
     // The remaining orders have no certificate yet.
-    rows.extend(orders_by_name.into_values().map(|order| {
-        let not_issued = ("not issued yet".to_owned(), Tone::Warning);
-        let domains = plain(abbreviate_names(&order.names));
-        vec![
-            plain(&order.name),
-            domains,
-            not_issued,
-            format_renewal(order, now),
-            plain(format_used_by(&order.used_by)),
-        ]
-    }));
+    for order in orders_by_name.into_values() {
+        rows.push(unissued_row(order, now));
+    }
     // Sort by the text of the first cell, which is the name.
     rows.sort_by(|left, right| left[0].0.cmp(&right[0].0));
     let table = print::table(&["name", "domains", "expires", "renewal", "used by"], rows);
@@ -120,6 +98,35 @@ pub(super) fn table(list: &v1::ListCertificatesResponse) -> String {
         true => table,
         false => format!("{table}\n{problem_lines}"),
     }
+}
+
+fn certificate_row(
+    info: &v1::CertificateInfo,
+    order: Option<&v1::CertificateOrder>,
+    now: Timestamp,
+) -> Vec<(String, Tone)> {
+    let (domains, expires) = match &info.certificate {
+        Some(certificate) => (format_domains(certificate), format_expiry(certificate, now)),
+        None => ("-".to_owned(), (info.error.clone(), Tone::Bad)),
+    };
+    let renewal = order.map_or_else(|| plain("manual"), |order| format_renewal(order, now));
+    vec![
+        plain(&info.name),
+        plain(domains),
+        expires,
+        renewal,
+        plain(format_used_by(&info.used_by)),
+    ]
+}
+
+fn unissued_row(order: &v1::CertificateOrder, now: Timestamp) -> Vec<(String, Tone)> {
+    vec![
+        plain(&order.name),
+        plain(abbreviate_names(&order.names)),
+        ("not issued yet".to_owned(), Tone::Warning),
+        format_renewal(order, now),
+        plain(format_used_by(&order.used_by)),
+    ]
 }
 
 /// Formats the details that are too long for a table cell: the order's error (`problem`), the CA's explanation URL, and

@@ -18,43 +18,67 @@ pub(super) async fn compare(
     client: &mut Client,
     file: &mut SpecFile,
 ) -> Result<Option<String>, Failure> {
-    let with_parts = file.with_parts;
-    if !with_parts {
-        if !file.has_parts_directory() {
-            return Ok(None);
-        }
-        // A team's broken file must not block a change of the fleet's spec.
-        if let Err(failure) = file.read_parts() {
-            return Ok(Some(format!(
-                "the part files are ignored without --with-parts, but have errors:\n{failure}"
-            )));
-        }
+    if file.with_parts {
+        removed_parts_warning(client, file).await
+    } else {
+        load_unchanged_parts(client, file).await
+    }
+}
+
+async fn removed_parts_warning(
+    client: &mut Client,
+    file: &SpecFile,
+) -> Result<Option<String>, Failure> {
+    let mut fleet_digests = part::fetch_digests(client, part::LATEST_REVISION).await?;
+    for id in file.parts.keys() {
+        fleet_digests.remove(id.as_str());
+    }
+    if fleet_digests.is_empty() {
+        return Ok(None);
+    }
+    let without_file: Vec<_> = fleet_digests.into_keys().collect();
+    let list = truncated_list(&without_file);
+    Ok(Some(format!(
+        "--with-parts removes the parts that have no file: {list}"
+    )))
+}
+
+/// Reads the part files that match the fleet's parts into `file.parts`, and returns a warning about all other parts.
+async fn load_unchanged_parts(
+    client: &mut Client,
+    file: &mut SpecFile,
+) -> Result<Option<String>, Failure> {
+    if !file.has_parts_directory() {
+        return Ok(None);
+    }
+    // A team's broken file must not block a change of the fleet's spec.
+    if let Err(failure) = file.read_parts() {
+        return Ok(Some(format!(
+            "the part files are ignored without --with-parts, but have errors:\n{failure}"
+        )));
     }
 
-    let latest_revision = "";
-    let mut fleet_digests = part::fetch_digests(client, latest_revision).await?;
-    let mut parts_to_report = Vec::new();
+    let mut fleet_digests = part::fetch_digests(client, part::LATEST_REVISION).await?;
+    let mut differing = Vec::new();
+    // The fleet's diagnostics about a part are shown with the name of its local file. That is only correct if the
+    // fleet uses the text of that file, so drop all other files.
     file.parts.retain(|id, part| {
-        let matches_fleet =
-            fleet_digests.remove(id.as_str()) == Some(part.loaded.digest().to_string());
-        // The fleet's diagnostics about a part are shown with the name of its local file. That is only correct if the
-        // fleet uses the text of that file, so drop all other files.
-        let is_used_by_fleet = matches_fleet || with_parts;
-        if !is_used_by_fleet {
-            parts_to_report.push(id.to_string());
+        let fleet_digest = fleet_digests.remove(id.as_str());
+        let matches_fleet = fleet_digest == Some(part.loaded.digest().to_string());
+        if !matches_fleet {
+            differing.push(id.to_string());
         }
-        is_used_by_fleet
+        matches_fleet
     });
-    // The remaining parts exist in the fleet, but have no file in the directory.
-    parts_to_report.extend(fleet_digests.into_keys());
-
-    let list = truncated_list(&parts_to_report);
-    Ok((!parts_to_report.is_empty()).then(|| match with_parts {
-        true => format!("--with-parts removes the parts that have no file: {list}"),
-        false => format!(
-            "the directory differs from the fleet in {list}; the fleet keeps its parts unless you pass --with-parts"
-        ),
-    }))
+    let without_file = fleet_digests.into_keys();
+    differing.extend(without_file);
+    if differing.is_empty() {
+        return Ok(None);
+    }
+    let list = truncated_list(&differing);
+    Ok(Some(format!(
+        "the directory differs from the fleet in {list}; the fleet keeps its parts unless you pass --with-parts"
+    )))
 }
 
 /// Prints the `warning` from [`compare`], and prompts if it is about removed parts.

@@ -99,16 +99,21 @@ pub(super) async fn submit_edit(
     let response = response.into_inner();
     print_fleet_warnings(&response);
 
-    // A feed update (`file put --feed`) is a scheduled file replacement that rollbacks skip. The leader marks such a
-    // revision by setting `feed_file`, so a new revision without that mark shows that the leader ignored the option.
-    let has_new_content = |revision: &&v1::RevisionInfo| revision.digest != revision.parent_digest;
-    let lacks_feed_mark = |revision: &v1::RevisionInfo| revision.feed_file.is_empty();
-    let new_revision = response.revision.as_ref().filter(has_new_content);
-    if is_feed_update && !response.unchanged && new_revision.is_some_and(lacks_feed_mark) {
+    if is_feed_update && leader_ignored_feed(&response) {
         print::note("the leader is older than 0.4.0 and has ignored --feed (warning)");
     }
 
     finish(client, &response, write, watcher, printer).await
+}
+
+fn leader_ignored_feed(response: &v1::WriteSpecResponse) -> bool {
+    let Some(revision) = &response.revision else {
+        return false;
+    };
+    // A feed update (`file put --feed`) is a scheduled file replacement that rollbacks skip. The leader marks such a
+    // revision by setting `feed_file`, so a new revision without that mark shows that the leader ignored the option.
+    let has_new_content = !response.unchanged && revision.digest != revision.parent_digest;
+    has_new_content && revision.feed_file.is_empty()
 }
 
 /// Returns whether `edit` removes something or sets a weight to 0.
@@ -146,9 +151,8 @@ fn parse_fields(args: &[String]) -> Result<String, Failure> {
             // A value that is not valid YAML is taken as a plain string.
             let value = serde_saphyr::from_str::<Value>(text);
             fields.insert(key.to_owned(), value.unwrap_or_else(|_| text.into()));
-        } else if let Some((host, port)) = arg
-            .rsplit_once(':')
-            .and_then(|(host, port)| Some((host, port.parse::<u16>().ok()?)))
+        } else if let Some((host, port)) = arg.rsplit_once(':')
+            && let Ok(port) = port.parse::<u16>()
         {
             fields.insert("address".to_owned(), host.into());
             fields.insert("port".to_owned(), port.into());

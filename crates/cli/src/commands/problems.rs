@@ -113,38 +113,67 @@ fn url_fragment(heading: &str) -> String {
 
 /// Splits a page into entries. Each extends to the next heading of the same or a higher level.
 pub(crate) fn entries(page: &str) -> Vec<Entry> {
-    let mut headings: Vec<(HeadingLevel, Range<usize>)> = Vec::new();
-    let mut entries: Vec<Entry> = Vec::new();
+    let mut entries = Vec::new();
+    let mut headings = parse_headings(page).into_iter();
+    while let Some(heading) = headings.next() {
+        let later_headings = headings.as_slice();
+        let next_section = later_headings
+            .iter()
+            .find(|next| next.level <= heading.level);
+        let body_end = next_section.map_or(page.len(), |next| next.range.start);
+        let body = page.get(heading.range.end..body_end).unwrap_or_default();
+        let lines: Vec<_> = body
+            .lines()
+            .filter(|line| !line.starts_with(ANCHOR_PREFIX))
+            .collect();
+        entries.push(Entry {
+            id: url_fragment(&heading.title),
+            aliases: heading.aliases,
+            title: heading.title,
+            text: lines.join("\n").trim().to_owned(),
+        });
+    }
+    entries
+}
+
+struct Heading {
+    level: HeadingLevel,
+    /// The byte range of the heading itself in the page.
+    range: Range<usize>,
+    title: String,
+    aliases: Vec<String>,
+}
+
+fn parse_headings(page: &str) -> Vec<Heading> {
+    let mut headings: Vec<Heading> = Vec::new();
     // An HTML anchor defines an alias. An anchor directly after a heading belongs to that heading's entry. Any other
     // anchor counts only if it is directly before a heading, and waits in `pending_aliases` until then.
     let mut pending_aliases: Vec<String> = Vec::new();
     let (mut in_heading, mut directly_after_heading) = (false, false);
     for (event, range) in Parser::new_ext(page, Options::ENABLE_TABLES).into_offset_iter() {
-        match (event, entries.last_mut()) {
+        match (event, headings.last_mut()) {
             (Event::Start(Tag::Heading { level, .. }), _) => {
-                headings.push((level, range));
-                entries.push(Entry {
+                headings.push(Heading {
+                    level,
+                    range,
+                    title: String::new(),
                     aliases: std::mem::take(&mut pending_aliases),
-                    ..Entry::default()
                 });
                 (in_heading, directly_after_heading) = (true, true);
             }
             (Event::End(TagEnd::Heading(_)), _) => in_heading = false,
-            (Event::Text(text) | Event::Code(text), Some(entry)) if in_heading => {
-                entry.title.push_str(&text);
+            (Event::Text(text) | Event::Code(text), Some(heading)) if in_heading => {
+                heading.title.push_str(&text);
             }
             (Event::Text(_) | Event::Code(_), _) => {
                 directly_after_heading = false;
                 pending_aliases.clear();
             }
-            (Event::InlineHtml(tag), entry) => {
+            (Event::InlineHtml(tag), heading) if tag.starts_with(ANCHOR_PREFIX) => {
                 // The name in `<a id="name">`.
-                let name = tag
-                    .split('"')
-                    .nth(1)
-                    .filter(|_| tag.starts_with(ANCHOR_PREFIX));
-                let aliases = match entry {
-                    Some(entry) if directly_after_heading => &mut entry.aliases,
+                let name = tag.split('"').nth(1);
+                let aliases = match heading {
+                    Some(heading) if directly_after_heading => &mut heading.aliases,
                     _ => &mut pending_aliases,
                 };
                 aliases.extend(name.map(str::to_owned));
@@ -152,22 +181,7 @@ pub(crate) fn entries(page: &str) -> Vec<Entry> {
             _ => {}
         }
     }
-    // `headings` and `entries` are parallel. Each body is the text between its heading and the end of its section.
-    for (index, entry) in entries.iter_mut().enumerate() {
-        let mut remaining_headings = headings.iter().skip(index);
-        let Some((level, heading)) = remaining_headings.next() else {
-            continue;
-        };
-        let next_section = remaining_headings.find(|(next, _)| next <= level);
-        let body_end = next_section.map_or(page.len(), |(_, next)| next.start);
-        let text = page.get(heading.end..body_end).unwrap_or_default();
-        let text: Vec<_> = (text.lines())
-            .filter(|line| !line.starts_with(ANCHOR_PREFIX))
-            .collect();
-        entry.text = text.join("\n").trim().to_owned();
-        entry.id = url_fragment(&entry.title);
-    }
-    entries
+    headings
 }
 
 enum Block {

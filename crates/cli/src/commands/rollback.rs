@@ -195,21 +195,18 @@ async fn plan_part_rollback(
 ) -> Result<v1::RollbackPlan, Failure> {
     let mut changes = fetch_history(client).await?;
     changes.retain(|info| info.part == id.as_str());
-    let revision = match (
-        revision,
-        current.previous_revision.as_str(),
-        changes.first(),
-    ) {
-        (Some(revision), ..) => revision,
+    let revision = if let Some(revision) = revision {
+        revision
+    } else if !current.previous_revision.is_empty() {
+        parse_revision(&current.previous_revision)?
+    } else if let Some(removal) = changes.first() {
         // An empty previous revision means that the part does not exist now, so its newest change was its removal.
-        (None, "", Some(removal)) => parse_revision(&removal.parent)?,
-        (None, "", None) => {
-            return Err(Failure::invalid(format_args!(
-                "cannot roll back: the history has no earlier state of part {id}; see `hafleet part list`, or \
-                 specify a revision"
-            )));
-        }
-        (None, previous, _) => parse_revision(previous)?,
+        parse_revision(&removal.parent)?
+    } else {
+        return Err(Failure::invalid(format_args!(
+            "cannot roll back: the history has no earlier state of part {id}; see `hafleet part list`, or \
+             specify a revision"
+        )));
     };
     changes.retain(|info| parse_revision(&info.revision).is_ok_and(|change| change > revision));
     let restored = part::fetch(client, id, &revision.to_string()).await?;
@@ -360,7 +357,8 @@ fn describe(plan: &v1::RollbackPlan) -> String {
         "" => format!("undoes {}", format_revision(info)),
         comment => format!("undoes {}: {comment}", format_revision(info)),
     }));
-    if let unlisted @ 1.. = plan.undone.len().saturating_sub(MAX_LISTED_REVISIONS) {
+    if plan.undone.len() > MAX_LISTED_REVISIONS {
+        let unlisted = plan.undone.len() - MAX_LISTED_REVISIONS;
         lines.push(format!(
             "undoes {unlisted} more; see `hafleet spec history`"
         ));

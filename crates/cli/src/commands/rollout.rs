@@ -319,46 +319,48 @@ async fn follow_canary(
     let mut has_suspected_regression = false;
     let mut analysis = verdict::inconclusive("--wait expired before the analysis ended");
     while Instant::now() < deadline {
-        // Ignore errors and poll again, because a leader election may be in progress.
-        if let Ok(response) = fetch_rollout(client).await {
-            let Some(rollout) =
-                (response.rollout.as_ref()).filter(|rollout| rollout.digest == started.digest)
-            else {
-                drop(progress);
-                return Err(ended_canary_error(client, started, &response).await);
-            };
+        let Ok(response) = fetch_rollout(client).await else {
+            // Ignore errors and poll again, because a leader election may be in progress.
+            client.pause(POLL_INTERVAL).await?;
+            continue;
+        };
+        let Some(rollout) =
+            (response.rollout.as_ref()).filter(|rollout| rollout.digest == started.digest)
+        else {
+            drop(progress);
+            return Err(ended_canary_error(client, started, &response).await);
+        };
 
-            let comparison = response.comparison.unwrap_or_default();
-            let all_running = rollout
-                .nodes
-                .iter()
-                .all(|node| node.state() == State::Running);
-            if all_running && wait.is_none() {
-                progress.finish(&format!("the canary spec is running on {names}"));
-                return Ok(());
-            }
+        let comparison = response.comparison.unwrap_or_default();
+        let all_running = rollout
+            .nodes
+            .iter()
+            .all(|node| node.state() == State::Running);
+        if all_running && wait.is_none() {
+            progress.finish(&format!("the canary spec is running on {names}"));
+            return Ok(());
+        }
 
-            // Once the canaries have run the candidate, show their traffic until the leader has a verdict.
-            if all_running || traffic_summary.is_some() {
-                let text = traffic_summary.insert(comparison::line(&names, &comparison));
-                if print::stderr_is_terminal() {
-                    progress.set_message(text.clone());
-                }
-                // `settled` means that the leader has finished its analysis.
-                if comparison.settled && all_running {
-                    let too_old =
-                        || verdict::inconclusive("the leader is too old to give a verdict");
-                    analysis = response.analysis.unwrap_or_else(too_old);
-                    break;
-                }
+        // Once the canaries have run the candidate, show their traffic until the leader has a verdict.
+        if all_running || traffic_summary.is_some() {
+            let text = comparison::line(&names, &comparison);
+            if print::stderr_is_terminal() {
+                progress.set_message(text.clone());
             }
+            traffic_summary = Some(text);
+        }
+        // `settled` means that the leader has finished its analysis.
+        if all_running && comparison.settled {
+            let too_old = || verdict::inconclusive("the leader is too old to give a verdict");
+            analysis = response.analysis.unwrap_or_else(too_old);
+            break;
+        }
 
-            // On a suspected regression, the leader reverts the canaries and later retries the candidate. Keep
-            // extending the deadline past the next poll, even beyond `wait`, to see the result of that retry.
-            has_suspected_regression |= !comparison.suspicion.is_empty();
-            if has_suspected_regression {
-                deadline = deadline.max(Instant::now() + 2 * POLL_INTERVAL);
-            }
+        // On a suspected regression, the leader reverts the canaries and later retries the candidate. Keep
+        // extending the deadline past the next poll, even beyond `wait`, to see the result of that retry.
+        has_suspected_regression |= !comparison.suspicion.is_empty();
+        if has_suspected_regression {
+            deadline = deadline.max(Instant::now() + 2 * POLL_INTERVAL);
         }
         client.pause(POLL_INTERVAL).await?;
     }

@@ -220,14 +220,16 @@ fn format_route(
 /// Formats a rule of the fleet's spec, whose lines are those of `hafleet spec get`.
 fn format_rule(rule: &v1::Finding) -> String {
     let (path, message) = (&rule.path, rule.message.as_str());
-    // For a rule in `haproxy_cfg`, the message starts with "line N: ", its line in the haproxy.cfg that was applied.
-    // `rule.line` is its line in the spec, or 0 if that is unknown.
-    let numbered = message.split_once(": ").filter(|_| path == "haproxy_cfg");
-    match (numbered, rule.line) {
-        (_, 0) => format!("{path}: {message}"),
-        (Some((cfg_line_label, text)), line) => {
-            format!("{cfg_line_label} of {path} (line {line} of the spec): {text}")
-        }
-        (None, line) => format!("{path} (line {line}): {message}"),
+    // `rule.line` is the rule's line in the spec, or 0 if that is unknown.
+    let line = rule.line;
+    if line == 0 {
+        return format!("{path}: {message}");
     }
+    // For a rule in `haproxy_cfg`, the message starts with "line N: ", its line in the haproxy.cfg that was applied.
+    if path == "haproxy_cfg"
+        && let Some((cfg_line_label, text)) = message.split_once(": ")
+    {
+        return format!("{cfg_line_label} of {path} (line {line} of the spec): {text}");
+    }
+    format!("{path} (line {line}): {message}")
 }

@@ -31,7 +31,8 @@ pub(super) async fn run(
     let mut contents = fetch_attachments(client, &revision, &spec, root).await?;
     let attachment_count = contents.len();
     let spec_path = directory::spec_path(root)?;
-    if (contents.insert(spec_path.clone(), response.spec.clone())).is_some() {
+    let clashing_attachment = contents.insert(spec_path.clone(), response.spec.clone());
+    if clashing_attachment.is_some() {
         return Err(Failure::invalid(format_args!(
             "cannot write {}: one of the spec's `files` has the same name; rename that file in the spec",
             spec_path.display()
@@ -153,8 +154,11 @@ fn assign_part_files(
         existing_paths.push(path);
     }
 
-    let texts = parts.iter().map(|part| (&part.name, part.text.clone()));
-    contents.extend(texts.filter_map(|(name, text)| Some((path_by_part.remove(name)?, text))));
+    for part in parts {
+        if let Some(path) = path_by_part.remove(&part.name) {
+            contents.insert(path, part.text.clone());
+        }
+    }
     // An existing part file is stale if nothing is written to it.
     existing_paths.retain(|path| !contents.contains_key(path));
     Ok(existing_paths)

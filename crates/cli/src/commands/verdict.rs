@@ -68,6 +68,7 @@ pub(super) async fn wait(
 ) -> Result<v1::TrafficAnalysis, Failure> {
     let _progress = Progress::start("analysing traffic");
     let legacy_deadline = Instant::now() + LEGACY_WAIT;
+    let leader_too_old = || inconclusive("the leader is too old to analyse traffic");
     loop {
         let request = client.request(v1::GetRolloutRequest {
             brief: true,
@@ -75,33 +76,32 @@ pub(super) async fn wait(
             accept: excluded_proxies.to_vec(),
             part: part.map(ToString::to_string).unwrap_or_default(),
         });
-        // `None` means that the leader cannot analyse traffic. The default analysis means that there is no verdict yet.
-        let analysis = match client.admin.get_rollout(request).await {
-            Ok(response) => response.into_inner().analysis,
-            Err(status) if status.code() == tonic::Code::Unimplemented => None,
+        let leader_verdict = match client.admin.get_rollout(request).await {
+            Ok(response) => match response.into_inner().analysis {
+                Some(analysis) if analysis.verdict() == Verdict::Unspecified => None,
+                // A failure is final. So is any verdict on a part, because a fleet with parts has no legacy agents.
+                Some(analysis) if analysis.verdict() == Verdict::Failed || part.is_some() => {
+                    return Ok(analysis);
+                }
+                Some(analysis) => Some(analysis),
+                None => Some(leader_too_old()),
+            },
+            Err(status) if status.code() == tonic::Code::Unimplemented => Some(leader_too_old()),
             // A leader election may be in progress.
-            Err(_) => Some(v1::TrafficAnalysis::default()),
+            Err(_) => None,
         };
-        match analysis {
-            // There is no verdict yet, so keep polling.
-            Some(analysis) if analysis.verdict() == Verdict::Unspecified => {}
-            // A failure is final. So is any verdict on a part, because a fleet with parts has no legacy agents.
-            Some(analysis) if analysis.verdict() == Verdict::Failed || part.is_some() => {
-                return Ok(analysis);
-            }
-            // Even if the leader found no failure, a legacy agent may have.
-            analysis => match legacy_analysis(client, revision, excluded_proxies).await {
+
+        // Even if the leader found no failure, a legacy agent may have.
+        if let Some(leader_verdict) = leader_verdict {
+            match legacy_analysis(client, revision, excluded_proxies).await {
                 LegacyAnalysis::Failed(reason) => {
                     let verdict = Verdict::Failed.into();
                     return Ok(v1::TrafficAnalysis { verdict, reason });
                 }
                 // Keep polling: the legacy agents may not have reported yet.
                 LegacyAnalysis::Pending if Instant::now() < legacy_deadline => {}
-                LegacyAnalysis::Pending | LegacyAnalysis::Done => {
-                    let too_old = "the leader is too old to analyse traffic";
-                    return Ok(analysis.unwrap_or_else(|| inconclusive(too_old)));
-                }
-            },
+                LegacyAnalysis::Pending | LegacyAnalysis::Done => return Ok(leader_verdict),
+            }
         }
         if Instant::now() + POLL_INTERVAL >= deadline {
             return Ok(inconclusive("--wait expired before the analysis ended"));

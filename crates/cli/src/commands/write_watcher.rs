@@ -335,14 +335,17 @@ async fn fetch_scoped_spec(
     let parts = stored_parts
         .into_iter()
         .map(|part| spec::load_part(&part.text).map(Arc::new));
-    let merged = (parts.collect::<Result<Vec<_>, _>>()).and_then(|parts| loaded.with_parts(parts));
-    Ok(merged.ok().map(|mut merged| {
-        if let Some(id) = scope.part() {
-            let backends = &mut merged.spec.backends;
-            backends.retain(|backend| backend.part.as_ref() == Some(id));
-        }
-        merged.spec
-    }))
+    let Ok(parts) = parts.collect::<Result<Vec<_>, _>>() else {
+        return Ok(None);
+    };
+    let Ok(mut merged) = loaded.with_parts(parts) else {
+        return Ok(None);
+    };
+    if let Some(id) = scope.part() {
+        let backends = &mut merged.spec.backends;
+        backends.retain(|backend| backend.part.as_ref() == Some(id));
+    }
+    Ok(Some(merged.spec))
 }
 
 /// Fetches the spec text of `revision`, or of the latest revision if it is empty.
@@ -392,15 +395,12 @@ fn affects_health_checks(old: &Backend, new: &Backend) -> bool {
 
 /// Returns how long it takes until an outage of `backend` is detected and reported.
 fn time_to_mark_down(backend: &Backend) -> Duration {
-    // Without health checks, a backend is down only if it has no servers, which needs no time to detect.
-    let without_checks = match backend.servers.is_empty() {
-        true => REPORT_DELAY,
-        false => Duration::ZERO,
-    };
-    let check = backend.health_check.as_ref();
-    check.map_or(without_checks, |check| {
-        check.interval.duration() * u32::from(check.fall) + REPORT_DELAY
-    })
+    match &backend.health_check {
+        Some(check) => check.interval.duration() * u32::from(check.fall) + REPORT_DELAY,
+        // Without health checks, a backend is down only if it has no servers, which needs no time to detect.
+        None if backend.servers.is_empty() => REPORT_DELAY,
+        None => Duration::ZERO,
+    }
 }
 
 /// The live nodes, grouped by their progress in applying a revision.

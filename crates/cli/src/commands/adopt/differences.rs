@@ -61,65 +61,36 @@ impl MergedTemplate {
         let mut segments = Vec::new();
         let mut copied_until = 0;
         for range in changed_ranges(diffs.values()) {
-            let common = base_lines
-                .get(copied_until..range.start)
-                .unwrap_or_default()
-                .concat();
-            segments.extend((!common.is_empty()).then(|| Segment::Common(escape_tags(&common))));
+            let common = join_lines(&base_lines, copied_until..range.start);
+            if !common.is_empty() {
+                segments.push(Segment::Common(escape_tags(&common)));
+            }
             let groups = group_nodes_by_text(texts, &diffs, &range, &base_lines);
             segments.push(Segment::Difference(ordered_variants(groups)));
             copied_until = range.end;
         }
-        let rest = base_lines.get(copied_until..).unwrap_or_default().concat();
-        segments.extend((!rest.is_empty()).then(|| Segment::Common(escape_tags(&rest))));
+        let rest = join_lines(&base_lines, copied_until..base_lines.len());
+        if !rest.is_empty() {
+            segments.push(Segment::Common(escape_tags(&rest)));
+        }
         Self(segments)
     }
 
     /// Parses a template written by [`Self::to_template`]. The text outside its conditionals may have been edited
     /// since.
     pub(super) fn parse(template: &str) -> Self {
-        let mut segments = vec![Segment::Common(String::new())];
-        let mut in_conditional = false;
-        for line in template.split_inclusive('\n') {
-            let tag = line.trim();
-            // An `if` on the node ID opens a difference.
-            if !in_conditional
-                && let Some(nodes) = tag.strip_prefix("{% if ").and_then(parse_condition)
-            {
-                in_conditional = true;
-                let text = String::new();
-                segments.push(Segment::Difference(vec![Variant {
-                    nodes: Some(nodes),
-                    text,
-                }]));
-                continue;
-            }
-
-            // Any other line outside a difference is common text.
-            let open_conditional = segments.last_mut().filter(|_| in_conditional);
-            let Some(Segment::Difference(variants)) = open_conditional else {
-                match segments.last_mut() {
-                    Some(Segment::Common(text)) => text.push_str(line),
-                    _ => segments.push(Segment::Common(line.to_owned())),
-                }
-                continue;
-            };
-
-            // Inside a difference, a line starts the next variant, ends the difference or extends the current variant.
-            let elif_nodes = tag.strip_prefix("{% elif ").and_then(parse_condition);
-            if elif_nodes.is_some() || tag == "{% else %}" {
-                let text = String::new();
-                variants.push(Variant {
-                    nodes: elif_nodes,
-                    text,
-                });
-            } else if tag == "{% endif %}" {
-                in_conditional = false;
-            } else if let Some(variant) = variants.last_mut() {
-                variant.text.push_str(line);
+        let mut segments = Vec::new();
+        let mut lines = template.split_inclusive('\n');
+        while let Some(line) = lines.next() {
+            if let Some(nodes) = line.trim().strip_prefix("{% if ").and_then(parse_condition) {
+                let variants = parse_variants_until_endif(nodes, &mut lines);
+                segments.push(Segment::Difference(variants));
+            } else if let Some(Segment::Common(text)) = segments.last_mut() {
+                text.push_str(line);
+            } else {
+                segments.push(Segment::Common(line.to_owned()));
             }
         }
-        segments.retain(|segment| *segment != Segment::Common(String::new()));
         Self(segments)
     }
 
@@ -235,6 +206,31 @@ impl MergedTemplate {
     }
 }
 
+/// Consumes the `lines` that follow the `if` tag for `if_nodes`.
+fn parse_variants_until_endif<'t>(
+    if_nodes: Vec<String>,
+    lines: impl Iterator<Item = &'t str>,
+) -> Vec<Variant> {
+    let empty_variant = |nodes| Variant {
+        nodes,
+        text: String::new(),
+    };
+    let mut variants = vec![empty_variant(Some(if_nodes))];
+    for line in lines {
+        let tag = line.trim();
+        if let Some(nodes) = tag.strip_prefix("{% elif ").and_then(parse_condition) {
+            variants.push(empty_variant(Some(nodes)));
+        } else if tag == "{% else %}" {
+            variants.push(empty_variant(None));
+        } else if tag == "{% endif %}" {
+            break;
+        } else if let Some(variant) = variants.last_mut() {
+            variant.text.push_str(line);
+        }
+    }
+    variants
+}
+
 /// Formats the non-blank lines of `variant`, and labels the first one with `node_names`.
 fn format_variant(variant: &Variant, node_names: &str) -> String {
     let mut output = String::new();
@@ -289,23 +285,17 @@ impl<'t> LineDiff<'t> {
             .iter()
             .filter(|(old, _)| range.start <= old.start && old.end <= range.end);
         for (old, new) in changes_in_range {
-            text.push_str(
-                &base
-                    .get(copied_until..old.start)
-                    .unwrap_or_default()
-                    .concat(),
-            );
-            text.push_str(&self.lines.get(new.clone()).unwrap_or_default().concat());
+            text.push_str(&join_lines(base, copied_until..old.start));
+            text.push_str(&join_lines(&self.lines, new.clone()));
             copied_until = old.end;
         }
-        text.push_str(
-            &base
-                .get(copied_until..range.end)
-                .unwrap_or_default()
-                .concat(),
-        );
+        text.push_str(&join_lines(base, copied_until..range.end));
         text
     }
+}
+
+fn join_lines(lines: &[&str], range: Range<usize>) -> String {
+    lines.get(range).unwrap_or_default().concat()
 }
 
 /// Splits `text` into lines. Blank lines are attached to the preceding line, so that the diff ignores them. Blank lines
@@ -375,7 +365,7 @@ fn group_nodes_by_text(
     for (node, text) in texts {
         let node_text = match diffs.get(text.as_str()) {
             Some(diff) => diff.text_for(range, base_lines),
-            None => base_lines.get(range.clone()).unwrap_or_default().concat(),
+            None => join_lines(base_lines, range.clone()),
         };
         let (_, nodes) = by_normalized_text
             .entry(normalized_lines(&node_text))

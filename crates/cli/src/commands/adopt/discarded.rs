@@ -33,26 +33,15 @@ pub(crate) fn warnings(current: &Spec, proposed: &Spec) -> Vec<String> {
 
 /// Quotes the differences that `after` lacks. A difference whose lines were only edited is not reported.
 fn discarded_differences(before: &MergedTemplate, after: &MergedTemplate) -> Option<String> {
-    let is_discarded = |difference: &Vec<Variant>| {
-        // An edited difference has another text, but still groups the nodes in the same way. A difference was
-        // therefore removed only if `after` has fewer differences with that grouping.
-        let count_with_same_nodes = |template: &MergedTemplate| {
-            let others = template.differences();
-            others
-                .filter(|other| has_same_nodes(difference, other))
-                .count()
-        };
-        let group_lost_a_difference = count_with_same_nodes(after) < count_with_same_nodes(before);
-        let is_kept_verbatim = after.differences().any(|other| other == difference);
-        group_lost_a_difference && !is_kept_verbatim && affects_haproxy(difference)
-    };
-
     // The fleet's nodes are unknown here, so each `else` branch is labelled "other nodes".
     let all_nodes = BTreeSet::new();
     let descriptions = before.describe_differences(&all_nodes);
-    let discarded: String = (before.differences().zip(descriptions))
-        .filter_map(|(difference, description)| is_discarded(difference).then_some(description))
-        .collect();
+    let mut discarded = String::new();
+    for (difference, description) in before.differences().zip(descriptions) {
+        if is_removed(difference, before, after) && affects_haproxy(difference) {
+            discarded.push_str(&description);
+        }
+    }
 
     let lines = discarded.lines().filter(|line| !line.is_empty());
     let mut lines: Vec<_> = lines.map(str::to_owned).collect();
@@ -67,6 +56,24 @@ fn discarded_differences(before: &MergedTemplate, after: &MergedTemplate) -> Opt
             lines.join("\n")
         )
     })
+}
+
+fn is_removed(difference: &[Variant], before: &MergedTemplate, after: &MergedTemplate) -> bool {
+    if after
+        .differences()
+        .any(|other| other.as_slice() == difference)
+    {
+        return false;
+    }
+    // An edited difference has another text, but still groups the nodes in the same way. A difference was
+    // therefore removed only if `after` has fewer differences with that grouping.
+    let count_with_same_nodes = |template: &MergedTemplate| {
+        template
+            .differences()
+            .filter(|other| has_same_nodes(difference, other))
+            .count()
+    };
+    count_with_same_nodes(after) < count_with_same_nodes(before)
 }
 
 fn has_same_nodes(first: &[Variant], second: &[Variant]) -> bool {

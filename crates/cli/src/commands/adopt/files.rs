@@ -67,10 +67,10 @@ pub(super) fn import_files(configs: &BTreeMap<String, LocalConfig>) -> MergeInpu
     let (mut imported, mut remarks) = (ImportedFiles::default(), Vec::new());
     // For each node: the name in the spec that replaces each of its paths.
     let mut renames_by_node: BTreeMap<&str, BTreeMap<String, String>> = BTreeMap::new();
-    for (path, (kind, nodes)) in references
-        .into_iter()
-        .filter(|(_, (kind, _))| kind.is_allowed_in_spec())
-    {
+    for (path, FileUse { kind, nodes }) in references {
+        if !kind.is_allowed_in_spec() {
+            continue;
+        }
         let versions = match group_by_content(configs, path, &nodes) {
             Ok(versions) => versions,
             Err(reason) => {
@@ -101,16 +101,20 @@ pub(super) fn import_files(configs: &BTreeMap<String, LocalConfig>) -> MergeInpu
     }
 }
 
-/// Returns each referenced path, with the kind of file and the nodes whose configuration references it.
-fn referenced_paths(
-    configs: &BTreeMap<String, LocalConfig>,
-) -> BTreeMap<&str, (FileKind, Vec<&str>)> {
-    let mut references: BTreeMap<&str, (FileKind, Vec<&str>)> = BTreeMap::new();
+struct FileUse<'a> {
+    kind: FileKind,
+    /// The nodes whose configuration references the file.
+    nodes: Vec<&'a str>,
+}
+
+fn referenced_paths(configs: &BTreeMap<String, LocalConfig>) -> BTreeMap<&str, FileUse<'_>> {
+    let mut references: BTreeMap<&str, FileUse<'_>> = BTreeMap::new();
     for (node, config) in configs {
         for file in named_files(&config.text) {
-            let (_, nodes) = references
-                .entry(file.name)
-                .or_insert((file.kind, Vec::new()));
+            let FileUse { nodes, .. } = references.entry(file.name).or_insert(FileUse {
+                kind: file.kind,
+                nodes: Vec::new(),
+            });
             // One configuration may reference a path several times.
             if nodes.last() != Some(&node.as_str()) {
                 nodes.push(node);

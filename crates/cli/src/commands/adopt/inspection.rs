@@ -239,17 +239,20 @@ impl Inspection {
         let Ok(line) = number.parse::<usize>() else {
             return message.to_owned();
         };
-        // Subtract the number of lines that were inserted up to `line`. Each entry of `added` is a group of
-        // consecutive lines. If `line` is inside a group, the `min` counts that group only up to `line`, so that the
-        // result is the original line before the group.
-        let mut inserted = 0;
-        for (after_line, lines) in &self.added {
-            let line_before_group = after_line + inserted;
-            if line_before_group < line {
-                inserted += lines.len().min(line - line_before_group);
+        format!("line {}: {detail}", self.original_line_number(line))
+    }
+
+    /// Maps a line number of `text` to the original file. An inserted line maps to the original line before it.
+    fn original_line_number(&self, mut line: usize) -> usize {
+        // Remove each group of inserted lines in turn, from the top of the file.
+        for (after_line, inserted) in &self.added {
+            if line > *after_line + inserted.len() {
+                line -= inserted.len();
+            } else if line > *after_line {
+                line = *after_line;
             }
         }
-        format!("line {}: {detail}", line - inserted)
+        line
     }
 }
 

@@ -357,10 +357,10 @@ async fn verify_recovery(inspection: &Inspection) -> String {
             Some(reloaded) => ServerStates::query(reloaded, &config_text.unwrap_or_default()).await,
             None => None,
         };
-        let before = inspection.servers.as_ref();
-        unchanged_and_total = before
-            .zip(servers)
-            .map(|(before, after)| before.count_unchanged(&after));
+        unchanged_and_total = match (&inspection.servers, &servers) {
+            (Some(before), Some(after)) => Some(before.count_unchanged(after)),
+            _ => None,
+        };
         let no_state_changed =
             unchanged_and_total.is_none_or(|(unchanged, total)| unchanged == total);
         if missing_ports.is_empty() && no_state_changed {

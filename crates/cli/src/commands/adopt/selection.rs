@@ -12,18 +12,13 @@ pub(super) fn select(
     args: &AdoptArgs,
     remarks: &mut Vec<String>,
 ) -> Result<HaproxyInstance, Failure> {
-    let matches_args = |haproxy: &HaproxyInstance| {
-        let is_unit = |unit: &String| {
-            let unit = unit.strip_suffix(".service").unwrap_or(unit);
-            matches!(&haproxy.supervisor, Supervisor::Unit(name) if name.strip_suffix(".service") == Some(unit))
-        };
-        let is_pid = |pid: u32| [haproxy.process.pid, haproxy.worker.pid].contains(&pid);
-        args.unit.as_ref().is_none_or(is_unit) && args.pid.is_none_or(is_pid)
-    };
     let (managed, unmanaged): (Vec<_>, Vec<_>) = running
         .into_iter()
         .partition(|haproxy| haproxy.supervisor == Supervisor::Agent);
-    let mut candidates: Vec<_> = unmanaged.into_iter().filter(matches_args).collect();
+    let mut candidates: Vec<_> = unmanaged
+        .into_iter()
+        .filter(|haproxy| matches_args(haproxy, args))
+        .collect();
 
     // This command runs the binary as root, so `executable` rejects a binary that other users can modify. A
     // container's binary is never executed on the host, so it need not be trusted.
@@ -42,22 +37,11 @@ pub(super) fn select(
         return Err(Failure::new(Exit::Refused, remarks.join("\n")));
     }
 
+    if candidates.len() > 1 {
+        return Err(ambiguous_match_error(&candidates));
+    }
     match candidates.pop() {
-        Some(haproxy) if candidates.is_empty() => Ok(haproxy),
-        Some(last) => {
-            let choices = candidates.iter().chain([&last]).map(|haproxy| {
-                let pid = haproxy.process.pid;
-                format!(
-                    "\n  --pid {pid}: {}{}",
-                    display_name(haproxy),
-                    format_ports(haproxy)
-                )
-            });
-            Err(Failure::invalid(format_args!(
-                "more than one HAProxy is running; select one with --unit or --pid:{}",
-                choices.collect::<String>()
-            )))
-        }
+        Some(haproxy) => Ok(haproxy),
         None if args.unit.is_some() || args.pid.is_some() => Err(Failure::invalid(
             "no running HAProxy matches --unit or --pid; run `hafleet adopt --dry-run` without them \
              to see what is running",
@@ -70,6 +54,33 @@ pub(super) fn select(
              retry. If you have none, hafleet starts its own once the fleet has a spec",
         )),
     }
+}
+
+fn matches_args(haproxy: &HaproxyInstance, args: &AdoptArgs) -> bool {
+    let is_unit = |unit: &String| {
+        let unit = unit.strip_suffix(".service").unwrap_or(unit);
+        match &haproxy.supervisor {
+            Supervisor::Unit(name) => name.strip_suffix(".service") == Some(unit),
+            _ => false,
+        }
+    };
+    let is_pid = |pid: u32| [haproxy.process.pid, haproxy.worker.pid].contains(&pid);
+    args.unit.as_ref().is_none_or(is_unit) && args.pid.is_none_or(is_pid)
+}
+
+fn ambiguous_match_error(candidates: &[HaproxyInstance]) -> Failure {
+    let choices = candidates.iter().map(|haproxy| {
+        let pid = haproxy.process.pid;
+        format!(
+            "\n  --pid {pid}: {}{}",
+            display_name(haproxy),
+            format_ports(haproxy)
+        )
+    });
+    Failure::invalid(format_args!(
+        "more than one HAProxy is running; select one with --unit or --pid:{}",
+        choices.collect::<String>()
+    ))
 }
 
 /// Returns a display name such as `haproxy.service`.

@@ -1,6 +1,7 @@
 //! `hafleet adopt --undo`: restores the configuration that HAProxy had before hafleet adopted it, and stops the agent.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
@@ -114,13 +115,7 @@ pub(super) async fn run(
             Ok(reloaded) => ports_clause = format_ports(&reloaded),
             Err(failure) => {
                 // HAProxy still runs the adopted configuration, so put that configuration and the agent back.
-                // `join_files` concatenates the files again, but does nothing if there is only one, so the managed
-                // file is also written directly. `agent_config::write` works for any file, and keeps its permissions.
-                record.join_files(&current_config)?;
-                agent_config::write(managed_file, &current_config)?;
-                if systemd::is_booted() && systemd::unit_exists(systemd::AGENT_UNIT) {
-                    systemd::systemctl(&["enable", "--now", systemd::AGENT_UNIT])?;
-                }
+                reinstate_adoption(&record, managed_file, &current_config)?;
                 return Err(failure);
             }
         }
@@ -146,6 +141,21 @@ pub(super) async fn run(
             config.node_id
         )
     })
+}
+
+fn reinstate_adoption(
+    record: &AdoptionRecord,
+    managed_file: &Path,
+    config_text: &str,
+) -> Result<(), Failure> {
+    // `join_files` concatenates the files again, but does nothing if there is only one, so the managed
+    // file is also written directly. `agent_config::write` works for any file, and keeps its permissions.
+    record.join_files(config_text)?;
+    agent_config::write(managed_file, config_text)?;
+    if systemd::is_booted() && systemd::unit_exists(systemd::AGENT_UNIT) {
+        systemd::systemctl(&["enable", "--now", systemd::AGENT_UNIT])?;
+    }
+    Ok(())
 }
 
 /// Reverts the adoption's changes outside HAProxy's configuration: the agent configuration, the systemd drop-ins, the
@@ -233,10 +243,10 @@ async fn reload(
             let pid = i32::try_from(haproxy.process.pid)
                 .ok()
                 .and_then(Pid::from_raw);
-            let result = pid.map(|pid| kill_process(pid, Signal::USR2));
-            result
-                .transpose()
-                .context("cannot signal HAProxy's master process")?;
+            if let Some(pid) = pid {
+                kill_process(pid, Signal::USR2)
+                    .context("cannot signal HAProxy's master process")?;
+            }
         }
     }
     let deadline = tokio::time::Instant::now() + RELOAD_TIMEOUT;
@@ -269,12 +279,12 @@ async fn restore_server_states(
     haproxy: &HaproxyInstance,
     desired: BTreeMap<String, AdminState>,
 ) {
+    if desired.is_empty() {
+        return;
+    }
     let deadline = tokio::time::Instant::now() + RELOAD_TIMEOUT;
     let mut confirmations = 0;
-    while !desired.is_empty()
-        && confirmations < REQUIRED_CONFIRMATIONS
-        && tokio::time::Instant::now() < deadline
-    {
+    while confirmations < REQUIRED_CONFIRMATIONS && tokio::time::Instant::now() < deadline {
         let Some(socket) = haproxy.responsive_socket(config_text).await else {
             break;
         };
@@ -299,7 +309,7 @@ async fn restore_server_states(
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    if confirmations < REQUIRED_CONFIRMATIONS && !desired.is_empty() {
+    if confirmations < REQUIRED_CONFIRMATIONS {
         let names: Vec<_> = desired.into_keys().collect();
         print::note(&format!(
             "could not confirm the drain or maintenance state of {}; check it manually",

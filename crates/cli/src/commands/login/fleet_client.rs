@@ -125,15 +125,7 @@ impl FleetClient {
             failures.push(Failure::new(exit, format_args!("{address}: {reason}")));
         }
 
-        // All nodes failed. Prefer any exit status that is more specific than "unreachable".
-        let mut exits = failures.iter().map(|failure| failure.exit);
-        let exit = exits.find(|exit| *exit != Exit::Unreachable);
-        let mut lines: Vec<_> = failures.iter().map(ToString::to_string).collect();
-        lines.extend(may_be_disabled.then(|| NOT_ENABLED_HINT.to_owned()));
-        Err(Failure::new(
-            exit.unwrap_or(Exit::Unreachable),
-            lines.join("\n"),
-        ))
+        Err(all_nodes_failed(&failures, may_be_disabled))
     }
 
     /// Returns the addresses for the next sign-in. Other nodes are assumed to use the port of the node that responded.
@@ -157,6 +149,17 @@ impl FleetClient {
     }
 }
 
+fn all_nodes_failed(failures: &[Failure], may_be_disabled: bool) -> Failure {
+    // Prefer any exit status that is more specific than "unreachable".
+    let mut exits = failures.iter().map(|failure| failure.exit);
+    let exit = exits.find(|exit| *exit != Exit::Unreachable);
+    let mut lines: Vec<_> = failures.iter().map(ToString::to_string).collect();
+    if may_be_disabled {
+        lines.push(NOT_ENABLED_HINT.to_owned());
+    }
+    Failure::new(exit.unwrap_or(Exit::Unreachable), lines.join("\n"))
+}
+
 fn listed_nodes(response: &SignInResponse) -> impl Iterator<Item = &String> {
     response.agent_addresses.iter().take(MAX_SAVED_NODES)
 }
@@ -166,9 +169,14 @@ fn with_port_of<'a>(
     port_source: Option<&String>,
     addresses: impl Iterator<Item = &'a String>,
 ) -> Vec<String> {
-    let port = port_source.and_then(|port_source| split_port(port_source).1);
+    let Some((_, Some(port))) = port_source.map(|address| split_port(address)) else {
+        return Vec::new();
+    };
     addresses
-        .filter_map(|address| Some(with_port(split_port(address).0, port?)))
+        .map(|address| {
+            let (host, _) = split_port(address);
+            with_port(host, port)
+        })
         .collect()
 }
 

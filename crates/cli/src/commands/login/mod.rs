@@ -79,31 +79,52 @@ fn select_provider<'a>(
     args: &LoginArgs,
     previous: &str,
 ) -> Result<&'a Provider, Failure> {
-    let is_candidate = |provider: &&Provider| match &args.provider {
-        Some(name) => provider.name == *name,
-        None => {
-            // Only a provider for users has an OAuth client.
-            let is_for_ci = provider.client_id.is_empty();
-            is_for_ci == args.is_ci_job()
-        }
-    };
-    let candidates: Vec<_> = providers.iter().filter(is_candidate).collect();
-    if let Some(provider) = candidates.iter().find(|provider| provider.name == previous) {
+    if let Some(name) = &args.provider {
+        let named: Vec<_> = providers
+            .iter()
+            .filter(|provider| provider.name == *name)
+            .collect();
+        return previous_or_only(&named, previous).ok_or_else(|| {
+            selection_error(
+                &format!("the fleet has no sign-in provider {name:?}"),
+                providers,
+            )
+        });
+    }
+    // The fleet's only provider may be for CI jobs while the caller is a user, or the reverse. Try it anyway, because
+    // `obtain_token` reports if the provider cannot be used.
+    if let [provider] = providers {
         return Ok(provider);
     }
-    let condition = match (candidates.as_slice(), providers, &args.provider) {
-        ([provider], ..) => return Ok(provider),
-        // The fleet's only provider is for CI jobs and the caller is a user, or the reverse. Try it anyway, because
-        // `obtain_token` reports if the provider cannot be used.
-        ([], [provider], None) => return Ok(provider),
-        (.., Some(name)) => format!("the fleet has no sign-in provider {name:?}"),
-        _ => "the fleet has several sign-in providers".to_owned(),
-    };
+    let candidates: Vec<_> = providers
+        .iter()
+        .filter(|provider| is_for_ci(provider) == args.is_ci_job())
+        .collect();
+    previous_or_only(&candidates, previous)
+        .ok_or_else(|| selection_error("the fleet has several sign-in providers", providers))
+}
+
+fn previous_or_only<'a>(candidates: &[&'a Provider], previous: &str) -> Option<&'a Provider> {
+    if let [only] = candidates {
+        return Some(*only);
+    }
+    candidates
+        .iter()
+        .find(|provider| provider.name == previous)
+        .copied()
+}
+
+fn is_for_ci(provider: &Provider) -> bool {
+    // Only a provider for users has an OAuth client.
+    provider.client_id.is_empty()
+}
+
+fn selection_error(condition: &str, providers: &[Provider]) -> Failure {
     let names: Vec<_> = providers.iter().map(|provider| &*provider.name).collect();
-    Err(Failure::invalid(format_args!(
+    Failure::invalid(format_args!(
         "{condition}; pass --provider with one of: {}",
         names.join(", ")
-    )))
+    ))
 }
 
 async fn obtain_token(
@@ -118,13 +139,12 @@ async fn obtain_token(
         return ci_token::from_file(file);
     }
     let name = &provider.name;
-    let is_for_ci = provider.client_id.is_empty();
-    if is_for_ci && args.is_interactive() {
+    if is_for_ci(provider) && args.is_interactive() {
         return Err(Failure::invalid(format_args!(
             "provider {name} is for CI jobs, and has no browser or device flow; pass another --provider"
         )));
     }
-    if is_for_ci || args.audience.is_some() {
+    if is_for_ci(provider) || args.audience.is_some() {
         let audience = args.audience.as_ref().unwrap_or(&provider.audience);
         return ci_token::from_github_actions(provider, audience).await;
     }

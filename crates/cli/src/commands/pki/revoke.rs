@@ -219,18 +219,14 @@ async fn build_request(
     };
     for holder in &request.holders {
         let issued = ledger::issued_to(ca_dir, holder)?;
-        let is_known = !issued.is_empty()
-            || args.force
-            || match &mut client {
-                Some(client) => client.knows(holder).await?,
-                None => false,
+        if issued.is_empty() && !args.force {
+            let Some(client) = &mut client else {
+                return Err(unknown_holder_error(holder, args, ca_dir, &[]));
             };
-        if !is_known {
-            let admissions = match &mut client {
-                Some(client) => client.admissions().await,
-                None => Vec::new(),
-            };
-            return Err(unknown_holder_error(holder, args, ca_dir, &admissions));
+            if !client.knows(holder).await? {
+                let admissions = client.admissions().await;
+                return Err(unknown_holder_error(holder, args, ca_dir, &admissions));
+            }
         }
         request.serials.extend(issued);
     }
@@ -253,11 +249,10 @@ async fn warn_about_node_intermediates(
 ) -> Result<(), Failure> {
     for node in args.node.iter().filter(|node| !args.issuer.contains(node)) {
         let issued = ledger::issued_to(ca_dir, &Holder::IntermediateCa(node.clone()))?;
-        let has_intermediate = !issued.is_empty()
-            || match &mut client {
-                Some(client) => client.has_intermediate(node).await?,
-                None => false,
-            };
+        let mut has_intermediate = !issued.is_empty();
+        if !has_intermediate && let Some(client) = &mut client {
+            has_intermediate = client.has_intermediate(node).await?;
+        }
         if has_intermediate {
             note(&format!(
                 "{node} has had its own intermediate CA, whose key can impersonate any node; run \

@@ -153,7 +153,9 @@ fn parse_location(url: &str) -> Result<StatsLocation, SourceError> {
         let scheme = path.split(':').next().unwrap_or_default();
         return Err(SourceError(format!("unsupported scheme {scheme:?}")));
     }
-    if let Some(masked) = mask_password(path).filter(|_| !Path::new(path).exists()) {
+    if let Some(masked) = mask_password(path)
+        && !Path::new(path).exists()
+    {
         return Err(SourceError(format!(
             "{masked:?} is neither a URL nor an existing file"
         )));
@@ -175,7 +177,10 @@ fn mask_password(text: &str) -> Option<String> {
 /// Masks `url` if its parsed `path` contains `@`. The parsed host and port may then be part of an unencoded password,
 /// as in `ada:12/34@lb1/stats`, and must not be shown.
 fn mask_ambiguous_url(url: &str, path: &str) -> Option<String> {
-    mask_password(url).filter(|_| path.contains('@'))
+    if !path.contains('@') {
+        return None;
+    }
+    mask_password(url)
 }
 
 fn is_socket(path: &Path) -> bool {
@@ -201,18 +206,11 @@ fn parse_page_url(url: &str, is_tls: bool) -> Result<StatsPageUrl, SourceError> 
     let default_port = if is_tls { 443 } else { 80 };
     let shown = mask_ambiguous_url(url, path).unwrap_or_else(|| address.to_owned());
     let invalid = || SourceError(format!("invalid address {shown:?}"));
-    // An IPv6 host is in brackets.
-    let (host, port) = match address
-        .strip_prefix('[')
-        .and_then(|rest| rest.split_once(']'))
-    {
-        Some((host, port)) => (host, port.strip_prefix(':')),
-        None => match address.split_once(':') {
-            Some((host, port)) => (host, Some(port)),
-            None => (address, None),
-        },
+    let (host, port) = split_host_and_port(address);
+    let port = match port {
+        Some(port) => port.parse::<u16>().map_err(|_| invalid())?,
+        None => default_port,
     };
-    let port = port.map_or(Ok(default_port), |port| port.parse().map_err(|_| invalid()))?;
     if host.is_empty() || !path.bytes().all(|b| b.is_ascii_graphic()) {
         return Err(invalid());
     }
@@ -228,6 +226,18 @@ fn parse_page_url(url: &str, is_tls: bool) -> Result<StatsPageUrl, SourceError> 
         path,
         credentials,
     })
+}
+
+fn split_host_and_port(address: &str) -> (&str, Option<&str>) {
+    if let Some(rest) = address.strip_prefix('[')
+        && let Some((ipv6_host, after_host)) = rest.split_once(']')
+    {
+        return (ipv6_host, after_host.strip_prefix(':'));
+    }
+    match address.split_once(':') {
+        Some((host, port)) => (host, Some(port)),
+        None => (address, None),
+    }
 }
 
 /// Returns the offset from which to search for the `/` that starts the path. This is normally 0.

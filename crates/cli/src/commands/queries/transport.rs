@@ -1,6 +1,6 @@
 //! Reads a standalone HAProxy's statistics over HTTP, from its stats socket or from a file.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use base64::Engine as _;
@@ -103,24 +103,18 @@ fn build_request(page: &StatsPageUrl) -> Result<Request<Empty<Bytes>>, String> {
 
 /// Returns the user and password from the URL, the environment or the netrc file, in that order of precedence.
 fn find_credentials(page: &StatsPageUrl) -> Option<(String, String)> {
-    let from_environment = || {
-        let user = std::env::var("HAFLEET_STATS_USER").ok()?;
-        Some((
-            user,
-            std::env::var("HAFLEET_STATS_PASSWORD").unwrap_or_default(),
-        ))
+    if let Some(credentials) = &page.credentials {
+        return Some(credentials.clone());
+    }
+    if let Ok(user) = std::env::var("HAFLEET_STATS_USER") {
+        let password = std::env::var("HAFLEET_STATS_PASSWORD").unwrap_or_default();
+        return Some((user, password));
+    }
+    let netrc_path = match std::env::var_os("NETRC") {
+        Some(path) => PathBuf::from(path),
+        None => home_dir()?.join(".netrc"),
     };
-    let from_netrc = || {
-        let path = std::env::var_os("NETRC").map_or_else(
-            || Some(home_dir()?.join(".netrc")),
-            |path| Some(path.into()),
-        )?;
-        netrc::login(&std::fs::read_to_string(path).ok()?, &page.host)
-    };
-    page.credentials
-        .clone()
-        .or_else(from_environment)
-        .or_else(from_netrc)
+    netrc::login(&std::fs::read_to_string(netrc_path).ok()?, &page.host)
 }
 
 /// Runs a Runtime API command on the stats socket at `location`, and returns the reply.
@@ -202,8 +196,8 @@ pub(super) async fn read_file(path: &Path) -> Result<(String, SystemTime), Strin
 
 /// Returns the leading `HOST:PORT` of `path`, if any. Such a path is probably a URL whose scheme the user forgot.
 fn host_port_prefix(path: &Path) -> Option<&str> {
-    let text = path.to_str()?;
-    let (host, port) = text.split('/').next()?.rsplit_once(':')?;
+    let prefix = path.to_str()?.split('/').next()?;
+    let (host, port) = prefix.rsplit_once(':')?;
     let is_host = !host.is_empty() && !host.contains('@');
-    (is_host && port.parse::<u16>().is_ok()).then(|| &text[..host.len() + 1 + port.len()])
+    (is_host && port.parse::<u16>().is_ok()).then_some(prefix)
 }

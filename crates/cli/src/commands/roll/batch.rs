@@ -96,6 +96,11 @@ enum WaitOutcome {
     Interrupted,
 }
 
+enum QuiesceOutcome {
+    ReadyForCommands,
+    RestoreAndStop(StopReason),
+}
+
 impl Roll<'_> {
     /// Takes `batch` out of service, runs the command for each server, and returns them to service. `before` is the
     /// backend's state before the batch.
@@ -122,7 +127,7 @@ impl Roll<'_> {
             }
         }
 
-        if let Some(stop_reason) = self.quiesce(batch).await? {
+        if let QuiesceOutcome::RestoreAndStop(stop_reason) = self.quiesce(batch).await? {
             self.restore(&newly_drained).await?;
             return Err(stop_reason);
         }
@@ -145,11 +150,10 @@ impl Roll<'_> {
     /// Waits for the sessions of draining servers to close, and then puts the servers into maintenance. Sessions that
     /// are still open after the drain timeout do not stop the roll.
     ///
-    /// Returns `None` if the commands may run, or otherwise the reason why the roll must stop and restore the servers.
     /// After an `Err`, the servers stay out of service.
     ///
     /// A draining server still receives sticky sessions. In maintenance, those clients move to another server.
-    async fn quiesce(&mut self, batch: &[String]) -> Result<Option<StopReason>, Failure> {
+    async fn quiesce(&mut self, batch: &[String]) -> Result<QuiesceOutcome, Failure> {
         let timeout = self.journal.record.plan.drain_timeout;
         let deadline = Instant::now() + timeout;
         let outcome = self
@@ -162,7 +166,7 @@ impl Roll<'_> {
             )
             .await;
         if matches!(outcome, WaitOutcome::Interrupted) {
-            return Ok(Some(StopReason::Interrupted));
+            return Ok(QuiesceOutcome::RestoreAndStop(StopReason::Interrupted));
         }
 
         for server in batch {
@@ -179,13 +183,17 @@ impl Roll<'_> {
             )
             .await;
         if matches!(outcome, WaitOutcome::Interrupted) {
-            return Ok(Some(StopReason::Interrupted));
+            return Ok(QuiesceOutcome::RestoreAndStop(StopReason::Interrupted));
         }
 
         // The wait may have timed out because a load balancer did not respond or did not apply the override.
         let snapshot = match self.fleet.snapshot().await {
             Ok(snapshot) => snapshot,
-            Err(failure) => return Ok(Some(StopReason::FleetError(failure))),
+            Err(failure) => {
+                return Ok(QuiesceOutcome::RestoreAndStop(StopReason::FleetError(
+                    failure,
+                )));
+            }
         };
         let lagging_server = batch
             .iter()
@@ -196,13 +204,15 @@ impl Roll<'_> {
                 "{server} is still not in maintenance on {load_balancers} after {timeout:?}, and may receive traffic"
             );
             let failure = Failure::new(Exit::Unreachable, message);
-            return Ok(Some(StopReason::FleetError(failure)));
+            return Ok(QuiesceOutcome::RestoreAndStop(StopReason::FleetError(
+                failure,
+            )));
         }
         for server in batch {
             let sessions = snapshot.sessions(server);
             self.events.emit(&Event::Drained { server, sessions })?;
         }
-        Ok(None)
+        Ok(QuiesceOutcome::ReadyForCommands)
     }
 
     /// Returns the servers in `batch` to service without running their command. Callers must exclude servers that an
@@ -489,20 +499,20 @@ impl Roll<'_> {
 
 /// Returns why `server` is not drained yet, or `None` once it is out of rotation and has no sessions.
 fn reason_not_drained(snapshot: &BackendSnapshot, server: &str) -> Option<String> {
-    match snapshot.in_rotation_on(server).join(", ") {
-        load_balancers_in_use if !load_balancers_in_use.is_empty() => Some(format!(
-            "still receiving traffic from {load_balancers_in_use}"
-        )),
-        _ => describe_open_sessions(snapshot, server),
+    let in_rotation = snapshot.in_rotation_on(server).join(", ");
+    if !in_rotation.is_empty() {
+        return Some(format!("still receiving traffic from {in_rotation}"));
     }
+    describe_open_sessions(snapshot, server)
 }
 
 /// Returns why `server` is not quiesced yet, or `None` once it is in maintenance everywhere and has no sessions.
 fn reason_not_quiesced(snapshot: &BackendSnapshot, server: &str) -> Option<String> {
-    match snapshot.not_in_maintenance_on(server).join(", ") {
-        lagging if !lagging.is_empty() => Some(format!("not yet in maintenance on {lagging}")),
-        _ => describe_open_sessions(snapshot, server),
+    let lagging = snapshot.not_in_maintenance_on(server).join(", ");
+    if !lagging.is_empty() {
+        return Some(format!("not yet in maintenance on {lagging}"));
     }
+    describe_open_sessions(snapshot, server)
 }
 
 fn describe_open_sessions(snapshot: &BackendSnapshot, server: &str) -> Option<String> {

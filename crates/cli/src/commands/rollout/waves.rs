@@ -72,18 +72,19 @@ pub(crate) async fn apply_queued(
     loop {
         let attempt = client.request(request.clone());
         let rejection = match client.admin.apply_spec(attempt).await {
-            Err(status) if is_rollout_in_progress(&status) && wait.is_some() => status,
+            Ok(response) => return Ok(response.into_inner()),
+            Err(status) => status,
+        };
+        let should_queue = is_rollout_in_progress(&rejection) && wait.is_some();
+        if !should_queue {
             // After queuing, a conflict means that another queued change was written first. Retry, unless the request
             // expects a specific revision.
-            Err(status)
-                if status.code() == Code::Aborted
-                    && may_retry_on_conflict
-                    && Instant::now() < deadline =>
-            {
+            let is_conflict = rejection.code() == Code::Aborted;
+            if is_conflict && may_retry_on_conflict && Instant::now() < deadline {
                 continue;
             }
-            result => return result.map(tonic::Response::into_inner),
-        };
+            return Err(rejection);
+        }
 
         // A rollout blocks the write. Prepare the retry, and wait for that rollout to end.
         base_revision
@@ -107,9 +108,15 @@ pub(crate) async fn wait_in_queue(
 ) -> bool {
     let first_sentence = rejection.message().split(". ").next().unwrap_or_default();
     let _progress = Progress::start(format!("{first_sentence}; waiting for it to end"));
-    while Instant::now() < deadline && client.pause(POLL_INTERVAL).await.is_ok() {
-        let response = fetch_rollout(client).await;
-        if response.is_ok_and(|response| !response.rollout.as_ref().is_some_and(blocks_write)) {
+    while Instant::now() < deadline {
+        if client.pause(POLL_INTERVAL).await.is_err() {
+            return false;
+        }
+        let Ok(response) = fetch_rollout(client).await else {
+            continue;
+        };
+        let is_blocked = response.rollout.as_ref().is_some_and(blocks_write);
+        if !is_blocked {
             return true;
         }
     }
@@ -172,44 +179,46 @@ async fn follow(
     let mut last_line = "the rollout has started".to_owned();
     let mut last_phase: Option<RolloutPhase> = None;
     while Instant::now() < deadline {
-        // Ignore errors and poll again, because a leader election may be in progress.
-        if let Ok(response) = fetch_rollout(client).await {
-            let Some(rollout) =
-                (response.rollout.as_ref()).filter(|rollout| rollout.digest == started.digest)
-            else {
-                drop(progress);
-                return report_ended(client, started, deadline, write).await;
-            };
+        let Ok(response) = fetch_rollout(client).await else {
+            // Ignore errors and poll again, because a leader election may be in progress.
+            client.pause(POLL_INTERVAL).await?;
+            continue;
+        };
+        let Some(rollout) =
+            (response.rollout.as_ref()).filter(|rollout| rollout.digest == started.digest)
+        else {
+            drop(progress);
+            return report_ended(client, started, deadline, write).await;
+        };
 
-            let any_running = (rollout.nodes.iter()).any(|node| node.state() == State::Running);
-            if write.wait.is_none() && any_running {
-                let names = canary_names(rollout);
-                progress.finish(&format!(
-                    "the new spec is running on {names}; follow the rollout with `hafleet rollout`"
-                ));
-                return Ok(());
-            }
-
-            let analysis = response.analysis.unwrap_or_default();
-            // With `--require-pass`, an inconclusive wave pauses the rollout until a user decides, so stop waiting.
-            if write.require_pass && rollout.paused && analysis.verdict() == Verdict::Inconclusive {
-                last_line = summary(rollout, None);
-                last_phase = Some(RolloutPhase::new(rollout, None));
-                break;
-            }
-
-            let new_line = summary(rollout, response.comparison.as_ref());
-            let phase = Some(RolloutPhase::new(rollout, response.comparison.as_ref()));
-            // Start a new line for each wave. Without a terminal, print only when the phase changes.
-            if last_phase.is_some_and(|last| last.wave != rollout.wave) {
-                progress.finish(&last_line);
-                progress = Progress::start(new_line.clone());
-            } else if write.wait.is_some() && (print::stderr_is_terminal() || last_phase != phase) {
-                progress.set_message(new_line.clone());
-            }
-            last_phase = phase;
-            last_line = new_line;
+        let any_running = (rollout.nodes.iter()).any(|node| node.state() == State::Running);
+        if write.wait.is_none() && any_running {
+            let names = canary_names(rollout);
+            progress.finish(&format!(
+                "the new spec is running on {names}; follow the rollout with `hafleet rollout`"
+            ));
+            return Ok(());
         }
+
+        let analysis = response.analysis.unwrap_or_default();
+        // With `--require-pass`, an inconclusive wave pauses the rollout until a user decides, so stop waiting.
+        if write.require_pass && rollout.paused && analysis.verdict() == Verdict::Inconclusive {
+            last_line = summary(rollout, None);
+            last_phase = Some(RolloutPhase::new(rollout, None));
+            break;
+        }
+
+        let new_line = summary(rollout, response.comparison.as_ref());
+        let phase = Some(RolloutPhase::new(rollout, response.comparison.as_ref()));
+        // Start a new line for each wave. Without a terminal, print only when the phase changes.
+        if last_phase.is_some_and(|last| last.wave != rollout.wave) {
+            progress.finish(&last_line);
+            progress = Progress::start(new_line.clone());
+        } else if write.wait.is_some() && (print::stderr_is_terminal() || last_phase != phase) {
+            progress.set_message(new_line.clone());
+        }
+        last_phase = phase;
+        last_line = new_line;
         client.pause(POLL_INTERVAL).await?;
     }
 
@@ -342,10 +351,11 @@ pub(crate) async fn wait_for_guard(
     let _progress = (Instant::now() < deadline).then(|| Progress::start("analysing traffic"));
     while Instant::now() + POLL_INTERVAL < deadline {
         client.pause(POLL_INTERVAL).await?;
-        if fetch_rollout(client)
-            .await
-            .is_ok_and(|response| !response.rollout.as_ref().is_some_and(guards_revision))
-        {
+        let is_still_guarded = match fetch_rollout(client).await {
+            Ok(response) => response.rollout.as_ref().is_some_and(guards_revision),
+            Err(_) => continue,
+        };
+        if !is_still_guarded {
             return wait_for_outcome(client, digest, started_at).await.map(Some);
         }
     }

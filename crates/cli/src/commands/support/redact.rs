@@ -159,24 +159,7 @@ impl Redactor {
         match value {
             Value::Object(fields) => {
                 for (name, field) in fields {
-                    match field {
-                        Value::Object(_) if SECRET_MAPS.contains(&name.as_str()) => {
-                            self.redact_all(field);
-                        }
-                        _ if SECRET_FIELDS.contains(&name.as_str()) => self.redact_all(field),
-                        Value::String(text) if HAPROXY_TEXT_FIELDS.contains(&name.as_str()) => {
-                            let is_template = name == "template";
-                            *text = self.redact_lines(text, is_template);
-                        }
-                        Value::Array(lines) if HAPROXY_TEXT_FIELDS.contains(&name.as_str()) => {
-                            for line in lines {
-                                *line = self
-                                    .redact_haproxy_config(line.as_str().unwrap_or_default())
-                                    .into();
-                            }
-                        }
-                        _ => self.redact_known_secrets(field),
-                    }
+                    self.redact_field(name, field);
                 }
             }
             Value::Array(items) => items
@@ -184,6 +167,27 @@ impl Redactor {
                 .for_each(|item| self.redact_known_secrets(item)),
             Value::String(text) => *text = self.redact_url(text),
             _ => {}
+        }
+    }
+
+    fn redact_field(&mut self, name: &str, field: &mut Value) {
+        match field {
+            Value::Object(_) if SECRET_MAPS.contains(&name) => {
+                self.redact_all(field);
+            }
+            _ if SECRET_FIELDS.contains(&name) => self.redact_all(field),
+            Value::String(text) if HAPROXY_TEXT_FIELDS.contains(&name) => {
+                let is_template = name == "template";
+                *text = self.redact_lines(text, is_template);
+            }
+            Value::Array(lines) if HAPROXY_TEXT_FIELDS.contains(&name) => {
+                for line in lines {
+                    *line = self
+                        .redact_haproxy_config(line.as_str().unwrap_or_default())
+                        .into();
+                }
+            }
+            _ => self.redact_known_secrets(field),
         }
     }
 

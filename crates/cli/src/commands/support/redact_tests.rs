@@ -142,11 +142,12 @@ fn every_free_form_map_is_classified() {
                 }
                 for (key, value) in fields {
                     let has_named_schemas = ["properties", "$defs"].contains(&key.as_str());
-                    match value.as_object().filter(|_| has_named_schemas) {
-                        Some(schemas) => schemas
-                            .iter()
-                            .for_each(|(name, schema)| find_free_form_maps(name, schema, maps)),
-                        None => find_free_form_maps(name, value, maps),
+                    if has_named_schemas && let Value::Object(schemas) = value {
+                        for (name, schema) in schemas {
+                            find_free_form_maps(name, schema, maps);
+                        }
+                    } else {
+                        find_free_form_maps(name, value, maps);
                     }
                 }
             }

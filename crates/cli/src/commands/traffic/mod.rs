@@ -67,9 +67,9 @@ impl<'a> Watch<'a> {
             () = sleep_until(self.deadline.unwrap_or_else(Instant::now)), if self.deadline.is_some() => return Ok(None),
             update = Box::pin(self.connection.next()) => update?,
         };
-        self.deadline = self
-            .deadline
-            .or(self.duration.map(|duration| Instant::now() + duration));
+        if self.deadline.is_none() {
+            self.deadline = self.duration.map(|duration| Instant::now() + duration);
+        }
         self.has_captured |= update.nodes.iter().any(|node| node.capturing);
         Ok(Some(update))
     }
@@ -125,12 +125,14 @@ impl Connection<'_> {
     async fn reconnect(&self, deadline: Instant) -> Result<Streaming<v1::TrafficUpdate>, Failure> {
         loop {
             sleep(RECONNECT_DELAY).await;
-            match open_stream(self.target, &self.request).await {
-                // Retry these failures until the deadline. Others, such as a rejected or expired certificate, are final.
-                Err(failure)
-                    if matches!(failure.exit, Exit::Unreachable | Exit::Failed)
-                        && Instant::now() < deadline => {}
-                result => return result,
+            let failure = match open_stream(self.target, &self.request).await {
+                Ok(stream) => return Ok(stream),
+                Err(failure) => failure,
+            };
+            // Failures such as a rejected or expired certificate are final.
+            let is_retryable = matches!(failure.exit, Exit::Unreachable | Exit::Failed);
+            if !is_retryable || Instant::now() >= deadline {
+                return Err(failure);
             }
         }
     }

@@ -50,24 +50,27 @@ pub(crate) async fn run(
 
     // With a `duration`, print only the final ranking. Without one, print every update.
     let mut watch = Watch::start(target, request, duration).await?;
-    if let Some(duration) = duration.filter(|_| is_table) {
-        print::note(&format!("counting requests for {duration:?}"));
-    }
-    let mut last_update = None;
-    while let Some(update) = watch.next().await? {
-        if duration.is_some() {
-            last_update = Some(update);
-            continue;
-        }
+    if let Some(duration) = duration {
         if is_table {
-            print::clear_screen()?;
+            print::note(&format!("counting requests for {duration:?}"));
         }
-        if !print::line_if_open(&format(&update)?)? {
-            break;
+        let mut last_update = None;
+        while let Some(update) = watch.next().await? {
+            last_update = Some(update);
         }
-    }
-    if let Some(update) = &last_update {
-        print::line(&format(update)?)?;
+        if let Some(update) = &last_update {
+            print::line(&format(update)?)?;
+        }
+    } else {
+        while let Some(update) = watch.next().await? {
+            if is_table {
+                print::clear_screen()?;
+            }
+            let is_stdout_open = print::line_if_open(&format(&update)?)?;
+            if !is_stdout_open {
+                break;
+            }
+        }
     }
     watch.finish()
 }
