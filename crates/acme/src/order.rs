@@ -126,10 +126,12 @@ impl CaClient {
         request: &CertificateRequest,
         replaces: Option<&str>,
     ) -> Result<CaResponse, AcmeError> {
-        let (url, payload) = (&self.directory.new_order, new_order_payload(request));
+        let url = &self.directory.new_order;
+        let payload = new_order_payload(request);
         // `replaces` is part of the renewal information extension (RFC 9773), which not every CA supports.
-        let replaces = replaces.filter(|_| self.directory.renewal_info.is_some());
-        if let Some(id) = replaces.and_then(certificate_id) {
+        if self.directory.renewal_info.is_some()
+            && let Some(id) = replaces.and_then(certificate_id)
+        {
             let mut renewal = payload.clone();
             renewal["replaces"] = id.into();
             match self.session.post(url, &renewal).await {

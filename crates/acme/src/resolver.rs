@@ -51,10 +51,13 @@ impl Resolver {
             self.lookup(host, RecordType::AAAA),
         )
         .await;
-        let is_complete = v4.is_some() && v6.is_some();
+        let has_failed_lookup = v4.is_none() || v6.is_none();
         let records = v4.into_iter().chain(v6).flatten();
         let addresses: BTreeSet<_> = records.filter_map(|record| record.data.ip_addr()).collect();
-        (is_complete || !addresses.is_empty()).then_some(addresses)
+        if addresses.is_empty() && has_failed_lookup {
+            return None;
+        }
+        Some(addresses)
     }
 
     /// Like [`Self::addresses`], but bypasses caches by querying the authoritative servers of `name`.
@@ -106,18 +109,7 @@ impl Resolver {
 
     /// Returns a client for the authoritative servers of the zone that contains `name`.
     async fn authoritative_for(&self, name: &str) -> Option<Self> {
-        let mut zone = name;
-        let hosts = loop {
-            let hosts = self.name_servers(zone).await?;
-            if !hosts.is_empty() {
-                break hosts;
-            }
-            // Stop below the top-level domain, whose servers only refer to others.
-            zone = zone
-                .split_once('.')
-                .map(|(_, parent)| parent)
-                .filter(|parent| parent.contains('.'))?;
-        };
+        let hosts = self.enclosing_zone_name_servers(name).await?;
         let lookups = hosts
             .iter()
             .take(MAX_NAME_SERVERS)
@@ -128,5 +120,21 @@ impl Resolver {
         );
         let builder = TokioResolver::builder_with_config(config, TokioRuntimeProvider::default());
         builder.build().ok().map(Self)
+    }
+
+    async fn enclosing_zone_name_servers(&self, name: &str) -> Option<Vec<String>> {
+        let mut zone = name;
+        loop {
+            let hosts = self.name_servers(zone).await?;
+            if !hosts.is_empty() {
+                return Some(hosts);
+            }
+            let (_, parent) = zone.split_once('.')?;
+            // Stop below the top-level domain, whose servers only refer to others.
+            if !parent.contains('.') {
+                return None;
+            }
+            zone = parent;
+        }
     }
 }

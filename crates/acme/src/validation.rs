@@ -83,9 +83,11 @@ impl Authorization {
 
     /// Returns the error of a challenge, unless the name has been validated since.
     fn problem(&self) -> Option<&Problem> {
+        if self.status == "valid" {
+            return None;
+        }
         let mut challenges = self.challenges.iter().flatten();
-        let problem = challenges.find_map(|challenge| challenge.error.as_ref());
-        problem.filter(|_| self.status != "valid")
+        challenges.find_map(|challenge| challenge.error.as_ref())
     }
 }
 
@@ -213,12 +215,13 @@ impl CaClient {
             return Ok(());
         };
         // The CA also rejects the request if the authorization is no longer pending, which is not an error.
-        let is_decided = error.kind == AcmeErrorKind::Rejected
-            && !self
-                .fetch_authorization(&authorization.url)
-                .await?
-                .is_pending();
-        if is_decided { Ok(()) } else { Err(error) }
+        if error.kind == AcmeErrorKind::Rejected {
+            let current = self.fetch_authorization(&authorization.url).await?;
+            if !current.is_pending() {
+                return Ok(());
+            }
+        }
+        Err(error)
     }
 }
 

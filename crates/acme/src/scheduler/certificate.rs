@@ -138,9 +138,11 @@ impl ManagedCertificate {
                 .any(|issuer| issuer.directory() == directory)
         };
         let is_same_request = progress.request == request;
-        progress
-            .pending
-            .take_if(|pending| !is_same_request || !is_listed(&pending.directory));
+        if let Some(pending) = &progress.pending
+            && (!is_same_request || !is_listed(&pending.directory))
+        {
+            progress.pending = None;
+        }
 
         // Keep only backoffs with a running `Retry-After`, and end the fleet's own delay (`until`) in those too.
         progress
@@ -200,16 +202,20 @@ impl ManagedCertificate {
             return;
         };
         let matches_spec = stored.replacement_reason(&self.order).is_none();
-        let Some(record) = stored
-            .record
-            .as_mut()
-            .filter(|record| record.request.is_none())
-        else {
+        let Some(record) = &mut stored.record else {
             return;
         };
-        let previous = previous.filter(|previous| previous.sha256 == record.sha256);
-        let previous_request = previous.and_then(|previous| previous.request);
-        record.request = previous_request.or_else(|| matches_spec.then(|| self.order.request()));
+        if record.request.is_some() {
+            return;
+        }
+        if let Some(previous) = previous
+            && previous.sha256 == record.sha256
+            && previous.request.is_some()
+        {
+            record.request = previous.request;
+        } else if matches_spec {
+            record.request = Some(self.order.request());
+        }
     }
 
     /// Recomputes the renewal time, after the stored certificate or the CA's advice has changed.

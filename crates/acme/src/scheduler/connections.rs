@@ -204,17 +204,18 @@ impl Connections {
 
     /// Returns the CAs to connect to now, and marks them as connecting.
     pub(super) fn start_connecting(&mut self, now: Timestamp) -> Vec<Arc<Ca>> {
-        let due = self.by_id.values_mut().filter(|connection| {
+        let mut started = Vec::new();
+        for connection in self.by_id.values_mut() {
             let backoff = self.backoffs.get(&connection.ca.id);
-            connection.is_needed
+            let is_due = connection.is_needed
                 && connection.state == State::Disconnected
-                && backoff.is_none_or(|backoff| backoff.ends_at() <= now)
-        });
-        let started = due.map(|connection| {
-            connection.state = State::Connecting;
-            Arc::clone(&connection.ca)
-        });
-        started.collect()
+                && backoff.is_none_or(|backoff| backoff.ends_at() <= now);
+            if is_due {
+                connection.state = State::Connecting;
+                started.push(Arc::clone(&connection.ca));
+            }
+        }
+        started
     }
 
     pub(super) fn record_connect(

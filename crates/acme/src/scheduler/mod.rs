@@ -190,21 +190,22 @@ impl Scheduler {
 
     /// Starts order tasks: first for pending orders, then for urgent renewals, and otherwise first come, first served.
     fn start_orders(&mut self, now: Timestamp) -> Vec<Task> {
-        let running = self
-            .certificates
-            .values()
-            .filter_map(|certificate| certificate.running.as_ref());
-        let active = running.filter(|task| now.duration_since(task.started_at) < SLOW_ORDER_AGE);
-        let free_slots = MAX_ACTIVE_ORDERS.saturating_sub(active.count());
+        let free_slots = self.free_order_slots(now);
         let mut claims = NameClaims::default();
         let mut queue = Vec::new();
         for certificate in self.certificates.values_mut() {
             let task = certificate.next_order_task(&mut self.connections, now);
             claims.add(certificate);
             let is_queued = certificate.is_due(now) && certificate.running.is_none();
-            // A certificate keeps its position for as long as it waits.
-            certificate.queued_at = is_queued.then(|| certificate.queued_at.unwrap_or(now));
-            queue.extend(task.map(|task| (certificate, task)));
+            if is_queued {
+                // A certificate keeps its position for as long as it waits.
+                certificate.queued_at.get_or_insert(now);
+            } else {
+                certificate.queued_at = None;
+            }
+            if let Some(task) = task {
+                queue.push((certificate, task));
+            }
         }
         queue.sort_by_key(|(certificate, _)| {
             let is_new_order = certificate.progress.pending.is_none();
@@ -223,17 +224,31 @@ impl Scheduler {
         tasks
     }
 
+    fn free_order_slots(&self, now: Timestamp) -> usize {
+        let running = self
+            .certificates
+            .values()
+            .filter_map(|certificate| certificate.running.as_ref());
+        let active = running.filter(|task| now.duration_since(task.started_at) < SLOW_ORDER_AGE);
+        MAX_ACTIVE_ORDERS.saturating_sub(active.count())
+    }
+
     fn start_renewal_info_queries(&mut self, now: Timestamp) -> Vec<Task> {
         let running = self
             .certificates
             .values()
             .filter(|certificate| certificate.renewal_info.is_running());
         let free_slots = MAX_RENEWAL_INFO_QUERIES.saturating_sub(running.count());
-        let certificates = self.certificates.values_mut();
-        let tasks = certificates
-            .filter_map(|certificate| certificate.start_renewal_info_query(&self.connections, now));
-        // The iterator is lazy, so only the queries that are taken are marked as running.
-        tasks.take(free_slots).collect()
+        let mut tasks = Vec::new();
+        for certificate in self.certificates.values_mut() {
+            if tasks.len() >= free_slots {
+                break;
+            }
+            if let Some(task) = certificate.start_renewal_info_query(&self.connections, now) {
+                tasks.push(task);
+            }
+        }
+        tasks
     }
 }
 

@@ -128,19 +128,22 @@ impl ManagedCertificate {
             return None;
         }
         let issuer = self.available_issuer(connections, now)?;
-        let staging = issuer.staging.as_ref().filter(|staging| {
-            self.should_try_staging(issuer, now)
-                && connections.active_backoff(staging, now).is_none()
-        });
-        if let Some(staging) = staging.filter(|staging| !connections.is_connected(staging)) {
-            // If the connection fails, its backoff makes a later round skip staging.
-            connections.require(staging);
-            return None;
+        let mut staging = None;
+        if let Some(staging_ca) = &issuer.staging
+            && self.should_try_staging(issuer, now)
+            && connections.active_backoff(staging_ca, now).is_none()
+        {
+            if !connections.is_connected(staging_ca) {
+                // If the connection fails, its backoff makes a later round skip staging.
+                connections.require(staging_ca);
+                return None;
+            }
+            staging = Some(Arc::clone(staging_ca));
         }
         let step = OrderStep::Place {
             replaces: self.predecessor_at(issuer),
             check_caa: self.should_check_caa(issuer, now),
-            staging: staging.cloned(),
+            staging,
         };
         Some((issuer, step))
     }

@@ -58,27 +58,29 @@ impl Scheduler {
             return Some(MAX_PRIORITY_BATCH_DELAY);
         }
 
-        let changed = self.certificates.values().filter(|certificate| {
-            certificate.issued.is_some()
+        let mut has_routine_change = false;
+        for certificate in self.certificates.values() {
+            let is_changed = certificate.issued.is_some()
                 || certificate.progress_to_store()
-                    != self.saved.orders.get(certificate.name.as_str())
-        });
-        let delays = changed.map(|certificate| {
-            let is_urgent =
-                certificate.needs_replacement || certificate.progress.failing_since.is_some();
-            match is_urgent {
-                true => MAX_PRIORITY_BATCH_DELAY,
-                false => MAX_BATCH_DELAY,
+                    != self.saved.orders.get(certificate.name.as_str());
+            if !is_changed {
+                continue;
             }
-        });
+            if certificate.needs_replacement || certificate.progress.failing_since.is_some() {
+                return Some(MAX_PRIORITY_BATCH_DELAY);
+            }
+            has_routine_change = true;
+        }
+        (has_routine_change || self.has_obsolete_progress()).then_some(MAX_BATCH_DELAY)
+    }
 
-        // A write is also needed to delete the stored progress, including the key, of a certificate that left the spec.
+    /// Returns whether the secrets still hold the progress, including the key, of a certificate that left the spec.
+    fn has_obsolete_progress(&self) -> bool {
         let is_listed = |name: &String| {
             name.parse()
                 .is_ok_and(|name: CertificateName| self.certificates.contains_key(&name))
         };
-        let has_obsolete = !self.saved.orders.keys().all(is_listed);
-        delays.chain(has_obsolete.then_some(MAX_BATCH_DELAY)).min()
+        !self.saved.orders.keys().all(is_listed)
     }
 
     /// Returns whether a CA's deactivation of the account blocks a needed certificate, and the key may be replaced

@@ -161,13 +161,6 @@ impl ManagedCertificate {
             return self.record_waiting(Some(leaf.not_before), &reason, now);
         }
 
-        // Only a scheduled renewal can count as early, not a required replacement.
-        let predecessor = self.stored.as_ref().filter(|_| !self.needs_replacement);
-        // A renewal is early if it comes within the first third of the predecessor's lifetime.
-        let is_early_renewal = predecessor.is_some_and(|predecessor| {
-            let validity = predecessor.validity();
-            now < validity.not_before + validity.lifetime() / 3
-        });
         let record = IssuanceRecord {
             directory: directory.to_owned(),
             sha256: leaf.sha256.clone(),
@@ -179,10 +172,23 @@ impl ManagedCertificate {
             is_renewal_requested: false,
             request: Some(self.progress.request.clone()),
             issued_at: Some(now),
-            is_early_renewal,
+            is_early_renewal: self.is_early_renewal(now),
         };
         self.issued = Some((bundle, record));
         self.reset_progress();
+    }
+
+    /// Returns whether a renewal at `now` comes within the first third of the stored certificate's lifetime.
+    fn is_early_renewal(&self, now: Timestamp) -> bool {
+        // Only a scheduled renewal can count as early, not a required replacement.
+        if self.needs_replacement {
+            return false;
+        }
+        let Some(predecessor) = &self.stored else {
+            return false;
+        };
+        let validity = predecessor.validity();
+        now < validity.not_before + validity.lifetime() / 3
     }
 
     /// Checks that clients would accept the certificate for all requested names.

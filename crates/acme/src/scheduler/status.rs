@@ -41,36 +41,40 @@ impl ManagedCertificate {
             true => self.failure_message(connections, now),
             false => String::new(),
         };
+        let is_held_up = !message.is_empty();
         let renewal_info = self.renewal_info.latest.as_ref();
         CertificateStatus {
             renewal_time: self.renewal_time,
             explanation_url: renewal_info.and_then(|info| info.explanation_url.clone()),
             is_running: self.running.is_some() || self.issued.is_some(),
-            is_waiting: !message.is_empty() && !self.has_failed(connections, now),
-            next_attempt: self
-                .next_attempt(connections, now)
-                .filter(|_| !message.is_empty()),
+            is_waiting: is_held_up && !self.has_failed(connections, now),
+            next_attempt: if is_held_up {
+                self.next_attempt(connections, now)
+            } else {
+                None
+            },
             message,
             problem: self.progress.problem,
             is_compromised: self.record().is_some_and(|record| record.is_exposed),
-            users: self
-                .stored
-                .as_ref()
-                .map_or_else(|| self.users.clone(), |_| Vec::new()),
+            users: if self.stored.is_none() {
+                self.users.clone()
+            } else {
+                Vec::new()
+            },
         }
     }
 
     /// Returns everything that is holding up the certificate, or an empty string.
     pub(super) fn failure_message(&self, connections: &Connections, now: Timestamp) -> String {
-        if let (Some(_), Some((_, reason))) = (&self.progress.pending, &self.next_poll) {
+        if self.progress.pending.is_some()
+            && let Some((_, reason)) = &self.next_poll
+        {
             return reason.clone();
         }
-        let mut parts: Vec<_> = self
-            .preflight
-            .failure()
-            .map(str::to_owned)
-            .into_iter()
-            .collect();
+        let mut parts = Vec::new();
+        if let Some(failure) = self.preflight.failure() {
+            parts.push(failure.to_owned());
+        }
         for issuer in self.tried_issuers(connections, now) {
             let caa_failure = self
                 .caa_failures
@@ -80,7 +84,8 @@ impl ManagedCertificate {
             let Some(message) = caa_failure.or(backoff.map(|backoff| &backoff.message)) else {
                 continue;
             };
-            parts.push(match self.issuers.len() == 1 && parts.is_empty() {
+            let is_only_part = self.issuers.len() == 1 && parts.is_empty();
+            parts.push(match is_only_part {
                 true => message.clone(),
                 false => format!("{}: {message}", issuer.name),
             });
