@@ -230,25 +230,13 @@ impl LbAgentAdapter {
     /// Waits until this node's HAProxy runs `revision` or a later one.
     async fn wait_until_applied(&self, revision: Revision) -> Result<(), Failure> {
         let mut views = self.api.fleet.cluster.view();
-        // Returns `None` until this node has either applied the revision or failed to apply it.
-        let apply_outcome = |view: &View| {
-            let apply = view
-                .local_member()
-                .map(|member| member.report.apply.clone())?;
-            match apply {
-                apply if apply.running().is_some_and(|running| running >= revision) => Some(Ok(())),
-                ApplyState::Failed {
-                    revision: failed_revision,
-                    error,
-                    ..
-                } if failed_revision >= revision => Some(Err(error)),
-                _ => None,
-            }
-        };
-        let outcome_reported = views.wait_for(|view| apply_outcome(view).is_some());
+        let outcome_reported = views.wait_for(|view| local_apply_outcome(view, revision).is_some());
         let waited = timeout(APPLY_TIMEOUT, outcome_reported).await;
         let final_view = waited.ok().and_then(Result::ok);
-        match final_view.as_deref().and_then(|view| apply_outcome(view)) {
+        match final_view
+            .as_deref()
+            .and_then(|view| local_apply_outcome(view, revision))
+        {
             Some(Ok(())) => Ok(()),
             Some(Err(error)) => Err(Failure::Internal(format!(
                 "{revision} is now the fleet's spec, but {} failed to apply it to HAProxy: {error}",
@@ -259,5 +247,21 @@ impl LbAgentAdapter {
                 self.api.fleet.node
             ))),
         }
+    }
+}
+
+/// Returns `None` until this node has either applied `revision` or failed to apply it.
+fn local_apply_outcome(view: &View, revision: Revision) -> Option<Result<(), String>> {
+    let apply = &view.local_member()?.report.apply;
+    if apply.running().is_some_and(|running| running >= revision) {
+        return Some(Ok(()));
+    }
+    match apply {
+        ApplyState::Failed {
+            revision: failed_revision,
+            error,
+            ..
+        } if *failed_revision >= revision => Some(Err(error.clone())),
+        _ => None,
     }
 }

@@ -16,7 +16,7 @@ use hafleet_dataplane::LocalNode;
 use hafleet_haproxy::NodeTraffic;
 use hafleet_identity::{Caller, Credentials, Identity};
 use hafleet_kit::block_in_place;
-use hafleet_model::report::ApplyState;
+use hafleet_model::report::{ApplyState, NodeReport};
 use hafleet_model::{DocumentKind, NodeId, with_causes};
 use hafleet_query::{
     Check, CheckResult, Evaluation, Expression, GatheredParts, Missing, NodeReading, Part,
@@ -208,10 +208,12 @@ impl QueryApi {
             true => Some(self.serving_traffic().await?),
             false => None,
         };
-        // The connections of replaced HAProxy processes as last observed, for use if `traffic` was not read.
-        let observed_old_connections = || {
-            let old = observation.old_processes.iter();
-            old.map(|old| u64::from(old.connections)).sum()
+        let old_connections: u64 = match &traffic {
+            Some(traffic) => traffic.old_connections(),
+            None => {
+                let last_observed = observation.old_processes.iter();
+                last_observed.map(|old| u64::from(old.connections)).sum()
+            }
         };
         let baseline =
             (request.baseline).then(|| block_in_place(|| self.monitor.lock().baseline().to_json()));
@@ -224,9 +226,7 @@ impl QueryApi {
                 .nodes
                 .contains_key(&local_member.report.id),
             old_processes: u32::try_from(observation.old_processes.len()).unwrap_or(u32::MAX),
-            old_connections: traffic
-                .as_ref()
-                .map_or_else(observed_old_connections, NodeTraffic::old_connections),
+            old_connections,
             ..part_from_report(&view, local_member)
         };
         // The traffic counters were already read above.
@@ -310,14 +310,10 @@ impl QueryApi {
         // While renewals work, the node certificate effectively lasts as long as the intermediate CA, so report that
         // CA's period. If a renewal is overdue or there is no such CA, report the node certificate's own period.
         let is_renewal_on_schedule = Timestamp::now() < node_certificate.renewable_from();
-        let ca = self
-            .status
-            .intermediate_ca()
-            .filter(|_| is_renewal_on_schedule);
-        let (not_before, not_after) = ca.map_or(
-            (node_certificate.not_before, node_certificate.not_after),
-            |ca| (ca.not_before, ca.not_after),
-        );
+        let (not_before, not_after) = match self.status.intermediate_ca() {
+            Some(ca) if is_renewal_on_schedule => (ca.not_before, ca.not_after),
+            _ => (node_certificate.not_before, node_certificate.not_after),
+        };
         expiries.push(v1::CertificateEnd {
             name: format!("of node {id}"),
             not_after: Some(to_proto(not_after)),
@@ -379,26 +375,6 @@ fn part_from_report(view: &View, member: &Member) -> v1::NodePart {
             .unwrap_or_default()
     };
     let stored_spec = report.stored_revisions.get(&DocumentKind::Spec);
-    // On a canary, `local_config` describes the candidate, so its error is the apply error. On any other node it is a
-    // node-local configuration. That is reported as an apply error too, because the node does not run the fleet's spec.
-    let apply_error = match (&report.local_config, &report.apply) {
-        (Some(local_config), _) if report.canary.is_some() => {
-            local_config.error.clone().unwrap_or_default()
-        }
-        (Some(local_config), _) => format!(
-            "running a node-local configuration set by {}",
-            local_config.author
-        ),
-        (
-            None,
-            ApplyState::Failed {
-                revision, error, ..
-            },
-        ) => format!("failed to apply {revision}: {error}"),
-        (None, ApplyState::Waiting | ApplyState::Applying { .. } | ApplyState::Applied { .. }) => {
-            report.endpoints.error.clone().unwrap_or_default()
-        }
-    };
     // In the protobuf message, `held` means stored, and `tries` means that the node is a canary.
     v1::NodePart {
         node_id: report.id.to_string(),
@@ -407,10 +383,32 @@ fn part_from_report(view: &View, member: &Member) -> v1::NodePart {
         agent_version: report.version.clone(),
         held_revision: format_revision(stored_spec.map(|revision_id| revision_id.revision)),
         applied_revision: format_revision(report.apply.running()),
-        apply_error,
+        apply_error: apply_error(report),
         applied_endpoints: format_revision(report.endpoints.applied),
         tries: report.canary.is_some(),
         leader: view.leadership.leader.as_ref() == Some(&report.id),
         ..v1::NodePart::default()
+    }
+}
+
+fn apply_error(report: &NodeReport) -> String {
+    if let Some(local_config) = &report.local_config {
+        // On a canary, `local_config` describes the candidate.
+        if report.canary.is_some() {
+            return local_config.error.clone().unwrap_or_default();
+        }
+        // A node-local configuration counts as an error, because the node does not run the fleet's spec.
+        return format!(
+            "running a node-local configuration set by {}",
+            local_config.author
+        );
+    }
+    match &report.apply {
+        ApplyState::Failed {
+            revision, error, ..
+        } => format!("failed to apply {revision}: {error}"),
+        ApplyState::Waiting | ApplyState::Applying { .. } | ApplyState::Applied { .. } => {
+            report.endpoints.error.clone().unwrap_or_default()
+        }
     }
 }

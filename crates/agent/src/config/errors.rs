@@ -11,30 +11,11 @@ use super::Config;
 
 /// Formats one deserialization error. `figment` holds the merged file and environment.
 pub(super) fn format_error(path: &Path, figment: &Figment, error: &figment::Error) -> String {
-    let source = error.metadata.as_ref().map_or_else(
-        || path.display().to_string(),
-        |metadata| match &metadata.source {
-            Some(figment::Source::File(file)) => file.display().to_string(),
-            // Defaults derived from the host or from other keys are attributed to the file.
-            Some(_) => path.display().to_string(),
-            // Figment's environment provider sets no source, unlike files and defaults, so the value came from an
-            // environment variable.
-            None => "environment".to_owned(),
-        },
-    );
+    let source = format_source(path, error);
     let key = error.path.join(".");
     let problem = match &error.kind {
         Kind::UnknownField(unknown_key, valid_keys) => {
-            let nearest = valid_keys.iter().max_by(|a, b| {
-                strsim::jaro_winkler(unknown_key, a)
-                    .total_cmp(&strsim::jaro_winkler(unknown_key, b))
-            });
-            let hint = match find_section(unknown_key) {
-                Some(section) => format!("move it to {section}; "),
-                None => nearest
-                    .map(|nearest| format!("did you mean `{nearest}`? "))
-                    .unwrap_or_default(),
-            };
+            let hint = unknown_key_hint(unknown_key, valid_keys);
             return format!(
                 "{source}: {key}: unknown key `{unknown_key}`; {hint}valid keys: {}",
                 valid_keys.join(", ")
@@ -42,31 +23,60 @@ pub(super) fn format_error(path: &Path, figment: &Figment, error: &figment::Erro
         }
         Kind::MissingField(field) => return format!("{source}: `{field}` is missing"),
         Kind::Message(message) if message.starts_with("TOML parse error") => {
-            let text = std::fs::read_to_string(path).unwrap_or_default();
-            match syntax_error_cause(&text) {
-                Some(cause) => format!("{}\n{cause}", message.trim_end()),
-                None => message.clone(),
-            }
+            with_syntax_error_cause(message, path)
         }
-        // A message from a `Deserialize` implementation does not always include the rejected value.
-        Kind::Message(message) => {
-            let value = figment.find_value(&key).ok();
-            match value.and_then(|value| format_scalar(&value)) {
-                Some(value) if message.contains("IP address") => {
-                    format!(
-                        "`{value}` is not an IP address; use a value such as 192.0.2.1 or 2001:db8::1"
-                    )
-                }
-                Some(value) if !message.contains(&value) => format!("{message}: found `{value}`"),
-                _ => message.clone(),
-            }
-        }
+        Kind::Message(message) => with_rejected_value(message, figment, &key),
         kind => kind.to_string(),
     };
     if key.is_empty() {
         format!("{source}: {problem}")
     } else {
         format!("{source}: {key}: {problem}")
+    }
+}
+
+fn format_source(path: &Path, error: &figment::Error) -> String {
+    let Some(metadata) = &error.metadata else {
+        return path.display().to_string();
+    };
+    match &metadata.source {
+        Some(figment::Source::File(file)) => file.display().to_string(),
+        // Defaults derived from the host or from other keys are attributed to the file.
+        Some(_) => path.display().to_string(),
+        // Figment's environment provider sets no source, unlike files and defaults.
+        None => "environment".to_owned(),
+    }
+}
+
+fn unknown_key_hint(unknown_key: &str, valid_keys: &[&str]) -> String {
+    if let Some(section) = find_section(unknown_key) {
+        return format!("move it to {section}; ");
+    }
+    let nearest = valid_keys.iter().max_by(|a, b| {
+        strsim::jaro_winkler(unknown_key, a).total_cmp(&strsim::jaro_winkler(unknown_key, b))
+    });
+    nearest
+        .map(|nearest| format!("did you mean `{nearest}`? "))
+        .unwrap_or_default()
+}
+
+/// Adds the value of `key`, which a `message` from a `Deserialize` implementation does not always include.
+fn with_rejected_value(message: &str, figment: &Figment, key: &str) -> String {
+    let value = figment.find_value(key).ok();
+    match value.and_then(|value| format_scalar(&value)) {
+        Some(value) if message.contains("IP address") => {
+            format!("`{value}` is not an IP address; use a value such as 192.0.2.1 or 2001:db8::1")
+        }
+        Some(value) if !message.contains(&value) => format!("{message}: found `{value}`"),
+        _ => message.to_owned(),
+    }
+}
+
+fn with_syntax_error_cause(message: &str, path: &Path) -> String {
+    let text = std::fs::read_to_string(path).unwrap_or_default();
+    match syntax_error_cause(&text) {
+        Some(cause) => format!("{}\n{cause}", message.trim_end()),
+        None => message.to_owned(),
     }
 }
 
@@ -93,35 +103,40 @@ fn syntax_error_cause(text: &str) -> Option<String> {
 /// Serde cannot list the keys of `Config`. This function therefore deserializes small probe documents and inspects the
 /// resulting errors.
 fn find_section(name: &str) -> Option<String> {
-    let parse_error = |text: String| -> Option<figment::Error> {
-        let result: Result<Config, _> = Figment::from(Toml::string(&text)).extract();
-        result.err()
-    };
     // No field is called "?", so this probe fails with an error that lists all top-level keys, both sections and plain
     // settings.
-    let Kind::UnknownField(_, top_level_keys) = parse_error("\"?\" = 1".to_owned())?.kind else {
+    let Kind::UnknownField(_, top_level_keys) = probe_error("\"?\" = 1")?.kind else {
         return None;
     };
     if top_level_keys.contains(&name) {
         return Some("the top of the file, before all sections".to_owned());
     }
-    // Probes whether `section` knows `key`. The dummy value 1 may have the wrong type, so an error does not always mean
-    // that the key is unknown.
-    let accepts = |section: &str, key: &str| {
-        let error = parse_error(format!("{section} = {{ {key:?} = 1 }}"));
-        error.is_none_or(|error| match &error.kind {
-            Kind::UnknownField(..) => false,
-            // The error concerns another key, so `key` was recognised.
-            Kind::MissingField(_) => true,
-            // An error at the top level means that `section` is a plain setting, which rejects the table itself. An
-            // error at a deeper path concerns only the dummy value.
-            _ => error.path.len() != 1,
-        })
-    };
     // A section that even accepts "?" has user-defined keys. It would match every name, so skip it.
-    let has_key = |section: &&&'static str| accepts(section, name) && !accepts(section, "?");
-    let section = top_level_keys.iter().find(has_key)?;
+    let section = top_level_keys
+        .iter()
+        .find(|section| accepts_key(section, name) && !accepts_key(section, "?"))?;
     Some(format!("[{section}]"))
+}
+
+/// Probes whether `section` knows `key`. The dummy value 1 may have the wrong type, so an error does not always mean
+/// that the key is unknown.
+fn accepts_key(section: &str, key: &str) -> bool {
+    let Some(error) = probe_error(&format!("{section} = {{ {key:?} = 1 }}")) else {
+        return true;
+    };
+    match &error.kind {
+        Kind::UnknownField(..) => false,
+        // The error concerns another key, so `key` was recognised.
+        Kind::MissingField(_) => true,
+        // An error at the top level means that `section` is a plain setting, which rejects the table itself. An
+        // error at a deeper path concerns only the dummy value.
+        _ => error.path.len() != 1,
+    }
+}
+
+fn probe_error(document: &str) -> Option<figment::Error> {
+    let result: Result<Config, _> = Figment::from(Toml::string(document)).extract();
+    result.err()
 }
 
 fn format_scalar(value: &Value) -> Option<String> {

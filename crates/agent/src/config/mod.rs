@@ -310,13 +310,15 @@ impl Config {
         if let Some(elb) = &self.elb {
             elb.check(&mut errors);
         }
-        self.http.iter().for_each(|http| http.check(&mut errors));
-        self.statsd
-            .iter()
-            .for_each(|statsd| statsd.check(&mut errors));
-        self.traces
-            .iter()
-            .for_each(|traces| traces.check(&mut errors));
+        if let Some(http) = &self.http {
+            http.check(&mut errors);
+        }
+        if let Some(statsd) = &self.statsd {
+            statsd.check(&mut errors);
+        }
+        if let Some(traces) = &self.traces {
+            traces.check(&mut errors);
+        }
         self.audit.check(&mut errors);
         self.limits.check(&mut errors);
         self.dns_keys = dns_keys::load(&self.dns_keys_section, &mut errors);

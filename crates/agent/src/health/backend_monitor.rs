@@ -216,14 +216,15 @@ impl BackendMonitor {
     /// Returns whether the expected number of servers are serving, so that the server rows need not be fetched. That
     /// number comes from the spec if possible, and otherwise from the snapshot's `full_capacity`.
     fn is_at_full_capacity(&self, backend: Row<'_>) -> bool {
-        let from_spec = self.inspector.expected_servers(backend.proxy());
-        let expected = from_spec.filter(|count| *count > 0).or_else(|| {
-            let snapshot = self.backends.get(backend.proxy())?;
-            snapshot
-                .full_capacity
-                .filter(|_| snapshot.failure.is_none())
-        });
-        expected == Some(serving_count(backend))
+        if let Some(expected) = self.inspector.expected_servers(backend.proxy())
+            && expected > 0
+        {
+            return serving_count(backend) == expected;
+        }
+        let Some(snapshot) = self.backends.get(backend.proxy()) else {
+            return false;
+        };
+        snapshot.failure.is_none() && snapshot.full_capacity == Some(serving_count(backend))
     }
 
     /// Gossips the worst failures: backends that are entirely down come first, then the oldest failures.
@@ -293,18 +294,21 @@ fn server_statuses<'a>(
     last_resorts: Option<&[Arc<str>]>,
 ) -> Vec<ServerStatus<'a>> {
     let statuses = servers.iter().map(|&row| {
+        let mut state = ServerState::from_row(row);
         let is_last_resort =
-            last_resorts.map(|names| names.iter().any(|name| **name == *row.service()));
-        let state = match (ServerState::from_row(row), is_last_resort) {
+            last_resorts.is_some_and(|names| names.iter().any(|name| **name == *row.service()));
+        if is_last_resort && matches!(state, ServerState::Draining) {
             // Ignore the weight of 0, and take the state from the status column alone.
-            (ServerState::Draining, Some(true)) => ServerState::from_status(row.status(), None),
-            (state, _) => state,
+            state = ServerState::from_status(row.status(), None);
+        }
+        let is_backup = match last_resorts {
+            Some(_) => is_last_resort,
+            None => row.number("bck").is_some_and(|count| count > 0),
         };
-        let is_haproxy_backup = row.number("bck").is_some_and(|count| count > 0);
         ServerStatus {
             row,
             state,
-            is_backup: is_last_resort.unwrap_or(is_haproxy_backup),
+            is_backup,
         }
     });
     statuses.collect()
@@ -343,24 +347,7 @@ fn backend_failure(
         return None;
     }
 
-    // Returns the primaries or the backups, except for servers that are draining or in maintenance.
-    let enabled_servers = |want_backups: bool| {
-        let tier = servers
-            .iter()
-            .filter(move |server| server.is_backup == want_backups);
-        tier.filter(|server| is_serving(server.state) || is_down(server.state))
-    };
-    let primary_servers = || enabled_servers(false);
-    let backup_servers = || enabled_servers(true);
-    // `up` counts the serving primary servers, or else the serving backups. `expected` counts enabled primaries.
-    let is_on_backups = !primary_servers().any(|server| is_serving(server.state));
-    let up_servers = enabled_servers(is_on_backups).filter(|server| is_serving(server.state));
-    let up = up_servers.count();
-    let mut expected = primary_servers().count();
-    // More backups can be serving than there are primaries. Then expect the backups too, to keep `up <= expected`.
-    if up > expected {
-        expected += backup_servers().count();
-    }
+    let ServerCounts { up, expected } = reported_counts(servers);
 
     // `lastchg` is the number of seconds since the last state change.
     let state_age_s = |row: Row<'_>| row.number("lastchg").unwrap_or_default();
@@ -394,6 +381,44 @@ fn backend_failure(
             .collect(),
         since_ms: now_ms.saturating_sub(failing_for_ms),
     })
+}
+
+#[derive(Default)]
+struct ServerCounts {
+    up: usize,
+    /// Excludes servers that are draining or in maintenance.
+    expected: usize,
+}
+
+/// Counts the primary servers. If none of them is serving, `up` counts the serving backups instead.
+fn reported_counts(servers: &[ServerStatus<'_>]) -> ServerCounts {
+    let mut primaries = ServerCounts::default();
+    let mut backups = ServerCounts::default();
+    for server in servers {
+        let tier = if server.is_backup {
+            &mut backups
+        } else {
+            &mut primaries
+        };
+        if is_serving(server.state) {
+            tier.up += 1;
+            tier.expected += 1;
+        } else if is_down(server.state) {
+            tier.expected += 1;
+        }
+    }
+    if primaries.up > 0 {
+        return primaries;
+    }
+    let mut expected = primaries.expected;
+    // More backups can be serving than there are primaries. Then expect the backups too, to keep `up <= expected`.
+    if backups.up > expected {
+        expected += backups.expected;
+    }
+    ServerCounts {
+        up: backups.up,
+        expected,
+    }
 }
 
 /// Formats a server's last check result, such as `Layer4 connection problem: Connection refused`.

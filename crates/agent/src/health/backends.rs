@@ -1,9 +1,10 @@
 //! Derives the problems of `hafleet status` for backends whose servers are down. Merges the gossiped failures of all
 //! load balancers into one problem per backend, and names the rollout or spec change that probably caused it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use hafleet_cluster::Member;
+use hafleet_model::NodeId;
 use hafleet_model::overrides::AdminState;
 use hafleet_model::report::{DataPlaneHealth, DegradedBackend};
 use hafleet_model::spec::PartId;
@@ -103,13 +104,15 @@ impl BackendFailures<'_> {
             .unwrap_or_default();
         // If at most half of several nodes see the servers as down, report that those nodes differ from the rest.
         let is_minority = self.reports.len() * 2 <= self.balancer_count && self.balancer_count > 1;
-        let (problem_id, location) = match (is_everywhere, is_minority) {
-            (true, _) => ("server-down", "all load balancers".to_owned()),
-            (false, true) => (
+        let (problem_id, location) = if is_everywhere {
+            ("server-down", "all load balancers".to_owned())
+        } else if is_minority {
+            (
                 "lb-differs",
                 format!("{} only", format_names(&node_ids(&nodes))),
-            ),
-            (false, false) => ("server-down", format_names(&node_ids(&nodes))),
+            )
+        } else {
+            ("server-down", format_names(&node_ids(&nodes)))
         };
         let fewest_up = failures()
             .map(|failure| (failure.up, failure.expected))
@@ -149,7 +152,9 @@ impl BackendFailures<'_> {
             since_ms.and_then(|since_ms| self.origin(snapshot, &base.nodes, failures, since_ms));
         if let Some(origin) = origin {
             cause = format!("{cause}. Started {}", origin.timing);
-            if let Some(command) = origin.remedy.filter(|_| base.level == Level::Critical) {
+            if base.level == Level::Critical
+                && let Some(command) = origin.remedy
+            {
                 remedy = command;
             }
         }
@@ -206,18 +211,7 @@ impl BackendFailures<'_> {
         nodes: &[String],
         since_ms: i64,
     ) -> bool {
-        let overrides = snapshot.overrides;
-        // Describe both rollouts as `(canaries, start_ms, end_ms)`.
-        let current = snapshot
-            .spec
-            .and_then(|spec| overrides.rollout_for(spec.id.digest));
-        let current =
-            current.map(|rollout| (&rollout.nodes, rollout.provenance.since_ms, i64::MAX));
-        let rolled_back = overrides.rollback.as_ref();
-        let rolled_back =
-            rolled_back.map(|record| (&record.nodes, record.provenance.since_ms, record.at_ms));
-        let mut rollouts = current.into_iter().chain(rolled_back);
-        rollouts.any(|(canaries, start_ms, end_ms)| {
+        let began_during = |canaries: &BTreeSet<NodeId>, start_ms: i64, end_ms: i64| {
             let period = start_ms.saturating_sub(MAX_CLOCK_SKEW_MS)
                 ..=end_ms.saturating_add(MAX_CLOCK_SKEW_MS);
             let is_canary = |node: &String| canaries.iter().any(|id| id.as_str() == node);
@@ -228,7 +222,21 @@ impl BackendFailures<'_> {
                 false => nodes.iter().all(is_canary),
             };
             are_canaries && period.contains(&since_ms)
-        })
+        };
+        if let Some(spec) = snapshot.spec
+            && let Some(rollout) = snapshot.overrides.rollout_for(spec.id.digest)
+            && began_during(&rollout.nodes, rollout.provenance.since_ms, i64::MAX)
+        {
+            return true;
+        }
+        let Some(rollback) = &snapshot.overrides.rollback else {
+            return false;
+        };
+        began_during(
+            &rollback.nodes,
+            rollback.provenance.since_ms,
+            rollback.at_ms,
+        )
     }
 }
 

@@ -114,7 +114,8 @@ impl HealthSnapshot<'_> {
             expiry_ms,
         } = certificate;
         let display_name = truncate_text(name);
-        let (level, symptom, cause) = match expiry_ms <= self.now_ms {
+        let is_expired = expiry_ms <= self.now_ms;
+        let (level, symptom, cause) = match is_expired {
             true => (
                 Level::Critical,
                 format!("Serving an expired certificate: {display_name}"),
@@ -136,7 +137,11 @@ impl HealthSnapshot<'_> {
         };
         Problem {
             subject: display_name.clone(),
-            since: timestamp_from_ms(expiry_ms).filter(|_| level == Level::Critical),
+            since: if is_expired {
+                timestamp_from_ms(expiry_ms)
+            } else {
+                None
+            },
             cause,
             remedy: if is_renewed_automatically {
                 "hafleet certificate list".to_owned()
@@ -188,6 +193,9 @@ impl HealthSnapshot<'_> {
 
     /// Gives early notice that node certificates will not be renewed because the fleet has no intermediate CA.
     fn missing_ca_problem(&self) -> Option<Problem> {
+        if self.has_intermediate_ca {
+            return None;
+        }
         let members = self.live_members();
         let remaining = members.filter_map(|member| {
             let certificate = member.report.certificate.as_ref()?;
@@ -198,7 +206,7 @@ impl HealthSnapshot<'_> {
         let shortest_remaining_ms = remaining
             .min()
             .filter(|remaining_ms| *remaining_ms < MISSING_CA_NOTICE_MS)?;
-        (!self.has_intermediate_ca).then(|| Problem {
+        Some(Problem {
             cause: format!(
                 "The first certificate expires in {}; its node will then drop out of the fleet",
                 format_duration_ms(shortest_remaining_ms)

@@ -89,7 +89,7 @@ impl ChangeHistory {
             let parent = self.cluster.revision(DocumentKind::Spec, parent);
             let parent = Arc::new(parent.ok()??);
             let precedes_failure = change_to_failure_ms >= -MAX_CLOCK_SKEW_MS;
-            if precedes_failure && self.has_changed(backend, &parent, &document) {
+            if precedes_failure && self.may_have_changed(backend, &parent, &document) {
                 let part = self.changed_part(backend, &parent, &document);
                 return Some(BackendChange { header, part });
             }
@@ -98,7 +98,7 @@ impl ChangeHistory {
         None
     }
 
-    fn has_changed(&self, backend: &str, before: &Document, after: &Document) -> bool {
+    fn may_have_changed(&self, backend: &str, before: &Document, after: &Document) -> bool {
         match (self.specs.read(before), self.specs.read(after)) {
             (Ok(before), Ok(after)) => has_changed(backend, &before.spec, &after.spec),
             _ => true,
@@ -133,20 +133,23 @@ fn has_changed(backend: &str, before: &Spec, after: &Spec) -> bool {
         let (global, defaults) = (spec.global.clone(), spec.defaults.clone());
         (global, defaults, spec.discovery.clone())
     };
-    let is_same_for_backend = |before: &Option<String>, after: &Option<String>| {
-        let relevant_tokens = |text: &'_ Option<String>| {
-            let tokens = text
-                .as_deref()
-                .map(|text| words_affecting_proxy(text, backend));
-            tokens.unwrap_or_default().join(" ")
-        };
-        before == after || relevant_tokens(before) == relevant_tokens(after)
-    };
     find_backend(before) != find_backend(after)
         || find_load_balancer(before) != find_load_balancer(after)
         || shared_settings(before) != shared_settings(after)
-        || !is_same_for_backend(&before.raw, &after.raw)
-        || !is_same_for_backend(&before.haproxy_cfg, &after.haproxy_cfg)
+        || has_text_changed(backend, before.raw.as_deref(), after.raw.as_deref())
+        || has_text_changed(
+            backend,
+            before.haproxy_cfg.as_deref(),
+            after.haproxy_cfg.as_deref(),
+        )
+}
+
+fn has_text_changed(backend: &str, before: Option<&str>, after: Option<&str>) -> bool {
+    let relevant_tokens = |text: Option<&str>| match text {
+        Some(text) => words_affecting_proxy(text, backend).join(" "),
+        None => String::new(),
+    };
+    before != after && relevant_tokens(before) != relevant_tokens(after)
 }
 
 #[cfg(test)]

@@ -189,8 +189,9 @@ impl<'a> HealthSnapshot<'a> {
                 ..
             }) => Some(&**reason),
             _ => None,
-        });
-        Some((&self.view.local_member()?.report.id, rejection?))
+        })?;
+        let local_id = &self.view.local_member()?.report.id;
+        Some((local_id, rejection))
     }
 
     /// Reports one unreachable node. If this node rejects the peer's certificate, the peer has to join the fleet again.
@@ -307,8 +308,11 @@ impl<'a> HealthSnapshot<'a> {
             .filter(|member| member.report.unfit_reason.is_some())
             .collect();
         let eligible = live.len() - ineligible.len();
+        if live.len() < 3 || eligible > 1 {
+            return None;
+        }
         let reason = ineligible.first()?.report.unfit_reason.as_deref()?;
-        (live.len() > 2 && eligible <= 1).then(|| Problem {
+        Some(Problem {
             nodes: node_ids(&ineligible),
             cause: format!(
                 "{}: {}",

@@ -1,7 +1,10 @@
 //! Problems with HAProxy processes that are down, outdated or running an old spec.
 
 use hafleet_cluster::Member;
-use hafleet_model::report::{ApplyState, DataPlane, DataPlaneHealth, NodeReport, StallReason};
+use hafleet_model::report::{
+    ApplyState, DataPlane, DataPlaneHealth, LocalConfiguration, NodeReport, StallReason,
+};
+use hafleet_model::{Header, NodeId};
 use hafleet_query::{Level, Problem};
 
 use super::change_history::rollback_command;
@@ -174,72 +177,19 @@ impl HealthSnapshot<'_> {
     /// Reports a node that does not run the latest spec or server list. Only the first applicable cause is reported.
     fn stale_config_problem(&self, report: &NodeReport) -> Option<Problem> {
         let id = &report.id;
-        let has_failed = matches!(report.apply, ApplyState::Failed { .. });
-        let is_canary = report.canary.is_some();
-        // On a canary, `local_config` describes the candidate. If applying the fleet's spec has failed, that failure is
-        // reported instead, further down.
-        if let Some(local_config) = &report.local_config
-            && is_canary
-            && !has_failed
-        {
-            // The `rollout` problem covers healthy canaries, so only a failure is reported here.
-            let error = local_config.error.as_ref()?;
-            return Some(Problem {
-                cause: truncate_text(error),
-                remedy: "hafleet rollout abort".to_owned(),
-                ..problem(
-                    "spec-refused",
-                    Level::Warning,
-                    format!("{id} failed to apply the canary spec"),
-                )
-            });
-        }
-        // On any other node, `local_config` is a configuration that a user has set for this node alone.
-        if let Some(local_config) = &report.local_config
-            && !is_canary
-        {
-            let symptom = format!("{id} runs a local configuration instead of the fleet's spec");
-            let (level, error) = match &local_config.error {
-                Some(error) => (
-                    Level::Warning,
-                    format!(". HAProxy rejected it: {}", truncate_text(error)),
-                ),
-                None => (Level::Information, String::new()),
-            };
-            return Some(Problem {
-                since: timestamp_from_ms(local_config.since_ms),
-                cause: format!("By {}{error}", local_config.author),
-                remedy: format!("hafleet node follow-fleet {id}"),
-                ..problem("own-configuration", level, symptom)
-            });
+        if let Some(local_config) = &report.local_config {
+            if report.canary.is_none() {
+                return Some(local_config_problem(id, local_config));
+            }
+            // On a canary, `local_config` describes the candidate. A failure of the fleet's spec takes precedence.
+            if !matches!(report.apply, ApplyState::Failed { .. }) {
+                return failed_candidate_problem(id, local_config);
+            }
         }
         // The remaining causes require that the fleet has a spec.
         let spec = self.spec?;
-        if let ApplyState::Failed {
-            revision,
-            error,
-            running,
-        } = &report.apply
-        {
-            let (suffix, remedy) = match running {
-                Some(running) if running != revision => (
-                    format!(" and still runs {running}"),
-                    format!(
-                        "fix the cause, or run `{}`",
-                        rollback_command(*running, spec.part())
-                    ),
-                ),
-                _ => (String::new(), format!("hafleet node show {id}")),
-            };
-            return Some(Problem {
-                cause: truncate_text(error),
-                remedy,
-                ..problem(
-                    "spec-refused",
-                    Level::Warning,
-                    format!("{id} failed to apply spec {revision}{suffix}"),
-                )
-            });
+        if let Some(failed_spec) = failed_spec_problem(report, spec) {
+            return Some(failed_spec);
         }
         if let Some(error) = &report.endpoints.error {
             return Some(Problem {
@@ -261,24 +211,88 @@ impl HealthSnapshot<'_> {
         let (newest_revision, written_at_ms) = (spec.id.revision, spec.written_at_ms);
         let spec_age_ms = self.now_ms.saturating_sub(written_at_ms);
         let running = report.apply.running();
-        (running != Some(newest_revision) && spec_age_ms > MAX_APPLY_LAG_MS).then(|| {
-            let state = match (running, &report.apply) {
-                (Some(running), _) => format!("still runs spec {running}"),
-                (None, ApplyState::Applying { revision }) => format!("is applying spec {revision}"),
-                (None, _) => "runs no spec".to_owned(),
-            };
-            Problem {
-                since: timestamp_from_ms(written_at_ms),
-                remedy: format!("hafleet node show {id}"),
-                ..problem(
-                    "node-behind",
-                    Level::Warning,
-                    format!(
-                        "{id} {state}; {newest_revision} is {} old",
-                        format_duration_ms(spec_age_ms)
-                    ),
-                )
-            }
+        if running == Some(newest_revision) || spec_age_ms <= MAX_APPLY_LAG_MS {
+            return None;
+        }
+        let state = match (running, &report.apply) {
+            (Some(running), _) => format!("still runs spec {running}"),
+            (None, ApplyState::Applying { revision }) => format!("is applying spec {revision}"),
+            (None, _) => "runs no spec".to_owned(),
+        };
+        Some(Problem {
+            since: timestamp_from_ms(written_at_ms),
+            remedy: format!("hafleet node show {id}"),
+            ..problem(
+                "node-behind",
+                Level::Warning,
+                format!(
+                    "{id} {state}; {newest_revision} is {} old",
+                    format_duration_ms(spec_age_ms)
+                ),
+            )
         })
     }
+}
+
+/// Reports a configuration that a user has set for this node alone.
+fn local_config_problem(id: &NodeId, local_config: &LocalConfiguration) -> Problem {
+    let symptom = format!("{id} runs a local configuration instead of the fleet's spec");
+    let (level, error) = match &local_config.error {
+        Some(error) => (
+            Level::Warning,
+            format!(". HAProxy rejected it: {}", truncate_text(error)),
+        ),
+        None => (Level::Information, String::new()),
+    };
+    Problem {
+        since: timestamp_from_ms(local_config.since_ms),
+        cause: format!("By {}{error}", local_config.author),
+        remedy: format!("hafleet node follow-fleet {id}"),
+        ..problem("own-configuration", level, symptom)
+    }
+}
+
+fn failed_candidate_problem(id: &NodeId, candidate: &LocalConfiguration) -> Option<Problem> {
+    // The `rollout` problem covers healthy canaries, so only a failure is reported here.
+    let error = candidate.error.as_ref()?;
+    Some(Problem {
+        cause: truncate_text(error),
+        remedy: "hafleet rollout abort".to_owned(),
+        ..problem(
+            "spec-refused",
+            Level::Warning,
+            format!("{id} failed to apply the canary spec"),
+        )
+    })
+}
+
+fn failed_spec_problem(report: &NodeReport, spec: &Header) -> Option<Problem> {
+    let ApplyState::Failed {
+        revision,
+        error,
+        running,
+    } = &report.apply
+    else {
+        return None;
+    };
+    let id = &report.id;
+    let (suffix, remedy) = match running {
+        Some(running) if running != revision => (
+            format!(" and still runs {running}"),
+            format!(
+                "fix the cause, or run `{}`",
+                rollback_command(*running, spec.part())
+            ),
+        ),
+        _ => (String::new(), format!("hafleet node show {id}")),
+    };
+    Some(Problem {
+        cause: truncate_text(error),
+        remedy,
+        ..problem(
+            "spec-refused",
+            Level::Warning,
+            format!("{id} failed to apply spec {revision}{suffix}"),
+        )
+    })
 }

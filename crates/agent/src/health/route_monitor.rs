@@ -71,7 +71,7 @@ impl RouteMonitor {
     }
 
     /// Returns [`describe_failures`] for the tests of the spec and of `parts`, or an error if the tests could not run.
-    async fn first_failure(
+    async fn run_tests(
         &self,
         document: &Document,
         parts: &[Arc<LoadedPart>],
@@ -128,7 +128,7 @@ impl Reconcile for RouteMonitor {
     async fn reconcile(&mut self, _: Activation) -> Outcome {
         self.last_runner_version = runner_version(&self.view.borrow_and_update());
         let document = self.spec.borrow_and_update().clone();
-        let Some((document, version)) = document.zip(self.last_runner_version.clone()) else {
+        let (Some(document), Some(version)) = (document, self.last_runner_version.clone()) else {
             self.tested_spec = None;
             self.report_failure(None);
             return Outcome::Idle("another load balancer runs the tests, or there is no spec");
@@ -137,9 +137,9 @@ impl Reconcile for RouteMonitor {
         let loaded = self.renderer.fleet.specs.read(&document);
         let parts = loaded.iter().flat_map(|loaded| loaded.parts());
         let parts = parts.filter(|part| !part.part.tests.is_empty());
-        let parts: Vec<_> = parts.cloned().collect();
-        let has_tests = loaded.is_ok_and(|loaded| !loaded.spec.tests.is_empty());
-        if !has_tests && parts.is_empty() {
+        let parts_with_tests: Vec<_> = parts.cloned().collect();
+        let has_own_tests = loaded.is_ok_and(|loaded| !loaded.spec.tests.is_empty());
+        if !has_own_tests && parts_with_tests.is_empty() {
             self.report_failure(None);
             return Outcome::Idle("the spec has no tests");
         }
@@ -149,7 +149,7 @@ impl Reconcile for RouteMonitor {
         }
 
         let started = Instant::now();
-        let result = self.first_failure(&document, &parts).await;
+        let result = self.run_tests(&document, &parts_with_tests).await;
         let interval = started.elapsed() * INTERVAL_PER_RUN_TIME;
         self.next_run = started + interval.clamp(MIN_RUN_INTERVAL, MAX_RUN_INTERVAL);
         let failure = match result {

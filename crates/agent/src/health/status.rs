@@ -114,16 +114,20 @@ fn old_processes(observed: &[OldProcess], counters: Option<&NodeTraffic>) -> Vec
         age: Some(duration(age)),
         connections: u32::try_from(connections).unwrap_or(u32::MAX),
     };
-    let observed_processes = observed.iter().map(|old| {
+    let mut processes = Vec::new();
+    for old in observed {
         let connections = current_connections(old.pid).unwrap_or(old.connections.into());
-        to_message(old.pid, old.age, connections)
-    });
-    let just_replaced = counters.iter().flat_map(|counters| &counters.old);
-    let just_replaced =
-        just_replaced.filter(|(pid, _)| observed.iter().all(|old| old.pid != **pid));
-    let just_replaced =
-        just_replaced.map(|(pid, connections)| to_message(*pid, Duration::ZERO, *connections));
-    observed_processes.chain(just_replaced).collect()
+        processes.push(to_message(old.pid, old.age, connections));
+    }
+    if let Some(counters) = counters {
+        for (&pid, &connections) in &counters.old {
+            let is_just_replaced = observed.iter().all(|old| old.pid != pid);
+            if is_just_replaced {
+                processes.push(to_message(pid, Duration::ZERO, connections));
+            }
+        }
+    }
+    processes
 }
 
 /// Assembles the status of the fleet, for RPCs, metrics and rollouts.
@@ -161,11 +165,12 @@ impl StatusSource {
             .clone();
         let loaded = self.fleet.specs.newest();
         // A restored fleet on hold assigns no VIPs, so none is expected to have a holder.
-        let vips = loaded
-            .iter()
-            .filter(|_| !self.fleet.is_on_hold())
-            .flat_map(|loaded| loaded.spec.virtual_routers());
-        let vips: Vec<_> = vips.map(|(address, _)| address).collect();
+        let mut vips: Vec<IpAddr> = Vec::new();
+        if let Some(loaded) = &loaded
+            && !self.fleet.is_on_hold()
+        {
+            vips.extend(loaded.spec.virtual_routers().map(|(address, _)| address));
+        }
         let mut problems = detect_problems(&HealthSnapshot {
             view,
             overrides: &self.fleet.overrides.unexpired(),

@@ -40,6 +40,12 @@ struct TrafficReport {
     analysis: Option<ChangeReport>,
 }
 
+struct RunningRevision {
+    revision: Revision,
+    /// `None` if the spec is unreadable.
+    spec: Option<Arc<LoadedSpec>>,
+}
+
 /// The link between HAProxy's statistics, the [`Monitor`] and the node's gossip report.
 pub(crate) struct TrafficTracker {
     cluster: Cluster,
@@ -50,8 +56,7 @@ pub(crate) struct TrafficTracker {
     /// The file that preserves open incidents across restarts of the agent.
     incidents_file: PathBuf,
     saved_incidents: Vec<SavedIncident>,
-    /// The revision that HAProxy runs, and its spec if that is readable.
-    running: Option<(Revision, Option<Arc<LoadedSpec>>)>,
+    running: Option<RunningRevision>,
     /// The digest of the candidate spec that HAProxy last ran as a canary.
     last_candidate: Option<Digest>,
     last_published: Option<(Instant, TrafficReport)>,
@@ -121,10 +126,8 @@ impl TrafficTracker {
     /// the agent starts, and the promotion of a candidate that this node already ran as a canary.
     fn track_revision(&mut self, revision: Revision, report: &NodeReport) {
         let candidate_digest = self.track_candidate(report);
-        if self
-            .running
-            .as_ref()
-            .is_some_and(|(running, _)| *running == revision)
+        if let Some(running) = &self.running
+            && running.revision == revision
         {
             return;
         }
@@ -134,11 +137,17 @@ impl TrafficTracker {
             .and_then(|document| block_in_place(|| self.specs.read(document).ok()));
         let is_promoted = document
             .is_some_and(|document| Some(document.revision_id().digest) == candidate_digest);
-        let previous = self.running.replace((revision, spec.clone()));
-        let changed_scope = previous.filter(|_| !is_promoted).map(|(_, before)| {
-            let specs = before.zip(spec.as_ref());
-            specs.map_or_else(Scope::global, |(before, after)| scope(&before, after))
+        let previous = self.running.replace(RunningRevision {
+            revision,
+            spec: spec.clone(),
         });
+        let changed_scope = match previous {
+            Some(previous) if !is_promoted => match (&previous.spec, &spec) {
+                (Some(before), Some(after)) => Some(scope(before, after)),
+                _ => Some(Scope::global()),
+            },
+            _ => None,
+        };
         let rollout_rules = spec
             .as_ref()
             .and_then(|loaded| loaded.spec.rollout.as_ref());
@@ -198,8 +207,8 @@ impl TrafficTracker {
         drop(monitor);
         if let Some((reported_at, published)) = &self.last_published {
             let is_due = reported_at.elapsed() >= REPORT_INTERVAL;
-            let only_numbers_differ = (&current.analysis, current.subjects())
-                == (&published.analysis, published.subjects());
+            let only_numbers_differ = current.analysis == published.analysis
+                && current.subjects() == published.subjects();
             if current == *published || (only_numbers_differ && !is_due) {
                 return;
             }

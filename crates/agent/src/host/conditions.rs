@@ -14,7 +14,6 @@ use hafleet_controllers::blocklist::controller::BlocklistStatus;
 use hafleet_controllers::fitness::MIN_FREE_DISK_BYTES;
 use hafleet_controllers::virtual_ip::vrrp::controller::UnsupervisedVips;
 use hafleet_dataplane::{ListsCache, Networks, Renderer, machine_addresses, source_for};
-use hafleet_gateways::elb;
 use hafleet_gateways::lb_agent::read_token;
 use hafleet_haproxy::Inspector;
 use hafleet_kit::block_in_place;
@@ -191,29 +190,19 @@ impl HostMonitor {
 
 /// Returns the settings that deserve a warning but do not prevent startup.
 fn config_conditions(config: &Config) -> BTreeMap<NodeCondition, String> {
-    let lb_agent = config.lb_agent.as_ref();
-    let unknown_users = lb_agent
-        .map(|settings| {
-            let (_resolved, unresolved) = settings.local_users();
-            unresolved
-        })
-        .unwrap_or_default();
-    let unknown_users_detail = (!unknown_users.is_empty()).then(|| unknown_users.join(", "));
-    let plaintext_address = config
-        .elb
-        .as_ref()
-        .and_then(elb::Settings::plaintext_address);
-    let conditions = [
-        (NodeCondition::UnknownUsers, unknown_users_detail),
-        (
-            NodeCondition::PlaintextKeyUpload,
-            plaintext_address.map(|address| address.to_string()),
-        ),
-    ];
-    let conditions = conditions.into_iter();
+    let mut conditions = BTreeMap::new();
+    if let Some(lb_agent) = &config.lb_agent {
+        let (_, unknown_users) = lb_agent.local_users();
+        if !unknown_users.is_empty() {
+            conditions.insert(NodeCondition::UnknownUsers, unknown_users.join(", "));
+        }
+    }
+    if let Some(elb) = &config.elb
+        && let Some(address) = elb.plaintext_address()
+    {
+        conditions.insert(NodeCondition::PlaintextKeyUpload, address.to_string());
+    }
     conditions
-        .filter_map(|(kind, detail)| Some((kind, detail?)))
-        .collect()
 }
 
 /// Describes a full disk. Without this check, an idle node would notice only when it fails to store the next change.

@@ -335,30 +335,30 @@ fn write_aggregates(exposition: &mut Exposition, statistics: &Statistics) {
     if backends.is_empty() {
         return;
     }
-    let mut write_counts =
-        |metric, help: &str, states: &[&str], has_state: fn(&ServerHealth<'_>, &str) -> bool| {
-            exposition.family(metric, Gauge, help);
-            for (backend, servers) in &backends {
-                for state in states {
-                    let server_count = servers
-                        .iter()
-                        .filter(|server| has_state(server, state))
-                        .count();
-                    exposition.sample(&[("proxy", backend), ("state", state)], server_count);
-                }
-            }
-        };
     let help = "Number of servers in the backend, by state.";
-    write_counts(SERVERS_BY_STATE, help, &SERVER_STATES, |server, state| {
+    exposition.family(SERVERS_BY_STATE, Gauge, help);
+    write_server_counts(exposition, &backends, &SERVER_STATES, |server, state| {
         server.state == state
     });
     let help = "Number of servers in the backend, by last health check result.";
-    write_counts(
-        SERVERS_BY_CHECK_RESULT,
-        help,
-        &CHECK_STATES,
-        |server, result| server.check_result == result,
-    );
+    exposition.family(SERVERS_BY_CHECK_RESULT, Gauge, help);
+    write_server_counts(exposition, &backends, &CHECK_STATES, |server, result| {
+        server.check_result == result
+    });
+}
+
+fn write_server_counts(
+    exposition: &mut Exposition,
+    backends: &BTreeMap<&str, Vec<ServerHealth<'_>>>,
+    states: &[&str],
+    has_state: fn(&ServerHealth<'_>, &str) -> bool,
+) {
+    for (backend, servers) in backends {
+        for state in states {
+            let matching = servers.iter().filter(|server| has_state(server, state));
+            exposition.sample(&[("proxy", backend), ("state", state)], matching.count());
+        }
+    }
 }
 
 fn write_responses(

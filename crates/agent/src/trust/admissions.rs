@@ -91,7 +91,11 @@ impl Admissions {
             admitted_by: admitted_by.to_path(),
             admitted_at: to_protobuf(Timestamp::now()),
             not_before: to_protobuf(certificate.not_before),
-            expires_at: to_protobuf(certificate.not_after).filter(|_| certificate.is_temporary),
+            expires_at: if certificate.is_temporary {
+                to_protobuf(certificate.not_after)
+            } else {
+                None
+            },
             revoked: false,
         }])?;
         self.announce(cluster);
@@ -153,7 +157,11 @@ fn merged(mut entries: Entries, admissions: Vec<Admission>) -> Entries {
         // Only a *temporary* certificate, which cannot be renewed, has an `expires_at`. If either certificate is
         // renewable, the holder's access does not expire.
         let both_expire = entry.expires_at.is_some() && admission.expires_at.is_some();
-        entry.expires_at = latest(entry.expires_at, admission.expires_at).filter(|_| both_expire);
+        entry.expires_at = if both_expire {
+            latest(entry.expires_at, admission.expires_at)
+        } else {
+            None
+        };
     }
     evict_excess(&mut entries);
     entries

@@ -545,17 +545,20 @@ impl JoinService {
             return Err(JoinError::RateLimited(address));
         }
         let result = self.enrollment.join(request, address);
-        let is_invalid_token = matches!(result, Err(JoinError::Token(_)));
-        // `allow` counts the invalid token against the address's limit, and `would_allow` only checks that limit. Warn
-        // once, for the token that reaches the limit.
-        if is_invalid_token
-            && self.invalid_tokens.allow(source, Instant::now())
-            && !self.invalid_tokens.would_allow(&source, Instant::now())
-        {
-            tracing::warn!(%address, "too many invalid join tokens; rejecting requests from this address for a few seconds");
+        if matches!(result, Err(JoinError::Token(_))) {
+            self.count_invalid_token(address);
         }
         self.enrollment.audit_join(request, remote, &result);
         result
+    }
+
+    /// Counts an invalid token against the limit of `address`. Warns once, for the token that reaches the limit.
+    fn count_invalid_token(&self, address: IpAddr) {
+        let source = SourceKey::from(address);
+        let was_below_limit = self.invalid_tokens.allow(source, Instant::now());
+        if was_below_limit && !self.invalid_tokens.would_allow(&source, Instant::now()) {
+            tracing::warn!(%address, "too many invalid join tokens; rejecting requests from this address for a few seconds");
+        }
     }
 }
 

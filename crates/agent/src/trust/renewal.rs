@@ -186,12 +186,12 @@ impl RenewalLoop {
             return Ok(StoreCaOutcome::Done);
         };
         if current_ca.is_some_and(|ca| self.ca_provider.is_stored(ca)) {
-            let removed =
+            let removals =
                 intermediate_ca::pending_files(&self.config).map(|path| file::remove(&path));
-            let removed: Result<Vec<()>, _> = removed.into_iter().collect();
-            return removed
-                .map(|_| StoreCaOutcome::Done)
-                .map_err(|error| error.to_string());
+            for removal in removals {
+                removal.map_err(|error| error.to_string())?;
+            }
+            return Ok(StoreCaOutcome::Done);
         }
 
         let leader = self.cluster.view().borrow().leadership.leader.clone();
@@ -205,16 +205,13 @@ impl RenewalLoop {
             let put =
                 self.writer
                     .put_intermediate_ca(&pending, &self.credentials, replace, &intent);
-            return put
-                .await
-                .map(|_| StoreCaOutcome::Done)
-                .map_err(|error| error.to_string());
+            put.await.map_err(|error| error.to_string())?;
+        } else {
+            let peer = Peer::new(&self.cluster, &leader).map_err(|error| error.to_string())?;
+            // In this RPC name, "issuer" means the intermediate CA.
+            peer.put_issuer(&pending).await?;
         }
-        let peer = Peer::new(&self.cluster, &leader).map_err(|error| error.to_string())?;
-        // In this RPC name, "issuer" means the intermediate CA.
-        peer.put_issuer(&pending)
-            .await
-            .map(|()| StoreCaOutcome::Done)
+        Ok(StoreCaOutcome::Done)
     }
 
     /// Rejects the old certificates of nodes that were removed more than [`REJOIN_GRACE_PERIOD_MS`] ago, either by an
@@ -322,18 +319,19 @@ impl Reconcile for RenewalLoop {
         self.reject_removed_nodes();
 
         // Reload the files, and renew the certificate if necessary.
-        let mut certificate_result = self.reload();
+        let reload_error = self.reload().err();
         let ca = self.ca_provider.current().map(Arc::new);
         if let Some(ca) = &ca {
             self.credentials.set_intermediate_ca(Arc::clone(ca));
         }
-        if let Err(error) = self.renew_if_due(ca.as_deref()).await {
-            // An error from the reload takes precedence.
-            certificate_result = certificate_result.and(Err(format!("renewal failed: {error}")));
-        }
+        let renewal = self.renew_if_due(ca.as_deref()).await;
+        let renewal_error = renewal
+            .err()
+            .map(|error| format!("renewal failed: {error}"));
+        let certificate_error = reload_error.or(renewal_error);
 
         // Publish the result in the node's report.
-        let state = self.certificate_state(certificate_result.as_ref().err().map(String::as_str));
+        let state = self.certificate_state(certificate_error.as_deref());
         self.warn_if_expiring(&state);
         self.cluster.update_report(|report| {
             if report.certificate.as_ref() != Some(&state) {
@@ -342,15 +340,15 @@ impl Reconcile for RenewalLoop {
         });
 
         let store_result = self.store_pending_ca(ca.as_deref()).await;
-        match (certificate_result, store_result) {
-            (Err(error), _) => {
-                Outcome::Failed(format!("{error}; keeping the previous certificate"))
-            }
-            (Ok(()), Err(error)) => Outcome::Failed(format!(
+        if let Some(error) = certificate_error {
+            return Outcome::Failed(format!("{error}; keeping the previous certificate"));
+        }
+        match store_result {
+            Err(error) => Outcome::Failed(format!(
                 "the fleet's intermediate CA is not stored yet: {error}"
             )),
-            (Ok(()), Ok(StoreCaOutcome::Done)) => Outcome::Done,
-            (Ok(()), Ok(StoreCaOutcome::NoLeader)) => Outcome::defer(
+            Ok(StoreCaOutcome::Done) => Outcome::Done,
+            Ok(StoreCaOutcome::NoLeader) => Outcome::defer(
                 NO_LEADER_RETRY_DELAY,
                 "waiting for a leader to store the fleet's intermediate CA",
             ),

@@ -160,17 +160,22 @@ impl RevocationStore {
             })?;
             current_paths.push(path);
         }
-        // Remove the files of this CA's CRLs that are no longer needed.
+        self.remove_obsolete_files(authority, &current_paths);
+        Ok(())
+    }
+
+    fn remove_obsolete_files(&self, authority: &CaId, current_paths: &[PathBuf]) {
         let prefix = format!("{authority}-");
-        let files = std::fs::read_dir(&self.directory);
-        for entry in files.into_iter().flatten().flatten() {
+        let Ok(entries) = std::fs::read_dir(&self.directory) else {
+            return;
+        };
+        for entry in entries.flatten() {
             let has_prefix = entry.file_name().to_string_lossy().starts_with(&prefix);
             if has_prefix && !current_paths.contains(&entry.path()) {
                 // Ignore a failure: the obsolete file is harmless, and this CA's next CRL retries the removal.
                 let _ = file::remove(&entry.path());
             }
         }
-        Ok(())
     }
 
     /// Gossips, for each CA, the sequence number of its newest CRL and the digest of all its CRLs on this node.

@@ -154,16 +154,14 @@ pub(crate) async fn remove_token(
     if trust.enrollment.remove_token(&id)? {
         return removed_by(&trust.fleet.node);
     }
-    let peers = if this_node_only {
-        Vec::new()
-    } else {
-        trust.fleet.live_peers()
-    };
-    for issuer in peers {
-        if Peer::new(&trust.fleet.cluster, &issuer)?
+    if this_node_only {
+        return Err(Failure::UnknownToken(id).into());
+    }
+    for issuer in trust.fleet.live_peers() {
+        let was_removed = Peer::new(&trust.fleet.cluster, &issuer)?
             .remove_token(&id)
-            .await?
-        {
+            .await?;
+        if was_removed {
             return removed_by(&issuer);
         }
     }

@@ -363,21 +363,10 @@ impl SecurityChecker {
     ) -> Option<Problem> {
         let secrets = cluster.document(DocumentKind::Secrets).borrow().clone()?;
         let sealed = SealedText::parse(secrets.body()).ok()?;
-        let is_revoked = |node: &NodeId| {
-            let holder = Holder::Node(node.clone());
-            // A new machine may have reused the node ID. If it is connected, its certificate is not revoked.
-            let mut members = view.members.iter();
-            let is_connected_now = members.any(|member| {
-                let is_connected = member.link == Some(LinkState::Connected);
-                member.report.id == *node && (member.is_self || is_connected)
-            });
-            !is_connected_now
-                && revocations
-                    .lists()
-                    .any(|list| list.holders().contains_key(&holder))
-        };
-        let mut nodes = sealed.nodes().filter_map(|node| node.parse().ok());
-        let node = nodes.find(is_revoked)?;
+        let mut nodes = sealed
+            .nodes()
+            .filter_map(|node| node.parse::<NodeId>().ok());
+        let node = nodes.find(|node| is_node_revoked(node, view, revocations))?;
         let texts = ProblemText {
             symptom: "A revoked node can decrypt the private keys of TLS certificates".to_owned(),
             cause: format!("The keys are also encrypted for {node}"),
@@ -387,6 +376,20 @@ impl SecurityChecker {
         };
         Some(self.problem("secrets-of-revoked", Level::Warning, texts))
     }
+}
+
+fn is_node_revoked(node: &NodeId, view: &View, revocations: &Revocations) -> bool {
+    // A new machine may have reused the node ID. If it is connected, its certificate is not revoked.
+    let is_connected = view.members.iter().any(|member| {
+        member.report.id == *node && (member.is_self || member.link == Some(LinkState::Connected))
+    });
+    if is_connected {
+        return false;
+    }
+    let holder = Holder::Node(node.clone());
+    revocations
+        .lists()
+        .any(|list| list.holders().contains_key(&holder))
 }
 
 /// Returns this node's problems from `hafleet status` that also affect security.

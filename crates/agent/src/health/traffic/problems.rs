@@ -202,10 +202,12 @@ fn remedy_for_change(
 struct Outlier<'a> {
     member: &'a Member,
     stats: &'a BackendPerformance,
-    /// The combined connection attempts of the peers.
-    peer_attempts: Ratio,
-    /// The peers' highest mean response time. Set only if the node is an outlier in latency but not in failures.
-    peer_latency_ms: Option<u64>,
+    kind: OutlierKind,
+}
+
+enum OutlierKind {
+    Failures { peer_attempts: Ratio },
+    Latency { own_ms: u64, peer_ms: u64 },
 }
 
 /// Returns each undrained outlier node with its worst backend. Nodes are compared only if they have requests for the
@@ -227,26 +229,33 @@ fn find_outliers<'a>(snapshot: &'a HealthSnapshot<'_>) -> Vec<Outlier<'a>> {
             let id = &member.report.id;
             let peers = reports.iter().filter(|(peer, _)| peer.report.id != *id);
             let peers: Vec<_> = peers.copied().collect();
-            let Some(outlier) = compare_with_peers(member, stats, &peers) else {
+            let Some(kind) = compare_with_peers(member, stats, &peers) else {
                 continue;
             };
             let worst_failure_count = outliers.get(id).map(|worst| worst.stats.failed_attempts);
             let is_worst_so_far =
                 worst_failure_count.is_none_or(|worst| worst < stats.failed_attempts);
             if !snapshot.is_drained(&member.report) && is_worst_so_far {
-                outliers.insert(id, outlier);
+                outliers.insert(
+                    id,
+                    Outlier {
+                        member,
+                        stats,
+                        kind,
+                    },
+                );
             }
         }
     }
     outliers.into_values().collect()
 }
 
-/// Returns `member` as an outlier if its connection failures or latency to a backend clearly exceed those of `peers`.
-fn compare_with_peers<'a>(
-    member: &'a Member,
-    stats: &'a BackendPerformance,
+/// Checks whether the connection failures of `member` to a backend, or else its latency, clearly exceed those of `peers`.
+fn compare_with_peers(
+    member: &Member,
+    stats: &BackendPerformance,
     peers: &[(&Member, &BackendPerformance)],
-) -> Option<Outlier<'a>> {
+) -> Option<OutlierKind> {
     let mut peer_attempts = Ratio::default();
     for (_, peer) in peers {
         peer_attempts += connection_attempts(peer);
@@ -255,6 +264,9 @@ fn compare_with_peers<'a>(
     let has_more_failures = stats.failing_since_ms.is_some()
         && attempts.is_worse_than(peer_attempts)
         && attempts.fraction() >= OUTLIER_FACTOR as f64 * peer_attempts.fraction();
+    if has_more_failures {
+        return Some(OutlierKind::Failures { peer_attempts });
+    }
 
     // Latency is only comparable within a zone. `latency_range_ms` holds a node's lowest and highest recent mean. This
     // node's lowest must exceed the peers' highest both by `OUTLIER_FACTOR` and by `SLOW_MS`, so that small
@@ -265,17 +277,11 @@ fn compare_with_peers<'a>(
     let peer_max_times = same_zone
         .filter_map(|(_, peer)| peer.latency_range_ms)
         .map(|(_, max_ms)| max_ms);
-    let own_min_ms = stats.latency_range_ms.map_or(0, |(min_ms, _)| min_ms);
-    let exceeded_peer_ms = peer_max_times.max().filter(|peer_max_ms| {
-        own_min_ms >= peer_max_ms.saturating_mul(OUTLIER_FACTOR)
-            && own_min_ms >= peer_max_ms.saturating_add(BackendPerformance::SLOW_MS)
-    });
-    (has_more_failures || exceeded_peer_ms.is_some()).then_some(Outlier {
-        member,
-        stats,
-        peer_attempts,
-        peer_latency_ms: exceeded_peer_ms.filter(|_| !has_more_failures),
-    })
+    let peer_ms = peer_max_times.max()?;
+    let own_ms = stats.latency_range_ms.map_or(0, |(min_ms, _)| min_ms);
+    let is_slower = own_ms >= peer_ms.saturating_mul(OUTLIER_FACTOR)
+        && own_ms >= peer_ms.saturating_add(BackendPerformance::SLOW_MS);
+    is_slower.then_some(OutlierKind::Latency { own_ms, peer_ms })
 }
 
 fn connection_attempts(stats: &BackendPerformance) -> Ratio {
@@ -289,17 +295,16 @@ impl Outlier<'_> {
     fn to_problem(&self, snapshot: &HealthSnapshot<'_>) -> Problem {
         let id = &self.member.report.id;
         let backend = &self.stats.backend;
-        let symptom = match self.peer_latency_ms {
-            Some(peer_ms) => {
-                let own_ms = self.stats.latency_range_ms.map_or(0, |(min_ms, _)| min_ms);
+        let symptom = match self.kind {
+            OutlierKind::Latency { own_ms, peer_ms } => {
                 format!(
                     "{id} has higher latency to {backend} than other nodes: {own_ms} ms versus {peer_ms} ms"
                 )
             }
-            None => format!(
+            OutlierKind::Failures { peer_attempts } => format!(
                 "{id} has more connection failures to {backend} than other nodes: {} versus {}",
                 percent(connection_attempts(self.stats)),
-                percent(self.peer_attempts),
+                percent(peer_attempts),
             ),
         };
 

@@ -111,54 +111,64 @@ impl CounterTracker {
         let was_sent_by_previous_agent =
             !self.previous_by_pid.contains_key(&pid) && uptime > self.started_at.elapsed();
 
-        let previous = self.previous_by_pid.entry(pid).or_default();
-        let mut add_counter = |subject: &Subject, name, total: u64| {
-            let key = (subject.clone(), name);
-            let previous_total = previous.insert(key.clone(), total).unwrap_or_default();
-            // The counters of a server that was removed and added again restart at zero.
-            let delta = total.checked_sub(previous_total).unwrap_or(total);
-            if delta > 0 && !was_sent_by_previous_agent {
-                *batch.counters.entry(key).or_default() += delta;
-            }
-        };
-        let mut add_gauge = |subject: &Subject, name, value| {
-            if is_first_occurrence {
-                *batch.gauges.entry((subject.clone(), name)).or_default() += value;
-            }
-        };
-
-        if let Some(connections) = info.number("CumConns").filter(|_| is_serving) {
-            add_gauge(&Subject::Process, "cum_connections", connections);
+        if is_serving && let Some(connections) = info.number("CumConns") {
+            batch.add_gauge(&Subject::Process, "cum_connections", connections);
         }
+        let previous = self.previous_by_pid.entry(pid).or_default();
         for row in statistics.rows() {
             let Some(subject) = Subject::from_row(row) else {
                 continue;
             };
-            for (name, column) in SUMMED_GAUGES {
-                if let Some(value) = row.number(column) {
-                    add_gauge(&subject, name, value);
-                }
+            if is_first_occurrence {
+                batch.add_summed_gauges(&subject, row);
             }
-            // Server states cannot be summed, so they come from the serving process alone.
-            match row.kind() {
-                RowKind::Server if is_serving => {
-                    let state = ServerState::from_row(row);
-                    add_gauge(&subject, "up", u64::from(state == ServerState::Up));
-                }
-                RowKind::Backend if is_serving => {
-                    if let Some(servers) = row.number("act") {
-                        add_gauge(&subject, "active_servers", servers);
-                    }
-                }
-                _ => {}
+            if is_serving {
+                batch.add_state_gauge(&subject, row);
             }
             for (name, column) in COUNTERS {
-                if let Some(total) = row.number(column) {
-                    add_counter(&subject, name, total);
+                let Some(total) = row.number(column) else {
+                    continue;
+                };
+                let key = (subject.clone(), name);
+                let previous_total = previous.insert(key.clone(), total).unwrap_or_default();
+                // The counters of a server that was removed and added again restart at zero.
+                let delta = total.checked_sub(previous_total).unwrap_or(total);
+                if delta > 0 && !was_sent_by_previous_agent {
+                    *batch.counters.entry(key).or_default() += delta;
                 }
             }
         }
         Some(())
+    }
+}
+
+impl MetricBatch {
+    fn add_summed_gauges(&mut self, subject: &Subject, row: Row<'_>) {
+        for (name, column) in SUMMED_GAUGES {
+            if let Some(value) = row.number(column) {
+                self.add_gauge(subject, name, value);
+            }
+        }
+    }
+
+    /// Adds a gauge of server states. States cannot be summed, so `row` must come from the serving process.
+    fn add_state_gauge(&mut self, subject: &Subject, row: Row<'_>) {
+        match row.kind() {
+            RowKind::Server => {
+                let state = ServerState::from_row(row);
+                self.add_gauge(subject, "up", u64::from(state == ServerState::Up));
+            }
+            RowKind::Backend => {
+                if let Some(servers) = row.number("act") {
+                    self.add_gauge(subject, "active_servers", servers);
+                }
+            }
+            RowKind::Frontend | RowKind::Listener => {}
+        }
+    }
+
+    fn add_gauge(&mut self, subject: &Subject, name: &'static str, value: u64) {
+        *self.gauges.entry((subject.clone(), name)).or_default() += value;
     }
 }
 
