@@ -124,6 +124,29 @@ impl Gate {
         self.recorder.record_unauthenticated(remote.ip(), record);
     }
 
+    /// Identifies and authorizes the caller of a gRPC request. Every denial is audited.
+    fn admit(
+        &self,
+        peer: &Caller,
+        path: &str,
+        headers: &HeaderMap,
+    ) -> Result<(Caller, Method), Status> {
+        let caller = self
+            .effective_caller(peer.clone(), headers)
+            .inspect_err(|status| self.record_denial(peer, path, status))?;
+        let method = self
+            .authorize_path(path, &caller)
+            .map_err(|status| legacy_forwarding_error(&caller, headers).unwrap_or(status))
+            .inspect_err(|status| self.record_denial(&caller, path, status))?;
+        Ok((caller, method))
+    }
+
+    fn record_denial(&self, caller: &Caller, path: &str, status: &Status) {
+        let denied = Outcome::Denied(status.message().to_owned());
+        self.recorder
+            .record(PendingRecord::new(caller, path).finish(denied));
+    }
+
     fn authorize_path(&self, path: &str, caller: &Caller) -> Result<Method, Status> {
         let method = access::method(path).ok_or_else(|| {
             Status::unimplemented(format!("this agent does not implement {path}"))
@@ -302,31 +325,15 @@ where
                 "no client certificate was presented; see `hafleet pki issue`",
             ));
         };
-        // Identify and authorize the caller. Every denial is audited.
-        let recorder = Arc::clone(&self.gate.recorder);
-        let path = request.uri().path().to_owned();
-        let new_record = |caller: &Caller| PendingRecord::new(caller, &path);
-        let caller = match self.gate.effective_caller(peer.clone(), request.headers()) {
-            Ok(caller) => caller,
-            Err(status) => {
-                let denied = Outcome::Denied(status.message().to_owned());
-                recorder.record(new_record(&peer).finish(denied));
-                return reject(status);
-            }
+        let path = request.uri().path();
+        let (caller, method) = match self.gate.admit(&peer, path, request.headers()) {
+            Ok(admitted) => admitted,
+            Err(status) => return reject(status),
         };
-        let method = match self.gate.authorize_path(&path, &caller) {
-            Ok(method) => method,
-            Err(status) => {
-                let legacy_error = legacy_forwarding_error(&caller, request.headers());
-                let status = legacy_error.unwrap_or(status);
-                let denied = Outcome::Denied(status.message().to_owned());
-                recorder.record(new_record(&caller).finish(denied));
-                return reject(status);
-            }
-        };
-        // The call is allowed. Pass the caller to the handler, with an audit context for the handler to fill in.
+        // Pass the caller to the handler, with an audit context for the handler to fill in.
         let may_be_audited = method.is_audited() || method.is_audited_if_subject_set();
-        let pending_record = may_be_audited.then(|| new_record(&caller));
+        let pending_record = may_be_audited.then(|| PendingRecord::new(&caller, path));
+        let recorder = Arc::clone(&self.gate.recorder);
         let audit = AuditContext::default();
         let extensions = request.extensions_mut();
         extensions.insert(caller.clone());
@@ -343,8 +350,10 @@ where
             }
             // Some methods take an optional spec, and are audited only if the caller sent one. Their handlers signal
             // this by setting the subject.
-            let record = pending_record.filter(|_| method.is_audited() || audit.has_subject());
-            if let (Some(mut record), Ok(response)) = (record, &response) {
+            if let Some(mut record) = pending_record
+                && (method.is_audited() || audit.has_subject())
+                && let Ok(response) = &response
+            {
                 let details = audit.0.lock().clone();
                 record.subject = details.subject;
                 record.revision = details.revision;

@@ -112,17 +112,8 @@ impl OverrideWrite {
     }
 
     pub fn weight(author: String, request: v1::SetServerWeightRequest) -> Result<Self, Failure> {
-        let out_of_range = |weight| {
-            Failure::invalid(
-                "weight",
-                format!("{weight} is out of range: use 0 to {MAX_WEIGHT}"),
-            )
-        };
-        let weight = request.weight.map(|weight| match u16::try_from(weight) {
-            Ok(narrowed) if weight <= MAX_WEIGHT => Ok(narrowed),
-            _ => Err(out_of_range(weight)),
-        });
-        let (weight, duration) = (weight.transpose()?, parse_duration(request.lasting)?);
+        let weight = request.weight.map(parse_weight).transpose()?;
+        let duration = parse_duration(request.lasting)?;
         if weight.is_none() && duration.is_some() {
             let message = "omitting the weight clears the override, so it cannot have a duration";
             return Err(Failure::invalid("lasting", message));
@@ -176,6 +167,16 @@ impl OverrideWrite {
             },
             intent: WriteIntent::new(author, request.comment, request.force_without_majority),
         })
+    }
+}
+
+fn parse_weight(weight: u32) -> Result<u16, Failure> {
+    match u16::try_from(weight) {
+        Ok(narrowed) if weight <= MAX_WEIGHT => Ok(narrowed),
+        _ => Err(Failure::invalid(
+            "weight",
+            format!("{weight} is out of range: use 0 to {MAX_WEIGHT}"),
+        )),
     }
 }
 

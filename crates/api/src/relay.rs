@@ -140,40 +140,23 @@ where
         let inner = self.inner.clone();
         let locator = Arc::clone(&self.relay.locator);
         match handled_by {
-            HandledBy::Leader { verify_command } if !is_already_routed || is_intermediary => {
+            HandledBy::Leader { .. } if is_already_routed && !is_intermediary => {
                 Box::pin(async move {
-                    match BufferedCall::read(request).await {
-                        Ok(call) => call.send_to_leader(&*locator, inner, verify_command).await,
-                        Err(status) => Ok(status.into_http()),
-                    }
+                    locator.ready_to_lead().await;
+                    inner.oneshot(request).await
                 })
             }
-            HandledBy::NamedNode { field } => Box::pin(async move {
-                let call = match BufferedCall::read(request).await {
-                    Ok(call) => call,
-                    Err(status) => return Ok(status.into_http()),
-                };
-                let destination = call.target_node(field).map(|node| locator.locate(&node));
-                match destination {
-                    None | Some(Ok(CallDestination::Local)) => inner.oneshot(call.request()).await,
-                    Some(Ok(CallDestination::Direct(_, channel))) => {
-                        let response = call
-                            .forward(channel, NODE_TIMEOUT, ForwardTo::Destination)
-                            .await;
-                        Ok(response.unwrap_or_else(Status::into_http))
-                    }
-                    Some(Ok(CallDestination::Indirect(node, intermediaries))) => {
-                        let response = call
-                            .forward_indirectly(&node, intermediaries, NODE_TIMEOUT)
-                            .await;
-                        Ok(response.unwrap_or_else(Status::into_http))
-                    }
-                    Some(Err(failure)) => Ok(Status::from(failure).into_http()),
+            HandledBy::Leader { verify_command } => Box::pin(async move {
+                match BufferedCall::read(request).await {
+                    Ok(call) => call.send_to_leader(&*locator, inner, verify_command).await,
+                    Err(status) => Ok(status.into_http()),
                 }
             }),
-            HandledBy::Leader { .. } => Box::pin(async move {
-                locator.ready_to_lead().await;
-                inner.oneshot(request).await
+            HandledBy::NamedNode { field } => Box::pin(async move {
+                match BufferedCall::read(request).await {
+                    Ok(call) => call.send_to_named_node(&*locator, inner, field).await,
+                    Err(status) => Ok(status.into_http()),
+                }
             }),
             HandledBy::ThisNode => Box::pin(inner.oneshot(request)),
         }
@@ -215,6 +198,34 @@ impl BufferedCall {
             _ => NodeIdInField2::decode(message).ok()?.node_id,
         };
         node_id.parse().ok()
+    }
+
+    async fn send_to_named_node<S>(
+        &self,
+        locator: &dyn NodeLocator,
+        local: S,
+        field: u32,
+    ) -> Result<Response<Body>, S::Error>
+    where
+        S: Service<Request<Body>, Response = Response<Body>>,
+    {
+        let destination = match self.target_node(field) {
+            Some(node) => locator.locate(&node),
+            None => Ok(CallDestination::Local),
+        };
+        let response = match destination {
+            Ok(CallDestination::Local) => return local.oneshot(self.request()).await,
+            Ok(CallDestination::Direct(_, channel)) => {
+                self.forward(channel, NODE_TIMEOUT, ForwardTo::Destination)
+                    .await
+            }
+            Ok(CallDestination::Indirect(node, intermediaries)) => {
+                self.forward_indirectly(&node, intermediaries, NODE_TIMEOUT)
+                    .await
+            }
+            Err(failure) => Err(Status::from(failure)),
+        };
+        Ok(response.unwrap_or_else(Status::into_http))
     }
 
     /// Sends the call to the leader, which may be this node, and waits for an election if necessary.
