@@ -232,10 +232,12 @@ impl SpecFiles {
             let file = loaded.spec.files.get(name);
             let current_file = current_spec.and_then(|spec| spec.files.get(name));
             // A file needs conversion if its content has changed, or if it was not used as an address list before.
-            let changed_file =
-                file.filter(|_| !current_lists.contains(name) || file != current_file);
-            let changed_content = changed_file.and_then(SpecFile::text).map(AsRef::as_ref);
-            let Some(content) = contents.get(name).map(String::as_str).or(changed_content) else {
+            let needs_conversion = !current_lists.contains(name) || file != current_file;
+            let content: &str = if let Some(sent) = contents.get(name) {
+                sent
+            } else if needs_conversion && let Some(text) = file.and_then(SpecFile::text) {
+                text
+            } else {
                 continue;
             };
             let list = NetworkList::convert(content).map_err(|problems| {
@@ -259,17 +261,22 @@ impl SpecFiles {
         let loaded = specs.read_text(text);
         let (text, parts) = split_parts(text);
         let has_files = loaded.is_ok_and(|loaded| !loaded.spec.files.is_empty());
-        let entries = has_files.then(|| parse_entries(text).ok()).flatten();
-        let digests = entries.into_iter().flatten();
-        let digests = digests.filter_map(|(name, entry)| Some((name, entry.attachment_digest()?)));
-        let new_digests = digests.filter(|(_, digest)| !is_known(*digest));
-        let content = |digest| Some(specs.file_content(digest)?.as_ref().to_owned());
-        let files = new_digests.filter_map(|(name, digest)| Some((name, content(digest)?)));
-        let mut files: HashMap<_, _> = files.collect();
+        let content_of = |digest| Some(specs.file_content(digest)?.as_ref().to_owned());
+        let mut files = HashMap::new();
+        if has_files {
+            for (name, entry) in parse_entries(text).unwrap_or_default() {
+                if let Some(digest) = entry.attachment_digest()
+                    && !is_known(digest)
+                    && let Some(content) = content_of(digest)
+                {
+                    files.insert(name, content);
+                }
+            }
+        }
 
         let current_parts = current_document.and_then(|current| split_parts(current.body()).1);
-        if parts.or(current_parts).is_some() {
-            let encoded = parts.and_then(content).unwrap_or_default();
+        if parts.is_some() || current_parts.is_some() {
+            let encoded = parts.and_then(content_of).unwrap_or_default();
             files.insert(PARTS_KEY.to_owned(), encoded);
         }
         files
@@ -310,16 +317,20 @@ impl SpecFiles {
             if before == after || !involves_attachment {
                 continue;
             }
-            let [before, after] = [before, after].map(|file| match file? {
-                SpecFile::Text(text) => Some(text.clone()),
-                SpecFile::Attached(attachment) => self.specs.file_content(attachment.sha256?),
-            });
-            let [before, after] = [&before, &after].map(|text| text.as_deref().unwrap_or_default());
+            let before = self.content_of(before).unwrap_or_default();
+            let after = self.content_of(after).unwrap_or_default();
             let (old_name, new_name) = (format!("{old_name} {name}"), format!("{new_name} {name}"));
-            let lines = diff::unified(&old_name, before, &new_name, after);
+            let lines = diff::unified(&old_name, &before, &new_name, &after);
             difference.push_str(&diff::truncate(&lines, MAX_DIFF_LINES));
         }
         difference
+    }
+
+    fn content_of(&self, file: Option<&SpecFile>) -> Option<Arc<str>> {
+        match file? {
+            SpecFile::Text(text) => Some(text.clone()),
+            SpecFile::Attached(attachment) => self.specs.file_content(attachment.sha256?),
+        }
     }
 }
 

@@ -26,10 +26,10 @@ pub(crate) fn replacement(
     parts: HashMap<String, String>,
     with_parts: bool,
 ) -> Result<Replacement, Failure> {
-    match with_parts || parts.is_empty() {
-        true => Ok(with_parts.then_some(parts)),
-        false => Err(Failure::invalid("parts", "`with_parts` is required")),
+    if !with_parts && !parts.is_empty() {
+        return Err(Failure::invalid("parts", "`with_parts` is required"));
     }
+    Ok(with_parts.then_some(parts))
 }
 
 /// Adds the `replacement` parts, if any, to the `files` of a submitted spec, under [`PARTS_KEY`]. Unchanged parts keep

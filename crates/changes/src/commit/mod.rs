@@ -108,17 +108,17 @@ impl SpecWriter {
         let author = intent.author.as_str();
         let current = self.fleet.specs.document();
         let last_wave_rollout = self.fleet.promoted_rollout();
-        let edits = match cause {
-            CommitCause::Edits(edits) if !edits.is_empty() => Some(edits),
-            _ => None,
+        let cause = match cause {
+            CommitCause::Edits(edits) if edits.is_empty() => CommitCause::Replace,
+            cause => cause,
         };
 
         // 1a. Write the edited candidate to the overrides.
-        let candidate_effect = match (&current, edits, cause) {
-            (Some(current), Some(edits), _) => {
+        let candidate_effect = match (&current, cause) {
+            (Some(current), CommitCause::Edits(edits)) => {
                 self.edit_candidate(current, text, edits, &intent).await?
             }
-            (Some(current), _, CommitCause::Part(id)) => {
+            (Some(current), CommitCause::Part(id)) => {
                 self.change_candidate_part(current, text, id, &intent)
                     .await?
             }
@@ -128,9 +128,8 @@ impl SpecWriter {
         // The stored comment marks the revision as a part change or a feed update, which rollbacks treat specially.
         let label = match cause {
             CommitCause::Part(id) => Some(RevisionLabel::Part(id.as_str())),
-            _ => edits
-                .and_then(|edits| feed_file(edits))
-                .map(RevisionLabel::Feed),
+            CommitCause::Edits(edits) => feed_file(edits).map(RevisionLabel::Feed),
+            CommitCause::Replace | CommitCause::Revert => None,
         };
         // The spec counts as unchanged only if the precondition also holds. Otherwise the write reports the conflict.
         let is_unchanged = |current: &Arc<Document>| {
@@ -189,11 +188,9 @@ impl SpecWriter {
             && rollout.promoted() != revision
             && !matches!(cause, CommitCause::Revert)
         {
-            let ending = match edits {
-                Some(_) => RolloutEnding::interrupted_by(author),
-                None => {
-                    RolloutEnding::Replaced(format!("{author} replaced it during the last wave"))
-                }
+            let ending = match cause {
+                CommitCause::Edits(_) => RolloutEnding::interrupted_by(author),
+                _ => RolloutEnding::Replaced(format!("{author} replaced it during the last wave")),
             };
             self.store
                 .interrupt_last_wave(&rollout, author, &ending)

@@ -67,10 +67,15 @@ impl PartChange {
     }
 
     fn check_precondition(&self, stored: &StoredParts) -> Result<(), Failure> {
-        let actual = parts::text_of(stored, &self.id).map_or(ExpectPart::Absent, |text| {
-            ExpectPart::Digest(Digest::of(text.as_bytes()))
-        });
-        match [ExpectPart::Any, actual].contains(&self.expect) {
+        let text = parts::text_of(stored, &self.id);
+        let is_met = match self.expect {
+            ExpectPart::Any => true,
+            ExpectPart::Absent => text.is_none(),
+            ExpectPart::Digest(expected) => {
+                text.is_some_and(|text| Digest::of(text.as_bytes()) == expected)
+            }
+        };
+        match is_met {
             true => Ok(()),
             false => Err(Failure::PartConflict(self.id.clone())),
         }
@@ -119,8 +124,10 @@ impl SpecWriter {
             PartAction::Put(text) => (Some(Arc::clone(text)), None),
             PartAction::Remove => (None, None),
             PartAction::Restore(revision) => {
-                let revision =
-                    revision.map_or_else(|| before_last_change(fleet, &stored, id), Ok)?;
+                let revision = match revision {
+                    Some(revision) => *revision,
+                    None => before_last_change(fleet, &stored, id)?,
+                };
                 let earlier = parts::read(&fleet.specs, fleet.revision(Some(revision))?.body())?;
                 (parts::text_of(&earlier, id).cloned(), Some(revision))
             }
@@ -180,11 +187,14 @@ impl SpecWriter {
         guard: Option<&PartsGuard<'_>>,
         intent: WriteIntent,
     ) -> Result<WriteResult, Failure> {
-        let (None, Some(PartsGuard { base, .. })) = (expected, guard) else {
-            let expect = expected.map_or(Expect::Any, Expect::Revision);
-            return self
-                .commit(spec, CommitCause::Replace, expect, intent)
-                .await;
+        let base = match guard {
+            Some(guard) if expected.is_none() => &guard.base,
+            _ => {
+                let expect = expected.map_or(Expect::Any, Expect::Revision);
+                return self
+                    .commit(spec, CommitCause::Replace, expect, intent)
+                    .await;
+            }
         };
         // Without `edit_lock`, a concurrent edit would cause a conflict.
         let _lock = self.edit_lock.lock().await;

@@ -11,7 +11,7 @@ use serde_json::Value;
 use serde_saphyr::granit_parser::ScalarStyle;
 
 use super::splice::Splice;
-use super::syntax::{Entry, Kind, Node, Source};
+use super::syntax::{Anchor, Entry, Kind, Node, Source};
 use super::{Fields, format, unsupported_syntax};
 
 /// The anchors of a document, by ID.
@@ -146,16 +146,11 @@ impl<'n> Anchors<'n> {
                 .find(|ancestor| std::ptr::eq(ancestor.node, *node));
             let would_change_alias = edited
                 .is_some_and(|edited| aliases.iter().any(|alias| self.is_affected(alias, edited)));
-            if would_change_alias {
-                // Remove the anchor from the edited value, together with the blanks on one side of it.
-                let (start, end) = (anchor.range.start, anchor.range.end);
-                splices.push(Splice::delete(match source.ends_line(end) {
-                    true => source.skip_blanks_back(start)..end,
-                    false => start..source.skip_blanks(end),
-                }));
-            } else if !is_deleted(anchor.range.start) {
-                // The edit affects neither the anchor nor its aliases.
+            if !would_change_alias && !is_deleted(anchor.range.start) {
                 continue;
+            }
+            if would_change_alias {
+                splices.push(delete_anchor(source, anchor));
             }
 
             // Replace the first alias with the anchor and a copy of the old value.
@@ -169,9 +164,20 @@ impl<'n> Anchors<'n> {
     /// Returns whether the edit of `ancestor` would change the value at `alias`. An alias in a merge is unaffected if
     /// its mapping sets the edited key itself.
     fn is_affected(&self, alias: &Alias<'n>, ancestor: &Ancestor<'n>) -> bool {
-        let merge = alias.merged_into.zip(ancestor.key);
-        merge.is_none_or(|(mapping, key)| self.find(mapping, key).is_none())
+        match (alias.merged_into, ancestor.key) {
+            (Some(mapping), Some(edited_key)) => self.find(mapping, edited_key).is_none(),
+            _ => true,
+        }
     }
+}
+
+/// Deletes `anchor` together with the blanks on one side of it.
+fn delete_anchor(source: Source<'_>, anchor: &Anchor) -> Splice {
+    let (start, end) = (anchor.range.start, anchor.range.end);
+    Splice::delete(match source.ends_line(end) {
+        true => source.skip_blanks_back(start)..end,
+        false => start..source.skip_blanks(end),
+    })
 }
 
 fn parse(text: &str) -> Result<Value, Failure> {

@@ -151,16 +151,25 @@ impl Writer {
 
     /// Writes `key`, sometimes in quotes. The merge key is never quoted, which would make it an ordinary key.
     fn key(&mut self, key: &str) {
-        let quote = ["", "", "\"", "'"][if key == "<<" { 0 } else { self.choose(4) }];
+        let quote = match key {
+            "<<" => "",
+            _ => ["", "", "\"", "'"][self.choose(4)],
+        };
         self.text += &format!("{quote}{key}{quote}");
     }
 
     /// Randomly writes an alias if `value` has an anchor. Returns whether it wrote one.
-    fn alias(&mut self, value: &Value) -> bool {
+    fn try_write_alias(&mut self, value: &Value) -> bool {
         let anchor = self.anchors.iter().find(|(_, anchored)| *anchored == value);
-        let name = anchor.map(|(name, _)| name.clone());
-        let name = name.filter(|_| self.choose(4) > 0);
-        name.map(|name| self.text += &format!(" *{name}")).is_some()
+        let Some((name, _)) = anchor else {
+            return false;
+        };
+        let alias = format!(" *{name}");
+        let uses_alias = self.choose(4) > 0;
+        if uses_alias {
+            self.text += &alias;
+        }
+        uses_alias
     }
 
     /// Writes an optional anchor and tag, which YAML calls *properties*, and then `value` with `write_content`. The
@@ -206,7 +215,7 @@ impl Writer {
                 }
                 None => self.text += "-",
             }
-            if self.alias(value) {
+            if self.try_write_alias(value) {
                 self.end_line(path);
                 continue;
             }
@@ -327,7 +336,7 @@ impl Writer {
             }
             (None, _) => {}
         }
-        if !self.alias(value) {
+        if !self.try_write_alias(value) {
             self.with_properties(value, |writer, _| {
                 let children = writer.children(value, path);
                 writer.text += " ";

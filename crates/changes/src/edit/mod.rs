@@ -130,13 +130,15 @@ impl Excerpt {
         name: &str,
         find_lines: impl Fn(&str, Range<usize>) -> Option<Range<usize>>,
     ) -> Option<Self> {
-        let position = list.iter().position(|item| item.name() == name);
-        // `end_index` is exclusive. An item pairs with its predecessor, but the first item pairs with the second.
-        let end_index = position.map_or(list.len(), |index| usize::max(index + 1, 2));
-        let first_index = end_index
-            .checked_sub(2)
-            .filter(|_| end_index <= list.len())?;
-        let lines = find_lines(text, first_index..end_index)?;
+        if list.len() < 2 {
+            return None;
+        }
+        let first_index = match list.iter().position(|item| item.name() == name) {
+            // An item pairs with its predecessor, but the first item pairs with the second.
+            Some(index) => index.saturating_sub(1),
+            None => list.len() - 2,
+        };
+        let lines = find_lines(text, first_index..first_index + 2)?;
         // Convert the zero-based line numbers to byte offsets. The items start at the end of the preceding line, and
         // the second `nth` counts their own lines from there.
         let mut line_ends = text.match_indices('\n').map(|(offset, _)| offset + 1);
@@ -272,6 +274,19 @@ impl<'a> ItemEdit<'a> {
         from_fields(merged)
     }
 
+    fn require_same_values<T: NamedItem>(&self, existing: &T) -> Result<(), Failure> {
+        let requested = self.merged_with(existing)?;
+        if requested == *existing {
+            return Ok(());
+        }
+        let (name, command) = (self.name, T::SET_COMMAND);
+        let differences = differences(existing, &requested);
+        let problem = format!(
+            "{name} already exists with different values: {differences}; use `{command}` to change them"
+        );
+        Err(Failure::invalid(T::FIELD, problem))
+    }
+
     /// Like [`Self::apply`], but patches only an excerpt of `text` if `scope` and the list's layout allow it.
     fn apply_in_scope<T: NamedItem>(
         self,
@@ -329,18 +344,7 @@ impl<'a> ItemEdit<'a> {
                     _ => text.patch(&list_path, Operation::Append(&Value::Object(item))),
                 }
             }
-            // Adding an existing item succeeds only if it already has the requested values.
-            (Action::Add, Some((_, item))) => match self.merged_with(item)? {
-                merged if merged == *item => Ok(()),
-                requested => {
-                    let (name, command) = (self.name, T::SET_COMMAND);
-                    let differences = differences(item, &requested);
-                    let problem = format!(
-                        "{name} already exists with different values: {differences}; use `{command}` to change them"
-                    );
-                    Err(Failure::invalid(T::FIELD, problem))
-                }
-            },
+            (Action::Add, Some((_, item))) => self.require_same_values(item),
             // The item is missing, so `index_of` fails and suggests a similar name.
             (Action::Set, None) => index_of(list, self.name).map(drop),
             (Action::Set | Action::Put, Some((index, item))) => {

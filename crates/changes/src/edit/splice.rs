@@ -101,9 +101,11 @@ pub(super) fn replace(
         return vec![replace_without_indicator(source, collection, entry, value)];
     };
     // The new value as block-style lines below the key, or `None` if it is written in flow style.
-    let block_lines = (collection.is_block() && entry.key.is_some())
-        .then(|| format::nested_lines(value, source.column(entry.start)))
-        .flatten();
+    let block_lines = if collection.is_block() && entry.key.is_some() {
+        format::nested_lines(value, source.column(entry.start))
+    } else {
+        None
+    };
     let content_start = source.next_token(old.properties_end);
     let has_content = content_start < old.range.end;
     let is_old_below_key =
@@ -216,10 +218,13 @@ fn remove_flow_entry(
         source.skip_blanks_back(entry.start)..entry.end()
     };
     // If the entry is the last one and has no comma, the new last entry loses its comma too.
-    let comma_end = previous.and_then(|previous| previous.comma_end);
-    let comma_end = comma_end.filter(|_| entry.comma_end.is_none());
-    let comma = comma_end.map(|end| Splice::delete(end - 1..end));
-    comma.into_iter().chain([Splice::delete(range)]).collect()
+    if entry.comma_end.is_none()
+        && let Some(comma_end) = previous.and_then(|previous| previous.comma_end)
+    {
+        let previous_comma = comma_end - 1..comma_end;
+        return vec![Splice::delete(previous_comma), Splice::delete(range)];
+    }
+    vec![Splice::delete(range)]
 }
 
 /// Returns whether no other token shares a line with `entry`.

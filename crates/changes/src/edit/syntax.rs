@@ -330,7 +330,10 @@ impl<'t> TreeBuilder<'t> {
                 (false, _) => (None, None),
             };
             let value = self.node()?;
-            let comma_end = (style == Style::Flow).then(|| self.consume(',')).flatten();
+            let comma_end = match style {
+                Style::Flow => self.consume(','),
+                Style::Block | Style::Pair => None,
+            };
             entries.push(Entry {
                 start,
                 key,

@@ -216,24 +216,23 @@ impl<'n> Pass<'n> {
         node: &'n Node<'n>,
         key: &'n str,
     ) -> Result<(Vec<Splice>, Progress), Failure> {
-        let merge = self.anchors.find_merge(node, key)?;
-        let result = match (merge, self.anchors.find(node, key)) {
-            // A merge provides `key`. YAML cannot exclude a merged key, so expand the merged mapping without it.
-            (Some((merge_entry, mut fields)), _) => {
-                fields.shift_remove(key);
-                let splices =
-                    splice::replace(self.source, node, merge_entry, &Value::Object(fields));
-                (splices, Progress::Prepared)
-            }
-            (None, Some((index, _))) => (
-                splice::remove(self.source, node, index)?,
-                Progress::Finished,
-            ),
-            (None, None) => return Ok((Vec::new(), Progress::Finished)),
+        let ancestor = Ancestor {
+            node,
+            key: Some(key),
         };
-        let key = Some(key);
-        self.ancestors.push(Ancestor { node, key });
-        Ok(result)
+        // YAML cannot exclude a key that a merge provides, so expand the merged mapping without it.
+        if let Some((merge_entry, mut fields)) = self.anchors.find_merge(node, key)? {
+            fields.shift_remove(key);
+            let splices = splice::replace(self.source, node, merge_entry, &Value::Object(fields));
+            self.ancestors.push(ancestor);
+            return Ok((splices, Progress::Prepared));
+        }
+        let Some((index, _)) = self.anchors.find(node, key) else {
+            return Ok((Vec::new(), Progress::Finished));
+        };
+        let splices = splice::remove(self.source, node, index)?;
+        self.ancestors.push(ancestor);
+        Ok((splices, Progress::Finished))
     }
 }
 

@@ -128,10 +128,11 @@ impl Rollouts {
         // The closure returns whether to ignore an *alarm*, a suspected regression that involves the proxies `names`.
         combine(revision, &reports, |names| {
             // The first name is that of the proxy that raised the alarm.
-            let proxy = names.first().zip(newest.as_ref());
-            let owner = proxy.and_then(|(name, newest)| newest.spec.backend_owner(name));
-            // Without a `part`, `newest` and `owner` are `None` too, so no alarm is outside the part.
-            let is_outside_part = owner != part;
+            let owner = match (names.first(), &newest) {
+                (Some(proxy), Some(newest)) => newest.spec.backend_owner(proxy),
+                _ => None,
+            };
+            let is_outside_part = part.is_some() && owner != part;
             is_outside_part || names.iter().any(|name| accepted.contains(name))
         })
     }

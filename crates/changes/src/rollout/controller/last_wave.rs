@@ -75,8 +75,7 @@ impl LastWave {
                 .await;
         let view = rollouts.fleet.view();
         let now = self.started_at.elapsed();
-        let mut nodes = self.processes.iter_mut().zip(responses);
-        nodes.find_map(|((node, process), response)| {
+        for ((node, process), response) in self.processes.iter_mut().zip(responses) {
             let observation = match view.member(node).map(|member| &member.report.apply) {
                 Some(ApplyState::Failed {
                     revision: failed,
@@ -93,12 +92,16 @@ impl LastWave {
             let failure = process.observe(now, node, &observation);
             // Roll back only if HAProxy rejected the spec, or went down after it had responded during this wave. An
             // unreachable node, or an HAProxy that was already down, is no evidence against the spec.
-            failure.filter(|_| match observation {
+            let is_evidence = match observation {
                 Observation::HaproxyDown(_) => process.has_responded(),
                 Observation::Unreachable => false,
                 Observation::Rejected(_) | Observation::Running { .. } => true,
-            })
-        })
+            };
+            if is_evidence && failure.is_some() {
+                return failure;
+            }
+        }
+        None
     }
 
     /// Returns how the rollout ends, or `None` if monitoring continues. Any failure ends it immediately. Otherwise it
@@ -125,18 +128,16 @@ impl LastWave {
             .as_ref()
             .filter(|conclusion| conclusion.verdict == Verdict::Failed)
             .map(|conclusion| conclusion.reason.clone());
-        self.rollback_reason = self
-            .rollback_reason
-            .take()
-            .or(process_failure)
-            .or(analysis_failure);
-        match (&self.rollback_reason, conclusion) {
-            (Some(reason), _) => Some(RolloutEnding::Failed(reason.clone())),
-            (None, Some(conclusion)) if elapsed >= settle || rollout.skipped_canary() => {
-                Some(RolloutEnding::Completed(conclusion))
-            }
-            (None, _) => None,
+        if self.rollback_reason.is_none() {
+            self.rollback_reason = process_failure.or(analysis_failure);
         }
+        if let Some(reason) = &self.rollback_reason {
+            return Some(RolloutEnding::Failed(reason.clone()));
+        }
+        if elapsed < settle && !rollout.skipped_canary() {
+            return None;
+        }
+        conclusion.map(RolloutEnding::Completed)
     }
 }
 
@@ -148,9 +149,8 @@ impl RolloutController {
         // A promotion takes two writes: first the spec, then the overrides. `promoted_rollout` reports the promotion
         // as soon as the spec is written.
         let promoted = rollouts.fleet.promoted_rollout();
-        let Some((rollout, revision)) =
-            promoted.and_then(|rollout| rollout.promoted().map(|revision| (rollout, revision)))
-        else {
+        let revision = promoted.as_ref().and_then(Rollout::promoted);
+        let (Some(rollout), Some(revision)) = (promoted, revision) else {
             self.last_wave = None;
             return Ok(());
         };
