@@ -5,6 +5,7 @@
 //! *configured* for a target if its operating system has that IP and HAProxy listens on it.
 
 use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
 
 use hafleet_aws::{ElasticIp, PrivateAddress, SourceError};
 
@@ -23,15 +24,14 @@ impl<'a> Planner<'a> {
 
     /// Returns why no node in service takes `address`.
     pub(super) fn stranded_reason(&self, address: &ElasticIp) -> String {
-        let mut in_service = self.nodes.iter().filter(|(_, node)| node.is_in_service());
-        let reason = in_service.find_map(|(id, node)| {
-            let mut targets = self.free_targets(address, node).into_iter();
-            let reason = targets.find_map(|target| self.target_obstacle(address, node, target))?;
-            Some(format!("{id} cannot take it: {reason}"))
-        });
-        reason.unwrap_or_else(|| {
-            "no load balancer in service has a free secondary private IP for it".to_owned()
-        })
+        for (id, node) in self.nodes.iter().filter(|(_, node)| node.is_in_service()) {
+            for target in self.free_targets(address, node) {
+                if let Some(reason) = self.target_obstacle(address, node, target) {
+                    return format!("{id} cannot take it: {reason}");
+                }
+            }
+        }
+        "no load balancer in service has a free secondary private IP for it".to_owned()
     }
 
     /// Returns EC2's authorization error if it has denied a possible move and permitted none. In that case, the
@@ -133,24 +133,29 @@ impl<'a> Planner<'a> {
     /// Reports Elastic IPs that compete for too few of a node's `targets`, because `private_ips` excludes the others.
     fn target_shortage(&self, targets: &[&PrivateAddress]) -> Option<String> {
         let addresses = || self.snapshot.addresses.values();
-        let allowed_targets = |address| -> BTreeSet<_> {
-            let allowed = targets
-                .iter()
-                .filter(|target| self.rules.allows(address, target));
-            allowed.map(|target| target.address).collect()
-        };
-        let allowed: Vec<_> = addresses().map(allowed_targets).collect();
-        addresses().zip(&allowed).find_map(|(address, pool)| {
-            // `pool` holds the targets that `address` may use. Every address that is limited to this pool needs one.
-            let needed = allowed.iter().filter(|other| other.is_subset(pool)).count();
-            (needed > pool.len()).then(|| {
-                format!(
+        let pools: Vec<_> = addresses()
+            .map(|address| self.allowed_pool(address, targets))
+            .collect();
+        for (address, pool) in addresses().zip(&pools) {
+            // Every address that is limited to this pool needs one of its private IPs.
+            let needed = pools.iter().filter(|other| other.is_subset(pool)).count();
+            if needed > pool.len() {
+                return Some(format!(
                     "{needed} Elastic IPs need a secondary private IP in the `private_ips` of {}, but the instance has {}",
                     address.address,
                     pool.len()
-                )
-            })
-        })
+                ));
+            }
+        }
+        None
+    }
+
+    fn allowed_pool(&self, address: &ElasticIp, targets: &[&PrivateAddress]) -> BTreeSet<Ipv4Addr> {
+        targets
+            .iter()
+            .filter(|target| self.rules.allows(address, target))
+            .map(|target| target.address)
+            .collect()
     }
 
     /// Returns why `address` would not work on `target`, or why its last move there failed.

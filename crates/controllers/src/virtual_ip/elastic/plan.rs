@@ -263,10 +263,11 @@ impl<'a> Planner<'a> {
 
     /// Returns whether the holder of `address` is not configured for the associated private address.
     fn is_holder_unconfigured(&self, address: &ElasticIp) -> bool {
-        let location = self
-            .holder(address)
-            .zip(self.snapshot.current_target(address));
-        location.is_some_and(|((_, node), target)| !self.is_configured(node, target))
+        let Some((_, node)) = self.holder(address) else {
+            return false;
+        };
+        let target = self.snapshot.current_target(address);
+        target.is_some_and(|target| !self.is_configured(node, target))
     }
 
     /// Returns whether `address` is on a private address that the spec does not allow, for example after a spec change.
@@ -314,36 +315,68 @@ impl<'a> Planner<'a> {
     /// Returns the new holder of each address that should move, by allocation ID. Only nodes with a usable target are
     /// considered.
     fn new_holders(&self) -> BTreeMap<String, NodeId> {
-        let addresses = || self.snapshot.addresses.values();
-        // A stranded or misplaced address is planned as if it had no holder.
-        let holders = addresses()
-            .filter(|address| !self.is_stranded(address) && !self.is_misplaced(address))
-            .filter_map(|address| Some((address.id.clone(), self.holder(address)?.0.clone())));
-        let holders: BTreeMap<_, _> = holders.collect();
+        let holders = self.valid_holders();
+        let hosts = self
+            .nodes
+            .iter()
+            .map(|(id, node)| (id.clone(), self.failover_host(id, node, &holders)));
+        let mut new_holders = BTreeMap::new();
+        for (allocation_id, order) in floating_ip::plan(&hosts.collect(), &holders) {
+            let should_move = order.cause.is_some();
+            if should_move && let Some(first_ranked) = order.nodes.into_iter().next() {
+                new_holders.insert(allocation_id, first_ranked);
+            }
+        }
+        new_holders
+    }
 
-        // Describe each node for the planner that VIPs also use: which addresses it can hold, and how many.
-        let failover_hosts = self.nodes.iter().map(|(id, node)| {
-            let held_count = holders.values().filter(|holder| *holder == id).count();
-            let free = self
-                .targets(node)
-                .filter(|target| target.public.is_none() && self.is_configured(node, target));
-            let assignable = addresses().filter(|address| {
-                holders.get(&address.id) == Some(id)
-                    || !self.usable_targets(address, node).is_empty()
-            });
-            let host = FailoverHost {
-                eligibility: node.eligibility(),
-                assignable: assignable.map(|address| address.id.clone()).collect(),
-                capacity: held_count + free.count(),
-            };
-            (id.clone(), host)
+    /// Returns the current holders by allocation ID. A stranded or misplaced address is planned as if it had no holder.
+    fn valid_holders(&self) -> BTreeMap<String, NodeId> {
+        let mut holders = BTreeMap::new();
+        for address in self.snapshot.addresses.values() {
+            if !self.is_stranded(address)
+                && !self.is_misplaced(address)
+                && let Some((holder, _)) = self.holder(address)
+            {
+                holders.insert(address.id.clone(), holder.clone());
+            }
+        }
+        holders
+    }
+
+    /// Describes a node for the planner that VIPs also use: which addresses it can hold, and how many.
+    fn failover_host(
+        &self,
+        id: &NodeId,
+        node: &'a Node,
+        holders: &BTreeMap<String, NodeId>,
+    ) -> FailoverHost<String> {
+        let held_count = holders.values().filter(|holder| *holder == id).count();
+        let free = self
+            .targets(node)
+            .filter(|target| target.public.is_none() && self.is_configured(node, target));
+        let assignable = self.snapshot.addresses.values().filter(|address| {
+            holders.get(&address.id) == Some(id) || !self.usable_targets(address, node).is_empty()
         });
-        let failover_orders = floating_ip::plan(&failover_hosts.collect(), &holders).into_iter();
-        // `cause` is `None` if the address need not move. The first ranked node is the new holder.
-        failover_orders
-            .filter(|(_, order)| order.cause.is_some())
-            .filter_map(|(id, order)| Some((id, order.nodes.into_iter().next()?)))
-            .collect()
+        FailoverHost {
+            eligibility: node.eligibility(),
+            assignable: assignable.map(|address| address.id.clone()).collect(),
+            capacity: held_count + free.count(),
+        }
+    }
+
+    fn fallback_rank(&self, node: &Node, target: &PrivateAddress) -> FallbackRank {
+        if !node.is_in_service() {
+            return match node.eligibility() {
+                Eligibility::Failing => FallbackRank::Failing,
+                _ => FallbackRank::Unavailable,
+            };
+        }
+        if self.is_configured(node, target) {
+            FallbackRank::Retry
+        } else {
+            FallbackRank::Unconfigured
+        }
     }
 
     /// Returns the targets that rank above the current target of an `address` that is not working, best first.
@@ -358,12 +391,7 @@ impl<'a> Planner<'a> {
         let mut candidates = Vec::new();
         for (id, node) in self.nodes {
             for target in self.free_targets(address, node) {
-                let rank = match (node.is_in_service(), node.eligibility()) {
-                    (true, _) if !self.is_configured(node, target) => FallbackRank::Unconfigured,
-                    (true, _) => FallbackRank::Retry,
-                    (false, Eligibility::Failing) => FallbackRank::Failing,
-                    (false, _) => FallbackRank::Unavailable,
-                };
+                let rank = self.fallback_rank(node, target);
                 let is_denied = self.history.denial(address, target).is_some();
                 // Without permission to associate the address again, disassociating it would leave it on no node.
                 let would_lose_association = is_denied && address.association.is_some();
@@ -421,13 +449,14 @@ impl<'a> Planner<'a> {
             let unused = candidates
                 .into_iter()
                 .find(|(_, target)| !moves.iter().any(|other| is_same_target(&other.to, target)));
-            moves.extend(unused.map(|(node, to)| Move {
+            let Some((node, to)) = unused else { continue };
+            moves.push(Move {
                 address: address.clone(),
                 node: node.clone(),
                 to: to.clone(),
                 cause: self.move_reason(address),
                 is_working,
-            }));
+            });
         }
         moves
     }
@@ -438,16 +467,16 @@ impl<'a> Planner<'a> {
         let snapshot = self.snapshot;
         let live = self.nodes.values().filter(|node| node.is_live);
         let targets: Vec<_> = live.flat_map(|node| self.targets(node)).collect();
-        let pairs = snapshot
-            .addresses
-            .values()
-            .flat_map(|address| targets.iter().map(move |target| (address, *target)));
-        let mut pairs: Vec<_> = pairs
-            .filter(|(address, target)| {
-                self.rules.allows(address, target)
+        let mut pairs = Vec::new();
+        for address in snapshot.addresses.values() {
+            for &target in &targets {
+                if self.rules.allows(address, target)
                     && snapshot.location_mismatch(address, target).is_none()
-            })
-            .collect();
+                {
+                    pairs.push((address, target));
+                }
+            }
+        }
         pairs.dedup_by_key(|&mut (address, target)| (&address.id, &target.interface));
         pairs
     }

@@ -156,15 +156,7 @@ impl VrrpController {
 
         // Report a missing supervisor even if the write fails, and return the error afterwards.
         let write_result = self.write_configuration(&vips);
-        // A running supervisor holds a lock on the directory.
-        let is_supervised = !vips.is_empty() && is_in_use(self.files.directory());
-        self.supervised_since =
-            is_supervised.then(|| self.supervised_since.unwrap_or_else(Instant::now));
-        let unsupervised = (!vips.is_empty() && !is_supervised).then(|| {
-            let addresses = vips.iter().map(|vip| vip.address.to_string());
-            addresses.collect::<Vec<_>>().join(", ")
-        });
-        *self.unsupervised.lock() = unsupervised;
+        self.update_supervisor_status(&vips);
         write_result?;
 
         let drained = self.fleet.overrides.unexpired().nodes;
@@ -182,6 +174,21 @@ impl VrrpController {
         self.update_report(&vips);
         self.update_ranks(&vips, &view, &hosts, drained.contains(&self.fleet.node))
             .map_err(|error| format!("cannot write the VRRP priorities: {error}"))
+    }
+
+    fn update_supervisor_status(&mut self, vips: &[VrrpInstance]) {
+        let mut unsupervised = None;
+        if vips.is_empty() {
+            self.supervised_since = None;
+        } else if is_in_use(self.files.directory()) {
+            // A running supervisor holds a lock on the directory.
+            self.supervised_since.get_or_insert_with(Instant::now);
+        } else {
+            self.supervised_since = None;
+            let addresses: Vec<_> = vips.iter().map(|vip| vip.address.to_string()).collect();
+            unsupervised = Some(addresses.join(", "));
+        }
+        *self.unsupervised.lock() = unsupervised;
     }
 
     /// Updates `added_vips`. It must run before [`Self::write_configuration`] creates the rank files of new VIPs.
@@ -255,14 +262,18 @@ impl VrrpController {
             // The cause from an earlier round applies only if it has the same time, and so describes the same move.
             let recorded = recorded.filter(|recorded| recorded.since_ms == since_ms);
             let is_cause_final = now_ms.saturating_sub(since_ms) > CAUSE_CORRECTION_WINDOW_MS;
-            let cause = match (recorded, self.remote_vips.get(&vip.address)) {
-                (Some(recorded), _) if is_cause_final => recorded.cause.clone(),
-                (recorded, Some(remote)) => move_cause(remote, hosts, recorded),
-                (Some(recorded), None) => recorded.cause.clone(),
+            let cause = if is_cause_final && let Some(recorded) = recorded {
+                recorded.cause.clone()
+            } else if let Some(remote) = self.remote_vips.get(&vip.address) {
+                move_cause(remote, hosts, recorded)
+            } else if let Some(recorded) = recorded {
+                recorded.cause.clone()
+            } else if since_ms >= self.started_ms {
                 // No previous holder is known. A VIP that arrived while this agent was running had no holder.
-                (None, None) if since_ms >= self.started_ms => MoveReason::Unassigned.to_string(),
+                MoveReason::Unassigned.to_string()
+            } else {
                 // The VIP arrived before this agent started, so the cause is unknown.
-                (None, None) => String::new(),
+                String::new()
             };
             (vip.address, VipOwnership { since_ms, cause })
         });
@@ -332,26 +343,23 @@ impl VrrpController {
         for vip in vips {
             let order = plan.get(&vip.address);
             let holder = holders.get(&vip.address);
-            if let Some(holder) = holder.filter(|holder| **holder != self.fleet.node) {
-                let move_to_this_node =
-                    order.filter(|order| order.nodes.first() == Some(&self.fleet.node));
-                let remote = RemoteVip {
-                    holder: holder.clone(),
-                    planned_cause: move_to_this_node.and_then(|order| order.cause.clone()),
-                };
-                self.remote_vips.insert(vip.address, remote);
+            if let Some(holder) = holder
+                && *holder != self.fleet.node
+            {
+                self.record_remote_vip(vip.address, holder, order);
             }
+
             let may_change_rank = holder.is_some() || self.added_vips.contains_key(&vip.address);
-            let applies_now = |order: &&FailoverOrder| {
-                // Rebalancing waits until every VIP has exactly one holder.
-                let is_rebalance = matches!(order.cause, Some(MoveReason::Rebalance(_)));
-                may_change_rank && (all_have_one_holder || !is_rebalance)
-            };
-            let rank = match order.filter(applies_now) {
-                Some(order) => order.nodes.iter().position(|node| *node == self.fleet.node),
+            let is_rebalance =
+                order.is_some_and(|order| matches!(order.cause, Some(MoveReason::Rebalance(_))));
+            let is_postponed = is_rebalance && !all_have_one_holder;
+            let rank = match order {
+                Some(order) if may_change_rank && !is_postponed => {
+                    order.nodes.iter().position(|node| *node == self.fleet.node)
+                }
                 // Without an applicable plan the existing rank stays, but a drain takes effect immediately.
-                None if is_drained => None,
-                None => continue,
+                _ if is_drained => None,
+                _ => continue,
             };
             write_if_changed(
                 &self.files.rank_file(vip.address),
@@ -359,6 +367,15 @@ impl VrrpController {
             )?;
         }
         Ok(())
+    }
+
+    fn record_remote_vip(&mut self, vip: IpAddr, holder: &NodeId, order: Option<&FailoverOrder>) {
+        let move_to_this_node = order.filter(|order| order.nodes.first() == Some(&self.fleet.node));
+        let remote = RemoteVip {
+            holder: holder.clone(),
+            planned_cause: move_to_this_node.and_then(|order| order.cause.clone()),
+        };
+        self.remote_vips.insert(vip, remote);
     }
 }
 
@@ -418,16 +435,20 @@ fn move_cause(
     hosts: &BTreeMap<NodeId, FailoverHost<IpAddr>>,
     recorded: Option<&VipOwnership>,
 ) -> String {
+    if let Some(planned) = &previous.planned_cause {
+        return planned.to_string();
+    }
     let holder = &previous.holder;
     let eligibility = hosts
         .get(holder)
         .map_or(Eligibility::Unreachable, |host| host.eligibility);
-    match (&previous.planned_cause, eligibility, recorded) {
-        (Some(planned), ..) => planned.to_string(),
-        (None, Eligibility::InService, Some(recorded)) => recorded.cause.clone(),
+    if eligibility != Eligibility::InService {
+        return MoveReason::Ineligible(holder.clone(), eligibility).to_string();
+    }
+    match recorded {
+        Some(recorded) => recorded.cause.clone(),
         // keepalived reacted before gossip did, so the reason is not known yet.
-        (None, Eligibility::InService, None) => format!("VRRP failed over from {holder}"),
-        (None, eligibility, _) => MoveReason::Ineligible(holder.clone(), eligibility).to_string(),
+        None => format!("VRRP failed over from {holder}"),
     }
 }
 
@@ -439,12 +460,15 @@ fn failover_hosts(
     let members = view.members.iter().filter(|member| member.is_counted);
     let hosts = members.map(|member| {
         let report = &member.report;
-        let eligibility = match member.liveness.is_live() {
-            _ if drained.contains(&report.id) => Eligibility::Drained,
-            false => Eligibility::Unreachable,
+        let eligibility = if drained.contains(&report.id) {
+            Eligibility::Drained
+        } else if !member.liveness.is_live() {
+            Eligibility::Unreachable
+        } else if report.data_plane.health == DataPlaneHealth::Down {
             // Only `Down` is a failure, because an agent that has just started has not reported HAProxy's health yet.
-            true if report.data_plane.health == DataPlaneHealth::Down => Eligibility::Failing,
-            true => Eligibility::InService,
+            Eligibility::Failing
+        } else {
+            Eligibility::InService
         };
         let host = FailoverHost {
             eligibility,

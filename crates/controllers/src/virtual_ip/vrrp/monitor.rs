@@ -147,22 +147,24 @@ fn ports_to_probe(listening: &[SocketAddr], vip: IpAddr) -> Vec<u16> {
 
 /// Returns the fault of the first port if every port fails, and `None` if any port responds or cannot be probed.
 async fn probe(vip: IpAddr, ports: &[u16]) -> Option<VipFault> {
-    let probes = ports.iter().map(|&port| async move {
-        let attempt = tokio::time::timeout(PROBE_TIMEOUT, half_open((vip, port).into()));
-        match attempt
-            .await
-            .map(|result| result.map_err(|error| error.kind()))
-        {
-            Ok(Err(io::ErrorKind::ConnectionRefused)) => Some(VipFault::Refused { port }),
-            Ok(Err(io::ErrorKind::HostUnreachable)) | Err(_timeout) => {
-                Some(VipFault::NoResponse { port })
-            }
-            // The port responded, or the error is local, such as a missing route to a VIP in another subnet.
-            Ok(_) => None,
-        }
-    });
-    let faults: Option<Vec<_>> = join_all(probes).await.into_iter().collect();
-    faults?.first().copied()
+    let faults = join_all(ports.iter().map(|&port| probe_port(vip, port))).await;
+    if faults.iter().any(Option::is_none) {
+        return None;
+    }
+    faults.into_iter().flatten().next()
+}
+
+async fn probe_port(vip: IpAddr, port: u16) -> Option<VipFault> {
+    let Ok(result) = tokio::time::timeout(PROBE_TIMEOUT, half_open((vip, port).into())).await
+    else {
+        return Some(VipFault::NoResponse { port });
+    };
+    match result.map_err(|error| error.kind()) {
+        Err(io::ErrorKind::ConnectionRefused) => Some(VipFault::Refused { port }),
+        Err(io::ErrorKind::HostUnreachable) => Some(VipFault::NoResponse { port }),
+        // The port responded, or the error is local, such as a missing route to a VIP in another subnet.
+        _ => None,
+    }
 }
 
 /// Starts a TCP handshake with `address`, and resets it instead of sending the final ACK. HAProxy therefore never accepts

@@ -102,15 +102,14 @@ fn reset_ranks(files: &VrrpFiles) -> io::Result<()> {
 async fn watch_haproxy(files: &VrrpFiles, mut haproxy: LivenessProbe) {
     let mut last_healthy: Option<Instant> = None;
     loop {
+        let liveness = haproxy.probe().await;
+        if matches!(liveness, Liveness::Serving) {
+            last_healthy = Some(Instant::now());
+        }
         // HAProxy counts as healthy for a grace period after it last served. The length depends on its current state.
-        let grace_period = match haproxy.probe().await {
-            Liveness::Serving => {
-                // Any grace period will do, because no time has elapsed yet.
-                last_healthy = Some(Instant::now());
-                ABSENT_GRACE_PERIOD
-            }
+        let grace_period = match liveness {
             Liveness::Unresponsive => UNRESPONSIVE_GRACE_PERIOD,
-            Liveness::Gone => ABSENT_GRACE_PERIOD,
+            Liveness::Serving | Liveness::Gone => ABSENT_GRACE_PERIOD,
         };
         let serves = last_healthy.is_some_and(|last_healthy| last_healthy.elapsed() < grace_period);
         let adjustment = if serves { HEALTHY_ADJUSTMENT } else { "0\n" };
@@ -246,12 +245,11 @@ impl Keepalived {
     fn recreated_interface(&self, configuration: &str) -> Option<String> {
         let routers = virtual_routers_in(configuration).into_iter();
         routers.map(|router| router.interface).find(|interface| {
+            let Some(&recorded) = self.interface_indexes.get(interface) else {
+                return false;
+            };
             // The kernel assigns a new index to a recreated interface.
-            let indexes = self
-                .interface_indexes
-                .get(interface)
-                .zip(interface_index(interface));
-            indexes.is_some_and(|(recorded, current)| *recorded != current)
+            interface_index(interface).is_some_and(|current| current != recorded)
         })
     }
 
