@@ -213,17 +213,7 @@ impl Authenticator {
         let by_certificate = || self.certificate_browser(request.extensions().get());
         let by_cookie = path_secret.and_then(|path_secret| self.find_browser(path_secret, headers));
         let Some(browser) = by_cookie.or_else(by_certificate) else {
-            let hint = self.provider.login_hint();
-            return match path_secret {
-                Some(_) => deny(
-                    "Please sign in again",
-                    &format!(
-                        "Sessions end after 12 hours, when you sign out, and when hafleet restarts \
-                         on this host. To sign in, {hint}."
-                    ),
-                ),
-                None => deny(ACCESS_DENIED, &format!("To view the fleet, {hint}.")),
-            };
+            return Err(Box::new(self.sign_in_required(path_secret)));
         };
         if let Some(reason) = browser.session.fleet.denial_reason() {
             return deny(ACCESS_DENIED, &reason);
@@ -247,6 +237,21 @@ impl Authenticator {
             .insert(Arc::clone(&browser.session));
         request.extensions_mut().insert(browser);
         Ok(())
+    }
+
+    fn sign_in_required(&self, path_secret: Option<&str>) -> Response {
+        let hint = self.provider.login_hint();
+        let was_signed_in = path_secret.is_some();
+        if !was_signed_in {
+            return forbidden(ACCESS_DENIED, &format!("To view the fleet, {hint}."));
+        }
+        forbidden(
+            "Please sign in again",
+            &format!(
+                "Sessions end after 12 hours, when you sign out, and when hafleet restarts \
+                 on this host. To sign in, {hint}."
+            ),
+        )
     }
 
     /// Returns whether the request's `Origin` matches its `Host`.

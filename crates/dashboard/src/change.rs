@@ -221,7 +221,7 @@ impl Session {
         &self,
         min_revision: Option<Revision>,
     ) -> Result<v1::ListOverridesResponse, RequestError> {
-        let mut remaining_polls = 0..MAX_POLLS;
+        let mut remaining_polls = MAX_POLLS;
         loop {
             let list = |mut admin: v1::admin_client::AdminClient<_>| async move {
                 admin.list_overrides(v1::ListOverridesRequest {}).await
@@ -230,9 +230,10 @@ impl Session {
             let current = response.revision.as_ref();
             let current = current.and_then(|current| current.revision.parse().ok());
             // `None` is less than any revision, so without `min_revision` the first response is returned.
-            if current >= min_revision || remaining_polls.next().is_none() {
+            if current >= min_revision || remaining_polls == 0 {
                 return Ok(response);
             }
+            remaining_polls -= 1;
             sleep(POLL_INTERVAL).await;
         }
     }

@@ -243,9 +243,9 @@ fn value_suggestions(subschema: &Value) -> Vec<Suggestion> {
         .and_then(Value::as_array)
         .into_iter()
         .flatten();
-    let booleans = [Value::Bool(true), Value::Bool(false)];
     let is_boolean = subschema.get("type").is_some_and(|kind| kind == "boolean");
-    let booleans = booleans.iter().filter(|_| is_boolean);
+    let true_and_false = [Value::Bool(true), Value::Bool(false)];
+    let booleans: &[Value] = if is_boolean { &true_and_false } else { &[] };
     let suggestions = variants
         .chain(subschema.get("const"))
         .chain(booleans)

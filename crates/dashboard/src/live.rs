@@ -67,23 +67,28 @@ pub(crate) async fn stream_updates(
         traffic_watch: TrafficWatch::new(),
     };
     let events = stream::unfold(state, |mut state| async move {
-        while state.pending.is_empty() {
-            if !std::mem::take(&mut state.is_first_poll) {
-                state.wait_for_next_poll().await;
-            }
-            if !state.browser.is_active() {
-                // End the stream. The browser then reconnects, and authentication rejects that request.
-                return None;
-            }
-            state.queue_updates().await;
-        }
-        let event = state.pending.pop_front()?;
+        let event = state.next_event().await?;
         Some((Ok::<_, Infallible>(event), state))
     });
     Sse::new(events).into_response()
 }
 
 impl PageStream {
+    async fn next_event(&mut self) -> Option<Event> {
+        while self.pending.is_empty() {
+            if !self.is_first_poll {
+                self.wait_for_next_poll().await;
+            }
+            self.is_first_poll = false;
+            if !self.browser.is_active() {
+                // End the stream. The browser then reconnects, and authentication rejects that request.
+                return None;
+            }
+            self.queue_updates().await;
+        }
+        self.pending.pop_front()
+    }
+
     /// Waits until the next poll is due. On the Traffic page, it spends that time reading live traffic from the agent.
     async fn wait_for_next_poll(&mut self) {
         let session = &self.browser.session;

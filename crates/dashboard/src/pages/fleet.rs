@@ -28,10 +28,12 @@ pub(crate) async fn page(
     let snapshot = context.snapshot;
     let activity = context.session.fleet.activity(snapshot).await;
     let may_drain = context.has_role(Role::Operator);
-    let drainable_nodes = snapshot.status.nodes.iter().filter(|_| may_drain);
-    let drain_dialogs: Vec<_> = drainable_nodes
-        .map(|node| drain_confirmation(node, snapshot))
-        .collect();
+    let mut drain_dialogs = Vec::new();
+    if may_drain {
+        for node in &snapshot.status.nodes {
+            drain_dialogs.push(drain_confirmation(node, snapshot));
+        }
+    }
     let body = html! {
         (fragments.live("summary", summary(snapshot)))
         (fragments.live("rollout", rollout.render()))

@@ -175,28 +175,28 @@ fn wave_progress(rollout: &v1::Rollout) -> String {
 
 /// Returns each metric's name, canary value and baseline value.
 fn metric_rows(comparison: &v1::RolloutComparison) -> [(&'static str, String, String); 4] {
-    let (canary_traffic, baseline_traffic) = (comparison.nodes, comparison.others);
-    let groups = [canary_traffic, baseline_traffic].map(Option::unwrap_or_default);
-    // `metric` returns a count and the total of which it is a part. A total of 0 omits the percentage.
-    let row = |name, metric: fn(&RolloutTraffic) -> (u64, u64)| {
-        let [canary, baseline] = groups.each_ref().map(|group| match metric(group) {
-            (count, 0) => formatting::count(count),
-            (count, total) => format!("{} ({})", formatting::count(count), percent(count, total)),
-        });
-        (name, canary, baseline)
-    };
+    let canary = comparison.nodes.unwrap_or_default();
+    let baseline = comparison.others.unwrap_or_default();
+    let row = |name, cell: fn(&RolloutTraffic) -> String| (name, cell(&canary), cell(&baseline));
     [
-        row("Requests", |traffic| (traffic.requests, 0)),
+        row("Requests", |traffic| formatting::count(traffic.requests)),
         row("5xx responses", |traffic| {
-            (traffic.errors, traffic.requests)
+            count_with_percent(traffic.errors, traffic.requests)
         }),
         row("4xx responses", |traffic| {
-            (traffic.refused, traffic.requests)
+            count_with_percent(traffic.refused, traffic.requests)
         }),
         row("Failed connections", |traffic| {
-            (traffic.failed_connections, traffic.connections)
+            count_with_percent(traffic.failed_connections, traffic.connections)
         }),
     ]
+}
+
+fn count_with_percent(count: u64, total: u64) -> String {
+    if total == 0 {
+        return formatting::count(count);
+    }
+    format!("{} ({})", formatting::count(count), percent(count, total))
 }
 
 /// Formats `count` as a percentage of `total`, which must not be 0: `0.4 %`.

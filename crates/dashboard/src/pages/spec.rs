@@ -211,22 +211,38 @@ pub(super) fn highlight_diff(diff: &str) -> Markup {
     }
 }
 
-/// Renders each node's plan. Nodes with identical plans share a row.
-fn plan_panel(draft: &Draft) -> Markup {
-    let mut groups: Vec<(&v1::NodePlan, Vec<&str>)> = Vec::new();
-    for node in draft.plan.iter().flat_map(|plan| &plan.nodes) {
-        let has_same_plan = |group: &&mut (&v1::NodePlan, Vec<&str>)| {
-            let (plan, _) = &**group;
-            plan.change == node.change
-                && plan.reason == node.reason
-                && plan.error == node.error
-                && plan.steps == node.steps
-        };
-        match groups.iter_mut().find(has_same_plan) {
-            Some((_, nodes)) => nodes.push(&node.node_id),
-            None => groups.push((node, vec![&node.node_id])),
+struct PlanGroup<'a> {
+    plan: &'a v1::NodePlan,
+    nodes: Vec<&'a str>,
+}
+
+fn group_nodes_by_plan(draft: &Draft) -> Vec<PlanGroup<'_>> {
+    let mut groups: Vec<PlanGroup<'_>> = Vec::new();
+    for plan in draft.plan.iter().flat_map(|plan| &plan.nodes) {
+        let node = plan.node_id.as_str();
+        match groups
+            .iter_mut()
+            .find(|group| is_same_plan(group.plan, plan))
+        {
+            Some(group) => group.nodes.push(node),
+            None => groups.push(PlanGroup {
+                plan,
+                nodes: vec![node],
+            }),
         }
     }
+    groups
+}
+
+fn is_same_plan(first: &v1::NodePlan, second: &v1::NodePlan) -> bool {
+    first.change == second.change
+        && first.reason == second.reason
+        && first.error == second.error
+        && first.steps == second.steps
+}
+
+fn plan_panel(draft: &Draft) -> Markup {
+    let groups = group_nodes_by_plan(draft);
     html! {
         section.panel #plan aria-labelledby="plan-title" {
             header { h2 #plan-title { "Plan" } }
@@ -238,9 +254,10 @@ fn plan_panel(draft: &Draft) -> Markup {
                 table {
                     thead { tr { th scope="col" { "Node" } th scope="col" { "Change" } th scope="col" { "Reason" } } }
                     tbody {
-                        @for (plan, nodes) in &groups {
+                        @for group in &groups {
+                            @let plan = group.plan;
                             tr {
-                                th scope="row" { (formatting::names(nodes.iter().copied())) }
+                                th scope="row" { (formatting::names(group.nodes.iter().copied())) }
                                 td { @match (plan.error.is_empty(), plan.change.as_str()) {
                                     (false, _) => span.state.is-bad { "rejected" },
                                     (true, "reload") => span.state.is-warn { "reload" },
@@ -337,16 +354,18 @@ async fn write_draft(
 ) -> Result<Notice, RequestError> {
     // The leader uses the draft's base revision to detect concurrent edits. A draft that was started before the
     // fleet had a spec has no base revision, so check here whether a spec has been written since.
-    let current_revision = draft.plan.as_ref().map(|plan| plan.base_revision.as_str());
-    let concurrent_revision =
-        current_revision.filter(|current| draft.base_revision.is_empty() && !current.is_empty());
-    match concurrent_revision {
-        Some(revision) => Err(RequestError {
-            current_revision: revision.parse().ok(),
+    if draft.base_revision.is_empty()
+        && let Some(plan) = &draft.plan
+        && !plan.base_revision.is_empty()
+    {
+        return Err(RequestError {
+            current_revision: plan.base_revision.parse().ok(),
             ..RequestError::default()
-        }),
-        None if action == "try" => draft.start_canary(session).await,
-        None => draft.apply(session).await,
+        });
+    }
+    match action {
+        "try" => draft.start_canary(session).await,
+        _ => draft.apply(session).await,
     }
 }
 

@@ -130,16 +130,17 @@ fn summary(traffic: &LiveTraffic) -> Markup {
         return super::title("Connecting to the load balancers", &[]);
     };
     let total = traffic.ranking.total.clone().unwrap_or_default();
-    let headline = match total.requests {
-        _ if !coverage.nodes.iter().any(|node| node.capturing) => {
-            "No load balancer is capturing".to_owned()
-        }
-        0 if traffic.requests.is_empty() => "Waiting for matching requests".to_owned(),
-        0 => "Latest matching requests".to_owned(),
-        _ => format!(
+    let headline = if !coverage.nodes.iter().any(|node| node.capturing) {
+        "No load balancer is capturing".to_owned()
+    } else if total.requests > 0 {
+        format!(
             "{} requests per second",
             format_rate(&total, traffic.ranking.sampled)
-        ),
+        )
+    } else if traffic.requests.is_empty() {
+        "Waiting for matching requests".to_owned()
+    } else {
+        "Latest matching requests".to_owned()
     };
     let facts = [
         html! { @if total.requests > 0 { "last " (formatting::decimal(traffic.ranking.seconds.round())) " s" } },
