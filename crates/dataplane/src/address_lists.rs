@@ -165,7 +165,10 @@ impl ListsCache {
         let mut state = self.state.lock();
         state.tracked.retain(|list, _| referenced.contains(list));
         for (list, tracked) in &mut state.tracked {
-            let Some(text) = tracked.text.as_ref().filter(|_| !tracked.is_persisted) else {
+            if tracked.is_persisted {
+                continue;
+            }
+            let Some(text) = &tracked.text else {
                 continue;
             };
             let result = file::create_dir_all(&self.dir)
@@ -281,15 +284,14 @@ impl TrackedList {
         if self.text.is_some() && may_be_incomplete {
             return;
         }
-        let content = fingerprint.clone().and_then(|_| read(&list.path));
-        let accepted = content.and_then(|content| match list.is_deny_list {
-            true => self.convert_deny_list(&content, &make_guard()),
-            // `convert` returns `None` if HAProxy can read the allow list as it is.
-            false => Ok(NetworkList::convert(&content)?.unwrap_or(content)),
-        });
+        let accepted = match &fingerprint {
+            Ok(_) => self.read_and_convert(list, make_guard),
+            Err(error) => Err(error.clone()),
+        };
         self.last_read = Some(fingerprint);
         // An approval applies to one read only.
-        (self.is_approved, self.is_forced) = (false, false);
+        self.is_approved = false;
+        self.is_forced = false;
         match accepted {
             // A version counts as held back only if a previous version stays in effect.
             Err(reason) => self.hold_reason = self.text.is_some().then_some(reason),
@@ -301,6 +303,19 @@ impl TrackedList {
                 self.text = Some(text.into());
             }
         }
+    }
+
+    fn read_and_convert(
+        &mut self,
+        list: &ListFile,
+        make_guard: &MakeGuard,
+    ) -> Result<String, String> {
+        let content = read(&list.path)?;
+        if list.is_deny_list {
+            return self.convert_deny_list(&content, &make_guard());
+        }
+        // `convert` returns `None` if HAProxy can read the allow list as it is.
+        Ok(NetworkList::convert(&content)?.unwrap_or(content))
     }
 
     /// Converts the `content` of a deny list, or returns the reason for keeping the previous version.
@@ -315,16 +330,16 @@ impl TrackedList {
             true => NetworkList::parse(content),
             false => guard.parse_deny_list(content, &previous),
         };
-        if self.keep_old_agent_conversion(content, &previous, &parsed) {
+        self.update_read_by_old_agent(content, &previous, &parsed);
+        if self.read_by_old_agent.is_some() {
             self.line_errors = Some(
                 "its ranges and netmasks are ignored as before 0.4.0, until the file changes or you reload with --force-lists".to_owned(),
             );
             return Ok(previous.as_ref().to_owned());
         }
         let previous_count = NetworkList::leading_networks(&previous).count();
-        if let Some(shrink_warning) = parsed
-            .shrink_warning(previous_count)
-            .filter(|_| !self.is_approved)
+        if !self.is_approved
+            && let Some(shrink_warning) = parsed.shrink_warning(previous_count)
         {
             return Err(shrink_warning);
         }
@@ -332,17 +347,12 @@ impl TrackedList {
         Ok(parsed.text)
     }
 
-    /// Returns whether to keep `previous`, the conversion in effect, instead of `parsed`, the new one of `content`.
+    /// Records whether to keep `previous`, the conversion in effect, instead of `parsed`, the new one of `content`.
     ///
     /// Agents before 0.4.0 ignored ranges and netmasks, so they may have converted the same content differently. An
     /// upgrade must not change which clients are denied. Such a conversion therefore stays until the file changes or an
     /// operator uses `--force-lists`.
-    fn keep_old_agent_conversion(
-        &mut self,
-        content: &str,
-        previous: &str,
-        parsed: &NetworkList,
-    ) -> bool {
+    fn update_read_by_old_agent(&mut self, content: &str, previous: &str, parsed: &NetworkList) {
         let digest = Digest::of(content.as_bytes());
         let matches_previous =
             |text| NetworkList::leading_networks(text).eq(NetworkList::leading_networks(previous));
@@ -356,14 +366,15 @@ impl TrackedList {
         if has_file_changed || self.is_forced {
             self.read_by_old_agent = None;
         }
-        self.read_by_old_agent.is_some()
     }
 }
 
 /// Returns the lists that `spec` references by absolute path, or none if the spec has a Jinja `template`.
 fn referenced_lists(spec: &Spec) -> BTreeSet<ListFile> {
-    let frontends = spec.frontends.iter().filter(|_| spec.template.is_none());
-    let rules = frontends.flat_map(|frontend| &frontend.access);
+    if spec.template.is_some() {
+        return BTreeSet::new();
+    }
+    let rules = spec.frontends.iter().flat_map(|frontend| &frontend.access);
     rules
         .flat_map(|rule| [(&rule.deny_file, true), (&rule.allow_file, false)])
         .filter_map(|(file, is_deny_list)| {

@@ -153,24 +153,23 @@ impl Composer {
             .release_manual_states(self.renderer.inspector.manual_states());
         let manual_states = self.renderer.inspector.manual_states().servers();
         let platform = self.renderer.inspector.platform();
+
         let secrets = self.renderer.certificates.sync()?;
         let latest_endpoints = self.renderer.fleet.endpoints.newest();
         self.endpoints_parse_error = latest_endpoints.error;
-        let inputs = InputRevisions {
+        self.clear_rejections_if_changed(InputRevisions {
             spec: document.revision_id(),
             secrets,
             endpoints: latest_endpoints.readable.id,
-        };
-        if self.last_inputs != Some(inputs) {
-            self.last_inputs = Some(inputs);
-            self.rejected.clear();
-        }
+        });
+
         self.load_spec(document)?;
         self.addresses = self.renderer.resolver.known();
         let spec = self.spec.as_ref().map(|loaded| &loaded.spec);
         let has_shared_limits = spec.is_some_and(|spec| spec.shared_limits().next().is_some());
         let share_count = has_shared_limits.then(|| self.renderer.shared_limits.share_count());
         let lists = spec.map_or_else(Lists::new, |spec| self.renderer.lists.current(spec));
+
         // `readable` is the newest revision of the endpoints that can be parsed.
         let mut endpoints = latest_endpoints.readable;
         // Fall back to earlier endpoints until a revision renders.
@@ -207,16 +206,31 @@ impl Composer {
                     });
                     return Ok(());
                 }
-                Err(reason) => {
-                    // The endpoints are at fault only if the spec renders without them.
-                    let without_endpoints = self.render_without_endpoints();
-                    let (Some(revision_id), Ok(_)) = (endpoints.id, without_endpoints) else {
-                        return Err(ComposeError::Rejected(reason));
-                    };
-                    self.reject_revision(revision_id, reason);
-                }
+                Err(reason) => self.reject_unrenderable_endpoints(&endpoints, reason)?,
             }
         }
+    }
+
+    fn clear_rejections_if_changed(&mut self, inputs: InputRevisions) {
+        if self.last_inputs != Some(inputs) {
+            self.last_inputs = Some(inputs);
+            self.rejected.clear();
+        }
+    }
+
+    /// Rejects `endpoints` if the spec renders without them. Otherwise the spec is at fault, and `reason` is the error.
+    fn reject_unrenderable_endpoints(
+        &mut self,
+        endpoints: &EndpointsRevision,
+        reason: String,
+    ) -> Result<(), ComposeError> {
+        if self.render_without_endpoints().is_ok()
+            && let Some(revision_id) = endpoints.id
+        {
+            self.reject_revision(revision_id, reason);
+            return Ok(());
+        }
+        Err(ComposeError::Rejected(reason))
     }
 
     /// Records that HAProxy runs the [`Composer::desired`] configuration, whose endpoints become the fallback.
@@ -292,9 +306,8 @@ impl Composer {
         &self,
         mut endpoints: EndpointsRevision,
     ) -> Result<EndpointsRevision, ComposeError> {
-        while let Some(revision_id) = endpoints
-            .id
-            .filter(|revision_id| self.rejected.contains_key(revision_id))
+        while let Some(revision_id) = endpoints.id
+            && self.rejected.contains_key(&revision_id)
         {
             let applied = self.applied_endpoints.as_ref();
             let applied = applied.filter(|applied| applied.id < Some(revision_id));

@@ -42,6 +42,11 @@ const KEY_TIMEOUT: Duration = Duration::from_secs(10);
 /// A placeholder for the ID of a reload, which [`ReloadLog::add`] replaces.
 const UNASSIGNED_RELOAD_ID: u64 = 0;
 
+enum ApplyAttempt {
+    Finished(Outcome),
+    RetryWithEarlierEndpoints,
+}
+
 /// Drives the local HAProxy toward the desired configuration.
 pub struct DataPlaneLoop {
     proxy: Proxy,
@@ -167,10 +172,10 @@ impl DataPlaneLoop {
         let is_new = self.apply_state.running() != Some(document.revision());
         let is_fleet_spec = document.revision() != Revision::LOCAL;
         self.pending_trace = (is_new && is_fleet_spec).then(|| document.header().clone());
-        // Each rejection of the endpoints causes another attempt with earlier endpoints.
         loop {
-            if let Some(outcome) = self.try_apply_document(document, skip_drift_check).await {
-                return outcome;
+            match self.try_apply_document(document, skip_drift_check).await {
+                ApplyAttempt::Finished(outcome) => return outcome,
+                ApplyAttempt::RetryWithEarlierEndpoints => {}
             }
         }
     }
@@ -227,23 +232,21 @@ impl DataPlaneLoop {
         }
     }
 
-    /// Makes one attempt to apply `document`. Returns `None` if the endpoints were rejected, so that the caller
-    /// retries with earlier ones.
     async fn try_apply_document(
         &mut self,
         document: &Document,
         skip_drift_check: bool,
-    ) -> Option<Outcome> {
+    ) -> ApplyAttempt {
         let revision = document.revision();
         self.stopwatch.start("read the spec");
         self.composer.prepare(document).await;
         match block_in_place(|| self.composer.compose(document)) {
             Ok(()) => self.key_missing_since = None,
             Err(ComposeError::Rejected(reason)) => {
-                return Some(self.record_failure(revision, &reason));
+                return ApplyAttempt::Finished(self.record_failure(revision, &reason));
             }
             Err(ComposeError::KeyMissing(reason)) => {
-                return Some(self.wait_for_key(revision, &reason));
+                return ApplyAttempt::Finished(self.wait_for_key(revision, &reason));
             }
         }
         if self.apply_state.running() != Some(revision) {
@@ -251,7 +254,9 @@ impl DataPlaneLoop {
         }
         self.stopwatch.start("compare with what runs");
         // `compose` has succeeded, so there is a desired configuration.
-        let desired = self.composer.desired()?;
+        let Some(desired) = self.composer.desired() else {
+            return ApplyAttempt::RetryWithEarlierEndpoints;
+        };
         let plan = match skip_drift_check {
             true => self.proxy.plan_fast(&desired.rendered).await,
             false => self.proxy.plan(&desired.rendered).await,
@@ -261,19 +266,21 @@ impl DataPlaneLoop {
                 plan.into_reload("reload requested")
             }
             Ok(plan) => plan,
-            Err(error) => return Some(self.record_failure(revision, &with_causes(&error))),
-        };
-        match self.reload_deferred_until(document) {
-            Some(until) if plan.change >= ApplyMethod::Reload => {
-                self.stopwatch
-                    .start("wait: the last reload was a moment ago");
-                Some(Outcome::Deferred {
-                    until,
-                    reason: "waiting for the minimum interval between reloads",
-                })
+            Err(error) => {
+                return ApplyAttempt::Finished(self.record_failure(revision, &with_causes(&error)));
             }
-            _ => self.execute_plan(revision, plan).await,
+        };
+        if let Some(until) = self.reload_deferred_until(document)
+            && plan.change >= ApplyMethod::Reload
+        {
+            self.stopwatch
+                .start("wait: the last reload was a moment ago");
+            return ApplyAttempt::Finished(Outcome::Deferred {
+                until,
+                reason: "waiting for the minimum interval between reloads",
+            });
         }
+        self.execute_plan(revision, plan).await
     }
 
     /// Returns the earliest time for a reload that applies `document`, or `None` if it may start now.
@@ -288,9 +295,11 @@ impl DataPlaneLoop {
         }
     }
 
-    /// Executes `plan`, and records its metrics, trace and reload. Returns `None` if HAProxy rejected the endpoints.
-    async fn execute_plan(&mut self, revision: Revision, plan: Plan) -> Option<Outcome> {
-        let desired = self.composer.desired()?;
+    /// Executes `plan`, and records its metrics, trace and reload.
+    async fn execute_plan(&mut self, revision: Revision, plan: Plan) -> ApplyAttempt {
+        let Some(desired) = self.composer.desired() else {
+            return ApplyAttempt::RetryWithEarlierEndpoints;
+        };
         let started_at = Instant::now();
         let at_ms = jiff::Timestamp::now().as_millisecond();
         let reason = plan.reason.clone();
@@ -344,14 +353,14 @@ impl DataPlaneLoop {
                 if applied.change >= ApplyMethod::Reload {
                     self.check_health().await;
                 }
-                Some(self.record_success(revision, &applied))
+                ApplyAttempt::Finished(self.record_success(revision, &applied))
             }
             Err(error) => {
                 let reason = with_causes(&error);
                 let are_endpoints_at_fault = self.composer.reject_endpoints(&error, &reason).await;
                 match are_endpoints_at_fault {
-                    true => None,
-                    false => Some(self.record_failure(revision, &reason)),
+                    true => ApplyAttempt::RetryWithEarlierEndpoints,
+                    false => ApplyAttempt::Finished(self.record_failure(revision, &reason)),
                 }
             }
         }
@@ -526,7 +535,11 @@ impl DataPlaneLoop {
     async fn check_health(&mut self) -> DataPlane {
         let data_plane = self.proxy.observe().await;
         self.last_health_check = Some(Instant::now());
-        self.observed_process = data_plane.pid.and_then(|_| self.proxy.process());
+        self.observed_process = if data_plane.pid.is_some() {
+            self.proxy.process()
+        } else {
+            None
+        };
         let observed = data_plane.clone();
         self.cluster
             .update_report(move |report| report.data_plane = observed);

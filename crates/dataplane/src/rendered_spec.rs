@@ -181,28 +181,29 @@ impl Renderer {
         let render = |spec| self.compose(&loaded, spec, overrides);
         // Render without the discovered endpoints first. Only an error in this rendering makes the spec invalid.
         let address_context = self.resolver.known();
-        let static_spec = self.with_endpoints(&loaded, &Endpoints::default(), &address_context);
-        let static_config = render(static_spec.clone()).map_err(Failure::InvalidSpec)?;
+        let mut spec = self.with_endpoints(&loaded, &Endpoints::default(), &address_context);
+        let mut rendered = render(spec.clone()).map_err(Failure::InvalidSpec)?;
+
+        // If the discovered endpoints prevent rendering, keep the configuration without them and warn.
         let discovered = self.fleet.endpoints.newest().readable;
-        let has_endpoints = *discovered.endpoints != Endpoints::default();
-        let spec_with_endpoints = has_endpoints
-            .then(|| self.with_endpoints(&loaded, &discovered.endpoints, &address_context));
-        // If the discovered endpoints prevent rendering, fall back to the configuration without them and warn.
         let mut without_endpoints = None;
         let mut endpoints_warning = None;
-        let (spec, rendered) = match spec_with_endpoints.filter(|spec| *spec != static_spec) {
-            None => (static_spec, static_config),
-            Some(spec) => match render(spec.clone()) {
-                Ok(rendered) => {
-                    without_endpoints = Some(static_config);
-                    (spec, rendered)
+        if *discovered.endpoints != Endpoints::default() {
+            let merged = self.with_endpoints(&loaded, &discovered.endpoints, &address_context);
+            if merged != spec {
+                spec = merged;
+                match render(spec.clone()) {
+                    Ok(with_endpoints) => {
+                        without_endpoints = Some(rendered);
+                        rendered = with_endpoints;
+                    }
+                    Err(diagnostics) => {
+                        endpoints_warning = Some(endpoints_conflict_warning(&diagnostics));
+                    }
                 }
-                Err(diagnostics) => {
-                    endpoints_warning = Some(endpoints_conflict_warning(&diagnostics));
-                    (spec, static_config)
-                }
-            },
-        };
+            }
+        }
+
         let mut warnings = address_context.agents.warnings(&loaded.spec);
         warnings.extend(self.shared_limits.warnings(&loaded.spec));
         warnings.extend(missing_zone_warning(&loaded.spec, &self.fleet.view()));
@@ -363,17 +364,18 @@ impl RenderedSpec {
     /// and the spec differs from `current` in nothing but its servers.
     pub fn needs_tests(&self, current: Option<&LoadedSpec>) -> bool {
         let spec = &self.loaded.spec;
-        let has_same_tests = |current: &LoadedSpec, part: &Arc<LoadedPart>| {
-            let stored = current.part(part.id());
-            stored.is_some_and(|stored| stored.part.tests == part.part.tests)
-        };
-        let was_already_tested = |current: &LoadedSpec| {
-            let mut parts = self.tested_parts.iter();
-            parts.all(|part| has_same_tests(current, part))
-                && spec.eq_ignoring_servers(&current.spec)
-        };
         let has_tests = !spec.tests.is_empty() || !self.tested_parts.is_empty();
-        self.enforces_tests && has_tests && !current.is_some_and(was_already_tested)
+        if !self.enforces_tests || !has_tests {
+            return false;
+        }
+        let Some(current) = current else {
+            return true;
+        };
+        let have_part_tests_changed = self.tested_parts.iter().any(|part| {
+            let stored = current.part(part.id());
+            stored.is_none_or(|stored| stored.part.tests != part.part.tests)
+        });
+        have_part_tests_changed || !spec.eq_ignoring_servers(&current.spec)
     }
 
     /// Runs the spec's routing tests and those of the teams whose parts it changes, even if they are not enforced.
@@ -390,15 +392,8 @@ impl RenderedSpec {
         let spec_tests = &self.loaded.spec.tests;
         // Test results must not depend on the fleet's current state.
         let state = FleetState::Ignored;
-        let part_tests = parts.iter().flat_map(|part| {
-            let tests = part.part.tests.iter().enumerate();
-            tests.map(move |(index, test)| (part, index, test))
-        });
-        let part_tests: Vec<_> = part_tests.collect();
-        let tests = spec_tests
-            .iter()
-            .chain(part_tests.iter().map(|(.., test)| *test));
-        let tests: Vec<_> = tests.cloned().collect();
+        let part_tests = parts.iter().flat_map(|part| &part.part.tests);
+        let tests: Vec<_> = spec_tests.iter().chain(part_tests).cloned().collect();
         if tests.is_empty() {
             return Ok(TestReport::default());
         }
@@ -409,11 +404,16 @@ impl RenderedSpec {
             true => TestReport::default(),
             false => block_in_place(|| TestReport::new(self.dry_run_input(state), &traces)),
         };
-        let results = part_tests.into_iter().zip(&part_traces);
-        let failures = results.filter_map(|((part, index, test), traces)| {
-            TestFailure::of(index, test, traces, |failure| part.locate(failure))
-        });
-        report.failures.extend(failures);
+        let mut part_traces = part_traces.iter();
+        for part in parts {
+            for (index, test) in part.part.tests.iter().enumerate() {
+                let Some(traces) = part_traces.next() else {
+                    break;
+                };
+                let failure = TestFailure::of(index, test, traces, |failure| part.locate(failure));
+                report.failures.extend(failure);
+            }
+        }
         Ok(report)
     }
 
