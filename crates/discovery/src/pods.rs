@@ -69,16 +69,17 @@ pub(crate) fn address_conflicts(discovered: &[Endpoint]) -> Vec<(&str, SkippedIt
     let servers = discovered
         .iter()
         .filter(|server| is_from_kubernetes(server));
-    let conflicts = servers.filter_map(|server| {
+    let mut conflicts = Vec::new();
+    for server in servers {
         let address = server.socket_addr();
         let owner = *owners.entry(address).or_insert(&server.name);
-        (*owner != server.name).then(|| {
+        if *owner != server.name {
             let reason = format!(
                 "{address} is also the address of {owner}: use `via: nodes` if the clusters' pod networks overlap"
             );
             let name = server.name.clone();
-            (server.source.as_str(), SkippedItem { name, reason })
-        })
-    });
-    conflicts.collect()
+            conflicts.push((server.source.as_str(), SkippedItem { name, reason }));
+        }
+    }
+    conflicts
 }

@@ -149,26 +149,24 @@ impl PrefixSource {
                 () = sleep_until(publisher.next_parse_at()), if has_unsent_changes => Event::BatchDue,
                 counted = &mut idle_check => Event::IdleCheck(counted),
             };
-            match event {
+            let was_sent = match event {
                 Event::WatchMessage(message) => {
                     let response = message.map_err(|error| member.error(&error))?;
                     let response = response.ok_or_else(|| watch_closed_error(member))?;
                     if response.canceled() {
                         return handle_cancellation(member, &response);
                     }
-                    if apply_events(&mut keys, prefix, &response) {
+                    let is_changed = apply_events(&mut keys, prefix, &response);
+                    if is_changed {
                         has_unsent_changes = true;
                         read::check_key_limit(member, prefix, keys.len())?;
                         failover.reset();
                     }
-                    continue;
+                    false
                 }
                 Event::BatchDue => {
                     has_unsent_changes = false;
-                    let was_sent = self.publish(publisher, &keys, Repeat::Skip);
-                    if !was_sent {
-                        continue;
-                    }
+                    self.publish(publisher, &keys, Repeat::Skip)
                 }
                 Event::IdleCheck(counted) => {
                     let (key_count, revision) = counted?;
@@ -178,11 +176,13 @@ impl PrefixSource {
                     }
                     failover.reset();
                     has_unsent_changes = false;
-                    self.publish(publisher, &keys, Repeat::Send);
+                    self.publish(publisher, &keys, Repeat::Send)
                 }
+            };
+            if was_sent {
+                // Restart the timer of the idle check.
+                idle_check = Box::pin(self.run_idle_check(member, publisher.sent_at));
             }
-            // A response was sent, so restart the timer of the idle check.
-            idle_check = Box::pin(self.run_idle_check(member, publisher.sent_at));
         }
     }
 

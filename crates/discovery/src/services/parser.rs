@@ -95,10 +95,13 @@ impl<'a> ServiceParser<'a> {
 
     /// Parses an optional key, and records an error if its value is invalid.
     fn parse_optional<T>(&mut self, key: &str, parse: fn(&str) -> Result<T, String>) -> Option<T> {
-        let result = parse(self.raw.field(key)?);
-        result
-            .map_err(|reason| self.errors.push(format!("`{key}`: {reason}")))
-            .ok()
+        match parse(self.raw.field(key)?) {
+            Ok(value) => Some(value),
+            Err(reason) => {
+                self.errors.push(format!("`{key}`: {reason}"));
+                None
+            }
+        }
     }
 
     /// Parses a required port. After an error, returns 0 so that parsing can continue.
