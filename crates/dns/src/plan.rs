@@ -358,16 +358,14 @@ pub fn pack_batches<T: Borrow<NameChanges>>(
         }
         let fits = batch_records.saturating_add(name_records) <= max_records
             && batch_characters.saturating_add(name_characters) <= max_characters;
-        match batches.last_mut().filter(|_| fits) {
-            Some(batch) => {
-                batch.push(name);
-                batch_records += name_records;
-                batch_characters += name_characters;
-            }
-            None => {
-                batches.push(vec![name]);
-                (batch_records, batch_characters) = (name_records, name_characters);
-            }
+        if fits && let Some(batch) = batches.last_mut() {
+            batch.push(name);
+            batch_records += name_records;
+            batch_characters += name_characters;
+        } else {
+            batches.push(vec![name]);
+            batch_records = name_records;
+            batch_characters = name_characters;
         }
     }
     (batches, too_large)
@@ -392,27 +390,22 @@ pub fn truncate_to_batch(changes: &mut Vec<Change>, max_records: usize, max_char
 /// Returns the number of records and of value characters that `changes` count against the batch limits.
 /// [`Change::Upsert`] counts double (Amazon Route 53 Developer Guide, "Quotas").
 fn batch_cost(changes: &[Change]) -> (usize, usize) {
-    let change_cost = |change: &Change| {
-        let (records, characters): (usize, usize) = match &change.record().data {
+    let mut records = 0;
+    let mut characters = 0;
+    for change in changes {
+        let factor: usize = match change {
+            Change::Upsert(_) => 2,
+            Change::Create(_) | Change::Delete(_) => 1,
+        };
+        match &change.record().data {
             RecordData::Values { values, .. } => {
-                (values.len().max(1), values.iter().map(String::len).sum())
+                records += factor * values.len().max(1);
+                characters += factor * values.iter().map(String::len).sum::<usize>();
             }
-            RecordData::Alias { .. } => (1, 0),
-        };
-        let factor = if matches!(change, Change::Upsert(_)) {
-            2
-        } else {
-            1
-        };
-        (records * factor, characters * factor)
-    };
-    let costs = changes.iter().map(change_cost);
-    costs.fold(
-        (0, 0),
-        |(total_records, total_characters), (records, characters)| {
-            (total_records + records, total_characters + characters)
-        },
-    )
+            RecordData::Alias { .. } => records += factor,
+        }
+    }
+    (records, characters)
 }
 
 #[cfg(test)]

@@ -83,7 +83,8 @@ impl ZoneView {
     pub(super) fn check_shadowing(&self, name: &str) -> Result<BTreeSet<String>, ChallengeError> {
         // Walk up to the closest existing ancestor. The record would implicitly create the names in between, which the
         // wildcard would then no longer match. `hidden` is the one of those names that is closest to the apex.
-        let (mut ancestor, mut hidden) = (name, None);
+        let mut ancestor = name;
+        let mut hidden = None;
         loop {
             if !self.has_read(ancestor) {
                 return Ok([ancestor.to_owned()].into());
@@ -103,7 +104,9 @@ impl ZoneView {
                 break;
             };
             // The challenge name itself is meant to be overridden, so it does not count as hidden.
-            hidden = (ancestor != name).then_some(ancestor);
+            if ancestor != name {
+                hidden = Some(ancestor);
+            }
             ancestor = parent;
         }
         let Some(hidden) = hidden else {

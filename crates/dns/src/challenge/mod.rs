@@ -67,8 +67,13 @@ pub struct WrittenChallenges {
 /// The ID of an accepted batch and the TXT values that it wrote, keyed by record name.
 type AcceptedBatch = (ChangeId, BTreeMap<String, BTreeSet<String>>);
 
-/// The current TXT set and the digests to add or remove, keyed by the record name that remains after following CNAMEs.
-type Targets<'p> = BTreeMap<String, (Option<RecordSet>, BTreeSet<&'p String>)>;
+/// The targets of an edit, keyed by the record name that remains after following CNAMEs.
+type Targets<'p> = BTreeMap<String, Target<'p>>;
+
+struct Target<'p> {
+    current_set: Option<RecordSet>,
+    digests: BTreeSet<&'p String>,
+}
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChallengeError {
@@ -242,24 +247,33 @@ impl ChallengeZone {
     async fn sweep_once(&self, keep: &BTreeSet<String>) -> Result<usize, ChallengeError> {
         let records = self.provider.records().await?;
         let txt_sets = records.iter().filter(|set| is_simple_txt(set));
-        let changes_per_name = txt_sets.filter_map(|set| {
-            let own_digests = values(set)
-                .iter()
-                .filter_map(|text| self.marked_digest(text));
-            let stale: Vec<_> = own_digests
-                .filter(|digest| !keep.contains(*digest))
-                .collect();
-            let mut remaining = values(set).clone();
-            for digest in &stale {
-                self.remove_digest(&mut remaining, digest);
-            }
-            (!stale.is_empty()).then(|| compare_and_swap(&set.key.name, Some(set), remaining))
-        });
+        let changes_per_name = txt_sets.filter_map(|set| self.stale_digest_removal(set, keep));
         let batch: Vec<_> = changes_per_name.take(MAX_NAMES_PER_BATCH).collect();
         if !batch.is_empty() {
             self.provider.change(&batch.concat()).await?;
         }
         Ok(batch.len())
+    }
+
+    fn stale_digest_removal(
+        &self,
+        set: &RecordSet,
+        keep: &BTreeSet<String>,
+    ) -> Option<Vec<Change>> {
+        let own_digests = values(set)
+            .iter()
+            .filter_map(|text| self.marked_digest(text));
+        let stale: Vec<_> = own_digests
+            .filter(|digest| !keep.contains(*digest))
+            .collect();
+        if stale.is_empty() {
+            return None;
+        }
+        let mut remaining = values(set).clone();
+        for digest in stale {
+            self.remove_digest(&mut remaining, digest);
+        }
+        Some(compare_and_swap(&set.key.name, Some(set), remaining))
     }
 
     /// Applies `edit` to the records of `challenges` in batches, retrying each batch separately.
@@ -291,10 +305,11 @@ impl ChallengeZone {
     ) -> Result<Option<AcceptedBatch>, ChallengeError> {
         let targets = self.resolve_targets(challenges, edit).await?;
         let (mut changes, mut txt_values) = (Vec::new(), BTreeMap::new());
-        for (name, (set, digests)) in targets {
-            let before = set.as_ref().map(values).cloned().unwrap_or_default();
+        for (name, target) in targets {
+            let current_set = target.current_set.as_ref();
+            let before = current_set.map(values).cloned().unwrap_or_default();
             let mut after = before.clone();
-            for digest in digests {
+            for digest in target.digests {
                 match edit {
                     Edit::Put => after.extend([quoted(digest), quoted(&self.owner.marker(digest))]),
                     Edit::Remove => self.remove_digest(&mut after, digest),
@@ -302,7 +317,7 @@ impl ChallengeZone {
             }
             // `Put` rewrites even existing values, because a node can only track the propagation of its own change.
             if edit == Edit::Put || before != after {
-                changes.extend(compare_and_swap(&name, set.as_ref(), after.clone()));
+                changes.extend(compare_and_swap(&name, current_set, after.clone()));
                 txt_values.insert(name, after);
             }
         }
@@ -330,9 +345,11 @@ impl ChallengeZone {
                         if edit == Edit::Put {
                             unread.extend(view.check_shadowing(&name)?);
                         }
-                        let (_, target_digests) =
-                            targets.entry(name).or_insert((set, BTreeSet::new()));
-                        target_digests.extend(digests.iter());
+                        let target = targets.entry(name).or_insert(Target {
+                            current_set: set,
+                            digests: BTreeSet::new(),
+                        });
+                        target.digests.extend(digests.iter());
                     }
                 }
             }

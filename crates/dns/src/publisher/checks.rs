@@ -136,14 +136,14 @@ impl CheckReconciler {
             None => self.record_success(),
         }
         // If checks are still missing, retry when both the rate limit and any error backoff allow it.
-        let missing_check_delay = (!is_complete).then_some(INITIAL_BACKOFF);
-        let delay = result.retry_after.or(missing_check_delay);
-        if let Some(delay) = delay {
-            let retry_at = Instant::now() + delay;
-            self.retry_at = Some(
-                self.retry_at
-                    .map_or(retry_at, |backoff_until| backoff_until.max(retry_at)),
-            );
+        let delay = match result.retry_after {
+            Some(rate_limit_delay) => rate_limit_delay,
+            None if is_complete => return,
+            None => INITIAL_BACKOFF,
+        };
+        let earliest = Instant::now() + delay;
+        if self.retry_at.is_none_or(|retry_at| retry_at < earliest) {
+            self.retry_at = Some(earliest);
         }
     }
 

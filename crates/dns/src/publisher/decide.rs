@@ -179,7 +179,7 @@ impl DecisionContext<'_> {
             let is_main = name == main_name;
             // An alias has to wait only while its target, the main name, has no records.
             let must_wait = is_main || current.sets.is_empty();
-            let wait_reason = wait_reason.clone().filter(|_| must_wait);
+            let wait_reason = if must_wait { wait_reason.clone() } else { None };
             let spec_zone = SpecZone::of(spec_name);
             let mut decision = self.decide_name(name, spec_zone, sets, &allowed, wait_reason);
             if is_main {
@@ -271,20 +271,20 @@ impl DecisionContext<'_> {
     ) -> Vec<String> {
         let private_nodes = uncheckable_nodes(spec_name, &self.input.nodes, selection);
         let private_nodes: Vec<_> = private_nodes.into_iter().cloned().collect();
-        let message = (!private_nodes.is_empty()).then(|| {
-            format!(
+        let mut messages = Vec::new();
+        if !private_nodes.is_empty() {
+            messages.push(format!(
                 "{} published without a health check, because checks come from the internet and \
                  cannot reach private addresses",
                 nodes_with_verb(&private_nodes)
-            )
-        });
-        let error = self
-            .checks_error
-            .filter(|_| spec_name.health_check.is_some());
-        message
-            .into_iter()
-            .chain(error.map(str::to_owned))
-            .collect()
+            ));
+        }
+        if spec_name.health_check.is_some()
+            && let Some(error) = self.checks_error
+        {
+            messages.push(error.to_owned());
+        }
+        messages
     }
 
     /// Decides the action for one name or alias in the spec. If `wait_reason` is set, only removals are made.
@@ -303,9 +303,9 @@ impl DecisionContext<'_> {
         held_back.extend(plan::delegation(&name, self.records).map(describe_delegation));
         // This leader wrote an ownership record that is now missing. A newer leader may have released the name.
         let is_ownership_deleted = current.ownership_record.is_none() && state.has_written();
-        let may_write =
-            lease.may_write() && (self.input.claimant.has_quorum || !is_ownership_deleted);
-        if lease.may_write() && !may_write {
+        let mut may_write = lease.may_write();
+        if may_write && is_ownership_deleted && !self.input.claimant.has_quorum {
+            may_write = false;
             held_back.push(
                 "the ownership record was deleted, and only a leader with a quorum can recreate it"
                     .to_owned(),
@@ -314,26 +314,28 @@ impl DecisionContext<'_> {
 
         // Compute the changes, and drop them if they have to wait or were recently rejected.
         let fleet = &self.input.claimant.fleet;
-        let all_changes = self.required_changes(&name, &current, &desired, &mut held_back);
-        let ready_changes = match wait_reason {
-            Some(reason) if !all_changes.is_empty() => {
+        let mut changes = self.required_changes(&name, &current, &desired, &mut held_back);
+        if !changes.is_empty() {
+            let rejection = state.rejection(&desired, self.now);
+            if let Some(reason) = wait_reason.or_else(|| rejection.map(describe_rejection)) {
                 held_back.push(reason);
-                Vec::new()
+                changes.clear();
             }
-            _ => all_changes,
-        };
-        let sendable_changes =
-            self.skip_if_rejected(state, &desired, ready_changes, &mut held_back);
-        let drift_policy =
-            self.applicable_drift_policy(state, &current, &desired, &sendable_changes);
+        }
+
+        let drift_policy = self.applicable_drift_policy(state, &current, &desired, &changes);
         held_back.extend(drift_policy.map(describe_drift));
-        let (changes, is_removal) = if drift_policy == Some(Drift::Report) {
-            (Vec::new(), false)
+        let mut is_removal = false;
+        if drift_policy == Some(Drift::Report) {
+            changes.clear();
         } else {
             // Removals of addresses may proceed even if the other changes were dropped.
             let removals = plan::removal_changes(&current, allowed, fleet);
-            self.prioritize_removals(state, sendable_changes, removals, &current)
-        };
+            if self.should_send_only_removals(state, &changes, &removals, &current) {
+                changes = removals;
+                is_removal = true;
+            }
+        }
         held_back.extend(
             state
                 .repeated_repairs(self.now)
@@ -396,27 +398,23 @@ impl DecisionContext<'_> {
         }
     }
 
-    /// Chooses between the full `changes` and `removals`, which only remove addresses. Returns the chosen changes, and
-    /// whether they are the removals.
+    /// Returns whether to send `removals`, which only remove addresses, instead of the full `changes`.
     ///
     /// The removals are chosen if `changes` is empty or equals them, or if the provider recently rejected a change.
     /// They are never chosen if they are empty, or if the provider has rejected them too.
-    fn prioritize_removals(
+    fn should_send_only_removals(
         &self,
         state: &NameState,
-        changes: Vec<Change>,
-        removals: Vec<Change>,
+        changes: &[Change],
+        removals: &[Change],
         current: &CurrentRecords,
-    ) -> (Vec<Change>, bool) {
+    ) -> bool {
         let are_identical = changes.iter().collect::<BTreeSet<_>>() == removals.iter().collect();
-        let after_removals = plan::apply_changes(current.sets.clone(), &removals);
+        let after_removals = plan::apply_changes(current.sets.clone(), removals);
         let prefers_removals =
             changes.is_empty() || are_identical || state.needs_separate_removals(self.now);
         let were_removals_rejected = state.rejection(&after_removals, self.now).is_some();
-        match prefers_removals && !were_removals_rejected && !removals.is_empty() {
-            true => (removals, true),
-            false => (changes, false),
-        }
+        prefers_removals && !were_removals_rejected && !removals.is_empty()
     }
 
     /// Decides the action for a name that the fleet owns, but that was removed from the spec or released.
@@ -447,23 +445,6 @@ impl DecisionContext<'_> {
             desired: Vec::new(),
             action,
             held_back,
-        }
-    }
-
-    /// Returns `changes`, or no changes if the provider recently rejected the same `desired` records.
-    fn skip_if_rejected(
-        &self,
-        state: &NameState,
-        desired: &[RecordSet],
-        changes: Vec<Change>,
-        held_back: &mut Vec<String>,
-    ) -> Vec<Change> {
-        match state.rejection(desired, self.now) {
-            Some(reason) if !changes.is_empty() => {
-                held_back.push(describe_rejection(reason));
-                Vec::new()
-            }
-            _ => changes,
         }
     }
 
@@ -502,19 +483,22 @@ impl DecisionContext<'_> {
             state.unchanged_for(),
             self.input.publication.lease_ttl.duration(),
         );
-        match self.highest_ownership {
-            Some(highest) if lease.may_write() && highest.term > claimant.term => {
-                Lease::Superseded {
-                    term: highest.term,
-                    leader: highest.leader.clone(),
-                }
-            }
-            // A leader without a quorum acquires no name while another leader is active at any name (invariant I21).
-            _ if matches!(lease, Lease::Free | Lease::Acquirable) => {
-                self.rival_lease.map_or(lease, Lease::Wait)
-            }
-            _ => lease,
+        if lease.may_write()
+            && let Some(highest) = self.highest_ownership
+            && highest.term > claimant.term
+        {
+            return Lease::Superseded {
+                term: highest.term,
+                leader: highest.leader.clone(),
+            };
         }
+        // A leader without a quorum acquires no name while another leader is active at any name (invariant I21).
+        if matches!(lease, Lease::Free | Lease::Acquirable)
+            && let Some(remaining) = self.rival_lease
+        {
+            return Lease::Wait(remaining);
+        }
+        lease
     }
 
     fn name_state(&self, name: &str) -> &NameState {

@@ -117,16 +117,20 @@ impl Publisher {
         input: &PublicationInput,
     ) -> Result<Vec<String>, OperationError> {
         let names_by_zone = self.sync_zones_with_spec(input).await;
-        let (mut taken, mut result) = (Vec::new(), Ok(()));
+        let mut taken = Vec::new();
+        let mut first_error = None;
         for (zone_id, reconciler) in &mut self.reconcilers {
             let spec_names = names_by_zone
                 .get(zone_id)
                 .map(Vec::as_slice)
                 .unwrap_or_default();
-            // `and` keeps the first error, but the remaining zones are still processed.
-            result = result.and(reconciler.take_over(input, spec_names, &mut taken).await);
+            if let Err(error) = reconciler.take_over(input, spec_names, &mut taken).await {
+                first_error.get_or_insert(error);
+            }
         }
-        result?;
+        if let Some(error) = first_error {
+            return Err(OperationError::Provider(error));
+        }
         match self.spec_zones.iter().find(|entry| entry.zone_id.is_none()) {
             Some(entry) => Err(OperationError::ZoneUnavailable {
                 zone: entry.spec_zone.zone.clone(),
@@ -306,7 +310,9 @@ impl ZoneReconciler {
                 unchanged_for,
                 input.publication.lease_ttl.duration(),
             );
-            if let Some(holder) = holder.filter(|_| !lease.may_write()) {
+            if let Some(holder) = holder
+                && !lease.may_write()
+            {
                 return Err(OperationError::NotOwner {
                     name,
                     reason: format!(

@@ -114,10 +114,8 @@ impl ZoneReconciler {
         spec_names: &[PublishedName],
         all_zones_resolved: bool,
     ) -> Option<Duration> {
-        if !self.retry.is_backing_off(Instant::now())
-            && self.is_read_due(input)
-            && let Err(error) = self.read().await
-        {
+        let should_read = !self.retry.is_backing_off(Instant::now()) && self.is_read_due(input);
+        if should_read && let Err(error) = self.read().await {
             self.back_off(&error);
         }
         // Clear the previous result first. Otherwise `decide` would treat every acquirable name as still leased.
@@ -238,7 +236,10 @@ impl ZoneReconciler {
     pub(super) async fn read(&mut self) -> Result<(), ProviderError> {
         let started = Instant::now();
         let records = self.clients.records().await;
-        let records = records.inspect_err(|_| self.records = None)?;
+        if records.is_err() {
+            self.records = None;
+        }
+        let records = records?;
         self.full_read_at = Some(started);
         self.record_read(records, started);
         Ok(())
@@ -248,7 +249,9 @@ impl ZoneReconciler {
     pub(super) fn record_read(&mut self, records: Vec<RecordSet>, started: Instant) {
         for (name, state) in &mut self.name_states {
             let current = plan::current_records(name, &records);
-            if state.observe_and_confirm_write(current.ownership.as_ref(), started) {
+            let is_write_confirmed =
+                state.observe_and_confirm_write(current.ownership.as_ref(), started);
+            if is_write_confirmed {
                 // The response with the change ID was lost, so the change's propagation cannot be polled.
                 state.record_change(None);
             }
@@ -292,7 +295,19 @@ impl ZoneReconciler {
         }
         .decide();
 
-        // Keep exactly one `NameState` per decided name.
+        self.update_name_states(&decisions);
+        // If the provider has denied a name's credentials, show that in the status.
+        for decision in &mut decisions.names {
+            if let Some(spec_zone) = &decision.spec_zone {
+                let client = self.clients.for_zone(spec_zone);
+                decision.held_back.extend(client.denial(Instant::now()));
+            }
+        }
+        self.decisions = decisions;
+    }
+
+    /// Keeps exactly one `NameState` per decided name.
+    fn update_name_states(&mut self, decisions: &Decisions) {
         let read_at = self.full_read_at.unwrap_or_else(Instant::now);
         let decided_names: BTreeSet<_> = decisions
             .names
@@ -301,27 +316,18 @@ impl ZoneReconciler {
             .collect();
         self.name_states
             .retain(|name, _| decided_names.contains(name));
-        for decision in &mut decisions.names {
+        for decision in &decisions.names {
             let is_new = !self.name_states.contains_key(&decision.name);
             let state = self.name_states.entry(decision.name.clone()).or_default();
             if is_new {
                 // Start timing the lease. A new state has no writes to confirm, so the result is ignored.
                 state.observe_and_confirm_write(decision.current.ownership.as_ref(), read_at);
             }
-            let now = Instant::now();
             // Nothing is left to write or retry, so the name may share a batch with other names again.
-            if decision.action == Action::Skip && !state.has_rejection(now) {
+            if decision.action == Action::Skip && !state.has_rejection(Instant::now()) {
                 state.isolation = Isolation::ShareAll;
             }
-            // If the provider has denied the name's credentials, show that in the status.
-            let client = decision
-                .spec_zone
-                .as_ref()
-                .map(|spec_zone| self.clients.for_zone(spec_zone));
-            let denial = client.and_then(|client| client.denial(now));
-            decision.held_back.extend(denial);
         }
-        self.decisions = decisions;
     }
 
     /// Returns whether the cached records are missing or stale, or another leader's lease may have expired.

@@ -48,6 +48,12 @@ impl Borrow<NameChanges> for Attempt {
     }
 }
 
+#[derive(PartialEq, Eq)]
+enum NextStep {
+    SendNextBatch,
+    Replan,
+}
+
 impl ZoneReconciler {
     /// Executes `decisions`, each through the client that the spec configures for its name. Clients are told apart by
     /// their *identity*, the key that authorises their changes.
@@ -109,11 +115,12 @@ impl ZoneReconciler {
                 self.is_unfinished = true;
                 break;
             }
-            let can_continue = match (self.send(provider, &batch).await, batch.as_slice()) {
+            let result = self.send(provider, &batch).await;
+            let next_step = match (result, batch.as_slice()) {
                 (Ok(()), _) => {
                     self.authorized_identities
                         .insert(provider.identity().to_owned());
-                    true
+                    NextStep::SendNextBatch
                 }
                 (Err(ProviderError::Rejected { reason, .. }), _) => {
                     self.handle_rejection(&batch, reason).await?
@@ -121,16 +128,16 @@ impl ZoneReconciler {
                 // Permissions can be restricted to specific names, so the remaining names may still be writable.
                 (Err(error @ ProviderError::Denied { .. }), [attempt]) => {
                     denied.push((attempt.decision.clone(), error));
-                    true
+                    NextStep::SendNextBatch
                 }
                 // It is unknown which of the batch's names was denied, so isolate them all.
                 (Err(ProviderError::Denied { .. }), _) => {
                     self.isolate(&batch);
-                    false
+                    NextStep::Replan
                 }
                 (Err(error), _) => return Err(error),
             };
-            if !can_continue {
+            if next_step == NextStep::Replan {
                 self.is_unfinished = true;
                 break;
             }
@@ -147,12 +154,12 @@ impl ZoneReconciler {
     }
 
     /// Rereads the zone to learn why `batch` was rejected: either another writer changed the records, or one of the
-    /// batch's names has an invalid change. Returns whether the next batch can be sent without replanning.
+    /// batch's names has an invalid change.
     async fn handle_rejection(
         &mut self,
         batch: &[Attempt],
         reason: String,
-    ) -> Result<bool, ProviderError> {
+    ) -> Result<NextStep, ProviderError> {
         self.read().await?;
         let records = self.records.as_deref().unwrap_or_default();
         let is_unchanged = |attempt: &Attempt| {
@@ -160,14 +167,14 @@ impl ZoneReconciler {
         };
         if !batch.iter().all(is_unchanged) {
             // Another writer changed the records, so the remaining batches are outdated.
-            return Ok(false);
+            return Ok(NextStep::Replan);
         }
         let [attempt] = batch else {
             self.isolate(batch);
-            return Ok(false);
+            return Ok(NextStep::Replan);
         };
         self.record_rejection(&attempt.decision, reason);
-        Ok(true)
+        Ok(NextStep::SendNextBatch)
     }
 
     /// Raises the isolation level of the names in `batch`. The remaining batches must then be replanned.
@@ -212,18 +219,7 @@ impl ZoneReconciler {
         match provider.change(&changes).await {
             Ok(id) => {
                 self.records = cached_records.map(|records| plan::apply_changes(records, &changes));
-                if let Some(last_read) = &mut self.last_read {
-                    let only_renews_leases =
-                        batch.iter().all(|attempt| attempt.decision.is_renewal());
-                    last_read.is_outdated |= !only_renews_leases;
-                }
-                let mut are_records_changed = false;
-                for attempt in batch {
-                    are_records_changed |= self.record_applied(attempt, Some(&id), sent_at);
-                }
-                if are_records_changed {
-                    self.propagating.track(id);
-                }
+                self.record_accepted_batch(batch, id, sent_at);
                 Ok(())
             }
             Err(error) if error.is_indeterminate() => {
@@ -241,6 +237,20 @@ impl ZoneReconciler {
                 self.records = cached_records;
                 Err(error)
             }
+        }
+    }
+
+    fn record_accepted_batch(&mut self, batch: &[Attempt], id: ChangeId, sent_at: Instant) {
+        if let Some(last_read) = &mut self.last_read {
+            let only_renews_leases = batch.iter().all(|attempt| attempt.decision.is_renewal());
+            last_read.is_outdated |= !only_renews_leases;
+        }
+        let mut are_records_changed = false;
+        for attempt in batch {
+            are_records_changed |= self.record_applied(attempt, Some(&id), sent_at);
+        }
+        if are_records_changed {
+            self.propagating.track(id);
         }
     }
 

@@ -45,13 +45,13 @@ impl NameServer {
         });
         let results = join_all(queries).await;
         // A server that lacks the values takes precedence over one that did not respond.
-        match results.contains(&Ok(false)) {
-            true => Ok(false),
-            false => results
-                .into_iter()
-                .collect::<Result<Vec<_>, _>>()
-                .map(|_| true),
+        if results.contains(&Ok(false)) {
+            return Ok(false);
         }
+        for result in results {
+            result?;
+        }
+        Ok(true)
     }
 
     /// Returns the servers in the zone's NS records, with their addresses.

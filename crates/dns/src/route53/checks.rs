@@ -52,7 +52,10 @@ impl Route53Zone {
                 .ensure_check(fleet, check, &existing, &mut result)
                 .await
             {
-                Ok(id) => result.ids.extend(id.map(|id| (check.key.clone(), id))),
+                Ok(Some(id)) => {
+                    result.ids.insert(check.key.clone(), id);
+                }
+                Ok(None) => {}
                 Err(error) => {
                     // Only one error is reported. A rejection affects a single check, so it replaces no earlier error.
                     if affects_all_checks(&error) || result.error.is_none() {
@@ -104,12 +107,11 @@ impl Route53Zone {
             return self.update_check(outdated_check, &config).await.map(Some);
         }
         // Once the creation limit is reached, this sync creates no more checks.
-        if result.retry_after.is_none()
-            && let Err(wait) = self.checks.creations.try_acquire()
-        {
-            result.retry_after = Some(wait * CREATIONS_PER_SYNC);
-        }
         if result.retry_after.is_some() {
+            return Ok(None);
+        }
+        if let Err(wait) = self.checks.creations.try_acquire() {
+            result.retry_after = Some(wait * CREATIONS_PER_SYNC);
             return Ok(None);
         }
         self.create_check(fleet, &check.key, &reference_prefix, config)
