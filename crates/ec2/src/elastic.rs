@@ -240,11 +240,14 @@ fn convert_address(address: &Address, region: &str) -> Option<ElasticIp> {
 /// Converts the private addresses of an SDK interface. Returns none if it is not attached to an instance.
 fn interface_addresses(network_interface: &NetworkInterface, region: &str) -> Vec<PrivateAddress> {
     let attachment = network_interface.attachment();
-    let instance = attachment.and_then(|attachment| attachment.instance_id());
-    let instance_and_interface_ids = instance.zip(network_interface.network_interface_id());
+    let Some(instance) = attachment.and_then(|attachment| attachment.instance_id()) else {
+        return Vec::new();
+    };
+    let Some(interface) = network_interface.network_interface_id() else {
+        return Vec::new();
+    };
     let addresses = network_interface.private_ip_addresses().iter();
     let converted = addresses.filter_map(|address| {
-        let (instance, interface) = instance_and_interface_ids?;
         let association = address.association();
         let public = association.and_then(|association| association.public_ip());
         Some(PrivateAddress {
