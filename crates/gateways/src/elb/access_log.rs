@@ -65,6 +65,26 @@ struct HttpFields {
     agent: String,
 }
 
+impl HttpFields {
+    fn request_line(&self, balancer: &LoadBalancer, port: u16) -> String {
+        let mut listeners = balancer.listeners.iter();
+        let is_tls = listeners.any(|listener| listener.port == port && listener.protocol.is_tls());
+        let scheme = if is_tls { "https" } else { "http" };
+        let host = match self.host.rsplit_once(':') {
+            // The colons of an IPv6 address, such as `[::1]`, do not start a port.
+            Some((host, suffix)) if !suffix.ends_with(']') => host,
+            _ => &self.host,
+        };
+        format!(
+            "{} {scheme}://{}:{port}{} {}",
+            self.method,
+            escape_field(host),
+            escape_field(&self.uri),
+            self.version
+        )
+    }
+}
+
 impl LogRecord {
     /// Parses a log line. Returns `None` for other HAProxy messages, such as startup notices.
     fn parse(line: &str) -> Option<Self> {
@@ -113,25 +133,10 @@ impl LogRecord {
         // `statuses` are the status codes of the load balancer and of the backend. A TCP connection has neither.
         let (statuses, request_line, user_agent) = match &self.http {
             Some(http) => {
-                let listeners = balancer.listeners.iter();
-                let mut listeners = listeners.filter(|listener| listener.port == port);
-                let is_tls = listeners.any(|listener| listener.protocol.is_tls());
-                let scheme = if is_tls { "https" } else { "http" };
-                let host = match http.host.rsplit_once(':') {
-                    // The colons of an IPv6 address, such as `[::1]`, do not start a port.
-                    Some((host, port)) if !port.ends_with(']') => host,
-                    _ => &http.host,
-                };
                 let backend_status = if has_server { http.status } else { 0 };
                 (
                     format!("{} {backend_status}", http.status),
-                    format!(
-                        "{} {scheme}://{}:{port}{} {}",
-                        http.method,
-                        escape_field(host),
-                        escape_field(&http.uri),
-                        http.version
-                    ),
+                    http.request_line(balancer, port),
                     escape_field(&http.agent),
                 )
             }
@@ -206,9 +211,11 @@ impl AccessLogs {
         let mut batch = Vec::with_capacity(MAX_BATCH_LEN);
         let mut is_failing = false;
         while receiver.recv_many(&mut batch, MAX_BATCH_LEN).await > 0 {
-            let last_timestamp = batch.last().map(|event| event.timestamp.clone());
+            let Some(last_timestamp) = batch.last().map(|event| event.timestamp.clone()) else {
+                continue;
+            };
             // Without a spec there are no load balancers, so the lines are dropped.
-            let Some((spec, last_timestamp)) = latest_spec().zip(last_timestamp) else {
+            let Some(spec) = latest_spec() else {
                 batch.clear();
                 continue;
             };
@@ -236,7 +243,7 @@ impl AccessLogs {
             });
             let error = write_task.await.map_err(io::Error::other).flatten().err();
             // Log only the first of consecutive failures.
-            if let Some(error) = error.as_ref().filter(|_| !is_failing) {
+            if !is_failing && let Some(error) = &error {
                 let directory = self.directory.display();
                 tracing::error!(%directory, %error, "cannot write ELB access logs");
             }
@@ -251,9 +258,10 @@ impl AccessLogs {
         let mut balancers = spec.spec.load_balancers.iter();
         let balancer = balancers.find(|balancer| balancer.name == name)?;
         let log = balancer.attributes.access_log.as_ref()?;
-        let file = self
-            .file_path(name, log, Timestamp::now())
-            .filter(|_| log.enabled)?;
+        if !log.enabled {
+            return None;
+        }
+        let file = self.file_path(name, log, Timestamp::now())?;
         let time = Timestamp::from_second(record.at).ok()?;
         let time = time.strftime("%Y-%m-%dT%H:%M:%S").to_string();
         Some((file, record.to_entry(&time, balancer, port)))

@@ -109,63 +109,72 @@ pub(super) fn modify(
     set_number(&mut attributes.idle_timeout, idle_parameter, 1..=4000)?;
 
     if form.has("AccessLog") {
-        let mut log = attributes.access_log.clone().unwrap_or_else(|| AccessLog {
-            interval: DEFAULT_EMIT_INTERVAL_MINUTES,
-            ..AccessLog::default()
-        });
-        let log_form = form.nested("AccessLog");
-        log.enabled = log_form.value("Enabled")?.unwrap_or(log.enabled);
-        if let Some(minutes) = log_form.value("EmitInterval")? {
-            if ![5, 60].contains(&minutes) {
-                return Err(ElbError::invalid(format!(
-                    "AccessLog.EmitInterval is {minutes}, but must be 5 or 60"
-                )));
-            }
-            log.interval = minutes;
-        }
-        if let Some(bucket) = log_form.text("S3BucketName") {
-            bucket.clone_into(&mut log.bucket);
-        }
-        // An empty prefix clears the stored prefix. `text` treats an empty value as missing, so `has` must be used
-        // here.
-        if log_form.has("S3BucketPrefix") {
-            log_form
-                .text("S3BucketPrefix")
-                .unwrap_or_default()
-                .clone_into(&mut log.prefix);
-        }
-        if log.enabled && log.bucket.is_empty() {
-            let message = "AccessLog: S3BucketName is required when access logs are enabled";
-            return Err(ElbError::invalid_configuration(message));
-        }
-        // A disabled log is kept only if it still names a bucket.
-        let is_configured = log.enabled || !log.bucket.is_empty();
-        attributes.access_log = Some(log).filter(|_| is_configured);
+        modify_access_log(&form.nested("AccessLog"), attributes)?;
     }
 
     for member in form.members("AdditionalAttributes") {
-        let (key, value) = (member.required_text("Key")?, member.text("Value"));
-        if key != DESYNC_MODE {
-            let truncated: String = key.chars().take(MAX_QUOTED_CHARS).collect();
-            let message =
-                format!("Unknown attribute {truncated:?}: only {DESYNC_MODE} is supported");
-            return Err(ElbError::new(400, "LoadBalancerAttributeNotFound", message));
-        }
-        let value = value.filter(|value| DESYNC_MODES.contains(value));
-        let value = value.ok_or_else(|| {
-            ElbError::invalid(format!(
-                "{DESYNC_MODE} must be one of {}",
-                DESYNC_MODES.join(", ")
-            ))
-        })?;
-        attributes
-            .additional
-            .insert(key.to_owned(), value.to_owned());
+        set_additional_attribute(&member, attributes)?;
     }
     Ok(json!({
         "LoadBalancerName": balancer.name,
         "LoadBalancerAttributes": describe_attributes(&balancer.attributes),
     }))
+}
+
+fn modify_access_log(form: &Form, attributes: &mut Attributes) -> Result<(), ElbError> {
+    let mut log = attributes.access_log.clone().unwrap_or_else(|| AccessLog {
+        interval: DEFAULT_EMIT_INTERVAL_MINUTES,
+        ..AccessLog::default()
+    });
+    log.enabled = form.value("Enabled")?.unwrap_or(log.enabled);
+    if let Some(minutes) = form.value("EmitInterval")? {
+        if ![5, 60].contains(&minutes) {
+            return Err(ElbError::invalid(format!(
+                "AccessLog.EmitInterval is {minutes}, but must be 5 or 60"
+            )));
+        }
+        log.interval = minutes;
+    }
+    if let Some(bucket) = form.text("S3BucketName") {
+        bucket.clone_into(&mut log.bucket);
+    }
+    // An empty prefix clears the stored prefix. `text` treats an empty value as missing, so `has` must be used
+    // here.
+    if form.has("S3BucketPrefix") {
+        form.text("S3BucketPrefix")
+            .unwrap_or_default()
+            .clone_into(&mut log.prefix);
+    }
+    if log.enabled && log.bucket.is_empty() {
+        let message = "AccessLog: S3BucketName is required when access logs are enabled";
+        return Err(ElbError::invalid_configuration(message));
+    }
+    // A disabled log is kept only if it still names a bucket.
+    let is_configured = log.enabled || !log.bucket.is_empty();
+    attributes.access_log = is_configured.then_some(log);
+    Ok(())
+}
+
+fn set_additional_attribute(member: &Form, attributes: &mut Attributes) -> Result<(), ElbError> {
+    let key = member.required_text("Key")?;
+    if key != DESYNC_MODE {
+        let truncated: String = key.chars().take(MAX_QUOTED_CHARS).collect();
+        let message = format!("Unknown attribute {truncated:?}: only {DESYNC_MODE} is supported");
+        return Err(ElbError::new(400, "LoadBalancerAttributeNotFound", message));
+    }
+    let value = member
+        .text("Value")
+        .filter(|value| DESYNC_MODES.contains(value));
+    let value = value.ok_or_else(|| {
+        ElbError::invalid(format!(
+            "{DESYNC_MODE} must be one of {}",
+            DESYNC_MODES.join(", ")
+        ))
+    })?;
+    attributes
+        .additional
+        .insert(key.to_owned(), value.to_owned());
+    Ok(())
 }
 
 pub(super) fn describe_health_check(check: &InstanceCheck) -> Value {

@@ -251,36 +251,33 @@ fn parse_listener(form: &Form, fleet: &FleetSnapshot) -> Result<Listener, ElbErr
         })
     };
     let client_protocol = parse_protocol(form.required_text("Protocol")?)?;
-    let certificate = form.text("SSLCertificateId");
+    let mut certificate = None;
     if client_protocol.is_tls() {
-        let Some(certificate) = certificate else {
+        let Some(id) = form.text("SSLCertificateId") else {
             return Err(ElbError::invalid(
                 "Secure Listeners need to specify a SSLCertificateId",
             ));
         };
-        check_certificate_exists(certificate, fleet)?;
+        check_certificate_exists(id, fleet)?;
+        certificate = Some(id.to_owned());
     }
     let instance_protocol = form
         .text("InstanceProtocol")
         .map(parse_protocol)
         .transpose()?;
-    let listener = Listener {
+    let mut listener = Listener {
         port: form.required_value("LoadBalancerPort")?,
         protocol: client_protocol,
         instance_port: form.required_value("InstancePort")?,
         instance_protocol: None,
-        certificate: certificate
-            .filter(|_| client_protocol.is_tls())
-            .map(str::to_owned),
+        certificate,
         policies: Vec::new(),
     };
     // Omit the instance protocol if it is the default, as a handwritten spec would.
-    let explicit_protocol =
-        instance_protocol.filter(|protocol| *protocol != listener.instance_protocol());
-    Ok(Listener {
-        instance_protocol: explicit_protocol,
-        ..listener
-    })
+    if instance_protocol != Some(listener.instance_protocol()) {
+        listener.instance_protocol = instance_protocol;
+    }
+    Ok(listener)
 }
 
 fn check_certificate_exists(certificate: &str, fleet: &FleetSnapshot) -> Result<(), ElbError> {

@@ -91,12 +91,11 @@ fn describe_balancers(form: &Form, fleet: &FleetSnapshot) -> Result<Value, ElbEr
     let mut page: Vec<_> = balancers.iter().collect();
     page.retain(|balancer| balancer.name.as_str() > marker);
     page.sort_by(|a, b| a.name.cmp(&b.name));
-    let has_more = page.len() > page_size;
-    page.truncate(page_size);
-    let next_marker = page
-        .last()
-        .filter(|_| has_more)
-        .map(|last| last.name.clone());
+    let mut next_marker = None;
+    if page.len() > page_size {
+        page.truncate(page_size);
+        next_marker = page.last().map(|last| last.name.clone());
+    }
     let descriptions: Vec<_> = page
         .iter()
         .map(|balancer| describe_balancer(fleet, balancer))

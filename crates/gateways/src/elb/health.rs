@@ -53,6 +53,26 @@ impl InstanceHealth {
         Self::new("InService", "N/A", description)
     }
 
+    fn deregistered(is_still_in_use: bool) -> Self {
+        if is_still_in_use {
+            return Self::draining("Instance deregistration currently in progress.");
+        }
+        Self::out_of_service(
+            "ELB",
+            "Instance is not currently registered with the LoadBalancer.",
+        )
+    }
+
+    fn in_excluded_location(is_still_in_use: bool) -> Self {
+        if is_still_in_use {
+            return Self::draining("Disable Availability Zone is currently in progress.");
+        }
+        Self::out_of_service(
+            "ELB",
+            "Instance is in the EC2 Availability Zone for which LoadBalancer is not configured to route traffic to.",
+        )
+    }
+
     /// Converts the HAProxy state of a registered instance to the state and description that ELB would report.
     fn from_server_state(server: ServerState) -> Self {
         match server {
@@ -111,10 +131,12 @@ impl<'a> ServerStats<'a> {
         let missing: Vec<_> = missing
             .map(|missing| format!("{}: {}", missing.node_id, missing.reason))
             .collect();
-        let unknown_reason = match missing.is_empty() {
-            false => Some(format!("no data from {}", missing.join("; "))),
-            true if gathered.parts.is_empty() => Some("no load balancer runs HAProxy".to_owned()),
-            true => None,
+        let unknown_reason = if !missing.is_empty() {
+            Some(format!("no data from {}", missing.join("; ")))
+        } else if gathered.parts.is_empty() {
+            Some("no load balancer runs HAProxy".to_owned())
+        } else {
+            None
         };
         Self {
             servers,
@@ -205,24 +227,14 @@ pub(super) async fn describe(
         if !is_registered && !is_still_in_use && !agent.was_registered(&balancer.name, &id) {
             return Err(invalid_instance(&id));
         }
-        let health = match &stats.unknown_reason {
-            Some(reason) => InstanceHealth::new("Unknown", "ELB", reason.as_str()),
-            None if !is_registered && is_still_in_use => {
-                InstanceHealth::draining("Instance deregistration currently in progress.")
-            }
-            None if !is_registered => InstanceHealth::out_of_service(
-                "ELB",
-                "Instance is not currently registered with the LoadBalancer.",
-            ),
-            None if !is_in_excluded_location(fleet, balancer, &id) => stats.worst_health(&id),
-            // The remaining cases are instances in a disabled zone or a detached subnet.
-            None if is_still_in_use => {
-                InstanceHealth::draining("Disable Availability Zone is currently in progress.")
-            }
-            None => InstanceHealth::out_of_service(
-                "ELB",
-                "Instance is in the EC2 Availability Zone for which LoadBalancer is not configured to route traffic to.",
-            ),
+        let health = if let Some(reason) = &stats.unknown_reason {
+            InstanceHealth::new("Unknown", "ELB", reason.as_str())
+        } else if !is_registered {
+            InstanceHealth::deregistered(is_still_in_use)
+        } else if is_in_excluded_location(fleet, balancer, &id) {
+            InstanceHealth::in_excluded_location(is_still_in_use)
+        } else {
+            stats.worst_health(&id)
         };
         states.push((id, health));
     }
