@@ -94,10 +94,10 @@ impl Settings {
     /// Returns the identity of callers that present neither a token nor a certificate. Such callers are accepted only
     /// if the listener is on loopback and no tokens are configured.
     fn loopback_identity(&self) -> LoopbackIdentity {
+        if !self.listen.ip().is_loopback() || !self.tokens.is_empty() {
+            return LoopbackIdentity::Rejected;
+        }
         match &self.certificate {
-            _ if !self.listen.ip().is_loopback() || !self.tokens.is_empty() => {
-                LoopbackIdentity::Rejected
-            }
             Some(certificate) => LoopbackIdentity::User(certificate.clone()),
             None => LoopbackIdentity::Node,
         }

@@ -129,42 +129,31 @@ impl Updater {
         if !settings.allow_empty {
             check_has_servers(&inventory, template)?;
         }
-        // The `.regions` file is created only by a query of all regions. After that, every update keeps it current.
-        let record_regions = || {
-            let regions = inventory.regions();
-            let is_outdated = match &recorded_regions {
-                Some(recorded_regions) => !recorded_regions.iter().eq(&regions),
-                None => inventory.is_all_regions,
-            };
-            if is_outdated {
-                target.record_regions(&regions)
-            } else {
-                Ok(())
-            }
-        };
+
         let text = template.render(&inventory, &Sandbox::current_exe(), settings.warn)?;
         let changed = target.read_text()?.as_deref() != Some(text.as_str());
         // Warn only when the file changes, because cron mails all output.
-        if let Some(warning) = inventory.warning.as_ref().filter(|_| changed) {
+        if changed && let Some(warning) = &inventory.warning {
             (settings.warn)(warning);
         }
         if !changed && !target.is_reload_pending() {
-            record_regions()?;
+            update_regions_file(&target, recorded_regions.as_ref(), &inventory)?;
             return Ok(outcome(inventory, &target, changed, ProcessChange::Kept));
         }
+
         // The file changed, or an earlier reload is still pending. Run all checks before replacing the file.
-        let staged_file = match changed {
-            true => Some(target.stage(&text)?),
-            false => None,
-        };
-        if let Some(staged_file) = &staged_file {
+        let staged_file = if changed {
+            let staged_file = target.stage(&text)?;
             staged_file.check(&binary.path, target.path()).await?;
-        }
+            Some(staged_file)
+        } else {
+            None
+        };
         let run_mode = RunMode::find(settings, &binary.path, target.path()).await?;
         if let Some(staged_file) = staged_file {
             target.replace(staged_file)?;
         }
-        record_regions()?;
+        update_regions_file(&target, recorded_regions.as_ref(), &inventory)?;
         let process_change =
             reload::reload(&run_mode, &binary.path, target.path(), &settings.pid_file).await?;
         target.mark_loaded()?;
@@ -187,6 +176,23 @@ impl Updater {
             UpdateError::new(UpdateErrorKind::Unreachable, message)
         })?
     }
+}
+
+/// Keeps an existing `.regions` file current. Creates the file only after a query of all regions.
+fn update_regions_file(
+    target: &Target,
+    recorded_regions: Option<&BTreeSet<String>>,
+    inventory: &Inventory,
+) -> Result<(), UpdateError> {
+    let regions = inventory.regions();
+    let needs_write = match recorded_regions {
+        Some(recorded_regions) => !recorded_regions.iter().eq(&regions),
+        None => inventory.is_all_regions,
+    };
+    if needs_write {
+        target.record_regions(&regions)?;
+    }
+    Ok(())
 }
 
 /// Fails if a security group has no instances, or if the built-in template can use none of them.

@@ -144,13 +144,10 @@ impl HaproxyProcess {
         let root = PathBuf::from(format!("/proc/{}/root", self.id.pid));
         let is_same_file = |path: &Path| {
             let host_path = root.join(path.strip_prefix("/").unwrap_or(path));
-            let (actual, expected) = (fs::metadata(host_path), fs::metadata(config));
-            actual
-                .ok()
-                .zip(expected.ok())
-                .is_some_and(|(actual, expected)| {
-                    (actual.dev(), actual.ino()) == (expected.dev(), expected.ino())
-                })
+            let (Ok(actual), Ok(expected)) = (fs::metadata(host_path), fs::metadata(config)) else {
+                return false;
+            };
+            actual.dev() == expected.dev() && actual.ino() == expected.ino()
         };
         self.configs().any(|path| {
             path == config || Some(path.as_path()) == config.parent() || is_same_file(&path)
@@ -243,7 +240,10 @@ fn haproxy_process(pid: u32, binary: &Path) -> Option<HaproxyProcess> {
         name.as_bytes()[..end] == *comm.as_bytes()
     };
     let is_haproxy = names.into_iter().flatten().any(matches_comm);
-    is_haproxy.then(|| HaproxyProcess::inspect(id)).flatten()
+    if !is_haproxy {
+        return None;
+    }
+    HaproxyProcess::inspect(id)
 }
 
 #[cfg(test)]

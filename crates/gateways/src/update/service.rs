@@ -87,15 +87,14 @@ impl Service {
 
     /// Reloads the service, or starts it if systemd reports that it is not running.
     pub(super) async fn reload(&self) -> Result<(), String> {
-        let action = match self.is_systemd && self.main_process.is_none() {
-            true => "start",
-            false => "reload",
-        };
-        match self.is_systemd {
-            true => run("systemctl", &[action, &self.name]).await,
-            false => run("service", &[&self.name, action]).await,
+        if !self.is_systemd {
+            run("service", &[&self.name, "reload"]).await?;
+        } else if self.main_process.is_some() {
+            run("systemctl", &["reload", &self.name]).await?;
+        } else {
+            run("systemctl", &["start", &self.name]).await?;
         }
-        .map(|_| ())
+        Ok(())
     }
 }
 

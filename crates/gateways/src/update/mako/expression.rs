@@ -406,8 +406,13 @@ impl Parser<'_> {
                 "dictionaries are not supported; use `% if … elif …`, or put the value in an instance tag"
                     .to_owned(),
             ),
-            Some(Token::Name(name)) if self.eat_punct("(") => self.function_call(&name),
-            Some(Token::Name(name)) => self.translate_name(&name),
+            Some(Token::Name(name)) => {
+                if self.eat_punct("(") {
+                    self.function_call(&name)
+                } else {
+                    self.translate_name(&name)
+                }
+            }
             Some(Token::Punct(punct)) => Err(format!("expected a value before {punct}")),
             None => Err("expected a value at the end of the expression".to_owned()),
         }

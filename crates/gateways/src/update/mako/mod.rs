@@ -131,15 +131,7 @@ impl<'a> Translator<'a> {
                 self.advance(2);
                 is_line_start = true;
             } else {
-                // Emit literal text up to the next delimiter or the end of the line.
-                let next_delimiter = DELIMITERS
-                    .iter()
-                    .filter_map(|delimiter| rest.find(delimiter))
-                    .min();
-                let next_delimiter = next_delimiter.unwrap_or(rest.len());
-                let end = rest
-                    .find('\n')
-                    .map_or(next_delimiter, |newline| next_delimiter.min(newline + 1));
+                let end = literal_text_len(rest);
                 self.emit_text(&rest[..end]);
                 self.advance(end);
                 is_line_start = rest[..end].ends_with('\n');
@@ -190,13 +182,7 @@ impl<'a> Translator<'a> {
         let Some(inner) = trimmed.strip_prefix(if is_comment { "##" } else { "%" }) else {
             return Ok(false);
         };
-        let mut length = 0;
-        for line in inner.split_inclusive('\n') {
-            length += line.len();
-            if !line.ends_with("\\\n") {
-                break;
-            }
-        }
+        let length = logical_line_len(inner);
         let logical_line = &inner[..length];
         let tag = match is_comment {
             true => "{% if true %}{% endif %}".to_owned(),
@@ -316,17 +302,7 @@ impl<'a> Translator<'a> {
         let Some(in_index) = tokens.iter().position(is_in) else {
             return Err("write `% for instance in instances['GROUP']:`".to_owned());
         };
-        let is_loop_variable = |token: &&Token| !matches!(token, Token::Punct("(" | ")" | ","));
-        let name_tokens: Vec<_> = tokens[..in_index].iter().filter(is_loop_variable).collect();
-        let names: Option<Vec<_>> = name_tokens
-            .iter()
-            .map(|token| match token {
-                Token::Name(name) => Some(name.clone()),
-                _ => None,
-            })
-            .collect();
-        let names = names.filter(|names| matches!(names.len(), 1 | 2));
-        let Some(names) = names else {
+        let Some(names) = loop_variable_names(&tokens[..in_index]) else {
             return Err("expected one or two names between `for` and `in`".to_owned());
         };
         let iterable = &tokens[in_index + 1..];
@@ -377,16 +353,19 @@ impl<'a> Translator<'a> {
             // The terminator is `|`, which a list of filters follows. Only the filter `trim` changes the output.
             Some(_) => {
                 let close = inner[length..].find('}').ok_or("`${` has no closing }")?;
-                let mut filters = inner[length..length + close].split(',').map(str::trim);
-                if let Some(other) = filters
-                    .clone()
-                    .find(|name| !["n", "str", "unicode", "trim"].contains(name))
-                {
-                    return Err(format!(
-                        "the filter `| {other}` is not supported; remove it"
-                    ));
+                let mut has_trim = false;
+                for filter in inner[length..length + close].split(',') {
+                    match filter.trim() {
+                        "trim" => has_trim = true,
+                        "n" | "str" | "unicode" => {}
+                        other => {
+                            return Err(format!(
+                                "the filter `| {other}` is not supported; remove it"
+                            ));
+                        }
+                    }
                 }
-                if filters.any(|name| name == "trim") {
+                if has_trim {
                     text = format!("(({text}) | string | trim)");
                 }
                 length += close + 1;
@@ -472,6 +451,41 @@ impl<'a> Translator<'a> {
             expr.text
         ))
     }
+}
+
+/// Returns the length of `input` up to the next delimiter, or through the end of the line if that comes first.
+fn literal_text_len(input: &str) -> usize {
+    let next_delimiter = DELIMITERS
+        .iter()
+        .filter_map(|delimiter| input.find(delimiter))
+        .min()
+        .unwrap_or(input.len());
+    let next_line = input.find('\n').map_or(input.len(), |newline| newline + 1);
+    next_delimiter.min(next_line)
+}
+
+fn logical_line_len(input: &str) -> usize {
+    let mut length = 0;
+    for line in input.split_inclusive('\n') {
+        length += line.len();
+        let is_continued = line.ends_with("\\\n");
+        if !is_continued {
+            break;
+        }
+    }
+    length
+}
+
+fn loop_variable_names(tokens: &[Token]) -> Option<Vec<String>> {
+    let mut names = Vec::new();
+    for token in tokens {
+        match token {
+            Token::Name(name) => names.push(name.clone()),
+            Token::Punct("(" | ")" | ",") => {}
+            _ => return None,
+        }
+    }
+    matches!(names.len(), 1 | 2).then_some(names)
 }
 
 #[cfg(test)]
