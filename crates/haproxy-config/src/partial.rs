@@ -145,35 +145,32 @@ fn binds_in_alert(message: &str, config: &Path, lines: &[&str]) -> Vec<(usize, S
     let alert_socket = message
         .rsplit_once('[')
         .and_then(|(_, rest)| rest.split_once(']')?.0.parse::<SocketAddr>().ok());
-    let overlaps = |line: &str, address: &str| {
-        let listeners = listeners_in_line(&with_addresses(line, &[address]));
-        alert_socket.is_some_and(|alert_socket| {
-            listeners
-                .iter()
-                .any(|listener| listener.overlaps(alert_socket))
-        })
+
+    let mut binds = Vec::new();
+    for (index, line) in lines.iter().enumerate() {
+        if alert_line.is_some_and(|alert_line| alert_line != index) {
+            continue;
+        }
+        let mut blamed = match alert_socket {
+            Some(socket) => overlapping_addresses(line, socket),
+            None => Vec::new(),
+        };
+        if blamed.is_empty() && alert_line.is_some() {
+            blamed = addresses(line);
+        }
+        for address in blamed {
+            binds.push((index, address.to_owned()));
+        }
+    }
+    binds
+}
+
+fn overlapping_addresses(line: &str, socket: SocketAddr) -> Vec<&str> {
+    let overlaps = |address: &&str| {
+        let listeners = listeners_in_line(&with_addresses(line, &[*address]));
+        listeners.iter().any(|listener| listener.overlaps(socket))
     };
-    let numbered = lines.iter().enumerate();
-    let lines_to_search =
-        numbered.filter(|(index, _)| alert_line.is_none_or(|alert_line| alert_line == *index));
-    lines_to_search
-        .flat_map(|(index, line)| {
-            let line_addresses = addresses(line);
-            let overlapping: Vec<_> = line_addresses
-                .iter()
-                .filter(|address| overlaps(line, address))
-                .copied()
-                .collect();
-            let blames_whole_line = overlapping.is_empty() && alert_line.is_some();
-            let blamed = match blames_whole_line {
-                true => line_addresses,
-                false => overlapping,
-            };
-            blamed
-                .into_iter()
-                .map(move |address| (index, address.to_owned()))
-        })
-        .collect()
+    addresses(line).into_iter().filter(overlaps).collect()
 }
 
 /// Returns the error text of an alert, without its location.

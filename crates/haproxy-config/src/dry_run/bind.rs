@@ -162,14 +162,17 @@ fn is_user_crt_list(path: &str) -> bool {
 /// parsed, for example because it is a variable, any port is possible.
 fn possible_ports(address: &str) -> Option<RangeInclusive<u16>> {
     let address = address.trim_matches(['"', '\'']);
+    let is_local = ["/", "unix@", "abns", "sockpair@"]
+        .iter()
+        .any(|prefix| address.starts_with(prefix));
+    if is_local {
+        return None;
+    }
     let ports = address.rsplit_once(':').and_then(|(_, ports)| {
         let (first, last) = ports.split_once('-').unwrap_or((ports, ports));
         Some(first.parse().ok()?..=last.parse().ok()?)
     });
-    let is_local = ["/", "unix@", "abns", "sockpair@"]
-        .iter()
-        .any(|prefix| address.starts_with(prefix));
-    (!is_local).then(|| ports.unwrap_or(1..=u16::MAX))
+    Some(ports.unwrap_or(1..=u16::MAX))
 }
 
 impl DryRun {
@@ -185,19 +188,27 @@ impl DryRun {
         to: Option<IpAddr>,
         is_ipv6: bool,
     ) -> Result<usize, String> {
-        let listens = |bind: &DryRunBind, address: Option<IpAddr>| {
-            let mut listeners = bind.listeners.iter();
-            listeners.any(|listener| (listener.port, listener.address) == (port, address))
-        };
-        // Try the exact address, then the IPv6 wildcard, then the wildcard for all families (`None`).
-        let ipv6_wildcard = is_ipv6.then_some(IpAddr::V6(Ipv6Addr::UNSPECIFIED));
-        let mut addresses = to.into_iter().chain(ipv6_wildcard).map(Some).chain([None]);
-        let socket =
-            addresses.find_map(|address| self.binds.iter().position(|bind| listens(bind, address)));
-        if let Some(socket) = socket {
+        if to.is_some()
+            && let Some(socket) = self.socket_bound_to(port, to)
+        {
+            return Ok(socket);
+        }
+        let ipv6_wildcard = Some(IpAddr::V6(Ipv6Addr::UNSPECIFIED));
+        if is_ipv6 && let Some(socket) = self.socket_bound_to(port, ipv6_wildcard) {
+            return Ok(socket);
+        }
+        let all_families_wildcard = None;
+        if let Some(socket) = self.socket_bound_to(port, all_families_wildcard) {
             return Ok(socket);
         }
         self.socket_by_port_alone(port, to)
+    }
+
+    fn socket_bound_to(&self, port: u16, address: Option<IpAddr>) -> Option<usize> {
+        let is_match = |listener: &Listener| listener.port == port && listener.address == address;
+        self.binds
+            .iter()
+            .position(|bind| bind.listeners.iter().any(is_match))
     }
 
     /// Handles a connection that no bind matches by address. It succeeds only if `to` is not given and a single

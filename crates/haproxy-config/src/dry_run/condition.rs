@@ -71,7 +71,9 @@ impl<'t> Condition<'t> {
         action_difference: Option<DryRunDifference>,
     ) -> Vec<(DryRunDifference, Vec<&'t str>)> {
         // With `unless`, the action runs if the terms do not match, so they cannot narrow down the affected requests.
-        if let Some(action_difference) = action_difference.filter(|_| self.is_unless) {
+        if self.is_unless
+            && let Some(action_difference) = action_difference
+        {
             return vec![(action_difference, Vec::new())];
         }
         let differences = self.alternatives.iter().filter_map(|terms| {
@@ -120,12 +122,15 @@ impl<'t> Condition<'t> {
 fn reproducible_words<'t>(terms: &[Term<'t>]) -> Vec<&'t str> {
     let mut all_words = terms.iter().flat_map(|term| &term.words);
     let sets_variable = all_words.any(|word| word.contains("set-var("));
-    terms
-        .iter()
-        .take_while(|term| !(sets_variable && term.difference.is_some()))
-        .filter(|term| term.difference.is_none())
-        .flat_map(|term| term.words.iter().copied())
-        .collect()
+    let mut words = Vec::new();
+    for term in terms {
+        if term.difference.is_none() {
+            words.extend_from_slice(&term.words);
+        } else if sets_variable {
+            break;
+        }
+    }
+    words
 }
 
 impl fmt::Display for Condition<'_> {

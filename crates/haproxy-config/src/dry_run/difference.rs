@@ -319,13 +319,15 @@ fn classify_sample(name: &str) -> Option<DryRunDifference> {
 /// Removes quotes and argument lists, so that `"req.hdr(date),lower"` becomes `req.hdr,lower`.
 fn without_arguments(expression: &str) -> String {
     let mut depth = 0_usize;
-    let is_kept = |c: &char| {
+    let mut names = String::new();
+    for c in expression.chars() {
         match c {
             '(' => depth += 1,
             ')' => depth = depth.saturating_sub(1),
+            '"' | '\'' => {}
+            _ if depth == 0 => names.push(c),
             _ => {}
         }
-        depth == 0 && !matches!(c, ')' | '"' | '\'')
-    };
-    expression.chars().filter(is_kept).collect()
+    }
+    names
 }

@@ -89,13 +89,16 @@ impl<'a, 't> ProxyRewriter<'a, 't> {
         section: &'a Section<'t>,
         context: &'a Context<'a>,
     ) -> Self {
-        let name = section.name().filter(|_| section.kind() != "defaults");
+        let name = match section.kind() {
+            "defaults" => "",
+            _ => section.name().unwrap_or_default(),
+        };
         Self {
             run,
             lines,
             section,
             context,
-            name: name.unwrap_or_default(),
+            name,
             acls: AclDifferences::new(),
             final_markers: BTreeMap::new(),
             can_accept_session: false,
@@ -116,7 +119,9 @@ impl<'a, 't> ProxyRewriter<'a, 't> {
         for (line_index, line) in &self.section.lines {
             let words = plain_words(line);
             self.inspect_line(*line_index, &words);
-            self.rewrite_line(*line_index, line, &words);
+            if !is_dropped(line, &words) {
+                self.rewrite_line(*line_index, line, &words);
+            }
         }
         self.finish_section();
     }
@@ -141,8 +146,9 @@ impl<'a, 't> ProxyRewriter<'a, 't> {
         let proxy = || Scope::Proxy(name.to_owned());
         match words {
             ["acl", acl, body @ ..] => {
-                self.acls
-                    .extend(inputs.classify_acl(body).map(|kind| (*acl, kind)));
+                if let Some(kind) = inputs.classify_acl(body) {
+                    self.acls.insert(*acl, kind);
+                }
             }
             ["monitor", "fail", ..] => {
                 let (_, condition) = Condition::split(words, inputs, &self.acls);
@@ -183,18 +189,6 @@ impl<'a, 't> ProxyRewriter<'a, 't> {
 
     fn rewrite_line(&mut self, line_index: usize, line: &str, words: &[&str]) {
         match words {
-            // These lines are dropped.
-            [] | ["no", "log", ..] | ["ssl-f-use", ..] => {}
-            ["http-request" | "http-after-response", "set-log-level", ..]
-            | ["tcp-request", "content", "set-log-level", ..] => {}
-            [keyword, ..] if DROPPED_KEYWORDS.contains(keyword) => {}
-            ["option", option, ..] | ["no", "option", option, ..]
-                if DROPPED_OPTIONS.contains(option) => {}
-            // The blocklist's counters do not affect any decision.
-            _ if line.contains("track-sc") && is_blocklist_line(line) => {}
-            // A dry run has no ring for the capture rules to write to.
-            _ if is_capture_line(line) => {}
-
             [directive, ..] if directive.starts_with('.') => {
                 self.track_conditional(directive);
                 self.lines.copy(line_index, line);
@@ -275,5 +269,25 @@ impl<'a, 't> ProxyRewriter<'a, 't> {
             self.lines.add(marker);
         }
         self.lines.add("    timeout tarpit 1ms");
+    }
+}
+
+fn is_dropped(line: &str, words: &[&str]) -> bool {
+    match words {
+        []
+        | ["no", "log", ..]
+        | ["ssl-f-use", ..]
+        | ["http-request" | "http-after-response", "set-log-level", ..]
+        | ["tcp-request", "content", "set-log-level", ..] => true,
+        [keyword, ..] if DROPPED_KEYWORDS.contains(keyword) => true,
+        ["option", option, ..] | ["no", "option", option, ..]
+            if DROPPED_OPTIONS.contains(option) =>
+        {
+            true
+        }
+        // The blocklist's counters do not affect any decision.
+        _ if line.contains("track-sc") && is_blocklist_line(line) => true,
+        // A dry run has no ring for the capture rules to write to.
+        _ => is_capture_line(line),
     }
 }

@@ -105,6 +105,9 @@ impl ProxyRewriter<'_, '_> {
         if set == RuleSet::Connection {
             self.guard_connection_rule(line_index, &mut condition);
         }
+        if set == RuleSet::Session && matches!(action, ["accept"]) {
+            self.can_accept_session = true;
+        }
         if !inputs.is_inert(action) {
             for (kind, terms) in condition.differences(inputs.classify_action(action)) {
                 self.add_probe(line_index, &set.rule_prefix(action), kind, &terms);
@@ -129,7 +132,7 @@ impl ProxyRewriter<'_, '_> {
 
         // Write the rule itself. Conditions that match a percentage of requests are removed, to make the result repeatable.
         let had_percentages = condition.remove_percentages();
-        let replacement = self.replace_action(line_index, set, action);
+        let replacement = replacement_action(line_index, set, action);
         // A connection rule always changes, because it becomes a session rule.
         let is_changed = replacement.is_some() || had_percentages || set == RuleSet::Connection;
         if is_changed {
@@ -145,35 +148,6 @@ impl ProxyRewriter<'_, '_> {
             // Skip the remaining session rules, as the original rejection would.
             self.lines
                 .add("    tcp-request session accept if { var(sess.hafleet_refused_by) -m found }");
-        }
-    }
-
-    /// Returns the action that replaces `action` in the dry run, if any. Also updates `can_accept_session`.
-    fn replace_action(
-        &mut self,
-        line_index: usize,
-        set: RuleSet,
-        action: &[&str],
-    ) -> Option<String> {
-        match (set, action) {
-            // HAProxy does not log these rejections, so they are deferred until the stream exists.
-            _ if is_early_rejection(set, action) => Some(format!(
-                "set-var(sess.hafleet_refused_by) int({})",
-                line_index + 1
-            )),
-            // Accepting a connection skips the remaining connection rules, but not the session rules.
-            (RuleSet::Connection, ["accept"]) => {
-                Some("set-var(sess.hafleet_accepted) bool(true)".to_owned())
-            }
-            (RuleSet::Session, ["accept"]) => {
-                self.can_accept_session = true;
-                None
-            }
-            // Track by source port, which is unique per request, so that each request counts as a new client's first.
-            (_, [track, _key, table @ ..]) if track.starts_with("track-sc") => {
-                Some([&[*track, "src_port"], table].concat().join(" "))
-            }
-            _ => None,
         }
     }
 
@@ -225,6 +199,26 @@ impl ProxyRewriter<'_, '_> {
             format!("str({id}),concat(_,sess.hafleet_probes),set-var(sess.hafleet_probes)");
         let probe = [&[rule_prefix, "if"], terms, &["{", &append, "-m len 0 }"]].concat();
         self.lines.add(&probe.join(" "));
+    }
+}
+
+/// Returns the action that replaces `action` in the dry run, if any.
+fn replacement_action(line_index: usize, set: RuleSet, action: &[&str]) -> Option<String> {
+    match (set, action) {
+        // HAProxy does not log these rejections, so they are deferred until the stream exists.
+        _ if is_early_rejection(set, action) => Some(format!(
+            "set-var(sess.hafleet_refused_by) int({})",
+            line_index + 1
+        )),
+        // Accepting a connection skips the remaining connection rules, but not the session rules.
+        (RuleSet::Connection, ["accept"]) => {
+            Some("set-var(sess.hafleet_accepted) bool(true)".to_owned())
+        }
+        // Track by source port, which is unique per request, so that each request counts as a new client's first.
+        (_, [track, _key, table @ ..]) if track.starts_with("track-sc") => {
+            Some([&[*track, "src_port"], table].concat().join(" "))
+        }
+        _ => None,
     }
 }
 

@@ -210,27 +210,32 @@ fn retain_allowed_instances(
             continue;
         }
         let servers = std::mem::take(&mut backend.servers);
-        let allowed = servers.into_iter().filter_map(|server| {
-            match address_error(backend, &server, context, &backend_addresses) {
-                None => {}
+        let is_allowed = |server: &Arc<Server>| {
+            match address_error(backend, server, context, &backend_addresses) {
+                None => true,
                 // Keep a literal loopback address, because a user may have written it in the spec.
-                Some(InstanceAddressError::Loopback(_)) if !has_host_name(&server) => {}
-                Some(_) => return None,
+                Some(InstanceAddressError::Loopback(_)) => !has_host_name(server),
+                Some(_) => false,
             }
-            if !has_host_name(&server) {
-                return Some(server);
-            }
-            match context.names.get(&server.address) {
-                Some(Some(address)) => Some(Arc::new(Server {
-                    address: address.to_string(),
-                    ..(*server).clone()
-                })),
-                // The DNS lookup has not completed yet.
-                _ => None,
-            }
-        });
-        backend.servers = allowed.collect();
+        };
+        backend.servers = servers
+            .into_iter()
+            .filter(is_allowed)
+            .filter_map(|server| with_resolved_address(server, context))
+            .collect();
     }
+}
+
+/// Replaces the host name of `server`, if any, with its address. Returns `None` until a DNS lookup has succeeded.
+fn with_resolved_address(server: Arc<Server>, context: &AddressContext) -> Option<Arc<Server>> {
+    if !has_host_name(&server) {
+        return Some(server);
+    }
+    let address = context.names.get(&server.address)?.as_ref()?;
+    Some(Arc::new(Server {
+        address: address.to_string(),
+        ..(*server).clone()
+    }))
 }
 
 /// Returns each listener and its load balancer, by the name of the backend that is generated for the listener.

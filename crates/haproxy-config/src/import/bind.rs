@@ -44,31 +44,29 @@ impl ParsedBind {
                 options,
             };
         };
-        let endpoints = parsed.into_iter().flat_map(|(listen_address, port)| {
-            let wildcards: [IpAddr; 2] =
-                [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
-            let addresses = match listen_address {
-                ListenAddress::DualStack => wildcards.to_vec(),
-                ListenAddress::Single(address) => vec![address],
-            };
-            addresses
-                .into_iter()
-                .map(move |address| format!("{address} {port}"))
-        });
+        let mut endpoints = BTreeSet::new();
+        for (listen_address, port) in parsed {
+            match listen_address {
+                ListenAddress::DualStack => {
+                    endpoints.insert(format!("{} {port}", Ipv4Addr::UNSPECIFIED));
+                    endpoints.insert(format!("{} {port}", Ipv6Addr::UNSPECIFIED));
+                }
+                ListenAddress::Single(address) => {
+                    endpoints.insert(format!("{address} {port}"));
+                }
+            }
+        }
         let mut options = options;
         options.retain(|word| !["v4v6", "v6only"].contains(&word.as_str()));
-        Self {
-            endpoints: endpoints.collect(),
-            options,
-        }
+        Self { endpoints, options }
     }
 
     /// Makes defaults explicit and sorts the options, for comparison.
     pub(super) fn normalized(mut self, tls: &TlsContext<'_>) -> Self {
         let has_option = |word: &str| self.options.iter().any(|option| option == word);
-        if let Some(min_version) = tls
-            .min_version
-            .filter(|_| has_option("ssl") && !has_option("ssl-min-ver"))
+        if let Some(min_version) = tls.min_version
+            && has_option("ssl")
+            && !has_option("ssl-min-ver")
         {
             let explicit = ["ssl-min-ver", min_version].map(str::to_owned);
             self.options.extend(explicit);
@@ -80,23 +78,32 @@ impl ParsedBind {
 
 /// Splits the option `name NAME` from the other options. It only labels statistics, and has no spec field.
 pub(super) fn split_name(options: &[String]) -> (Vec<String>, Option<String>) {
-    let index = options.iter().position(|word| word == "name");
     let mut options = options.to_vec();
-    let name_index = index.filter(|index| index + 1 < options.len());
-    let name = name_index.and_then(|index| options.drain(index..index + 2).next_back());
-    (options, name)
+    let Some(index) = options.windows(2).position(|pair| pair[0] == "name") else {
+        return (options, None);
+    };
+    let name = options.remove(index + 1);
+    options.remove(index);
+    (options, Some(name))
 }
 
 /// Parses one bind address, if the spec can express it. A dual-stack socket qualifies, because hafleet renders an
 /// equivalent pair of IPv4 and IPv6 sockets.
 fn parse_address(text: &str, is_v4v6: bool, is_v6only: bool) -> Option<(ListenAddress, u16)> {
     // The spec cannot express a protocol prefix, such as `quic4@`.
-    let (address, port) = text::parse_socket_address(text).filter(|_| !text.contains('@'))?;
-    let listen_address = match address == Ipv6Addr::UNSPECIFIED {
-        true if is_v4v6 => ListenAddress::DualStack,
-        // Without `v4v6` or `v6only`, the machine's settings determine whether `::` also accepts IPv4.
-        true if !is_v6only => return None,
-        _ => ListenAddress::Single(address),
+    if text.contains('@') {
+        return None;
+    }
+    let (address, port) = text::parse_socket_address(text)?;
+    let is_ipv6_wildcard = address == Ipv6Addr::UNSPECIFIED;
+    // Without `v4v6` or `v6only`, the machine's settings determine whether `::` also accepts IPv4.
+    if is_ipv6_wildcard && !is_v4v6 && !is_v6only {
+        return None;
+    }
+    let listen_address = if is_ipv6_wildcard && is_v4v6 {
+        ListenAddress::DualStack
+    } else {
+        ListenAddress::Single(address)
     };
     Some((listen_address, port))
 }
@@ -196,12 +203,13 @@ fn tls_field(options: &[&str], is_http: bool, tls: &TlsContext<'_>) -> Result<Va
 /// Returns the default minimum TLS version from the `ssl-default-bind-options`, or `None` if they use `no-tlsv…`,
 /// `no-sslv…` or `force-…`.
 pub(super) fn default_min_version<'w>(options: &[&'w str]) -> Option<&'w str> {
-    let mut settings = options.windows(2).filter(|pair| pair[0] == "ssl-min-ver");
     let has_legacy_options = options.iter().any(|word| {
         word.starts_with("no-tlsv") || word.starts_with("no-sslv") || word.starts_with("force-")
     });
-    match settings.next() {
-        _ if has_legacy_options => None,
+    if has_legacy_options {
+        return None;
+    }
+    match options.windows(2).find(|pair| pair[0] == "ssl-min-ver") {
         Some(pair) => Some(pair[1]),
         None => Some(DEFAULT_MIN_VERSION),
     }

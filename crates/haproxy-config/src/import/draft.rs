@@ -51,6 +51,16 @@ fn most_used_defaults(
     most_used.unwrap_or_else(last_defaults)
 }
 
+#[derive(Default)]
+struct ConvertedSections {
+    frontends: Vec<Value>,
+    backends: Vec<Value>,
+    /// The text of the raw sections, grouped by the `defaults` section that they must follow (see `raw_group`).
+    raw_groups: BTreeMap<Option<usize>, String>,
+    notes: Vec<ImportNote>,
+    has_raw_servers: bool,
+}
+
 /// An import in progress.
 pub(super) struct ImportDraft<'t> {
     tls: TlsContext<'t>,
@@ -96,19 +106,18 @@ impl<'t> ImportDraft<'t> {
         let is_balanced = |section: &Section<'_>| {
             count_directives(section, ".if") == count_directives(section, ".endif")
         };
-        let extends_base = |(section, defaults_index): (&Section<'_>, &Option<usize>)| {
-            section.kind() == "defaults" && defaults_index.is_some() && *defaults_index == base
-        };
+        let extends_base =
+            |index: usize| self.sections[index].kind() == "defaults" && self.inherits_base(index);
         let is_self_contained = |base: usize| {
             self.defaults_indices[base].is_none() && !self.sections[base].has_conditions()
         };
         self.sections.iter().all(is_balanced)
-            && !self
-                .sections
-                .iter()
-                .zip(&self.defaults_indices)
-                .any(extends_base)
+            && !(0..self.sections.len()).any(extends_base)
             && base.is_none_or(is_self_contained)
+    }
+
+    fn inherits_base(&self, index: usize) -> bool {
+        self.base.is_some() && self.defaults_indices[index] == self.base
     }
 
     /// Keeps as raw text the frontends and backends whose conversion did not reproduce the original. `mismatches` has
@@ -121,7 +130,7 @@ impl<'t> ImportDraft<'t> {
             let reason = mismatches
                 .iter()
                 .find(|(section_name, _)| *section_name == name);
-            if let Some((_, message)) = reason.filter(|_| is_proxy) {
+            if is_proxy && let Some((_, message)) = reason {
                 self.mismatch_reasons
                     .entry(index)
                     .or_insert_with(|| message.clone());
@@ -135,57 +144,13 @@ impl<'t> ImportDraft<'t> {
         let base = self.base;
         let lines_of = |index: usize| self.sections[index].lines.iter().map(|(_, line)| *line);
         let inherited = InheritedSettings::new(base.into_iter().flat_map(lines_of));
-        let mut frontends = Vec::new();
-        let mut backends = Vec::new();
-
-        // The text of the raw sections, grouped by the `defaults` section that they must follow (see `raw_group`).
-        let mut raw_groups = BTreeMap::new();
-        let mut notes = Vec::new();
-        let mut has_raw_servers = false;
-        for (index, section) in self.sections.iter().enumerate() {
-            let defaults_index = self.defaults_indices[index];
-            let to_note = |message: String| ImportNote {
-                line: section.line + 1,
-                message: format!(
-                    "{} {}: {message}",
-                    section.kind(),
-                    section.name().unwrap_or_default()
-                ),
-            };
-            // A section that becomes fields skips the rest of the loop. Any other section is kept as raw text, and
-            // `reason` may explain that to the user.
-            let reason = match section.kind() {
-                // The kind is empty for the lines before the first section. `global` is converted below.
-                "" | "global" => continue,
-                // hafleet generates this ring.
-                "ring" if section.name() == Some(CAPTURE_RING) => continue,
-                "defaults" if Some(index) == base => continue,
-                "frontend" | "backend" => match self.convert_proxy(index, &inherited) {
-                    Ok((fields, explanation)) => {
-                        if section.kind() == "backend" {
-                            backends.push(fields);
-                            // A backend has a note only if its servers stay raw.
-                            has_raw_servers |= explanation.is_some();
-                        } else {
-                            frontends.push(fields);
-                        }
-                        notes.extend(explanation.map(to_note));
-                        continue;
-                    }
-                    Err(reason) => Some(reason),
-                },
-                "listen" => Some("a spec has no `listen` sections; split it into a `frontend` and a `backend` to \
-                     convert it to fields".to_owned()),
-                _ => None,
-            };
-            if let Some(explanation) = reason {
-                notes.push(to_note(format!("kept as raw text, because {explanation}")));
-            }
-            let group = self.raw_group(index);
-            let group_text = raw_groups.entry(group).or_insert_with(String::new);
-            let inherits_base = defaults_index.is_some() && defaults_index == base;
-            append_verbatim(group_text, section, inherits_base);
-        }
+        let ConvertedSections {
+            frontends,
+            backends,
+            raw_groups,
+            notes,
+            has_raw_servers,
+        } = self.convert_sections(&inherited);
 
         let global_sections = self
             .sections
@@ -223,6 +188,59 @@ impl<'t> ImportDraft<'t> {
             spec.insert("raw".into(), json!(raw_groups.join("\n")));
         }
         (Value::Object(spec), notes)
+    }
+
+    /// Converts all sections except `global` and the base, each to fields or to raw text.
+    fn convert_sections(&self, inherited: &InheritedSettings) -> ConvertedSections {
+        let mut converted = ConvertedSections::default();
+        for (index, section) in self.sections.iter().enumerate() {
+            let to_note = |message: String| ImportNote {
+                line: section.line + 1,
+                message: format!(
+                    "{} {}: {message}",
+                    section.kind(),
+                    section.name().unwrap_or_default()
+                ),
+            };
+            let raw_note = |reason: &str| to_note(format!("kept as raw text, because {reason}"));
+            match section.kind() {
+                // The kind is empty for the lines before the first section.
+                "" | "global" => {}
+                // hafleet generates this ring.
+                "ring" if section.name() == Some(CAPTURE_RING) => {}
+                "defaults" if Some(index) == self.base => {}
+                "frontend" | "backend" => match self.convert_proxy(index, inherited) {
+                    Ok((fields, explanation)) => {
+                        if section.kind() == "backend" {
+                            converted.backends.push(fields);
+                            // A backend has a note only if its servers stay raw.
+                            converted.has_raw_servers |= explanation.is_some();
+                        } else {
+                            converted.frontends.push(fields);
+                        }
+                        converted.notes.extend(explanation.map(to_note));
+                    }
+                    Err(reason) => {
+                        converted.notes.push(raw_note(&reason));
+                        self.append_raw_section(index, &mut converted);
+                    }
+                },
+                "listen" => {
+                    let reason = "a spec has no `listen` sections; split it into a `frontend` and a `backend` to \
+                        convert it to fields";
+                    converted.notes.push(raw_note(reason));
+                    self.append_raw_section(index, &mut converted);
+                }
+                _ => self.append_raw_section(index, &mut converted),
+            }
+        }
+        converted
+    }
+
+    fn append_raw_section(&self, index: usize, converted: &mut ConvertedSections) {
+        let group = self.raw_group(index);
+        let group_text = converted.raw_groups.entry(group).or_default();
+        append_verbatim(group_text, &self.sections[index], self.inherits_base(index));
     }
 
     /// Returns the index of the `defaults` section that the raw section at `index` must follow in the spec's raw text,

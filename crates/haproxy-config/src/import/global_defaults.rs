@@ -85,30 +85,33 @@ pub(super) fn convert_defaults<'t>(
     let mut mode = "tcp".to_owned();
     let mut has_log_line = false;
 
-    // Only the last arm keeps a line raw. The `try_set_*` guards store the field if they succeed.
     for line in lines {
         let words = split_literal(line);
-        match as_strs(&words).as_slice() {
-            ["mode", word] => mode = (*word).to_owned(),
-            ["maxconn", number] if try_set_maxconn(number, &mut fields) => {}
-            ["timeout", name, duration] if try_set_timeout(name, duration, &mut timeouts) => {}
-            ["option", name] if DEFAULT_OPTIONS.contains(name) => {
-                unmentioned_options.retain(|option| option != name);
-            }
-            // hafleet always sets this option.
-            ["option", "idle-close-on-response"] => {}
-            // Servers converted to fields already include these options, so only raw servers need the line.
-            ["default-server", ..] if !context.has_raw_dependents => {}
-            words => {
-                if let ["option", name, ..] | ["no", "option", name, ..] = words {
-                    unmentioned_options.retain(|option| option != name);
-                }
-                has_log_line |= matches!(words, ["log", ..] | ["no", "log", ..]);
-                raw.keep(line);
-                continue;
-            }
+        let words = as_strs(&words);
+        if let ["option", name, ..] | ["no", "option", name, ..] = words.as_slice() {
+            unmentioned_options.retain(|option| option != name);
         }
-        raw.discard_comments();
+        has_log_line |= matches!(words.as_slice(), ["log", ..] | ["no", "log", ..]);
+
+        let is_converted = match words.as_slice() {
+            ["mode", word] => {
+                mode = (*word).to_owned();
+                true
+            }
+            ["maxconn", number] => try_set_maxconn(number, &mut fields),
+            ["timeout", name, duration] => try_set_timeout(name, duration, &mut timeouts),
+            // hafleet always sets this option.
+            ["option", "idle-close-on-response"] => true,
+            ["option", name] => DEFAULT_OPTIONS.contains(name),
+            // Servers converted to fields already include these options, so only raw servers need the line.
+            ["default-server", ..] => !context.has_raw_dependents,
+            _ => false,
+        };
+        if is_converted {
+            raw.discard_comments();
+        } else {
+            raw.keep(line);
+        }
     }
 
     // Undo hafleet's defaults (these options, logging and `mode http`) where the original did not have them.
@@ -146,9 +149,12 @@ pub(super) fn try_set_timeout(
     duration: &str,
     timeouts: &mut Map<String, Value>,
 ) -> bool {
-    let duration = parse_duration(duration, MILLISECONDS).filter(|_| TIMEOUTS.contains(&name));
-    if let Some(duration) = duration {
-        timeouts.insert(name.replace('-', "_"), json!(duration));
+    if !TIMEOUTS.contains(&name) {
+        return false;
     }
-    duration.is_some()
+    let Some(duration) = parse_duration(duration, MILLISECONDS) else {
+        return false;
+    };
+    timeouts.insert(name.replace('-', "_"), json!(duration));
+    true
 }

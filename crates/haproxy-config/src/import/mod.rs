@@ -89,33 +89,28 @@ pub fn import(text: &str, node: &NodeContext, engine: &dyn TemplateEngine) -> Im
     }
 
     // Render the draft, and keep each section that differs from the original as raw text. Repeat until all match.
-    let reason = loop {
+    loop {
         let (spec, mut notes) = draft.to_spec();
-        let (differing, render_error) = match render_body(&spec, node, engine) {
-            Ok(body) => {
-                let rendered = NormalizedConfig::parse(&body, &tls);
-                (original.differences(&rendered), None)
-            }
-
-            // If the draft is invalid, each section with an error counts as differing.
-            Err(diagnostics) => {
-                let errors = diagnostics.0.iter();
-                let errors = errors
-                    .map(|error| (section_at_path(&spec, &error.path), error.message.clone()));
-                (errors.collect::<Vec<_>>(), Some(diagnostics.to_string()))
-            }
+        let body = render_body(&spec, node, engine);
+        let differing = match &body {
+            Ok(body) => original.differences(&NormalizedConfig::parse(body, &tls)),
+            Err(diagnostics) => sections_with_errors(&spec, diagnostics),
         };
-        let Some((SectionName { kind, name }, reason)) = differing.first() else {
+        let Some((SectionName { kind, name }, difference)) = differing.first() else {
             // No section differs, so the conversion is verified.
             notes.sort_by_key(|note| note.line);
             return Import { spec, notes };
         };
         // Give up if every differing section is already raw, or cannot be made raw.
-        if !draft.keep_as_raw(&differing) {
-            break render_error.unwrap_or_else(|| format!("in `{kind} {name}`, {reason}"));
+        let has_new_raw_sections = draft.keep_as_raw(&differing);
+        if !has_new_raw_sections {
+            let reason = match body {
+                Ok(_) => format!("in `{kind} {name}`, {difference}"),
+                Err(diagnostics) => diagnostics.to_string(),
+            };
+            return import_verbatim(text, &reason);
         }
-    };
-    import_verbatim(text, &reason)
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -132,6 +127,13 @@ impl From<&Section<'_>> for SectionName {
             name: section.name().unwrap_or_default().to_owned(),
         }
     }
+}
+
+fn sections_with_errors(spec: &Value, diagnostics: &Diagnostics) -> Vec<(SectionName, String)> {
+    let errors = diagnostics.0.iter();
+    errors
+        .map(|error| (section_at_path(spec, &error.path), error.message.clone()))
+        .collect()
 }
 
 /// Returns the frontend or backend of `spec` that a field path such as `backends[2].servers` points into, or an empty

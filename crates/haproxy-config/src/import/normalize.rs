@@ -203,25 +203,7 @@ impl NormalizedSection {
                 .or_insert_with(|| "tcp".into());
         }
 
-        // Drop client settings from backends and server settings from frontends. Also drop zero durations, which mean
-        // the same as no limit.
-        settings.retain(|name, value| {
-            let is_for_clients =
-                ["maxconn", "timeout client", "default_backend"].contains(&name.as_str());
-            let is_for_servers =
-                ["balance", "cookie", "timeout connect", "timeout server"].contains(&name.as_str());
-            if name == "hard-stop-after" && value == "0ms" {
-                return false;
-            }
-            let is_proxy = has_clients || has_servers;
-            if !is_proxy {
-                return true;
-            }
-            let is_disabled_timeout = name.starts_with("timeout ") && value == "0ms";
-            let has_no_effect =
-                (is_for_clients && !has_clients) || (is_for_servers && !has_servers);
-            !has_no_effect && !is_disabled_timeout
-        });
+        settings.retain(|name, value| has_effect(kind, name, value));
         if has_servers {
             settings
                 .entry("balance".into())
@@ -288,6 +270,17 @@ impl NormalizedSection {
             let weight = server.weight() / divisor;
             server.options.insert("weight".into(), weight.to_string());
         }
+    }
+}
+
+/// Returns whether a setting has an effect in a section of this kind. A zero duration means the same as no limit.
+fn has_effect(section_kind: &str, name: &str, value: &str) -> bool {
+    match (section_kind, name) {
+        (_, "hard-stop-after") => value != "0ms",
+        ("backend", "maxconn" | "timeout client" | "default_backend")
+        | ("frontend", "balance" | "cookie" | "timeout connect" | "timeout server") => false,
+        ("frontend" | "backend" | "listen", _) if name.starts_with("timeout ") => value != "0ms",
+        _ => true,
     }
 }
 

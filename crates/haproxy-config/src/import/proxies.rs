@@ -98,38 +98,40 @@ pub(super) fn convert_frontend(
     // A line that stays raw keeps the comments before it. The comments before a converted line are discarded.
     for (line, owned_words) in &lines {
         let words = as_strs(owned_words);
-        match words.as_slice() {
-            ["mode", _] => {}
-            _ if is_capture_line(line) => {}
-            ["bind", _, ..] => {
+        let is_converted = match words.as_slice() {
+            ["mode", _] => true,
+            _ if is_capture_line(line) => true,
+            ["bind", addresses, ..] => {
                 match bind::to_spec(&owned_words[1..], settings.mode() == "http", tls) {
                     Ok(converted) => {
                         binds.extend(converted);
                         let (_, bind_name) = bind::split_name(&owned_words[2..]);
                         bind_names.extend(bind_name);
+                        true
                     }
                     Err(reason) => {
                         note.get_or_insert(format!(
-                            "`bind {}` is kept as a raw line: {reason}",
-                            owned_words[1]
+                            "`bind {addresses}` is kept as a raw line: {reason}"
                         ));
-                        raw.keep(line);
-                        continue;
+                        false
                     }
                 }
             }
-            ["maxconn", number] if global_defaults::try_set_maxconn(number, &mut fields) => {}
-            ["timeout", name, duration]
-                if global_defaults::try_set_timeout(name, duration, &mut timeouts) => {}
+            ["maxconn", number] => global_defaults::try_set_maxconn(number, &mut fields),
+            ["timeout", name, duration] => {
+                global_defaults::try_set_timeout(name, duration, &mut timeouts)
+            }
             ["default_backend", name] => {
                 fields.insert("default_backend".into(), json!(name));
+                true
             }
-            _ => {
-                raw.keep(line);
-                continue;
-            }
+            _ => false,
+        };
+        if is_converted {
+            raw.discard_comments();
+        } else {
+            raw.keep(line);
         }
-        raw.discard_comments();
     }
 
     if binds.is_empty() {
@@ -197,8 +199,11 @@ pub(super) fn convert_backend(
     let note = servers_error.map(|reason| format!("servers are kept as raw lines: {reason}"));
     let can_convert_http_check =
         has_structured_servers && server_fields.check.is_some() && !inherited.has_http_check;
-    let http_check_fields = http_check::to_spec(lines.iter().map(|(_, words)| words.as_slice()))
-        .filter(|_| can_convert_http_check);
+    let http_check_fields = if can_convert_http_check {
+        http_check::to_spec(lines.iter().map(|(_, words)| words.as_slice()))
+    } else {
+        None
+    };
 
     if balance != "roundrobin" {
         fields.insert("balance".into(), json!(balance));
@@ -209,36 +214,30 @@ pub(super) fn convert_backend(
     if settings.cookie.is_none() && server_fields.cookie.is_none() && has_structured_servers {
         inherited.cookie.iter().for_each(|line| raw.keep(line));
     }
-    // Skip the lines that have become fields, and keep all other lines raw.
     for (line, words) in &lines {
         let words = as_strs(words);
-        match words.as_slice() {
-            ["mode", _] | ["balance", ..] => {}
-            ["server" | "default-server", ..] if has_structured_servers => {}
-            ["cookie", ..] if server_fields.cookie.is_some() => {}
-            ["http-check", ..] | ["option", "httpchk", ..] if http_check_fields.is_some() => {}
-            ["timeout", name, duration]
-                if global_defaults::try_set_timeout(name, duration, &mut timeouts) => {}
-            _ => {
-                raw.keep(line);
-                continue;
+        let is_converted = match words.as_slice() {
+            ["mode", _] | ["balance", ..] => true,
+            ["server" | "default-server", ..] => has_structured_servers,
+            ["cookie", ..] => server_fields.cookie.is_some(),
+            ["http-check", ..] | ["option", "httpchk", ..] => http_check_fields.is_some(),
+            ["timeout", name, duration] => {
+                global_defaults::try_set_timeout(name, duration, &mut timeouts)
             }
+            _ => false,
+        };
+        if is_converted {
+            raw.discard_comments();
+        } else {
+            raw.keep(line);
         }
-        raw.discard_comments();
     }
 
     // The health check and the cookie become fields only together with the servers.
     if has_structured_servers {
-        if let Some(mut check) = server_fields.check {
-            let kind = if http_check_fields.is_some() {
-                "http"
-            } else {
-                "tcp"
-            };
-            let mut check_fields = Map::from_iter([("type".to_owned(), json!(kind))]);
-            check_fields.extend(http_check_fields.unwrap_or_default());
-            check_fields.append(&mut check);
-            fields.insert("health_check".into(), Value::Object(check_fields));
+        if let Some(check) = server_fields.check {
+            let check = health_check_field(http_check_fields, check);
+            fields.insert("health_check".into(), check);
         }
         if let Some(cookie) = server_fields.cookie {
             fields.insert("cookie".into(), cookie);
@@ -321,6 +320,17 @@ impl ServerFields {
         self.servers = values.collect::<Result<_, _>>()?;
         Ok(())
     }
+}
+
+fn health_check_field(
+    http_fields: Option<Map<String, Value>>,
+    mut server_option_fields: Map<String, Value>,
+) -> Value {
+    let kind = if http_fields.is_some() { "http" } else { "tcp" };
+    let mut fields = Map::from_iter([("type".to_owned(), json!(kind))]);
+    fields.extend(http_fields.unwrap_or_default());
+    fields.append(&mut server_option_fields);
+    Value::Object(fields)
 }
 
 /// Converts a `cookie` line, or returns `None` if the spec's field cannot express it.

@@ -179,12 +179,7 @@ impl ParsedServer {
         if self.options.contains_key("slowstart") && !self.is_checked() {
             return Err(unsupported_error("slowstart"));
         }
-        let (host, port) = self.address.rsplit_once(':').unwrap_or_default();
-        let port = port.parse::<u16>().ok().filter(|port| *port > 0);
-        let host = host.trim_start_matches('[').trim_end_matches(']');
-        // These characters mark an address prefix such as `unix@`, a wildcard or a socket path.
-        let has_explicit_host = !host.is_empty() && !host.contains(['@', '*', '/']);
-        let Some(port) = port.filter(|_| has_explicit_host) else {
+        let Some((host, port)) = explicit_host_and_port(&self.address) else {
             return Err(format!(
                 "server {} needs an explicit host and port to be converted to fields (`{}`)",
                 self.name, self.address
@@ -245,6 +240,15 @@ impl ParsedServer {
         }
         Some(Value::Object(fields))
     }
+}
+
+fn explicit_host_and_port(address: &str) -> Option<(&str, u16)> {
+    let (host, port) = address.rsplit_once(':')?;
+    let port: u16 = port.parse().ok()?;
+    let host = host.trim_start_matches('[').trim_end_matches(']');
+    // These characters mark an address prefix such as `unix@`, a wildcard or a socket path.
+    let has_explicit_host = !host.is_empty() && !host.contains(['@', '*', '/']);
+    (has_explicit_host && port > 0).then_some((host, port))
 }
 
 /// Returns the name in `str(NAME)`.

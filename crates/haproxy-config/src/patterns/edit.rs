@@ -195,12 +195,14 @@ impl<'t> EntryDiff<'t> {
         diff.removed = old_values.into_keys().collect();
         diff.removed.sort_unstable();
 
+        if !usage.is_ordered {
+            return Some(diff);
+        }
         let kept_in_old_order = before.iter().map(|(key, _)| *key);
         let kept_in_old_order = kept_in_old_order.filter(|key| new_keys.contains(key));
         let adds_only_at_end = is_at_end || diff.added.is_empty();
-        let is_in_order = || kept_in_old_order.eq(kept_in_new_order) && adds_only_at_end;
-        let is_valid = !usage.is_ordered || is_in_order();
-        is_valid.then_some(diff)
+        let is_in_order = kept_in_old_order.eq(kept_in_new_order) && adds_only_at_end;
+        is_in_order.then_some(diff)
     }
 
     fn len(&self) -> usize {
@@ -214,15 +216,20 @@ impl<'t> EntryDiff<'t> {
         let keys: HashSet<_> = keys.chain(self.removed.iter().copied()).collect();
         // Compare networks by value, because `192.0.2.1` and `192.0.2.1/32` are the same key to HAProxy.
         let has_network_keys = usage.has_values && usage.keys == PatternType::Networks;
-        let networks = self.added.iter().filter(|_| has_network_keys);
-        let networks = networks.filter_map(|(key, _)| key.parse::<Network>().ok());
-        let added_networks: HashSet<_> = networks.collect();
-        let is_conflict = |key: &str| {
-            let network = || key.parse::<Network>();
-            let is_added_network =
-                || network().is_ok_and(|network| added_networks.contains(&network));
-            keys.contains(key) || (!added_networks.is_empty() && is_added_network())
+        let added_networks: HashSet<Network> = if has_network_keys {
+            let added = self.added.iter();
+            added.filter_map(|(key, _)| key.parse().ok()).collect()
+        } else {
+            HashSet::new()
         };
+        let is_added_network = |key: &str| {
+            if added_networks.is_empty() {
+                return false;
+            }
+            key.parse::<Network>()
+                .is_ok_and(|network| added_networks.contains(&network))
+        };
+        let is_conflict = |key: &str| keys.contains(key) || is_added_network(key);
 
         // With few keys, a substring search quickly rules out a text.
         let may_contain = |text: &&str| {

@@ -34,8 +34,8 @@ pub struct RenderedBackend {
     pub can_toggle_checks: bool,
     /// The servers, sorted by name.
     pub servers: Vec<Arc<RenderedServer>>,
-    /// The names of the backup servers in failover order. Empty if the backend has discovery sources or prefers
-    /// its own zone.
+    /// The names of the backup servers in failover order, which the planner enforces even if that takes a reload. Empty with
+    /// discovery, where the spec alone does not determine the backups, and with `prefer_own_zone`, which uses `allbackups`.
     pub backups: Vec<Arc<str>>,
     /// How long connections to a removed server may stay open, if the backend sets it.
     pub drain_timeout: Option<Duration>,
@@ -149,11 +149,32 @@ pub(super) fn write_backend(
     // A template is a `defaults` section, which cannot contain `use-server`.
     let can_add_at_runtime =
         server_settings.is_dynamic && backend.raw.is_empty() && !has_last_resort;
-    let template = can_add_at_runtime
-        .then(|| templates.get_or_insert(lines, section_start))
-        .flatten();
+    let template = if can_add_at_runtime {
+        templates.get_or_insert(lines, section_start)
+    } else {
+        None
+    };
+
     let order = indices_by_name(backend, context.previous);
-    let (servers, backups) = write_servers(lines, path, backend, &order, &server_settings, context);
+    let backend_path: Arc<str> = path.into();
+    let ids = ServerIds::for_backend(backend, &server_settings);
+    let servers = render_servers(
+        lines,
+        &backend_path,
+        backend,
+        &order,
+        &ids,
+        &server_settings,
+        context,
+    );
+    write_server_lines(lines, &backend_path, &order, &ids, &servers);
+
+    let has_discovery = !backend.sources.is_empty();
+    let backups = if has_discovery || backend.prefers_own_zone() {
+        Vec::new()
+    } else {
+        servers.backup_names()
+    };
     // Reuse the digest of an unchanged health check.
     let check_digest = match context.previous {
         Some(previous) if previous.server_settings.health_check == backend.health_check => {
@@ -166,11 +187,8 @@ pub(super) fn write_backend(
         is_dynamic: server_settings.is_dynamic,
         check_digest,
         can_toggle_checks: server_settings.can_toggle_checks,
-        servers,
-        backups: match backend.sources.is_empty() && !backend.prefers_own_zone() {
-            true => backups,
-            false => Vec::new(),
-        },
+        servers: servers.by_name,
+        backups,
         drain_timeout: backend.drain_timeout.map(TimeSpan::duration),
         template,
         needs_servers: backend.raw.is_empty()
@@ -284,92 +302,150 @@ fn indices_by_name(backend: &Backend, previous: Option<&RenderedBackend>) -> Vec
     order
 }
 
-/// Writes the servers in name order, except that backups keep their spec order, because HAProxy uses the first healthy
-/// backup. Unchanged servers are reused from the previous rendering, since typically only a few of thousands differ.
-///
-/// `order` holds the servers' spec indices, sorted by name. Returns the servers in that order, and the names of the
-/// backups in written order.
-fn write_servers(
+/// The `id` options of a backend's servers.
+enum ServerIds {
+    /// The IDs by which consistent hashing identifies servers, by spec index.
+    Hashed(Vec<u32>),
+    /// Each server's position in the section. See [`EXPLICIT_IDS_THRESHOLD`].
+    Positional,
+    Omitted,
+}
+
+impl ServerIds {
+    fn for_backend(backend: &Backend, settings: &ServerSettings) -> Self {
+        if settings.hash_key == Some(ServerHashKey::Id) {
+            Self::Hashed(derive_server_ids(&backend.servers))
+        } else if backend.servers.len() >= EXPLICIT_IDS_THRESHOLD && !has_raw_servers(backend) {
+            Self::Positional
+        } else {
+            Self::Omitted
+        }
+    }
+
+    fn hashed_id(&self, spec_index: usize) -> Option<u32> {
+        match self {
+            Self::Hashed(ids) => ids.get(spec_index).copied(),
+            Self::Positional | Self::Omitted => None,
+        }
+    }
+
+    fn positional_id(&self, position: usize) -> Option<usize> {
+        matches!(self, Self::Positional).then_some(position + 1)
+    }
+}
+
+struct RenderedServers {
+    by_name: Vec<Arc<RenderedServer>>,
+    backups_in_spec_order: Vec<BackupServer>,
+}
+
+impl RenderedServers {
+    fn backup_names(&self) -> Vec<Arc<str>> {
+        let backups = self.backups_in_spec_order.iter();
+        backups
+            .map(|backup| Arc::clone(&backup.server.name))
+            .collect()
+    }
+}
+
+struct BackupServer {
+    spec_index: usize,
+    server: Arc<RenderedServer>,
+}
+
+fn reusable_servers<'a>(
+    previous: Option<&'a RenderedBackend>,
+    ids: &ServerIds,
+    settings: &ServerSettings,
+) -> &'a [Arc<RenderedServer>] {
+    // IDs for consistent hashing depend on all other servers, so lines with such IDs cannot be reused.
+    if matches!(ids, ServerIds::Hashed(_)) {
+        return &[];
+    }
+    match previous {
+        Some(previous) if previous.server_settings == *settings => previous.servers.as_slice(),
+        _ => &[],
+    }
+}
+
+/// Renders the servers and adds them to the signature, but does not write their lines. Unchanged servers are reused
+/// from the previous rendering, since typically only a few of thousands differ.
+fn render_servers(
     lines: &mut Lines,
-    path: &str,
+    backend_path: &Arc<str>,
     backend: &Backend,
-    order: &[usize],
+    spec_indices_by_name: &[usize],
+    ids: &ServerIds,
     settings: &ServerSettings,
     context: BackendContext<'_>,
-) -> (Vec<Arc<RenderedServer>>, Vec<Arc<str>>) {
-    let sorted = order
+) -> RenderedServers {
+    let mut cached_servers = reusable_servers(context.previous, ids, settings)
         .iter()
-        .filter_map(|index| Some((*index, backend.servers.get(*index)?)));
-
-    // If consistent hashing identifies servers by ID, each server needs a derived ID. Otherwise this list is empty.
-    let hash_ids = match settings.hash_key {
-        Some(ServerHashKey::Id) => derive_server_ids(&backend.servers),
-        Some(ServerHashKey::Address) | None => Vec::new(),
-    };
-    let previous = context
-        .previous
-        .filter(|previous| previous.server_settings == *settings);
-    // IDs for consistent hashing depend on all other servers, so lines with such IDs cannot be reused.
-    let previous = previous.filter(|_| hash_ids.is_empty());
-    let mut cached_servers = previous
-        .into_iter()
-        .flat_map(|previous| &previous.servers)
         .peekable();
-    let has_explicit_ids = backend.servers.len() >= EXPLICIT_IDS_THRESHOLD
-        && !has_raw_servers(backend)
-        && hash_ids.is_empty();
-
-    // The first pass renders each server, or reuses its previous rendering, in name order.
-    let backend_path: Arc<str> = path.into();
-    let mut rendered: Vec<Arc<RenderedServer>> = Vec::with_capacity(order.len());
-    let origin = |index: usize| Origin::Server(Arc::clone(&backend_path), index);
-    let mut backups = Vec::new();
-    for (index, source) in sorted {
-        let sorts_before_source = |cached: &&Arc<RenderedServer>| {
-            !Arc::ptr_eq(&cached.source, source) && *cached.name < *source.name
+    let mut by_name: Vec<Arc<RenderedServer>> = Vec::with_capacity(spec_indices_by_name.len());
+    let mut backups: Vec<BackupServer> = Vec::new();
+    for &spec_index in spec_indices_by_name {
+        let Some(server_spec) = backend.servers.get(spec_index) else {
+            continue;
         };
         // Both lists are sorted by name, so cached servers before this one no longer exist.
-        while cached_servers.next_if(sorts_before_source).is_some() {}
-        let server = match cached_servers.next_if(|cached| cached.source == *source) {
+        let was_removed = |cached: &&Arc<RenderedServer>| {
+            !Arc::ptr_eq(&cached.source, server_spec) && *cached.name < *server_spec.name
+        };
+        while cached_servers.next_if(was_removed).is_some() {}
+
+        let server = match cached_servers.next_if(|cached| cached.source == *server_spec) {
             Some(cached) => Arc::clone(cached),
             None => {
-                let preceding_server = rendered.last().map(Arc::as_ref);
-                let path = origin(index).to_string();
-                let id = hash_ids.get(index).copied();
-                let server = render_server(
+                let preceding_server = by_name.last().map(Arc::as_ref);
+                let path = Origin::Server(Arc::clone(backend_path), spec_index).to_string();
+                Arc::new(render_server(
                     lines,
                     &path,
-                    (source, id),
+                    (server_spec, ids.hashed_id(spec_index)),
                     settings,
                     context.node,
                     preceding_server,
-                );
-                Arc::new(server)
+                ))
             }
         };
         lines.add_server_to_signature(&server.line);
-        if source.backup {
-            backups.push((index, Arc::clone(&server)));
+        if server_spec.backup {
+            backups.push(BackupServer {
+                spec_index,
+                server: Arc::clone(&server),
+            });
         }
-        rendered.push(server);
+        by_name.push(server);
     }
+    backups.sort_by_key(|backup| backup.spec_index);
+    RenderedServers {
+        by_name,
+        backups_in_spec_order: backups,
+    }
+}
 
-    // The lines are written in a second pass, because backups are reordered.
-    backups.sort_by_key(|(index, _)| *index);
-    let mut backups_in_spec_order = backups.iter().map(|(index, server)| (index, server));
-    for (next_by_name, id) in order.iter().zip(&rendered).zip(1..) {
-        // A backup's position in name order is filled with the next backup in spec order.
-        let (_, server_by_name) = next_by_name;
-        let is_backup_position = !backups.is_empty() && server_by_name.source.backup;
-        let (index, server) = match is_backup_position {
-            true => backups_in_spec_order.next().unwrap_or(next_by_name),
-            false => next_by_name,
-        };
-        lines.server(origin(*index), &server.line, has_explicit_ids.then_some(id));
+/// Writes the servers in name order, except that each backup's position is filled with the next backup in spec order,
+/// because HAProxy uses the first healthy backup.
+fn write_server_lines(
+    lines: &mut Lines,
+    backend_path: &Arc<str>,
+    spec_indices_by_name: &[usize],
+    ids: &ServerIds,
+    servers: &RenderedServers,
+) {
+    let origin = |spec_index: usize| Origin::Server(Arc::clone(backend_path), spec_index);
+    let mut unwritten_backups = servers.backups_in_spec_order.as_slice();
+    for (position, server) in servers.by_name.iter().enumerate() {
+        let id = ids.positional_id(position);
+        match unwritten_backups {
+            [backup, later_backups @ ..] if server.source.backup => {
+                lines.server(origin(backup.spec_index), &backup.server.line, id);
+                unwritten_backups = later_backups;
+            }
+            _ => lines.server(origin(spec_indices_by_name[position]), &server.line, id),
+        }
     }
-    let names = backups.iter().map(|(_, server)| Arc::clone(&server.name));
-    let names = names.collect();
-    (rendered, names)
 }
 
 /// Returns whether servers can be added and removed at runtime. This requires that:

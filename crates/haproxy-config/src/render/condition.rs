@@ -108,7 +108,7 @@ pub(super) fn except_paths<'l>(line: Line<'l>, paths: &[String]) -> Line<'l> {
 }
 
 /// Appends a condition that the host is none of `hosts`. The line must already have its `if`.
-pub(super) fn except_hosts<'l>(line: Line<'l>, hosts: &[String]) -> Line<'l> {
+pub(super) fn except_hosts<'l>(mut line: Line<'l>, hosts: &[String]) -> Line<'l> {
     let (mut exact, mut suffixes) = (Vec::new(), Vec::new());
     for host in hosts {
         match normalize_host(host) {
@@ -116,15 +116,15 @@ pub(super) fn except_hosts<'l>(line: Line<'l>, hosts: &[String]) -> Line<'l> {
             HostPattern::Suffix(suffix) => suffixes.push(suffix),
         }
     }
-    let matchers = [
-        ("!{ var(txn.hafleet_host) -m str --", exact),
-        ("!{ var(txn.hafleet_host) -m end --", suffixes),
-    ];
-    let used = matchers.into_iter().filter(|(_, names)| !names.is_empty());
-    used.fold(line, |line, (matcher, names)| {
-        let line = line.literal(matcher);
-        names.into_iter().fold(line, Line::pattern).literal("}")
-    })
+    if !exact.is_empty() {
+        line = line.literal("!{ var(txn.hafleet_host) -m str --");
+        line = exact.into_iter().fold(line, Line::pattern).literal("}");
+    }
+    if !suffixes.is_empty() {
+        line = line.literal("!{ var(txn.hafleet_host) -m end --");
+        line = suffixes.into_iter().fold(line, Line::pattern).literal("}");
+    }
+    line
 }
 
 /// The sample expression for the request's host, in lower case and without port or trailing dot.

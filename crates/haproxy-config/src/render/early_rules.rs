@@ -78,12 +78,7 @@ pub(super) fn write_with_raw_lines(
     context: FrontendContext<'_>,
 ) -> bool {
     let raw = &frontend.raw;
-    let mentions = |word: &str| raw.iter().any(|text| text.contains(word));
-    let tracking = TRACKING_RULES
-        .iter()
-        .find(|(counter, _)| !mentions(counter));
-    // A proxy can have only one stick table.
-    let tracking = tracking.filter(|_| !mentions("stick-table"));
+    let tracking = usable_tracking_rules(raw);
     if tracking.is_some() {
         lines.line(path, COUNTER_TABLE).end();
     }
@@ -96,7 +91,7 @@ pub(super) fn write_with_raw_lines(
         Mode::Http => 0,
         Mode::Tcp => 1,
     };
-    rules.extend(tracking.map(|(_, by_mode)| by_mode[mode_index]));
+    rules.extend(tracking.map(|by_mode| by_mode[mode_index]));
     rules.push(BLOCKLIST_DENY_RULES[mode_index]);
     let write_early_rules = |lines: &mut Lines| {
         for rule in &rules {
@@ -121,6 +116,18 @@ pub(super) fn write_with_raw_lines(
         write_early_rules(lines);
     }
     tracking.is_some()
+}
+
+fn usable_tracking_rules(raw: &[String]) -> Option<[&'static str; 2]> {
+    let mentions = |word: &str| raw.iter().any(|text| text.contains(word));
+    // A proxy can have only one stick table.
+    if mentions("stick-table") {
+        return None;
+    }
+    let (_, rules_by_mode) = TRACKING_RULES
+        .into_iter()
+        .find(|(counter, _)| !mentions(counter))?;
+    Some(rules_by_mode)
 }
 
 /// Finds the first rule in `raw` that the early rules must precede. Returns the index in `raw` and the byte offset of

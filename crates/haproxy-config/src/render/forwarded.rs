@@ -127,7 +127,11 @@ pub(super) fn write_client_cert_headers(lines: &mut Lines, path: &str, frontend:
         Some((index, name))
     });
     let mut written = BTreeSet::new();
-    for (index, name) in headers.filter(|(_, name)| written.insert(name.to_ascii_lowercase())) {
+    for (index, name) in headers {
+        let is_new = written.insert(name.to_ascii_lowercase());
+        if !is_new {
+            continue;
+        }
         let origin = format!("{path}.binds[{index}].tls.client_header");
         super::validate_name(lines, &origin, name);
         lines

@@ -201,7 +201,7 @@ pub fn render_with(
         ..platform
     };
     let (mut rendered, file_registry) =
-        render_text(spec, node, platform, certificates, engine, previous)?;
+        render_body(spec, node, platform, certificates, engine, previous)?;
 
     // A template or raw text can contain capture rules that the spec forbids, or lack the ACME rules that it needs.
     if let Some(diagnostic) = capture::leftover_rules_error(spec, rendered.body_without_servers()) {
@@ -248,7 +248,7 @@ pub fn render_with(
 
 /// Renders the body from the spec's `haproxy_cfg` text or Jinja `template`, or else from its structured sections. Also
 /// returns the registry of how the body uses the spec's `files`.
-fn render_text(
+fn render_body(
     spec: &Spec,
     node: &NodeContext,
     platform: HaproxyPlatform,
@@ -257,22 +257,28 @@ fn render_text(
     previous: Option<&RenderedConfig>,
 ) -> Result<(RenderedConfig, FileRegistry), RenderError> {
     let mut file_registry = FileRegistry::for_spec(spec);
-    let mut render_verbatim = |spec_path: &str, text: &str| {
-        reject_nul(spec_path, text)?;
-        let rendered = RenderedConfig::from_text(&file_registry.resolve(text), spec_path);
-        Ok((rendered, std::mem::take(&mut file_registry)))
-    };
     if let Some(text) = &spec.haproxy_cfg {
-        return render_verbatim("haproxy_cfg", text);
+        let rendered = render_verbatim("haproxy_cfg", text, &mut file_registry)?;
+        return Ok((rendered, file_registry));
     }
     if let Some(source) = &spec.template {
         let expansion =
             template::expand(source, spec, node, platform.capture, certificates, engine)?;
-        let (mut rendered, file_registry) = render_verbatim("template", &expansion.text)?;
+        let mut rendered = render_verbatim("template", &expansion.text, &mut file_registry)?;
         rendered.template_lines = Arc::new(expansion.source_lines);
         return Ok((rendered, file_registry));
     }
     render_structured(spec, node, platform, certificates, previous, file_registry)
+}
+
+fn render_verbatim(
+    spec_path: &str,
+    text: &str,
+    file_registry: &mut FileRegistry,
+) -> Result<RenderedConfig, RenderError> {
+    reject_nul(spec_path, text)?;
+    let text = file_registry.resolve(text);
+    Ok(RenderedConfig::from_text(&text, spec_path))
 }
 
 /// Renders the body from the spec's structured sections: `global`, `defaults`, the frontends and the backends.
@@ -316,21 +322,22 @@ fn render_structured(
         .collect();
     // HAProxy's `agent-check` (unrelated to hafleet's agent) lets a server set its own weight and state.
     let has_agent_check = |raw: &[String]| raw.iter().any(|line| line.contains("agent-"));
-    let has_default_agent_check = has_agent_check(&spec.defaults.raw);
+    let inherits_agent_check = has_agent_check(&spec.defaults.raw);
     let default_lines = spec.defaults.raw.iter().flat_map(|text| text.lines());
-    let has_default_server = default_lines
+    let inherits_default_server = default_lines
         .map(str::trim_start)
         .any(|line| line.starts_with("default-server"));
-    let has_default_maxconn = backend::sets_default_maxconn(&spec.defaults.raw);
+    let inherits_server_maxconn = backend::sets_default_maxconn(&spec.defaults.raw);
 
     let mut backends = Vec::new();
     for (index, backend) in spec.backends.iter().enumerate() {
         let context = backend::BackendContext {
             node,
             platform,
-            has_agent_check: has_default_agent_check || has_agent_check(&backend.raw),
-            has_default_server,
-            has_default_maxconn: has_default_maxconn || backend::sets_default_maxconn(&backend.raw),
+            has_agent_check: inherits_agent_check || has_agent_check(&backend.raw),
+            has_default_server: inherits_default_server,
+            has_default_maxconn: inherits_server_maxconn
+                || backend::sets_default_maxconn(&backend.raw),
             strip_lengths: &strip_lengths,
             routed_backends: &routed_backends,
             ca_files: &ca_files,
@@ -438,8 +445,10 @@ fn tls_port(spec: &Spec) -> u16 {
         .filter(|bind| bind.tls.is_some())
         .map(|bind| bind.port)
         .collect();
-    let non_default_port = ports.first().filter(|_| !ports.contains(&HTTPS_PORT));
-    non_default_port.copied().unwrap_or(HTTPS_PORT)
+    if ports.contains(&HTTPS_PORT) {
+        return HTTPS_PORT;
+    }
+    ports.first().copied().unwrap_or(HTTPS_PORT)
 }
 
 /// Rejects two binds that resolve to the same address on this node: one has `address: node`, and the other has this

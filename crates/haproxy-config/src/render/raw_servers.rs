@@ -61,7 +61,10 @@ impl RawServer {
 pub(super) fn in_text(body: &str, origins: &[Origin]) -> Vec<RawServer> {
     let mut servers = Vec::new();
     for section in sections(body) {
-        let Some(backend) = section.name().filter(|_| has_servers(section.kind())) else {
+        if !has_servers(section.kind()) {
+            continue;
+        }
+        let Some(backend) = section.name() else {
             continue;
         };
         for (index, text) in section.lines {

@@ -151,17 +151,19 @@ fn compile(routes: &[Route], max_entries: usize) -> Option<Tables> {
             None => generic_rules.push(index),
         }
     }
+    let generic_rules_matching = |host_or_suffix: &str| -> Vec<usize> {
+        let is_match = |index: &usize| match &rules[*index].host {
+            Some(HostPattern::Suffix(suffix)) => host_or_suffix.ends_with(suffix.as_str()),
+            _ => true,
+        };
+        generic_rules.iter().copied().filter(is_match).collect()
+    };
     let mut tables = Tables::default();
 
     // The group of each exact host name.
     for (host, host_rules) in &rules_by_host {
-        let matching = generic_rules
-            .iter()
-            .filter(|index| match &rules[**index].host {
-                Some(HostPattern::Suffix(suffix)) => host.ends_with(suffix),
-                _ => true,
-            });
-        let mut applicable_rules: Vec<_> = matching.chain(host_rules).copied().collect();
+        let mut applicable_rules = generic_rules_matching(host);
+        applicable_rules.extend_from_slice(host_rules);
         applicable_rules.sort_unstable();
         let belongs_to_group = |rule: &Rule<'_>| matches!(rule.host, Some(HostPattern::Exact(_)));
         let previous_path_count = tables.paths.len();
@@ -183,13 +185,7 @@ fn compile(routes: &[Route], max_entries: usize) -> Option<Tables> {
 
     // The group of each wildcard.
     for suffix in &suffixes {
-        let matching = generic_rules
-            .iter()
-            .filter(|index| match &rules[**index].host {
-                Some(HostPattern::Suffix(other)) => suffix.ends_with(other.as_str()),
-                _ => true,
-            });
-        let applicable_rules: Vec<_> = matching.copied().collect();
+        let applicable_rules = generic_rules_matching(suffix);
         let group = format!("*{suffix}");
         append_group_table(
             &rules,

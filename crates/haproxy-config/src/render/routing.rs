@@ -138,39 +138,48 @@ impl<'a> RouteRun<'a> {
         }
         for (index, route) in self.indexed() {
             let path = format!("{}[{index}]", self.path);
-            let client_networks = (!route.networks.is_empty())
-                .then(|| frontend_maps.add_networks(&format!("route:{index}"), &route.networks));
-            // An SNI route needs one rule per sample fetch. Other routes need one rule, without an SNI condition.
-            let sni_conditions: Vec<_> = match &route.sni {
-                Some(name) => {
-                    let fetches = sni_fetches.0.iter();
-                    fetches.map(|fetch| Some((*fetch, name))).collect()
-                }
-                None => vec![None],
-            };
-            for sni_condition in sni_conditions {
-                let line = lines.line(&path, "use_backend").word(&route.backend);
-                let line = line.flag("if", !route.is_unconditional());
-                let line = match sni_condition {
-                    Some((fetch, name)) => append_sni_condition(line, fetch, name),
-                    None => line,
-                };
-                let line = append_request_conditions(line, &path, route);
-                let line = match &client_networks {
-                    Some(client_networks) => {
-                        client_networks.append_condition(line, ListMembership::In)
-                    }
-                    None => line,
-                };
-                let line = match route.share {
-                    Some(percent) => {
-                        append_percentage(line, index, percent, route.share_by, frontend_maps)
-                    }
-                    None => line,
-                };
-                strip::append_target_variable(line, route).end();
-            }
+            write_route_rules(lines, &path, index, route, sni_fetches, frontend_maps);
         }
+    }
+}
+
+/// Writes the `use_backend` rule of `route`. An SNI route needs one rule per sample fetch.
+fn write_route_rules(
+    lines: &mut Lines,
+    path: &str,
+    route_index: usize,
+    route: &Route,
+    sni_fetches: &SniFetches,
+    frontend_maps: &mut FrontendMaps<'_>,
+) {
+    let client_networks = if route.networks.is_empty() {
+        None
+    } else {
+        Some(frontend_maps.add_networks(&format!("route:{route_index}"), &route.networks))
+    };
+    let mut write_rule = |sni_fetch: Option<&'static str>| {
+        let mut line = lines.line(path, "use_backend").word(&route.backend);
+        line = line.flag("if", !route.is_unconditional());
+        if let Some(fetch) = sni_fetch
+            && let Some(name) = &route.sni
+        {
+            line = append_sni_condition(line, fetch, name);
+        }
+        line = append_request_conditions(line, path, route);
+        if let Some(client_networks) = &client_networks {
+            line = client_networks.append_condition(line, ListMembership::In);
+        }
+        if let Some(percent) = route.share {
+            line = append_percentage(line, route_index, percent, route.share_by, frontend_maps);
+        }
+        strip::append_target_variable(line, route).end();
+    };
+    if route.sni.is_some() {
+        for fetch in &sni_fetches.0 {
+            write_rule(Some(*fetch));
+        }
+    } else {
+        write_rule(None);
     }
 }
 

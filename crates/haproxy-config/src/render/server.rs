@@ -165,6 +165,16 @@ pub(super) fn render_server(
     let is_last_resort = settings.has_zone_failover && server.is_explicit_backup();
     let weight = if is_last_resort { 0 } else { server.weight };
     let has_cookie = settings.has_cookie && !is_last_resort;
+    let maxconn = server.maxconn.map(ServerLimit::per_node);
+    let check = if server.check {
+        settings.health_check.as_ref()
+    } else {
+        None
+    };
+    let slow_start = match check {
+        Some(check) if !is_last_resort => check.slow_start,
+        _ => None,
+    };
 
     // Write the line, and record offsets so that `fixed_options` can be cut out of it afterwards.
     let line = lines.line(path, "server").word(&server.name);
@@ -192,35 +202,16 @@ pub(super) fn render_server(
             settings.hash_key == Some(ServerHashKey::Address),
         )
         .flag("backup", server.backup);
-    let maxconn = server.maxconn.map(ServerLimit::per_node);
     let maxconn_start = line.text().len();
-    let line = match maxconn {
-        // Removing `maxconn` must restore the limit from `default-server`, which only a reload can do. The keyword is
-        // therefore part of the signature, and only its value is left out.
-        Some(limit) if settings.has_default_maxconn => line.literal("maxconn").runtime_value(limit),
-        _ => line
-            .outside_signature(true)
-            .option("maxconn", maxconn)
-            .outside_signature(false),
-    };
+    let line = append_maxconn(line, maxconn, settings);
     let maxconn_end = line.text().len();
     let line = line
         .flag("send-proxy", server.send_proxy)
         .flag("send-proxy-v2", server.send_proxy_v2);
     // `slowstart` is kept out of `check_options`, because disabling the check at runtime would not undo it.
-    let check = settings.health_check.as_ref().filter(|_| server.check);
-    let slow_start = check.and_then(|check| check.slow_start.filter(|_| !is_last_resort));
     let line = line.option("slowstart", slow_start);
     let line = line.option("cookie", has_cookie.then_some(&server.name));
-    let line = match &server.tls {
-        Some(tls) => append_tls_options(line, tls, settings, node),
-        None => line,
-    };
-    let line = match (settings.proto, &server.tls) {
-        (Some(Proto::H2), Some(_)) => line.literal("alpn h2"),
-        (Some(Proto::H2), None) => line.literal("proto h2"),
-        (None, _) => line,
-    };
+    let line = append_protocol_options(line, server, settings, node);
     let check_start = line.text().len();
     let line = match check {
         Some(check) => {
@@ -303,6 +294,35 @@ fn intern(text: &str, existing: Option<&Arc<str>>) -> Arc<str> {
     }
 }
 
+fn append_maxconn<'l>(line: Line<'l>, maxconn: Option<u32>, settings: &ServerSettings) -> Line<'l> {
+    match maxconn {
+        // Removing `maxconn` must restore the limit from `default-server`, which only a reload can do. The keyword is
+        // therefore part of the signature, and only its value is left out.
+        Some(limit) if settings.has_default_maxconn => line.literal("maxconn").runtime_value(limit),
+        _ => line
+            .outside_signature(true)
+            .option("maxconn", maxconn)
+            .outside_signature(false),
+    }
+}
+
+fn append_protocol_options<'l>(
+    line: Line<'l>,
+    server: &Server,
+    settings: &ServerSettings,
+    node: &NodeContext,
+) -> Line<'l> {
+    let line = match &server.tls {
+        Some(tls) => append_tls_options(line, tls, settings, node),
+        None => line,
+    };
+    match (settings.proto, &server.tls) {
+        (Some(Proto::H2), Some(_)) => line.literal("alpn h2"),
+        (Some(Proto::H2), None) => line.literal("proto h2"),
+        (None, _) => line,
+    }
+}
+
 /// Appends the health check options.
 ///
 /// They are repeated on each server, because servers that are added at runtime do not inherit `default-server`. Such
@@ -316,7 +336,10 @@ fn append_check_options<'l>(
 ) -> Line<'l> {
     let is_tls_by_default = server.tls.is_some() && check.port.is_none();
     let checks_over_tls = check.tls.unwrap_or(is_tls_by_default);
-    let check_tls_settings = server.tls.as_ref().filter(|_| checks_over_tls);
+    let check_sni = match &server.tls {
+        Some(tls) if checks_over_tls => sni_name(tls),
+        _ => None,
+    };
     let sends_proxy = server.send_proxy || server.send_proxy_v2;
     let line = line
         .literal("check inter")
@@ -330,7 +353,7 @@ fn append_check_options<'l>(
         // A plaintext server has no CA setting with which to verify its certificate.
         .flag("verify none", checks_over_tls && server.tls.is_none())
         .flag(NO_CHECK_SSL, is_tls_by_default && !checks_over_tls)
-        .option("check-sni", check_tls_settings.and_then(sni_name))
+        .option("check-sni", check_sni)
         // A server that is added at runtime does not infer `check-send-proxy` either.
         .flag("check-send-proxy", sends_proxy && check.port.is_none());
     // Only an HTTP check of an HTTP/2 server needs an explicit protocol.

@@ -108,6 +108,16 @@ impl RenderedSpecFile {
         }))
     }
 
+    fn is_reusable_for(&self, name: &str, source: &Arc<str>, purpose: FilePurpose) -> bool {
+        // A crt-list also depends on the installed certificates.
+        if purpose == FilePurpose::Certificates {
+            return false;
+        }
+        self.name() == name
+            && self.0.purpose == purpose
+            && (Arc::ptr_eq(&self.0.source, source) || self.0.source == *source)
+    }
+
     pub fn name(&self) -> &str {
         &self.0.name
     }
@@ -229,7 +239,8 @@ impl FileRegistry {
                 FileKind::Page | FileKind::Authority => FilePurpose::StaticData,
                 _ => FilePurpose::Code,
             };
-            if self.register(file.name, purpose) {
+            let is_spec_file = self.register(file.name, purpose);
+            if is_spec_file {
                 resolved.push_str(text.get(copied_until..file.range.start).unwrap_or_default());
                 resolved.push_str(&quoted_path_after(line_prefix, file.name));
                 copied_until = file.range.end;
@@ -267,14 +278,7 @@ impl FileRegistry {
                 continue;
             };
             let mut previous_files = previous.into_iter().flat_map(RenderedConfig::spec_files);
-            let unchanged = previous_files.find(|file| {
-                let Content { source, .. } = &*file.0;
-                file.name() == name
-                    && file.0.purpose == purpose
-                    // A crt-list also depends on the installed certificates.
-                    && purpose != FilePurpose::Certificates
-                    && (Arc::ptr_eq(source, text) || source == text)
-            });
+            let unchanged = previous_files.find(|file| file.is_reusable_for(name, text, purpose));
             let create = || RenderedSpecFile::new(name, text, purpose, certificates);
             files.push(unchanged.cloned().unwrap_or_else(create));
         }
