@@ -150,28 +150,33 @@ fn scan_keywords<'t>(words: &[&'t str], emit: &mut impl FnMut(FileKind, &'t str)
         .iter()
         .find(|(keyword, _)| *keyword == line_keyword)
     {
-        let mut rest = words.iter().skip(*options_start);
-        while let Some(option) = rest.next() {
-            let file = FILE_OPTIONS.iter().find(|(name, _)| name == option);
-            if let Some((_, kind)) = file
-                && let Some(word) = rest.next()
-            {
-                emit_file(*kind, word, emit);
-            }
-        }
-    } else {
-        // The remaining lines that can name a file are those that generate a response.
-        let reply_actions = ["return", "deny", "tarpit"];
-        let arguments_start = match (line_keyword, words.get(1)) {
-            ("http-error", _) => 1,
-            ("http-request" | "http-response" | "http-after-response", Some(action))
-                if reply_actions.contains(action) =>
-            {
-                2
-            }
-            _ => return,
-        };
+        scan_options(words.iter().skip(*options_start).copied(), emit);
+    } else if let Some(arguments_start) = reply_arguments_start(line_keyword, words) {
         scan_reply(words.iter().skip(arguments_start), emit);
+    }
+}
+
+fn scan_options<'t>(
+    mut words: impl Iterator<Item = &'t str>,
+    emit: &mut impl FnMut(FileKind, &'t str),
+) {
+    while let Some(option) = words.next() {
+        let Some((_, kind)) = FILE_OPTIONS.iter().find(|(name, _)| *name == option) else {
+            continue;
+        };
+        if let Some(file) = words.next() {
+            emit_file(*kind, file, emit);
+        }
+    }
+}
+
+/// Returns the index of the first word that describes the response, if the line makes HAProxy generate one.
+fn reply_arguments_start(line_keyword: &str, words: &[&str]) -> Option<usize> {
+    let has_reply_action = matches!(words, [_, "return" | "deny" | "tarpit", ..]);
+    match line_keyword {
+        "http-error" => Some(1),
+        "http-request" | "http-response" | "http-after-response" if has_reply_action => Some(2),
+        _ => None,
     }
 }
 
