@@ -71,11 +71,10 @@ impl Files {
             if has_length(&path, file.text().len()) {
                 continue;
             }
-            let previous_copy = previous
-                .filter(|(_, previous_files)| previous_files.contains(file))
-                .map(|(previous_dir, _)| previous_dir.join(SPEC_FILES_DIR).join(file.name()))
-                .filter(|copy| has_length(copy, file.text().len()));
-            let is_linked = previous_copy.is_some_and(|copy| file::hard_link(&copy, &path).is_ok());
+            let is_linked = match unchanged_copy(file, previous) {
+                Some(copy) => file::hard_link(&copy, &path).is_ok(),
+                None => false,
+            };
             if !is_linked {
                 files::write(&path, file.text())?;
             }
@@ -147,11 +146,7 @@ impl Files {
         for entry in entries {
             let name = entry.file_name();
             let is_referenced = configs.iter().any(|text| match text {
-                Ok(Some(text)) => text
-                    .lines()
-                    // The prelude, hafleet's first lines in the file, names the map directory.
-                    .take(crate::render::Prelude::LINES)
-                    .any(|line| line.contains(name.to_string_lossy().as_ref())),
+                Ok(Some(text)) => uses_maps_dir(text, &name.to_string_lossy()),
                 Ok(None) => false,
                 // An unreadable configuration may refer to the directory, so keep it.
                 Err(_) => true,
@@ -182,6 +177,24 @@ pub(crate) fn write_aux_files(dir: &Path, rendered: &RenderedConfig) -> std::io:
     file::create_dir_all(&dir)?;
     let mut attached = rendered.spec_files().iter();
     attached.try_for_each(|file| write_transient(&dir.join(file.name()), file.text()))
+}
+
+fn unchanged_copy(
+    file: &RenderedSpecFile,
+    previous: Option<&(PathBuf, Vec<RenderedSpecFile>)>,
+) -> Option<PathBuf> {
+    let (previous_dir, previous_files) = previous?;
+    if !previous_files.contains(file) {
+        return None;
+    }
+    let copy = previous_dir.join(SPEC_FILES_DIR).join(file.name());
+    has_length(&copy, file.text().len()).then_some(copy)
+}
+
+fn uses_maps_dir(config: &str, dir_name: &str) -> bool {
+    // The prelude, hafleet's first lines in the file, names the map directory.
+    let mut prelude = config.lines().take(crate::render::Prelude::LINES);
+    prelude.any(|line| line.contains(dir_name))
 }
 
 fn has_length(path: &Path, length: usize) -> bool {

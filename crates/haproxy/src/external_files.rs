@@ -114,7 +114,10 @@ impl FileCollector {
         let first_argument_of = |keyword: &str| {
             let mut lines = text.lines().map(str::split_whitespace);
             lines.find_map(|mut words| {
-                (words.next() == Some(keyword)).then(|| words.next().map(PathBuf::from))?
+                if words.next() != Some(keyword) {
+                    return None;
+                }
+                words.next().map(PathBuf::from)
             })
         };
         Self {
@@ -134,8 +137,10 @@ impl FileCollector {
         // `join` leaves an absolute path unchanged.
         let path = base.map_or_else(|| PathBuf::from(name), |base| base.join(name));
         // The process's working directory is unknown, so paths that are still relative are not tracked.
-        let metadata = path.is_absolute().then(|| fs::metadata(&path).ok());
-        let Some(metadata) = metadata.flatten() else {
+        if !path.is_absolute() {
+            return;
+        }
+        let Ok(metadata) = fs::metadata(&path) else {
             return;
         };
         if metadata.is_dir() {

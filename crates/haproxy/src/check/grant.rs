@@ -38,9 +38,15 @@ pub(crate) struct Grant {
     base_dirs: Vec<PathBuf>,
 }
 
+enum FileVisibility {
+    Hidden,
+    /// The file is public or does not exist. It keeps its name, so that HAProxy reads it or reports it as missing.
+    NotHidden,
+}
+
 impl Grant {
-    /// Collects what the verbatim lines of `rendered` need. HAProxy starts in `directory`. `aux_dir` holds the
-    /// configuration's auxiliary files, such as maps, and receives the throwaway files.
+    /// Grants the variables and non-secret files that the verbatim lines of `rendered` need. [`Self::replace_secrets`] then
+    /// handles the TLS files of all lines. HAProxy starts in `directory`, and `aux_dir` holds the auxiliary files.
     pub(crate) fn new(rendered: &RenderedConfig, aux_dir: &Path, directory: &Path) -> Self {
         let mut grant = Self {
             aux_dir: aux_dir.to_owned(),
@@ -53,7 +59,6 @@ impl Grant {
                 .variables
                 .extend(variables_in(line).map(str::to_owned));
             grant.add_setting(&split(line));
-            // `replace_secrets` handles the files that are secret by their keyword. Others are judged by their content.
             for file in named_files(line)
                 .into_iter()
                 .filter(|file| !is_secret_by_keyword(line, file))
@@ -89,36 +94,15 @@ impl Grant {
         for file in files.iter().rev() {
             let name_range = with_quotes(line, file.range.clone());
             let keyword = keyword_before(line, file);
-            let replacement = match (file.kind, keyword) {
-                // These files belong to the real certificate, not the throwaway one, so the option is dropped.
-                (FileKind::Certificate, "issuer" | "ocsp" | "sctl") => {
-                    let start = line[..name_range.start]
-                        .rfind(keyword)
-                        .unwrap_or(name_range.start);
-                    replaced.replace_range(start..name_range.end, "");
-                    continue;
-                }
-                // A file that does not exist keeps its name, so that HAProxy reports it as missing.
-                (FileKind::Certificate, _) => self
-                    .hide_if_exists(file.name)
-                    .then(|| throwaway_certificate.to_owned()),
-                (FileKind::CertificateList, _) => {
-                    self.write_throwaway_crt_list(file.name, throwaway_certificate)?
-                }
-                (_, "tls-ticket-keys") if self.hide_if_exists(file.name) => {
-                    let keys = self.aux_dir.join("throwaway.keys");
-                    // HAProxy requires three keys of 48 bytes each, which is 64 characters in base64.
-                    let zero_key = format!("{}\n", "A".repeat(64));
-                    aux_files::write_transient(&keys, &zero_key.repeat(3))?;
-                    Some(keys)
-                }
-                (FileKind::Authority, _) if keyword.starts_with("ca-") || keyword == "crl-file" => {
-                    // A CA file that also contains a private key is hidden, and the throwaway certificate replaces it.
-                    let is_allowed = self.allow_unless_secret(file.name);
-                    (!is_allowed).then(|| throwaway_certificate.to_owned())
-                }
-                _ => None,
-            };
+            // These files belong to the real certificate, not the throwaway one, so the option is dropped.
+            if file.kind == FileKind::Certificate && ["issuer", "ocsp", "sctl"].contains(&keyword) {
+                let start = line[..name_range.start]
+                    .rfind(keyword)
+                    .unwrap_or(name_range.start);
+                replaced.replace_range(start..name_range.end, "");
+                continue;
+            }
+            let replacement = self.hide_and_substitute(file, keyword, throwaway_certificate)?;
             let Some(path) = replacement
                 .as_deref()
                 .and_then(Path::to_str)
@@ -135,6 +119,43 @@ impl Grant {
         }
         // The throwaway certificate has no OCSP responder.
         Ok(replaced.replace("ocsp-update on", "ocsp-update off"))
+    }
+
+    /// Hides the secrets in `file` and returns its throwaway substitute, if it needs one. Grants a CA file without a key.
+    fn hide_and_substitute(
+        &mut self,
+        file: &NamedFile<'_>,
+        keyword: &str,
+        throwaway_certificate: &Path,
+    ) -> io::Result<Option<PathBuf>> {
+        let is_ticket_keys = keyword == "tls-ticket-keys";
+        let is_ca_option = keyword.starts_with("ca-") || keyword == "crl-file";
+        match file.kind {
+            FileKind::CertificateList => {
+                self.write_throwaway_crt_list(file.name, throwaway_certificate)
+            }
+            FileKind::Certificate => match self.hide_if_exists(file.name) {
+                FileVisibility::Hidden => Ok(Some(throwaway_certificate.to_owned())),
+                FileVisibility::NotHidden => Ok(None),
+            },
+            FileKind::Authority if is_ca_option => match self.allow_unless_secret(file.name) {
+                FileVisibility::Hidden => Ok(Some(throwaway_certificate.to_owned())),
+                FileVisibility::NotHidden => Ok(None),
+            },
+            _ if is_ticket_keys => match self.hide_if_exists(file.name) {
+                FileVisibility::Hidden => self.write_throwaway_ticket_keys().map(Some),
+                FileVisibility::NotHidden => Ok(None),
+            },
+            _ => Ok(None),
+        }
+    }
+
+    fn write_throwaway_ticket_keys(&self) -> io::Result<PathBuf> {
+        let path = self.aux_dir.join("throwaway.keys");
+        // HAProxy requires three keys of 48 bytes each, which is 64 characters in base64.
+        let zero_key = format!("{}\n", "A".repeat(64));
+        aux_files::write_transient(&path, &zero_key.repeat(3))?;
+        Ok(path)
     }
 
     /// Writes a copy of the `crt-list` file `name` whose entries use `certificate`, and returns the copy's path.
@@ -162,9 +183,14 @@ impl Grant {
             }
             // `#` starts a comment, and `@` refers to a `crt-store` entry.
             let names_a_file = !file.is_empty() && !file.starts_with(['#', '@']);
-            match names_a_file && self.hide_if_exists(file) {
-                true => copy.extend([&certificate.to_string_lossy(), options]),
-                false => copy.push_str(entry),
+            let visibility = if names_a_file {
+                self.hide_if_exists(file)
+            } else {
+                FileVisibility::NotHidden
+            };
+            match visibility {
+                FileVisibility::Hidden => copy.extend([&certificate.to_string_lossy(), options]),
+                FileVisibility::NotHidden => copy.push_str(entry),
             }
             copy.push('\n');
         }
@@ -204,35 +230,42 @@ impl Grant {
         }
     }
 
-    /// Grants access to the file or directory `name`. If it contains a private key, hides it instead and returns false.
-    fn allow_unless_secret(&mut self, name: &str) -> bool {
+    /// Grants access to the file or directory `name`. If it contains a private key, hides it instead.
+    fn allow_unless_secret(&mut self, name: &str) -> FileVisibility {
         let (secret, public): (Vec<_>, Vec<_>) = self
             .existing_paths(name)
             .into_iter()
             .partition(|path| has_private_key(path));
-        let is_public = secret.is_empty();
-        self.secrets.extend(secret);
         self.files.extend(public);
-        is_public
+        self.hide_paths(secret)
     }
 
-    /// Hides the file, directory or multi-certificate bundle `name`. Returns whether it exists.
-    fn hide_if_exists(&mut self, name: &str) -> bool {
+    /// Hides the file, directory or multi-certificate bundle `name`.
+    fn hide_if_exists(&mut self, name: &str) -> FileVisibility {
         let names = ["", ".key", ".rsa", ".ecdsa"].map(|suffix| format!("{name}{suffix}"));
         let paths: Vec<_> = names
             .iter()
             .flat_map(|name| self.existing_paths(name))
             .collect();
-        let exists = !paths.is_empty();
+        self.hide_paths(paths)
+    }
+
+    fn hide_paths(&mut self, paths: Vec<PathBuf>) -> FileVisibility {
+        if paths.is_empty() {
+            return FileVisibility::NotHidden;
+        }
         self.secrets.extend(paths);
-        exists
+        FileVisibility::Hidden
     }
 
     /// Returns the existing paths that `name` can mean, with symbolic links resolved.
     fn existing_paths(&self, name: &str) -> BTreeSet<PathBuf> {
         let name = self.expand(name);
-        let bases = self.base_dirs.iter().filter(|_| !name.is_empty());
-        bases
+        if name.is_empty() {
+            return BTreeSet::new();
+        }
+        self.base_dirs
+            .iter()
             .filter_map(|base| base.join(&name).canonicalize().ok())
             .collect()
     }

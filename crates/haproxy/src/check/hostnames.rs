@@ -117,7 +117,10 @@ impl HostnameResolver {
                 name.is_some_and(|name| matches!(self.cache.get(name), Some(Some(_))));
             !is_resolved && !diagnostic.message.contains(NAMESERVER_UNREACHABLE)
         });
-        let not_queried = self.cache.keys().filter(|_| !self.queries_dns).map(|name| {
+        if self.queries_dns {
+            return messages.collect();
+        }
+        let not_queried = self.cache.keys().map(|name| {
             let message = format!(
                 "hostname {name} was not resolved: that requires permission to apply a spec"
             );
@@ -185,21 +188,18 @@ fn is_non_numeric_hostname(text: &str) -> bool {
 /// HAProxy reports `word` with its variables expanded. If `line` does not contain `word` literally, the words that
 /// contain a variable are taken as the matches.
 fn replace_word(line: &str, word: &str, replacement: &str) -> Option<String> {
-    let unquote = |part: &str| part.trim_matches(['"', '\'']).to_owned();
-    let parts: Vec<_> = line.split(' ').collect();
-    let is_word: Vec<_> = parts.iter().map(|part| unquote(part) == word).collect();
-    let has_variable: Vec<_> = parts.iter().map(|part| part.contains('$')).collect();
-    let is_match = match is_word.contains(&true) {
-        true => is_word,
-        false => has_variable,
-    };
-    if is_match.iter().filter(|is_match| **is_match).count() != 1 {
-        return None;
-    }
-    let parts = parts.into_iter().zip(is_match);
-    let parts: Vec<_> = parts
-        .map(|(part, is_match)| if is_match { replacement } else { part })
+    let is_word = |part: &str| part.trim_matches(['"', '\'']) == word;
+    let mut parts: Vec<&str> = line.split(' ').collect();
+    let mut matching: Vec<usize> = (0..parts.len())
+        .filter(|index| is_word(parts[*index]))
         .collect();
+    if matching.is_empty() {
+        matching.extend((0..parts.len()).filter(|index| parts[*index].contains('$')));
+    }
+    let [index] = matching[..] else {
+        return None;
+    };
+    parts[index] = replacement;
     Some(parts.join(" "))
 }
 

@@ -248,13 +248,8 @@ impl CheckInvocation<'_> {
         // Granted directories must not go into `shown`, which would also expose the hidden paths below them.
         roots.extend(directories);
         let binary = checker.binary.path.canonicalize().ok();
-        // An HAProxy built from source has its libraries under its installation prefix. Never grant a prefix of `/`.
-        // For `/opt/haproxy/sbin/haproxy`, the prefix is `/opt/haproxy`.
-        let prefix = binary
-            .as_deref()
-            .and_then(Path::parent)
-            .and_then(Path::parent);
-        let prefix = prefix.filter(|prefix| prefix.parent().is_some());
+        // An HAProxy built from source has its libraries under its installation prefix.
+        let prefix = binary.as_deref().and_then(installation_prefix);
         roots.extend(prefix.map(Path::to_owned));
         shown.extend(binary);
         ReadAccess::Below {
@@ -263,6 +258,13 @@ impl CheckInvocation<'_> {
             shown,
         }
     }
+}
+
+/// Returns `/opt/haproxy` for `/opt/haproxy/sbin/haproxy`. Never returns `/`, which would grant every path.
+fn installation_prefix(binary: &Path) -> Option<&Path> {
+    let prefix = binary.parent()?.parent()?;
+    let is_root = prefix.parent().is_none();
+    (!is_root).then_some(prefix)
 }
 
 /// Reads `stderr` to the end, so that HAProxy never blocks on it, and returns the first [`MAX_STDERR_BYTES`].
@@ -297,13 +299,12 @@ impl StartContext {
     /// Rewrites `default-path config` and `default-path parent` to explicit directories, so that they refer to the real
     /// configuration's location. Line numbers are preserved.
     pub(crate) fn pin_default_path(&self, text: String) -> String {
-        let Some(dir) = self
-            .config_dir
-            .as_deref()
-            .filter(|_| text.contains(DEFAULT_PATH))
-        else {
+        let Some(dir) = self.config_dir.as_deref() else {
             return text;
         };
+        if !text.contains(DEFAULT_PATH) {
+            return text;
+        }
         let lines = text.lines().map(|line| {
             let origin = match plain_words(line).as_slice() {
                 [DEFAULT_PATH, "config"] => Some(dir),

@@ -145,24 +145,33 @@ fn to_diagnostic(text: &str, file: &str, rendered: &RenderedConfig, lines: &[&st
             "{cause}; upload the certificate with `hafleet certificate put NAME FILE`, or copy it to every node"
         );
     }
-    match (origin.as_str(), source_line) {
-        ("haproxy_cfg", _) => message = format!("line {body_line}: {message}"),
-        // Quote the line, because its author may not have seen it in this form, as with an expanded template.
-        (field @ ("template" | "raw"), Some(source_line)) if body_line > 0 => {
-            message = format!("{message} (in the line `{}`)", source_line.trim());
-            // `field_lines` maps each body line to its line number within the spec field, if that is known.
-            if let Some(Some(line)) = rendered.field_lines().get(body_line - 1) {
-                let field = if field == "raw" {
-                    "`raw`"
-                } else {
-                    "the template"
-                };
-                message = format!("line {line} of {field}: {message}");
-            }
-        }
-        _ => {}
-    }
+    let message = with_line_location(message, &origin, body_line, source_line.copied(), rendered);
     Diagnostic::new(origin, message)
+}
+
+fn with_line_location(
+    message: String,
+    origin: &str,
+    body_line: usize,
+    source_line: Option<&str>,
+    rendered: &RenderedConfig,
+) -> String {
+    let field = match origin {
+        "haproxy_cfg" => return format!("line {body_line}: {message}"),
+        "raw" => "`raw`",
+        "template" => "the template",
+        _ => return message,
+    };
+    let (Some(source_line), Some(line_index)) = (source_line, body_line.checked_sub(1)) else {
+        return message;
+    };
+    // Quote the line, because its author may not have seen it in this form, as with an expanded template.
+    let message = format!("{message} (in the line `{}`)", source_line.trim());
+    let line_in_field = rendered.field_lines().get(line_index).copied().flatten();
+    match line_in_field {
+        Some(line) => format!("line {line} of {field}: {message}"),
+        None => message,
+    }
 }
 
 /// Returns a hint if `line` contains an artifact of copying from a web page: a code fence or a no-break space.

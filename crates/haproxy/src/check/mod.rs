@@ -219,7 +219,7 @@ impl Checker<'_> {
             .iter()
             .any(|(severity, _)| *severity == Severity::Alert);
         // HAProxy failed without printing an alert, so report the failure itself.
-        if let Some(failure) = failure.filter(|_| !has_alert) {
+        if !has_alert && let Some(failure) = failure {
             messages.push((Severity::Alert, Diagnostic::new("", failure)));
         }
         Ok(CheckOutcome {

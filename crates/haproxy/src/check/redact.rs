@@ -146,11 +146,11 @@ fn find_quoted(text: &str) -> Option<(usize, usize)> {
     let start = marks[opening_index].offset + 1;
     let mut end = None;
     for mark in &marks[opening_index + 1..] {
-        match end {
+        if mark.may_close {
+            end = Some(mark.offset);
+        } else if mark.may_open && end.is_some() {
             // The next quotation starts here.
-            Some(_) if mark.may_open && !mark.may_close => break,
-            _ if mark.may_close => end = Some(mark.offset),
-            _ => {}
+            break;
         }
     }
     Some((start, end.unwrap_or(text.len())))

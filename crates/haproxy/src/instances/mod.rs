@@ -123,13 +123,14 @@ impl HaproxyInstance {
         let addresses: BTreeSet<_> = listening_in_namespace(worker.pid).into_iter().collect();
         let (files, directories) = config_files_and_dirs(process, &arguments);
         let config_dir = files.first().and_then(|path| path.parent());
-        // A process with its own mount and PID namespaces is in a container.
-        let container_config_dir =
-            config_dir.filter(|_| !process.shares("mnt") && !process.shares("pid"));
-        let container = container_config_dir.map(|directory| ContainerConfig {
-            directory: directory.to_owned(),
-            mounted_from: process.mounted_from(directory),
-        });
+        let is_in_container = || !process.shares("mnt") && !process.shares("pid");
+        let container = match config_dir {
+            Some(directory) if is_in_container() => Some(ContainerConfig {
+                directory: directory.to_owned(),
+                mounted_from: process.mounted_from(directory),
+            }),
+            _ => None,
+        };
         Self {
             has_master,
             worker,
@@ -180,11 +181,13 @@ impl HaproxyInstance {
         let path = PathBuf::from(OsStr::from_bytes(bytes));
         let metadata = executable.open_file.metadata().map_err(inaccessible)?;
         // Find anything that a non-root user could modify: the open file, or else a component of its path.
-        let writable = match file::is_writable_only_by_root(&metadata) {
-            true if path.exists() => file::find_writable_by_non_root(&path),
+        let writable = if !file::is_writable_only_by_root(&metadata) {
+            Some(&*path)
+        } else if path.exists() {
+            file::find_writable_by_non_root(&path)
+        } else {
             // The file has been deleted, so only its directories remain to be checked.
-            true => file::find_writable_by_non_root(file::parent_directory(&path)),
-            false => Some(&*path),
+            file::find_writable_by_non_root(file::parent_directory(&path))
         };
         match writable.map(Path::to_owned) {
             Some(writable) => Err(ExecutableError::WritableByOthers { path, writable }),

@@ -32,12 +32,12 @@ pub enum SocketDirProblem {
 impl ContainerConfig {
     /// Translates `path` in the container of `process` into a path that hafleet can open.
     pub(super) fn host_path(&self, process: ProcessId, path: &Path) -> PathBuf {
-        let relative = path.strip_prefix(&self.directory).ok();
-        let mounted = self.mounted_from.as_ref().zip(relative);
-        mounted.map_or_else(
-            || process.host_path(path),
-            |(host_dir, relative)| host_dir.join(relative),
-        )
+        if let Some(host_dir) = &self.mounted_from
+            && let Ok(relative) = path.strip_prefix(&self.directory)
+        {
+            return host_dir.join(relative);
+        }
+        process.host_path(path)
     }
 }
 
@@ -96,10 +96,10 @@ impl ProcessId {
     pub(crate) fn shares(self, kind: &str) -> bool {
         let own_namespace = fs::read_link(format!("/proc/self/ns/{kind}"));
         let other_namespace = fs::read_link(format!("/proc/{}/ns/{kind}", self.pid));
-        own_namespace
-            .ok()
-            .zip(other_namespace.ok())
-            .is_none_or(|(own_namespace, other_namespace)| own_namespace == other_namespace)
+        match (own_namespace, other_namespace) {
+            (Ok(own), Ok(other)) => own == other,
+            _ => true,
+        }
     }
 
     /// Returns the host directory that is mounted at `path` in the process's container, if any. It locates `path` on

@@ -4,18 +4,38 @@ use super::{AppliedConfig, PlanBuilder, ServerRef, Step};
 use crate::render::{RenderedBackend, RenderedServer};
 use crate::runtime::ServerState;
 
+/// The state of a server's health check in the running process.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum CheckState {
+    Unreported,
+    NotLoaded,
+    Disabled,
+    Enabled,
+}
+
+impl CheckState {
+    fn of(state: &ServerState) -> Self {
+        match state.has_check() {
+            None => Self::Unreported,
+            Some(false) => Self::NotLoaded,
+            Some(true) if state.is_check_disabled() => Self::Disabled,
+            Some(true) => Self::Enabled,
+        }
+    }
+}
+
 /// The facts about a backend's health checks that planning needs for each of its servers.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct HealthChecks {
-    /// Whether the applied configuration had any health check for the backend.
+    /// Whether the applied configuration had a health check. A check that was removed at runtime stays loaded, but disabled.
     were_enabled: bool,
     /// Whether the checks can be enabled and disabled at runtime.
     can_toggle: bool,
 }
 
 impl HealthChecks {
-    /// Collects the facts for `backend`. Returns a reload reason if the process has not loaded the desired check,
-    /// because only a loaded check can be enabled.
+    /// Returns a reload reason if the desired check can be toggled but is not loaded, because only a loaded check can be enabled.
+    /// A check that cannot be toggled is part of the reload signature, so a change to it has already caused a reload.
     pub(super) fn for_backend(
         applied: &AppliedConfig,
         backend: &RenderedBackend,
@@ -41,39 +61,58 @@ impl HealthChecks {
         server: &RenderedServer,
         state: &ServerState,
     ) -> Result<(), String> {
-        let target = ServerRef::for_server(server);
         if server.is_checked {
-            if self.can_toggle && state.has_check() == Some(false) {
-                return Err(format!(
-                    "HAProxy has not loaded the health check of {target}"
-                ));
-            }
-            if state.is_check_disabled() {
-                // The agent last applied an enabled check, so something else has disabled it.
-                if self.were_enabled {
-                    let message = format!("the health check of {target} was disabled");
-                    builder.drift.push(message);
-                }
-                builder.steps.push(Step::EnableCheck {
-                    target: target.clone(),
-                });
-            }
-            if self.can_toggle {
-                compare_check_address(builder, server, state, target);
-            }
-            return Ok(());
+            self.ensure_enabled(builder, server, state)
+        } else if self.can_toggle {
+            self.ensure_disabled(builder, server, state)
+        } else {
+            Ok(())
         }
+    }
 
-        // The server should have no health check. Nothing can be done about that unless checks can be toggled.
-        if !self.can_toggle {
-            return Ok(());
+    fn ensure_enabled(
+        self,
+        builder: &mut PlanBuilder,
+        server: &RenderedServer,
+        state: &ServerState,
+    ) -> Result<(), String> {
+        let target = ServerRef::for_server(server);
+        let check_state = CheckState::of(state);
+        if self.can_toggle && check_state == CheckState::NotLoaded {
+            return Err(format!(
+                "HAProxy has not loaded the health check of {target}"
+            ));
         }
-        if state.check_state.is_none() && self.were_enabled {
+        if check_state == CheckState::Disabled {
+            // The agent last applied an enabled check, so something else has disabled it.
+            if self.were_enabled {
+                let message = format!("the health check of {target} was disabled");
+                builder.drift.push(message);
+            }
+            builder.steps.push(Step::EnableCheck {
+                target: target.clone(),
+            });
+        }
+        if self.can_toggle {
+            compare_check_address(builder, server, state, target);
+        }
+        Ok(())
+    }
+
+    fn ensure_disabled(
+        self,
+        builder: &mut PlanBuilder,
+        server: &RenderedServer,
+        state: &ServerState,
+    ) -> Result<(), String> {
+        let target = ServerRef::for_server(server);
+        let check_state = CheckState::of(state);
+        if check_state == CheckState::Unreported && self.were_enabled {
             return Err(format!(
                 "HAProxy does not report the health check state of {target}"
             ));
         }
-        if state.is_check_enabled() {
+        if check_state == CheckState::Enabled {
             if !self.were_enabled {
                 let message = format!("the health check of {target} was enabled");
                 builder.drift.push(message);

@@ -100,13 +100,6 @@ fn compare_backend(
         return None;
     }
     let mut old_servers = previous.servers.iter().peekable();
-    // Only a *dynamic* backend can add and remove servers at runtime. Any other backend needs the full plan.
-    let remove_if_dynamic = |builder: &mut PlanBuilder, server: &RenderedServer| {
-        builder
-            .steps
-            .push(Step::RemoveServer(ServerRef::for_server(server)));
-        previous.is_dynamic.then_some(())
-    };
     for server in &desired.servers {
         // Fast path: rendering shares unchanged servers between configurations.
         if old_servers
@@ -116,7 +109,7 @@ fn compare_backend(
             continue;
         }
         while let Some(removed) = old_servers.next_if(|old| old.name < server.name) {
-            remove_if_dynamic(builder, removed)?;
+            remove_server(builder, previous, removed)?;
         }
         match old_servers.next_if(|old| old.name == server.name) {
             Some(existing) if existing == server => {}
@@ -134,7 +127,21 @@ fn compare_backend(
             }
         }
     }
-    old_servers.try_for_each(|removed| remove_if_dynamic(builder, removed))
+    old_servers.try_for_each(|removed| remove_server(builder, previous, removed))
+}
+
+/// Returns `None` if a full plan is needed, because only a *dynamic* backend can remove servers at runtime.
+fn remove_server(
+    builder: &mut PlanBuilder,
+    backend: &RenderedBackend,
+    server: &RenderedServer,
+) -> Option<()> {
+    if !backend.is_dynamic {
+        return None;
+    }
+    let target = ServerRef::for_server(server);
+    builder.steps.push(Step::RemoveServer(target));
+    Some(())
 }
 
 /// Adds the steps for a server that exists in both configurations. Returns `None` if a full plan is needed.

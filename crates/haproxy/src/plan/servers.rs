@@ -26,46 +26,7 @@ pub(super) fn compare(
             continue;
         }
         check_backup_order(applied, backend)?;
-        let forms = applied.servers.forms(&backend.name);
-        let checks = HealthChecks::for_backend(applied, backend)?;
-        for server in &backend.servers {
-            let applied_form = forms.get(&*server.name).copied();
-            let was_applied = applied_form.is_some();
-            // An unchanged configuration implies an unchanged form, even if the recorded form differs: an older agent
-            // may have formatted the same options differently.
-            let keeps_form =
-                applied_form == Some(&*server.fixed_options) || (is_unchanged && was_applied);
-            match running.servers.get(&server.backend, &server.name) {
-                None => add_missing_server(builder, running, server, was_applied)?,
-                Some(state) if keeps_form => {
-                    let history = ServerHistory {
-                        is_unchanged,
-                        is_in_slow_start: running.slow_starts.contains(server),
-                        requested_admin: applied.requested_admin_state(server),
-                    };
-                    compare_server(builder, server, state, history);
-                    checks.compare(builder, server, state)?;
-                }
-                // The server's form has changed.
-                Some(_) if was_applied => {
-                    let hint = match server.is_dynamic && running.version >= DYNAMIC_SERVERS {
-                        true => "; renaming the server would avoid the reload",
-                        false => "",
-                    };
-                    let target = ServerRef::for_server(server);
-                    return Err(format!(
-                        "settings of {target} other than address, weight and maxconn changed{hint}"
-                    ));
-                }
-                // The server is new in the configuration, but HAProxy still has a server with its name.
-                Some(state) => {
-                    check_reusable(applied, backend, server)?;
-                    builder.steps.extend(steps_to_reuse(server, state, checks)?);
-                }
-            }
-        }
-        let was_applied = |name: &str| forms.contains_key(name);
-        remove_surplus_servers(builder, running, backend, was_applied)?;
+        compare_existing_backend(builder, running, applied, backend, is_unchanged)?;
         if presence == Presence::Unpublished {
             builder
                 .steps
@@ -76,6 +37,55 @@ pub(super) fn compare(
         compare_raw_override(builder, running, applied, server);
     }
     Ok(())
+}
+
+fn compare_existing_backend(
+    builder: &mut PlanBuilder,
+    running: &RuntimeState,
+    applied: &AppliedConfig,
+    backend: &RenderedBackend,
+    is_unchanged: bool,
+) -> Result<(), String> {
+    let forms = applied.servers.forms(&backend.name);
+    let checks = HealthChecks::for_backend(applied, backend)?;
+    for server in &backend.servers {
+        let applied_form = forms.get(&*server.name).copied();
+        let was_applied = applied_form.is_some();
+        // An unchanged configuration implies an unchanged form, even if the recorded form differs: an older agent
+        // may have formatted the same options differently.
+        let keeps_form =
+            applied_form == Some(&*server.fixed_options) || (is_unchanged && was_applied);
+        match running.servers.get(&server.backend, &server.name) {
+            None => add_missing_server(builder, running, server, was_applied)?,
+            Some(state) if keeps_form => {
+                let history = ServerHistory {
+                    is_unchanged,
+                    is_in_slow_start: running.slow_starts.contains(server),
+                    requested_admin: applied.requested_admin_state(server),
+                };
+                compare_server(builder, server, state, history);
+                checks.compare(builder, server, state)?;
+            }
+            // The server's form has changed.
+            Some(_) if was_applied => {
+                let hint = match server.is_dynamic && running.version >= DYNAMIC_SERVERS {
+                    true => "; renaming the server would avoid the reload",
+                    false => "",
+                };
+                let target = ServerRef::for_server(server);
+                return Err(format!(
+                    "settings of {target} other than address, weight and maxconn changed{hint}"
+                ));
+            }
+            // The server is new in the configuration, but HAProxy still has a server with its name.
+            Some(state) => {
+                check_reusable(applied, backend, server)?;
+                builder.steps.extend(steps_to_reuse(server, state, checks)?);
+            }
+        }
+    }
+    let was_applied = |name: &str| forms.contains_key(name);
+    remove_surplus_servers(builder, running, backend, was_applied)
 }
 
 /// Returns a reload reason if slow start would limit the connections of a new server while no other server is up. A
@@ -101,12 +111,14 @@ fn check_slow_start(
     let limited = serving
         .clone()
         .find(|server| server.is_limited_by_slow_start() && is_new(server));
-    match limited {
-        Some(limited) if !serving.filter_map(state_of).any(ServerState::is_up) => {
-            Err(slow_start_reason(&ServerRef::for_server(limited)))
-        }
-        _ => Ok(()),
+    let Some(limited) = limited else {
+        return Ok(());
+    };
+    let has_server_up = serving.filter_map(state_of).any(ServerState::is_up);
+    if has_server_up {
+        return Ok(());
     }
+    Err(slow_start_reason(&ServerRef::for_server(limited)))
 }
 
 pub(super) fn slow_start_reason(target: &ServerRef) -> String {
@@ -188,11 +200,13 @@ fn compare_raw_override(
 ) {
     let previous_override = applied.raw_server_override(server);
     // The server or its backend may be inside an `.if` block whose condition is false on this node.
-    let state = running.servers.get(&server.backend, &server.name);
-    let state_after_lifting = previous_override.map(|_| server.configured_state);
-    let desired = server.admin_override.or(state_after_lifting);
-    let (Some(state), Some(desired)) = (state, desired) else {
+    let Some(state) = running.servers.get(&server.backend, &server.name) else {
         return;
+    };
+    let desired = match server.admin_override {
+        Some(requested) => requested,
+        None if previous_override.is_some() => server.configured_state,
+        None => return,
     };
     let actual = state.admin();
     if actual == desired {
@@ -218,7 +232,11 @@ fn add_missing_server(
     was_applied: bool,
 ) -> Result<(), String> {
     let target = ServerRef::for_server(server);
-    let args = server.args().filter(|_| running.version >= DYNAMIC_SERVERS);
+    let args = if running.version >= DYNAMIC_SERVERS {
+        server.args()
+    } else {
+        None
+    };
     let Some(args) = args else {
         return Err(format!(
             "server {target} is missing and cannot be added at runtime in HAProxy {}",

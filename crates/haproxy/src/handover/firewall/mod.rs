@@ -84,17 +84,20 @@ impl FirewallChoice {
 
     /// Returns a missing program of the preferred firewall, or `None` if some candidate firewall is fully installed.
     pub(crate) fn missing_program(self) -> Option<&'static str> {
-        let mut missing = self.candidates().iter().map(|candidate| {
-            let is_installed = |name: &&str| search_paths(name).iter().any(|path| path.is_file());
-            candidate
-                .programs()
-                .into_iter()
-                .find(|name| !is_installed(name))
-        });
-        // The first item is for the preferred firewall. If that lacks no program, the fallbacks do not matter.
-        let missing_from_preferred = missing.next().flatten()?;
-        let are_fallbacks_incomplete = missing.all(|name| name.is_some());
-        are_fallbacks_incomplete.then_some(missing_from_preferred)
+        let (preferred, fallbacks) = self.candidates().split_first()?;
+        let missing = preferred.first_uninstalled_program()?;
+        for fallback in fallbacks {
+            let is_installed = fallback.first_uninstalled_program().is_none();
+            if is_installed {
+                return None;
+            }
+        }
+        Some(missing)
+    }
+
+    fn first_uninstalled_program(self) -> Option<&'static str> {
+        let is_installed = |name: &&str| search_paths(name).iter().any(|path| path.is_file());
+        self.programs().into_iter().find(|name| !is_installed(name))
     }
 }
 

@@ -153,7 +153,11 @@ impl Family {
             IpAddr::V4(_) => is_ipv4,
             IpAddr::V6(_) => is_wildcard || !is_ipv4,
         };
-        is_in_family.then(|| (Some(address).filter(|_| !is_wildcard), socket.port()))
+        if !is_in_family {
+            return None;
+        }
+        let address_to_match = if is_wildcard { None } else { Some(address) };
+        Some((address_to_match, socket.port()))
     }
 
     /// Returns the iptables arguments that append the rule for one destination to `chain`.
