@@ -217,13 +217,20 @@ fn parse_servers(lines: &[&str], indent: usize) -> Option<(Vec<Arc<Server>>, usi
     Some((serde_json::from_value(value).ok()?, value_count))
 }
 
+const PLACEHOLDER: &str = "(left out)";
+
+/// An item of the `backends` list in the reduced text that [`with_reused_backends`] parses.
+enum ReducedItem<'b> {
+    Changed,
+    Placeholder { unchanged: Vec<&'b Backend> },
+}
+
 /// Reuses the backends whose text is unchanged. Returns the spec and an upper bound on its value count, or `None` if
 /// this fast path does not apply.
 ///
 /// Before parsing, each run of unchanged backends is replaced by one placeholder backend. If every placeholder appears in
 /// the parsed list, the replaced lines are still backends, and not part of another value such as a string.
 fn with_reused_backends(text: &str, previous: &LoadedSpec) -> Option<(Spec, usize)> {
-    const PLACEHOLDER: &str = "(left out)";
     // Without anchors, a backend's meaning does not depend on other lines.
     let is_supported =
         |text: &str| !text.contains(['&', '\r', '\t']) && !text.contains(PLACEHOLDER);
@@ -240,21 +247,21 @@ fn with_reused_backends(text: &str, previous: &LoadedSpec) -> Option<(Spec, usiz
 
     // Build a copy of `text` with placeholders instead of the unchanged backends.
     let mut reduced_text = new.before.to_owned();
-    // For each backend in the reduced text, the backends that it replaces; empty if it is not a placeholder.
-    let mut runs: Vec<Vec<&Backend>> = Vec::new();
+    let mut reduced_items = Vec::new();
     for item in new.items {
-        match (previous_backends.get(item), runs.last_mut()) {
-            // An unchanged backend extends the current run, or else starts a new one.
-            (Some(backend), Some(run)) if !run.is_empty() => run.push(backend),
-            (Some(backend), _) => {
-                let indent = item.get(..indent_of(item))?;
-                reduced_text.extend([indent, "- {name: ", PLACEHOLDER, "}\n"]);
-                runs.push(vec![backend]);
-            }
-            (None, _) => {
-                reduced_text.push_str(item);
-                runs.push(Vec::new());
-            }
+        let Some(&backend) = previous_backends.get(item) else {
+            reduced_text.push_str(item);
+            reduced_items.push(ReducedItem::Changed);
+            continue;
+        };
+        if let Some(ReducedItem::Placeholder { unchanged }) = reduced_items.last_mut() {
+            unchanged.push(backend);
+        } else {
+            let indent = item.get(..indent_of(item))?;
+            reduced_text.extend([indent, "- {name: ", PLACEHOLDER, "}\n"]);
+            reduced_items.push(ReducedItem::Placeholder {
+                unchanged: vec![backend],
+            });
         }
     }
     reduced_text.push_str(new.after);
@@ -264,21 +271,18 @@ fn with_reused_backends(text: &str, previous: &LoadedSpec) -> Option<(Spec, usiz
     let value_count = (previous.value_count + count_values(&value)).min(2 * text.len());
     let mut spec: Spec = serde_json::from_value(value).ok()?;
     let parsed = std::mem::take(&mut spec.backends);
-    if parsed.len() != runs.len() || value_count > MAX_SPEC_VALUES {
+    if parsed.len() != reduced_items.len() || value_count > MAX_SPEC_VALUES {
         return None;
     }
 
     // Replace each placeholder with the previously parsed backends that it stands for.
-    for (backend, run) in parsed.into_iter().zip(runs) {
-        let is_placeholder = backend.name == PLACEHOLDER;
-        let expects_placeholder = !run.is_empty();
-        if is_placeholder != expects_placeholder {
-            return None;
-        }
-        if is_placeholder {
-            spec.backends.extend(run.into_iter().cloned());
-        } else {
-            spec.backends.push(backend);
+    for (backend, item) in parsed.into_iter().zip(reduced_items) {
+        match item {
+            ReducedItem::Placeholder { unchanged } if backend.name == PLACEHOLDER => {
+                spec.backends.extend(unchanged.into_iter().cloned());
+            }
+            ReducedItem::Changed if backend.name != PLACEHOLDER => spec.backends.push(backend),
+            _ => return None,
         }
     }
     validate::validate(&spec)
@@ -376,12 +380,14 @@ fn items_before(lines: &[&str], range: Range<usize>, indent: usize) -> Option<(u
     let mut items = 0;
     for line_index in range.rev() {
         let line = lines.get(line_index)?;
-        match indent_of(line) {
-            _ if is_blank_or_comment(line) => {}
-            deeper if deeper > indent => {}
-            same if same == indent && starts_item(line) => items += 1,
-            _ => return Some((items, line_index)),
+        let line_indent = indent_of(line);
+        if is_blank_or_comment(line) || line_indent > indent {
+            continue;
         }
+        if line_indent < indent || !starts_item(line) {
+            return Some((items, line_index));
+        }
+        items += 1;
     }
     None
 }

@@ -204,12 +204,15 @@ fn describe_artifact(line: &str) -> Option<&'static str> {
 pub fn parse_yaml(text: &str, max_values: usize) -> Result<Value, Diagnostics> {
     // Tracking positions doubles the parsing time. Parse without them first, and again with them only after a
     // syntax error, which the second parse returns with its position.
-    deserialize(text, budget(max_values)).or_else(|error| {
-        match exceeded_limit(&error, max_values) {
-            Some(_) => Err(syntax_diagnostic(&error, max_values).into()),
-            None => Ok(parse_with_positions(text, max_values)?.value.to_value()),
-        }
-    })
+    let error = match deserialize::<Value>(text, budget(max_values)) {
+        Ok(value) => return Ok(value),
+        Err(error) => error,
+    };
+    if exceeded_limit(&error, max_values).is_some() {
+        return Err(syntax_diagnostic(&error, max_values).into());
+    }
+    let root = parse_with_positions(text, max_values)?;
+    Ok(root.value.to_value())
 }
 
 /// Returns whether agents before 0.4.0 reject the valid spec `text`, because it has too many aliases, anchors or merge keys.

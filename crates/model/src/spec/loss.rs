@@ -28,22 +28,20 @@ fn listening_ports(spec: &Spec) -> Option<BTreeSet<u16>> {
     if spec.template.is_some() {
         return None;
     }
-    let binds = spec.frontends.iter().flat_map(|frontend| &frontend.binds);
-    let listeners = spec
-        .load_balancers
-        .iter()
-        .flat_map(|balancer| &balancer.listeners);
-    let structured_ports = binds
-        .map(|bind| bind.port)
-        .chain(listeners.map(|listener| listener.port));
+    let mut ports = BTreeSet::new();
+    for frontend in &spec.frontends {
+        ports.extend(frontend.binds.iter().map(|bind| bind.port));
+    }
+    for balancer in &spec.load_balancers {
+        ports.extend(balancer.listeners.iter().map(|listener| listener.port));
+    }
     let frontend_raw = spec.frontends.iter().flat_map(|frontend| &frontend.raw);
-    let raw_texts = frontend_raw.chain(&spec.raw).chain(&spec.haproxy_cfg);
-    let binds_in_raw_text = raw_texts.flat_map(|text| raw_binds(text));
-    Some(
-        structured_ports
-            .chain(binds_in_raw_text.flat_map(|bind| bind.ports))
-            .collect(),
-    )
+    for text in frontend_raw.chain(&spec.raw).chain(&spec.haproxy_cfg) {
+        for bind in raw_binds(text) {
+            ports.extend(bind.ports);
+        }
+    }
+    Some(ports)
 }
 
 fn dns_names(spec: &Spec) -> BTreeSet<&str> {
@@ -85,24 +83,32 @@ fn lost_backends(before: &Spec, after: &Spec) -> Vec<String> {
 
 /// Returns the backends that have servers, and that a frontend or raw configuration refers to.
 fn backends_in_use(spec: &Spec) -> Vec<&Backend> {
-    // Raw lines are not parsed: any word in them counts as a reference to the backend of that name.
-    let referenced = spec.frontends.iter().flat_map(|frontend| {
-        let routes = frontend.routes.iter().map(|route| &route.backend);
-        let names = routes.chain(&frontend.default_backend).map(String::as_str);
-        names.chain(frontend.raw.iter().flat_map(|text| text.split_whitespace()))
-    });
-    let raw_words = spec.raw.iter().flat_map(|text| text.split_whitespace());
-    let referenced: HashSet<&str> = referenced.chain(raw_words).collect();
-    let has_servers = |backend: &&Backend| {
-        let mut lines = backend.raw.iter().flat_map(|text| text.lines());
-        !active_addresses(backend).is_empty()
-            || !backend.sources.is_empty()
-            || lines.any(|line| line.trim_start().starts_with("server"))
-    };
-    let backends = spec.backends.iter().filter(has_servers);
-    backends
-        .filter(|backend| referenced.contains(backend.name.as_str()))
+    let referenced = referenced_backend_names(spec);
+    spec.backends
+        .iter()
+        .filter(|backend| has_servers(backend) && referenced.contains(backend.name.as_str()))
         .collect()
+}
+
+fn referenced_backend_names(spec: &Spec) -> HashSet<&str> {
+    let mut names: HashSet<&str> = HashSet::new();
+    for frontend in &spec.frontends {
+        names.extend(frontend.routes.iter().map(|route| route.backend.as_str()));
+        names.extend(frontend.default_backend.as_deref());
+    }
+    // Raw lines are not parsed: any word in them counts as a reference to the backend of that name.
+    let frontend_raw = spec.frontends.iter().flat_map(|frontend| &frontend.raw);
+    for text in frontend_raw.chain(&spec.raw) {
+        names.extend(text.split_whitespace());
+    }
+    names
+}
+
+fn has_servers(backend: &Backend) -> bool {
+    let mut raw_lines = backend.raw.iter().flat_map(|text| text.lines());
+    !active_addresses(backend).is_empty()
+        || !backend.sources.is_empty()
+        || raw_lines.any(|line| line.trim_start().starts_with("server"))
 }
 
 /// Returns the addresses of the backend's servers that have a non-zero weight.

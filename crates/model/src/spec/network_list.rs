@@ -262,28 +262,39 @@ fn parse_line(line: &str) -> Line {
     }
     let entry = line.split(['#', ';']).next().unwrap_or_default().trim_end();
     let words: Vec<_> = entry.split_whitespace().take(3).collect();
-    let networks = match words[..] {
-        [] => return Line::Empty,
-        [word] => word.parse().ok().map(|network| vec![network]).or_else(|| {
+    let Some(first_word) = words.first() else {
+        return Line::Empty;
+    };
+    if let Some(networks) = parse_columns(&words).or_else(|| parse_hyphenated_range(entry)) {
+        return Line::Networks(networks);
+    }
+    // If no format matches the whole line, its first word may still be a network.
+    match first_word.parse() {
+        Ok(network) => Line::Partial(network),
+        Err(_) => Line::Invalid,
+    }
+}
+
+fn parse_columns(words: &[&str]) -> Option<Vec<Network>> {
+    match *words {
+        [] => None,
+        [word] => {
+            if let Ok(network) = word.parse::<Network>() {
+                return Some(vec![network]);
+            }
             let (address, mask) = word.split_once('/')?;
             parse_netmask(address, mask)
-        }),
+        }
         [address, second] => {
             parse_netmask(address, second).or_else(|| parse_unhyphenated_range(address, second))
         }
         [start, end, length, ..] => parse_dshield_columns(start, end, length),
-    };
-    // If no other format matches, try a `START - END` range.
-    let networks = networks.or_else(|| {
-        let (start, end) = entry.split_once('-')?;
-        range_to_cidrs(start.trim().parse().ok()?, end.trim().parse().ok()?)
-    });
-    // If no format matches the whole line, its first word may still be a network.
-    match (networks, words.first().map(|word| word.parse())) {
-        (Some(networks), _) => Line::Networks(networks),
-        (None, Some(Ok(network))) => Line::Partial(network),
-        (None, _) => Line::Invalid,
     }
+}
+
+fn parse_hyphenated_range(entry: &str) -> Option<Vec<Network>> {
+    let (start, end) = entry.split_once('-')?;
+    range_to_cidrs(start.trim().parse().ok()?, end.trim().parse().ok()?)
 }
 
 fn parse_json(line: &str) -> Line {

@@ -54,15 +54,13 @@ impl Positions {
         diagnostic: Diagnostic,
         field_line: Option<usize>,
     ) -> Diagnostic {
-        let first_line = self.blocks.get(&diagnostic.path);
-        let source_line = first_line
-            .zip(field_line)
-            .map(|(first, line)| first.saturating_add(line as u64) - 1);
-        let located = self.locate(diagnostic);
-        Diagnostic {
-            line: source_line.or(located.line),
-            ..located
+        let mut located = self.locate(diagnostic);
+        if let Some(first_line) = self.blocks.get(&located.path)
+            && let Some(field_line) = field_line
+        {
+            located.line = Some(first_line.saturating_add(field_line as u64) - 1);
         }
+        located
     }
 }
 
@@ -101,11 +99,11 @@ impl Node {
     fn collect_positions(&self, path: &str, source: &[&str], positions: &mut Positions) {
         match self {
             Self::Scalar(Value::String(text)) if text.contains('\n') => {
-                let position = positions.values.get(path);
-                let first_line = position.and_then(|(line, _)| block_start(text, *line, source));
-                positions
-                    .blocks
-                    .extend(first_line.map(|line| (path.to_owned(), line)));
+                if let Some(&(reported_line, _)) = positions.values.get(path)
+                    && let Some(first_line) = block_start(text, reported_line, source)
+                {
+                    positions.blocks.insert(path.to_owned(), first_line);
+                }
             }
             Self::Scalar(_) => {}
             Self::Sequence(items) => {

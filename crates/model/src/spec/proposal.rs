@@ -89,18 +89,21 @@ fn hosts(spec: &Spec) -> impl Iterator<Item = (String, &str)> {
         let redirects = frontend.redirects.iter().map(|redirect| &redirect.host);
         let access = frontend.access.iter().map(|access| &access.host);
         let limits = frontend.rate_limits.iter().map(|limit| &limit.host);
-        let routes = routes.enumerate().map(|item| ("routes", item));
-        let redirects = redirects.enumerate().map(|item| ("redirects", item));
-        let access = access.enumerate().map(|item| ("access", item));
-        let limits = limits.enumerate().map(|item| ("rate_limits", item));
-        routes
-            .chain(redirects)
-            .chain(access)
-            .chain(limits)
-            .filter_map(move |(list_name, (index, host))| {
-                let path = format!("frontends[{frontend_index}].{list_name}[{index}].host");
-                Some((path, host.as_deref()?))
-            })
+        hosts_in_list(frontend_index, "routes", routes)
+            .chain(hosts_in_list(frontend_index, "redirects", redirects))
+            .chain(hosts_in_list(frontend_index, "access", access))
+            .chain(hosts_in_list(frontend_index, "rate_limits", limits))
+    })
+}
+
+fn hosts_in_list<'a>(
+    frontend_index: usize,
+    list_name: &'static str,
+    hosts: impl Iterator<Item = &'a Option<String>>,
+) -> impl Iterator<Item = (String, &'a str)> {
+    hosts.enumerate().filter_map(move |(index, host)| {
+        let path = format!("frontends[{frontend_index}].{list_name}[{index}].host");
+        Some((path, host.as_deref()?))
     })
 }
 
@@ -235,26 +238,8 @@ pub fn admin_only_content(rejection: &Diagnostics) -> Option<Vec<Diagnostic>> {
 }
 
 /// Finds content that would be evaluated during validation, and that `current` does not contain.
-fn new_evaluated_content<'a>(spec: &'a Spec, current: Option<&'a Spec>) -> Vec<Diagnostic> {
-    let evaluated = |spec| verbatim_texts(spec).chain(hash_expressions(spec));
-    let existing = current.into_iter().flat_map(evaluated);
-    let existing: BTreeSet<_> = existing.map(|(_, verbatim)| verbatim).collect();
-    // An `allow_file` or `deny_file` that names one of the spec's own `files` discloses nothing on the node.
-    let names_file_in_spec =
-        |(field, text): &Verbatim<'_>| field.ends_with("_file") && spec.files.contains_key(*text);
-    let added = evaluated(spec)
-        .filter(|(_, verbatim)| !existing.contains(verbatim) && !names_file_in_spec(verbatim));
-    let mut diagnostics: Vec<_> = added
-        .map(|(path, (_, text))| {
-            let excerpt: String = text.trim().chars().take(MAX_EXCERPT_CHARS).collect();
-            let message = format!(
-                "{excerpt:?} is not in the current spec, and adding raw HAProxy configuration or \
-                 templates requires permission to apply specs: {REMEDY}"
-            );
-            Diagnostic::new(path, message)
-        })
-        .collect();
-
+fn new_evaluated_content(spec: &Spec, current: Option<&Spec>) -> Vec<Diagnostic> {
+    let mut diagnostics = new_verbatim_texts(spec, current);
     // Even unchanged texts can evaluate new content, through Lua files or template variables. Only the first kind of
     // problem is reported.
     if diagnostics.is_empty() {
@@ -264,6 +249,27 @@ fn new_evaluated_content<'a>(spec: &'a Spec, current: Option<&'a Spec>) -> Vec<D
         diagnostics.extend(changed_template_input(spec, current));
     }
     diagnostics
+}
+
+fn new_verbatim_texts<'a>(spec: &'a Spec, current: Option<&'a Spec>) -> Vec<Diagnostic> {
+    let evaluated = |spec| verbatim_texts(spec).chain(hash_expressions(spec));
+    let existing = current.into_iter().flat_map(evaluated);
+    let existing: BTreeSet<_> = existing.map(|(_, verbatim)| verbatim).collect();
+    // An `allow_file` or `deny_file` that names one of the spec's own `files` discloses nothing on the node.
+    let names_file_in_spec =
+        |(field, text): &Verbatim<'_>| field.ends_with("_file") && spec.files.contains_key(*text);
+    let added = evaluated(spec)
+        .filter(|(_, verbatim)| !existing.contains(verbatim) && !names_file_in_spec(verbatim));
+    added
+        .map(|(path, (_, text))| {
+            let excerpt: String = text.trim().chars().take(MAX_EXCERPT_CHARS).collect();
+            let message = format!(
+                "{excerpt:?} is not in the current spec, and adding raw HAProxy configuration or \
+                 templates requires permission to apply specs: {REMEDY}"
+            );
+            Diagnostic::new(path, message)
+        })
+        .collect()
 }
 
 /// Reports every changed file if the spec loads Lua, because any file may be a script or be loaded by one.
@@ -353,12 +359,15 @@ fn changed_template_input(spec: &Spec, current: Option<&Spec>) -> Option<Diagnos
 fn unreachable_health_checks(spec: &Spec, current: Option<&Spec>) -> Vec<Diagnostic> {
     let existing = current.map(|current| current.dns.records.as_slice());
     let existing = existing.unwrap_or_default();
-    let records = spec.dns.records.iter().enumerate();
-    records
-        .filter_map(|(index, record)| {
-            unreachable_health_check(index, record).filter(|_| !existing.contains(record))
-        })
-        .collect()
+    let mut diagnostics = Vec::new();
+    for (index, record) in spec.dns.records.iter().enumerate() {
+        if let Some(diagnostic) = unreachable_health_check(index, record)
+            && !existing.contains(record)
+        {
+            diagnostics.push(diagnostic);
+        }
+    }
+    diagnostics
 }
 
 /// Returns an error if `record` has a health check but publishes only private addresses.

@@ -58,16 +58,20 @@ fn persistence_warnings(before: &Spec, after: &Spec) -> Vec<Diagnostic> {
         }
     }
     paths.extend(changed_cookie_values(before, after));
-    // Also report the first raw persistence line that was changed or removed.
-    let lines_after: HashSet<_> = raw_lines(after).map(|(_, line)| line).collect();
-    let removed = raw_lines(before)
-        .find(|(_, line)| configures_persistence(line) && !lines_after.contains(line));
-    paths.extend(removed.map(|(path, _)| path));
+    paths.extend(first_lost_persistence_line(before, after));
     let message = "this changes session persistence. During a rollout, clients that switch between load \
          balancers lose their session, which no metric shows: apply the change to all nodes \
          together, when traffic is low";
     let warnings = paths.into_iter().map(|path| Diagnostic::new(path, message));
     warnings.collect()
+}
+
+/// Returns the path of the first raw persistence line that was changed or removed.
+fn first_lost_persistence_line(before: &Spec, after: &Spec) -> Option<String> {
+    let lines_after: HashSet<_> = raw_lines(after).map(|(_, line)| line).collect();
+    let (path, _) = raw_lines(before)
+        .find(|(_, line)| configures_persistence(line) && !lines_after.contains(line))?;
+    Some(path)
 }
 
 fn changed_persistence_field(before: &Backend, after: &Backend) -> Option<&'static str> {
@@ -107,18 +111,13 @@ fn sticky_servers(spec: &Spec) -> HashMap<StickyServer<'_>, String> {
         let mut lines = backend.raw.iter().flat_map(|text| text.lines());
         if backend.cookie.is_some() || lines.any(|line| line.trim_start().starts_with("cookie ")) {
             // The cookie value of a structured server is its name.
-            paths.extend(backend.servers.iter().map(|server| {
-                let address = format!("{}:{}", server.address, server.port);
-                let path = format!("backends[{index}].servers");
-                let cookie_value = server.name.as_str();
-                (
-                    StickyServer {
-                        address,
-                        cookie_value,
-                    },
-                    path,
-                )
-            }));
+            for server in &backend.servers {
+                let sticky = StickyServer {
+                    address: format!("{}:{}", server.address, server.port),
+                    cookie_value: server.name.as_str(),
+                };
+                paths.insert(sticky, format!("backends[{index}].servers"));
+            }
         }
     }
     for (path, line) in raw_lines(spec) {

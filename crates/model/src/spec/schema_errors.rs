@@ -38,8 +38,11 @@ pub(super) fn collect_errors<T: DocumentSchema>(root: &Node, first: PathError) -
         if !repairs.caused_missing_field(&path, &message) {
             diagnostics.push(to_diagnostic::<T>(&path, &message, &positions));
         }
-        let can_continue = diagnostics.len() < MAX_ERRORS && is_small_enough_to_retry;
-        if !can_continue || !repairs.repair::<T>(&mut value, &path, &message) {
+        if diagnostics.len() >= MAX_ERRORS || !is_small_enough_to_retry {
+            break;
+        }
+        let is_repaired = repairs.repair::<T>(&mut value, &path, &message);
+        if !is_repaired {
             break;
         }
         match serde_path_to_error::deserialize::<_, T>(&value) {
@@ -138,17 +141,18 @@ impl Repairs {
     /// placeholder itself was rejected.
     fn repair_invalid_value(&mut self, value: &mut Value, path: &[Segment], message: &str) -> bool {
         self.record_repair(path);
-        match (placeholder_for(message), value_at(value, path)) {
-            // A variant's name alone cannot replace a variant with content.
-            (_, Some(Value::Object(_))) if message.starts_with("unknown variant") => {
-                self.remove_field(value, path)
-            }
-            (Some(placeholder), Some(current)) if *current != placeholder => {
-                *current = placeholder;
-                true
-            }
-            _ => self.remove_field(value, path),
+        let (Some(placeholder), Some(current)) = (placeholder_for(message), value_at(value, path))
+        else {
+            return self.remove_field(value, path);
+        };
+        // A variant's name alone cannot replace a variant with content.
+        let is_variant_with_content = current.is_object() && message.starts_with("unknown variant");
+        let was_placeholder_rejected = *current == placeholder;
+        if is_variant_with_content || was_placeholder_rejected {
+            return self.remove_field(value, path);
         }
+        *current = placeholder;
+        true
     }
 
     /// Removes the innermost field on `path`. For a list item, that is the whole list, so that no indexes shift.
@@ -318,43 +322,50 @@ fn describe_type_error(path: &str, message: &str) -> String {
         _ => found.to_owned(),
     };
 
-    let field = path.rsplit('.').next().unwrap_or(path);
-    let name = field.split('[').next().unwrap_or_default();
-    let is_list_item = field.ends_with(']');
-    let integer_up_to = |max: u64| format!("an integer from 0 to {max}");
-    let (description, example) = match expected {
-        "u8" => (integer_up_to(u8::MAX.into()), None),
-        "u16" => (integer_up_to(u16::MAX.into()), None),
-        "u32" => (integer_up_to(u32::MAX.into()), None),
-        "u64" => (integer_up_to(u64::MAX), None),
-        "a boolean" => ("true or false".to_owned(), None),
-        "a string" => {
-            let example = value
-                .filter(|_| !is_list_item)
-                .map(|value| format!("{name}: {}", quote(value)));
-            ("a quoted string".to_owned(), example)
-        }
-        "a sequence" => {
-            let item = value.filter(|value| !value.is_empty());
-            let needs_no_quotes = |item: &str| {
-                item.chars()
-                    .all(|letter| letter.is_alphanumeric() || "._/-".contains(letter))
-            };
-            let example = item.map(|item| match needs_no_quotes(item) {
-                true => format!("{name}: [{item}]"),
-                false => format!("{name}: [{}]", quote(item)),
-            });
-            ("a list".to_owned(), example.or_else(|| example_for(path)))
-        }
-        "a map" | "a mapping" => ("a mapping".to_owned(), example_for(path)),
-        other if other.starts_with("struct ") => ("a mapping".to_owned(), example_for(path)),
-        other => (other.to_owned(), None),
-    };
-    let message = format!("expected {description}, found {actual}");
-    match example {
+    let message = format!("expected {}, found {actual}", describe_type(expected));
+    match example_of_type(expected, path, value) {
         Some(example) => format!("{message}. For example: {example}"),
         None => message,
     }
+}
+
+fn describe_type(serde_type: &str) -> String {
+    let integer_up_to = |max: u64| format!("an integer from 0 to {max}");
+    match serde_type {
+        "u8" => integer_up_to(u8::MAX.into()),
+        "u16" => integer_up_to(u16::MAX.into()),
+        "u32" => integer_up_to(u32::MAX.into()),
+        "u64" => integer_up_to(u64::MAX),
+        "a boolean" => "true or false".to_owned(),
+        "a string" => "a quoted string".to_owned(),
+        "a sequence" => "a list".to_owned(),
+        other if is_mapping_type(other) => "a mapping".to_owned(),
+        other => other.to_owned(),
+    }
+}
+
+fn example_of_type(serde_type: &str, path: &str, found_scalar: Option<&str>) -> Option<String> {
+    let field = path.rsplit('.').next().unwrap_or(path);
+    let name = field.split('[').next().unwrap_or_default();
+    let is_list_item = field.ends_with(']');
+    let needs_no_quotes = |item: &str| {
+        item.chars()
+            .all(|letter| letter.is_alphanumeric() || "._/-".contains(letter))
+    };
+    match serde_type {
+        "a string" if !is_list_item => Some(format!("{name}: {}", quote(found_scalar?))),
+        "a sequence" => match found_scalar {
+            None | Some("") => example_for(path),
+            Some(item) if needs_no_quotes(item) => Some(format!("{name}: [{item}]")),
+            Some(item) => Some(format!("{name}: [{}]", quote(item))),
+        },
+        other if is_mapping_type(other) => example_for(path),
+        _ => None,
+    }
+}
+
+fn is_mapping_type(serde_type: &str) -> bool {
+    matches!(serde_type, "a map" | "a mapping") || serde_type.starts_with("struct ")
 }
 
 /// Quotes `text` as a JSON string, which YAML parses back unchanged.

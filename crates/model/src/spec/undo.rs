@@ -83,41 +83,48 @@ impl SpecItems {
     /// Returns the paths that an earlier revision changed from `before` to `after`, and that this spec changes back.
     /// Omits paths that the fleet's `current` spec has already changed back, and paths nested in another result.
     pub fn undoes(&self, (before, after): (&Self, &Self), current: &Self) -> Vec<String> {
-        let keys = before.0.keys().chain(after.0.keys());
-        let undone = keys.filter(|key| {
-            let (old, new) = (before.0.get(*key), after.0.get(*key));
-            let is_changed_by_revision = old != new;
-            let is_already_undone = current.0.get(*key) == old;
-            let restores_old_value = self.0.get(*key) == old;
-            is_changed_by_revision && !is_already_undone && restores_old_value
-        });
+        let edited_again = self.paths_edited_again(before, after);
+        let mut paths = Vec::new();
+        for key in before.0.keys().chain(after.0.keys()) {
+            let old = before.0.get(key);
+            let is_changed_by_revision = after.0.get(key) != old;
+            let is_already_undone = current.0.get(key) == old;
+            let restores_old_value = self.0.get(key) == old;
+            if !is_changed_by_revision || is_already_undone || !restores_old_value {
+                continue;
+            }
+            let is_added_by_revision = old.is_none();
+            if is_added_by_revision && edited_again.contains(key.path.as_str()) {
+                continue;
+            }
+            paths.push(key.path.clone());
+        }
+        without_repeated_or_nested(paths)
+    }
 
-        // Editing an unnamed item changes its key, so the edit looks like a removal and an addition. Suppose that the
-        // revision edited item A to B, and this spec has C instead. The spec lacks B, which seems to undo the addition,
-        // but it has not restored A. Such a path is *edited again*: `before` has an item there that both `after` and
-        // this spec lack. The revision's additions at that path do not count as undone.
-        let is_dropped_by_both =
-            |key: &&Key| !after.0.contains_key(*key) && !self.0.contains_key(*key);
-        let replaced = before
+    /// Returns the paths at which `before` has an unnamed item that both `after` and this spec lack.
+    ///
+    /// Editing an unnamed item changes its key, so the edit looks like a removal and an addition. Suppose that the
+    /// revision edited item A to B, and this spec has C instead. The spec lacks B, which seems to undo the addition,
+    /// but it has not restored A.
+    fn paths_edited_again<'a>(&self, before: &'a Self, after: &Self) -> BTreeSet<&'a str> {
+        before
             .0
             .keys()
             .filter(|key| key.content_digest.is_some())
-            .filter(is_dropped_by_both);
-        let edited_again: BTreeSet<_> = replaced.map(|key| &key.path).collect();
-        let undone = undone.filter(|key| {
-            let was_added = !before.0.contains_key(*key);
-            !(was_added && edited_again.contains(&key.path))
-        });
-
-        let mut paths: Vec<_> = undone.map(|key| key.path.clone()).collect();
-        paths.sort();
-        // Drop each path that repeats the previous path or is nested in it.
-        paths.dedup_by(|path, parent| {
-            let rest = path.strip_prefix(parent.as_str());
-            rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(['.', '[']))
-        });
-        paths
+            .filter(|key| !after.0.contains_key(*key) && !self.0.contains_key(*key))
+            .map(|key| key.path.as_str())
+            .collect()
     }
+}
+
+fn without_repeated_or_nested(mut paths: Vec<String>) -> Vec<String> {
+    paths.sort();
+    paths.dedup_by(|path, parent| {
+        let rest = path.strip_prefix(parent.as_str());
+        rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(['.', '[']))
+    });
+    paths
 }
 
 #[cfg(test)]

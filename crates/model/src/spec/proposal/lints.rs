@@ -106,67 +106,91 @@ fn unexpanded_fetch(redirect: &Redirect) -> Option<String> {
     })
 }
 
-/// Reports a redirect whose target matches the same redirect again. That is the case if this frontend serves the
-/// target's scheme, the target's host and path both match, and no exception applies.
+/// Reports a redirect whose target matches the same redirect again.
 fn redirect_loop(redirect: &Redirect, served: &ServedUrls) -> Option<String> {
-    // `prefix` is followed by the request's path. `replace_prefix` is treated like a fixed `location`.
-    let location = redirect
-        .location
-        .as_ref()
-        .or(redirect.replace_prefix.as_ref());
-    let (target_url, appends_request_path) = match (&redirect.prefix, location) {
-        (Some(prefix), _) => (prefix, true),
-        (None, Some(location)) => (location, false),
-        (None, None) => return None,
-    };
-    let (target_host, target_path) = match target_url.split_once("://") {
-        // The frontend does not serve the target's scheme, so the client does not come back to it.
-        Some((scheme, _)) if !served.has_scheme(scheme) => return None,
-        Some((_, rest)) => {
-            let host_end = rest.find(['/', '?', '#']).unwrap_or(rest.len());
-            (Some(&rest[..host_end]), &rest[host_end..])
-        }
-        None => (None, target_url.as_str()),
-    };
-
-    let host_matches_again = match (target_host, &redirect.host) {
-        // A relative target keeps the request's host, which has already matched.
-        (None, _) => true,
-        (Some(host), Some(rule_host)) => host.eq_ignore_ascii_case(rule_host),
-        // The redirect matches every host, so it loops if this frontend has a route for the target.
-        (Some(host), None) => served.hosts.contains(&host.to_ascii_lowercase()),
-    };
-
-    let target_path = target_path.split(['?', '#']).next().unwrap_or_default();
-    let is_path_excepted = !appends_request_path
-        && redirect
-            .except_paths
-            .iter()
-            .any(|path| is_at_or_below(target_path, path));
-    let is_host_excepted = target_host.is_some_and(|host| {
-        redirect
-            .except_hosts
-            .iter()
-            .any(|other| host.eq_ignore_ascii_case(other))
-    });
-    if is_path_excepted || is_host_excepted {
-        return None;
-    }
-
-    // An empty target prefix leaves the request's path unchanged, and that path has already matched.
-    let keeps_request_path = appends_request_path && target_path.trim_end_matches('/').is_empty();
-    let path_matches_again = match (&redirect.path, &redirect.path_prefix) {
-        (Some(path), _) if appends_request_path => keeps_request_path && path.starts_with('/'),
-        (Some(path), _) => path == target_path || (path == "/" && target_path.is_empty()),
-        (None, Some(prefix)) => is_at_or_below(target_path, prefix) || keeps_request_path,
-        (None, None) => true,
-    };
-    (host_matches_again && path_matches_again).then(|| {
+    let target = RedirectTarget::parse(redirect)?;
+    let loops = target.scheme.is_none_or(|scheme| served.has_scheme(scheme))
+        && target.matches_host(redirect, served)
+        && !target.is_excepted(redirect)
+        && target.matches_path(redirect);
+    let target_url = target.url;
+    loops.then(|| {
         format!(
             "redirect loop: the target {target_url} matches this redirect again. Restrict the redirect \
              with `host`, `path_prefix`, or `path` for one exact path"
         )
     })
+}
+
+struct RedirectTarget<'a> {
+    url: &'a str,
+    scheme: Option<&'a str>,
+    host: Option<&'a str>,
+    path: &'a str,
+    appends_request_path: bool,
+}
+
+impl<'a> RedirectTarget<'a> {
+    fn parse(redirect: &'a Redirect) -> Option<Self> {
+        // `prefix` is followed by the request's path. `replace_prefix` is treated like a fixed `location`.
+        let url = redirect
+            .prefix
+            .as_deref()
+            .or(redirect.location.as_deref())
+            .or(redirect.replace_prefix.as_deref())?;
+        let (scheme, host, after_host) = match url.split_once("://") {
+            Some((scheme, rest)) => {
+                let host_end = rest.find(['/', '?', '#']).unwrap_or(rest.len());
+                (Some(scheme), Some(&rest[..host_end]), &rest[host_end..])
+            }
+            None => (None, None, url),
+        };
+        Some(Self {
+            url,
+            scheme,
+            host,
+            path: after_host.split(['?', '#']).next().unwrap_or_default(),
+            appends_request_path: redirect.prefix.is_some(),
+        })
+    }
+
+    fn matches_host(&self, redirect: &Redirect, served: &ServedUrls) -> bool {
+        let Some(host) = self.host else {
+            // A relative target keeps the request's host, which has already matched.
+            return true;
+        };
+        match &redirect.host {
+            Some(rule_host) => host.eq_ignore_ascii_case(rule_host),
+            // The redirect matches every host, so it loops if this frontend has a route for the target.
+            None => served.hosts.contains(&host.to_ascii_lowercase()),
+        }
+    }
+
+    fn is_excepted(&self, redirect: &Redirect) -> bool {
+        let mut except_paths = redirect.except_paths.iter();
+        if !self.appends_request_path && except_paths.any(|path| is_at_or_below(self.path, path)) {
+            return true;
+        }
+        let Some(host) = self.host else {
+            return false;
+        };
+        let mut except_hosts = redirect.except_hosts.iter();
+        except_hosts.any(|other| host.eq_ignore_ascii_case(other))
+    }
+
+    fn matches_path(&self, redirect: &Redirect) -> bool {
+        // An empty target prefix leaves the request's path unchanged, and that path has already matched.
+        let keeps_request_path =
+            self.appends_request_path && self.path.trim_end_matches('/').is_empty();
+        match (&redirect.path, &redirect.path_prefix) {
+            (Some(path), _) if self.appends_request_path => {
+                keeps_request_path && path.starts_with('/')
+            }
+            (Some(path), _) => path == self.path || (path == "/" && self.path.is_empty()),
+            (None, Some(prefix)) => is_at_or_below(self.path, prefix) || keeps_request_path,
+            (None, None) => true,
+        }
+    }
 }
 
 /// Returns whether `path` equals `prefix` or is below it, comparing whole segments.
@@ -207,31 +231,30 @@ impl ServedUrls {
 /// Finds emulated ELBs (`load_balancers`) whose names collide in DNS, or that refer to unknown TLS security policies.
 fn elb_mistakes(spec: &Spec) -> Vec<Diagnostic> {
     let mut mistakes = Vec::new();
-    let mut by_name = BTreeMap::new();
+    let mut by_name: BTreeMap<String, &LoadBalancer> = BTreeMap::new();
     for (balancer_index, balancer) in spec.load_balancers.iter().enumerate() {
         let name = balancer.name.to_ascii_lowercase();
-        let duplicate = by_name.get(&name).copied();
-        by_name.entry(name).or_insert(balancer);
-        mistakes.extend(duplicate.map(|other: &LoadBalancer| {
+        if let Some(other) = by_name.get(&name) {
             let message = format!(
                 "{} and {} have the same DNS name, because DNS is case-insensitive: choose another name",
                 balancer.name, other.name
             );
-            Diagnostic::new(format!("load_balancers[{balancer_index}].name"), message)
-        }));
+            let path = format!("load_balancers[{balancer_index}].name");
+            mistakes.push(Diagnostic::new(path, message));
+        } else {
+            by_name.insert(name, balancer);
+        }
         for (index, policy) in balancer.policies.iter().enumerate() {
-            let reference = policy.attribute(Policy::REFERENCE);
-            let unknown = reference.filter(|name| !SECURITY_POLICIES.contains(name));
-            mistakes.extend(unknown.map(|name| {
+            if let Some(name) = policy.attribute(Policy::REFERENCE)
+                && !SECURITY_POLICIES.contains(&name)
+            {
                 let message = format!(
                     "{name:?} is not a Classic Load Balancer security policy: use one of {}",
                     SECURITY_POLICIES.join(", ")
                 );
-                Diagnostic::new(
-                    format!("load_balancers[{balancer_index}].policies[{index}]"),
-                    message,
-                )
-            }));
+                let path = format!("load_balancers[{balancer_index}].policies[{index}]");
+                mistakes.push(Diagnostic::new(path, message));
+            }
         }
     }
     mistakes

@@ -16,7 +16,11 @@ pub fn sign_in_changes(before: &Spec, after: &Spec) -> Vec<String> {
         let [old, new] =
             [before, after].map(|spec| spec.sign_in.iter().find(|entry| entry.name == *name));
         let mut changes = match (old, new) {
-            (Some(old), Some(new)) => setting_changes((before, old), (after, new)),
+            (Some(old), Some(new)) => {
+                let mut changes = setting_changes(old, new);
+                changes.extend(file_changes(new, before, after));
+                changes
+            }
             (Some(old), None) => vec![format!("removes provider {}", old.issuer)],
             (None, Some(new)) => vec![format!("adds provider {}", new.issuer)],
             (None, None) => Vec::new(),
@@ -34,11 +38,8 @@ pub fn sign_in_changes(before: &Spec, after: &Spec) -> Vec<String> {
     lines
 }
 
-/// Lists the changed fields other than `rules`, and the changed files, of a provider that both specs have.
-fn setting_changes(
-    (before, old): (&Spec, &SignInProvider),
-    (after, new): (&Spec, &SignInProvider),
-) -> Vec<String> {
+/// Lists the changed fields other than `rules`.
+fn setting_changes(old: &SignInProvider, new: &SignInProvider) -> Vec<String> {
     // Compare the providers as JSON objects, from which fields with their default value are omitted.
     let [old_fields, new_fields] = [json!(old), json!(new)];
     let objects = [&old_fields, &new_fields].map(|fields| fields.as_object());
@@ -51,12 +52,15 @@ fn setting_changes(
         Some(value) => format!("changes {field} to {value}"),
         None => format!("changes {field} to its default"),
     });
+    settings.collect()
+}
 
+fn file_changes(provider: &SignInProvider, before: &Spec, after: &Spec) -> Vec<String> {
     // `ca` and `keys` name entries of `files`, whose content can change while the name stays the same.
-    let files = new.ca.iter().chain(&new.keys);
+    let files = provider.ca.iter().chain(&provider.keys);
     let files = files.filter(|name| before.files.get(*name) != after.files.get(*name));
-    settings
-        .chain(files.map(|name| format!("changes the content of {name}")))
+    files
+        .map(|name| format!("changes the content of {name}"))
         .collect()
 }
 

@@ -25,6 +25,18 @@ pub(super) fn grant_errors(spec: &Spec, team: &Team, parts: &[Arc<LoadedPart>]) 
 
 /// Reports the hosts of rules, tests and certificates that are outside the team's grant.
 fn host_errors(team: &Team, part: &Part) -> impl Iterator<Item = Diagnostic> {
+    let ungranted = hosts_with_paths(part).filter(|(_, host)| !team.has_host(host));
+    ungranted.map(|(path, host)| {
+        let message = format!(
+            "{host:?} is outside the hosts of team {} [{}]: use one of them, or ask an admin to extend the grant",
+            team.name,
+            team.hosts.join(", ")
+        );
+        Diagnostic::new(path, message)
+    })
+}
+
+fn hosts_with_paths(part: &Part) -> impl Iterator<Item = (String, String)> {
     let rules = part.rule_hosts();
     let rules = rules.filter_map(|(path, host)| Some((path, host?.to_owned())));
     let tests = part.tests.iter().enumerate();
@@ -37,16 +49,7 @@ fn host_errors(team: &Team, part: &Part) -> impl Iterator<Item = Diagnostic> {
         let names = certificate.names.iter().enumerate();
         names.map(move |(index, name)| (path(index), name.clone()))
     });
-    let hosts = rules.chain(tests).chain(names);
-    let ungranted = hosts.filter(|(_, host)| !team.has_host(host));
-    ungranted.map(|(path, host)| {
-        let message = format!(
-            "{host:?} is outside the hosts of team {} [{}]: use one of them, or ask an admin to extend the grant",
-            team.name,
-            team.hosts.join(", ")
-        );
-        Diagnostic::new(path, message)
-    })
+    rules.chain(tests).chain(names)
 }
 
 /// Reports references to anything but the spec's `files`, because HAProxy would read them from each node's disk.
@@ -69,10 +72,18 @@ fn file_errors(spec: &Spec, part: &Part) -> impl Iterator<Item = Diagnostic> {
 /// The leader rewrites allowlists and denylists when they change, so a team's reference would alter the file for the
 /// admin's rules too.
 fn has_other_purpose(spec: &Spec, name: &str, path: &str) -> bool {
-    // `verbatim_texts` yields the raw configuration and the access list files, as `(path, (field, text))`.
-    let uses = verbatim_texts(spec).filter(|(_, (_, text))| text.contains(name));
-    let fields: Vec<_> = uses.map(|(_, (field, _))| field).collect();
-    !fields.is_empty() && !fields.iter().any(|field| path.ends_with(field))
+    let mut is_used_by_admin = false;
+    // `verbatim_texts` yields the raw configuration and the access list files.
+    for (_, (admin_field, text)) in verbatim_texts(spec) {
+        if !text.contains(name) {
+            continue;
+        }
+        if path.ends_with(admin_field) {
+            return false;
+        }
+        is_used_by_admin = true;
+    }
+    is_used_by_admin
 }
 
 /// Reports certificates in `part` if the team's frontend has no TLS bind to serve them.

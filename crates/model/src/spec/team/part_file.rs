@@ -195,6 +195,19 @@ fn backend_errors(part: &Part) -> Vec<Diagnostic> {
 /// Placeholders stand in for files and for other parts' backends; the merge checks those references. The merge also
 /// checks the certificates, because they depend on the team's ACME CAs.
 fn spec_errors(part: &Part) -> impl Iterator<Item = Diagnostic> {
+    let spec = wrap_in_spec(part);
+    // Keep only the errors in the part's own fields, not those in the wrapper or the placeholders.
+    let own_backends = (0..part.backends.len()).map(|index| format!("backends[{index}]"));
+    let sections = ["version", "routes", "redirects", "access", "tests"].map(String::from);
+    let own_paths: Vec<_> = own_backends.chain(sections).collect();
+    validate(&spec).into_iter().filter_map(move |mut error| {
+        error.path = error.path.trim_start_matches("frontends[0].").to_owned();
+        let is_own = own_paths.iter().any(|own| error.path.starts_with(own));
+        is_own.then_some(error)
+    })
+}
+
+fn wrap_in_spec(part: &Part) -> Spec {
     let frontend = Frontend {
         routes: part.routes.iter().map(PartRoute::to_route).collect(),
         redirects: part.redirects.clone(),
@@ -212,21 +225,12 @@ fn spec_errors(part: &Part) -> impl Iterator<Item = Diagnostic> {
         .map(|name| Backend::new(*name, Mode::Http));
     let files = part.files().into_iter();
     let placeholder_files = files.map(|(_, name)| (name.to_owned(), SpecFile::Text("".into())));
-    let spec = Spec {
+    Spec {
         version: part.version,
         backends: backends.chain(placeholder_backends).collect(),
         frontends: vec![frontend],
         tests: Arc::clone(&part.tests),
         files: placeholder_files.collect(),
         ..Spec::default()
-    };
-    // Keep only the errors in the part's own fields, not those in the wrapper or the placeholders.
-    let own_backends = (0..part.backends.len()).map(|index| format!("backends[{index}]"));
-    let sections = ["version", "routes", "redirects", "access", "tests"].map(String::from);
-    let own_paths: Vec<_> = own_backends.chain(sections).collect();
-    validate(&spec).into_iter().filter_map(move |mut error| {
-        error.path = error.path.trim_start_matches("frontends[0].").to_owned();
-        let is_own = own_paths.iter().any(|own| error.path.starts_with(own));
-        is_own.then_some(error)
-    })
+    }
 }

@@ -86,14 +86,17 @@ impl ServerPolicy {
         }
 
         // A request that re-enters HAProxy comes from a node's address, which could bypass the admin's access rules.
-        let is_bound = |(address, port): &(BindAddress, u16)| match address {
-            _ if *port != socket.port() => false,
-            BindAddress::Any => true,
-            BindAddress::Node => agents.has_address(target),
-            BindAddress::Ip(bound) => bound.is_unspecified() || *bound == target,
-        };
-        self.binds.iter().any(is_bound).then(|| {
+        self.is_frontend(target, socket.port(), agents).then(|| {
             format!("{socket} is a frontend of this fleet: use the application's address and port")
+        })
+    }
+
+    fn is_frontend(&self, load_balancer: IpAddr, port: u16, agents: &AgentPorts) -> bool {
+        let mut binds_on_port = self.binds.iter().filter(|(_, bound)| *bound == port);
+        binds_on_port.any(|(address, _)| match address {
+            BindAddress::Any => true,
+            BindAddress::Node => agents.has_address(load_balancer),
+            BindAddress::Ip(bound) => bound.is_unspecified() || *bound == load_balancer,
         })
     }
 }

@@ -6,11 +6,16 @@ use std::net::{IpAddr, Ipv4Addr};
 use super::Validator;
 use crate::spec::FloatingIp;
 
+#[derive(Default)]
+struct VipIndices {
+    by_ip: BTreeMap<IpAddr, usize>,
+    /// Keyed by `(is_ipv4, ID)`, because VRRP IDs need to be unique only within an address family.
+    by_router_id: BTreeMap<(bool, u8), usize>,
+}
+
 impl Validator<'_> {
     pub(super) fn check_addresses(&mut self) {
-        let mut index_by_vip = BTreeMap::new();
-        // VRRP IDs need to be unique only within an address family, so their key includes the family.
-        let mut index_by_router_id = BTreeMap::new();
+        let mut vips = VipIndices::default();
         let mut index_by_elastic_ip = BTreeMap::new();
         for (index, address) in self.spec.addresses.iter().enumerate() {
             let path = format!("addresses[{index}]");
@@ -30,32 +35,41 @@ impl Validator<'_> {
                 ),
             }
             self.check_private_ips(&path, address);
-            // The remaining checks apply only to VIPs. The VRRP ID is `id`, or by default the last byte of the VIP.
-            let Some((ip, router_id)) = address.virtual_router() else {
-                continue;
-            };
-            if let Some(message) = vip_error(ip) {
-                self.error(format!("{path}.ip"), message);
-            }
-            if router_id == 0 {
-                let message = "0 is not a valid VRRP ID: set `id` to a value from 1 to 255 that no other \
-                     router in the network uses";
-                self.error(format!("{path}.id"), message);
-            }
-            if let Some(first) = index_by_vip.insert(ip, index) {
-                let message = format!("duplicate of addresses[{first}]: remove one of them");
-                self.error(format!("{path}.ip"), message);
-            } else if let Some(first) = index_by_router_id.insert((ip.is_ipv4(), router_id), index)
-            {
-                let message = format!(
-                    "{router_id} is already the VRRP ID of addresses[{first}]: set another `id` from 1 to 255"
-                );
-                self.error(format!("{path}.id"), message);
-            }
+            self.check_virtual_router(&path, index, address, &mut vips);
         }
-        if index_by_vip.len() > FloatingIp::MAX_VIPS {
+        if vips.by_ip.len() > FloatingIp::MAX_VIPS {
             let message = format!("too many VIPs: use at most {}", FloatingIp::MAX_VIPS);
             self.error("addresses", message);
+        }
+    }
+
+    fn check_virtual_router(
+        &mut self,
+        path: &str,
+        index: usize,
+        address: &FloatingIp,
+        vips: &mut VipIndices,
+    ) {
+        // Only VIPs have a virtual router. The VRRP ID is `id`, or by default the last byte of the VIP.
+        let Some((ip, router_id)) = address.virtual_router() else {
+            return;
+        };
+        if let Some(message) = vip_error(ip) {
+            self.error(format!("{path}.ip"), message);
+        }
+        if router_id == 0 {
+            let message = "0 is not a valid VRRP ID: set `id` to a value from 1 to 255 that no other \
+                 router in the network uses";
+            self.error(format!("{path}.id"), message);
+        }
+        if let Some(first) = vips.by_ip.insert(ip, index) {
+            let message = format!("duplicate of addresses[{first}]: remove one of them");
+            self.error(format!("{path}.ip"), message);
+        } else if let Some(first) = vips.by_router_id.insert((ip.is_ipv4(), router_id), index) {
+            let message = format!(
+                "{router_id} is already the VRRP ID of addresses[{first}]: set another `id` from 1 to 255"
+            );
+            self.error(format!("{path}.id"), message);
         }
     }
 

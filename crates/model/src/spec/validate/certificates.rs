@@ -84,16 +84,15 @@ impl Validator<'_> {
                 );
             }
         }
-        let lacks_zone = |name: &String| {
-            let mut parents = name.match_indices('.').map(|(dot, _)| &name[dot + 1..]);
-            !zones.contains(name) && !parents.any(|parent| zones.contains(parent))
-        };
+
         // Only the first name is checked. The other names may use a CNAME into its zone.
-        if uses_dns_challenge && order.zone.is_none() && order.names.first().is_some_and(lacks_zone)
+        if uses_dns_challenge
+            && order.zone.is_none()
+            && let Some(first_name) = order.names.first()
+            && !is_in_any_zone(first_name, zones)
         {
             let message = format!(
-                "no zone in `dns.records` contains {:?}: set `zone`, and also `provider` unless it is Route 53",
-                order.names[0]
+                "no zone in `dns.records` contains {first_name:?}: set `zone`, and also `provider` unless it is Route 53"
             );
             self.error(path, message);
         }
@@ -222,6 +221,11 @@ impl Validator<'_> {
             }
         }
     }
+}
+
+fn is_in_any_zone(name: &str, zones: &BTreeSet<String>) -> bool {
+    let mut parents = name.match_indices('.').map(|(dot, _)| &name[dot + 1..]);
+    zones.contains(name) || parents.any(|parent| zones.contains(parent))
 }
 
 #[cfg(test)]

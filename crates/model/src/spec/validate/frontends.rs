@@ -128,6 +128,31 @@ impl Validator<'_> {
             redirect.host.as_deref(),
             redirect.path_prefix.as_deref(),
         );
+        self.check_redirect_target(path, redirect);
+        self.check_paths(&format!("{path}.except_paths"), &redirect.except_paths);
+        for (index, host) in redirect.except_hosts.iter().enumerate() {
+            self.check_host(&format!("{path}.except_hosts[{index}]"), host);
+        }
+        self.check_inline_count(&format!("{path}.except_hosts"), redirect.except_hosts.len());
+        for (field, text) in [
+            ("prefix", &redirect.prefix),
+            ("location", &redirect.location),
+            ("replace_prefix", &redirect.replace_prefix),
+        ] {
+            if let Some(text) = text {
+                self.check_printable(&format!("{path}.{field}"), text);
+            }
+        }
+        if !Redirect::CODES.contains(&redirect.code) {
+            let message = format!(
+                "{} is not a redirect status code: use 301, 302, 303, 307 or 308",
+                redirect.code
+            );
+            self.error(format!("{path}.code"), message);
+        }
+    }
+
+    fn check_redirect_target(&mut self, path: &str, redirect: &Redirect) {
         let targets = [
             redirect.scheme.is_some(),
             redirect.prefix.is_some(),
@@ -150,27 +175,6 @@ impl Validator<'_> {
             let message = "`www: add` would also redirect subdomains, such as to www.api.example.com: set \
                  `host` to one name, such as example.com";
             self.error(format!("{path}.www"), message);
-        }
-        self.check_paths(&format!("{path}.except_paths"), &redirect.except_paths);
-        for (index, host) in redirect.except_hosts.iter().enumerate() {
-            self.check_host(&format!("{path}.except_hosts[{index}]"), host);
-        }
-        self.check_inline_count(&format!("{path}.except_hosts"), redirect.except_hosts.len());
-        for (field, text) in [
-            ("prefix", &redirect.prefix),
-            ("location", &redirect.location),
-            ("replace_prefix", &redirect.replace_prefix),
-        ] {
-            if let Some(text) = text {
-                self.check_printable(&format!("{path}.{field}"), text);
-            }
-        }
-        if !Redirect::CODES.contains(&redirect.code) {
-            let message = format!(
-                "{} is not a redirect status code: use 301, 302, 303, 307 or 308",
-                redirect.code
-            );
-            self.error(format!("{path}.code"), message);
         }
     }
 

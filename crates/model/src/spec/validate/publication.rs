@@ -41,12 +41,7 @@ impl Validator<'_> {
         for (index, record) in dns.records.iter().enumerate() {
             let path = format!("dns.records[{index}]");
             self.check_dns_record(&path, record);
-            let aliases = record.aliases.iter().enumerate();
-            let alias_names = aliases.map(|(alias_index, alias)| {
-                (format!("{path}.aliases[{alias_index}].name"), &alias.name)
-            });
-            let own_name = (format!("{path}.name"), &record.name);
-            for (path, name) in std::iter::once(own_name).chain(alias_names) {
+            for (path, name) in names_with_paths(&path, record) {
                 let key = (zone_key(record), normalize(name));
                 if let Some(first) = path_by_zone_and_name.get(&key) {
                     let message = format!(
@@ -147,8 +142,9 @@ impl Validator<'_> {
                 "{first_label:?} is reserved for hafleet's ownership records: use another first label"
             );
             self.error(path, message);
-        } else if let Some(zone) =
-            zone_name(record).filter(|zone| is_publishable_name(zone) && !is_in_zone(name, zone))
+        } else if let Some(zone) = zone_name(record)
+            && is_publishable_name(zone)
+            && !is_in_zone(name, zone)
         {
             // An invalid zone name is reported elsewhere, and a zone ID does not reveal the zone's name.
             let message =
@@ -246,6 +242,17 @@ impl Validator<'_> {
             DnsAliasType::Alias | DnsAliasType::Cname => {}
         }
     }
+}
+
+fn names_with_paths<'a>(
+    path: &str,
+    record: &'a PublishedName,
+) -> impl Iterator<Item = (String, &'a str)> {
+    let own_name = (format!("{path}.name"), record.name.as_str());
+    let aliases = record.aliases.iter().enumerate();
+    let alias_names = aliases
+        .map(move |(index, alias)| (format!("{path}.aliases[{index}].name"), alias.name.as_str()));
+    std::iter::once(own_name).chain(alias_names)
 }
 
 /// Returns the zone's name, or `None` if the zone is specified by its Route 53 ID.

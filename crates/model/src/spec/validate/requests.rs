@@ -335,12 +335,11 @@ impl Validator<'_> {
             }
         }
         self.check_words(&format!("{path}.methods"), &cors.methods);
-        let headers = cors.headers.iter().flatten().enumerate();
-        let headers = headers.map(|(index, name)| (format!("{path}.headers[{index}]"), name));
-        let exposed = cors.expose.iter().enumerate();
-        let exposed = exposed.map(|(index, name)| (format!("{path}.expose[{index}]"), name));
-        for (path, name) in headers.chain(exposed) {
-            self.check_header_name(&path, name);
+        for (index, name) in cors.headers.iter().flatten().enumerate() {
+            self.check_header_name(&format!("{path}.headers[{index}]"), name);
+        }
+        for (index, name) in cors.expose.iter().enumerate() {
+            self.check_header_name(&format!("{path}.expose[{index}]"), name);
         }
     }
 
