@@ -105,7 +105,11 @@ impl PartRequest {
         Part {
             message,
             age: reading.age,
-            problems: reading.problems.clone().filter(|_| self.problems),
+            problems: if self.problems {
+                reading.problems.clone()
+            } else {
+                None
+            },
             table: self.table.as_ref().map(|selection| stats.select(selection)),
             // Formatting and parsing again keeps only the requested fields.
             info: ProcessInfo::parse(&reading.info.to_text(&self.info)),

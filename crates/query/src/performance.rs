@@ -37,7 +37,10 @@ pub struct Performance {
 impl Performance {
     /// Adds the rates of `other`, and averages the response times by their weights. Unknown values are skipped.
     pub fn add(&mut self, other: Self) {
-        let sum = |a: Option<f64>, b: Option<f64>| a.into_iter().chain(b).reduce(|a, b| a + b);
+        let sum = |a: Option<f64>, b: Option<f64>| match (a, b) {
+            (Some(a), Some(b)) => Some(a + b),
+            _ => a.or(b),
+        };
         let total_ms = |part: &Self| part.response_ms.map(|ms| ms * part.responses);
         let responses = self.responses + other.responses;
         *self = Self {
@@ -52,13 +55,16 @@ impl Performance {
 
     fn from_rates(requests: Option<f64>, errors: Option<f64>) -> Self {
         // Errors can outnumber requests, because a request may fail in a later window than the one that counted it.
-        let percent = |(requests, errors): (f64, f64)| {
-            (requests + errors > 0.0).then(|| 100.0 * errors / requests.max(errors))
+        let error_percent = match (requests, errors) {
+            (Some(requests), Some(errors)) if requests + errors > 0.0 => {
+                Some(100.0 * errors / requests.max(errors))
+            }
+            _ => None,
         };
         Self {
             requests_per_second: requests,
             errors_per_second: errors,
-            error_percent: requests.zip(errors).and_then(percent),
+            error_percent,
             ..Self::default()
         }
     }
@@ -138,7 +144,11 @@ impl Counters {
         );
 
         // Report a response time only if the server has been used recently.
-        let new_responses = seconds.map_or(0, |_| self.responses - earlier.responses);
+        let new_responses = if seconds.is_some() {
+            self.responses - earlier.responses
+        } else {
+            0
+        };
         let is_in_use = self.idle_for.is_some_and(|idle| idle <= MAX_AGE);
         if new_responses > 0 || (self.responses > 0 && is_in_use) {
             let earlier_weight = history_weight(earlier.responses, self.responses);

@@ -57,29 +57,42 @@ pub(super) fn answer(gathered: &GatheredParts, check: &UpCheck) -> CheckResult {
 /// warning about servers that are down.
 fn evaluate_with_thresholds(tally: &Tally, check: &UpCheck) -> (CheckStatus, String) {
     let (status, message) = evaluate(tally);
-    let unmet = |minimum: Option<LeastServers>| {
-        minimum.filter(|minimum| tally.up() < minimum.resolve(tally.total()))
-    };
-    let message_with_minimum =
-        |minimum: LeastServers| format!("{message}, {} needed", minimum.resolve(tally.total()));
     if status == CheckStatus::Critical || status == CheckStatus::Unknown {
         return (status, message);
     }
-    match (unmet(check.crit_below), unmet(check.warn_below)) {
-        (Some(minimum), _) => (CheckStatus::Critical, message_with_minimum(minimum)),
-        (None, Some(minimum)) => (CheckStatus::Warning, message_with_minimum(minimum)),
-        (None, None) if check.warn_below.is_some() && tally.up() > 0 => (CheckStatus::Ok, message),
-        (None, None) => (status, message),
+    for (minimum, status_below) in [
+        (check.crit_below, CheckStatus::Critical),
+        (check.warn_below, CheckStatus::Warning),
+    ] {
+        let Some(minimum) = minimum else { continue };
+        let needed = minimum.resolve(tally.total());
+        if tally.up() < needed {
+            return (status_below, format!("{message}, {needed} needed"));
+        }
     }
+    if check.warn_below.is_some() && tally.up() > 0 {
+        return (CheckStatus::Ok, message);
+    }
+    (status, message)
+}
+
+/// Returns whether each active server is up, recovering (`DOWN 1/2`), not checked, or deliberately out of service.
+fn is_healthy(tally: &Tally) -> bool {
+    use ServerState::{GoingUp, Unchecked, Untested};
+    let harmless: u32 = ServerState::ALL
+        .into_iter()
+        .filter(|state| state.is_deliberate() || matches!(state, GoingUp | Unchecked | Untested))
+        .map(|state| count(&tally.active, state))
+        .sum();
+    tally.up() + harmless == tally.total()
 }
 
 /// Evaluates a backend without thresholds. It is up if an active server is serving. The result is WARNING if other
 /// servers are failing or down (rather than deliberately out of service), or if only backups are serving.
 pub(super) fn evaluate(tally: &Tally) -> (CheckStatus, String) {
-    use ServerState::{GoingDown, GoingUp, Unchecked, Untested, Up};
+    use ServerState::{GoingDown, Unchecked, Untested, Up};
     let (up, total) = (tally.up(), tally.total());
-    // HAProxy's `UP 1/3` is `GoingDown`, `DOWN 1/2` is `GoingUp` and `no check` is `Unchecked`. An `Untested` server
-    // awaits its first check.
+    // HAProxy's `UP 1/3` is `GoingDown`, and `no check` is `Unchecked`. An `Untested` server awaits its first check.
     let serving = up + count(&tally.active, GoingDown);
     let unchecked = count(&tally.active, Unchecked);
     let untested = count(&tally.active, Untested);
@@ -87,15 +100,7 @@ pub(super) fn evaluate(tally: &Tally) -> (CheckStatus, String) {
     let not_up_suffix = tally.not_up_suffix();
 
     if serving > 0 {
-        let ignored_states = ServerState::ALL
-            .into_iter()
-            .filter(|state| state.is_deliberate() || *state == Unchecked);
-        let ignored: u32 = ignored_states
-            .map(|state| count(&tally.active, state))
-            .sum();
-        // Servers that are recovering or await their first check do not degrade the backend either.
-        let is_healthy = up + ignored + count(&tally.active, GoingUp) + untested == total;
-        let status = if is_healthy {
+        let status = if is_healthy(tally) {
             CheckStatus::Ok
         } else {
             CheckStatus::Warning

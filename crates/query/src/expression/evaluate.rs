@@ -254,38 +254,41 @@ impl<'a> Evaluator<'a> {
         elements: &[Value],
         accumulator_index: usize,
     ) -> EvalResult {
-        // In `all` and `exists`, an element's error counts only if no other element decides the result, so the error is
-        // kept pending. These two loops are recognised by their bool accumulator. An element that changes the
-        // accumulator has decided the result, and clears the error.
+        // In `all` and `exists`, an element's error counts only if no other element decides the result.
         let mut pending_error = None;
         for element in elements {
             self.budget.charge_steps(1)?;
             // Save the accumulator, because evaluating the condition moves it out of the scope.
             let accumulator = self.scope[accumulator_index].1.clone();
             let should_continue = self.eval_bool(&comprehension.loop_cond)?;
-            let previous_bool = matches!(accumulator, Value::Bool(_)).then(|| accumulator.clone());
+            let previous_bool = match accumulator {
+                Value::Bool(value) => Some(Value::Bool(value)),
+                _ => None,
+            };
             self.scope[accumulator_index].1 = accumulator;
             if !should_continue {
                 break;
             }
             self.scope[accumulator_index + 1].1 = element.clone();
             let step = self.eval(&comprehension.loop_step);
-            self.scope[accumulator_index].1 = match (step, previous_bool) {
-                // In `all` or `exists`, this element failed.
-                (Err(EvalError::Failed(message)), Some(previous)) => {
-                    pending_error = Some(message);
-                    previous
-                }
-                // In `all` or `exists`, this element may have decided the result.
-                (step, Some(previous)) => {
-                    let current = step?;
-                    if current != previous {
+            // Only `all` and `exists` have a bool accumulator. Any other loop fails on the first error.
+            let Some(previous) = previous_bool else {
+                self.scope[accumulator_index].1 = step?;
+                continue;
+            };
+            self.scope[accumulator_index].1 = match step {
+                Ok(current) => {
+                    let decides_result = current != previous;
+                    if decides_result {
                         pending_error = None;
                     }
                     current
                 }
-                // Any other loop fails on the first error.
-                (step, None) => step?,
+                Err(EvalError::Failed(message)) => {
+                    pending_error = Some(message);
+                    previous
+                }
+                Err(error) => return Err(error),
             };
         }
         match pending_error {
