@@ -308,16 +308,7 @@ impl Analysis {
         frontend_requests: u64,
         seconds: f64,
     ) -> f64 {
-        let baseline = self.baseline.get(proxy);
-        let expected = match proxy.is_frontend {
-            true if self.totals.seconds < RELOAD_SECONDS => return 0.0,
-            // A frontend can lose clients only if its `bind` lines changed, which `rebound` records.
-            true if !self.scope.rebound.contains(proxy) => return 0.0,
-            true => baseline.min_rate * seconds,
-            // Use the lower of two estimates. The backend's share of the requests stays valid if all traffic drops, and
-            // its rate stays valid if other backends get a burst.
-            false => (baseline.min_share * frontend_requests as f64).min(baseline.rate * seconds),
-        };
+        let expected = self.expected_requests(proxy, frontend_requests, seconds);
         if expected <= 0.0 || self.is_traffic_loss_accepted(proxy) {
             return 0.0;
         }
@@ -326,6 +317,20 @@ impl Analysis {
             false => taken_over + counts.served() as f64,
         };
         poisson_evidence(served, expected / 2.0, expected / 16.0)
+    }
+
+    fn expected_requests(&self, proxy: &ProxyId, frontend_requests: u64, seconds: f64) -> f64 {
+        let baseline = self.baseline.get(proxy);
+        if !proxy.is_frontend {
+            // Use the lower of two estimates. The backend's share of the requests stays valid if all traffic drops, and
+            // its rate stays valid if other backends get a burst.
+            return (baseline.min_share * frontend_requests as f64).min(baseline.rate * seconds);
+        }
+        // A frontend can lose clients only if its `bind` lines changed, which `rebound` records.
+        if self.totals.seconds < RELOAD_SECONDS || !self.scope.rebound.contains(proxy) {
+            return 0.0;
+        }
+        baseline.min_rate * seconds
     }
 
     /// Returns the evidence that responses take longer than three times their usual time plus 250 ms.
@@ -342,9 +347,9 @@ impl Analysis {
         let usable = references
             .iter()
             .filter(|reference| reference.requests >= MIN_REFERENCE_REQUESTS);
-        let usual = usable.map(response_seconds).reduce(f64::max);
-        let Some(usual) = usual.filter(|_| seconds > 0.0) else {
-            return 0.0;
+        let usual = match usable.map(response_seconds).reduce(f64::max) {
+            Some(usual) if seconds > 0.0 => usual,
+            _ => return 0.0,
         };
         // The baseline's rate is a lower bound, so that a drop in traffic does not shrink the tolerance.
         let rate = (counts.requests as f64 / seconds).max(self.baseline.get(proxy).rate);
@@ -403,27 +408,36 @@ impl Analysis {
             .any(|test| test.score.0 >= SUSPICIOUS_SCORE / 2.0)
     }
 
+    fn has_rising_suspicion(&self) -> bool {
+        self.tests.values().any(|test| {
+            test.score.0 >= SUSPICIOUS_SCORE
+                && self.totals.seconds - test.rose_at < SUSPICION_SECONDS
+        })
+    }
+
     /// Describes `test`. Also names a backend that lost all its traffic, because its route is the likely cause.
     fn describe_with_cause(&self, proxy: &ProxyId, metric: Metric, test: &MetricTest) -> String {
-        let backends_without_traffic = self.tests.iter().filter(|((metric, other), test)| {
-            let is_other_backend_traffic =
-                *metric == Metric::Traffic && !other.is_frontend && other != proxy;
-            is_other_backend_traffic
-                && test.counts.served() == 0
-                && test.score.0 >= LIKELY_CAUSE_SCORE
-        });
-        let likely_cause = backends_without_traffic
-            .max_by(|(_, left), (_, right)| left.score.0.total_cmp(&right.score.0));
         let description = self.describe(proxy, metric, test);
-        match likely_cause.filter(|_| metric != Metric::Traffic) {
-            Some(((_, other), test)) => {
-                format!(
-                    "{description}, and {}",
-                    self.describe(other, Metric::Traffic, test)
-                )
-            }
-            None => description,
+        if metric == Metric::Traffic {
+            return description;
         }
+        let Some((backend, traffic_test)) = self.other_backend_without_traffic(proxy) else {
+            return description;
+        };
+        let cause = self.describe(backend, Metric::Traffic, traffic_test);
+        format!("{description}, and {cause}")
+    }
+
+    fn other_backend_without_traffic(&self, proxy: &ProxyId) -> Option<(&ProxyId, &MetricTest)> {
+        let traffic_tests = self
+            .tests
+            .iter()
+            .filter(|((metric, _), _)| *metric == Metric::Traffic)
+            .map(|((_, other), test)| (other, test));
+        traffic_tests
+            .filter(|(other, _)| !other.is_frontend && *other != proxy)
+            .filter(|(_, test)| test.counts.served() == 0 && test.score.0 >= LIKELY_CAUSE_SCORE)
+            .max_by(|(_, left), (_, right)| left.score.0.total_cmp(&right.score.0))
     }
 
     fn describe(&self, proxy: &ProxyId, metric: Metric, test: &MetricTest) -> String {
@@ -528,13 +542,8 @@ pub(crate) fn assess(analyses: &[&Analysis], rules: &AnalysisRules, seconds: f64
     let mut totals = Interval::default();
     for analysis in analyses {
         totals.add(&analysis.totals);
-        let is_rising = |test: &MetricTest| {
-            test.score.0 >= SUSPICIOUS_SCORE
-                && analysis.totals.seconds - test.rose_at < SUSPICION_SECONDS
-        };
         if let Some(suspect) = analysis.suspects(analyses.len()).into_iter().next() {
-            let can_wait =
-                seconds < rules.deadline_seconds() && analysis.tests.values().any(is_rising);
+            let can_wait = seconds < rules.deadline_seconds() && analysis.has_rising_suspicion();
             return pending_or_inconclusive(suspect.description, can_wait);
         }
     }

@@ -231,8 +231,9 @@ impl Canary {
             interval.filter(|interval| interval.is_partial || was_candidate == is_candidate);
         if let Some(suspension) = &self.suspension {
             let is_rolled_back = !is_candidate && now >= suspension.since + ROLLBACK_TIME;
-            if let Some(interval) =
-                interval.filter(|interval| is_rolled_back && !interval.is_partial)
+            if let Some(interval) = interval
+                && is_rolled_back
+                && !interval.is_partial
             {
                 node.suspended_traffic.add(&interval);
             }
@@ -346,8 +347,12 @@ impl Canary {
             .as_secs_f64();
         self.assessment = assess(&analyses, &self.rules, seconds);
         // An inconclusive verdict can still change until the deadline.
-        self.is_traffic_analysis_done = matches!(&self.assessment, Assessment::Done(conclusion)
-            if conclusion.verdict == Verdict::Passed || seconds >= self.rules.deadline_seconds());
+        self.is_traffic_analysis_done = match &self.assessment {
+            Assessment::Pending(_) => false,
+            Assessment::Done(conclusion) => {
+                conclusion.verdict == Verdict::Passed || seconds >= self.rules.deadline_seconds()
+            }
+        };
     }
 
     /// Retries once the suspension has produced a fresh baseline, or fails the wave if that takes too long.
@@ -358,8 +363,12 @@ impl Canary {
             let is_late = now >= suspension.since + SUSPENSION_TIMEOUT;
             return is_late.then(|| CanaryAction::Fail(suspension.reason.clone()));
         }
+        self.start_new_attempt();
+        Some(CanaryAction::Retry)
+    }
 
-        // Start a new attempt, with the traffic during the suspension as the recent part of each baseline.
+    /// Ends the suspension, whose traffic becomes the recent part of each baseline.
+    fn start_new_attempt(&mut self) {
         for node in self.nodes.values_mut() {
             let suspended_traffic = std::mem::take(&mut node.suspended_traffic);
             if suspended_traffic.seconds > 0.0 {
@@ -381,7 +390,6 @@ impl Canary {
         self.peers.totals = Interval::default();
         self.suspension = None;
         self.is_traffic_analysis_done = false;
-        Some(CanaryAction::Retry)
     }
 
     /// Returns how long all nodes have been running the new spec, or `None` if one has not started yet.
@@ -399,13 +407,15 @@ impl Canary {
             .filter_map(|node| node.analysis.as_ref());
         analyses.for_each(|analysis| totals.add(&analysis.totals));
         let elapsed = self.nodes.values().map(|node| node.elapsed(now)).max();
-        let elapsed_on_all_nodes = self
-            .elapsed_on_all_nodes(now)
-            .filter(|_| self.suspension.is_none());
+        let remaining = match self.elapsed_on_all_nodes(now) {
+            Some(elapsed) if self.suspension.is_none() => {
+                Some(self.rules.min_duration.saturating_sub(elapsed))
+            }
+            _ => None,
+        };
         CanaryProgress {
             elapsed: elapsed.unwrap_or_default(),
-            remaining: elapsed_on_all_nodes
-                .map(|elapsed| self.rules.min_duration.saturating_sub(elapsed)),
+            remaining,
             assessment: self.assessment.clone(),
             suspension: self
                 .suspension

@@ -176,6 +176,12 @@ pub(crate) struct ProxyRow {
     pub(crate) mean_response_ms: u64,
 }
 
+struct RequestStages {
+    started: u64,
+    completed: u64,
+    routable: u64,
+}
+
 impl ProxyRow {
     /// Reads a row of `show stat`. The Management Guide, section 9.1, defines the columns. Request counts use these:
     ///
@@ -195,31 +201,35 @@ impl ProxyRow {
         let responses = sum(&RESPONSE_COLUMNS);
         let current_sessions = sum(&["scur"]);
         let connections = minus("conn_tot", &["dcon", "dses"]);
-        let (requests, completed, routable) = match (is_http, is_frontend) {
+        let stages = match (is_http, is_frontend) {
             // An HTTP frontend.
-            (true, true) => (
-                sum(&["req_tot", "dcon", "dses"]),
-                responses.saturating_add(sum(&["dcon", "dses"])),
-                minus("req_tot", &["ereq", "dreq", "intercepted"]),
-            ),
+            (true, true) => RequestStages {
+                started: sum(&["req_tot", "dcon", "dses"]),
+                completed: responses.saturating_add(sum(&["dcon", "dses"])),
+                routable: minus("req_tot", &["ereq", "dreq", "intercepted"]),
+            },
             // An HTTP backend, which counts one session per request.
-            (true, false) => (sum(&["stot"]), responses, minus("stot", &["dreq"])),
+            (true, false) => RequestStages {
+                started: sum(&["stot"]),
+                completed: responses,
+                routable: minus("stot", &["dreq"]),
+            },
             // A TCP frontend. Subtracting `scur` leaves the closed connections.
-            (false, true) => (
-                sum(&["stot", "dcon", "dses"]),
-                minus("conn_tot", &["scur"]),
-                minus("conn_tot", &["scur", "dcon", "dses", "dreq"]),
-            ),
+            (false, true) => RequestStages {
+                started: sum(&["stot", "dcon", "dses"]),
+                completed: minus("conn_tot", &["scur"]),
+                routable: minus("conn_tot", &["scur", "dcon", "dses", "dreq"]),
+            },
             // A TCP backend.
-            (false, false) => (
-                sum(&["stot"]),
-                minus("stot", &["scur"]),
-                minus("stot", &["scur", "dreq"]),
-            ),
+            (false, false) => RequestStages {
+                started: sum(&["stot"]),
+                completed: minus("stot", &["scur"]),
+                routable: minus("stot", &["scur", "dreq"]),
+            },
         };
         let counts = Counts {
-            requests,
-            completed,
+            requests: stages.started,
+            completed: stages.completed,
             responses,
             succeeded: sum(&["hrsp_1xx", "hrsp_2xx", "hrsp_3xx"]),
             errors: sum(&["hrsp_5xx"]),
@@ -240,10 +250,10 @@ impl ProxyRow {
         Self {
             counts,
             is_http,
-            routable,
+            routable: stages.routable,
             in_progress: match (is_http, is_frontend) {
                 (false, _) => 0,
-                (true, true) => requests.saturating_sub(completed),
+                (true, true) => stages.started.saturating_sub(stages.completed),
                 (true, false) => current_sessions,
             },
             is_saturated: is_frontend
@@ -302,8 +312,11 @@ impl Sample {
     /// request count has decreased.
     fn continues(&self, earlier: &Self) -> bool {
         let was_reset = self.rows.iter().any(|(proxy, row)| {
-            let before = earlier.rows.get(proxy).filter(|_| proxy.is_frontend);
-            before.is_some_and(|before| row.counts.requests < before.counts.requests)
+            proxy.is_frontend
+                && earlier
+                    .rows
+                    .get(proxy)
+                    .is_some_and(|before| row.counts.requests < before.counts.requests)
         });
         self.process_id == earlier.process_id && !was_reset
     }
@@ -367,29 +380,34 @@ impl Sampler {
 
     /// Stores `sample`, and returns the interval since the previous sample, if there is one.
     pub(crate) fn advance(&mut self, now: Duration, mut sample: Sample) -> Option<Interval> {
-        let interval = self.last.take().map(|(previous_time, mut earlier)| {
-            let is_partial = !sample.continues(&earlier);
-            if is_partial {
-                // The counters restarted from zero, so there is nothing to subtract.
-                earlier.rows.clear();
-            }
-            let rows = sample.rows.iter_mut().map(|(proxy, row)| {
-                let before = earlier.rows.get(proxy).copied().unwrap_or_default();
-                // A handshake in progress looks like a failed one, so the cumulative count can fall. Store its maximum,
-                // so that a later rise to the same value is not counted twice.
-                let failed = &mut row.counts.failed_handshakes;
-                *failed = before.counts.failed_handshakes.max(*failed);
-                (proxy, row.since(&before))
-            });
-            let length = now.saturating_sub(previous_time);
-            Interval {
-                seconds: length.as_secs_f64(),
-                is_partial,
-                proxies: attribute_to_proxies(&rows.collect::<Vec<_>>(), length),
-            }
-        });
+        let Some((previous_time, mut earlier)) = self.last.take() else {
+            self.last = Some((now, sample));
+            return None;
+        };
+        let is_partial = !sample.continues(&earlier);
+        if is_partial {
+            // The counters restarted from zero, so there is nothing to subtract.
+            earlier.rows.clear();
+        }
+
+        let mut deltas = Vec::with_capacity(sample.rows.len());
+        for (proxy, row) in &mut sample.rows {
+            let before = earlier.rows.get(proxy).copied().unwrap_or_default();
+            // A handshake in progress looks like a failed one, so the cumulative count can fall. Store its maximum,
+            // so that a later rise to the same value is not counted twice.
+            let failed = &mut row.counts.failed_handshakes;
+            *failed = before.counts.failed_handshakes.max(*failed);
+            deltas.push((proxy, row.since(&before)));
+        }
+
+        let length = now.saturating_sub(previous_time);
+        let proxies = attribute_to_proxies(&deltas, length);
         self.last = Some((now, sample));
-        interval
+        Some(Interval {
+            seconds: length.as_secs_f64(),
+            is_partial,
+            proxies,
+        })
     }
 }
 

@@ -134,24 +134,13 @@ impl Detector {
     /// failed requests are high.
     fn detect(&mut self, ratio: Ratio, seconds: f64, policy: DetectorPolicy) {
         // Odds are failures per success. Evidence is positive if the interval's odds are far above the tolerated odds.
-        // The prior odds are assumed when the usual ratio is unknown.
-        let prior_odds = Metric::Errors.prior();
-        let knows_usual_ratio = self.usual.all >= MIN_WINDOW_REQUESTS;
-        let usual_odds = if policy.is_frontend {
-            self.usual.odds()
-        } else if policy.counts_5xx && !knows_usual_ratio {
-            prior_odds
-        } else {
-            // For a backend, a high failure ratio never counts as usual, however long it lasts.
-            self.usual.odds().min(prior_odds)
-        };
-        let tolerated_odds = DEFAULT_FACTOR * usual_odds + Metric::Errors.slack();
+        let tolerated_odds = DEFAULT_FACTOR * self.usual_odds(policy) + Metric::Errors.slack();
         let evidence = ratio.evidence(tolerated_odds);
         self.score.add(evidence, seconds);
 
         // A frontend's failures are requests that match no route. Scanners send those too, so they count only after a
         // change, and only if the usual ratio is known.
-        let counts_unrouted = policy.change.is_some() && knows_usual_ratio;
+        let counts_unrouted = policy.change.is_some() && self.knows_usual_ratio();
         if policy.is_frontend && !counts_unrouted {
             self.score = Score::default();
         }
@@ -180,21 +169,45 @@ impl Detector {
         self.score.0 = self.score.0.min(INCIDENT_SCORE);
     }
 
+    fn knows_usual_ratio(&self) -> bool {
+        self.usual.all >= MIN_WINDOW_REQUESTS
+    }
+
+    fn usual_odds(&self, policy: DetectorPolicy) -> f64 {
+        if policy.is_frontend {
+            return self.usual.odds();
+        }
+        let prior_odds = Metric::Errors.prior();
+        if policy.counts_5xx && !self.knows_usual_ratio() {
+            return prior_odds;
+        }
+        // For a backend, a high failure ratio never counts as usual, however long it lasts.
+        self.usual.odds().min(prior_odds)
+    }
+
     /// Returns whether the failure rate is near the usual rate, or below a quarter of the rate of `incident`.
     fn has_recovered(&self, incident: &Incident) -> bool {
         let incident_rate = incident.requests.fraction();
-        // Sum the newest requests until there are enough for `RECOVERY_FAILURES`.
-        let mut newest_requests = Ratio::default();
-        let has_enough_requests = self.window.iter().rev().any(|entry| {
-            newest_requests += entry.requests;
-            newest_requests.all as f64 * incident_rate >= RECOVERY_FAILURES
-        });
-        let has_dropped = has_enough_requests && newest_requests.fraction() < incident_rate / 4.0;
+        let has_dropped = self
+            .recovery_sample(incident_rate)
+            .is_some_and(|sample| sample.fraction() < incident_rate / 4.0);
         let total = self.total();
         let usual_rate = self.usual.fraction().min(PRIOR_ERROR_FRACTION);
         let is_near_usual =
             total.all >= MIN_WINDOW_REQUESTS && total.fraction() <= 1.5 * usual_rate;
         has_dropped || is_near_usual
+    }
+
+    /// Sums the newest requests until there are enough for [`RECOVERY_FAILURES`], or returns `None` if there are too few.
+    fn recovery_sample(&self, incident_rate: f64) -> Option<Ratio> {
+        let mut sample = Ratio::default();
+        for entry in self.window.iter().rev() {
+            sample += entry.requests;
+            if sample.all as f64 * incident_rate >= RECOVERY_FAILURES {
+                return Some(sample);
+            }
+        }
+        None
     }
 
     /// Closes `incident` if the proxy has recovered. Otherwise updates its counts if requests are still failing.
@@ -225,8 +238,10 @@ impl Detector {
     }
 
     fn is_window_nearly_full(&self) -> bool {
-        let ends = self.window.front().zip(self.window.back());
-        ends.is_some_and(|(first, last)| last.end.saturating_sub(first.end) >= WINDOW * 9 / 10)
+        let (Some(first), Some(last)) = (self.window.front(), self.window.back()) else {
+            return false;
+        };
+        last.end.saturating_sub(first.end) >= WINDOW * 9 / 10
     }
 
     fn total(&self) -> Ratio {
@@ -296,10 +311,16 @@ impl Reachability {
         total
     }
 
+    fn latency_range_ms(&self) -> Option<(u64, u64)> {
+        let samples = &self.response_times_ms;
+        if samples.len() != RESPONSE_TIME_SAMPLES {
+            return None;
+        }
+        Some((*samples.iter().min()?, *samples.iter().max()?))
+    }
+
     pub(crate) fn report(&self, backend: &str) -> BackendPerformance {
         let total = self.total();
-        let means = self.response_times_ms.iter().copied();
-        let range_ms = means.clone().min().zip(means.max());
         BackendPerformance {
             backend: backend.to_owned(),
             requests: total.requests,
@@ -307,8 +328,7 @@ impl Reachability {
             attempts: total.attempts().all,
             failed_attempts: total.attempts().failed,
             failing_since_ms: self.failing_since_ms,
-            latency_range_ms: range_ms
-                .filter(|_| self.response_times_ms.len() == RESPONSE_TIME_SAMPLES),
+            latency_range_ms: self.latency_range_ms(),
         }
     }
 }

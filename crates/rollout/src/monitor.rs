@@ -142,19 +142,18 @@ impl Monitor {
             accepted: BTreeSet::new(),
         };
 
-        let conclusion_if_skipped =
-            Conclusion::inconclusive("no load balancer analysed this revision".to_owned());
-        let report = ChangeReport {
+        // A node's load is its weight in `combine`. A skipped analysis has no weight.
+        let mut report = ChangeReport {
             revision,
-            // A node's load is its weight in `combine`. A skipped analysis has no weight.
-            load: if scope.is_some() {
-                request_rate.ceil() as u64
-            } else {
-                0
-            },
-            conclusion: scope.is_none().then_some(conclusion_if_skipped),
+            load: request_rate.ceil() as u64,
+            conclusion: None,
             alarms: Vec::new(),
         };
+        if scope.is_none() {
+            let reason = "no load balancer analysed this revision".to_owned();
+            report.load = 0;
+            report.conclusion = Some(Conclusion::inconclusive(reason));
+        }
         let scope = Arc::new(scope.unwrap_or_default());
         let failing_backends = (self.last_interval.proxies.keys())
             .filter(|proxy| !proxy.is_frontend && scope.covers(proxy))
@@ -397,16 +396,10 @@ pub fn combine(
     let mut tolerated_alarm = None;
     for (id, report) in &revision_reports {
         for alarm in &report.alarms {
-            // An alarm's first name is that of its proxy.
-            let confirms_alarm = |other: &TrafficAlarm| {
-                other.is_attributable && other.names.first() == alarm.names.first()
-            };
-            let agreeing_nodes = revision_reports
-                .iter()
-                .filter(|(_, report)| report.alarms.iter().any(confirms_alarm));
             // One node may just have a bad client. Require an outage, a node with over 3/4 of the load, or two nodes.
-            let is_certain =
-                alarm.is_outage || report.load * 4 > total_load * 3 || agreeing_nodes.count() >= 2;
+            let is_certain = alarm.is_outage
+                || report.load * 4 > total_load * 3
+                || count_agreeing_nodes(alarm, &revision_reports) >= 2;
             let reason = format!("on {id}, {}", alarm.description);
             if alarm.is_attributable && is_certain && !is_exempt(&alarm.names) {
                 return Assessment::Done(Conclusion::failed(reason));
@@ -426,26 +419,36 @@ pub fn combine(
         return Assessment::Pending(format!("{id} is still analysing its traffic"));
     }
 
-    // Report one node's conclusion. Prefer a node that passed, and then the busiest node.
-    let concluded = revision_reports.iter().filter_map(|(id, report)| {
-        let conclusion = report.conclusion.as_ref()?;
-        Some((
-            conclusion.verdict == Verdict::Passed,
-            report.load,
-            *id,
-            conclusion,
-        ))
-    });
-    let preferred = concluded.max_by_key(|(has_passed, load, ..)| (*has_passed, *load));
-    Assessment::Done(match (tolerated_alarm, preferred) {
-        (Some(reason), _) => Conclusion::inconclusive(reason),
-        (None, Some((.., id, conclusion))) => Conclusion {
-            verdict: conclusion.verdict,
-            reason: format!("on {id}, {}", conclusion.reason),
-        },
-        (None, None) if reports.is_empty() => {
-            Conclusion::inconclusive("the agents are too old to analyse traffic".to_owned())
-        }
-        (None, None) => Conclusion::inconclusive("a later revision replaced this one".to_owned()),
+    let conclusion = if let Some(reason) = tolerated_alarm {
+        Conclusion::inconclusive(reason)
+    } else if let Some(conclusion) = preferred_conclusion(&revision_reports) {
+        conclusion
+    } else if reports.is_empty() {
+        Conclusion::inconclusive("the agents are too old to analyse traffic".to_owned())
+    } else {
+        Conclusion::inconclusive("a later revision replaced this one".to_owned())
+    };
+    Assessment::Done(conclusion)
+}
+
+fn count_agreeing_nodes(alarm: &TrafficAlarm, reports: &[(&NodeId, &ChangeReport)]) -> usize {
+    // An alarm's first name is that of its proxy.
+    let confirms_alarm =
+        |other: &TrafficAlarm| other.is_attributable && other.names.first() == alarm.names.first();
+    reports
+        .iter()
+        .filter(|(_, report)| report.alarms.iter().any(confirms_alarm))
+        .count()
+}
+
+/// Returns one node's conclusion. Prefers a node that passed, and then the busiest node.
+fn preferred_conclusion(reports: &[(&NodeId, &ChangeReport)]) -> Option<Conclusion> {
+    let (id, conclusion, _) = reports
+        .iter()
+        .filter_map(|(id, report)| Some((id, report.conclusion.as_ref()?, report.load)))
+        .max_by_key(|(_, conclusion, load)| (conclusion.verdict == Verdict::Passed, *load))?;
+    Some(Conclusion {
+        verdict: conclusion.verdict,
+        reason: format!("on {id}, {}", conclusion.reason),
     })
 }

@@ -89,15 +89,10 @@ pub fn next_wave(
     for (index, wave) in waves.iter().enumerate().take(last_index).skip(from) {
         let mut nodes = grow_to_wave(wave, &current, eligible);
         // If the wave would cover every node, leave its worst new canary on the old spec for comparison.
-        if nodes.len() >= eligible.len() {
-            let others = eligible
-                .iter()
-                .filter(|eligible_node| !current.contains(&eligible_node.node));
-            let comparison_node = others
-                .max_by_key(|eligible_node| (eligible_node.rank(), eligible_node.node.clone()));
-            if let Some(comparison_node) = comparison_node {
-                nodes.remove(&comparison_node.node);
-            }
+        if nodes.len() >= eligible.len()
+            && let Some(worst) = worst_unselected(eligible, &current)
+        {
+            nodes.remove(&worst.node);
         }
         if nodes.len() > current.len() {
             return NextWave::Wave(index, nodes);
@@ -128,30 +123,41 @@ fn grow_to_wave(
         }
     };
     while nodes.len() < target_size {
-        let is_selected = |eligible_node: &&EligibleNode| nodes.contains(&eligible_node.node);
-        let versions: BTreeSet<_> = eligible
-            .iter()
-            .filter(is_selected)
-            .map(|eligible_node| &eligible_node.version)
-            .collect();
-        let others = eligible
-            .iter()
-            .filter(|eligible_node| !is_selected(eligible_node));
-        // Among equally ranked nodes, prefer an HAProxy version that no canary runs, to test each version early.
-        let next = others.min_by_key(|eligible_node| {
-            let is_version_tested = versions.contains(&eligible_node.version);
-            (
-                eligible_node.rank(),
-                is_version_tested,
-                eligible_node.node.clone(),
-            )
-        });
-        let Some(next) = next else {
+        let Some(best) = best_unselected(eligible, &nodes) else {
             break;
         };
-        nodes.insert(next.node.clone());
+        nodes.insert(best.node.clone());
     }
     nodes
+}
+
+fn best_unselected<'a>(
+    eligible: &'a [EligibleNode],
+    selected: &BTreeSet<NodeId>,
+) -> Option<&'a EligibleNode> {
+    let tested_versions: BTreeSet<_> = eligible
+        .iter()
+        .filter(|entry| selected.contains(&entry.node))
+        .map(|entry| &entry.version)
+        .collect();
+    // Among equally ranked nodes, prefer an HAProxy version that no canary runs, to test each version early.
+    eligible
+        .iter()
+        .filter(|entry| !selected.contains(&entry.node))
+        .min_by_key(|entry| {
+            let is_version_tested = tested_versions.contains(&entry.version);
+            (entry.rank(), is_version_tested, entry.node.clone())
+        })
+}
+
+fn worst_unselected<'a>(
+    eligible: &'a [EligibleNode],
+    selected: &BTreeSet<NodeId>,
+) -> Option<&'a EligibleNode> {
+    eligible
+        .iter()
+        .filter(|entry| !selected.contains(&entry.node))
+        .max_by_key(|entry| (entry.rank(), entry.node.clone()))
 }
 
 #[cfg(test)]
