@@ -302,53 +302,9 @@ impl InvariantChecker {
         let Some(first) = processes.first() else {
             return Ok(());
         };
-        let leaders: Vec<_> = processes
-            .iter()
-            .filter(|process| process.is_leader())
-            .collect();
-        if leaders.len() != 1 {
-            return Err(("I2", format!("{} leaders at the end", leaders.len())));
-        }
-
-        for process in processes {
-            if process.leader() != first.leader() {
-                let message = format!("{} disagrees about the leader", process.id);
-                return Err(("I2", message));
-            }
-            for other in processes {
-                let member = process.view.member(&other.id);
-                let generation = member.map(|member| member.report.generation);
-                if generation != Some(other.generation) {
-                    let message = format!(
-                        "{} sees generation {generation:?} of {}",
-                        process.id, other.id
-                    );
-                    return Err(("I5", message));
-                }
-            }
-        }
+        check_leader_and_generations(first, processes)?;
         self.check_quorum(processes)?;
-
-        for kind in KINDS {
-            let newest_revision = |process: &NodeProcess| {
-                process
-                    .documents
-                    .newest(kind)
-                    .map(|newest| newest.revision_id())
-            };
-            let expected = newest_revision(first);
-            if let Some(process) = processes
-                .iter()
-                .find(|process| newest_revision(process) != expected)
-            {
-                let actual = newest_revision(process);
-                let message = format!(
-                    "{} has {kind} {actual:?}, but {} has {expected:?}",
-                    process.id, first.id
-                );
-                return Err(("I3", message));
-            }
-        }
+        check_newest_revisions(first, processes)?;
         self.check_durability(processes)
     }
 
@@ -363,13 +319,11 @@ impl InvariantChecker {
             );
             return Err(("I13", message));
         }
-        let unadmitted = processes.iter().find(|process| process.is_unadmitted());
-        unadmitted.map_or(Ok(()), |process| {
-            Err((
-                "I13",
-                format!("{} was never admitted to the quorum", process.id),
-            ))
-        })
+        if let Some(process) = processes.iter().find(|process| process.is_unadmitted()) {
+            let message = format!("{} was never admitted to the quorum", process.id);
+            return Err(("I13", message));
+        }
+        Ok(())
     }
 
     /// Checks that every node has each acknowledged spec (I4). Without forced writes, each committed spec must also be
@@ -399,6 +353,59 @@ impl InvariantChecker {
         }
         Ok(())
     }
+}
+
+fn check_leader_and_generations(first: &NodeProcess, processes: &[&NodeProcess]) -> CheckResult {
+    let leaders: Vec<_> = processes
+        .iter()
+        .filter(|process| process.is_leader())
+        .collect();
+    if leaders.len() != 1 {
+        return Err(("I2", format!("{} leaders at the end", leaders.len())));
+    }
+
+    for process in processes {
+        if process.leader() != first.leader() {
+            let message = format!("{} disagrees about the leader", process.id);
+            return Err(("I2", message));
+        }
+        for other in processes {
+            let member = process.view.member(&other.id);
+            let generation = member.map(|member| member.report.generation);
+            if generation != Some(other.generation) {
+                let message = format!(
+                    "{} sees generation {generation:?} of {}",
+                    process.id, other.id
+                );
+                return Err(("I5", message));
+            }
+        }
+    }
+    Ok(())
+}
+
+fn check_newest_revisions(first: &NodeProcess, processes: &[&NodeProcess]) -> CheckResult {
+    for kind in KINDS {
+        let newest_revision = |process: &NodeProcess| {
+            process
+                .documents
+                .newest(kind)
+                .map(|newest| newest.revision_id())
+        };
+        let expected = newest_revision(first);
+        if let Some(process) = processes
+            .iter()
+            .find(|process| newest_revision(process) != expected)
+        {
+            let actual = newest_revision(process);
+            let message = format!(
+                "{} has {kind} {actual:?}, but {} has {expected:?}",
+                process.id, first.id
+            );
+            return Err(("I3", message));
+        }
+    }
+    Ok(())
 }
 
 /// Returns the IDs of the newest revision and its ancestors.

@@ -224,7 +224,10 @@ impl DocumentTables {
             self.insert_conflict(document.header().clone(), *reason, change.now_ms);
             self.insert_body(document);
         }
-        // Enforce the retention limits.
+        self.enforce_retention(change);
+    }
+
+    fn enforce_retention(&mut self, change: &StoreChange) {
         for revision_id in &change.trimmed {
             self.history.remove(&history_key(*revision_id));
             self.bodies.remove(revision_id);
@@ -483,15 +486,16 @@ impl BlockDevice {
         let mut durable = std::mem::take(&mut state.synced);
         for write in std::mem::take(&mut state.unsynced) {
             match write {
-                UnsyncedWrite::Bytes(offset, data) if rng.chance(50) => {
-                    let end = match rng.chance(10) {
-                        true => data.len() / 2,
-                        false => data.len(),
-                    };
+                UnsyncedWrite::Bytes(offset, data) => {
+                    let reached_disk = rng.chance(50);
+                    if !reached_disk {
+                        continue;
+                    }
+                    let is_torn = rng.chance(10);
+                    let end = if is_torn { data.len() / 2 } else { data.len() };
                     write_at(&mut durable, offset, data.get(..end).unwrap_or_default());
                 }
                 UnsyncedWrite::Length(length) => durable.resize(to_usize(length), 0),
-                UnsyncedWrite::Bytes(..) => {}
             }
         }
         state.current.clone_from(&durable);

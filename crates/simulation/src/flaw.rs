@@ -206,7 +206,10 @@ impl FlawInjector {
 
     /// Returns the leader that a peer reports as reachable during an election. The flaw hides that leader.
     pub(crate) fn reported_leader(self, leader: Option<NodeId>) -> Option<NodeId> {
-        leader.filter(|_| !self.injects(Flaw::PeersNotPolled))
+        match self.injects(Flaw::PeersNotPolled) {
+            true => None,
+            false => leader,
+        }
     }
 
     /// Returns whether the fleet's identity is persisted and announced once a quorum has stored it.

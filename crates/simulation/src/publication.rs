@@ -59,15 +59,16 @@ impl Publication {
 
     /// Records the ownership record that was just read, and returns how long this leader has seen it unchanged.
     fn observe_ownership(&mut self, current: Option<&Ownership>, now: Millis) -> Duration {
-        let unchanged_ms = match (&self.last_ownership, current) {
-            (Some((previous, since)), Some(ownership)) if previous == ownership => now - since,
-            (_, Some(ownership)) => {
-                self.last_ownership = Some((ownership.clone(), now));
-                0
-            }
-            (_, None) => 0,
+        let Some(ownership) = current else {
+            return Duration::ZERO;
         };
-        Duration::from_millis(unchanged_ms)
+        if let Some((previous, since)) = &self.last_ownership
+            && previous == ownership
+        {
+            return Duration::from_millis(now - since);
+        }
+        self.last_ownership = Some((ownership.clone(), now));
+        Duration::ZERO
     }
 
     /// Decides how to update `records`. `probe` reports whether the leader can reach a node's listeners, and `nonce` is

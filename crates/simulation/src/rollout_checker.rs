@@ -97,27 +97,25 @@ impl RolloutChecker {
     ) -> CheckResult {
         let header = &receipt.header;
         let is_spec = header.kind == DocumentKind::Spec;
-        let parent = header.parent.filter(|_| is_spec);
+        let parent = if is_spec { header.parent } else { None };
         let spec_at = |revision| {
             let document = process.documents.revision(DocumentKind::Spec, revision);
             document.ok().flatten()
         };
-        // The spec before and after this write. Both are `None` if the write is to another document.
+        // The spec before and after this write. `after` is meaningless if the write is to another document.
         let before = parent.and_then(|parent| spec_at(parent.revision));
-        let after = spec_at(header.id.revision).filter(|_| is_spec);
-        let has_spec_text_changed = before.as_ref().map(|before| before.revision_id().digest)
-            != after.as_ref().map(|after| after.revision_id().digest);
+        let after = spec_at(header.id.revision);
+        let old_digest = before.as_ref().map(|spec| spec.revision_id().digest);
+        let new_digest = after.as_ref().map(|spec| spec.revision_id().digest);
+        let has_spec_text_changed = is_spec && old_digest != new_digest;
         if let (Some(before), Some(after)) = (before, after) {
             self.check_promotion(before.body(), after.body(), now)?;
         }
 
-        // Record the committed revisions. Keep the maximum, because a leader that was stalled acknowledges its write
-        // late, with outdated revisions.
-        if let Some(heads) = current_heads(process).filter(|_| receipt.committed) {
-            let committed = self.committed_heads.get_or_insert(heads);
-            committed.spec = committed.spec.max(heads.spec);
-            committed.overrides = committed.overrides.max(heads.overrides);
+        if !receipt.committed {
+            return Ok(());
         }
+        self.record_committed_heads(process);
 
         // Record whether the client's command has ended a rollout.
         let Some((command, rollout_id)) = self.commands.get(&write_id) else {
@@ -126,18 +124,32 @@ impl RolloutChecker {
         let ends_rollout = match command {
             RolloutCommand::Abort => true,
             // Writing the same text again does not end a rollout.
-            RolloutCommand::Promote | RolloutCommand::Replace { .. } => {
-                is_spec && has_spec_text_changed
-            }
+            RolloutCommand::Promote | RolloutCommand::Replace { .. } => has_spec_text_changed,
             RolloutCommand::Start { .. } | RolloutCommand::Edit | RolloutCommand::Force => false,
         };
         if let Some(rollout_id) = *rollout_id
             && ends_rollout
-            && receipt.committed
         {
             self.ended_at.insert(rollout_id, now);
         }
         Ok(())
+    }
+
+    fn record_committed_heads(&mut self, process: &NodeProcess) {
+        let Some(heads) = current_heads(process) else {
+            return;
+        };
+        // Keep the maximum, because a leader that was stalled acknowledges its write late, with outdated revisions.
+        let committed = self.committed_heads.get_or_insert(heads);
+        committed.spec = committed.spec.max(heads.spec);
+        committed.overrides = committed.overrides.max(heads.overrides);
+    }
+
+    fn has_committed_heads(&self, process: &NodeProcess) -> bool {
+        let (Some(local), Some(committed)) = (current_heads(process), self.committed_heads) else {
+            return false;
+        };
+        local.spec >= committed.spec && local.overrides >= committed.overrides
     }
 
     /// Checks that a promoted candidate contains every line of the spec that it replaces, and that its last wave was
@@ -157,20 +169,17 @@ impl RolloutChecker {
             );
             return Err(("I17", message));
         }
-        let observed = self.rollouts.get(&rollout_id);
-        let premature = observed.filter(|observed| {
-            observed.is_automatic && now < observed.wave_first_seen_at + OBSERVATION_PERIOD
-        });
-        match premature {
-            Some(observed) => {
-                let message = format!(
-                    "rollout {rollout_id} was promoted before wave {} was observed",
-                    observed.wave
-                );
-                Err(("I17", message))
-            }
-            None => Ok(()),
+        if let Some(observed) = self.rollouts.get(&rollout_id)
+            && observed.is_automatic
+            && now < observed.wave_first_seen_at + OBSERVATION_PERIOD
+        {
+            let message = format!(
+                "rollout {rollout_id} was promoted before wave {} was observed",
+                observed.wave
+            );
+            return Err(("I17", message));
         }
+        Ok(())
     }
 
     /// Records the canaries and the wave of a rollout in a node's overrides.
@@ -216,10 +225,7 @@ impl RolloutChecker {
         }
 
         // A node must stop an ended rollout once it has the committed revisions, or when the time limit passes.
-        let heads = current_heads(process).zip(self.committed_heads);
-        let is_up_to_date = heads.is_some_and(|(local, committed)| {
-            local.spec >= committed.spec && local.overrides >= committed.overrides
-        });
+        let is_up_to_date = self.has_committed_heads(process);
         let is_overdue =
             |ended_at: &Millis| now > self.faults_end_at.max(*ended_at) + PROPAGATION_LIMIT;
         let ended_at = self.ended_at.get(&rollout_id);

@@ -288,42 +288,19 @@ impl NodeProcess {
             self.rollout_state.observed_wave = None;
             return;
         };
-        let injector = self.config.injector;
-
-        // Time the wave from when this node first saw it as the leader, so a new leader restarts the observation.
-        let rollout_id = id_of_rollout(rollout);
-        let observed = self
-            .rollout_state
-            .observed_wave
-            .filter(|observed| observed.rollout_id == rollout_id && observed.wave == plan.wave);
-        // A leader always resumes a wave that it has not observed yet, unless the injected bug prevents that.
-        let handles_wave = observed.is_some() || injector.resumes_rollout(plan.wave);
-        if !self.is_leader() || !handles_wave {
-            self.rollout_state.observed_wave = None;
+        let Some(since) =
+            self.start_or_continue_observation(id_of_rollout(rollout), plan.wave, now)
+        else {
             return;
-        }
-        let since = observed.map_or(now, |observed| observed.since);
-        self.rollout_state.observed_wave = Some(ObservedWave {
-            rollout_id,
-            wave: plan.wave,
-            since,
-        });
+        };
+        let injector = self.config.injector;
         let is_writing = KINDS.into_iter().any(|kind| self.is_writing(kind));
         let is_still_observing = now < since + OBSERVATION_PERIOD && injector.observes_waves();
         if is_still_observing || is_writing {
             return;
         }
 
-        // The wave has passed. Select the nodes of the next wave.
-        let leader = self.view.leadership.leader.clone();
-        // HAProxy versions and traffic are not simulated, so all nodes have the same `version` and `coverage`.
-        let eligible = self.view.live().map(|member| EligibleNode {
-            node: member.report.id.clone(),
-            version: String::new(),
-            coverage: 0,
-            is_deprioritized: leader.as_ref() == Some(&member.report.id),
-        });
-        let eligible: Vec<_> = eligible.collect();
+        let eligible = self.eligible_nodes();
         match next_wave(&plan.rules.waves, plan.wave + 1, &rollout.nodes, &eligible) {
             NextWave::Wave(wave, nodes) => {
                 let mut rollout = Rollout::clone(rollout);
@@ -348,6 +325,45 @@ impl NodeProcess {
                 );
             }
         }
+    }
+
+    /// Returns when this node first saw the wave as the leader, so a new leader restarts the observation. Returns `None`
+    /// if this node does not handle the wave.
+    fn start_or_continue_observation(
+        &mut self,
+        rollout_id: u64,
+        wave: usize,
+        now: Millis,
+    ) -> Option<Millis> {
+        let previous = self.rollout_state.observed_wave.take();
+        if !self.is_leader() {
+            return None;
+        }
+        let since = match previous {
+            Some(observed) if observed.rollout_id == rollout_id && observed.wave == wave => {
+                observed.since
+            }
+            _ if self.config.injector.resumes_rollout(wave) => now,
+            _ => return None,
+        };
+        self.rollout_state.observed_wave = Some(ObservedWave {
+            rollout_id,
+            wave,
+            since,
+        });
+        Some(since)
+    }
+
+    fn eligible_nodes(&self) -> Vec<EligibleNode> {
+        let leader = self.view.leadership.leader.clone();
+        // HAProxy versions and traffic are not simulated, so all nodes have the same `version` and `coverage`.
+        let eligible = self.view.live().map(|member| EligibleNode {
+            node: member.report.id.clone(),
+            version: String::new(),
+            coverage: 0,
+            is_deprioritized: leader.as_ref() == Some(&member.report.id),
+        });
+        eligible.collect()
     }
 
     /// Removes a finished rollout from the overrides, as the leader's loop would.

@@ -299,20 +299,11 @@ impl NodeProcess {
 
     /// Updates the membership view, gossips any changes and starts all work that is due.
     pub(crate) fn refresh(&mut self, now: Millis) {
-        let seeds = (0..self.config.nodes.min(SEED_NODES)).map(|index| {
-            let is_decommissioned = self.config.is_replacement && index > 0;
-            let address = address(if is_decommissioned {
-                DECOMMISSIONED_OFFSET + index
-            } else {
-                index
-            });
-            (address.to_string(), vec![address])
-        });
         let inputs = MembershipInputs {
             gossip: self.gossip.snapshot(now, self.config.injector),
             links: self.links.clone(),
             local_addresses: HashSet::from([address(self.config.index)]),
-            seeds: ResolvedSeeds::new(seeds),
+            seeds: self.resolved_seeds(),
         };
         let update = self.membership.refresh(&inputs);
         let should_start_succession = update.should_start_succession;
@@ -344,6 +335,19 @@ impl NodeProcess {
         self.remove_finished_rollout(now);
         self.advance_rollout(now);
         self.catch_up();
+    }
+
+    fn resolved_seeds(&self) -> ResolvedSeeds {
+        let seeds = (0..self.config.nodes.min(SEED_NODES)).map(|index| {
+            let is_decommissioned = self.config.is_replacement && index > 0;
+            let address = address(if is_decommissioned {
+                DECOMMISSIONED_OFFSET + index
+            } else {
+                index
+            });
+            (address.to_string(), vec![address])
+        });
+        ResolvedSeeds::new(seeds)
     }
 
     fn gossip_to_live_peers(&mut self) {
@@ -599,11 +603,7 @@ impl NodeProcess {
     }
 
     pub(super) fn on_revocations_reply(&mut self, id: NodeId, reply: Reply) {
-        let result = reply.and_then(|response| match response {
-            Response::Revocations(has_list) => Ok(has_list),
-            _ => Err(unexpected_response()),
-        });
-        if let Ok(has_list) = result {
+        if let Ok(Response::Revocations(has_list)) = reply {
             self.has_revocation_list |= has_list;
             self.revocation_query
                 .record_response(id, self.config.clock.now());

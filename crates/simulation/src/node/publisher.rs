@@ -99,11 +99,7 @@ impl NodeProcess {
         if !self.config.injector.confirms_terms() {
             return self.finish_vote(next, view.has_quorum());
         }
-        let can_win_vote = view.leadership.role == Role::Leader(term) && view.has_quorum();
-        let peers = write::live_peers(view);
-        let vote =
-            can_win_vote.then(|| TermVote::start(&self.id, view, term, peers, &self.documents));
-        let Some(Ok(mut vote)) = vote else {
+        let Some(mut vote) = self.start_vote_if_winnable(term) else {
             let is_won = false;
             return self.finish_vote(next, is_won);
         };
@@ -124,6 +120,15 @@ impl NodeProcess {
             }
         }
         self.continue_vote(vote, next);
+    }
+
+    fn start_vote_if_winnable(&self, term: Term) -> Option<TermVote> {
+        let view = &self.view;
+        if view.leadership.role != Role::Leader(term) || !view.has_quorum() {
+            return None;
+        }
+        let peers = write::live_peers(view);
+        TermVote::start(&self.id, view, term, peers, &self.documents).ok()
     }
 
     pub(super) fn on_vote_reply(&mut self, peer: &NodeId, reply: &Reply) {

@@ -117,9 +117,10 @@ impl NodeProcess {
         let is_due = self.is_leader()
             && !self.is_writing(DocumentKind::Spec)
             && self.view.can_generate_fleet_id();
-        let spec = self.documents.newest(DocumentKind::Spec);
-        let without_fleet_id = spec.filter(|spec| is_due && spec.header().fleet_id.is_none());
-        if let Some(spec) = without_fleet_id {
+        if is_due
+            && let Some(spec) = self.documents.newest(DocumentKind::Spec)
+            && spec.header().fleet_id.is_none()
+        {
             self.begin_write(
                 INTERNAL_WRITE_ID,
                 DocumentKind::Spec,
@@ -251,12 +252,13 @@ impl NodeProcess {
         document: &Arc<Document>,
         push: Push,
     ) {
+        let fleet_id = match self.config.injector.commits_fleet_id() {
+            true => self.documents.fleet_id(),
+            false => None,
+        };
         let request = Request::Push {
             term,
-            fleet_id: self
-                .documents
-                .fleet_id()
-                .filter(|_| self.config.injector.commits_fleet_id()),
+            fleet_id,
             document: Arc::clone(document),
             ancestry: push.ancestry().to_vec(),
         };
@@ -286,19 +288,22 @@ impl NodeProcess {
         };
 
         let mut later_term = None;
-        match (status, target, &active.pushed) {
-            (PushStatus::Stored, _, _) => active.stored_by.push(peer),
-            (PushStatus::Retry, Some(peer_index), Some((document, _))) => {
-                let term = active.write.term();
-                let document = Arc::clone(document);
-                self.push(kind_index, peer_index, peer, term, &document, push);
-                return;
+        match status {
+            PushStatus::Stored => active.stored_by.push(peer),
+            PushStatus::Retry => {
+                // The push can be retried only if the peer is still connected.
+                if let Some(peer_index) = target
+                    && let Some((document, _)) = &active.pushed
+                {
+                    let term = active.write.term();
+                    let document = Arc::clone(document);
+                    self.push(kind_index, peer_index, peer, term, &document, push);
+                    return;
+                }
             }
-            (PushStatus::NotStored { later_term: later }, _, _) => later_term = later,
-            // The peer is no longer connected, so the push cannot be retried.
-            (PushStatus::Retry, _, _) => {}
+            PushStatus::NotStored { later_term: later } => later_term = later,
             // An agent may push again. That is not simulated, because it equals a delayed first push.
-            (PushStatus::Unavailable, _, _) => {}
+            PushStatus::Unavailable => {}
         }
         active.pending_replies -= 1;
         self.learn_term(later_term);

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
+use hafleet_cluster::WriteReceipt;
 use hafleet_cluster::machines::PeerCallError;
 use hafleet_model::FleetName;
 
@@ -347,6 +348,10 @@ impl<'p> World<'p> {
                 return Ok(());
             }
         }
+        self.dispatch_event(event)
+    }
+
+    fn dispatch_event(&mut self, event: Event) -> StepResult {
         let now = self.now();
         match event {
             Event::PlannedAction(index) => return self.apply_action(index),
@@ -503,19 +508,7 @@ impl<'p> World<'p> {
                 Effect::WriteFinished { id, result } => match result {
                     Ok(receipt) => {
                         let now = self.now();
-                        self.log(|| {
-                            let revision_id = receipt.header.id;
-                            let status = if receipt.committed {
-                                "committed"
-                            } else {
-                                "stored"
-                            };
-                            let mut holders = String::new();
-                            for id in &receipt.stored_by {
-                                let _ = write!(holders, " {id}");
-                            }
-                            format!("write {id} is {status} as {revision_id} by{holders}")
-                        });
+                        self.log(|| describe_write(id, &receipt));
                         self.update_digest(receipt.header.id.revision.sequence);
                         self.checker
                             .check_write(id, node, process, &receipt, now)
@@ -538,6 +531,20 @@ impl<'p> World<'p> {
         }
         self.execute_effects(node, process, new_effects)
     }
+}
+
+fn describe_write(id: u64, receipt: &WriteReceipt) -> String {
+    let revision_id = receipt.header.id;
+    let status = if receipt.committed {
+        "committed"
+    } else {
+        "stored"
+    };
+    let mut holders = String::new();
+    for id in &receipt.stored_by {
+        let _ = write!(holders, " {id}");
+    }
+    format!("write {id} is {status} as {revision_id} by{holders}")
 }
 
 /// Returns the node that handles `event`, if the event has to wait while that node is stalled.

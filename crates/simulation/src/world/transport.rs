@@ -20,6 +20,14 @@ const KEEP_ALIVE_TIMEOUT: Millis = 3_000;
 /// The chance of that detection on each tick.
 const KEEP_ALIVE_EXPIRY_PERCENT: u64 = 100 * TICK / KEEP_ALIVE_TIMEOUT;
 
+enum PeerCondition {
+    Responsive,
+    /// The peer's host is reachable but its process is down.
+    RefusesConnections,
+    /// The peer is partitioned, stalled or behind a closed port.
+    Unresponsive,
+}
+
 impl World<'_> {
     pub(super) fn send(&mut self, from: usize, to: usize, packet: &Packet) {
         if to >= self.plan.nodes || from == to {
@@ -125,50 +133,62 @@ impl World<'_> {
         let now = self.now();
         let started_at = self.started_at;
         let instant = |at: Millis| started_at + Duration::from_millis(at);
-        let states: Vec<_> = (0..self.plan.nodes)
+        let conditions: Vec<_> = (0..self.plan.nodes)
             .filter(|peer| *peer != node)
-            .map(|peer| {
-                let machine = &self.machines[peer];
-                let is_connected =
-                    self.network.is_connected(node, peer) && self.network.can_connect(node, peer);
-                let is_responsive = machine.stalled_until <= now;
-                (peer, machine.process.is_some(), is_connected, is_responsive)
-            })
+            .map(|peer| (peer, self.peer_condition(node, peer)))
             .collect();
 
         let Some(process) = self.machines[node].process.as_mut() else {
             return;
         };
-        for (peer, is_up, is_connected, is_responsive) in states {
+        for (peer, condition) in conditions {
             let connecting = || LinkStatus::new(LinkState::Connecting, None);
             let link = process
                 .links
                 .entry(address(peer))
                 .or_insert_with(connecting);
-            link.state = match &link.state {
-                // The peer's host is reachable but its process is down, so it refuses connections.
-                LinkState::Refused { since } if is_connected && !is_up => {
-                    LinkState::Refused { since: *since }
-                }
-                _ if is_connected && !is_up => LinkState::Refused {
-                    since: instant(now),
-                },
-                _ if is_connected && is_responsive => {
+            match condition {
+                PeerCondition::Responsive => {
                     link.peer = node_id(peer);
-                    LinkState::Connected
+                    link.state = LinkState::Connected;
                 }
-                // In the remaining cases, the peer is partitioned, stalled or behind a closed port.
-                LinkState::Unreachable { .. } => link.state.clone(),
-                // A dead connection looks healthy until its keep-alive times out, which is equally likely on each tick.
-                LinkState::Connected if self.rng.chance(100 - KEEP_ALIVE_EXPIRY_PERCENT) => {
-                    LinkState::Connected
+                PeerCondition::RefusesConnections => {
+                    let since = match &link.state {
+                        LinkState::Refused { since } => *since,
+                        _ => instant(now),
+                    };
+                    link.state = LinkState::Refused { since };
                 }
-                _ => LinkState::Unreachable {
-                    since: instant(now),
-                    reason: "no response".to_owned(),
-                    rejected_by: None,
-                },
-            };
+                PeerCondition::Unresponsive => {
+                    let keeps_state = match &link.state {
+                        LinkState::Unreachable { .. } => true,
+                        // A dead connection looks healthy until its keep-alive times out, which is equally likely on each tick.
+                        LinkState::Connected => self.rng.chance(100 - KEEP_ALIVE_EXPIRY_PERCENT),
+                        _ => false,
+                    };
+                    if !keeps_state {
+                        link.state = LinkState::Unreachable {
+                            since: instant(now),
+                            reason: "no response".to_owned(),
+                            rejected_by: None,
+                        };
+                    }
+                }
+            }
         }
+    }
+
+    fn peer_condition(&self, node: usize, peer: usize) -> PeerCondition {
+        let machine = &self.machines[peer];
+        if !self.network.is_connected(node, peer) || !self.network.can_connect(node, peer) {
+            return PeerCondition::Unresponsive;
+        }
+        if machine.process.is_none() {
+            return PeerCondition::RefusesConnections;
+        }
+        if machine.stalled_until > self.now() {
+            return PeerCondition::Unresponsive;
+        }
+        PeerCondition::Responsive
     }
 }
