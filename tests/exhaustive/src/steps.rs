@@ -306,8 +306,10 @@ impl FleetModel {
             Err(HandlerError::LaterTerm(later)) => Err(PeerCallError::LaterTerm(later)),
             Err(_) => return None,
         };
+        if !is_reply_delivered {
+            return Some(());
+        }
         match push.on_response(&response) {
-            _ if !is_reply_delivered => Some(()),
             PushStatus::Unavailable => Some(()),
             PushStatus::Stored => {
                 write_state.stored_by.insert(peer);

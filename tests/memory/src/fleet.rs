@@ -176,7 +176,10 @@ impl MemoryFleet {
         let first = statuses.next()?;
         let is_agreed =
             statuses.all(|other| other.leader == first.leader && other.term == first.term);
-        let leader = first.leader.filter(|_| is_agreed)?;
+        if !is_agreed {
+            return None;
+        }
+        let leader = first.leader?;
         let (number, node) = self.running.iter().find(|(_, node)| node.id == leader)?;
         matches!(node.view().leadership.role, Role::Leader(_)).then_some(*number)
     }
@@ -191,7 +194,7 @@ impl MemoryFleet {
             let is_connected = self.nodes().all(|node| {
                 node.view().live_count() == count && node.view().unreached_seeds.is_empty()
             });
-            is_connected.then(|| self.leader()).flatten()
+            if is_connected { self.leader() } else { None }
         })
         .await
     }
