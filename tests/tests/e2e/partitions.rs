@@ -52,9 +52,12 @@ fn wait_for_publishing_leader(fleet: &Fleet, route53: &Route53Recorder) -> usize
     fleet.wait_formed();
     wait_for("the leader has published all nodes", DNS_TIMEOUT, || {
         let (leader, last) = (fleet.wait_leader(), route53.last_applied());
-        let is_from_leader = last
-            .as_ref()
-            .is_some_and(|batch| batch.sender == address(fleet, leader));
+        // After a partition heals, both sides may claim new terms. Only a batch in the current term fences out the other.
+        let term = fleet.status_of(leader)?.leadership.unwrap_or_default().term;
+        let is_from_leader = last.as_ref().is_some_and(|batch| {
+            let batch_term = batch.term_and_leader().map(|(term, _)| term);
+            batch.sender == address(fleet, leader) && batch_term == Some(term)
+        });
         (is_from_leader && published_addresses(route53).len() == 3)
             .then_some(leader)
             .ok_or(format!("{last:?}"))
