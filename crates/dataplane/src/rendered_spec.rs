@@ -392,7 +392,7 @@ impl RenderedSpec {
         let spec_tests = &self.loaded.spec.tests;
         // Test results must not depend on the fleet's current state.
         let state = FleetState::Ignored;
-        let part_tests = parts.iter().flat_map(|part| &part.part.tests);
+        let part_tests = parts.iter().flat_map(|part| part.part.tests.iter());
         let tests: Vec<_> = spec_tests.iter().chain(part_tests).cloned().collect();
         if tests.is_empty() {
             return Ok(TestReport::default());

@@ -475,7 +475,7 @@ impl NodeProcess {
             PendingCall::ListConflicts | PendingCall::FetchConflict => {
                 self.on_conflict_sync_reply(reply);
             }
-            PendingCall::Revocations(peer) => self.on_revocations_reply(peer, reply),
+            PendingCall::Revocations(peer) => self.on_revocations_reply(peer, &reply),
             // Only timeouts arrive here; responses go to `on_cloud_reply`.
             PendingCall::Cloud => {}
             PendingCall::Vote(peer) => self.on_vote_reply(&peer, &reply),
@@ -602,9 +602,9 @@ impl NodeProcess {
         }
     }
 
-    pub(super) fn on_revocations_reply(&mut self, id: NodeId, reply: Reply) {
+    pub(super) fn on_revocations_reply(&mut self, id: NodeId, reply: &Reply) {
         if let Ok(Response::Revocations(has_list)) = reply {
-            self.has_revocation_list |= has_list;
+            self.has_revocation_list |= *has_list;
             self.revocation_query
                 .record_response(id, self.config.clock.now());
             self.query_revocations();
