@@ -14,7 +14,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(800);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Liveness {
     Serving,
-    /// The runtime socket accepts connections but gives no valid response.
+    /// The runtime socket has a listener, which gives no valid response.
     Unresponsive,
     /// No process is listening, or the process is stopping.
     Gone,

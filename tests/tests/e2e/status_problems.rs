@@ -1,6 +1,7 @@
 //! Problems in `hafleet status`: faults that affect clients are reported, and clear when their cause is fixed.
 
 use std::fs;
+use std::io::ErrorKind;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -12,8 +13,10 @@ use hafleet_tests::deadline::repeat_for;
 use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::host::hafleet_binary;
 use hafleet_tests::process::Process;
+use hafleet_tests::request::runtime;
 use hafleet_tests::{Fleet, wait_for};
 use rustix::process::Signal;
+use tokio::net::UnixStream;
 
 use crate::CHECK_CRITICAL;
 
@@ -192,7 +195,7 @@ fn down_server_is_reported_across_undrains_and_reloads() {
     let after = wait_problem(&fleet, "server-down", is_s3);
     let start_seconds = |problem: &v1::Problem| problem.since.as_ref().map(|since| since.seconds);
     assert!(
-        start_seconds(&after) <= start_seconds(&before),
+        after.since.is_some() && start_seconds(&after) <= start_seconds(&before),
         "{before:?} {after:?}"
     );
     assert!(!after.cause.contains(&revision), "{after:?}");
@@ -236,6 +239,26 @@ fn simulate_package_upgrade(binary: &Path) {
     fs::set_permissions(&temporary, fs::Permissions::from_mode(0o755))
         .expect("the permissions are set");
     fs::rename(&temporary, binary).expect("the binary is replaced");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn full_runtime_socket_backlog_causes_no_reload() {
+    let fleet = Fleet::builder().nodes(1).start();
+    fleet.apply_and_wait(1, &fleet.spec("first"));
+    let node = fleet.node(1);
+    let haproxy = node.wait_single_haproxy();
+    let socket = node.settings().home.join("run/haproxy-1.sock");
+
+    haproxy.signal(Signal::STOP);
+    let connect = || runtime().block_on(async { UnixStream::connect(&socket).await.map(drop) });
+    let error = (0..10_000).find_map(|_| connect().err());
+    assert_eq!(error.map(|error| error.kind()), Some(ErrorKind::WouldBlock));
+    node.wait_logged("failed to query HAProxy's runtime state");
+
+    haproxy.signal(Signal::CONT);
+    wait_healthy(&fleet);
+    assert_eq!(node.wait_single_haproxy(), haproxy);
 }
 
 #[test]

@@ -16,7 +16,6 @@ use std::time::Duration;
 
 use hafleet_model::spec::{Diagnostic, Diagnostics};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::UnixStream;
 
 use super::adopt::ActiveProcess;
 use super::prepare::PreparedHandover;
@@ -27,7 +26,7 @@ use crate::process::{
     ProcessId, ProcessMode, ServiceError, StartError, call_service, find_by_config, listening,
     listening_in_namespace, reload_master,
 };
-use crate::runtime::RuntimeSocket;
+use crate::runtime::{RuntimeSocket, connect_unix};
 
 /// The timeout for each query while polling a master or worker.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
@@ -350,7 +349,7 @@ impl Inspector {
 
 /// Runs `show proc`. Unlike a worker, the master keeps the connection open until the client shuts down its write side.
 async fn query_master(path: &Path) -> io::Result<String> {
-    let mut stream = UnixStream::connect(path).await?;
+    let mut stream = connect_unix(path).await?;
     stream.write_all(b"show proc\n").await?;
     stream.shutdown().await?;
     let mut reply = Vec::new();

@@ -73,6 +73,8 @@ pub enum RuntimeError {
 /// The initial capacity of the reply buffer in bytes, which is enough for most replies.
 const INITIAL_REPLY_CAPACITY: usize = 2 * 1024;
 
+const CONNECT_RETRY_INTERVAL: Duration = Duration::from_millis(10);
+
 // The arguments of `show stat` are a proxy ID, a row type mask and a server ID. The ID -1 selects all.
 const SHOW_FRONTEND_STATS: &str = "show stat -1 1 -1";
 const SHOW_SERVER_STATS: &str = "show stat -1 4 -1";
@@ -90,6 +92,24 @@ enum SocketKind {
 trait Stream: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin> Stream for T {}
+
+/// Connects to a UNIX stats socket, and waits while its listen backlog is full. The caller applies the timeout.
+///
+/// HAProxy's backlog holds about ten connections. Unlike TCP, a UNIX socket rejects further ones immediately, which
+/// would make a busy HAProxy look like one that is not running.
+///
+/// # Errors
+/// Fails if the socket does not exist, has no listener, or is not accessible.
+pub async fn connect_unix(path: &Path) -> io::Result<UnixStream> {
+    loop {
+        match UnixStream::connect(path).await {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                tokio::time::sleep(CONNECT_RETRY_INTERVAL).await;
+            }
+            result => return result,
+        }
+    }
+}
 
 fn boxed(stream: impl Stream + 'static) -> Box<dyn Stream> {
     Box::new(stream)
@@ -167,11 +187,7 @@ impl RuntimeSocket {
     ) -> Result<String, RuntimeError> {
         let mut reply = tokio::time::timeout(self.timeout, self.exchange(command, payload))
             .await
-            .map_err(|_| RuntimeError::TimedOut {
-                socket: self.path.clone(),
-                command: command.to_string(),
-                deadline: self.timeout,
-            })??;
+            .map_err(|_| self.timeout_error(command))??;
         if let Some(message) = rejection_message(&reply) {
             return Err(RuntimeError::Rejected {
                 command: command.to_string(),
@@ -270,12 +286,18 @@ impl RuntimeSocket {
         self.query(&Command::show_server_stat(id)).await
     }
 
+    fn timeout_error(&self, command: &Command) -> RuntimeError {
+        RuntimeError::TimedOut {
+            socket: self.path.clone(),
+            command: command.to_string(),
+            deadline: self.timeout,
+        }
+    }
+
     async fn connect(&self) -> Result<Box<dyn Stream>, RuntimeError> {
         let connected = match self.kind {
             SocketKind::Tcp(address) => TcpStream::connect(address).await.map(boxed),
-            SocketKind::Unix | SocketKind::Master => {
-                UnixStream::connect(&self.path).await.map(boxed)
-            }
+            SocketKind::Unix | SocketKind::Master => connect_unix(&self.path).await.map(boxed),
         };
         connected.map_err(|source| RuntimeError::Unreachable {
             socket: self.path.clone(),

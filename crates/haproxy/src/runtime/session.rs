@@ -24,12 +24,15 @@ impl RuntimeSocket {
     /// # Errors
     /// Fails if HAProxy is unreachable or does not respond.
     pub async fn session(&self) -> Result<Session, RuntimeError> {
-        let stream = self.connect().await?;
+        let prompt = Command::from_static("prompt");
+        let stream = tokio::time::timeout(self.timeout, self.connect())
+            .await
+            .map_err(|_| self.timeout_error(&prompt))??;
         let mut session = Session {
             socket: self.clone(),
             stream,
         };
-        session.query(&Command::from_static("prompt")).await?;
+        session.query(&prompt).await?;
         Ok(session)
     }
 }
@@ -40,14 +43,9 @@ impl Session {
     /// # Errors
     /// See [`RuntimeSocket::query`].
     pub async fn query(&mut self, command: &Command) -> Result<String, RuntimeError> {
-        let timeout = self.socket.timeout;
-        let reply = tokio::time::timeout(timeout, self.exchange(command))
+        let reply = tokio::time::timeout(self.socket.timeout, self.exchange(command))
             .await
-            .map_err(|_| RuntimeError::TimedOut {
-                socket: self.socket.path.clone(),
-                command: command.to_string(),
-                deadline: timeout,
-            })??;
+            .map_err(|_| self.socket.timeout_error(command))??;
         match rejection_message(&reply) {
             Some(message) => Err(RuntimeError::Rejected {
                 command: command.to_string(),

@@ -5,6 +5,7 @@ use std::time::SystemTime;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use hafleet_haproxy::runtime::connect_unix;
 use hafleet_identity::ExternalTrust;
 use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper::body::Bytes;
@@ -13,7 +14,7 @@ use hyper::header::{AUTHORIZATION, HOST, HeaderValue, USER_AGENT};
 use hyper::{Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::TcpStream;
 
 use super::netrc;
 use super::source::{StatsLocation, StatsPageUrl};
@@ -125,11 +126,7 @@ pub(super) async fn run_socket_command(
     let connect_error = |error: std::io::Error| format!("cannot connect: {error}");
     match location {
         StatsLocation::Unix(path) => {
-            exchange(
-                UnixStream::connect(path).await.map_err(connect_error)?,
-                command,
-            )
-            .await
+            exchange(connect_unix(path).await.map_err(connect_error)?, command).await
         }
         StatsLocation::Tcp(address) => {
             exchange(
