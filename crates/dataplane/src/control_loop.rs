@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::future::OptionFuture;
 use hafleet_api::v1::trace_part::Work;
 use hafleet_cluster::Cluster;
-use hafleet_haproxy::{ApplyError, ApplyOutcome, Plan, ProcessId, Proxy, RestoreOutcome};
+use hafleet_haproxy::{ApplyError, ApplyOutcome, Inspector, Plan, ProcessId, Proxy, RestoreOutcome};
 use hafleet_kit::{Stopwatch, block_in_place};
 use hafleet_model::report::{ApplyMethod, ApplyState, DataPlane, DataPlaneHealth, EndpointsState};
 use hafleet_model::{Digest, Document, DocumentKind, Header, Revision, with_causes};
@@ -90,8 +90,10 @@ pub struct DataPlaneLoop {
     last_health_check: Option<Instant>,
     /// The HAProxy process at the last health check.
     observed_process: Option<ProcessId>,
-    /// Whether the exit of `observed_process` triggered the next round.
-    has_haproxy_exited: bool,
+    /// Whether `observed_process` was serving at the last health check.
+    was_serving: bool,
+    /// Whether the next round starts because `observed_process` has exited, hung or recovered.
+    has_health_changed: bool,
 }
 
 impl DataPlaneLoop {
@@ -155,7 +157,8 @@ impl DataPlaneLoop {
             last_drift_check: None,
             last_health_check: None,
             observed_process: None,
-            has_haproxy_exited: false,
+            was_serving: false,
+            has_health_changed: false,
         }
     }
 
@@ -540,6 +543,7 @@ impl DataPlaneLoop {
         } else {
             None
         };
+        self.was_serving = data_plane.pid.is_some() && data_plane.health == DataPlaneHealth::Up;
         let observed = data_plane.clone();
         self.cluster
             .update_report(move |report| report.data_plane = observed);
@@ -566,7 +570,7 @@ impl Reconcile for DataPlaneLoop {
     async fn changed(&mut self) {
         let process = self.observed_process;
         let exited = OptionFuture::from(process.map(ProcessId::wait_for_exit));
-        self.has_haproxy_exited = tokio::select! {
+        self.has_health_changed = tokio::select! {
             Ok(()) = self.spec.changed() => false,
             Ok(()) = self.secrets.changed() => false,
             Ok(()) = self.endpoints.changed() => false,
@@ -578,13 +582,14 @@ impl Reconcile for DataPlaneLoop {
             Ok(()) = self.reload_requests.changed() => false,
             () = wait_until(self.composer.next_expiry()) => false,
             Some(()) = exited => true,
+            () = serving_changed(self.proxy.inspector(), self.was_serving) => true,
         };
     }
 
     async fn reconcile(&mut self, activation: Activation) -> Outcome {
-        // Report that HAProxy has exited before restarting it, because the restart may be slow or fail.
-        let has_haproxy_exited = std::mem::take(&mut self.has_haproxy_exited);
-        if activation == Activation::Timer || has_haproxy_exited {
+        // Report HAProxy's health first, because a restart or an apply may be slow or fail.
+        let has_health_changed = std::mem::take(&mut self.has_health_changed);
+        if activation == Activation::Timer || has_health_changed {
             let is_up = self.check_health().await.health == DataPlaneHealth::Up;
             if is_up && is_recent(self.last_drift_check, DRIFT_CHECK_INTERVAL) {
                 // Return before marking any change as seen, so that a change that coincided with the timer starts the
@@ -611,7 +616,7 @@ impl Reconcile for DataPlaneLoop {
             return Outcome::Idle("the fleet has no spec yet");
         };
 
-        let is_input_change = activation == Activation::Change && !has_haproxy_exited;
+        let is_input_change = activation == Activation::Change && !has_health_changed;
         let skip_drift_check =
             is_input_change && is_recent(self.last_drift_check, DRIFT_CHECK_INTERVAL);
         let outcome = self.apply_document(&document, skip_drift_check).await;
@@ -637,6 +642,17 @@ impl Reconcile for DataPlaneLoop {
             self.check_health().await;
         }
         outcome
+    }
+}
+
+/// Waits until HAProxy stops or resumes serving. No timer rounds run while a failed apply backs off, which can take
+/// minutes. At other times, the next round starts before the first probe.
+async fn serving_changed(haproxy: Inspector, was_serving: bool) {
+    loop {
+        tokio::time::sleep(2 * SCHEDULE.interval).await;
+        if haproxy.is_serving().await != was_serving {
+            return;
+        }
     }
 }
 

@@ -11,6 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::Inspector;
 use crate::process::{ListeningSocket, ProcessId, first_closed, listening_or_expected};
 use crate::render::Listener;
 use crate::runtime::{Info, RuntimeError, RuntimeSocket};
@@ -64,6 +65,18 @@ pub(super) async fn check_serving(
     match first_closed(listening) {
         Some(ListeningSocket { address, .. }) => Err(VerifyError::ListenerClosed { pid, address }),
         None => Ok(info),
+    }
+}
+
+impl Inspector {
+    /// Returns whether the current process responds and holds its listening sockets. This method is cancel-safe.
+    pub async fn is_serving(&self) -> bool {
+        let Some(current) = self.live_process() else {
+            return false;
+        };
+        check_serving(current.process, &current.socket, &current.sockets)
+            .await
+            .is_ok()
     }
 }
 
