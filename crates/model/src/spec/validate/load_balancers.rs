@@ -59,7 +59,7 @@ impl Validator<'_> {
         }
         self.check_instances(path, balancer);
         for (index, host) in balancer.hosts.iter().enumerate() {
-            self.check_host_and_path(&format!("{path}.hosts[{index}]"), Some(host), None);
+            self.check_host(&format!("{path}.hosts[{index}]"), host);
         }
         if let Some(check) = &balancer.health_check {
             self.check_elb_health_check(&format!("{path}.health_check"), check);
@@ -251,5 +251,24 @@ impl Validator<'_> {
             );
             self.error(path, message);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn invalid_host_is_reported_at_its_list_entry() {
+        let balancer = LoadBalancer {
+            name: "shop".into(),
+            hosts: vec!["shop.example.com".into(), "not a host".into()],
+            ..LoadBalancer::default()
+        };
+        let paths: Vec<_> = validate_load_balancer(&balancer)
+            .into_iter()
+            .map(|diagnostic| diagnostic.path)
+            .collect();
+        assert_eq!(paths, ["hosts[1]"]);
     }
 }
