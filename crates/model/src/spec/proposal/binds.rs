@@ -21,7 +21,13 @@ struct DeclaredPort {
 }
 
 pub(super) fn port_conflicts(spec: &Spec) -> Vec<Diagnostic> {
-    let raw = collect_raw_binds(spec);
+    // Parse each frontend's lines together, because `disabled` and `.if` affect the binds on other lines.
+    let frontend_texts: Vec<_> = spec
+        .frontends
+        .iter()
+        .map(|frontend| frontend.raw.join("\n"))
+        .collect();
+    let raw = collect_raw_binds(&frontend_texts, spec.raw.as_deref());
     // A spec with a `template` cannot be checked, because the template may omit any field or raw line.
     if raw.is_empty() || spec.template.is_some() {
         return Vec::new();
@@ -66,13 +72,15 @@ pub(super) fn port_conflicts(spec: &Spec) -> Vec<Diagnostic> {
 }
 
 /// Returns each raw bind with the index of its frontend, or `None` for the spec's top-level `raw` text.
-fn collect_raw_binds(spec: &Spec) -> Vec<(Option<usize>, RawBind<'_>)> {
-    let frontends = spec.frontends.iter().enumerate();
-    let frontend_binds = frontends.flat_map(|(index, frontend)| {
-        let binds = frontend.raw.iter().flat_map(|line| raw_binds(line));
+fn collect_raw_binds<'t>(
+    frontend_texts: &'t [String],
+    top_level_text: Option<&'t str>,
+) -> Vec<(Option<usize>, RawBind<'t>)> {
+    let frontend_binds = frontend_texts.iter().enumerate().flat_map(|(index, text)| {
+        let binds = raw_binds(text).into_iter();
         binds.map(move |bind| (Some(index), bind))
     });
-    let top_level_binds = spec.raw.iter().flat_map(|text| raw_binds(text));
+    let top_level_binds = top_level_text.into_iter().flat_map(raw_binds);
     frontend_binds
         .chain(top_level_binds.map(|bind| (None, bind)))
         .collect()
@@ -165,6 +173,24 @@ mod tests {
         // A conflict in the stored spec is exempt.
         let stored = load(&frontend).unwrap().spec;
         assert_eq!(conflict_paths(&frontend, Some(&stored)), NO_CONFLICTS);
+    }
+
+    #[test]
+    fn raw_bind_of_disabled_frontend_is_no_conflict() {
+        for (raw, conflict_count) in [
+            ("'bind :80'", 1),
+            ("disabled, 'bind :80'", 0),
+            ("'bind :80', disabled", 0),
+            ("disabled, 'bind :80', enabled", 1),
+        ] {
+            let text = format!(
+                "version: 1\nbackends: [{{name: app}}]\nfrontends:\n\
+                 - {{name: old, binds: [{{port: 81}}], default_backend: app, raw: [{raw}]}}\n\
+                 - {{name: new, binds: [{{port: 80}}], default_backend: app}}\n"
+            );
+            let spec = load(&text).unwrap().spec;
+            assert_eq!(port_conflicts(&spec).len(), conflict_count, "{raw}");
+        }
     }
 
     #[test]
