@@ -4,8 +4,8 @@
 //! The rules apply in this order:
 //!
 //! 1. A failed source is treated as if it had repeated its last response.
-//! 2. A backend is left unchanged until each of its sources has responded once, even if its sources were replaced.
-//!    The exception is a failing source that only adds to working sources: it must not block their updates.
+//! 2. A backend keeps its *stored* servers (those in the current endpoints) until each of its sources has responded.
+//!    Exception: if a source is added alongside the existing sources and fails, it does not block their updates.
 //! 3. New servers are accepted immediately, unless their [address is forbidden](crate::address_policy).
 //! 4. The [guard](crate::guard) defers suspicious removals until several polls agree or an operator approves them.
 
@@ -26,10 +26,10 @@ use crate::query::Query;
 use crate::response::SkippedItem;
 use crate::states::{SourceState, SourceStates};
 
-/// The name that stands for the list of all [etcd services](crate::services), which are backends defined in etcd.
+/// The reserved name for the list of all [etcd services](crate::services), which are backends defined in etcd.
 ///
-/// The guard protects this list against removals as if it were one backend with this name. The servers that a service
-/// lists also have this name as their source.
+/// The guard protects this list against removals as if it were one backend with this name. It is also the source name
+/// of *upstreams*: the server addresses that a service lists directly in etcd.
 pub const SERVICES: &str = "services";
 
 /// A container's source name is this prefix followed by the ID of its node.
@@ -81,7 +81,7 @@ struct BackendGuard {
 
 /// The inputs of one evaluation, which all backends share.
 #[derive(Clone, Copy)]
-struct Inputs<'a> {
+struct FleetInputs<'a> {
     spec: &'a Spec,
     states: &'a SourceStates,
     /// The fleet's current endpoints, without those at forbidden addresses.
@@ -90,13 +90,26 @@ struct Inputs<'a> {
     now: Instant,
 }
 
+/// The inputs that are specific to one backend, which is defined in the spec or by an etcd service.
+struct BackendInputs<'a> {
+    name: &'a str,
+    bindings: &'a [SourceBinding],
+    spec_backend: Option<&'a Backend>,
+    etcd_service: Option<&'a Service>,
+    address_policy: AddressPolicy<'a>,
+    /// The stored servers, except those at addresses that the backend's team is not allowed to use.
+    stored: Vec<Endpoint>,
+    /// The subset of `stored` whose source is still configured for the backend.
+    stored_with_source: Vec<Endpoint>,
+}
+
 /// The servers that a backend's sources report, before the guard is consulted.
 struct DesiredServers {
     servers: Vec<Endpoint>,
     /// The names of the sources that have not responded yet.
-    waiting: Vec<String>,
-    /// Whether every source in `waiting` has reported an error.
-    all_waiting_have_failed: bool,
+    pending_sources: Vec<String>,
+    /// Whether every source in `pending_sources` has reported an error.
+    all_pending_have_failed: bool,
 }
 
 impl Evaluator {
@@ -126,7 +139,7 @@ impl Evaluator {
         let mut evaluation = Evaluation::default();
         let agents = self.agents.clone();
         let previous = &*without_forbidden(previous, &agents);
-        let inputs = Inputs {
+        let inputs = FleetInputs {
             spec,
             states,
             previous,
@@ -140,10 +153,11 @@ impl Evaluator {
         let by_backend = self.bindings_by_backend(spec, &services);
         for (name, bindings) in &by_backend {
             let service = services.iter().find(|service| service.name == *name);
-            self.evaluate_backend(inputs, name, bindings, service, &mut evaluation);
+            let backend = BackendInputs::new(inputs, name, bindings, service);
+            self.evaluate_backend(inputs, &backend, &mut evaluation);
         }
 
-        // Backends without sources keep only the copies of their static servers.
+        // A backend without sources may be about to switch to discovery; see `static_server_copies`.
         let spec_backends = spec.backends.iter();
         for backend in spec_backends.filter(|backend| !by_backend.contains_key(&backend.name)) {
             let copies = static_server_copies(previous, backend);
@@ -173,139 +187,77 @@ impl Evaluator {
                 .or_default()
                 .push(binding);
         }
-        // A service that lists its servers (upstreams) in etcd has no source, but is still a backend.
+        // A service with only upstreams has no source binding, but is still a backend.
         for service in bindings::usable_services(spec, services) {
             by_backend.entry(service.name.clone()).or_default();
         }
         by_backend
     }
 
-    /// Computes the servers and state of the backend `name`. If the backend is defined in etcd, `service` is set.
+    /// Applies the module's rules to `backend`, and records its servers and state in `evaluation`.
     fn evaluate_backend(
         &mut self,
-        inputs: Inputs<'_>,
-        name: &str,
-        bindings: &[SourceBinding],
-        service: Option<&Service>,
+        inputs: FleetInputs<'_>,
+        backend: &BackendInputs<'_>,
         evaluation: &mut Evaluation,
     ) {
-        let Inputs {
-            spec,
-            states,
-            previous,
-            agents,
-            ..
-        } = inputs;
-        let stored = previous.for_backend(name);
-        let backend = spec.backends.iter().find(|backend| backend.name == *name);
-        let team_policy = backend.and_then(|backend| ServerPolicy::for_backend(spec, backend));
-        let policy = AddressPolicy::new(agents, stored, team_policy);
-        // From here on, ignore stored servers that are outside the team's grant.
-        let stored = &*policy.granted(stored);
-        // The stored servers whose source has not been removed from the backend.
-        let still_sourced = servers_with_current_source(stored, bindings, service);
-
-        // Collect the servers that the service lists in etcd (its upstreams), and the servers that the sources report.
-        let upstream_servers = match (service, Query::for_services(spec)) {
-            (Some(service), Some(query)) => evaluation.filter_allowed(
-                &query.to_string(),
-                upstreams_as_servers(service),
-                &policy,
-                services_allow_loopback(spec),
-            ),
-            _ => Vec::new(),
-        };
-        let desired = desired_servers(
-            states,
-            bindings,
-            upstream_servers,
-            &still_sourced,
-            &policy,
-            evaluation,
-        );
-
-        // Rule 2: wait for all sources, unless the missing ones are failing and only add to working sources. For
-        // example, a cluster that has no servers and is down must not freeze the servers of another cluster.
-        let keeps_all_sources = !still_sourced.is_empty() && still_sourced.len() == stored.len();
-        // If every stored server still has its source, then the missing sources do not replace a working one.
-        let may_ignore_waiting = desired.all_waiting_have_failed && keeps_all_sources;
-        let may_update = desired.waiting.is_empty() || may_ignore_waiting;
-        let servers = if may_update {
-            let mut discovered = desired.servers;
-            if let Some(backend) = backend {
-                pods::fall_back_to_terminating(&mut discovered, backend, bindings, states);
-            }
-            for (source, conflict) in pods::address_conflicts(&discovered) {
-                evaluation.record_skipped(source, [conflict]);
-            }
-            mapping::keep_names(&mut discovered, stored);
-            let discovered = merge(discovered);
-
-            // `still_sourced` is empty if all of the backend's sources were replaced. An empty response would then
-            // remove every stored server unchecked, so guard all stored servers instead.
-            let mut guarded = match discovered.is_empty() && still_sourced.is_empty() {
-                true => stored.to_vec(),
-                false => still_sourced,
-            };
-            // A drained pod receives no new traffic, so its removal needs no confirmation.
-            guarded.retain(|endpoint| !pods::is_drained(endpoint));
-            self.guard_removals(inputs, name, bindings, guarded, discovered, evaluation)
+        let desired = desired_servers(inputs, backend, evaluation);
+        let servers = if backend.must_wait_for_sources(&desired) {
+            backend.stored.clone()
         } else {
-            stored.to_vec()
+            let discovered = merge_sources(inputs, backend, desired.servers, evaluation);
+            self.guard_removals(inputs, backend, discovered, evaluation)
         };
 
-        // A deferred removal may need an operator, so it is reported in preference to waiting sources.
+        // A deferred removal may need an operator, so it is reported in preference to pending sources.
         let is_deferred = matches!(
-            evaluation.backends.get(name),
+            evaluation.backends.get(backend.name),
             Some(BackendState::Deferred(_))
         );
-        if !desired.waiting.is_empty() && !is_deferred {
-            evaluation.set_state(name, BackendState::Waiting(desired.waiting));
+        if !desired.pending_sources.is_empty() && !is_deferred {
+            evaluation.set_state(backend.name, BackendState::Waiting(desired.pending_sources));
         }
-        evaluation.record_loopback(spec, bindings, &servers, agents);
+        evaluation.record_loopback(inputs.spec, backend.bindings, &servers, inputs.agents);
         evaluation
             .endpoints
             .backends
-            .insert(name.to_owned(), servers);
+            .insert(backend.name.to_owned(), servers);
     }
 
-    /// Returns `discovered`, plus the servers in `guarded` whose removal the guard of the backend `name` defers.
+    /// Returns `discovered`, plus the stored servers whose removal the guard defers (rule 4).
     fn guard_removals(
         &mut self,
-        inputs: Inputs<'_>,
-        name: &str,
-        bindings: &[SourceBinding],
-        guarded: Vec<Endpoint>,
+        inputs: FleetInputs<'_>,
+        backend: &BackendInputs<'_>,
         discovered: Vec<Endpoint>,
         evaluation: &mut Evaluation,
     ) -> Vec<Endpoint> {
-        let names = |list: &[Endpoint]| list.iter().map(|endpoint| endpoint.name.clone()).collect();
+        let guarded = backend.servers_to_guard(&discovered);
+
         // A service's upstreams have no binding, so the etcd query that lists them must confirm their removal.
-        let uses_upstreams =
-            bindings.is_empty() || guarded.iter().any(|endpoint| endpoint.source == SERVICES);
+        let uses_upstreams = backend.bindings.is_empty()
+            || guarded.iter().any(|endpoint| endpoint.source == SERVICES);
         let services_query = Query::for_services(inputs.spec).filter(|_| uses_upstreams);
-        let queries = bindings.iter().map(|binding| &binding.query);
-        let queries: Vec<_> = queries.chain(services_query.as_ref()).collect();
-        let (current_names, desired_names) = (names(&guarded), names(&discovered));
-        let guard = self.guard_for(name, inputs.spec);
-        let decision = guard.check(
+        let source_queries = backend.bindings.iter().map(|binding| &binding.query);
+        let confirming_queries: Vec<_> = source_queries.chain(services_query.as_ref()).collect();
+
+        let decision = self.guard_for(backend.name, inputs.spec).check(
             inputs.states,
-            &queries,
-            &current_names,
-            &desired_names,
+            &confirming_queries,
+            &server_names(&guarded),
+            &server_names(&discovered),
             inputs.now,
         );
-        let kept_names = evaluation.record_decision(name, decision);
-        merge(
-            discovered
-                .into_iter()
-                .chain(filter_by_name(guarded, &kept_names)),
-        )
+        let kept_names = evaluation.record_decision(backend.name, decision);
+        let kept = guarded
+            .into_iter()
+            .filter(|server| kept_names.contains(&server.name));
+        merge(discovered.into_iter().chain(kept))
     }
 
     /// Computes the etcd services and their certificates, and passes removals of services through the guard.
-    fn evaluate_services(&mut self, inputs: Inputs<'_>, evaluation: &mut Evaluation) {
-        let Inputs {
+    fn evaluate_services(&mut self, inputs: FleetInputs<'_>, evaluation: &mut Evaluation) {
+        let FleetInputs {
             spec,
             states,
             previous,
@@ -367,6 +319,58 @@ impl Evaluator {
             });
         guard.removals.set_limits(limits);
         guard
+    }
+}
+
+impl<'a> BackendInputs<'a> {
+    fn new(
+        inputs: FleetInputs<'a>,
+        name: &'a str,
+        bindings: &'a [SourceBinding],
+        etcd_service: Option<&'a Service>,
+    ) -> Self {
+        let spec = inputs.spec;
+        let spec_backend = spec.backends.iter().find(|backend| backend.name == *name);
+        let team_policy = spec_backend.and_then(|backend| ServerPolicy::for_backend(spec, backend));
+        let all_stored = inputs.previous.for_backend(name);
+        let address_policy = AddressPolicy::new(inputs.agents, all_stored, team_policy);
+        let stored = address_policy.granted(all_stored);
+        let stored_with_source = servers_with_configured_source(&stored, bindings, etcd_service);
+        Self {
+            name,
+            bindings,
+            spec_backend,
+            etcd_service,
+            address_policy,
+            stored,
+            stored_with_source,
+        }
+    }
+
+    /// Implements rule 2. For example, adding an unreachable cluster must not freeze the servers of a working cluster.
+    fn must_wait_for_sources(&self, desired: &DesiredServers) -> bool {
+        if desired.pending_sources.is_empty() {
+            return false;
+        }
+        // If every stored server still has its source, the pending sources do not replace a working source.
+        let pending_are_additions =
+            !self.stored.is_empty() && self.stored_with_source.len() == self.stored.len();
+        let may_ignore_pending = pending_are_additions && desired.all_pending_have_failed;
+        !may_ignore_pending
+    }
+
+    /// Returns the stored servers that the guard protects. Removing a source normally removes its servers unchecked.
+    fn servers_to_guard(&self, discovered: &[Endpoint]) -> Vec<Endpoint> {
+        let all_sources_replaced = self.stored_with_source.is_empty();
+        let mut guarded = if all_sources_replaced && discovered.is_empty() {
+            // The new sources would leave the backend empty, so protect the servers of the old sources.
+            self.stored.clone()
+        } else {
+            self.stored_with_source.clone()
+        };
+        // A drained Kubernetes pod receives no new traffic, so its removal needs no confirmation.
+        guarded.retain(|endpoint| !pods::is_drained(endpoint));
+        guarded
     }
 }
 
@@ -472,7 +476,7 @@ impl Evaluation {
                 let mut bindings = bindings
                     .iter()
                     .filter(|binding| binding.source.allows_loopback());
-                bindings.any(|binding| is_from(endpoint, &binding.query))
+                bindings.any(|binding| is_discovered_by(endpoint, &binding.query))
             }
         };
         let unapproved = servers.iter().filter(|endpoint| {
@@ -494,25 +498,25 @@ impl Evaluation {
     }
 }
 
-fn filter_by_name(servers: Vec<Endpoint>, names: &BTreeSet<String>) -> Vec<Endpoint> {
-    servers
-        .into_iter()
-        .filter(|endpoint| names.contains(&endpoint.name))
-        .collect()
+fn server_names(servers: &[Endpoint]) -> BTreeSet<String> {
+    servers.iter().map(|server| server.name.clone()).collect()
 }
 
-/// Returns the stored servers whose source the backend still has. Only these are protected by the guard.
-fn servers_with_current_source(
+fn servers_with_configured_source(
     stored: &[Endpoint],
     bindings: &[SourceBinding],
     service: Option<&Service>,
 ) -> Vec<Endpoint> {
-    let has_current_source = |endpoint: &&Endpoint| {
-        let is_origin = |binding: &SourceBinding| is_from(endpoint, &binding.query);
+    let has_configured_source = |endpoint: &&Endpoint| {
+        let is_origin = |binding: &SourceBinding| is_discovered_by(endpoint, &binding.query);
         let is_listed_by_service = service.is_some() && endpoint.source == SERVICES;
         bindings.iter().any(is_origin) || is_listed_by_service
     };
-    stored.iter().filter(has_current_source).cloned().collect()
+    stored
+        .iter()
+        .filter(has_configured_source)
+        .cloned()
+        .collect()
 }
 
 /// Returns the stored copies of the static servers of `backend`. When a spec replaces static servers with sources, the
@@ -531,8 +535,7 @@ fn static_server_copies(previous: &Endpoints, backend: &Backend) -> Vec<Endpoint
         .collect()
 }
 
-/// Returns whether `endpoint` was discovered by the source `query`.
-fn is_from(endpoint: &Endpoint, query: &Query) -> bool {
+fn is_discovered_by(endpoint: &Endpoint, query: &Query) -> bool {
     if *query == Query::Docker {
         return endpoint.source.starts_with(DOCKER_SOURCE_PREFIX);
     }
@@ -559,21 +562,37 @@ fn upstreams_as_servers(service: &Service) -> MappedServers {
     }
 }
 
-/// Adds the servers of all of a backend's sources to `servers`, and lists the sources that have not responded yet.
+fn allowed_upstreams(
+    spec: &Spec,
+    backend: &BackendInputs<'_>,
+    evaluation: &mut Evaluation,
+) -> Vec<Endpoint> {
+    let (Some(service), Some(query)) = (backend.etcd_service, Query::for_services(spec)) else {
+        return Vec::new();
+    };
+    evaluation.filter_allowed(
+        &query.to_string(),
+        upstreams_as_servers(service),
+        &backend.address_policy,
+        services_allow_loopback(spec),
+    )
+}
+
+/// Collects the allowed servers from the backend's upstreams and from each source's last response (rules 1 and 3).
 fn desired_servers(
-    states: &SourceStates,
-    bindings: &[SourceBinding],
-    mut servers: Vec<Endpoint>,
-    stored: &[Endpoint],
-    policy: &AddressPolicy<'_>,
+    inputs: FleetInputs<'_>,
+    backend: &BackendInputs<'_>,
     evaluation: &mut Evaluation,
 ) -> DesiredServers {
-    let mut waiting = Vec::new();
-    let mut all_waiting_have_failed = true;
-    for binding in bindings {
+    let states = inputs.states;
+    let stored = &backend.stored_with_source;
+    let mut servers = allowed_upstreams(inputs.spec, backend, evaluation);
+    let mut pending_sources = Vec::new();
+    let mut all_pending_have_failed = true;
+    for binding in backend.bindings {
         let source_name = binding.query.to_string();
         // Returns the allowed servers in a source's last response, or `None` if the source has never responded.
-        let mut map_response = |source_name: &str, state: &SourceState| {
+        let mut last_reported_servers = |source_name: &str, state: &SourceState| {
             let response = state.response()?;
             evaluation.record_skipped(source_name, response.skipped.iter().cloned());
             let mapped = mapping::to_endpoints(
@@ -585,12 +604,12 @@ fn desired_servers(
             Some(evaluation.filter_allowed(
                 source_name,
                 mapped,
-                policy,
+                &backend.address_policy,
                 binding.source.allows_loopback(),
             ))
         };
         if binding.query == Query::Docker {
-            servers.extend(containers(states, stored, map_response));
+            servers.extend(docker_servers(states, stored, last_reported_servers));
             continue;
         }
 
@@ -602,36 +621,53 @@ fn desired_servers(
                 .filter(|endpoint| endpoint.source == source_name)
                 .cloned()
         };
-        match state.and_then(|state| map_response(&source_name, state)) {
+        match state.and_then(|state| last_reported_servers(&source_name, state)) {
             Some(mapped) => servers.extend(mapped),
             // This leader has only received errors from the source, so keep the servers that an earlier leader stored.
             None if has_failed && stored_servers().next().is_some() => {
                 servers.extend(stored_servers());
             }
             None => {
-                all_waiting_have_failed &= has_failed;
-                waiting.push(source_name);
+                all_pending_have_failed &= has_failed;
+                pending_sources.push(source_name);
             }
         }
     }
     DesiredServers {
         servers,
-        waiting,
-        all_waiting_have_failed,
+        pending_sources,
+        all_pending_have_failed,
     }
 }
 
+/// Merges the `servers` of all of the backend's sources into one list, without duplicates and with stable names.
+fn merge_sources(
+    inputs: FleetInputs<'_>,
+    backend: &BackendInputs<'_>,
+    mut servers: Vec<Endpoint>,
+    evaluation: &mut Evaluation,
+) -> Vec<Endpoint> {
+    if let Some(spec_backend) = backend.spec_backend {
+        pods::fall_back_to_terminating(&mut servers, spec_backend, backend.bindings, inputs.states);
+    }
+    for (source, conflict) in pods::address_conflicts(&servers) {
+        evaluation.record_skipped(source, [conflict]);
+    }
+    mapping::keep_names(&mut servers, &backend.stored);
+    merge(servers)
+}
+
 /// Returns the containers of all nodes. A node that has not reported to this leader keeps its stored containers.
-fn containers(
+fn docker_servers(
     states: &SourceStates,
     stored: &[Endpoint],
-    mut map_response: impl FnMut(&str, &SourceState) -> Option<Vec<Endpoint>>,
+    mut last_reported_servers: impl FnMut(&str, &SourceState) -> Option<Vec<Endpoint>>,
 ) -> Vec<Endpoint> {
     let mut servers = Vec::new();
     let mut reported_sources = BTreeSet::new();
     for (node, state) in &states.containers {
         let source_name = format!("{DOCKER_SOURCE_PREFIX}{node}");
-        if let Some(mapped) = map_response(&source_name, state) {
+        if let Some(mapped) = last_reported_servers(&source_name, state) {
             servers.extend(mapped);
             reported_sources.insert(source_name);
         }
