@@ -6,12 +6,14 @@ use hafleet_model::expiry::expiry_warning_period;
 use jiff::Timestamp;
 
 use super::{from_verdicts, pluralize, unknown_result};
-use crate::answer::{CheckResult, CheckStatus, Datum};
+use crate::answer::{CheckResult, CheckStatus, Datum, Verdict};
 use crate::part::GatheredParts;
 use crate::v1::{CertificateEnd, CertificatesCheck};
 use crate::wire::parse_timestamp;
 
 const DAY_SECONDS: i64 = 86_400;
+/// The ratio between the caps on the warning threshold (1/4 of the lifetime) and the critical threshold (1/12).
+const WARN_TO_CRIT_RATIO: u32 = 3;
 
 impl CertificatesCheck {
     /// Returns the warning and critical thresholds for the remaining lifetime.
@@ -23,62 +25,52 @@ impl CertificatesCheck {
     }
 }
 
-/// Returns the check's result. Each verdict has a status (`CheckStatus`) and a message (`words`) for one certificate.
+/// Evaluates the certificates that the nodes reported, and combines the verdicts into one result.
 pub(super) fn answer(gathered: &GatheredParts, check: &CertificatesCheck) -> CheckResult {
-    let thresholds = check.thresholds();
-    let scale_by_lifetime = check.by_life;
-    let now = gathered.at;
-
-    // Each node's response (its *part*) lists only the certificates that are unreadable or expire within a threshold.
-    let verdicts: Vec<_> = gathered
-        .parts
-        .iter()
-        .flat_map(|part| {
-            let certificates = part.message.certificates.iter();
-            certificates.map(|certificate| {
-                part.verdict(evaluate(certificate, thresholds, scale_by_lifetime, now))
-            })
-        })
-        .collect();
-    let total: u64 = gathered
-        .parts
-        .iter()
-        .map(|part| u64::from(part.message.certificate_count))
-        .sum();
-    let [warn, _] = thresholds;
-    let warn_days = i64::try_from(warn.as_secs()).unwrap_or(i64::MAX) / DAY_SECONDS;
+    // Each node counts all of its certificates, but lists only those that are unreadable or expire within a threshold.
+    let mut total = 0_u64;
+    let mut verdicts = Vec::new();
+    for node_response in &gathered.parts {
+        total += u64::from(node_response.message.certificate_count);
+        for certificate in &node_response.message.certificates {
+            verdicts.push(node_response.verdict(evaluate(certificate, check, gathered.at)));
+        }
+    }
     if total == 0 && !gathered.parts.is_empty() {
         return unknown_result("no node reported a certificate");
     }
 
-    // Nodes apply the unscaled thresholds, so a short-lived certificate can be listed although it is OK.
+    let summary = summarize(&verdicts, total, check);
+    from_verdicts(verdicts, summary, nagios_performance_data(gathered, total))
+}
+
+fn summarize(verdicts: &[Verdict], total: u64, check: &CertificatesCheck) -> String {
+    let all_certificates = pluralize(total, "certificate");
+    // A listed certificate can still be OK, because nodes do not lower the thresholds for short-lived certificates.
     let failing: Vec<_> = verdicts
         .iter()
         .filter(|verdict| verdict.standing() != CheckStatus::Ok)
         .collect();
-    let summary = match failing.len() {
-        0 if scale_by_lifetime => {
-            format!("none of {} expires soon", pluralize(total, "certificate"))
-        }
-        0 => format!(
-            "{} valid for more than {warn_days} days",
-            pluralize(total, "certificate")
-        ),
-        expiring => {
-            let most_urgent = failing
-                .iter()
-                .find(|verdict| verdict.standing() == CheckStatus::Critical)
-                .or(failing.first())
-                .map(|verdict| format!("; {}: {}", verdict.node_id, verdict.words));
-            format!(
-                "{expiring} of {} need attention{}",
-                pluralize(total, "certificate"),
-                most_urgent.unwrap_or_default()
-            )
-        }
-    };
+    let first_critical = failing
+        .iter()
+        .find(|verdict| verdict.standing() == CheckStatus::Critical);
+    if let Some(most_urgent) = first_critical.or(failing.first()) {
+        let (node, message) = (&most_urgent.node_id, &most_urgent.words);
+        let failing_count = failing.len();
+        return format!("{failing_count} of {all_certificates} need attention; {node}: {message}");
+    }
 
-    // Add the Nagios performance data. The number of days has no minimum, because it is negative after expiry.
+    let thresholds_depend_on_lifetime = check.by_life;
+    if thresholds_depend_on_lifetime {
+        return format!("none of {all_certificates} expires soon");
+    }
+    let [warn, _crit] = check.thresholds();
+    let warn_days = i64::try_from(warn.as_secs()).unwrap_or(i64::MAX) / DAY_SECONDS;
+    format!("{all_certificates} valid for more than {warn_days} days")
+}
+
+fn nagios_performance_data(gathered: &GatheredParts, total: u64) -> Vec<Datum> {
+    let now = gathered.at;
     let certificates = gathered
         .parts
         .iter()
@@ -89,21 +81,20 @@ pub(super) fn answer(gathered: &GatheredParts, check: &CertificatesCheck) -> Che
         .min();
     let mut performance = vec![Datum::count("certificates", total)];
     performance.extend(fewest_days_left.map(|days| Datum {
+        // The number of days is negative after expiry.
         min: None,
         ..Datum::count("least_days", days)
     }));
-    from_verdicts(verdicts, summary, performance)
+    performance
 }
 
 fn days_until(not_after: Timestamp, now: Timestamp) -> i64 {
     (not_after.as_second() - now.as_second()).div_euclid(DAY_SECONDS)
 }
 
-/// Evaluates one certificate. `scale_by_lifetime` caps `warn` at a quarter of its lifetime, and `crit` at a twelfth.
 fn evaluate(
     certificate: &CertificateEnd,
-    [warn, crit]: [Duration; 2],
-    scale_by_lifetime: bool,
+    check: &CertificatesCheck,
     now: Timestamp,
 ) -> (CheckStatus, String) {
     let name = &certificate.name;
@@ -114,41 +105,34 @@ fn evaluate(
         );
     };
 
-    let not_before = parse_timestamp(certificate.not_before).filter(|_| scale_by_lifetime);
-    let lifetime = not_before
+    let lifetime = parse_timestamp(certificate.not_before)
         .and_then(|not_before| Duration::try_from(not_after.duration_since(not_before)).ok());
-    let (warn, crit) = lifetime.map_or((warn, crit), |lifetime| {
-        (
-            expiry_warning_period(lifetime, warn),
-            // `expiry_warning_period` caps at a quarter of the lifetime, so scaling by 3 caps `crit` at a twelfth.
-            expiry_warning_period(lifetime, crit * 3) / 3,
-        )
-    });
+    let [warn, crit] = match lifetime {
+        Some(lifetime) if check.by_life => cap_by_lifetime(check.thresholds(), lifetime),
+        _ => check.thresholds(),
+    };
 
-    let expires_within = |limit: Duration| not_after <= now + limit;
-    let days = pluralize(
-        u64::try_from(days_until(not_after, now)).unwrap_or_default(),
-        "day",
-    );
     if not_after <= now {
-        (
-            CheckStatus::Critical,
-            format!("certificate {name} expired at {not_after}"),
-        )
-    } else if expires_within(crit) {
-        (
-            CheckStatus::Critical,
-            format!("certificate {name} expires in {days}, at {not_after}"),
-        )
-    } else if expires_within(warn) {
-        (
-            CheckStatus::Warning,
-            format!("certificate {name} expires in {days}, at {not_after}"),
-        )
-    } else {
-        (
-            CheckStatus::Ok,
-            format!("certificate {name} expires in {days}, at {not_after}"),
-        )
+        let message = format!("certificate {name} expired at {not_after}");
+        return (CheckStatus::Critical, message);
     }
+    let status = if not_after <= now + crit {
+        CheckStatus::Critical
+    } else if not_after <= now + warn {
+        CheckStatus::Warning
+    } else {
+        CheckStatus::Ok
+    };
+    let days_left = u64::try_from(days_until(not_after, now)).unwrap_or_default();
+    let time_left = pluralize(days_left, "day");
+    let message = format!("certificate {name} expires in {time_left}, at {not_after}");
+    (status, message)
+}
+
+/// Caps `warn` at 1/4 of `lifetime` and `crit` at 1/12, so that a newly issued short-lived certificate is OK.
+fn cap_by_lifetime([warn, crit]: [Duration; 2], lifetime: Duration) -> [Duration; 2] {
+    [
+        expiry_warning_period(lifetime, warn),
+        expiry_warning_period(lifetime, crit * WARN_TO_CRIT_RATIO) / WARN_TO_CRIT_RATIO,
+    ]
 }
