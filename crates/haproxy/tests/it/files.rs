@@ -13,10 +13,10 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::harness::{Home, apply, render_spec, sandboxed, settings_in, wait_until};
+use crate::harness::{Home, apply, render_spec, revision, sandboxed, settings_in, wait_until};
 use crate::web::{Traffic, curl, http_get, served_by, spawn_app};
 
-fn web() -> SocketAddr {
+fn frontend_addr() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
 }
 
@@ -38,7 +38,7 @@ const FRONTEND_LINES: [&str; 10] = [
 ];
 
 /// Returns the `files` section of the specs: the content of each file, by name.
-fn files() -> Value {
+fn sample_files() -> Value {
     json!({
         "hosts.map": "# a comment\na.example  one; or \\two\n\nb.example three\n",
         "ends.map": ".b.net first\n.net second\n",
@@ -73,50 +73,56 @@ fn verbatim_spec(field: &str, files: &Value) -> String {
     json!({"version": 1, "files": files, field: text}).to_string()
 }
 
-/// Sends requests that exercise each of the [`files`]. Returns the responses in the order of [`EXPECTED_RESPONSES`].
-async fn collect_responses() -> Vec<String> {
-    let requests = [
-        ("a.example", "/map"),
-        ("x.example", "/map"),
-        ("x.b.net", "/end"),
-        ("x.net", "/end"),
-        ("b.example", "/known"),
-        ("x", "/known"),
-        ("x", "/page"),
-        ("x", "/lua"),
-        ("x", "/hidden/a"),
-        ("x", "/seen"),
-    ];
-    let mut responses = Vec::new();
-    for (host, path) in requests {
-        responses.push(served_by(web(), host, path).await.trim_end().to_owned());
-    }
-    // The backend has no servers, so this returns the body of `503.http`.
-    responses.push(http_get(web(), "x", "/", "").await.unwrap().body);
-    responses
+/// Builds a structured spec with the [`sample_files`], in which the file `name` is added or replaced.
+fn spec_with_file(name: &str, content: &str) -> Value {
+    let mut files = sample_files();
+    files[name] = content.into();
+    serde_json::from_str(&structured_spec(&files)).unwrap()
 }
 
-const EXPECTED_RESPONSES: [&str; 11] = [
-    "one; or \\two",
-    "none",
-    "first",
-    "second",
-    "known",
-    "503",
-    "a page",
-    "hello",
-    "403",
-    "seen",
-    "sorry",
-];
+fn minimal_spec(files: &Value, frontend_lines: &[&str]) -> String {
+    let spec = json!({
+        "version": 1,
+        "files": files,
+        "frontends": [{"name": "web", "binds": [{"port": 8080}], "default_backend": "app", "raw": frontend_lines}],
+        "backends": [{"name": "app"}],
+    });
+    spec.to_string()
+}
+
+/// Asserts that HAProxy uses each of the [`sample_files`]. `spec` appears in failure messages.
+async fn assert_sample_files_are_used(spec: &str) {
+    for (file, host, path, expected_body_or_status) in [
+        ("hosts.map", "a.example", "/map", "one; or \\two"),
+        ("hosts.map", "x.example", "/map", "none"),
+        ("ends.map", "x.b.net", "/end", "first"),
+        ("ends.map", "x.net", "/end", "second"),
+        ("hosts.map", "b.example", "/known", "known"),
+        ("hosts.map", "x", "/known", "503"),
+        ("page.txt", "x", "/page", "a page"),
+        ("say.lua", "x", "/lua", "hello"),
+        ("paths.lst", "x", "/hidden/a", "403"),
+        ("seen.map", "x", "/seen", "seen"),
+    ] {
+        let response = served_by(frontend_addr(), host, path).await;
+        assert_eq!(
+            response.trim_end(),
+            expected_body_or_status,
+            "{file}, {host}{path}: {spec}"
+        );
+    }
+    // The backend has no servers, so this returns the body of `503.http`.
+    let error_page = http_get(frontend_addr(), "x", "/", "").await.unwrap();
+    assert_eq!(error_page.body, "sorry", "{spec}");
+}
 
 #[test]
 fn spec_files_resolve_in_fields_haproxy_cfg_and_templates() {
     sandboxed(async || {
         for spec in [
-            structured_spec(&files()),
-            verbatim_spec("haproxy_cfg", &files()),
-            verbatim_spec("template", &files()),
+            structured_spec(&sample_files()),
+            verbatim_spec("haproxy_cfg", &sample_files()),
+            verbatim_spec("template", &sample_files()),
         ] {
             let home = Home::new();
             let dir_with_special_chars = home.path().join("a b (c)");
@@ -125,7 +131,7 @@ fn spec_files_resolve_in_fields_haproxy_cfg_and_templates() {
                 .unwrap();
             proxy.check(&render_spec(&proxy, &spec)).await.unwrap();
             apply(&mut proxy, &spec, 1).await;
-            assert_eq!(collect_responses().await, EXPECTED_RESPONSES, "{spec}");
+            assert_sample_files_are_used(&spec).await;
             // A restarted agent finds the files unchanged.
             drop(proxy);
             let mut proxy = Proxy::open(settings_in(&dir_with_special_chars))
@@ -158,9 +164,9 @@ fn file_fields_accept_spec_files() {
             "backends": [{"name": "app", "servers": [{"name": "a", "address": "127.0.0.1", "port": app.port()}, {"name": "b", "address": "127.0.0.1", "port": 9, "weight": 0, "tls": {"ca": "ca.pem"}}]}],
         });
         apply(&mut proxy, &spec.to_string(), 1).await;
-        assert_eq!(served_by(web(), "x", "/").await, "x");
-        assert_eq!(served_by(web(), "x", "/a").await, "403");
-        assert_eq!(served_by(web(), "x", "/b").await, "403");
+        assert_eq!(served_by(frontend_addr(), "x", "/").await, "x");
+        assert_eq!(served_by(frontend_addr(), "x", "/a").await, "403");
+        assert_eq!(served_by(frontend_addr(), "x", "/b").await, "403");
         assert_eq!(curl(&["https://127.0.0.1:8444/"]).body, "x");
         let client_cert = home.path().join("certs/a.pem").display().to_string();
         assert_eq!(
@@ -194,85 +200,125 @@ async fn request_on(stream: &mut TcpStream, host: &str, path: &str) -> String {
     }
 }
 
+/// A change to one of the [`sample_files`], and a request that verifies the result.
+struct FileChange {
+    file: &'static str,
+    new_content: &'static str,
+    request_path: &'static str,
+    expected_body: &'static str,
+}
+
+/// Changes that need no reload: map and ACL entries are added, changed, removed and inserted before others.
+const RUNTIME_CHANGES: [FileChange; 5] = [
+    FileChange {
+        file: "hosts.map",
+        new_content: "a.example 1\nc.example new \\; one\nb.example three\n",
+        request_path: "/map",
+        expected_body: "new \\; one",
+    },
+    FileChange {
+        file: "hosts.map",
+        new_content: "c.example newer\n",
+        request_path: "/map",
+        expected_body: "newer",
+    },
+    FileChange {
+        file: "ends.map",
+        new_content: "c.example ahead\n.example behind\n.net second\n",
+        request_path: "/end",
+        expected_body: "ahead",
+    },
+    FileChange {
+        file: "paths.lst",
+        new_content: "/no;\\ne\n/map\n",
+        request_path: "/end",
+        expected_body: "none",
+    },
+    FileChange {
+        file: "seen.map",
+        new_content: "/more yes\n/seen yes\n",
+        request_path: "/kept",
+        expected_body: "seen",
+    },
+];
+
+/// Changes to files that HAProxy reads only at startup.
+const RELOAD_CHANGES: [FileChange; 2] = [
+    FileChange {
+        file: "page.txt",
+        new_content: "another",
+        request_path: "/page",
+        expected_body: "another",
+    },
+    FileChange {
+        file: "words.lua",
+        new_content: "return {hello = 'bye'}",
+        request_path: "/lua",
+        expected_body: "bye",
+    },
+];
+
 #[test]
 fn file_changes_lose_no_requests_and_maps_need_no_reload() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::with_proxy().await;
         let app = spawn_app("x").await;
-        // Builds a spec with the original `files`, except that the file `name` has `content`.
         let spec_with = |name: &str, content: &str| {
-            let mut files = files();
-            files[name] = content.into();
-            let mut spec: Value = serde_json::from_str(&structured_spec(&files)).unwrap();
+            let mut spec = spec_with_file(name, content);
             spec["backends"][0]["servers"] =
                 json!([{"name": "a", "address": "127.0.0.1", "port": app.port()}]);
             spec.to_string()
         };
         let first = apply(&mut proxy, &spec_with("page.txt", "a page\n"), 1).await;
         let (traffic, keep_alive) = (
-            Traffic::start(web(), 4),
-            Traffic::start_keep_alive(web(), 4),
+            Traffic::start(frontend_addr(), 4),
+            Traffic::start_keep_alive(frontend_addr(), 4),
         );
-        let mut connection = TcpStream::connect(web()).await.unwrap();
+        let mut connection = TcpStream::connect(frontend_addr()).await.unwrap();
         assert_eq!(
             request_on(&mut connection, "c.example", "/map").await,
             "none"
         );
         // This makes HAProxy add `/kept` to `seen.map`. That entry must survive updates of the file.
         request_on(&mut connection, "x", "/set").await;
-        // Each case is a file, its new content, a request path and the expected response. The cases add, change and
-        // remove entries, and insert entries before others.
-        let runtime_cases = [
-            (
-                "hosts.map",
-                "a.example 1\nc.example new \\; one\nb.example three\n",
-                "/map",
-                "new \\; one",
-            ),
-            ("hosts.map", "c.example newer\n", "/map", "newer"),
-            (
-                "ends.map",
-                "c.example ahead\n.example behind\n.net second\n",
-                "/end",
-                "ahead",
-            ),
-            ("paths.lst", "/no;\\ne\n/map\n", "/end", "none"),
-            ("seen.map", "/more yes\n/seen yes\n", "/kept", "seen"),
-        ];
-        for (index, (name, content, path, expected)) in runtime_cases.into_iter().enumerate() {
-            let applied = apply(&mut proxy, &spec_with(name, content), index as u64 + 2).await;
+        for (sequence, change) in (2..).zip(RUNTIME_CHANGES) {
+            let applied = apply(
+                &mut proxy,
+                &spec_with(change.file, change.new_content),
+                sequence,
+            )
+            .await;
             assert_eq!(
                 (applied.change, applied.pid),
                 (ApplyMethod::Runtime, first.pid),
                 "{applied:?}"
             );
             let steps = applied.plan.steps.iter().map(ToString::to_string);
-            assert!(steps.collect::<String>().contains(name), "{applied:?}");
+            assert!(
+                steps.collect::<String>().contains(change.file),
+                "{applied:?}"
+            );
             assert_eq!(
-                request_on(&mut connection, "c.example", path).await,
-                expected,
-                "{name}"
+                request_on(&mut connection, "c.example", change.request_path).await,
+                change.expected_body,
+                "{}",
+                change.file
             );
             // Only the changed `paths.lst` denies `/map`, and the next case reverts that file.
-            let is_denied = served_by(web(), "x", "/map").await == "403";
-            assert_eq!(is_denied, name == "paths.lst");
+            let is_denied = served_by(frontend_addr(), "x", "/map").await == "403";
+            assert_eq!(is_denied, change.file == "paths.lst");
             keep_alive.wait_for_responses(5).await;
         }
         drop(connection);
 
-        // HAProxy reads other kinds of file only at startup.
-        let reload_cases = [
-            ("page.txt", "another", "/page", "another"),
-            ("words.lua", "return {hello = 'bye'}", "/lua", "bye"),
-        ];
-        for (index, (name, content, path, expected)) in reload_cases.into_iter().enumerate() {
-            let desired = spec_with(name, content);
+        for (sequence, change) in (9..).zip(RELOAD_CHANGES) {
+            let desired = spec_with(change.file, change.new_content);
             let plan = proxy.plan(&render_spec(&proxy, &desired)).await.unwrap();
-            assert!(plan.reason.contains(name), "{plan:?}");
-            let applied = apply(&mut proxy, &desired, index as u64 + 9).await;
+            assert!(plan.reason.contains(change.file), "{plan:?}");
+            let applied = apply(&mut proxy, &desired, sequence).await;
             assert_eq!(applied.change, ApplyMethod::Reload);
             wait_until("the new process responds", async || {
-                served_by(web(), "x", path).await == expected
+                served_by(frontend_addr(), "x", change.request_path).await == change.expected_body
             })
             .await;
             traffic.wait_for_responses(20).await;
@@ -283,47 +329,59 @@ fn file_changes_lose_no_requests_and_maps_need_no_reload() {
     });
 }
 
+struct InvalidFile {
+    name: &'static str,
+    content: &'static str,
+    frontend_line: &'static str,
+    expected_prefix: &'static str,
+}
+
 #[test]
 fn errors_in_spec_files_report_file_and_line() {
     sandboxed(async || {
         let (home, mut proxy) = Home::with_proxy().await;
-        // Validates a spec in which the file `name` has `content`, and the frontend starts with `line`.
-        let first_error = async |proxy: &Proxy, name: &str, content: &str, line: &str| {
-            let mut files = files();
-            files[name] = content.into();
-            let mut spec: Value = serde_json::from_str(&structured_spec(&files)).unwrap();
-            spec["frontends"][0]["raw"][0] = line.into();
+        let first_error = async |proxy: &Proxy, file: &str, content: &str, frontend_line: &str| {
+            let mut spec = spec_with_file(file, content);
+            spec["frontends"][0]["raw"][0] = frontend_line.into();
             match proxy.check(&render_spec(proxy, &spec.to_string())).await {
                 Err(CheckError::Invalid(diagnostics)) => diagnostics.0.into_iter().next().unwrap(),
                 other => panic!("{other:?}"),
             }
         };
         let deny_by_list = "http-request deny if { src -f a.lst }";
-        // Each case is a file, its invalid content, the frontend's first line, and the start of the expected message.
         let cases = [
-            (
-                "a.lst",
-                "192.0.2.1\n\nnowhere\n",
-                deny_by_list,
-                "line 3: 'nowhere'",
-            ),
-            (
-                "words.lua",
-                "x = 1\nx x\n",
-                "errorfile 503 503.http",
-                "line 2: ",
-            ),
-            (
-                "say.lua",
-                "x = 1\n\nx()\n",
-                "errorfile 503 503.http",
-                "line 3: ",
-            ),
+            InvalidFile {
+                name: "a.lst",
+                content: "192.0.2.1\n\nnowhere\n",
+                frontend_line: deny_by_list,
+                expected_prefix: "line 3: 'nowhere'",
+            },
+            InvalidFile {
+                name: "words.lua",
+                content: "x = 1\nx x\n",
+                frontend_line: "errorfile 503 503.http",
+                expected_prefix: "line 2: ",
+            },
+            InvalidFile {
+                name: "say.lua",
+                content: "x = 1\n\nx()\n",
+                frontend_line: "errorfile 503 503.http",
+                expected_prefix: "line 3: ",
+            },
         ];
-        for (name, content, line, expected) in cases {
-            let diagnostic = first_error(&proxy, name, content, line).await;
+        for InvalidFile {
+            name,
+            content,
+            frontend_line,
+            expected_prefix,
+        } in cases
+        {
+            let diagnostic = first_error(&proxy, name, content, frontend_line).await;
             assert_eq!(diagnostic.path, format!("files.{name}"), "{diagnostic:?}");
-            assert!(diagnostic.message.starts_with(expected), "{diagnostic:?}");
+            assert!(
+                diagnostic.message.starts_with(expected_prefix),
+                "{diagnostic:?}"
+            );
             assert!(
                 !diagnostic.message.contains(&*home.path().to_string_lossy()),
                 "{diagnostic:?}"
@@ -344,17 +402,11 @@ fn errors_in_spec_files_report_file_and_line() {
         );
 
         // Invalid content is neither sent to HAProxy nor written to disk.
-        let spec = |list: &str| {
-            json!({"version": 1, "files": {"a.lst": list},
-                "frontends": [{"name": "web", "binds": [{"port": 8080}], "default_backend": "app",
-                    "raw": [deny_by_list]}],
-                "backends": [{"name": "app"}]})
-            .to_string()
-        };
+        let spec = |list: &str| minimal_spec(&json!({"a.lst": list}), &[deny_by_list]);
         apply(&mut proxy, &spec("192.0.2.1\n"), 1).await;
         let config_before = home.config();
         let desired = render_spec(&proxy, &spec("192.0.2.1\nnowhere\n"));
-        let result = proxy.apply(&desired, crate::harness::revision(2)).await;
+        let result = proxy.apply(&desired, revision(2)).await;
         assert!(result.unwrap_err().to_string().contains("files.a.lst"));
         assert_eq!(home.config(), config_before);
     });
@@ -368,10 +420,7 @@ fn one_entry_in_large_map_changes_at_runtime() {
         for number in 0..100_000 {
             writeln!(text, "host-{number}.example.com backend-{number}").unwrap();
         }
-        let spec = |hosts: &str| {
-            json!({"version": 1, "files": {"hosts.map": hosts},
-            "frontends": [{"name": "web", "binds": [{"port": 8080}], "default_backend": "app", "raw": [HOSTS_MAP_LINE]}], "backends": [{"name": "app"}]}).to_string()
-        };
+        let spec = |hosts: &str| minimal_spec(&json!({"hosts.map": hosts}), &[HOSTS_MAP_LINE]);
         let first = apply(&mut proxy, &spec(&text), 1).await;
         // The new entry is first, last, and in place of an entry in the middle.
         let variants = [
@@ -388,7 +437,7 @@ fn one_entry_in_large_map_changes_at_runtime() {
             let desired = render_spec(&proxy, &desired);
             let start = Instant::now();
             let plan = proxy.plan_fast(&desired).await.unwrap();
-            let applied = proxy.execute(plan, &desired, crate::harness::revision(index as u64 + 2));
+            let applied = proxy.execute(plan, &desired, revision(index as u64 + 2));
             let applied = applied.await.unwrap();
             eprintln!("{expected}: {:?} {:?}", start.elapsed(), proxy.take_steps());
             assert_eq!(
@@ -397,13 +446,16 @@ fn one_entry_in_large_map_changes_at_runtime() {
                 "{}",
                 applied.plan.reason
             );
-            assert_eq!(served_by(web(), "new.example.com", "/map").await, expected);
+            assert_eq!(
+                served_by(frontend_addr(), "new.example.com", "/map").await,
+                expected
+            );
         }
     });
 }
 
 /// Generates map entries, including duplicate keys, equivalent spellings and comments.
-fn any_entries() -> impl Strategy<Value = String> {
+fn any_map_content() -> impl Strategy<Value = String> {
     let key = prop::sample::select(vec![
         "a",
         "b",
@@ -446,18 +498,18 @@ fn lookup_spec(file_contents: &[String]) -> String {
     lines.push(format!(
         "{return_rule} found if {{ path /list }} {{ req.hdr(host) -m sub -f list.lst }}"
     ));
-    json!({"version": 1, "files": files,
-        "frontends": [{"name": "web", "binds": [{"port": 8080}], "default_backend": "app", "raw": lines}], "backends": [{"name": "app"}]}).to_string()
+    let lines: Vec<_> = lines.iter().map(String::as_str).collect();
+    minimal_spec(&files, &lines)
 }
 
 /// Returns the result of looking up each sample host in each file.
-async fn snapshot() -> Vec<String> {
+async fn lookup_results() -> Vec<String> {
     let mut responses = Vec::new();
     for path in CONVERTERS.iter().chain(&["list"]) {
         for host in ["a", "b", "a.b", "x.b.a", "10.0.0.1", "10.9.9.9", "z"] {
             responses.push(format!(
                 "{path} {host} {}",
-                served_by(web(), host, &format!("/{path}")).await
+                served_by(frontend_addr(), host, &format!("/{path}")).await
             ));
         }
     }
@@ -469,7 +521,7 @@ fn map_updated_at_runtime_equals_fresh_start() {
     sandboxed(async || {
         let mut runner = TestRunner::deterministic();
         let mut generate = || {
-            let strategy = prop::collection::vec(any_entries(), CONVERTERS.len() + 1);
+            let strategy = prop::collection::vec(any_map_content(), CONVERTERS.len() + 1);
             strategy.new_tree(&mut runner).unwrap().current()
         };
         let (home, mut proxy) = Home::with_proxy().await;
@@ -479,14 +531,14 @@ fn map_updated_at_runtime_equals_fresh_start() {
             let applied = apply(&mut proxy, &desired, case + 2).await;
             // The update needed no reload.
             assert_eq!(applied.pid, previous_apply.pid, "{applied:?}");
-            let after_runtime_update = snapshot().await;
+            let after_runtime_update = lookup_results().await;
             // Compare with a new HAProxy. Both bind the same port, so the updated one is stopped in the meantime.
             let fresh_home = Home::new();
             proxy.stop(Duration::ZERO).await;
             drop(proxy);
             let mut fresh = fresh_home.open().await;
             apply(&mut fresh, &desired, 1).await;
-            assert_eq!(after_runtime_update, snapshot().await, "{desired}");
+            assert_eq!(after_runtime_update, lookup_results().await, "{desired}");
             fresh.stop(Duration::ZERO).await;
             proxy = home.open().await;
             previous_apply = apply(&mut proxy, &desired, case + 2).await;
