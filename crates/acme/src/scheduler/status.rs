@@ -114,7 +114,7 @@ impl ManagedCertificate {
         ca_backoff.or(self.progress.backoffs.get(issuer.directory()))
     }
 
-    /// Returns whether something went wrong, as opposed to a delay that ends by itself.
+    /// Returns whether issuance has failed. A temporary rate limit does not count as a failure.
     fn has_failed(&self, connections: &Connections, now: Timestamp) -> bool {
         if let Some(pending) = &self.progress.pending {
             return pending.failed_polls > 0;
