@@ -71,7 +71,7 @@ mod tests {
         // A burst ends the window early: 5,000 requests in 200 ms are 25,000 per second.
         sampler.count(&[], 5_000, 1);
         assert_eq!(sampler.one_in(at(1_200)), 25);
-        // These records stand for 12,500 requests. The rate changes only when the window ends.
+        // At 1 in 25, 500 records represent 12,500 requests. The sampling rate changes only when the window ends.
         sampler.count(&[], 500, 25);
         assert_eq!(sampler.one_in(at(1_700)), 25);
         assert_eq!(sampler.one_in(at(2_200)), 13);
