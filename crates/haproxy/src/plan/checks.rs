@@ -18,8 +18,8 @@ impl CheckState {
         match state.has_check() {
             None => Self::Unreported,
             Some(false) => Self::NotLoaded,
-            Some(true) if state.is_check_disabled() => Self::Disabled,
-            Some(true) => Self::Enabled,
+            Some(true) if state.is_check_enabled() => Self::Enabled,
+            Some(true) => Self::Disabled,
         }
     }
 }

@@ -62,12 +62,7 @@ impl ServerState {
         self.admin_state & ADMIN_DISABLED_IN_CONFIG != 0
     }
 
-    /// Returns whether a health check is configured but was turned off with `disable health`.
-    pub fn is_check_disabled(&self) -> bool {
-        self.check_state
-            .is_some_and(|state| state & CHECK_CONFIGURED_AND_ENABLED == CHECK_CONFIGURED)
-    }
-
+    /// Returns whether a health check is configured and has not been turned off with `disable health`.
     pub fn is_check_enabled(&self) -> bool {
         self.check_state.is_some_and(|state| {
             state & CHECK_CONFIGURED_AND_ENABLED == CHECK_CONFIGURED_AND_ENABLED
