@@ -101,6 +101,12 @@ impl PendingWrite {
         self.term
     }
 
+    /// Returns whether later writes in this term may skip collecting heads once this write reaches
+    /// [`WriteStep::Append`]. A forced write reaches that step without a quorum, so it may miss a committed revision.
+    pub fn prepares_term(&self) -> bool {
+        self.needs_quorum() || self.kind().is_observed()
+    }
+
     pub(super) fn needs_quorum(&self) -> bool {
         !self.skips_quorum
     }

@@ -297,3 +297,22 @@ fn fleet_id_is_committed_by_a_quorum_write() {
     // Every later write carries the ID, even one that could not have generated it.
     assert_eq!(fleet_id_of_write(&mixed, FORCED), generated);
 }
+
+#[test]
+fn forced_write_does_not_prepare_the_term() {
+    let view = fleet_view(&["a", "b", "c"], Term(2));
+    let prepares_term = |kind, force| {
+        let request = WriteRequest {
+            kind,
+            force,
+            ..begin_write(&view).request
+        };
+        let (write, _first_step) =
+            PendingWrite::begin(&local_id(), request, &view, None, 0).unwrap();
+        write.prepares_term()
+    };
+    assert!(!prepares_term(DocumentKind::Spec, FORCED));
+    assert!(prepares_term(DocumentKind::Spec, UNFORCED));
+    // Endpoints never need a quorum, so their heads are collected only once per term.
+    assert!(prepares_term(DocumentKind::Endpoints, UNFORCED));
+}

@@ -129,7 +129,9 @@ impl Writer {
                 WriteStep::Append => break,
             };
         }
-        *prepared_term = Some(write.term());
+        if write.prepares_term() {
+            *prepared_term = Some(write.term());
+        }
 
         let write = Arc::new(write);
         let document = self.append(&write).await?;
