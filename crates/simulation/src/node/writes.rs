@@ -206,7 +206,9 @@ impl NodeProcess {
 
     /// Stores the revision locally, and starts pushing it to the live peers.
     fn append(&mut self, kind_index: usize, mut active: ActiveWrite) {
-        self.prepared_terms[kind_index] = Some(active.write.term());
+        if active.write.prepares_term() {
+            self.prepared_terms[kind_index] = Some(active.write.term());
+        }
         let view = self.config.injector.view_for_write(&self.view);
         let still_leads = |term| view.leadership.role == Role::Leader(term);
         // The entropy for a new fleet ID. It comes from the call counter, to keep the simulation deterministic.
