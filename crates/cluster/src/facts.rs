@@ -78,6 +78,9 @@ const OTLP_ERROR: &str = "unsent_traces";
 const CONDITIONS: &str = "troubles";
 /// The key prefix for each document's newest revision.
 const NEWEST_REVISION_PREFIX: &str = "held.";
+/// The comma-separated documents of which the node has no revision. This overrides the `held.` keys that remain after a
+/// fleet switch. Those keys cannot be emptied, because older agents would reject the whole report.
+const MISSING_DOCUMENTS: &str = "missing_documents";
 /// The key prefix for the digest of each document's conflicts.
 const CONFLICTS_PREFIX: &str = "lost.";
 const LEFT: &str = "left";
@@ -296,11 +299,17 @@ fn insert_conditional_values(report: &NodeReport, values: &mut BTreeMap<String, 
     }
 }
 
-/// Adds each document's newest revision and the digest of its conflicts.
+/// Adds each document's newest revision and the digest of its conflicts, and lists the missing documents.
 fn insert_document_values(facts: &Facts, values: &mut BTreeMap<String, String>) {
     for (kind, revision_id) in &facts.report.stored_revisions {
         values.insert(format!("{NEWEST_REVISION_PREFIX}{kind}"), json(revision_id));
     }
+    let missing: Vec<_> = DocumentKind::ALL
+        .iter()
+        .filter(|kind| !facts.report.stored_revisions.contains_key(*kind))
+        .map(ToString::to_string)
+        .collect();
+    values.insert(MISSING_DOCUMENTS.to_owned(), missing.join(","));
     for kind in DocumentKind::ALL {
         let digest = facts.conflict_digests.get(&kind).map(ToString::to_string);
         values.insert(
@@ -324,6 +333,7 @@ pub(crate) fn from_gossip<'a>(
     let mut gone = BTreeMap::new();
     let mut admitted = BTreeSet::new();
     let mut successor = None;
+    let mut missing_documents = "";
     for (key, value) in values {
         match key {
             DATA_ADDRESS => data_address = Some(parse::<IpAddr>(key, value)?),
@@ -384,6 +394,7 @@ pub(crate) fn from_gossip<'a>(
             GONE => gone = parse_gone(value)?,
             ADMITTED => admitted = parse_admitted(value)?,
             SUCCESSOR => successor = parse_optional(key, value)?,
+            MISSING_DOCUMENTS => missing_documents = value,
             // Any other key either refers to a document, or is unknown and ignored.
             _ => {
                 if let Some(kind) = document_kind_in_key(NEWEST_REVISION_PREFIX, key) {
@@ -396,6 +407,11 @@ pub(crate) fn from_gossip<'a>(
                     conflict_digests.insert(kind, parse(key, digest)?);
                 }
             }
+        }
+    }
+    for name in missing_documents.split(',') {
+        if let Ok(kind) = name.parse::<DocumentKind>() {
+            report.stored_revisions.remove(&kind);
         }
     }
     report.data_address = data_address.ok_or(FactsError::Missing { key: DATA_ADDRESS })?;

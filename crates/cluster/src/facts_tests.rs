@@ -312,6 +312,20 @@ fn out_of_range_term_is_rejected() {
 }
 
 #[test]
+fn revisions_dropped_by_a_fleet_switch_are_not_reported() {
+    let mut switched = full_facts();
+    Arc::make_mut(&mut switched.report).stored_revisions.clear();
+    // Publishing overwrites keys, but never deletes them.
+    let mut values = to_gossip(&full_facts());
+    values.extend(to_gossip(&switched));
+    assert_eq!(decode(&values).unwrap(), switched);
+
+    // The node reports the document again after fetching a revision.
+    values.extend(to_gossip(&full_facts()));
+    assert_eq!(decode(&values).unwrap(), full_facts());
+}
+
+#[test]
 fn unknown_keys_are_ignored() {
     let mut values = to_gossip(&full_facts());
     // `held.` is the prefix of the keys for each document's newest revision.
