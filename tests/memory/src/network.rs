@@ -274,3 +274,25 @@ impl Stream for Incoming {
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
+
+#[cfg(test)]
+mod tests {
+    use hafleet_model::FleetName;
+    use tokio::io::AsyncReadExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn every_read_after_a_kill_fails() {
+        let network = MemoryNetwork::default();
+        let address = SocketAddr::from(([192, 0, 2, 1], 7400));
+        let identity = Identity::node(FleetName::new("test").unwrap(), NodeId::new("a").unwrap());
+        let (interface, _incoming) = network.listen(identity, address);
+        let (mut stream, _) = interface.dial(address).await.unwrap();
+        network.kill(address);
+        for _ in 0..2 {
+            let error = stream.read_u8().await.unwrap_err();
+            assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
+        }
+    }
+}

@@ -21,6 +21,8 @@ pub struct MemoryStream {
     inner: Option<DuplexStream>,
     path: Arc<Path>,
     either_killed: Pin<Box<dyn Future<Output = ()> + Send>>,
+    /// Whether `either_killed` has completed, after which it must not be polled again.
+    is_reset: bool,
     caller: Caller,
     has_lost_bytes: bool,
 }
@@ -33,6 +35,7 @@ impl MemoryStream {
         let new_stream = |inner, path: Arc<Path>| Self {
             inner: Some(inner),
             either_killed: Box::pin(path.either_killed()),
+            is_reset: false,
             path,
             caller: caller.clone(),
             has_lost_bytes: false,
@@ -67,7 +70,8 @@ impl AsyncRead for MemoryStream {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.either_killed.as_mut().poll(context).is_ready() {
+        if self.is_reset || self.either_killed.as_mut().poll(context).is_ready() {
+            self.is_reset = true;
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         }
         self.inner()?.poll_read(context, buffer)
