@@ -6,6 +6,9 @@
 //! - [`MemoryStorage`] is a fast, direct implementation of [`Storage`]. Its completed writes are durable, unless a
 //!   [`DurabilityBug`] is injected to test that the simulation detects it.
 //! - [`BlockDevice`] is a backend for the real redb store, and can lose unsynced writes.
+//!
+//! A disk stores the revisions of each replicated document, such as the spec. The *history* is the chain of accepted
+//! revisions. If two leaders fork that chain, the revisions on the losing branch are kept as *conflicts*.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,30 +24,39 @@ use redb::StorageBackend;
 use crate::flaw::DurabilityBug;
 use crate::rng::Rng;
 
+/// The failures scheduled for a disk.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DiskFaults {
-    /// The write during which the power fails, counting the next write as 1.
+    /// A countdown to a power failure: `Some(1)` interrupts the next write, and `None` schedules no failure.
     pub writes_until_power_loss: Option<u64>,
     /// Whether the interrupted write takes effect.
     pub keeps_interrupted_write: bool,
     pub is_full: bool,
 }
 
+/// The stored revisions of one document.
 #[derive(Debug, Clone, Default)]
 struct DocumentTables {
     /// Keyed by the revision's term and sequence number. Revisions with different digests can share a key, so lookups
     /// also compare the record's ID.
     history: BTreeMap<(u64, u64), HistoryRecord>,
     conflicts: BTreeMap<RevisionId, Conflict>,
+    /// The text of the revisions in `history` and `conflicts`, unless evicted or not yet fetched.
     bodies: BTreeMap<RevisionId, String>,
 }
 
+/// All data that a node persists.
 #[derive(Debug, Clone, Default)]
 struct DiskContent {
+    /// The first node that started on this disk. No other node may use the disk.
     owner: Option<NodeId>,
+    /// The ID of the agent's latest run, which increases at each start.
     generation: u64,
+    /// The highest leadership term that the node has seen.
     term: Term,
+    /// The node's latest vote: a term, and the only leader whose writes the node accepts in that term.
     last_promise: Option<(Term, NodeId)>,
+    /// Whether the node has founded a fleet or been admitted to one.
     is_established: bool,
     fleet_id: Option<FleetId>,
     members: BTreeMap<String, KnownMember>,
@@ -70,8 +82,8 @@ struct FaultySync {
     writes: u64,
 }
 
-/// A disk with a [`DurabilityBug`] syncs only once per this many writes.
-const SYNC_EVERY: u64 = 4;
+/// The sync interval of a disk with a [`DurabilityBug`].
+const WRITES_PER_SYNC: u64 = 4;
 
 /// One node's in-memory storage, which survives restarts of the node.
 #[derive(Debug, Default)]
@@ -133,7 +145,7 @@ impl MemoryStorage {
             DurabilityBug::Terms => state.content.term = synced.term,
             DurabilityBug::Revisions => state.content.documents.clone_from(&synced.documents),
             DurabilityBug::Generations => state.content.generation = 0,
-            // This bug loses conflicts in `apply` instead.
+            // `Storage::apply` has already discarded the conflicts, as soon as they were written.
             DurabilityBug::Conflicts => {}
         }
     }
@@ -171,11 +183,11 @@ impl MemoryStorage {
 }
 
 impl DiskState {
-    /// Counts a write on a disk with a [`DurabilityBug`], and syncs once per [`SYNC_EVERY`] writes.
+    /// Counts a write on a disk with a [`DurabilityBug`], and syncs once per [`WRITES_PER_SYNC`] writes.
     fn sync_if_due(&mut self) {
         if let Some(faulty_sync) = &mut self.faulty_sync {
             faulty_sync.writes += 1;
-            if faulty_sync.writes % SYNC_EVERY == 0 {
+            if faulty_sync.writes % WRITES_PER_SYNC == 0 {
                 faulty_sync.synced = self.content.clone();
             }
         }
@@ -192,7 +204,14 @@ fn transaction_error(reason: &str) -> StoreError {
 impl DocumentTables {
     /// Applies `change` as the real store does.
     fn apply(&mut self, change: &StoreChange) {
-        // Revisions on the losing branch of a fork become conflicts.
+        self.move_lost_revisions_to_conflicts(change);
+        self.insert_ancestors(&change.between);
+        self.insert_new_revisions(change);
+        self.enforce_retention(change);
+    }
+
+    /// Moves the losing branch of a fork from the history to the conflicts. Records without a header are dropped.
+    fn move_lost_revisions_to_conflicts(&mut self, change: &StoreChange) {
         for (revision_id, reason) in &change.lost {
             let stored = self.history.get(&history_key(*revision_id));
             let is_in_history = stored.is_some_and(|record| record.id == *revision_id);
@@ -206,15 +225,23 @@ impl DocumentTables {
                 self.insert_conflict(header, *reason, change.now_ms);
             }
         }
-        // Ancestors of the new revision (`between`) enter the history, with their headers if those are known.
-        for revision_id in &change.between {
+    }
+
+    /// Adds a new revision's ancestors to the history, reusing any stored headers. An ancestor that was a conflict is
+    /// removed from the conflicts.
+    fn insert_ancestors(&mut self, ancestors: &[RevisionId]) {
+        for revision_id in ancestors {
             let conflict = self.conflicts.remove(revision_id);
             let existing = self.history.get(&history_key(*revision_id));
             let existing = existing.filter(|record| record.id == *revision_id);
             let existing_header = existing.and_then(|record| record.header.clone());
-            let header = conflict.map(|conflict| conflict.header);
-            self.insert_record(*revision_id, header.or(existing_header));
+            let conflict_header = conflict.map(|conflict| conflict.header);
+            self.insert_record(*revision_id, conflict_header.or(existing_header));
         }
+    }
+
+    /// Stores `change.put` in the history and `change.conflict` in the conflicts, each with its body.
+    fn insert_new_revisions(&mut self, change: &StoreChange) {
         if let Some(document) = &change.put {
             self.conflicts.remove(&document.revision_id());
             self.insert_record(document.revision_id(), Some(document.header().clone()));
@@ -224,9 +251,9 @@ impl DocumentTables {
             self.insert_conflict(document.header().clone(), *reason, change.now_ms);
             self.insert_body(document);
         }
-        self.enforce_retention(change);
     }
 
+    /// Deletes the records and bodies that `change` evicts, and then the oldest conflicts in excess of the limit.
     fn enforce_retention(&mut self, change: &StoreChange) {
         for revision_id in &change.trimmed {
             self.history.remove(&history_key(*revision_id));
@@ -445,6 +472,7 @@ pub struct BlockDevice {
 
 #[derive(Debug, Default)]
 struct DeviceState {
+    /// The durable content, as of the last sync.
     synced: Vec<u8>,
     /// The content that reads return, including unsynced writes.
     current: Vec<u8>,
@@ -454,8 +482,8 @@ struct DeviceState {
 
 #[derive(Debug)]
 enum UnsyncedWrite {
-    Bytes(u64, Vec<u8>),
-    Length(u64),
+    Bytes { offset: u64, data: Vec<u8> },
+    Resize(u64),
 }
 
 impl BlockDevice {
@@ -479,14 +507,14 @@ impl BlockDevice {
         state.unsynced.clear();
     }
 
-    /// Restores power. Each unsynced write reached the disk with a 50% chance, and 10% of those are torn. Changes of
-    /// length always reach the disk.
+    /// Restores power. Each unsynced write survives with a probability of 50%, and 10% of the surviving writes are
+    /// torn: only their first half is kept. Resizes always survive.
     pub fn restore_power(&self, rng: &mut Rng) {
         let mut state = self.state.lock();
         let mut durable = std::mem::take(&mut state.synced);
         for write in std::mem::take(&mut state.unsynced) {
             match write {
-                UnsyncedWrite::Bytes(offset, data) => {
+                UnsyncedWrite::Bytes { offset, data } => {
                     let reached_disk = rng.chance(50);
                     if !reached_disk {
                         continue;
@@ -495,7 +523,7 @@ impl BlockDevice {
                     let end = if is_torn { data.len() / 2 } else { data.len() };
                     write_at(&mut durable, offset, data.get(..end).unwrap_or_default());
                 }
-                UnsyncedWrite::Length(length) => durable.resize(to_usize(length), 0),
+                UnsyncedWrite::Resize(length) => durable.resize(to_usize(length), 0),
             }
         }
         state.current.clone_from(&durable);
@@ -547,7 +575,7 @@ impl StorageBackend for DeviceHandle {
     fn set_len(&self, len: u64) -> Result<(), io::Error> {
         let mut state = self.0.lock_if_powered()?;
         state.current.resize(to_usize(len), 0);
-        state.unsynced.push(UnsyncedWrite::Length(len));
+        state.unsynced.push(UnsyncedWrite::Resize(len));
         Ok(())
     }
 
@@ -573,18 +601,20 @@ impl StorageBackend for DeviceHandle {
     fn write(&self, offset: u64, data: &[u8]) -> Result<(), io::Error> {
         let mut state = self.0.lock_if_powered()?;
         write_at(&mut state.current, offset, data);
-        state
-            .unsynced
-            .push(UnsyncedWrite::Bytes(offset, data.to_vec()));
+        state.unsynced.push(UnsyncedWrite::Bytes {
+            offset,
+            data: data.to_vec(),
+        });
         Ok(())
     }
 }
 
+/// Makes all unsynced writes durable.
 fn sync_writes(state: &mut DeviceState) {
     for write in std::mem::take(&mut state.unsynced) {
         match write {
-            UnsyncedWrite::Bytes(offset, data) => write_at(&mut state.synced, offset, &data),
-            UnsyncedWrite::Length(length) => state.synced.resize(to_usize(length), 0),
+            UnsyncedWrite::Bytes { offset, data } => write_at(&mut state.synced, offset, &data),
+            UnsyncedWrite::Resize(length) => state.synced.resize(to_usize(length), 0),
         }
     }
 }

@@ -224,7 +224,8 @@ impl RolloutChecker {
             ));
         }
 
-        // A node must stop an ended rollout once it has the committed revisions, or when the time limit passes.
+        // After a rollout ends, a node must stop running the candidate as soon as it stores the committed spec and
+        // overrides. The deadline is `PROPAGATION_LIMIT` after the rollout ends or the faults stop, whichever is later.
         let is_up_to_date = self.has_committed_heads(process);
         let is_overdue =
             |ended_at: &Millis| now > self.faults_end_at.max(*ended_at) + PROPAGATION_LIMIT;
