@@ -11,7 +11,7 @@ use hafleet_tests::scratch::ScratchDir;
 use hafleet_tests::site::{AgentUnit, Distribution, Site, SiteMachine};
 use hafleet_tests::{host, wait_for, wait_until};
 
-use crate::{EXIT_INVALID, EXIT_REFUSED};
+use crate::{EXIT_FAILED, EXIT_INVALID, EXIT_REFUSED};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const CONFIG: &str = "/etc/haproxy/haproxy.cfg";
@@ -416,4 +416,30 @@ fn witness_joins_with_one_command() {
     // `pgrep` exits with 1 if no process matches.
     let pgrep = witness.run("pgrep", &["-x", "haproxy"]);
     assert_eq!(pgrep.code, Some(1), "{}", pgrep.text);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn failure_to_stop_the_agent_leaves_no_adoption_record() {
+    let site = Site::new();
+    let text = DEBIAN_GLOBAL.to_owned() + &Site::haproxy_config();
+    let Some(machine) =
+        site.boot_with_haproxy(1, Distribution::Debian, &[("haproxy/haproxy.cfg", &text)])
+    else {
+        return;
+    };
+    init_fleet(&machine);
+    let unstoppable_unit = "[Unit]\nRefuseManualStop=yes\n[Service]\nExecStart=/bin/sleep 600\n";
+    let systemd = &machine.systemd;
+    systemd.write("/etc/systemd/system/hafleet.service", unstoppable_unit);
+    systemd.systemctl_checked(&["daemon-reload"]);
+    systemd.systemctl_checked(&["start", "hafleet.service"]);
+
+    machine
+        .hafleet(&["adopt", "--yes"])
+        .expect_code(EXIT_FAILED)
+        .expect_output(&["systemctl stop hafleet.service"]);
+    assert_eq!(machine.read(CONFIG), text);
+    // With a leftover record, this command would report that HAProxy was already adopted.
+    machine.hafleet(&["adopt", "--dry-run"]).expect_code(0);
 }

@@ -1,9 +1,13 @@
 //! `hafleet adopt`: takes over a running HAProxy with zero downtime.
 //!
-//! [`inspection`] gathers the facts: it selects the process ([`selection`]), runs the [`preflight`] checks, reads the
-//! [`server_states`], and chooses a directory that HAProxy can read ([`files_dir`]). Adoption then extends HAProxy's
-//! [`defaults`] sections, updates the [`agent_config`], and saves a [`record`] of the changes for [`undo`]. Afterwards,
-//! [`merge`] combines the nodes' local configurations into the fleet's spec.
+//! 1. [`inspection`] examines HAProxy without changing it. It selects the process ([`selection`]), runs the
+//!    [`preflight`] checks, reads the [`server_states`], and chooses a directory that HAProxy can read ([`files_dir`]).
+//! 2. The configuration files are backed up, and a [`record`] of the adoption is saved for [`undo`].
+//! 3. HAProxy is reloaded once, with hafleet's runtime socket and with extended [`defaults`] sections.
+//! 4. The [`agent_config`] is updated, and the agent is started.
+//!
+//! The node then runs the adopted haproxy.cfg as its *local configuration*, instead of the fleet's spec. A later
+//! `hafleet adopt --merge` combines the nodes' local configurations into that spec.
 
 mod agent_config;
 pub(crate) mod args;
@@ -20,7 +24,7 @@ mod selection;
 mod server_states;
 mod undo;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -105,6 +109,8 @@ pub(crate) async fn run(
 async fn adopt(args: &AdoptArgs, config: &Config, printer: Printer) -> Result<(), Failure> {
     // Fail early if the hafleet binary cannot be used in a systemd unit.
     systemd::binary_for_new_unit()?;
+
+    // Prepare and validate the new agent.toml and haproxy.cfg, without installing them.
     let mut inspection = Inspection::run(args).await?;
     let old_agent_toml =
         std::fs::read_to_string(&args.config).with_context(|| args.config.display().to_string())?;
@@ -122,6 +128,7 @@ async fn adopt(args: &AdoptArgs, config: &Config, printer: Printer) -> Result<()
     if !inspection.blockers.is_empty() {
         return Err(preflight_failure(&inspection.blockers));
     }
+
     // Without `--yes` or a terminal to confirm on, only show what would change.
     let is_dry_run = args.dry_run || !(args.yes || printer.can_prompt());
     let mut report = AdoptionReport {
@@ -144,26 +151,10 @@ async fn adopt(args: &AdoptArgs, config: &Config, printer: Printer) -> Result<()
         prompt::confirm("Adopt this HAProxy now?")?;
     }
 
-    // Back up the files and save the record first, so that every later step can be undone.
-    let agent_was_active = systemd::is_booted() && systemd::is_active(systemd::AGENT_UNIT);
     let mut record = back_up_files(&inspection, args, old_agent_toml)?;
-    record.write(&config.data_dir)?;
-    if agent_was_active {
-        systemd::systemctl(&["stop", systemd::AGENT_UNIT])?;
-    }
-    match take_over(&inspection, &new_config, &record).await {
-        Ok(pid) => report.pid = pid,
-        Err(failure) => {
-            record.restore_files()?;
-            record.remove_container_symlink()?;
-            AdoptionRecord::remove(&config.data_dir)?;
-            if agent_was_active {
-                systemd::systemctl(&["start", systemd::AGENT_UNIT])?;
-            }
-            return Err(failure);
-        }
-    }
+    report.pid = take_over(&inspection, &config.data_dir, &new_config, &record).await?;
     agent_config::write(&args.config, &new_agent_toml)?;
+
     // HAProxy is adopted even if the agent fails to start, so return that error only after the report. Save the record
     // again, because `start_agent` may add a drop-in to it.
     let start_result = start_agent(&inspection, &mut record).await;
@@ -202,8 +193,38 @@ fn back_up_files(
     Ok(record)
 }
 
-/// Reloads HAProxy with its existing configuration under hafleet's management, and returns the new PID.
+/// Saves `record` in `data_dir`, stops the agent and reloads HAProxy. Returns HAProxy's new PID. If stopping or
+/// reloading fails, reverts the earlier steps.
 async fn take_over(
+    inspection: &Inspection,
+    data_dir: &Path,
+    new_config: &Config,
+    record: &AdoptionRecord,
+) -> Result<u32, Failure> {
+    // Save the record first, so that `--undo` works even if this command is interrupted.
+    record.write(data_dir)?;
+
+    let agent_was_active = systemd::is_booted() && systemd::is_active(systemd::AGENT_UNIT);
+    if agent_was_active && let Err(failure) = systemd::systemctl(&["stop", systemd::AGENT_UNIT]) {
+        // HAProxy's files are still unchanged, so only the record must be removed.
+        AdoptionRecord::remove(data_dir)?;
+        return Err(failure);
+    }
+
+    let reload_result = reload_haproxy(inspection, new_config, record).await;
+    if reload_result.is_err() {
+        record.restore_files()?;
+        record.remove_container_symlink()?;
+        AdoptionRecord::remove(data_dir)?;
+        if agent_was_active {
+            systemd::systemctl(&["start", systemd::AGENT_UNIT])?;
+        }
+    }
+    reload_result
+}
+
+/// Reloads HAProxy with its existing configuration under hafleet's management, and returns the new PID.
+async fn reload_haproxy(
     inspection: &Inspection,
     config: &Config,
     record: &AdoptionRecord,
@@ -226,7 +247,7 @@ fn is_unmanaged_agent_running(config: &Config) -> bool {
     !systemd::is_booted() && is_in_use(&config.haproxy.files_in(&config.data_dir))
 }
 
-/// Returns the author to record for the *local configuration*: the adopted haproxy.cfg, which only this node runs.
+/// Returns the author to record for the node's local configuration.
 fn author() -> String {
     let user = ["SUDO_USER", "USER", "LOGNAME"]
         .into_iter()
@@ -244,14 +265,7 @@ async fn start_agent(inspection: &Inspection, record: &mut AdoptionRecord) -> Re
         return Ok(());
     }
     systemd::install_agent()?;
-    let property_is = |name: &str, values: &[&str]| {
-        values.contains(&&*systemd::property(systemd::AGENT_UNIT, name))
-    };
-    // An empty value means that the unit does not set the property.
-    let is_hardened =
-        !property_is("User", &["", "root", "0"]) || !property_is("ProtectSystem", &["", "no"]);
-    // A unit that is not root or has a read-only file system needs a drop-in with more privileges.
-    if is_hardened {
+    if is_agent_unit_hardened() {
         let text = agent_config::privileges_drop_in(inspection);
         record.drop_in = Some(systemd::write_drop_in(
             systemd::AGENT_UNIT,
@@ -262,6 +276,16 @@ async fn start_agent(inspection: &Inspection, record: &mut AdoptionRecord) -> Re
         systemd::systemctl(&["daemon-reload"])?;
     }
     systemd::start_agent().await
+}
+
+/// Returns whether the agent's unit runs as a non-root user or with a read-only file system.
+fn is_agent_unit_hardened() -> bool {
+    // An empty value means that the unit does not set the property.
+    let user = systemd::property(systemd::AGENT_UNIT, "User");
+    let protect_system = systemd::property(systemd::AGENT_UNIT, "ProtectSystem");
+    let is_root = matches!(user.as_str(), "" | "root" | "0");
+    let is_writable = matches!(protect_system.as_str(), "" | "no");
+    !(is_root && is_writable)
 }
 
 fn preflight_failure(blockers: &[String]) -> Failure {
@@ -312,6 +336,7 @@ fn format_plan(inspection: &Inspection, rendered: &str) -> String {
     text
 }
 
+/// Formats the lines that the adoption would add. `rendered` is the new haproxy.cfg.
 fn format_dry_run(inspection: &Inspection, rendered: &str) -> String {
     let mut text = "hafleet would back up the configuration, reload HAProxy once, and add these lines:\n  at the top\n".to_owned();
     // Show the lines that hafleet adds at the top, up to the first blank line, without their indented comments.
