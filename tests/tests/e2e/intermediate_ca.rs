@@ -7,10 +7,11 @@ use std::time::Duration;
 use hafleet_api::v1::{self, node_status::Liveness};
 use hafleet_tests::agent::JOIN_PORT;
 use hafleet_tests::fleet::FLEET_TIMEOUT;
+use hafleet_tests::site::Site;
 use hafleet_tests::terminal::Terminal;
 use hafleet_tests::{CliClient, Fleet, wait_for, wait_until};
 
-use crate::{ANSWER_NO, EXIT_FAILED, EXIT_REFUSED};
+use crate::{ANSWER_NO, EXIT_FAILED, EXIT_REFUSED, EXIT_UNREACHABLE};
 
 fn path_str(path: &Path) -> &str {
     path.to_str().expect("a UTF-8 path")
@@ -182,4 +183,26 @@ fn late_joiner_promptly_rejects_a_revoked_user() {
         let output = fleet.client_as("bob", &[3]).run(&["nodes"]);
         output.stderr.contains("has been revoked")
     });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn without_a_leader_replace_fails_and_a_pending_ca_is_kept() {
+    let site = Site::new();
+    let Some(machine) = site.boot_with_services(1, &[]) else {
+        return;
+    };
+    // Hide systemd (sd_booted(3)), so that `init` saves an intermediate CA but does not start the agent.
+    machine
+        .run("rm", &["-r", "/run/systemd/system"])
+        .expect_code(0);
+    machine.hafleet(&["init"]).expect_code(0);
+
+    machine
+        .hafleet(&["pki", "intermediate", "--replace", "--yes"])
+        .expect_code(EXIT_UNREACHABLE);
+    machine
+        .hafleet(&["pki", "intermediate"])
+        .expect_code(0)
+        .expect_output(&["no new CA was created"]);
 }

@@ -42,7 +42,7 @@ struct IntermediateCaOutput {
     /// The directory from which the local agent will pick up the CA. `None` if the fleet has stored the CA.
     #[serde(skip_serializing_if = "Option::is_none")]
     directory: Option<PathBuf>,
-    /// Whether the fleet already had an intermediate CA, which was kept.
+    /// Whether the fleet or `directory` already had an intermediate CA, which was kept.
     unchanged: bool,
 }
 
@@ -77,6 +77,8 @@ pub(super) async fn run(
                 unchanged: has_intermediate && !args.replace,
             }
         }
+        // Replacement needs a leader: an agent never overwrites the fleet's CA with a CA from local files.
+        Err(failure) if args.replace => return Err(failure),
         // No leader is reachable. When run as root on a node, save the CA for the local agent to store later.
         Err(failure) => {
             let is_root = rustix::process::geteuid().is_root();
@@ -85,24 +87,30 @@ pub(super) async fn run(
             else {
                 return Err(failure);
             };
-            let intermediate = create(&root_ca, &ca_dir)?;
             let identity_dir = config.identity_directory();
-            stage(&intermediate, &identity_dir)?;
+            let unchanged = is_staged(&identity_dir);
+            if !unchanged {
+                stage(&create(&root_ca, &ca_dir)?, &identity_dir)?;
+            }
             systemd::chown_to_agent(&identity_dir)?;
             IntermediateCaOutput {
                 fleet,
                 directory: Some(identity_dir),
-                unchanged: false,
+                unchanged,
             }
         }
     };
 
     printer.print(&output, |output| match &output.directory {
-        _ if output.unchanged => format!(
+        None if output.unchanged => format!(
             "fleet {} already has an intermediate CA; use --replace to replace it",
             output.fleet
         ),
         None => format!("fleet {} now has an intermediate CA; its nodes renew their certificates automatically", output.fleet),
+        Some(directory) if output.unchanged => format!(
+            "no leader is reachable, and {} already contains an intermediate CA key; no new CA was created",
+            directory.display()
+        ),
         Some(directory) => format!(
             "the fleet cannot store the intermediate CA now, so it was saved in {}. The local agent \
              will renew its certificate with it and store it in the fleet later. Repeat this command \
@@ -217,11 +225,16 @@ pub(crate) fn create(root_ca: &RootCa, ca_dir: &Path) -> anyhow::Result<IssuedCe
 /// Saves the fleet's intermediate CA in a node's identity directory, unless that directory already has one. The node's
 /// agent finds the CA there, and later stores it in the fleet.
 pub(crate) fn stage(intermediate: &IssuedCertificate, directory: &Path) -> anyhow::Result<()> {
-    if directory.join(INTERMEDIATE_CA_KEY_FILE).exists() {
+    if is_staged(directory) {
         return Ok(());
     }
     file::create_dir_all(directory).with_context(|| directory.display().to_string())?;
     Ok(intermediate.save_intermediate_ca(directory)?)
+}
+
+/// Returns whether a node's identity directory contains an intermediate CA key.
+fn is_staged(directory: &Path) -> bool {
+    directory.join(INTERMEDIATE_CA_KEY_FILE).exists()
 }
 
 /// Creates an intermediate CA for a single node, and writes it to `out`.
