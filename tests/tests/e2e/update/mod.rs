@@ -402,3 +402,29 @@ fn interval_mode_survives_faults_and_exits_on_sigterm() {
     assert_eq!(status.code(), Some(0));
     fixture.assert_serves_instances(&[&instance, &second_instance]);
 }
+
+#[test]
+fn interval_mode_exits_after_sigint_during_an_update() {
+    let fixture = UpdateFixture::new();
+    // This endpoint never responds, so the update is still running when the signal arrives.
+    let listener = bind_free_port();
+    listener.set_nonblocking(true).unwrap();
+    let endpoint = format!("http://{}", listener.local_addr().unwrap());
+    let mut child = fixture
+        .command(&["--security-group", "web", "--interval", "200ms"])
+        .env("AWS_ENDPOINT_URL", endpoint)
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()
+        .unwrap();
+    let connection = wait_for("the update queries EC2", WAIT_TIMEOUT, || {
+        listener.accept().map_err(|error| error.to_string())
+    });
+    Process::find(child.id()).unwrap().signal(Signal::INT);
+    drop(listener);
+    drop(connection);
+    let status = wait_for("the command exits", WAIT_TIMEOUT, || {
+        child.try_wait().unwrap().ok_or("still running")
+    });
+    assert_eq!(status.code(), Some(0));
+}

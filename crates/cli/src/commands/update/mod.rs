@@ -60,6 +60,8 @@ pub(crate) async fn run(
         let outcome = update_once(args, &updater).await?;
         return print_outcome(&outcome, printer);
     };
+    // Both listeners outlive the loop, so that a signal that arrives during an update stays pending.
+    let mut sigint = signal(SignalKind::interrupt()).map_err(anyhow::Error::from)?;
     let mut sigterm = signal(SignalKind::terminate()).map_err(anyhow::Error::from)?;
     loop {
         // Signals are handled only between updates, so that no update is left half done.
@@ -71,7 +73,7 @@ pub(crate) async fn run(
         tokio::select! {
             () = tokio::time::sleep(jittered_interval) => {}
             _ = sigterm.recv() => return Ok(()),
-            _ = tokio::signal::ctrl_c() => return Ok(()),
+            _ = sigint.recv() => return Ok(()),
         }
     }
 }
