@@ -213,6 +213,7 @@ pub(super) fn change_reason(node: &v1::NodePlan) -> String {
     let reasons: Vec<_> = [node.reason.as_str()]
         .into_iter()
         .chain(port_conflicts)
+        .filter(|reason| !reason.is_empty())
         .collect();
     reasons.join("; ")
 }
@@ -237,6 +238,18 @@ mod tests {
             nodes,
             ..v1::PlanSpecResponse::default()
         }
+    }
+
+    #[test]
+    fn port_conflict_without_a_reason_has_no_leading_separator() {
+        let mut node_plan = node("lb1", "start", &[]);
+        node_plan.taken_ports.push(v1::Finding {
+            message: "port 80 is in use".into(),
+            ..v1::Finding::default()
+        });
+        assert_eq!(change_reason(&node_plan), "port 80 is in use");
+        node_plan.reason = "new bind".into();
+        assert_eq!(change_reason(&node_plan), "new bind; port 80 is in use");
     }
 
     #[test]
