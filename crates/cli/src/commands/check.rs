@@ -17,7 +17,7 @@ use hafleet_haproxy::{
 };
 use hafleet_model::NodeId;
 use hafleet_model::report::NodeContext;
-use hafleet_model::spec::{self, Diagnostic, Diagnostics, LoadedSpec, SpecPermission};
+use hafleet_model::spec::{self, Diagnostic, Diagnostics, LoadedSpec, Spec, SpecPermission};
 use serde::Serialize;
 use tempfile::TempDir;
 
@@ -190,9 +190,11 @@ async fn validate_with_local_haproxy(
     file: &SpecFile,
     loaded: &LoadedSpec,
 ) -> Result<ValidationReport, Failure> {
+    let expanded = elb::expanded(&loaded.spec);
     let rendered = render_locally(
         file,
         loaded,
+        &expanded,
         &local_node_context(None, DEFAULT_CERTIFICATE_DIR, [127, 0, 0, 1].into())?,
     )?;
     let report_without_haproxy_check = |reason, passed_tests, warnings| {
@@ -205,7 +207,7 @@ async fn validate_with_local_haproxy(
         })
     };
 
-    let needs_node_certificates = uses_node_certificates(loaded);
+    let needs_node_certificates = uses_node_certificates(&expanded);
     let certificates_reason = "the certificates are on the nodes";
     if needs_node_certificates && test_count(loaded) == 0 {
         return report_without_haproxy_check(certificates_reason, 0, Vec::new());
@@ -268,7 +270,7 @@ impl LocalHaproxy {
         node: Option<NodeId>,
     ) -> Result<Self, Failure> {
         let context = local_node_context(node, DEFAULT_CERTIFICATE_DIR, [127, 0, 0, 1].into())?;
-        let rendered = render_locally(file, loaded, &context)?;
+        let rendered = render_locally(file, loaded, &elb::expanded(&loaded.spec), &context)?;
         let binary = Binary::find(None).await.map_err(anyhow::Error::from)?;
         Self::new(rendered, binary)
     }
@@ -385,9 +387,8 @@ fn with_locations(loaded: &LoadedSpec, diagnostics: Vec<Diagnostic>) -> Vec<Diag
         .collect()
 }
 
-/// Returns whether the spec needs files from a node's certificate directory.
-fn uses_node_certificates(loaded: &LoadedSpec) -> bool {
-    let spec = elb::expanded(&loaded.spec);
+/// Returns whether `spec`, a result of [`elb::expanded`], needs files from a node's certificate directory.
+fn uses_node_certificates(spec: &Spec) -> bool {
     let binds = spec.frontends.iter().flat_map(|frontend| &frontend.binds);
     let servers = spec.backends.iter().flat_map(|backend| &backend.servers);
     let mut ca_files = servers.filter_map(|server| server.tls.as_ref()?.ca.as_ref());
@@ -407,7 +408,7 @@ pub(crate) async fn render(
     let rendering = if target.endpoint.is_empty() {
         file.inline_files(&mut loaded)?;
         let context = local_node_context(args.node.clone(), &args.certificate_dir, args.address)?;
-        let rendered = render_locally(&file, &loaded, &context)?;
+        let rendered = render_locally(&file, &loaded, &elb::expanded(&loaded.spec), &context)?;
         let prelude = Prelude::new(
             Path::new(DEFAULT_SOCKET),
             Path::new(DEFAULT_MAPS_DIR),
@@ -458,13 +459,14 @@ pub(super) fn local_node_context(
     })
 }
 
+/// Renders `expanded`, the result of [`elb::expanded`] for `loaded`. `file` and `loaded` provide the error locations.
 fn render_locally(
     file: &SpecFile,
     loaded: &LoadedSpec,
+    expanded: &Spec,
     context: &NodeContext,
 ) -> Result<RenderedConfig, Failure> {
-    let spec = elb::expanded(&loaded.spec);
-    render_spec(&spec, context, &Sandbox::current_exe()).map_err(|error| {
+    render_spec(expanded, context, &Sandbox::current_exe()).map_err(|error| {
         let Diagnostics(diagnostics) = error.0;
         file.failure(&Diagnostics(with_locations(loaded, diagnostics)))
     })
