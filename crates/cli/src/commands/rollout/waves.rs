@@ -347,7 +347,7 @@ pub(crate) async fn wait_for_guard(
         return recorded_outcome(&response, digest, started_at).transpose();
     }
 
-    // The analysis is still running, so poll until it ends.
+    // Poll until the traffic analysis completes or the `--wait` deadline expires.
     let _progress = (Instant::now() < deadline).then(|| Progress::start("analysing traffic"));
     while Instant::now() + POLL_INTERVAL < deadline {
         client.pause(POLL_INTERVAL).await?;
