@@ -1,10 +1,10 @@
 //! Validation of the `teams` section. The content of parts is validated when they are loaded and merged.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 
 use super::{Validator, is_host_pattern};
-use crate::spec::team::{host_covers, is_valid_name};
-use crate::spec::{Mode, Team};
+use crate::spec::team::is_valid_name;
+use crate::spec::{Mode, Team, canonical_name};
 
 impl Validator<'_> {
     pub(super) fn check_teams(&mut self) {
@@ -14,10 +14,12 @@ impl Validator<'_> {
             self.error("teams", message);
         }
         let mut names = BTreeSet::new();
+        let mut granted = GrantedHosts::default();
         for (index, team) in spec.teams.iter().enumerate() {
             let path = format!("teams[{index}]");
             self.check_team(&path, team);
-            self.check_granted_hosts(&path, team, &spec.teams[..index]);
+            self.check_granted_hosts(&path, team, &granted);
+            granted.insert(team);
             if !names.insert(team.name.as_str()) {
                 let message = format!(
                     "{:?} is already the name of a team: choose a unique name",
@@ -48,27 +50,96 @@ impl Validator<'_> {
         self.check_acme_cas(path, &team.issuers);
     }
 
-    fn check_granted_hosts(&mut self, path: &str, team: &Team, earlier_teams: &[Team]) {
+    fn check_granted_hosts(&mut self, path: &str, team: &Team, earlier: &GrantedHosts<'_>) {
         if team.hosts.is_empty() {
             let message = "the list is empty: add the team's hosts, such as shop.example.com";
             self.error(format!("{path}.hosts"), message);
         }
         for (index, host) in team.hosts.iter().enumerate() {
-            let overlap = earlier_teams.iter().find_map(|other| {
-                let overlaps =
-                    |granted: &&String| host_covers(granted, host) || host_covers(host, granted);
-                Some((&other.name, other.hosts.iter().find(overlaps)?))
-            });
-            let message = match overlap {
-                _ if !is_host_pattern(host) => format!(
+            let message = if !is_host_pattern(host) {
+                format!(
                     "{host:?} is not a valid host: use a name such as www.example.com or *.example.com, without a port or path"
-                ),
-                Some((other, granted)) => format!(
-                    "{host:?} overlaps {granted:?} of team {other}: grant each host to only one team"
-                ),
-                None => continue,
+                )
+            } else if let Some(grant) = earlier.find_overlap(host) {
+                format!(
+                    "{host:?} overlaps {:?} of team {}: grant each host to only one team",
+                    grant.host, grant.team
+                )
+            } else {
+                continue;
             };
             self.error(format!("{path}.hosts[{index}]"), message);
+        }
+    }
+}
+
+#[derive(Clone, Copy)]
+struct HostGrant<'a> {
+    team: &'a str,
+    host: &'a str,
+}
+
+/// An index of granted hosts, which finds overlaps without comparing every pair.
+#[derive(Default)]
+struct GrantedHosts<'a> {
+    by_host: HashMap<String, HostGrant<'a>>,
+    /// Maps each wildcard to the first granted host that it would cover.
+    by_covering_wildcard: HashMap<String, HostGrant<'a>>,
+}
+
+impl<'a> GrantedHosts<'a> {
+    fn insert(&mut self, team: &'a Team) {
+        for host in team.hosts.iter().filter(|host| is_host_pattern(host)) {
+            let grant = HostGrant {
+                team: &team.name,
+                host,
+            };
+            let host = canonical_name(host);
+            for wildcard in covering_wildcards(&host) {
+                self.by_covering_wildcard.entry(wildcard).or_insert(grant);
+            }
+            self.by_host.entry(host).or_insert(grant);
+        }
+    }
+
+    /// Returns a grant whose host equals `host`, is covered by it, or covers it.
+    fn find_overlap(&self, host: &str) -> Option<&HostGrant<'a>> {
+        let host = canonical_name(host);
+        self.by_host
+            .get(&host)
+            .or_else(|| self.by_covering_wildcard.get(&host))
+            .or_else(|| covering_wildcards(&host).find_map(|wildcard| self.by_host.get(&wildcard)))
+    }
+}
+
+/// Returns the wildcards that cover `host`: `*.example.com` and `*.com` for `www.example.com`.
+fn covering_wildcards(host: &str) -> impl Iterator<Item = String> {
+    host.match_indices('.')
+        .map(|(dot, _)| format!("*{}", &host[dot..]))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::spec::team::host_covers;
+
+    #[test]
+    fn hosts_overlap_exactly_when_one_covers_the_other() {
+        let hosts = "a.com A.com *.a.com *.A.com b.a.com *.b.a.com c.b.a.com ba.com *.ba.com *.com";
+        for first in hosts.split(' ') {
+            let team = json!({"name": "shop", "frontend": "web", "hosts": [first]});
+            let team: Team = serde_json::from_value(team).unwrap();
+            let mut granted = GrantedHosts::default();
+            granted.insert(&team);
+            for second in hosts.split(' ') {
+                assert_eq!(
+                    granted.find_overlap(second).is_some(),
+                    host_covers(first, second) || host_covers(second, first),
+                    "{first} and {second}"
+                );
+            }
         }
     }
 }
