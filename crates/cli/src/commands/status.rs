@@ -37,10 +37,11 @@ pub(crate) async fn status(
         return printer.print(&status, format_status);
     }
     let mut updates = into_message(client.admin.watch_status(v1::WatchStatusRequest {}).await)?;
+    let mut interrupted = std::pin::pin!(tokio::signal::ctrl_c());
     loop {
         let update = tokio::select! {
             update = updates.next() => update,
-            _ = tokio::signal::ctrl_c() => return Ok(()),
+            _ = &mut interrupted => return Ok(()),
         };
         match update {
             Some(status) => {
