@@ -10,7 +10,9 @@ use std::time::Duration;
 use futures_util::future::OptionFuture;
 use hafleet_api::v1::trace_part::Work;
 use hafleet_cluster::Cluster;
-use hafleet_haproxy::{ApplyError, ApplyOutcome, Inspector, Plan, ProcessId, Proxy, RestoreOutcome};
+use hafleet_haproxy::{
+    ApplyError, ApplyOutcome, Inspector, Plan, ProcessId, Proxy, RestoreOutcome,
+};
 use hafleet_kit::{Stopwatch, block_in_place};
 use hafleet_model::report::{ApplyMethod, ApplyState, DataPlane, DataPlaneHealth, EndpointsState};
 use hafleet_model::{Digest, Document, DocumentKind, Header, Revision, with_causes};
