@@ -254,7 +254,11 @@ fn full_runtime_socket_backlog_causes_no_reload() {
     let connect = || runtime().block_on(async { UnixStream::connect(&socket).await.map(drop) });
     let error = (0..10_000).find_map(|_| connect().err());
     assert_eq!(error.map(|error| error.kind()), Some(ErrorKind::WouldBlock));
-    node.wait_logged("failed to query HAProxy's runtime state");
+    wait_for("the agent's query times out", FLEET_TIMEOUT, || {
+        let log = node.log_tail(usize::MAX);
+        let has_timed_out = log.contains("failed to query HAProxy's runtime state");
+        has_timed_out.then_some(()).ok_or(log)
+    });
 
     haproxy.signal(Signal::CONT);
     wait_healthy(&fleet);
