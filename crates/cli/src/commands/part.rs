@@ -98,7 +98,6 @@ fn format_parts(parts: &[v1::PartInfo], team: Option<&str>) -> String {
     print::table(&header, parts.iter().map(row).collect())
 }
 
-/// Asks the fleet for the plan of the part in `file`.
 pub(super) async fn plan(
     client: &mut Client,
     file: &SpecFile,
@@ -111,7 +110,7 @@ pub(super) async fn plan(
         .into_inner())
 }
 
-/// Applies the part `id` from `file`. With `--wait`, waits for a rollout that blocks the change, and retries.
+/// Applies the part `id` from `file`. If a rollout blocks the change and `--wait` is set, retries after that rollout.
 pub(super) async fn apply(
     id: PartId,
     file: &SpecFile,
@@ -163,7 +162,7 @@ async fn remove(
     let write = &args.write;
     let expected_digest = expected_digest(&mut client, &id, write).await?;
     let part = fetch(&mut client, &id, LATEST_REVISION).await?;
-    // Removing a missing part is not an error, so only note it and continue.
+    // Removal is idempotent, so a missing part is not an error.
     if part.is_none() {
         print::note(&format!("part {id} does not exist"));
     }
@@ -186,8 +185,8 @@ async fn remove(
     finish(client, response.get_ref(), write, watcher, printer).await
 }
 
-/// Restores the part to its state before the revision `failed`, or removes it if it was new. Fails if the part has
-/// changed since.
+/// Undoes the change that the revision `failed` made to the part. If that revision created the part, the part is
+/// removed. Fails if a later revision has changed the part again.
 pub(super) async fn revert(
     client: &mut Client,
     id: &PartId,
@@ -204,8 +203,9 @@ pub(super) async fn revert(
     into_message(client.admin.rollback_part(request).await)
 }
 
-/// Validates the write options for a part, and converts `--expect` to the digest that the part had at that revision.
-/// Other teams keep changing the revision, so the revision itself cannot be compared.
+/// Returns the digest that the part had at the `--expect` revision. Also rejects `--force-without-majority`.
+///
+/// A write to a part compares digests instead of revisions, because every change by another team creates a revision.
 pub(super) async fn expected_digest(
     client: &mut Client,
     id: &PartId,
@@ -230,7 +230,7 @@ async fn digest_at(client: &mut Client, id: &PartId, revision: &str) -> Result<S
         .digest)
 }
 
-/// Fetches a part with its text, if it exists at `revision`. An empty `revision` selects the latest.
+/// Fetches a part with its text, if it exists at `revision`.
 pub(super) async fn fetch(
     client: &mut Client,
     id: &PartId,
@@ -262,7 +262,8 @@ pub(super) async fn fetch_with_text(
     Ok(into_message(client.admin.list_parts(request).await)?.parts)
 }
 
-/// Lists the parts at `revision` without their text. A fleet without a spec or with older agents has no parts.
+/// Lists the parts at `revision` without their text. The list is empty if the fleet has no spec, or if the agent is too
+/// old to support parts.
 async fn list(client: &mut Client, revision: &str) -> Result<Vec<v1::PartInfo>, Failure> {
     let request = client.request(v1::ListPartsRequest {
         revision: revision.to_owned(),
@@ -276,7 +277,7 @@ async fn list(client: &mut Client, revision: &str) -> Result<Vec<v1::PartInfo>, 
     }
 }
 
-/// Fetches the digest of each part at `revision`, by name.
+/// Returns a map from part name to digest, for the parts at `revision`.
 pub(super) async fn fetch_digests(
     client: &mut Client,
     revision: &str,
@@ -291,7 +292,7 @@ pub(super) async fn backends_changed_after(
     revision: Revision,
 ) -> Result<BTreeSet<String>, Failure> {
     let mut parts = list(client, LATEST_REVISION).await?;
-    // `previous_revision` is the revision just before the part's last change.
+    // `previous_revision` is the parent of the revision that last changed the part, so equality counts as "after".
     parts.retain(|part| {
         (part.previous_revision.parse()).is_ok_and(|previous: Revision| previous >= revision)
     });

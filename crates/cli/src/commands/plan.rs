@@ -16,7 +16,7 @@ use crate::options::Target;
 use crate::print::{self, Printer, Tone, plain};
 use crate::spec_file::{SpecFile, with_file_contents};
 
-/// The exit status of `--exit-code` if the spec differs from the fleet's. [`Exit`] uses 1 to 4.
+/// With `--exit-code`, the exit status if the local spec differs from the fleet's spec. [`Exit`] already uses 1 to 4.
 const EXIT_HAS_CHANGES: u8 = 5;
 
 pub(crate) async fn run(
@@ -31,8 +31,10 @@ pub(crate) async fn run(
     exit_code(args, &plan)
 }
 
-/// Reads the files in `args`, and plans them on the fleet. With `allow_unvalidated`, content that the caller may not
-/// submit to HAProxy is reported instead of rejected; see [`v1::PlanSpecRequest::allow_unvalidated`].
+/// Reads the files in `args`, and requests a plan for them from the fleet.
+///
+/// The caller's role may forbid passing some of the spec to HAProxy, such as changed `raw` text. That is an error,
+/// unless `allow_unvalidated` is set; see [`v1::PlanSpecRequest::allow_unvalidated`].
 pub(super) async fn request_plan(
     args: &PlanArgs,
     target: &Target,
@@ -48,7 +50,7 @@ pub(super) async fn request_plan(
     let files = file.read_referenced_files(&loaded)?;
     let mut client = Client::connect(target).await?;
     if file.inherit_fleet_settings(&mut client).await?.is_some() {
-        // The file is a haproxy.cfg, and its text now includes the settings that it takes from the current spec.
+        // The file is a haproxy.cfg. The call added settings from the fleet's spec to its text, so parse it again.
         loaded = file.load()?;
     }
     let parts_warning = directory_parts::compare(&mut client, &mut file).await?;
@@ -67,7 +69,7 @@ pub(super) async fn request_plan(
         .map_err(|status| file.rpc_failure(&status))?
         .into_inner();
 
-    // Add the warnings that the CLI derives itself: about part files, and configuration that the spec discards.
+    // The CLI adds two kinds of warnings: about local part files, and about configuration that the new spec discards.
     plan.warnings.extend(parts_warning.map(whole_spec_warning));
     if let Some(base) = fetch_parsed_spec(&mut client, &plan.base_revision).await {
         let warnings = discarded::warnings(&base, &proposed).into_iter();
@@ -76,7 +78,7 @@ pub(super) async fn request_plan(
     Ok((file, plan))
 }
 
-/// Creates a warning that concerns no single field, and so has an empty path.
+/// Creates a warning with an empty field path.
 fn whole_spec_warning(message: String) -> v1::Finding {
     Diagnostic::new("", message).into()
 }
@@ -122,7 +124,6 @@ fn format_plan(plan: &v1::PlanSpecResponse) -> String {
     sections.join("\n\n")
 }
 
-/// Lists the changes to sign-in providers and rules under a heading. Returns an empty string if there are none.
 pub(super) fn format_sign_in_changes(changes: &[String]) -> String {
     let lines = changes.iter().map(|change| print::sanitize_line(change));
     match lines.collect::<Vec<_>>().as_slice() {
@@ -131,13 +132,12 @@ pub(super) fn format_sign_in_changes(changes: &[String]) -> String {
     }
 }
 
-/// Appends the sign-in `changes`, if any, to `text`.
 pub(super) fn with_sign_in_changes(text: &str, changes: &[String]) -> String {
     let text = format!("{text}\n{}", format_sign_in_changes(changes));
     text.trim_end().to_owned()
 }
 
-/// Lists the steps of each group of nodes that has any.
+/// Lists the planned steps. Nodes with identical steps share one list, and nodes without steps are omitted.
 pub(super) fn format_steps(plan: &v1::PlanSpecResponse) -> String {
     let steps = group_nodes(&plan.nodes, |node| node.steps.clone()).into_iter();
     let steps = steps
@@ -152,8 +152,8 @@ pub(super) fn format_steps(plan: &v1::PlanSpecResponse) -> String {
     steps.collect::<Vec<_>>().join("\n")
 }
 
-/// Summarises the plan in one line. The spec and the nodes are reported separately: a new YAML comment changes only the
-/// spec, and an identical spec can still change a node that has drifted.
+/// Summarises the plan in one line. Spec changes and node changes are reported separately, because they can differ.
+/// A new YAML comment changes the spec but no node. An identical spec can still change a node that has drifted.
 fn summary(plan: &v1::PlanSpecResponse) -> String {
     let spec = match (plan.base_revision.as_str(), plan.diff.is_empty()) {
         ("", _) => "the fleet has no spec yet".to_owned(),
@@ -204,7 +204,6 @@ fn outcome_cells(node: &v1::NodePlan) -> Vec<(String, Tone)> {
     vec![(node.change.clone(), tone), plain(change_reason(node))]
 }
 
-/// Returns the reason for a node's change, followed by its port conflicts.
 pub(super) fn change_reason(node: &v1::NodePlan) -> String {
     let port_conflicts = node
         .taken_ports
@@ -267,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn summary_reports_drift_and_errors_of_an_identical_spec() {
+    fn summary_reports_node_changes_even_if_spec_is_identical() {
         let failed = v1::NodePlan {
             error: "timed out".into(),
             ..node("lb3", "", &[])

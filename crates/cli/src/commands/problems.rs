@@ -12,7 +12,7 @@ use crate::print::{self, Printer, plain};
 /// The manual's troubleshooting page. `status`, `check health`, the metrics and the alerts refer to its entries by ID.
 const PAGE: &str = include_str!("../../../../docs/src/problems.md");
 
-/// The start of an HTML anchor, which gives an entry an alias.
+/// The start of an HTML anchor. The anchor's `id` is an alias for an entry.
 const ANCHOR_PREFIX: &str = "<a id=";
 
 /// The Jaro-Winkler similarity, from 0 to 1, above which an ID is suggested.
@@ -43,7 +43,7 @@ pub(crate) struct Entry {
 pub(crate) fn run(args: &ExplainArgs, printer: Printer) -> Result<(), Failure> {
     let all_entries = entries(PAGE);
     if args.ids.is_empty() {
-        // A problem's heading is its ID. Other headings are general sections.
+        // List only problems. A problem's title is its ID, whereas a general section has a title like "Messages".
         let problems: Vec<_> = all_entries
             .into_iter()
             .filter(|entry| entry.id == entry.title)
@@ -72,7 +72,6 @@ fn format_index(problems: &[Entry]) -> String {
     print::table(&["id", "problem"], rows.collect())
 }
 
-/// Returns the entry with the ID or alias `id`. The error suggests similar IDs.
 fn find_entry<'e>(all: &'e [Entry], id: &str) -> Result<&'e Entry, Failure> {
     let requested = url_fragment(id);
     let id_and_aliases = |entry: &'e Entry| std::iter::once(&entry.id).chain(&entry.aliases);
@@ -102,7 +101,7 @@ fn find_entry<'e>(all: &'e [Entry], id: &str) -> Result<&'e Entry, Failure> {
     )))
 }
 
-/// Converts a heading to its URL fragment, as mdBook and code hosts do.
+/// Converts a heading to its URL fragment, as mdBook and GitHub do.
 fn url_fragment(heading: &str) -> String {
     let lowercase = heading.trim().to_lowercase();
     let allowed = lowercase
@@ -111,7 +110,7 @@ fn url_fragment(heading: &str) -> String {
     allowed.map(|c| if c == ' ' { '-' } else { c }).collect()
 }
 
-/// Splits a page into entries. Each extends to the next heading of the same or a higher level.
+/// Splits a page into entries. Each entry extends to the next heading of the same or a higher level.
 pub(crate) fn entries(page: &str) -> Vec<Entry> {
     let mut entries = Vec::new();
     let mut headings = parse_headings(page).into_iter();
@@ -146,8 +145,8 @@ struct Heading {
 
 fn parse_headings(page: &str) -> Vec<Heading> {
     let mut headings: Vec<Heading> = Vec::new();
-    // An HTML anchor defines an alias. An anchor directly after a heading belongs to that heading's entry. Any other
-    // anchor counts only if it is directly before a heading, and waits in `pending_aliases` until then.
+    // An HTML anchor defines an alias for an adjacent heading. The anchor belongs to the previous heading if no text
+    // separates them. Otherwise it is kept in `pending_aliases` for the next heading, unless more text comes first.
     let mut pending_aliases: Vec<String> = Vec::new();
     let (mut in_heading, mut directly_after_heading) = (false, false);
     for (event, range) in Parser::new_ext(page, Options::ENABLE_TABLES).into_offset_iter() {
@@ -211,7 +210,7 @@ fn parse_blocks(text: &str) -> Vec<Block> {
             Event::End(TagEnd::Table) => blocks.push(Block::Table(std::mem::take(&mut rows))),
             Event::End(TagEnd::CodeBlock) => blocks.push(Block::Code(std::mem::take(&mut buffer))),
             Event::End(TagEnd::Paragraph | TagEnd::Item | TagEnd::Heading(_)) => {
-                // The advice on what to do next, a line that starts with "Next: ", gets its own paragraph.
+                // A line that starts with "Next: " tells the user what to do. Make it a separate paragraph.
                 let text = std::mem::take(&mut buffer).replace("\nNext: ", "\n\nNext: ");
                 let parts = text.split("\n\n").filter(|part| !part.is_empty());
                 blocks.extend(parts.map(|part| Block::Paragraph(part.replace('\n', " "))));
@@ -301,7 +300,7 @@ The end.
     }
 
     #[test]
-    fn unknown_id_suggests_similar_ids_or_the_list() {
+    fn unknown_id_error_suggests_similar_ids_or_listing_all() {
         let all = entries(SAMPLE_PAGE);
         let error = find_entry(&all, "twin").unwrap_err().to_string();
         assert!(error.contains("did you mean twins"), "{error}");

@@ -58,8 +58,8 @@ impl RollbackArgs {
     }
 }
 
-/// Restores a revision, or by default undoes the last change. If no revision is given and a rollout has not reached its
-/// last wave, aborts that rollout instead.
+/// Restores the revision that the user names. Without a revision, undoes the last change. If that change is a rollout
+/// that has not been promoted yet, the rollout is aborted instead.
 pub(crate) async fn run(
     args: &RollbackArgs,
     target: &Target,
@@ -82,11 +82,10 @@ pub(crate) async fn run(
         return abort_rollout_instead(&mut client, active_rollout, &args.write, printer).await;
     }
 
-    // Select the revision to restore, and plan the rollback.
     let current = fetch_current_revision(&mut client).await?;
     let history = fetch_history(&mut client).await?;
-    // If the user names no revision, the request expects `previewed_revision` to still be the last change, so that it
-    // cannot undo a change that arrives after the preview.
+    // `previewed_revision` is the last change at the time of the preview. The request sends it as the expected
+    // revision, so the rollback fails instead of undoing a change that the user has not seen.
     let (revision, previewed_revision) = match (args.revision, &active_rollout) {
         (Some(revision), _) => (revision, None),
         // Only a dry run gets here with a rollout. Aborting the rollout would keep the current revision.
@@ -125,7 +124,8 @@ pub(crate) async fn run(
     });
     let response = into_message(client.admin.rollback_spec(request).await)?;
     print_fleet_warnings(&response);
-    // `plan.kept` lists the feed updates to keep. A leader that returns no plan of its own cannot keep them.
+    // `plan.kept` lists the feed updates that should be kept. An old leader does not support keeping them, and is
+    // recognised by the missing `rollback` field in its response.
     if response.rollback.is_none() && !plan.kept.is_empty() {
         print::note(
             "the leader is older than 0.4.0, so it has also undone the feed updates (warning)",
@@ -134,7 +134,7 @@ pub(crate) async fn run(
     finish(client, &response, &args.write, watcher, printer).await
 }
 
-/// Warns if the newest revision that `plan` undoes also wrote parts, because the rollback keeps those parts.
+/// Warns if the newest undone revision also changed parts, because the rollback does not undo those part changes.
 async fn warn_of_kept_parts(client: &mut Client, plan: &v1::RollbackPlan) {
     let Some(newest) = plan.undone.first() else {
         return;
@@ -151,7 +151,8 @@ async fn warn_of_kept_parts(client: &mut Client, plan: &v1::RollbackPlan) {
     }
 }
 
-/// Restores the part `id` from a revision, or by default undoes its last change. A part that was new is removed.
+/// Restores the part `id` from the revision that the user names. Without a revision, undoes the part's last change. If
+/// the part did not exist at the restored revision, it is removed.
 async fn roll_back_part(
     mut client: Client,
     id: &PartId,
@@ -256,7 +257,6 @@ fn last_change(
     }
 }
 
-/// Fetches the diff from the `current` spec to the result of `plan`.
 async fn fetch_diff(
     client: &mut Client,
     current: &v1::RevisionInfo,
@@ -272,8 +272,10 @@ async fn fetch_diff(
     into_message(client.admin.diff_spec(request).await)
 }
 
-/// Shows `plan`, and prompts if the rollback would affect clients or change who can sign in. Also prompts if the user
-/// named no revision, because the last change may be another user's, or an earlier rollback.
+/// Shows `plan`, and prompts if the rollback would affect clients or change who can sign in.
+///
+/// Always prompts if the user named no revision. The last change may not be the one that the user means to undo: it
+/// could be another user's change, or an earlier rollback.
 async fn confirm(
     client: &mut Client,
     current: &v1::RevisionInfo,
@@ -294,9 +296,8 @@ async fn confirm(
     };
     let changes = fetch_diff(client, current, plan, args.with_parts).await;
 
-    // The user named the revision, so prompt only if there is a warning.
     if args.revision.is_some() {
-        // A failed lookup must not block the rollback, whose response also lists the sign-in changes.
+        // A failed lookup must not block the rollback. The user still sees the sign-in changes in the response.
         let sign_in_changes = changes.unwrap_or_default().sign_in_changes;
         if sign_in_changes.is_empty() {
             return consent.confirm(warning, printer);
@@ -306,7 +307,6 @@ async fn confirm(
         return consent.confirm(warning, printer);
     }
 
-    // The user named no revision, so always show the diff and prompt.
     let changes = changes?;
     let diff = diff::truncate(&changes.diff, MAX_DIFF_LINES);
     print::note(&with_sign_in_changes(
@@ -317,7 +317,7 @@ async fn confirm(
     prompt::confirm(&format!("Roll back to {revision}?"))
 }
 
-/// Lists the changes that `plan` undoes. Fails if the rollback needs a confirmation that the caller cannot give.
+/// Prints the changes that `plan` undoes. Fails if a confirmation is required but the command cannot prompt for it.
 fn show_plan(
     plan: &v1::RollbackPlan,
     args: &RollbackArgs,
@@ -341,7 +341,6 @@ fn describe_with_diff(plan: &v1::RollbackPlan) -> String {
     with_sign_in_changes(text.trim_end(), &plan.sign_in_changes)
 }
 
-/// Lists the revisions that `plan` undoes and keeps, with their authors.
 fn describe(plan: &v1::RollbackPlan) -> String {
     let format_revision = |info: &v1::RevisionInfo| {
         let written_at = format_timestamp(info.written_at.as_ref());
@@ -381,7 +380,7 @@ fn describe(plan: &v1::RollbackPlan) -> String {
     )
 }
 
-/// Aborts the rollout instead of restoring a revision, because its candidate has not become the fleet's spec yet.
+/// Aborts the rollout. No revision needs to be restored, because the candidate has not become the fleet's spec yet.
 async fn abort_rollout_instead(
     client: &mut Client,
     active_rollout: &v1::Rollout,

@@ -31,9 +31,9 @@ use crate::prompt::ConfirmArgs;
 use crate::spec_file::SpecFile;
 pub(crate) use waves::WavesArgs;
 
-/// The time that canaries have to apply the spec if `--wait` is not given.
+/// The maximum time to wait for the canaries to apply the spec, if `--wait` is not given.
 const DEFAULT_WAIT: Duration = Duration::from_secs(30);
-/// The time that a failed command waits for the nodes to roll back.
+/// The maximum time to wait for the nodes to roll back after a rollout has failed.
 const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -225,7 +225,7 @@ async fn fetch_rollout_if_supported(
     client: &mut Client,
 ) -> Result<v1::GetRolloutResponse, Failure> {
     let request = client.request(brief_request());
-    or_no_rollout(client.admin.get_rollout(request).await)
+    ignore_unimplemented(client.admin.get_rollout(request).await)
 }
 
 fn brief_request() -> v1::GetRolloutRequest {
@@ -235,8 +235,8 @@ fn brief_request() -> v1::GetRolloutRequest {
     }
 }
 
-/// Converts an `Unimplemented` error to an empty response. Other errors are kept, as a rollout may be in progress.
-fn or_no_rollout(
+/// Converts an `Unimplemented` error to an empty response. Other errors do not prove that there is no rollout.
+fn ignore_unimplemented(
     result: Result<tonic::Response<v1::GetRolloutResponse>, Status>,
 ) -> Result<v1::GetRolloutResponse, Failure> {
     match result {
@@ -261,8 +261,8 @@ pub(super) async fn fetch_unpromoted_rollout(
     Ok(rollout.filter(|rollout| !is_last_wave(rollout)))
 }
 
-/// Waits until no live node runs a candidate, or another rollout has replaced the `aborted` one. Then waits until
-/// the latest spec is applied.
+/// Waits for the rollback of the `aborted` rollout, and then for the nodes to apply the latest spec. The rollback is
+/// complete once no live node runs a candidate, or once another rollout has started.
 pub(super) async fn wait_for_rollback(
     client: &mut Client,
     aborted: &v1::Rollout,
@@ -297,8 +297,8 @@ pub(super) async fn wait_for_rollback(
     ))
 }
 
-/// Waits briefly for the nodes to roll back, so that clients are served again by the time that the command reports the
-/// rollback. Only warns if the nodes take longer.
+/// Waits briefly for the nodes to roll back, so that traffic has recovered when the command reports the rollback. A
+/// timeout causes only a warning.
 async fn wait_for_rollback_or_warn(client: &mut Client, rollout: &v1::Rollout) {
     if let Err(failure) = wait_for_rollback(client, rollout, ROLLBACK_TIMEOUT).await {
         print::note(&format!("{failure} (warning)"));
@@ -356,8 +356,8 @@ async fn follow_canary(
             break;
         }
 
-        // On a suspected regression, the leader reverts the canaries and later retries the candidate. Keep
-        // extending the deadline past the next poll, even beyond `wait`, to see the result of that retry.
+        // If the leader suspects a regression, it reverts the canaries and later retries the candidate. The command
+        // must report the result of that retry even if `wait` expires first, so keep extending the deadline.
         has_suspected_regression |= !comparison.suspicion.is_empty();
         if has_suspected_regression {
             deadline = deadline.max(Instant::now() + 2 * POLL_INTERVAL);
@@ -376,8 +376,8 @@ async fn follow_canary(
     Ok(())
 }
 
-/// Returns the error for a canary that was rolled back, promoted or replaced while the command waited for it. After a
-/// rollback, first waits for the nodes to revert.
+/// Returns the error for a canary that was rolled back, promoted or replaced while the command was waiting. If the
+/// canary was rolled back, this function first waits for the nodes to revert.
 async fn ended_canary_error(
     client: &mut Client,
     canary: &v1::Rollout,
@@ -522,10 +522,10 @@ mod tests {
 
     #[test]
     fn only_unimplemented_means_no_rollout() {
-        let response = or_no_rollout(Err(Status::unimplemented("old agent"))).unwrap();
+        let response = ignore_unimplemented(Err(Status::unimplemented("old agent"))).unwrap();
         assert!(response.rollout.is_none());
         for code in [Code::Unavailable, Code::DeadlineExceeded, Code::Internal] {
-            let result = or_no_rollout(Err(Status::new(code, "failed")));
+            let result = ignore_unimplemented(Err(Status::new(code, "failed")));
             assert!(result.is_err(), "{code:?}");
         }
     }
@@ -580,7 +580,7 @@ mod tests {
         ] {
             assert!(text.contains(expected), "{expected:?} is not in\n{text}");
         }
-        // In the last wave, the only remaining action is a rollback.
+        // In the last wave, the status offers only a rollback.
         if let Some(rollout) = &mut response.rollout {
             (rollout.waves, rollout.wave) = (vec!["1".into(), "100%".into()], 2);
         }

@@ -1,7 +1,7 @@
 //! `hafleet route`: traces a request through HAProxy's routing rules.
 //!
-//! In a traced route, `rules` are the rules that matched, and `differences` are those that the trace does not
-//! evaluate, such as rate limits, which can give a real client another result.
+//! A traced route has two lists of rules. `rules` lists the rules that matched. `differences` lists the rules that the
+//! trace does not evaluate, such as rate limits. Those rules can change the result for a real client.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -85,7 +85,8 @@ pub(crate) async fn run(
     })
 }
 
-/// For a haproxy.cfg, replaces the line numbers of the spec that wraps it with those of its own files.
+/// If `file` is a haproxy.cfg, makes each rule's line number refer to that file. The CLI wraps a haproxy.cfg in a
+/// generated spec, so the original line numbers refer to that spec.
 fn use_source_lines(route: &mut v1::GetRouteResponse, file: &SpecFile) {
     for rule in route.rules.iter_mut().chain(&mut route.differences) {
         if let Some((_, line, _)) = file.locate_in_haproxy_cfg(&rule.clone().into()) {
@@ -125,7 +126,7 @@ async fn trace_locally(args: &RouteArgs, file: &SpecFile) -> Result<v1::GetRoute
     // There is one result, for the only test. It has one trace for each protocol.
     let result = results.pop().unwrap_or(Ok(Vec::new()));
     let mut traces = result.map_err(Failure::invalid)?;
-    // Only the fleet knows the discovered servers, so assume that there are some.
+    // Only the fleet knows the discovered servers. Assume that a backend with discovery sources has a server.
     for trace in traces.iter_mut().filter(|trace| trace.is_forwarded) {
         let mut backends_with_sources = loaded
             .spec
@@ -141,7 +142,8 @@ async fn trace_locally(args: &RouteArgs, file: &SpecFile) -> Result<v1::GetRoute
     let is_forwarded_for =
         |(name, _): &(String, String)| name.eq_ignore_ascii_case("x-forwarded-for");
     if args.from.is_some() || args.header.iter().any(is_forwarded_for) {
-        // The client's address may be blocked. This is printed as "not evaluated: the fleet's blocks…".
+        // The user chose a client address, which may be on the fleet's blocklist. `format_route` prints this note after
+        // "not evaluated: ".
         let note = "the fleet's blocks; pass --endpoint to include them";
         route.differences.push(Diagnostic::new("", note).into());
     }
@@ -217,7 +219,7 @@ fn format_route(
     text
 }
 
-/// Formats a rule of the fleet's spec, whose lines are those of `hafleet spec get`.
+/// Formats a rule of the fleet's spec. Line numbers refer to the output of `hafleet spec get`.
 fn format_rule(rule: &v1::Finding) -> String {
     let (path, message) = (&rule.path, rule.message.as_str());
     // `rule.line` is the rule's line in the spec, or 0 if that is unknown.
@@ -225,7 +227,8 @@ fn format_rule(rule: &v1::Finding) -> String {
     if line == 0 {
         return format!("{path}: {message}");
     }
-    // For a rule in `haproxy_cfg`, the message starts with "line N: ", its line in the haproxy.cfg that was applied.
+    // The spec's `haproxy_cfg` field embeds a haproxy.cfg. The message of a rule from that field starts with
+    // "line N: ", where N is the line within the haproxy.cfg.
     if path == "haproxy_cfg"
         && let Some((cfg_line_label, text)) = message.split_once(": ")
     {

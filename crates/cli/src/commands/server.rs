@@ -86,7 +86,6 @@ pub(crate) async fn run(
     }
 }
 
-/// Runs `server drain` or `server maint`, depending on `state`.
 async fn take_out_of_service(
     state: v1::ServerState,
     args: &ServerStateArgs,
@@ -142,7 +141,6 @@ fn state_request(
     }
 }
 
-/// Prints the result of a write and, with `--wait`, waits until the nodes have applied it.
 async fn report_and_wait(
     client: Client,
     response: &v1::WriteOverrideResponse,
@@ -151,7 +149,7 @@ async fn report_and_wait(
     wait: &WaitArgs,
     printer: Printer,
 ) -> Result<(), Failure> {
-    // The nodes apply even a write that has no quorum, so wait for them before returning the quorum error.
+    // Even if the write did not reach a quorum, the nodes apply it. Wait for them first, and then return that error.
     let result = report_override_write(response, summary, write, printer);
     if let (Some(timeout), Some(revision)) = (wait.wait, &response.revision) {
         let revision = revision.revision.parse().map_err(anyhow::Error::from)?;

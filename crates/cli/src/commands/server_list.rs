@@ -17,7 +17,7 @@ use crate::options::Target;
 use crate::print::{self, Printer, Tone, plain};
 
 const NODE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The time between the two readings of HAProxy's counters from which the rates are computed.
+/// Rates are computed from two readings of HAProxy's counters. This is the time between those readings.
 const MEASURING_TIME: Duration = Duration::from_secs(1);
 
 /// The state of a server on one load balancer.
@@ -48,8 +48,8 @@ pub(super) async fn fetch_overview(target: &Target) -> Result<Overview, Failure>
 async fn measure_overview(target: &Target) -> Result<Overview, Failure> {
     let mut querier = connect(target).await?;
     let mut tracker = PerformanceTracker::default();
-    // Each reading is dated by the start of its query: an unresponsive node delays the query's result, but the other
-    // nodes read their counters immediately.
+    // Timestamp each reading with the start of its query, because responsive nodes read their counters immediately. The
+    // end of the query can be much later if one node does not respond.
     let first_read_at = Instant::now();
     tracker.measure(&mut query_overview(&mut querier).await?, first_read_at);
     tokio::time::sleep_until((first_read_at + MEASURING_TIME).into()).await;
@@ -62,7 +62,7 @@ async fn measure_overview(target: &Target) -> Result<Overview, Failure> {
 
 async fn connect(target: &Target) -> Result<Querier, Failure> {
     let options = QueryOptions {
-        // Show the nodes that respond, however many do not.
+        // Tolerate any number of unresponsive nodes.
         allow_missing: u32::MAX,
         node_timeout: NODE_TIMEOUT,
         ..QueryOptions::default()
@@ -209,7 +209,7 @@ fn format_servers(reports: &[ServerReport]) -> String {
     )
 }
 
-/// Returns the response time above which a server is highlighted, for each backend.
+/// Returns a response time threshold in milliseconds for each backend. Slower servers are highlighted.
 fn slow_thresholds(reports: &[ServerReport]) -> BTreeMap<&str, f64> {
     let mut backends: BTreeMap<&str, Vec<Performance>> = BTreeMap::new();
     for report in reports {

@@ -2,7 +2,7 @@
 //! removals.
 //!
 //! If a source suddenly reports far fewer servers, their removal stays *pending* until enough polls confirm it or a
-//! user approves it. The protobuf messages have these released field names:
+//! user approves it. Some protobuf fields have unclear names, which are kept for compatibility:
 //!
 //! - `held`: a backend's pending removal
 //! - `going` and `gone`: the servers whose removal is pending, and those whose removal was approved
@@ -31,8 +31,8 @@ pub(crate) async fn run(
             printer.print(&list, |list| format_sources(list, Timestamp::now()))
         }
         Some(SourcesCommand::Approve { backend, consent }) => {
-            // The agent rejects the approval if the pending servers differ from those that the user confirmed.
-            // With `--yes`, the list is empty, which approves whichever servers are pending.
+            // The agent rejects the approval if the pending removal no longer matches `confirmed_servers`. With
+            // `--yes`, that list is empty, which tells the agent to approve any pending removal.
             let confirmed_servers = if consent.yes {
                 Vec::new()
             } else {
@@ -51,7 +51,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Returns the servers of `backend` whose removal is pending, if any, and a description of the impact on clients.
+/// Returns the servers of `backend` whose removal is pending, and a warning for the confirmation prompt.
 async fn pending_removal(
     client: &mut Client,
     backend: &str,
@@ -173,7 +173,6 @@ fn backend_state(backend: &v1::BackendStatus) -> (String, Tone) {
     }
 }
 
-/// Returns one line for each error, skipped entry and warning of a source.
 fn source_problems(source: &v1::SourceStatus, now: Timestamp) -> Vec<String> {
     let mut lines = Vec::new();
     if !source.error.is_empty() {

@@ -77,7 +77,7 @@ pub(crate) async fn run(
                 format_examples(selected)
             })
         }
-        // The caller dispatches these subcommands itself, so they never get here.
+        // Unreachable: the caller dispatches these subcommands itself.
         SpecCommand::Conflicts(_)
         | SpecCommand::Rollback(_)
         | SpecCommand::Check { .. }
@@ -86,7 +86,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Formats a single example as is, or several as a multi-document YAML stream that starts with an index.
+/// Formats the examples. Several examples become a multi-document YAML stream that starts with an index.
 fn format_examples(selected: &[Example]) -> String {
     if let [example] = selected {
         return example.spec.trim_end().to_owned();
@@ -115,7 +115,7 @@ fn history_table(history: &v1::ListSpecHistoryResponse) -> String {
         return "the fleet has no spec yet; create one with `hafleet apply FILE`".to_owned();
     }
     let mut revisions = history.revisions.clone();
-    // Merge the rolled-back canaries (`tried`) into the history, which is sorted newest first.
+    // `tried` lists the canaries that were rolled back. Insert them into the history, which is sorted newest first.
     for canary in history.tried.iter().map(canary_history_entry) {
         let seconds = |info: &v1::RevisionInfo| info.written_at.as_ref().map(|at| at.seconds);
         let is_later = |info: &&v1::RevisionInfo| seconds(info) >= seconds(&canary);
@@ -163,7 +163,8 @@ fn canary_history_entry(canary: &v1::TakenBack) -> v1::RevisionInfo {
     }
 }
 
-/// Returns whether `conflict` was written in a different fleet than `latest`. `origin` is the fleet ID, if known.
+/// Returns whether `conflict` was written in a different fleet than `latest`. A revision's `origin` is the ID of the
+/// fleet that wrote it, or empty if that is unknown.
 pub(crate) fn is_from_another_fleet(
     conflict: &v1::RevisionInfo,
     latest: Option<&v1::RevisionInfo>,

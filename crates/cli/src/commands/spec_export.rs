@@ -18,8 +18,8 @@ use crate::spec_file::{PartFile, directory, read_content};
 /// The content of each file to write, by path.
 type Contents = BTreeMap<PathBuf, String>;
 
-/// Writes the spec in `response` to `root`, with its parts and its attachments (the files that it does not contain
-/// inline). Removes the files of parts that the revision does not have.
+/// Writes the spec in `response` to `root`, with its parts and attachments. An attachment is a file whose content is
+/// not inline in the spec. Local part files are removed if the revision lacks their part.
 pub(super) async fn run(
     client: &mut Client,
     response: &v1::GetSpecResponse,
@@ -97,10 +97,11 @@ async fn fetch_attachments(
     Ok(contents)
 }
 
-/// Returns the path to write the attachment `name` to. `file.from` is the path that the spec gives as the attachment's
-/// source. If that file exists, it is chosen, because `apply` would read it. Otherwise the path is `root/name`.
+/// Chooses where to write the attachment `name`. The default is `root/name`.
 ///
-/// `file.from` is received from the fleet, so it is never chosen if it leads out of `root` or to a hidden file.
+/// `file.from` is the attachment's source path in the spec. If a file exists there, that path is preferred, because
+/// `apply` would read it. However, the path comes from the fleet and is untrusted. It is never used if it leads out of
+/// `root` or to a hidden file.
 fn attachment_path(root: &Path, name: &str, file: &v1::SpecFileInfo) -> PathBuf {
     let is_safe = |component| match component {
         Component::Normal(name) => !name.as_encoded_bytes().starts_with(b"."),
@@ -121,8 +122,8 @@ fn attachment_path(root: &Path, name: &str, file: &v1::SpecFileInfo) -> PathBuf 
     root.join(name)
 }
 
-/// Adds `parts` to `contents`, and returns the part files in `root` that must be removed. A part that already has a
-/// file stays in that file.
+/// Chooses a path for each of the `parts`, and adds them to `contents`. Returns the stale part files in `root`, which
+/// the caller must remove.
 fn assign_part_files(
     root: &Path,
     parts: &[v1::PartInfo],
@@ -139,7 +140,7 @@ fn assign_part_files(
     let mut existing_paths = Vec::new();
     for path in directory::part_paths(root)? {
         match PartFile::read(&path) {
-            // A file at a part's default path is overwritten or removed, whatever it holds.
+            // A file at a part's default path is always overwritten or removed, so its content is irrelevant.
             _ if default_paths.contains(&path) => {}
             Ok(file) => {
                 if let Some(target) = path_by_part.get_mut(file.loaded.id().as_str()) {
@@ -164,7 +165,7 @@ fn assign_part_files(
     Ok(existing_paths)
 }
 
-/// Fails if a symlinked directory puts `path` outside `root`, where the export must not change files.
+/// Fails if `path` resolves to a location outside `root` through a symlinked directory.
 fn ensure_inside(root: &Path, path: &Path) -> Result<(), Failure> {
     let Ok(real_root) = root.canonicalize() else {
         return Ok(());

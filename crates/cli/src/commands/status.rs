@@ -17,12 +17,11 @@ use crate::print::{self, Printer, Tone, plain};
 
 /// The width of the labels, such as `leader`, that start the lines of the fleet summary.
 const LABEL_WIDTH: usize = 8;
-/// The indentation of the continuation lines of a note below the node table.
+/// The hanging indent of the notes below the node table.
 const NOTE_INDENT: usize = 2;
 const SECONDS_PER_HOUR: i64 = 3_600;
 const SECONDS_PER_DAY: i64 = 86_400;
 
-/// Prints the fleet's status once, or after every change with `--watch`.
 pub(crate) async fn status(
     args: &StatusArgs,
     target: &Target,
@@ -66,8 +65,8 @@ pub(crate) async fn status(
     }
 }
 
-/// Explains a connection error if the local agent is *standalone*, which means that it manages HAProxy without the
-/// fleet. A standalone agent cannot be queried, so the reason is read from the marker file that it writes.
+/// Adds an explanation to a connection error if the local agent is *standalone*. A standalone agent manages HAProxy
+/// without the fleet, and cannot be queried. It writes the reason for that state to a marker file, which is read here.
 fn add_local_diagnosis(failure: Failure, agent_config_path: &Path) -> Failure {
     let config = hafleet_agent::Config::load(agent_config_path).ok();
     let standalone = config.and_then(|config| hafleet_agent::StandaloneMarker::read(&config));
@@ -174,7 +173,7 @@ fn format_floating_ip(status: &v1::AddressStatus) -> String {
 
 const MAX_LISTED_TEAMS: usize = 5;
 
-/// Formats one line for each of the most recently changed teams, and one that counts the other teams.
+/// Formats one line for each of the most recently changed teams. A final line gives the number of other teams.
 fn format_teams(teams: &[v1::TeamStatus]) -> Vec<String> {
     let mut lines: Vec<_> = teams
         .iter()
@@ -188,7 +187,7 @@ fn format_teams(teams: &[v1::TeamStatus]) -> Vec<String> {
 }
 
 fn format_team(team: &v1::TeamStatus) -> String {
-    // `backends` is the number of the team's backends, of which `first_backends` names only a few.
+    // `team.backends` is the total number of backends. `team.first_backends` has the names of only the first few.
     let names = team.first_backends.join(", ");
     let backends = match (team.backends as usize).saturating_sub(team.first_backends.len()) {
         0 if names.is_empty() => "no backends".to_owned(),
@@ -212,8 +211,8 @@ fn format_team(team: &v1::TeamStatus) -> String {
 
 const MAX_LISTED_CONFLICTS: usize = 5;
 
-/// Formats the revisions lost in conflicts, newest first. One line lists the revisions written in this fleet, and
-/// another lists those that a joining node brought from a different fleet.
+/// Formats the revisions that were lost in conflicts, newest first. A joining node may have brought revisions from a
+/// different fleet, and those get a separate line.
 fn format_conflicts(status: &v1::FleetStatus) -> Vec<String> {
     let (from_other_fleets, from_this_fleet): (Vec<_>, Vec<_>) = status
         .conflicts
@@ -300,7 +299,6 @@ fn comment_suffix(info: &v1::RevisionInfo) -> String {
     }
 }
 
-/// Formats the node table, followed by the [`node_notes`].
 pub(crate) fn node_table(nodes: &[v1::NodeStatus]) -> String {
     let rows = nodes.iter().map(node_row).collect();
     let table = print::table(
@@ -328,7 +326,7 @@ pub(crate) fn node_table(nodes: &[v1::NodeStatus]) -> String {
     }
 }
 
-/// Returns one line for each problem, local configuration and drain of `nodes`, grouped by kind.
+/// Returns the notes below the node table: problems, local configurations and drains.
 fn node_notes(nodes: &[v1::NodeStatus]) -> Vec<String> {
     let mut notes = Vec::new();
     notes.extend(nodes.iter().filter_map(node_problem));
@@ -340,7 +338,7 @@ fn node_notes(nodes: &[v1::NodeStatus]) -> Vec<String> {
     notes
 }
 
-/// Describes why the node could not do a leader's work. The field `unfit` is that reason, or empty.
+/// Describes why the node would be unable to work as the leader. `node.unfit` is that reason, or empty.
 fn fitness_problem(node: &v1::NodeStatus) -> Option<String> {
     (!node.unfit.is_empty()).then(|| format!("{}: unfit to lead: {}", node.id, node.unfit))
 }
@@ -355,7 +353,7 @@ fn is_canary(node: &v1::NodeStatus) -> bool {
     !node.tries.is_empty()
 }
 
-/// Describes the configuration that a user has set on this node alone, in place of the fleet's spec.
+/// Describes the node's *local configuration*, which a user has set on that node to replace the fleet's spec.
 fn local_config_note(node: &v1::NodeStatus) -> Option<String> {
     let config = node.own_configuration.as_ref()?;
     if is_canary(node) {
@@ -409,7 +407,7 @@ fn state_cell(node: &v1::NodeStatus) -> (String, Tone) {
         (true, false) => ("live".to_owned(), Tone::Good),
         (false, _) => ("dead".to_owned(), Tone::Bad),
     };
-    // A node that was removed and has come back is listed, but counts toward the quorum only once it is readmitted.
+    // `removed` marks a node that was removed and has reconnected. It counts toward the quorum only after readmission.
     if node.removed {
         label.push_str(", not in quorum yet");
         tone = Tone::Warning;
@@ -441,7 +439,6 @@ fn haproxy_cell(node: &v1::NodeStatus) -> (String, Tone) {
     }
 }
 
-/// Shows the node's revision, or else whether it runs a rollout's candidate or a local configuration.
 fn spec_cell(node: &v1::NodeStatus) -> (String, Tone) {
     let apply = node.apply.clone().unwrap_or_default();
     match apply.state() {
@@ -509,7 +506,6 @@ fn clock_problem(node: &v1::NodeStatus) -> Option<String> {
     ))
 }
 
-/// Describes the first problem that applies: the node is not live, rejected the spec, or failed to apply the endpoints.
 fn node_problem(node: &v1::NodeStatus) -> Option<String> {
     if node.liveness() != node_status::Liveness::Live {
         return Some(match node.liveness_reason.as_str() {

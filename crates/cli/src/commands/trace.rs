@@ -1,7 +1,7 @@
 //! `hafleet apply --explain` and `hafleet spec explain`: shows the duration of each step of a change on each node.
 //!
-//! A trace consists of `parts`, which are unrelated to teams' parts. Each has the steps of one node in one phase:
-//! writing the revision, or applying it to HAProxy.
+//! A trace consists of `parts`, which are unrelated to teams' parts. Each part lists the steps of one node in one
+//! phase. The two phases are writing the revision and applying it to HAProxy.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ const TEXT_COLUMNS_WIDTH: u16 = 52;
 /// Steps that take no longer than this are omitted from the table.
 const NEGLIGIBLE_DURATION: Duration = Duration::from_micros(50);
 
-/// Prints the trace of `revision`, or of the latest revision if it is empty.
+/// Prints the trace of `revision`. An empty `revision` selects the latest one.
 pub(crate) async fn show(
     client: &mut Client,
     revision: &str,

@@ -1,7 +1,8 @@
 //! `hafleet pki list`, and the report of the tokens and certificates that a revoked user issued.
 //!
-//! An *admission* records that an agent issued a certificate: to which user or node (the *holder*), and who *admitted*
-//! the holder by authorizing it. Holders are written as paths, such as `person/ada` or `node/lb1`.
+//! An *admission* is an agent's record of a certificate that it issued. The *holder* is the user or node that received
+//! the certificate. The user or node that authorized the certificate has *admitted* the holder. Both are written as
+//! paths, such as `person/ada` or `node/lb1`.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -22,7 +23,7 @@ const USER_PREFIX: &str = "person/";
 
 pub(super) async fn list(target: &Target, printer: Printer) -> Result<(), Failure> {
     let listing = fetch_admissions(&mut Client::connect(target).await?).await?;
-    // `missing` has the reasons why some records could not be collected.
+    // Each entry of `missing` explains why some records could not be collected.
     for missing in &listing.missing {
         note(&format!("warning: the list may be incomplete: {missing}"));
     }
@@ -45,7 +46,7 @@ pub(super) async fn fetch_admissions(
     }
 }
 
-/// Returns the names of all users in `admissions`, including those who only admitted others.
+/// Returns the names of all users who appear in `admissions`, either as `holder` or as `admitted_by`.
 pub(super) fn user_names(admissions: &[Admission]) -> BTreeSet<String> {
     admissions
         .iter()
@@ -62,7 +63,7 @@ pub(super) struct RevocationReport {
     unknown: Vec<UnknownUser>,
     /// The IDs of the revoked users' unused join tokens.
     cancelled_tokens: Vec<String>,
-    /// The users and nodes that the revoked users admitted, directly or indirectly, and that still have access.
+    /// The users and nodes that still have access after being admitted by a revoked user, directly or indirectly.
     admitted: Vec<Admission>,
     /// The reasons why this report may be incomplete.
     missing: Vec<String>,
@@ -102,8 +103,8 @@ impl RevocationReport {
         report
     }
 
-    /// Cancels the unused join tokens of `users`. Current agents do this when they receive the CRL, but older agents
-    /// need an explicit call.
+    /// Cancels the unused join tokens of `users`. Current agents cancel these tokens automatically when they receive
+    /// the certificate revocation list, but older agents need an explicit call.
     async fn cancel_tokens(
         &mut self,
         client: &mut Client,
@@ -132,7 +133,7 @@ impl RevocationReport {
         Ok(())
     }
 
-    /// Clears the list of unknown users, for when their names were already verified or the admin used `--force`.
+    /// Clears the list of unknown users. Use this if the names were already verified, or if the admin passed `--force`.
     pub(super) fn without_unknown_users(mut self) -> Self {
         self.unknown.clear();
         self
@@ -154,7 +155,7 @@ impl RevocationReport {
         }
     }
 
-    /// Prints `summary` and the report. JSON output merges the report with `published`, the revocation's response.
+    /// Prints `summary` and the report. JSON output has the fields of `published` instead of `summary`.
     pub(super) fn print(
         &self,
         published: &v1::PublishRevocationsResponse,
@@ -180,7 +181,6 @@ impl RevocationReport {
         printer.print(&output, |_| format!("{summary}{}", self.format_follow_up()))
     }
 
-    /// Lists the cancelled tokens and the admitted holders, with the commands that revoke those holders.
     fn format_follow_up(&self) -> String {
         let mut text = String::new();
         if !self.cancelled_tokens.is_empty() {
@@ -215,7 +215,8 @@ impl RevocationReport {
     }
 }
 
-/// Returns the unexpired, unrevoked admissions that `users` granted, directly or through holders that they admitted.
+/// Returns the admissions that trace back to `users`, except expired and revoked ones. The search is transitive: if a
+/// user admitted A and A admitted B, the result includes both A and B.
 fn admitted_by(users: &[UserName], admissions: &[Admission]) -> Vec<Admission> {
     let mut admitters_to_visit: Vec<_> = users
         .iter()
@@ -276,7 +277,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn admissions_are_followed_through_revoked_admins_and_cycles() {
+    fn admitted_by_traverses_revoked_admins_and_cycles() {
         let admission = |holder: &str, admitted_by: &str, revoked| Admission {
             holder: holder.to_owned(),
             admitted_by: admitted_by.to_owned(),
@@ -284,7 +285,7 @@ mod tests {
             ..Admission::default()
         };
         let (valid, revoked) = (false, true);
-        // bob and backup admitted each other, backup admitted lb9, and lb9 admitted root. carol is unrelated.
+        // The users `bob` and `backup` admitted each other. The chain continues from `backup` to `lb9`, then to `root`.
         let admissions = [
             admission("person/carol", "person/ada", valid),
             admission("person/backup", "person/bob", revoked),

@@ -1,5 +1,7 @@
-//! Arguments of `hafleet pki`. In released names, `authority` is the root CA, `issuer` is an intermediate CA or the
-//! node that has it, `person` is a user, and `lasting` is a validity period.
+//! Arguments of `hafleet pki`.
+//!
+//! Some fields and flags use older terms. `authority` is the root CA, `person` is a user, and `lasting` is a validity
+//! period. `issuer` is an intermediate CA, or the node that holds such a CA.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -91,7 +93,6 @@ pub(crate) struct IssueArgs {
 }
 
 impl IssueArgs {
-    /// Returns the certificate's validity period: `--expires-in` if given, otherwise `--valid-for`.
     pub(super) fn lifetime(&self) -> Duration {
         self.expires_in.unwrap_or(self.valid_for)
     }
@@ -172,7 +173,7 @@ pub(crate) struct RevokeArgs {
 }
 
 impl RevokeArgs {
-    /// Returns whether only users are named. Any agent can revoke users without the root CA's key.
+    /// Returns whether the command revokes only users. Such a command does not need the root CA's key.
     pub(super) fn has_only_users(&self) -> bool {
         self.node.is_empty()
             && self.issuer.is_empty()

@@ -10,7 +10,7 @@ use crate::failure::Failure;
 
 /// The default directory of `pki init`.
 const DEFAULT_CA_DIR: &str = "pki";
-/// The directory in which `hafleet init` creates the root CA, until the admin moves it to a secure machine.
+/// The directory in which `hafleet init` creates the root CA. The admin should later move the CA to a secure machine.
 pub(crate) const INIT_CA_DIR: &str = "/etc/hafleet/authority";
 
 /// The `--authority` option, which locates the root CA.
@@ -46,7 +46,7 @@ impl RootCaArgs {
         })
     }
 
-    /// Loads the root CA, and returns it with its directory. Fails if the CA is not found or cannot be read.
+    /// Loads the root CA, and returns it with its directory.
     pub(crate) fn load(&self) -> Result<(RootCa, PathBuf), Failure> {
         let directory = self.directory()?;
         let root_ca = RootCa::load(&directory).map_err(Failure::invalid)?;

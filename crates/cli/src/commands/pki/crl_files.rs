@@ -6,7 +6,6 @@ use hafleet_identity::{IdentityFiles, REVOCATIONS_FILE, Revocations, RootCa, rev
 
 use crate::failure::Failure;
 
-/// Returns the path of the latest CRL in the CA directory.
 pub(super) fn path_in(directory: &Path) -> PathBuf {
     directory.join(REVOCATIONS_FILE)
 }
@@ -33,7 +32,7 @@ pub(super) fn load(root_ca: &RootCa, directory: &Path) -> Result<Revocations, Fa
     Ok(revocations)
 }
 
-/// Saves `revocations` with an identity, so that its node rejects revoked peers from its first start.
+/// Saves `revocations` next to a node's certificate and key. The node then rejects revoked peers from its first start.
 pub(crate) fn save_with_identity(
     revocations: &Revocations,
     files: &IdentityFiles,

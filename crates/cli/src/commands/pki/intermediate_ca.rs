@@ -1,5 +1,5 @@
-//! `hafleet pki intermediate`: creates or replaces an intermediate CA, with which agents issue certificates without the
-//! root CA's key. An intermediate CA is either shared by the whole fleet, or belongs to a single node.
+//! `hafleet pki intermediate`: creates or replaces an intermediate CA. Agents use that CA to issue certificates without
+//! the root CA's key. An intermediate CA is either shared by the whole fleet, or belongs to a single node.
 //!
 //! The fleet's status has a field `issuer`: the serial number of the fleet's intermediate CA, or empty if it has none.
 //! The `authority` options locate the directory of the root CA.
@@ -32,21 +32,19 @@ use crate::systemd;
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The warning shown before the fleet's intermediate CA is replaced.
 pub(super) const REPLACEMENT_WARNING: &str = "certificates from the old intermediate CA will be rejected: users need new certificates, and \
      offline nodes need a join token";
 
 #[derive(Serialize)]
 struct IntermediateCaOutput {
     fleet: String,
-    /// The directory from which the local agent will pick up the CA. `None` if the fleet has stored the CA.
+    /// The directory in which the CA was saved for the local agent. `None` if the CA is stored in the fleet instead.
     #[serde(skip_serializing_if = "Option::is_none")]
     directory: Option<PathBuf>,
     /// Whether the fleet or `directory` already had an intermediate CA, which was kept.
     unchanged: bool,
 }
 
-/// Creates an intermediate CA, and stores it in the fleet or writes it to files.
 pub(super) async fn run(
     args: IntermediateArgs,
     target: &Target,
@@ -79,7 +77,8 @@ pub(super) async fn run(
         }
         // Replacement needs a leader: an agent never overwrites the fleet's CA with a CA from local files.
         Err(failure) if args.replace => return Err(failure),
-        // No leader is reachable. When run as root on a node, save the CA for the local agent to store later.
+        // No leader is reachable. If this command runs as root on a node, save the CA in that node's identity
+        // directory. The local agent stores the CA in the fleet later.
         Err(failure) => {
             let is_root = rustix::process::geteuid().is_root();
             let config = Config::load(Path::new(AGENT_CONFIG_PATH)).ok();
@@ -146,7 +145,8 @@ pub(super) async fn replace(
     target: &Target,
 ) -> Result<(), Failure> {
     let status_before = client.status().await?;
-    // The ledger in `ca_dir` lists the CAs that were created there. The fleet's current one may come from elsewhere.
+    // The ledger lists only the CAs that were created with `ca_dir`. Also add the fleet's current CA, which may have
+    // been created on another machine.
     let mut old_serials = ledger::fleet_intermediates(ca_dir)?;
     old_serials.push(status_before.issuer.parse().map_err(Failure::invalid)?);
 
@@ -237,7 +237,6 @@ fn is_staged(directory: &Path) -> bool {
     directory.join(INTERMEDIATE_CA_KEY_FILE).exists()
 }
 
-/// Creates an intermediate CA for a single node, and writes it to `out`.
 fn create_for_node(
     ca_args: &RootCaArgs,
     node: &NodeId,
@@ -247,7 +246,8 @@ fn create_for_node(
 ) -> Result<(), Failure> {
     let (root_ca, ca_dir) = ca_args.load()?;
     let revocations = crl_files::load(&root_ca, &ca_dir)?;
-    // The new CA's validity must start after any earlier revocation of this node's CAs, or it would be revoked too.
+    // An earlier revocation covers all of this node's CAs whose validity started before `revoked_before`. The new CA's
+    // validity must not start before that time.
     let revoked_before = revocations.revoked_before(&Holder::IntermediateCa(node.clone()));
     let intermediate = root_ca
         .issue_node_intermediate(node, args.valid_for, revoked_before, SystemTime::now())

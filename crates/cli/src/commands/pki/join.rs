@@ -36,7 +36,7 @@ struct JoinOutput {
 pub(super) async fn run(args: &JoinArgs, target: &Target, printer: Printer) -> Result<(), Failure> {
     let token = read_token(args.token_file.as_deref())?;
     let files = IdentityFiles::from_directory(&args.out);
-    // Check the destination first, because the token is single-use.
+    // Check the destination first. The token is single-use, so a failure after joining would waste it.
     for file in [&files.ca, &files.certificate, &files.key] {
         if file.symlink_metadata().is_ok() {
             return Err(Failure::invalid(format_args!(
@@ -75,7 +75,6 @@ pub(crate) async fn obtain_certificate(
     file::create_dir_all(&args.out).with_context(|| args.out.display().to_string())?;
     let signing_request = SigningRequest::generate().map_err(anyhow::Error::from)?;
 
-    // Send the signing request to the node that `--issuer` or the token names.
     let join_address = args
         .issuer
         .clone()
@@ -122,7 +121,6 @@ pub(crate) async fn obtain_certificate(
     Ok(credentials)
 }
 
-/// Reads the token from `file`, or otherwise from the environment.
 pub(crate) fn read_token(file: Option<&Path>) -> Result<JoinToken, Failure> {
     let text = match file {
         Some(file) => read_text_limited(file, MAX_TOKEN_LEN)?,
@@ -136,8 +134,7 @@ pub(crate) fn read_token(file: Option<&Path>) -> Result<JoinToken, Failure> {
     text.expose().parse().map_err(Failure::invalid)
 }
 
-/// Verifies that the certificate names this node, and that its root CA matches the digest in the token. The issuing
-/// node was authenticated against that same digest.
+/// Verifies that the certificate names this node, and that its root CA matches the digest in the token.
 fn verify_certificate(
     credentials: &Credentials,
     token: &JoinToken,

@@ -34,7 +34,7 @@ pub(crate) fn record_certificate(ca_dir: &Path, issued: &IssuedCertificate) -> a
     )
 }
 
-/// The owner recorded for an intermediate CA that all nodes share. It is not a valid node ID, so it matches no node.
+/// The owner recorded for a fleet-wide intermediate CA. The string is not a valid node ID, so it cannot match a node.
 pub(super) const FLEET_OWNER: &str = "the fleet";
 
 /// Records the intermediate CA `issued`, whose `owner` is a node ID or [`FLEET_OWNER`].
@@ -62,7 +62,6 @@ fn append(path: &Path, details: &CertificateDetails, identity: String) -> anyhow
     result.with_context(|| path.display().to_string())
 }
 
-/// Returns the serial numbers of all fleet-wide intermediate CAs.
 pub(super) fn fleet_intermediates(ca_dir: &Path) -> Result<Vec<Serial>, Failure> {
     find_serials(&ca_dir.join(INTERMEDIATES_FILE), |owner| {
         Ok(owner == FLEET_OWNER)
@@ -84,7 +83,6 @@ pub(super) fn issued_to(ca_dir: &Path, holder: &Holder) -> Result<Vec<Serial>, F
     }
 }
 
-/// Returns the serial numbers of the entries in the ledger at `path` whose identity satisfies `is_match`.
 fn find_serials(
     path: &Path,
     is_match: impl Fn(&str) -> Result<bool, IdentityError>,

@@ -53,8 +53,8 @@ pub(crate) async fn run(
                 )
             })
         }
-        // Without the root CA's key on this machine (`authority.find()` is `None`), an agent issues the certificate of
-        // a user (`person`).
+        // If the root CA's key is not on this machine, ask an agent to issue the user's certificate. `person` is the
+        // user's name, and `authority` locates the root CA.
         PkiCommand::Issue(args) if args.person.is_some() && args.authority.find().is_none() => {
             users::issue(&args, target, printer).await
         }
@@ -118,7 +118,7 @@ fn issue(args: &IssueArgs, printer: Printer) -> Result<(), Failure> {
     print_issued(&principal, &issued, &args.out, printer)
 }
 
-/// Reports a new certificate, and whether its expiry ends the holder's access.
+/// Prints where a new certificate was written. For a user, also states whether the certificate will be renewed.
 fn print_issued(
     principal: &Principal,
     issued: &IssuedCertificate,
@@ -144,7 +144,7 @@ fn print_issued(
     })
 }
 
-/// Saves an identity in `directory`. An existing identity is replaced only if it has expired; otherwise this fails.
+/// Saves an identity in `directory`. Fails if the directory already has an identity that has not expired.
 fn save_identity(
     issued: &IssuedCertificate,
     ca_pem: &str,
@@ -159,7 +159,7 @@ fn save_identity(
         replace_identity(issued, ca_pem, &files)?;
         return Ok(files);
     }
-    // `save` refuses to overwrite files, so it fails if the directory has an unexpired identity.
+    // `save` fails instead of overwriting files.
     issued.save(ca_pem, directory).map_err(Failure::invalid)
 }
 
@@ -173,15 +173,16 @@ fn replace_identity(
     Ok(issued.replace(files)?)
 }
 
-/// Issues a certificate with the root CA, and returns it with the CA's CRLs. `directory` holds the CA's files,
-/// including the *ledger* of issued certificates, in which the new certificate is recorded.
+/// Issues a certificate with the root CA, and records it in the [`ledger`] in `directory`, the CA's directory. Returns
+/// the CA's CRLs and the new certificate.
 pub(crate) fn issue_and_record(
     root_ca: &RootCa,
     directory: &Path,
     request: IssueRequest,
 ) -> Result<(Revocations, IssuedCertificate), Failure> {
     let revocations = crl_files::load(root_ca, directory)?;
-    // The certificate's validity must start after any earlier revocation of its holder, or it would be revoked too.
+    // If the holder was revoked earlier, the new certificate's validity must start after that revocation. Otherwise the
+    // revocation would also cover the new certificate.
     let request = IssueRequest {
         revoked_before: revocations.revoked_before(&Holder::from(&request.principal)),
         ..request
@@ -206,7 +207,6 @@ struct CertificateOutput {
     serial: String,
 }
 
-/// Prints the details of a certificate. `path` is a PEM file, or a directory that contains cert.pem or ca.pem.
 fn show(path: &Path, printer: Printer) -> Result<(), Failure> {
     let file = ["cert.pem", "ca.pem"]
         .into_iter()

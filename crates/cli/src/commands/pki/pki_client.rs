@@ -28,8 +28,7 @@ impl PkiClient {
         Ok(Self { client })
     }
 
-    /// Fetches the agent's active CRLs that the CA `ca_id` has signed, in DER. The latest CRL comes first, followed by
-    /// any others that are still in force.
+    /// Fetches the active CRLs of the CA `ca_id` from the agent, in DER format. The latest CRL comes first.
     pub(super) async fn fetch_crls(&mut self, ca_id: &CaId) -> Result<Vec<Vec<u8>>, Failure> {
         let ca_id = ca_id.to_string();
         let request = self
@@ -53,8 +52,8 @@ impl PkiClient {
         into_message(self.client.admin.publish_revocations(request).await)
     }
 
-    /// Returns whether `holder` (a user, a node or a node's intermediate CA) is a member of the fleet, or an agent has
-    /// recorded issuing a certificate to it.
+    /// Returns whether an agent has recorded a certificate for `holder`. If `holder` is a node or a node's intermediate
+    /// CA, it is also enough that the node is a member of the fleet.
     pub(super) async fn knows(&mut self, holder: &Holder) -> Result<bool, Failure> {
         let path = holder.to_path();
         let admissions = self.admissions().await;
@@ -74,8 +73,8 @@ impl PkiClient {
         record.unwrap_or_default().admissions
     }
 
-    /// Cancels the unused join tokens that the revoked `users` created, and reports the users and nodes whose
-    /// certificates they authorized.
+    /// Cancels the unused join tokens that `users` created. The report also lists the certificates that `users`
+    /// authorized. Call this after revoking `users`.
     pub(super) async fn cancel_tokens_and_report(
         &mut self,
         users: &[UserName],
@@ -83,15 +82,14 @@ impl PkiClient {
         RevocationReport::cancel_tokens_and_collect(&mut self.client, users).await
     }
 
-    /// Returns whether `node` advertises an address for join requests, which indicates that it has an intermediate CA.
+    /// Returns whether `node` has an intermediate CA. Only such a node advertises an address for join requests.
     pub(super) async fn has_intermediate(&mut self, node: &NodeId) -> Result<bool, Failure> {
         let nodes = self.nodes().await?;
         let mut nodes = nodes.iter().filter(|entry| entry.id == node.as_str());
         Ok(nodes.any(|entry| !entry.join_address.is_empty()))
     }
 
-    /// Waits for CRL `number` of the CA `ca_id` to propagate. Returns the live nodes that still lack it after the
-    /// timeout.
+    /// Waits for CRL `number` of the CA `ca_id` to propagate. On timeout, returns the live nodes that lack the CRL.
     pub(super) async fn wait_for_crl(
         &mut self,
         ca_id: &str,

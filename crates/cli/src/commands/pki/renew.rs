@@ -26,7 +26,7 @@ struct RenewOutput {
     replaced_not_after: String,
 }
 
-/// Renews the identity in a directory with the root CA if its key is available, and otherwise through an agent.
+/// Renews an identity. Signs locally if the root CA's key is available, and otherwise asks an agent to sign.
 pub(super) async fn renew(
     args: &RenewArgs,
     target: &Target,
@@ -58,8 +58,8 @@ pub(super) async fn renew(
                 identity: Some(dir.clone()),
                 timeout: target.timeout,
             };
-            // Connecting renews the certificate if renewal is due. If the serial number is unchanged, request a renewal
-            // explicitly, so that the agent reports when it will be due.
+            // `connect` automatically renews a certificate that is due, but does not fail if that renewal fails. If the
+            // serial number is unchanged, try again, so that a renewal error is returned.
             let mut client = Client::connect(&holder_target).await?;
             if read_certificate_details(&files)?.serial == old.serial {
                 identity::renew(&mut client, &files).await?;
@@ -113,7 +113,8 @@ pub(super) fn renew_with_root_ca(
     }
     let request = IssueRequest::renewal_of(old, valid_for).map_err(Failure::invalid)?;
     let revocations = crl_files::load(root_ca, ca_dir)?;
-    // Start the new validity period after any revocation cutoff of the holder, so that it is not revoked too.
+    // If this node or user was revoked earlier, the new certificate's validity must start after that revocation.
+    // Otherwise the revocation would also cover the new certificate.
     let request = IssueRequest {
         revoked_before: revocations.revoked_before(&Holder::from(&request.principal)),
         ..request

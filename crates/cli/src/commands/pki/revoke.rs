@@ -25,7 +25,7 @@ use crate::options::Target;
 use crate::print::{Printer, note, truncated_list};
 use crate::prompt::ConfirmArgs;
 
-/// The maximum number of attempts to publish a CRL, which another admin's concurrent CRL can supersede.
+/// An attempt to publish a CRL must be repeated if another admin concurrently publishes a CRL that supersedes it.
 const MAX_PUBLISH_ATTEMPTS: usize = 5;
 
 /// The output of `pki revoke` without `--publish`.
@@ -61,7 +61,7 @@ impl CrlOutput {
     }
 }
 
-/// Creates the root CA's next CRL. With `--publish`, it also merges the fleet's CRLs and publishes the result.
+/// Creates the root CA's next CRL. With `--publish`, also merges the fleet's CRLs into it and publishes the result.
 pub(super) async fn revoke(
     args: &RevokeArgs,
     target: &Target,
@@ -113,7 +113,7 @@ pub(super) fn describe_impact(args: &RevokeArgs) -> String {
     )
 }
 
-/// Publishes the revocations. If a node is revoked, also replaces the intermediate CA that all nodes share, if any.
+/// Publishes the revocations. Revoking a node also replaces the fleet-wide intermediate CA, if the fleet has one.
 async fn revoke_in_fleet(
     args: &RevokeArgs,
     root_ca: &RootCa,
@@ -138,7 +138,8 @@ async fn revoke_in_fleet(
     args.consent.confirm(impact, printer)?;
     let (published, summary) =
         merge_and_publish(root_ca, ca_dir, &local_crls, &request, &mut client).await?;
-    // Revoked users also lose their unused join tokens. `build_request` has already checked their names.
+    // Cancel the revoked users' unused join tokens. The report need not list unknown users, because `build_request` has
+    // already checked the names.
     let report = client
         .cancel_tokens_and_report(&args.person)
         .await
@@ -149,8 +150,8 @@ async fn revoke_in_fleet(
     report_published(&published, &summary, &report, &mut client, printer).await
 }
 
-/// Publishes a CRL that merges the fleet's CRLs, `local_crls` and `request`. Retries until one of the fleet's active
-/// CRLs includes all of those revocations. Returns the fleet's response and a summary of the CRL.
+/// Merges the fleet's CRLs, `local_crls` and `request` into a new CRL, and publishes it. Retries if a concurrent CRL
+/// supersedes the new CRL without including its revocations. Returns the fleet's response and a summary of the CRL.
 pub(super) async fn merge_and_publish(
     root_ca: &RootCa,
     ca_dir: &Path,
@@ -200,11 +201,10 @@ fn create_crl(
     root_ca.verify_crl(pem.as_bytes()).map_err(Failure::invalid)
 }
 
-/// Builds the revocation request for `args`. Fails if a holder is unknown, unless `--force` is given. With a
-/// `client`, a holder that the fleet knows is also accepted.
+/// Builds the revocation request for `args`. Older agents cannot revoke by holder, so the request also lists each
+/// holder's serial numbers. These come from the [`ledger`], the root CA's local record of issued certificates.
 ///
-/// Older agents cannot revoke by holder, so the request also lists each holder's serial numbers. They come from the
-/// [`ledger`], the root CA's local record of issued certificates.
+/// Without `--force`, every holder must be in the ledger or, if `client` is given, in the fleet's records.
 async fn build_request(
     args: &RevokeArgs,
     ca_dir: &Path,
@@ -241,7 +241,7 @@ async fn build_request(
     Ok(request)
 }
 
-/// Warns if a revoked node has had its own intermediate CA, whose key can still impersonate any node.
+/// Warns if a revoked node has ever had its own intermediate CA. That CA's key could still impersonate any node.
 async fn warn_about_node_intermediates(
     args: &RevokeArgs,
     ca_dir: &Path,
@@ -296,7 +296,7 @@ fn write_private_file(path: &Path, text: &str) -> Result<(), Failure> {
     Ok(result.with_context(|| path.display().to_string())?)
 }
 
-/// Publishes an existing CRL unchanged, which does not require the root CA's key.
+/// Publishes an existing CRL unchanged. This does not require the root CA's key.
 pub(super) async fn publish(
     file: &Path,
     consent: ConfirmArgs,
@@ -358,7 +358,7 @@ pub(super) async fn publish(
     .await
 }
 
-/// Returns whether `list` revokes anything that the fleet's CRLs do not. Assumes so if they cannot be fetched.
+/// Returns whether `list` has a revocation that the fleet's CRLs lack. Returns `true` if those CRLs cannot be fetched.
 async fn adds_revocations(
     caller: &Credentials,
     list: &RevocationList,
@@ -368,7 +368,7 @@ async fn adds_revocations(
     !is_covered(list, &active.unwrap_or_default())
 }
 
-/// Fetches the fleet's CRLs from the CA that signed `list`, and skips those that `caller` cannot verify.
+/// Fetches the fleet's CRLs that have the same signer as `list`. Skips CRLs that `caller` cannot verify.
 async fn fetch_active_crls(
     caller: &Credentials,
     list: &RevocationList,

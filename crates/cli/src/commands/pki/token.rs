@@ -1,5 +1,5 @@
-//! `hafleet pki token`: manages the join tokens with which new nodes obtain their certificates. A token's `issuer` is
-//! the node that accepts it, and its `author` is the user who created it.
+//! `hafleet pki token`: manages the join tokens that new nodes use to obtain their certificates. A token's `issuer` is
+//! the node that accepts the token. Its `author` is the user who created it, and `lasting` is its validity period.
 
 use std::path::Path;
 

@@ -18,8 +18,8 @@ use crate::identity::connect_as_admin;
 use crate::options::Target;
 use crate::print::Printer;
 
-/// Connects to an agent as an admin. If that fails and no root CA was found either, the error reports both, because the
-/// user may have meant to sign with the root CA's key.
+/// Connects to an agent as an admin. A connection error also mentions the missing root CA, because the user may have
+/// meant to sign locally.
 async fn connect_admin_client(ca_args: &RootCaArgs, target: &Target) -> Result<Client, Failure> {
     let result = connect_as_admin(target).await;
     result.map_err(|failure| match ca_args.directory() {
@@ -52,8 +52,8 @@ pub(super) async fn issue(
 
     let details = certificate::parse_pem(&issued.certificate_pem).map_err(anyhow::Error::from)?;
     if args.expires_in.is_some() && !details.is_temporary {
-        // The agent issued a renewable certificate, whose access would outlast `--expires-in`. Failing here makes that
-        // certificate unusable, because its key is never saved.
+        // The agent issued a renewable certificate, so the user would keep access after `--expires-in`. Fail without
+        // saving the private key, which leaves the certificate unusable.
         return Err(Failure::new(
             Exit::Refused,
             "this agent is older than 0.4.0 and ignores --expires-in, so nothing was saved: upgrade it, or use another --endpoint",
@@ -98,7 +98,8 @@ pub(super) async fn revoke(
         match revoke_one(&mut client, name).await {
             Ok(response) => last_response = response,
             Err(failure) => match Client::connect(target).await {
-                // The response was lost, but the rejected reconnection proves that the revocation succeeded.
+                // The agent may close the connection before it responds. If it now rejects the caller as revoked, the
+                // revocation succeeded.
                 Err(rejection) if rejection.to_string().contains("has been revoked") => {}
                 _ => return Err(failure),
             },

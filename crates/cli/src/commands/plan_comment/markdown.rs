@@ -1,7 +1,7 @@
 //! Embeds untrusted text in Markdown within a size limit, for the pull request comment of `hafleet plan`.
 //!
-//! The text only ever appears in code spans and code blocks, where GitHub and GitLab interpret neither Markdown nor
-//! HTML, mentions, issue references or quick actions.
+//! Untrusted text appears only in code spans and code blocks. Inside these, GitHub and GitLab do not interpret
+//! Markdown, HTML, mentions, issue references or quick actions (GitLab commands such as `/merge`).
 
 use hafleet_kit::escape_control;
 
@@ -9,25 +9,25 @@ use hafleet_kit::escape_control;
 /// run of backticks in the block.
 const MAX_LINE_BYTES: usize = 1_000;
 
-/// The maximum size that a code block or list adds to its lines: two fences and the notice about omitted lines.
+/// The maximum size of the markup around a code block or list: two fences, and 200 bytes for the truncation notice.
 pub(super) const MAX_OVERHEAD_BYTES: usize = 2 * MAX_LINE_BYTES + 200;
 
 /// Returns `text` as a code span on one line.
 pub(super) fn code(text: &str) -> String {
     let text = printable_line(text);
     let delimiter = "`".repeat(longest_backtick_run(&text) + 1);
-    // A space keeps a backtick in the text, or an empty text, from merging with the delimiters. Renderers strip one
-    // space from each end.
+    // Pad with spaces, so that a backtick in the text cannot merge with a delimiter. Empty text also needs padding, or
+    // the two delimiters would merge. Renderers strip one space from each end.
     let needs_padding = text.is_empty() || text.contains('`');
     let padding = if needs_padding { " " } else { "" };
     format!("{delimiter}{padding}{text}{padding}{delimiter}")
 }
 
-/// Returns as many lines of `text` as fit in `max_bytes` as a code block, followed by a notice if it was shortened.
+/// Formats `text` as a code block. Lines that do not fit in `max_bytes` are omitted, and a notice reports this.
 pub(super) fn code_block(language: &str, text: &str, max_bytes: usize) -> String {
     let lines = text.lines().map(|line| {
-        // GitLab runs a line that starts with a slash as a quick action, such as `/merge`. It detects code blocks without
-        // a full parser and might miss this block, so indent such lines.
+        // Indent lines that start with a slash, so that GitLab cannot run them as quick actions. GitLab detects code
+        // blocks without a full parser, and might not recognise this block.
         let indent = if line.starts_with('/') { " " } else { "" };
         format!("{indent}{}", printable_line(line))
     });
@@ -35,7 +35,7 @@ pub(super) fn code_block(language: &str, text: &str, max_bytes: usize) -> String
     // A fence has at least three backticks.
     let fence = "`".repeat(longest_backtick_run(&shown).max(2) + 1);
     let notice = match omitted {
-        0 if text.lines().all(is_short) => String::new(),
+        0 if text.lines().all(fits_line_limit) => String::new(),
         0 => "\n\n**Long lines are shortened.** Run `hafleet plan` for the full text.".to_owned(),
         _ => format!(
             "\n\n**{omitted} more lines are not shown.** Run `hafleet plan` for the full text."
@@ -44,7 +44,7 @@ pub(super) fn code_block(language: &str, text: &str, max_bytes: usize) -> String
     format!("{fence}{language}\n{shown}{fence}{notice}")
 }
 
-/// Returns as many `items` as fit in `max_bytes` as a list, and counts the rest. Each item is one line of Markdown.
+/// Formats `items` as a list, and replaces those beyond `max_bytes` with a count. Each item is one line of Markdown.
 pub(super) fn list(items: impl Iterator<Item = String>, max_bytes: usize) -> String {
     match take_fitting(items.map(|item| format!("- {item}")), max_bytes) {
         (shown, 0) => shown.trim_end().to_owned(),
@@ -57,7 +57,7 @@ pub(super) fn collapsed(summary: &str, body: &str) -> String {
     format!("<details><summary>{summary}</summary>\n\n{body}\n\n</details>")
 }
 
-/// Joins the leading `lines` that fit in `max_bytes`, each with a newline, and counts the others.
+/// Returns the first `lines` that fit in `max_bytes` as one string, and the number of omitted lines.
 fn take_fitting(mut lines: impl Iterator<Item = String>, max_bytes: usize) -> (String, usize) {
     let mut shown = String::new();
     while let Some(line) = lines.next() {
@@ -70,11 +70,11 @@ fn take_fitting(mut lines: impl Iterator<Item = String>, max_bytes: usize) -> (S
     (shown, 0)
 }
 
-fn is_short(line: &str) -> bool {
+fn fits_line_limit(line: &str) -> bool {
     escape_control(line, &['\t']).len() <= MAX_LINE_BYTES
 }
 
-/// Escapes line breaks and other control characters, and cuts the result at [`MAX_LINE_BYTES`].
+/// Escapes line breaks and other control characters, and truncates the result to [`MAX_LINE_BYTES`].
 fn printable_line(text: &str) -> String {
     let mut line = escape_control(text, &['\t']).into_owned();
     if line.len() > MAX_LINE_BYTES {

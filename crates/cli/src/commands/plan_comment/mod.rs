@@ -15,23 +15,24 @@ use crate::failure::{Exit, Failure};
 use crate::options::Target;
 use crate::print::{self, truncated_list};
 
-/// GitHub accepts 65,536 characters per comment. The rest is left for a footer that the CI job may add.
+/// GitHub accepts 65,536 characters per comment. This limit leaves room for a footer that the CI job may add.
 const MAX_COMMENT_BYTES: usize = 64_000;
 
 /// The size limit of each section except for the diff, which gets the remaining space.
 const MAX_SECTION_BYTES: usize = 5_000;
 
-/// Prints the plan as a comment. A failure is printed as a comment too, so that the CI job replaces the outdated plan
-/// of an earlier commit.
+/// Prints the plan as a comment. A failure is also printed as a comment. Otherwise the pull request would keep showing
+/// the outdated plan of an earlier commit.
 pub(crate) async fn run(args: &PlanArgs, target: &Target) -> Result<ExitCode, Failure> {
     let paths = args.files.iter().map(|path| path.display().to_string());
     let subject = paths.collect::<Vec<_>>().join(" ");
-    // A CI job may have only the viewer role. Show the diff even if that role cannot submit the change to HAProxy.
+    // A CI job may have only the viewer role. A viewer's changed `raw` text is never passed to HAProxy for validation,
+    // but the comment should still show the diff.
     let allow_unvalidated = true;
     match request_plan(args, target, allow_unvalidated).await {
         Ok((file, plan)) => {
-            let locate = |diagnostic: &Diagnostic| file.format_diagnostic(diagnostic);
-            print::line(&format_plan(&subject, &plan, locate))?;
+            let format_diagnostic = |diagnostic: &Diagnostic| file.format_diagnostic(diagnostic);
+            print::line(&format_plan(&subject, &plan, format_diagnostic))?;
             exit_code(args, &plan)
         }
         Err(failure) => {
@@ -41,7 +42,8 @@ pub(crate) async fn run(args: &PlanArgs, target: &Target) -> Result<ExitCode, Fa
     }
 }
 
-/// Returns the heading, after an invisible line by which a CI job finds its earlier comment about `subject`.
+/// Returns a hidden HTML marker and the heading. `subject` lists the planned files. A CI job uses the marker to find
+/// its earlier comment about the same files.
 fn heading(subject: &str, outcome: &str) -> String {
     let (id, subject) = (Digest::of(subject.as_bytes()), code(subject));
     format!("<!-- hafleet plan {id} -->\n### Plan for {subject}: {outcome}")
@@ -57,15 +59,15 @@ fn format_failure(subject: &str, failure: &Failure) -> String {
     format!("{}\n\n{errors}", heading(subject, outcome))
 }
 
-/// Formats `plan`. `locate` formats a diagnostic with its file name.
 fn format_plan(
     subject: &str,
     plan: &v1::PlanSpecResponse,
-    locate: impl Fn(&Diagnostic) -> String,
+    format_diagnostic: impl Fn(&Diagnostic) -> String,
 ) -> String {
-    let format_finding = |finding: &v1::Finding| code(&locate(&finding.clone().into()));
+    let format_finding = |finding: &v1::Finding| code(&format_diagnostic(&finding.clone().into()));
     let warnings = plan.warnings.iter();
-    // `undoes`, the changes by other users that this spec would revert, are also warnings. Show them only once.
+    // `plan.undoes` lists other users' changes that this spec would revert. `plan.warnings` repeats those entries, so
+    // remove the duplicates.
     let warnings = warnings.filter(|warning| !plan.undoes.contains(&warning.message));
     let sections = [
         heading(subject, outcome(plan)),
@@ -108,7 +110,6 @@ fn format_plan(
     format!("{comment}\n\n{}", collapsed("Diff", &diff))
 }
 
-/// Returns the result of the plan in a few words, for the heading.
 fn outcome(plan: &v1::PlanSpecResponse) -> &'static str {
     let changes_nodes = plan.nodes.iter().any(|node| node.change != "nothing");
     if plan.nodes.iter().any(|node| !node.error.is_empty()) {
@@ -149,7 +150,6 @@ fn summary(plan: &v1::PlanSpecResponse) -> String {
     format!("- Base revision: {base}\n- Reloads: {reloads}\n- Routing tests: {tests}")
 }
 
-/// Returns a list with a `title`, or an empty string if there are no `items`.
 fn section(title: &str, items: impl Iterator<Item = String>) -> String {
     match list(items, MAX_SECTION_BYTES).as_str() {
         "" => String::new(),
@@ -177,7 +177,6 @@ fn node_outcomes(plan: &v1::PlanSpecResponse) -> impl Iterator<Item = String> {
     })
 }
 
-/// Returns the steps of each group of nodes as a collapsed section, or an empty string if there are none.
 fn steps(plan: &v1::PlanSpecResponse) -> String {
     match format_steps(plan).as_str() {
         "" => String::new(),
@@ -220,7 +219,7 @@ mod tests {
 
     #[test]
     fn comment_fits_the_size_limit() {
-        // Texts that grow when they are quoted, escaped or counted in bytes.
+        // Backticks need long delimiters, control characters need escapes, and CJK characters take several bytes.
         for text in ["`".repeat(5_000), "\u{1b}".repeat(100), "語".repeat(100)] {
             let comment = format(&plan_with(&text, 300));
             assert!(comment.len() <= MAX_COMMENT_BYTES, "{}", comment.len());
@@ -232,10 +231,10 @@ mod tests {
 
     #[test]
     fn every_field_is_shown_as_code() {
-        // Outside code, `@all` would notify users. At the start of a line, `/merge` could be run as a command.
+        // Outside a code span or block, `@all` would notify users. GitLab could run `/merge` at the start of a line.
         let comment = format(&plan_with("@all\n/merge", 2));
         assert!(!comment.contains("\n/"), "{comment}");
-        // After splitting at the delimiters, every second part is outside code.
+        // Splitting at the backticks yields prose and code alternately. Keep only the prose.
         let outside_blocks: String = comment.split("```").step_by(2).collect();
         let prose: String = outside_blocks.split('`').step_by(2).collect();
         assert!(!prose.contains('@'), "{prose}");

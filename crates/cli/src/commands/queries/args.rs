@@ -115,7 +115,7 @@ pub(crate) struct QueryArgs {
     pub(crate) data_source: DataSourceArgs,
 }
 
-/// Options of `wait`, the released spelling of `query --wait`.
+/// Options of `wait`, an older form of `query --wait` that is kept for compatibility.
 #[derive(Debug, Args)]
 #[command(after_help = "Exit status: 0 true, 1 timed out, 3 unknown.")]
 pub(crate) struct WaitArgs {

@@ -1,5 +1,5 @@
-//! `hafleet check` and `hafleet query`: evaluates checks and CEL expressions across all load balancers, through a
-//! fleet's agents or from the statistics of standalone HAProxies.
+//! `hafleet check` and `hafleet query`: evaluates checks and CEL expressions across all load balancers. The data comes
+//! from a fleet's agents, or from the statistics of standalone HAProxies.
 //!
 //! Output and exit statuses follow the convention for Nagios plugins: 0 OK, 1 WARNING, 2 CRITICAL and 3 UNKNOWN. The
 //! API calls this status of a check its `standing`.
@@ -134,8 +134,8 @@ pub(crate) fn build_check(command: CheckCommand) -> Check {
                     .map_or(MAX_EXPIRY_WARNING / 3, |days| DAY * days)
                     .into(),
             ),
-            // `by_life` caps the thresholds at 1/4 and 1/12 of each certificate's lifetime, so that a short-lived
-            // certificate is not always reported as expiring. It is off if the user sets either threshold.
+            // `by_life` caps `warn` at 1/4 and `crit` at 1/12 of each certificate's lifetime. Without these caps, a
+            // short-lived certificate would always be reported as expiring.
             by_life: days.is_none() && critical_days.is_none(),
         }),
         CheckCommand::Security => Check::Security(v1::SecurityCheck {}),
@@ -193,7 +193,6 @@ async fn evaluate_once(args: &QueryArgs, target: &Target) -> Result<Evaluation, 
     querier.evaluate(&expression).await
 }
 
-/// Compiles and type-checks an expression before any request is sent.
 fn compile_expression(text: &str, must_be_bool: bool) -> Result<Expression, Failure> {
     let expression = Expression::compile(text).map_err(Failure::invalid)?;
     if must_be_bool && !expression.is_bool() {
@@ -203,7 +202,7 @@ fn compile_expression(text: &str, must_be_bool: bool) -> Result<Expression, Fail
     Ok(expression)
 }
 
-/// Formats a scalar without quotes, a list of scalars one per line, and anything else as JSON.
+/// Formats a value for text output. Strings are not quoted, a flat list has one item per line, and the rest is JSON.
 fn format_value(value: &Value) -> String {
     let scalar = |value: &Value| match value {
         Value::String(text) => Some(text.clone()),
@@ -222,7 +221,7 @@ fn format_value(value: &Value) -> String {
     }
 }
 
-/// The results so far of polling an expression for `--wait`.
+/// The progress of `--wait`, which polls an expression.
 #[derive(Debug, Default)]
 struct WaitState {
     consecutive_successes: u32,
@@ -263,8 +262,8 @@ impl WaitState {
     }
 }
 
-/// Polls until the expression has been true `--successes` times in a row, and returns exit status 0. On timeout,
-/// returns 1, or 3 if the last attempt produced no value.
+/// Polls until the expression has been true `--successes` times in a row. The exit status is 0 on success and 1 on
+/// timeout. If the last attempt before the timeout produced no value, the exit status is 3 (UNKNOWN) instead.
 async fn wait(args: &QueryArgs, timeout: Duration, target: &Target, printer: Printer) -> ExitCode {
     let must_be_bool = true;
     let expression = match compile_expression(&args.expression, must_be_bool) {
@@ -278,7 +277,6 @@ async fn wait(args: &QueryArgs, timeout: Duration, target: &Target, printer: Pri
     let mut state = WaitState::default();
     while state.consecutive_successes < args.poll.successes {
         if state.attempts > 0 {
-            // Stop if the next attempt would start after the deadline.
             if Instant::now() + args.poll.interval > deadline {
                 break;
             }
@@ -287,7 +285,7 @@ async fn wait(args: &QueryArgs, timeout: Duration, target: &Target, printer: Pri
         let outcome = poll_expression(&mut querier, &expression, &args.data_source, target);
         match tokio::time::timeout_at(deadline, outcome).await {
             Ok(outcome) => state.record(outcome),
-            // If the deadline interrupts a later attempt, the result of the previous attempt stands.
+            // The deadline interrupted this attempt, so report the result of the previous attempt.
             Err(_) if state.attempts > 0 => break,
             Err(_) => state.record(Err(Failure::invalid("timed out waiting for a response"))),
         }
@@ -307,7 +305,7 @@ async fn wait(args: &QueryArgs, timeout: Duration, target: &Target, printer: Pri
     ));
     let output =
         json!({"outcome": outcome, "asked": state.attempts, "reason": state.unknown_reason});
-    // The progress line has already shown the outcome as text, so only machine-readable output remains.
+    // Print only machine-readable output here. The progress line has already shown the outcome as text.
     if !printer.is_human_readable()
         && let Err(failure) = printer.print(&output, |_| String::new())
     {

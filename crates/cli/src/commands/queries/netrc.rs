@@ -10,7 +10,7 @@ struct Entry {
 #[derive(Clone, Copy)]
 enum Section {
     Host,
-    Fallback,
+    Default,
     Ignored,
 }
 
@@ -31,14 +31,14 @@ pub(super) fn login(text: &str, host: &str) -> Option<(String, String)> {
                 }
             }
             "default" => {
-                section = Section::Fallback;
+                section = Section::Default;
                 default_entry = Some(Entry::default());
             }
             "login" | "password" | "account" => {
                 let value = tokens.next().map(str::to_owned);
                 let entry = match section {
                     Section::Host => host_entry.as_mut(),
-                    Section::Fallback => default_entry.as_mut(),
+                    Section::Default => default_entry.as_mut(),
                     Section::Ignored => None,
                 };
                 match (entry, token) {

@@ -27,7 +27,7 @@ pub(crate) enum Querier {
 impl Querier {
     /// Connects to the fleet, unless `--stats` names standalone HAProxies.
     pub(super) async fn new(args: &DataSourceArgs, target: &Target) -> Result<Self, Failure> {
-        // Parse errors in `--stats` values are deferred (see `StatsArg`), so report them here.
+        // `StatsArg` stores its parse error instead of passing it to clap, so report any such error here.
         for stats_arg in &args.stats {
             stats_arg.source()?;
         }
@@ -63,14 +63,15 @@ impl Querier {
             } => {
                 let request = client.request(v1::CheckRequest {
                     check: Some(check.clone()),
-                    // `terms` is the released protobuf name of the query options.
+                    // The protobuf API calls the query options `terms`.
                     terms: Some((*options).into()),
                 });
                 into_message(query.check(request).await)
             }
             Self::Standalone(args) => {
                 standalone::ensure_supported(check)?;
-                // Do the agents' work here: collect a partial result ("part") from each HAProxy, and combine them.
+                // There are no agents, so the CLI itself collects a partial result from each HAProxy (`part_request`).
+                // `answer` then combines those results.
                 let responses =
                     standalone::collect(&check.part_request(Timestamp::now()), args).await;
                 Ok(check.answer(&responses, args.allow_missing))

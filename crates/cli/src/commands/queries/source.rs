@@ -58,8 +58,8 @@ impl fmt::Display for SourceError {
     }
 }
 
-/// A `--stats` argument whose parse error is deferred. If clap rejected the value, it would print all of it, including
-/// any password.
+/// A `--stats` argument. A parse error is stored here instead of being returned to clap, because clap would print the
+/// whole argument, including any password.
 #[derive(Debug, Clone)]
 pub(crate) struct StatsArg(Result<StatsSource, SourceError>);
 
@@ -174,8 +174,9 @@ fn mask_password(text: &str) -> Option<String> {
     (!user.contains(['/', '['])).then(|| format!("{user}:***@{rest}"))
 }
 
-/// Masks `url` if its parsed `path` contains `@`. The parsed host and port may then be part of an unencoded password,
-/// as in `ada:12/34@lb1/stats`, and must not be shown.
+/// Returns `url` with its password masked, if the parsed `path` contains `@`. Such a URL is ambiguous. For example,
+/// `ada:12/34@lb1/stats` parses as host `ada` and port 12, but the user may have meant the password `12/34`. The parsed
+/// host and port must therefore not be shown.
 fn mask_ambiguous_url(url: &str, path: &str) -> Option<String> {
     if !path.contains('@') {
         return None;
@@ -356,7 +357,7 @@ mod tests {
 
     #[test]
     fn malformed_and_ambiguous_urls_do_not_reveal_passwords() {
-        // Every part of each password is `4711` or `secret`.
+        // The passwords consist only of `4711`, `secret` and separators, so `is_leak` also detects a partial leak.
         let urls = [
             "http://ada:4711/secret@lb1/stats",
             "http://ada:secret@secret/secret@lb1/stats",

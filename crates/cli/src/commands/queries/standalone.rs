@@ -84,8 +84,8 @@ async fn read(
                 process_info = transport::run_socket_command(&source.location, "show info").await?;
             }
             let mask: u8 = request.kinds().into_iter().map(RowKind::mask).sum();
-            // The arguments are the proxy, a bit mask of row types and the server; -1 selects all. If no rows are
-            // needed, request the frontends (mask 1) to verify that HAProxy responds.
+            // The syntax is `show stat PROXY TYPE_MASK SERVER`, where -1 selects all proxies or servers. If no rows are
+            // needed, request the frontends (mask 1) anyway, to verify that HAProxy responds.
             let command = format!("show stat -1 {} -1", if mask == 0 { 1 } else { mask });
             transport::run_socket_command(&source.location, &command).await?
         }

@@ -27,8 +27,8 @@ const MAX_BYTES: u64 = 64 * 1024 * 1024;
 pub(crate) struct HttpsTrust(Result<ExternalTrust, String>);
 
 impl HttpsTrust {
-    /// Loads the CA in `file`, or the system trust store. A load error is deferred until an HTTPS page is fetched, so
-    /// that it does not affect other sources.
+    /// Loads the CA in `file`, or the system trust store. A load error is reported only when an HTTPS page is fetched,
+    /// so sources that do not use HTTPS keep working.
     pub(crate) fn new(file: Option<&Path>) -> Self {
         Self(ExternalTrust::load(file).map_err(|error| error.to_string()))
     }
@@ -48,7 +48,6 @@ pub(crate) async fn fetch_stats_page(
     get(page, stream).await
 }
 
-/// Requests `page` over the connected `stream`, and returns the response body.
 async fn get(
     page: &StatsPageUrl,
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -57,7 +56,8 @@ async fn get(
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream))
         .await
         .map_err(http_error)?;
-    // hyper needs a task to drive the connection. The block below lets every outcome reach the `abort` of that task.
+    // hyper needs a task to drive the connection. The request runs in an async block, so that an early return cannot
+    // skip the `abort` of that task.
     let connection_task = tokio::spawn(connection);
     let fetch_body = async {
         let response = sender
@@ -165,7 +165,7 @@ async fn exchange(
     Ok(text.trim_end_matches('\n').to_owned())
 }
 
-/// Returns a file's contents and modification time. A pipe such as `/dev/stdin` counts as just modified.
+/// Returns a file's contents and modification time. For a pipe such as `/dev/stdin`, that time is always recent.
 pub(super) async fn read_file(path: &Path) -> Result<(String, SystemTime), String> {
     let read_error = |error: std::io::Error| {
         let hint = match error.kind() {

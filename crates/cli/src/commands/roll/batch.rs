@@ -20,10 +20,11 @@ use crate::failure::{Exit, Failure};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The minimum time for requests that arrived just before maintenance to complete.
+/// The minimum wait for sessions to close after a server enters maintenance, even if the drain timeout has expired.
+/// This lets requests that arrived at the last moment complete.
 const MIN_MAINTENANCE_WAIT: Duration = Duration::from_secs(5);
 
-/// A server whose command failed, or that does not meet the condition of a wait.
+/// A server whose command failed, or that has not reached the state that the roll is waiting for.
 pub(super) struct ServerFailure {
     server: String,
     reason: String,
@@ -44,7 +45,7 @@ impl fmt::Display for ServerFailure {
     }
 }
 
-/// The effect of Ctrl-C on a wait. Waits that return a server to service are not cut short.
+/// The effect of Ctrl-C on a wait. The roll keeps waiting if it is returning a server to service.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum OnInterrupt {
     Stop,
@@ -102,8 +103,8 @@ enum QuiesceOutcome {
 }
 
 impl Roll<'_> {
-    /// Takes `batch` out of service, runs the command for each server, and returns them to service. `before` is the
-    /// backend's state before the batch.
+    /// Takes the servers in `batch` out of service, runs the command for each, and returns the servers to service.
+    /// `before` is the backend's state before the batch.
     pub(super) async fn run_batch(
         &mut self,
         batch: &[String],
@@ -111,14 +112,15 @@ impl Roll<'_> {
     ) -> Result<(), StopReason> {
         let mut newly_drained = Vec::new();
         for server in batch {
-            // Write the journal first: an unnecessary restore is harmless, but a forgotten drained server is not.
+            // Write the journal before draining. Otherwise a crash could leave a drained server that no roll restores.
             let is_newly_out = !self.journal.record.out_of_service.contains(server);
             if is_newly_out {
                 self.journal
                     .update(|record| record.out_of_service.push(server.clone()))?;
                 newly_drained.push(server.clone());
             }
-            // A server that an earlier run left in maintenance stays there: draining it would admit sticky sessions.
+            // If an earlier run left the server in maintenance, keep that state. Switching to drain would let sticky
+            // sessions reach the server again.
             let was_left_in_maintenance =
                 !is_newly_out && before.not_in_maintenance_on(server).is_empty();
             if !was_left_in_maintenance {
@@ -147,12 +149,10 @@ impl Roll<'_> {
         self.wait_for_replacements(&replaced, before).await
     }
 
-    /// Waits for the sessions of draining servers to close, and then puts the servers into maintenance. Sessions that
-    /// are still open after the drain timeout do not stop the roll.
+    /// Waits for the sessions of draining servers to close, and then puts the servers into maintenance. Maintenance is
+    /// needed because a draining server still receives sticky sessions.
     ///
-    /// After an `Err`, the servers stay out of service.
-    ///
-    /// A draining server still receives sticky sessions. In maintenance, those clients move to another server.
+    /// Sessions that outlast the drain timeout do not stop the roll. After an `Err`, the servers stay out of service.
     async fn quiesce(&mut self, batch: &[String]) -> Result<QuiesceOutcome, Failure> {
         let timeout = self.journal.record.plan.drain_timeout;
         let deadline = Instant::now() + timeout;
@@ -215,7 +215,7 @@ impl Roll<'_> {
         Ok(QuiesceOutcome::ReadyForCommands)
     }
 
-    /// Returns the servers in `batch` to service without running their command. Callers must exclude servers that an
+    /// Puts the servers in `batch` back in service without running their command. Callers must exclude servers that an
     /// earlier run left out of service.
     async fn restore(&mut self, batch: &[String]) -> Result<(), Failure> {
         for server in batch {
@@ -227,8 +227,7 @@ impl Roll<'_> {
         Ok(())
     }
 
-    /// Runs the command concurrently for all servers in `batch`. Returns the servers for which it succeeded, and
-    /// appends the others to `failed`.
+    /// Runs the command concurrently for all servers in `batch`. Returns the servers whose command succeeded.
     async fn run_commands(
         &mut self,
         batch: &[String],
@@ -247,7 +246,6 @@ impl Roll<'_> {
             })?;
         }
 
-        // One task prints the output of all commands while they run.
         let (output, mut lines) = mpsc::channel::<command::OutputLine>(64);
         let events = self.events;
         let printer_task = tokio::spawn(async move {
@@ -303,8 +301,8 @@ impl Roll<'_> {
 
     /// Waits for the health checks of `servers` to pass. Returns the servers that pass or no longer exist.
     ///
-    /// The servers first stay in maintenance for the `--settle` time. They are then set to drain, because HAProxy runs
-    /// no health checks during maintenance.
+    /// The servers first stay in maintenance for the `--settle` time, so that the application can start. They are then
+    /// set to drain, because HAProxy runs no health checks during maintenance.
     async fn wait_until_healthy(
         &mut self,
         servers: &[String],
@@ -360,7 +358,7 @@ impl Roll<'_> {
         let mut not_up = Vec::new();
         let snapshot = self.fleet.snapshot().await?;
         for server in partition_by_outcome(servers, outcome, &mut not_up) {
-            // A server that no longer exists is left to `complete_replaced`.
+            // `complete_replaced` handles servers that no longer exist.
             if snapshot.contains(&server) {
                 self.mark_done(&server)?;
                 self.events.emit(&Event::Up { server: &server })?;
@@ -381,8 +379,8 @@ impl Roll<'_> {
         })
     }
 
-    /// Finds the `servers` that no longer exist on any load balancer, because the command replaced them. Marks these
-    /// servers as done, and returns them.
+    /// Marks the replaced `servers` as done, and returns them. A server counts as replaced if no load balancer lists it
+    /// any more. This happens if the user's command replaces servers instead of updating them.
     pub(super) async fn complete_replaced(
         &mut self,
         servers: &[String],
@@ -405,7 +403,7 @@ impl Roll<'_> {
         Ok(replaced)
     }
 
-    /// Waits until as many new servers are up as were replaced, so that the next safety check counts them.
+    /// Waits until one new server is up for each `replaced` server, so that the next safety check counts the new ones.
     async fn wait_for_replacements(
         &mut self,
         replaced: &[String],
@@ -451,8 +449,8 @@ impl Roll<'_> {
         }
     }
 
-    /// Polls the backend until all `servers` meet a condition. `pending_reason` returns why a server does not meet it
-    /// yet, or `None` if it does. `label` is shown as progress.
+    /// Polls the backend until `pending_reason` returns `None` for all `servers`. While a server is not ready,
+    /// `pending_reason` returns the reason. `label` is shown in the progress line.
     async fn wait_for(
         &mut self,
         label: &str,
@@ -497,7 +495,6 @@ impl Roll<'_> {
     }
 }
 
-/// Returns why `server` is not drained yet, or `None` once it is out of rotation and has no sessions.
 fn reason_not_drained(snapshot: &BackendSnapshot, server: &str) -> Option<String> {
     let in_rotation = snapshot.in_rotation_on(server).join(", ");
     if !in_rotation.is_empty() {
@@ -506,7 +503,6 @@ fn reason_not_drained(snapshot: &BackendSnapshot, server: &str) -> Option<String
     describe_open_sessions(snapshot, server)
 }
 
-/// Returns why `server` is not quiesced yet, or `None` once it is in maintenance everywhere and has no sessions.
 fn reason_not_quiesced(snapshot: &BackendSnapshot, server: &str) -> Option<String> {
     let lagging = snapshot.not_in_maintenance_on(server).join(", ");
     if !lagging.is_empty() {
@@ -531,7 +527,8 @@ fn reason_not_healthy(snapshot: &BackendSnapshot, server: &str) -> Option<String
             in_maintenance.join(", ")
         ));
     }
-    // After maintenance, HAProxy's health counter has to rise again, so this includes servers that fail no check.
+    // `failing_on` lists a load balancer until HAProxy's health counter reaches its maximum. After maintenance, that
+    // takes several checks even if none fails, so the message avoids the word "failing".
     let pending = snapshot.failing_on(server).join(", ");
     (!pending.is_empty()).then(|| format!("has not passed enough health checks on {pending}"))
 }
@@ -589,13 +586,13 @@ mod tests {
     }
 
     #[test]
-    fn one_session_is_singular() {
+    fn session_count_is_pluralized() {
         let reason = |sessions| reason_not_drained(&draining_server(sessions), "s1").unwrap();
         assert_eq!([reason(1), reason(2)], ["1 session", "2 sessions"]);
     }
 
     #[test]
-    fn server_awaiting_checks_is_not_called_failing() {
+    fn pending_health_checks_are_not_reported_as_failures() {
         let reason = reason_not_healthy(&draining_server(0), "s1").unwrap();
         assert_eq!(reason, "has not passed enough health checks on lb1");
     }

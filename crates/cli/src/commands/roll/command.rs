@@ -104,7 +104,8 @@ fn spawn(target: &CommandTarget, argv: &[String]) -> Result<Child, String> {
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
-        // A separate process group shields the command from Ctrl-C, and lets the roll terminate its children too.
+        // A separate process group shields the command from Ctrl-C. `terminate` can also signal the whole group, which
+        // includes the command's children.
         .process_group(0)
         .kill_on_drop(true);
     command
@@ -217,7 +218,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn command_gets_server_details_and_its_output_is_forwarded() {
+    async fn command_receives_server_details_and_streams_output() {
         let minute = Duration::from_secs(60);
         let script = "echo $HAFLEET_SERVER $HAFLEET_ADDRESS; echo {backend} >&2";
         let (result, lines) = run_shell(script, minute).await;

@@ -9,7 +9,7 @@ use crate::options::Format;
 use crate::print::{self, Printer};
 use crate::progress::Progress;
 
-/// A step of a roll. The serialized names are released JSON names. In `Done`, `left_alone` lists the skipped servers.
+/// A step of a roll. The serialized names appear in JSON output, and must not change.
 #[derive(Debug, Serialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub(super) enum Event<'a> {
@@ -41,7 +41,6 @@ pub(super) enum Event<'a> {
         stream: &'static str,
         line: &'a str,
     },
-    /// The server's command succeeded.
     #[serde(rename = "ran")]
     CommandSucceeded { server: &'a str, seconds: f64 },
     /// The server is back in service, and up on all load balancers.
@@ -56,6 +55,7 @@ pub(super) enum Event<'a> {
     Done {
         backend: &'a str,
         done: &'a [String],
+        /// The skipped servers.
         left_alone: &'a [String],
     },
 }
@@ -124,7 +124,7 @@ impl EventPrinter {
         Self { printer }
     }
 
-    /// Prints `event`. A closed pipe is not an error, because stopping would leave servers out of service.
+    /// Prints `event`. A closed stdout pipe is ignored, because aborting the roll would leave servers out of service.
     pub(super) fn emit(self, event: &Event<'_>) -> Result<(), Failure> {
         match self.printer.format() {
             Format::Table => print::line(&event.to_text()),

@@ -1,5 +1,5 @@
-//! The fleet operations of a *roll*, which runs a command for each server of a backend while it is out of service:
-//! reading server states, running safety checks and setting overrides. If an agent fails, the client uses another.
+//! The fleet client of `hafleet backend roll`. It reads server states, runs safety checks, and sets the overrides that
+//! take servers out of service. If an agent fails, the client connects to another agent.
 
 use std::time::Duration;
 
@@ -59,7 +59,8 @@ impl<'a> FleetClient<'a> {
         Ok(into_message(client.admin.get_status(request).await)?.fleet)
     }
 
-    /// Takes the cached connection, or connects. Callers put it back only on success, so a failure causes a reconnect.
+    /// Takes the cached connection, or connects. Callers cache the connection again only after a successful request, so
+    /// a failure causes a reconnect.
     async fn take_querier(&mut self) -> Result<Querier, Failure> {
         match self.querier.take() {
             Some(querier) => Ok(querier),
@@ -111,13 +112,13 @@ impl<'a> FleetClient<'a> {
         }
     }
 
-    /// Makes one attempt to set the override. `lasting: None` means that the override never expires.
     async fn try_set_state(&self, server: &str, state: ServerState) -> Result<(), Failure> {
         let mut client = Client::connect(self.target).await?;
         let request = client.request(v1::SetServerStateRequest {
             backend: self.backend.to_owned(),
             server: server.to_owned(),
             state: state.into(),
+            // The override never expires.
             lasting: None,
             comment: self.comment.clone(),
             force_without_majority: false,

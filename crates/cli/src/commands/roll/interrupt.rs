@@ -25,7 +25,7 @@ impl Interrupt {
                     _ = interrupted.recv() => {}
                     _ = terminated.recv() => {}
                 }
-                // `send_replace` returns the previous value, which is true from the second signal on.
+                // `send_replace` returns the previous value, so `true` means that this is not the first signal.
                 if stop_sender.send_replace(true) {
                     note("terminating the running commands; their servers stay out of service");
                     kill_sender.send_replace(true);

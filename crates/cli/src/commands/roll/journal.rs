@@ -22,12 +22,11 @@ const JOURNAL_FILE: &str = "roll.json";
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Record {
     version: u32,
-    /// The start time of the roll.
     #[serde(rename = "begun")]
     pub(super) started_at: String,
     pub(super) plan: Plan,
-    /// The servers to roll, or empty in journals of earlier versions. The list is fixed at the start, so that servers
-    /// that the user's command creates as replacements are not rolled too.
+    /// The servers to roll. The list is fixed when the roll starts, so the roll ignores any new servers that the user's
+    /// command creates. Journals from earlier versions lack this field.
     #[serde(default)]
     pub(super) servers: Vec<String>,
     /// The servers that have been rolled.
@@ -45,7 +44,7 @@ pub(super) struct Journal {
     pub(super) record: Record,
 }
 
-/// The way in which a new invocation treats an earlier, incomplete roll.
+/// How the command treats an earlier, incomplete roll.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ResumeMode {
     /// Start a roll, and fail if an incomplete roll exists.
@@ -107,7 +106,7 @@ impl Journal {
                 // The roll fills in this list once it has queried the backend.
                 servers: Vec::new(),
                 done: Vec::new(),
-                // These servers are still out of service, and only this roll will restore them.
+                // Inherit the servers that the previous roll left out of service, or nothing would restore them.
                 out_of_service: previous
                     .map(|previous| previous.out_of_service)
                     .unwrap_or_default(),
@@ -128,7 +127,6 @@ impl Journal {
         file::write(&path, &text, file::PRIVATE).map_err(io_failure(&path))
     }
 
-    /// Deletes the journal, because nothing is left to resume.
     pub(super) fn remove(self) -> Result<(), Failure> {
         file::remove_all(&self.directory).map_err(io_failure(&self.directory))
     }
@@ -207,7 +205,6 @@ mod tests {
     #[test]
     fn journal_is_locked_while_open_and_persists_until_removed() {
         let home = tempfile::tempdir().unwrap();
-        // At first, there is nothing to resume.
         let message = open(home.path(), ResumeMode::Resume)
             .unwrap_err()
             .to_string();
@@ -219,7 +216,6 @@ mod tests {
         journal
             .update(|record| record.out_of_service.push("s2".into()))
             .unwrap();
-        // The open journal locks out a second roll.
         let message = open(home.path(), ResumeMode::Resume)
             .unwrap_err()
             .to_string();
@@ -238,7 +234,7 @@ mod tests {
         // The restart wrote nothing, so the earlier progress is still on disk.
         let journal = open(home.path(), ResumeMode::Resume).unwrap();
         assert_eq!(journal.record.done, ["s1"]);
-        // After the removal, a new roll starts from scratch, and its own removal leaves no files behind.
+        // Once the journal is removed, a new roll starts from scratch.
         journal.remove().unwrap();
         let journal = open(home.path(), ResumeMode::New).unwrap();
         assert!(journal.record.done.is_empty());

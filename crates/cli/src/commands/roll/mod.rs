@@ -1,8 +1,8 @@
 //! `hafleet backend roll`: a *roll* runs a command, such as a deployment, for each server of a backend while that
 //! server receives no traffic. It is unrelated to a rollout, which changes the spec.
 //!
-//! For each batch of servers, the roll checks that the backend can spare them, drains them, puts them into maintenance,
-//! runs their commands, waits for their health checks to pass, and returns them to service on all load balancers.
+//! The roll works in batches. It first checks that the backend can spare the batch's servers. It then drains those
+//! servers, puts them into maintenance and runs their commands. Once their health checks pass, they return to service.
 //!
 //! [`journal`] persists the progress, so that a roll can be resumed after any interruption. [`fleet_client`]
 //! communicates with the fleet, and [`snapshot`] interprets the server states.
@@ -67,7 +67,8 @@ impl Roll<'_> {
     async fn run(mut self, args: &RollArgs) -> Result<(), Failure> {
         let snapshot = self.fleet.snapshot().await?;
         if snapshot.names().is_empty() {
-            // Run the check only for its error: if the backend does not exist, that error lists the existing backends.
+            // The backend is empty or does not exist. If it does not exist, the safety check fails with an error that
+            // lists the existing backends.
             let at_a_time = 1;
             self.check_safety(at_a_time, &snapshot).await?;
             return Err(Failure::invalid(format!(
@@ -77,8 +78,8 @@ impl Roll<'_> {
         }
         self.select_servers(args, &snapshot)?;
         let skipped = self.servers_to_skip(&snapshot).await?;
-        // If an earlier run left a server out of service and that server no longer exists, the command has replaced it
-        // with a new server, so it counts as done.
+        // A server that an earlier run left out of service may no longer exist. The user's command has replaced such a
+        // server, so mark it as done.
         let out_of_service = self.journal.record.out_of_service.clone();
         self.complete_replaced(&out_of_service).await?;
         let remaining = self.remaining_servers(&snapshot, &skipped);
@@ -108,8 +109,8 @@ impl Roll<'_> {
         self.journal.remove()
     }
 
-    /// Selects the next batch from `remaining`. Servers that receive no traffic go first, in their own batches: rolling
-    /// them costs no capacity, and may repair them.
+    /// Selects the next batch from `remaining`. Servers that receive no traffic go first, in their own batches. Taking
+    /// them out of service costs no capacity, and the user's command may repair them.
     fn next_batch(&self, remaining: Vec<String>, snapshot: &BackendSnapshot) -> Vec<String> {
         let size = self.journal.record.plan.batch_size(snapshot.active_count());
         let size = usize::try_from(size).unwrap_or(usize::MAX);
@@ -146,7 +147,7 @@ impl Roll<'_> {
         self.run_batch(batch, snapshot).await
     }
 
-    /// Chooses the servers to roll: those named with `--server`, or else those of the resumed roll, or else all.
+    /// Records which servers to roll. Without `--server`, a resumed roll keeps its list, and a new roll selects all.
     fn select_servers(
         &mut self,
         args: &RollArgs,
@@ -229,8 +230,8 @@ impl Roll<'_> {
         Ok(skipped)
     }
 
-    /// Returns the servers left to roll. Those that an earlier run left out of service come first, then those that
-    /// receive no traffic.
+    /// Returns the servers that still have to be rolled. Servers that an earlier run left out of service come first,
+    /// followed by servers that receive no traffic.
     fn remaining_servers(&self, snapshot: &BackendSnapshot, skipped: &[String]) -> Vec<String> {
         let record = &self.journal.record;
         let is_remaining = |server: &&String| {
@@ -251,8 +252,8 @@ impl Roll<'_> {
         remaining
     }
 
-    /// Always fails, with the progress of a roll that stopped early and how to resume it. Removes the journal if no
-    /// server was changed.
+    /// Returns the error for a roll that stopped early. The error shows the progress and explains how to resume. If no
+    /// server was changed, there is nothing to resume, so the journal is removed.
     fn fail_with_progress(self, reason: &StopReason, remaining: &[String]) -> Result<(), Failure> {
         let (out_of_service, done) = (
             &self.journal.record.out_of_service,

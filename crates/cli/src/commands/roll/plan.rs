@@ -77,12 +77,12 @@ pub(super) struct Plan {
     at_a_time: Option<BatchSize>,
     /// The fraction of active servers that must stay up, in millionths.
     min_up_millionths: Option<u32>,
-    /// The time that sessions have to close.
+    /// The maximum time to wait for a server's sessions to close.
     pub(super) drain_timeout: Duration,
     pub(super) command_timeout: Duration,
-    /// The time that a server stays in maintenance after its command.
+    /// The time that a server stays in maintenance after its command, so that the application can start.
     pub(super) settle: Duration,
-    /// The time that a server has to come up on all load balancers.
+    /// The maximum time to wait until all load balancers report a server as up.
     pub(super) up_timeout: Duration,
     pub(super) command: Vec<String>,
 }
@@ -123,7 +123,7 @@ impl Plan {
                 "no command specified; put it after --, as in `hafleet backend roll app -- ssh {server} deploy.sh`",
             ));
         }
-        // Reject an out-of-range percentage now. The number of servers is irrelevant.
+        // Call `min_up` only to reject an out-of-range percentage early. The argument does not affect that check.
         plan.min_up(1)?;
         Ok(plan)
     }
@@ -135,8 +135,8 @@ impl Plan {
         self.at_a_time.unwrap_or(default).resolve(active)
     }
 
-    /// Returns the fraction of `active` servers that must stay up. The default is 80%, or all but one for two to four
-    /// servers, where 80% would require all of them.
+    /// Returns the fraction of `active` servers that must stay up. The default is 80%. With two to four servers, 80%
+    /// would not allow taking any server out of service, so the default is all servers but one.
     pub(super) fn min_up(&self, active: u32) -> Result<Percentage, Failure> {
         let default_percent = match active {
             2..5 => (active - 1) * 100 / active,
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn batch_sizes_round_trip_and_round_down_to_at_least_one() {
+    fn batch_sizes_parse_resolve_and_serialize() {
         for (text, active, expected) in [
             ("2", 3, 2),
             ("25%", 10, 2),

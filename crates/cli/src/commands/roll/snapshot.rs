@@ -114,7 +114,7 @@ impl BackendSnapshot {
         self.servers.contains_key(server)
     }
 
-    /// Iterates over the load balancers that have `server`, each with its state there.
+    /// Returns a `(load balancer ID, state)` pair for each load balancer that lists `server`.
     fn observations<'a>(
         &'a self,
         server: &str,
@@ -141,7 +141,7 @@ impl BackendSnapshot {
             .all(|(_, observed)| !observed.is_in_rotation())
     }
 
-    /// Returns the load balancers on which `server` is not in maintenance, and so can still receive sticky sessions.
+    /// Returns the load balancers on which `server` is not in maintenance. These can still send it sticky sessions.
     pub(super) fn not_in_maintenance_on(&self, server: &str) -> Vec<&str> {
         let matching = self
             .observations(server)
@@ -149,7 +149,7 @@ impl BackendSnapshot {
         matching.map(|(lb, _)| lb.as_str()).collect()
     }
 
-    /// Returns the load balancers on which `server` is in maintenance, and so is not health-checked.
+    /// Returns the load balancers on which `server` is in maintenance. These run no health checks for it.
     pub(super) fn in_maintenance_on(&self, server: &str) -> Vec<&str> {
         let matching = self
             .observations(server)

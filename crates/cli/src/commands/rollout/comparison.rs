@@ -1,6 +1,6 @@
 //! Formats the traffic comparison of a rollout, for progress messages and `hafleet rollout status`.
 //!
-//! The protobuf messages have these released field names:
+//! Some protobuf fields have unclear names, which are kept for compatibility:
 //!
 //! - `nodes` and `others`: the traffic of the canaries, and of the *baseline* nodes, which run the current spec
 //! - `errors` and `refused`: the number of 5xx and of 4xx responses
@@ -31,7 +31,7 @@ pub(super) fn line(canary_names: &str, comparison: &RolloutComparison) -> String
     format!("{canary_names}, for {seconds} s: {summary}")
 }
 
-/// Returns a table of both groups, and a line with the state of the analysis.
+/// Returns a table that compares the canaries with the baseline nodes, followed by the summary from [`line()`].
 pub(super) fn table(canary_names: &str, comparison: &RolloutComparison) -> String {
     let groups = [comparison.nodes, comparison.others].map(Option::unwrap_or_default);
     let row = |name: &str, value: fn(&RolloutTraffic) -> u64| {

@@ -1,4 +1,5 @@
-//! Requests a *staged* rollout (one with waves) for `apply`, queues behind other rollouts, and follows its progress.
+//! Handles *staged* rollouts (rollouts with waves) for `hafleet apply`. The command waits for any earlier rollout to
+//! end, requests its own rollout, and shows the progress.
 //!
 //! A rollout's `digest` identifies its candidate spec, and `waits` is the reason why it is not advancing. The *verdict*
 //! is the result of the leader's traffic analysis.
@@ -24,7 +25,8 @@ use crate::options::WriteArgs;
 use crate::print::{self, Printer};
 use crate::progress::Progress;
 
-/// How long to wait for the leader to record a rollout's outcome. The record is late if another spec ended the rollout.
+/// The maximum time to wait for the leader to record a rollout's outcome. The leader may write that record late if a
+/// different spec has replaced the rollout.
 const OUTCOME_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Options of `apply` for fleets with `rollout`.
@@ -45,7 +47,6 @@ pub(crate) struct WavesArgs {
 }
 
 impl WavesArgs {
-    /// Copies the rollout options into `request`.
     pub(crate) fn add_to(&self, request: &mut v1::ApplySpecRequest, write: &WriteArgs) {
         // Tell the leader that this client understands a response that starts a rollout.
         request.can_follow = true;
@@ -57,10 +58,10 @@ impl WavesArgs {
     }
 }
 
-/// Sends `request`. If another rollout is in progress, waits up to `wait` for it to end, and then retries.
+/// Sends `request`. If another rollout is in progress, *queues*: waits up to `wait` for that rollout, then retries.
 ///
-/// `base_revision` is the revision that was current before the wait. A retry sends it as `seen_revision`, so that the
-/// leader rejects a spec that would undo a change made during the wait.
+/// `base_revision` is the revision that was current before queuing. A retry sends it as `seen_revision`. The leader
+/// then rejects the spec if it would undo a change that was made in the meantime.
 pub(crate) async fn apply_queued(
     client: &mut Client,
     mut request: v1::ApplySpecRequest,
@@ -77,8 +78,8 @@ pub(crate) async fn apply_queued(
         };
         let should_queue = is_rollout_in_progress(&rejection) && wait.is_some();
         if !should_queue {
-            // After queuing, a conflict means that another queued change was written first. Retry, unless the request
-            // expects a specific revision.
+            // Several commands may queue behind the same rollout, and then race to write. The losers get a conflict.
+            // Retry in that case, unless the request expects a specific revision.
             let is_conflict = rejection.code() == Code::Aborted;
             if is_conflict && may_retry_on_conflict && Instant::now() < deadline {
                 continue;
@@ -86,7 +87,6 @@ pub(crate) async fn apply_queued(
             return Err(rejection);
         }
 
-        // A rollout blocks the write. Prepare the retry, and wait for that rollout to end.
         base_revision
             .unwrap_or_default()
             .clone_into(&mut request.seen_revision);
@@ -98,8 +98,10 @@ pub(crate) async fn apply_queued(
     }
 }
 
-/// Waits until no rollout for which `blocks_write` is true is in progress. Returns false if `deadline` passes first.
-/// `rejection` provides the progress message. Polls with reads, because every rejected write enters the audit log.
+/// Waits for a blocking rollout to end, and returns false on timeout. `blocks_write` decides whether a rollout blocks
+/// the caller's write. `rejection` is the error from that write, and provides the progress message.
+///
+/// This function polls instead of retrying the write, because the audit log records every rejected write.
 pub(crate) async fn wait_in_queue(
     client: &mut Client,
     rejection: &Status,
@@ -123,8 +125,7 @@ pub(crate) async fn wait_in_queue(
     false
 }
 
-/// Prints the rollout in `response`. With `--wait`, follows it to completion; otherwise, until the first canary runs
-/// the spec.
+/// Prints the rollout in `response`, and follows its progress.
 pub(crate) async fn finish(
     client: &mut Client,
     response: &v1::WriteSpecResponse,
@@ -149,7 +150,7 @@ pub(crate) async fn finish(
 struct RolloutPhase {
     wave: u32,
     is_paused: bool,
-    /// Whether the canaries have returned to the current spec after a suspected regression, until a retry.
+    /// Whether the leader suspects a regression. The canaries then run the fleet's spec until the candidate is retried.
     is_suspended: bool,
     has_wait_reason: bool,
 }
@@ -165,7 +166,8 @@ impl RolloutPhase {
     }
 }
 
-/// Shows the progress of the `started` rollout until it ends, or without `--wait`, until a canary runs the candidate.
+/// Shows the progress of the `started` rollout. With `--wait`, returns when the rollout ends. Otherwise returns as soon
+/// as one canary runs the candidate.
 async fn follow(
     client: &mut Client,
     started: &v1::Rollout,
@@ -222,7 +224,7 @@ async fn follow(
         client.pause(POLL_INTERVAL).await?;
     }
 
-    // The wait has ended, but the rollout has not.
+    // The command stops waiting, although the rollout is still in progress.
     let advice = match last_phase.is_some_and(|last| last.is_paused) {
         true => "continue with `hafleet rollout resume`, or roll back with `hafleet rollout abort`",
         false => "the rollout continues; follow it with `hafleet rollout`",
@@ -233,8 +235,8 @@ async fn follow(
     ))
 }
 
-/// Waits for the outcome of a rollout that has ended and for the nodes to apply the resulting spec, then reports the
-/// verdict. Fails if the rollout was rolled back.
+/// Reports the verdict of a rollout that has ended, once the nodes have applied the resulting spec. Fails if the
+/// rollout was rolled back.
 async fn report_ended(
     client: &mut Client,
     rollout: &v1::Rollout,
@@ -269,8 +271,8 @@ async fn wait_for_outcome(
 ) -> Result<v1::TrafficAnalysis, Failure> {
     let deadline = Instant::now() + OUTCOME_TIMEOUT;
     while Instant::now() < deadline {
-        // The leader records the outcome before it stops showing the rollout, unless another spec has replaced the
-        // rollout. Without a record, the rollout still counts as promoted if its candidate is the current spec.
+        // The leader normally records the outcome before it stops reporting the rollout. The record can be missing if a
+        // different spec replaced the rollout. Without a record, the candidate counts as promoted if it is the spec.
         let request = client.request(v1::GetSpecRequest::default());
         let latest = into_message(client.admin.get_spec(request).await).ok();
         let is_current_spec = latest
@@ -311,9 +313,10 @@ fn recorded_outcome(
     promotion.map(|promotion| Ok(promotion.analysis.clone().unwrap_or_default()))
 }
 
-/// Waits for the verdict on `revision` if the leader *guards* it, that is, analyses its traffic without a canary and
-/// rolls it back on failure. The leader does so in a single-node fleet whose spec has `rollout`. Returns `None` if no
-/// verdict is known or expected.
+/// Waits for the verdict on a *guarded* revision. Returns `None` if no verdict is known or expected.
+///
+/// A single-node fleet has no canary. If its spec has `rollout`, the leader guards each new revision instead: it
+/// applies the revision directly, analyses the traffic, and rolls back on failure.
 ///
 /// # Errors
 /// Fails if the revision is rolled back or replaced.
@@ -347,7 +350,6 @@ pub(crate) async fn wait_for_guard(
         return recorded_outcome(&response, digest, started_at).transpose();
     }
 
-    // Poll until the traffic analysis completes or the `--wait` deadline expires.
     let _progress = (Instant::now() < deadline).then(|| Progress::start("analysing traffic"));
     while Instant::now() + POLL_INTERVAL < deadline {
         client.pause(POLL_INTERVAL).await?;
@@ -363,7 +365,6 @@ pub(crate) async fn wait_for_guard(
     Ok(Some(verdict::inconclusive(reason)))
 }
 
-/// Formats one line with the current wave, the canaries' traffic and the reason for any pause or wait.
 pub(super) fn summary(rollout: &v1::Rollout, traffic: Option<&v1::RolloutComparison>) -> String {
     let wave = format!("wave {} of {}", rollout.wave, rollout.waves.len());
     if is_last_wave(rollout) {
@@ -379,7 +380,8 @@ pub(super) fn summary(rollout: &v1::Rollout, traffic: Option<&v1::RolloutCompari
     format!("{wave}: {}{wait_reason}", traffic_line.unwrap_or(names))
 }
 
-/// Suggests staged rollouts to interactive users of a new fleet that has at least three nodes and no `rollout`.
+/// Prints a hint about staged rollouts if the spec has no `rollout` section. The hint appears only on a terminal, and
+/// only for a new fleet with at least three nodes.
 pub(crate) fn suggest_rollouts(has_rollout: bool, response: &v1::WriteSpecResponse) {
     let revision = response.revision.clone().unwrap_or_default().revision;
     let sequence = revision.rsplit_once('.').map(|(_, sequence)| sequence);

@@ -69,8 +69,8 @@ pub(super) async fn collect(
     Ok(status.fleet)
 }
 
-/// Adds the spec's history, the current spec and recent traces to `bundle`. `redactor` learns the secrets of every
-/// listed revision.
+/// Adds the spec's history, the current spec and the timings (*traces*) of recent changes to `bundle`. Also passes each
+/// listed revision to `redactor`, which remembers its secrets in order to remove them from other files.
 async fn collect_revisions(client: &mut Client, redactor: &mut Redactor, bundle: &mut Bundle) {
     let request = client.request(v1::ListSpecHistoryRequest {
         limit: MAX_REVISIONS,
@@ -110,7 +110,6 @@ async fn collect_revisions(client: &mut Client, redactor: &mut Redactor, bundle:
     );
 }
 
-/// Adds each HAProxy's `show info` and server states, and the results of the standard checks, to `bundle`.
 async fn collect_statistics(client: &Client, bundle: &mut Bundle) {
     let options = QueryOptions {
         // Tolerate unresponsive load balancers. The results list them.

@@ -100,7 +100,6 @@ async fn versions(config: Option<&Config>) -> String {
     )
 }
 
-/// Reads the agent's recent log from the systemd journal.
 fn read_journal() -> Result<String, String> {
     let mut journal = Command::new("journalctl");
     journal.args([

@@ -30,8 +30,8 @@ use crate::progress::Progress;
 const REDACTION_NOTICE: &str = "Passwords, keys, tokens and header values were redacted. Names, addresses and comments were \
      not: review the bundle before you share it.";
 
-/// The files that are redacted when they are collected. All other files may quote secrets, so they are *scrubbed*: the
-/// secrets found during redaction are removed from them.
+/// The configuration files, which are redacted when they are collected. Any other file may quote their secrets, and is
+/// *scrubbed* later: the [`Scrubber`] searches it for the secrets that redaction found.
 const REDACTED_FILES: [&str; 3] = ["spec.yaml", "agent.toml", "haproxy.cfg"];
 
 #[derive(Debug, Default, Serialize)]
@@ -43,7 +43,6 @@ struct Bundle {
 #[derive(Debug, Serialize)]
 struct Entry {
     name: &'static str,
-    /// A description of the file.
     #[serde(rename = "what")]
     description: &'static str,
     /// The file's text, or a value that is written as JSON.
@@ -124,7 +123,7 @@ pub(crate) async fn run(
     local::collect(&args.config, config.as_ref(), &mut redactor, &mut bundle).await;
     drop(progress);
 
-    // Scrub only now that all secrets are known. Error messages may quote them too.
+    // Scrub only after collection, when all secrets are known. The reasons in `missing` may quote secrets too.
     let scrubber = redactor.scrubber().map_err(Failure::invalid)?;
     for missing in &mut bundle.missing {
         missing.reason = scrubber.scrub_text(&missing.reason);
@@ -159,7 +158,7 @@ pub(crate) async fn run(
     })
 }
 
-/// Builds a gzipped tar archive with all files in the top-level `directory`.
+/// Builds a gzipped tar archive of `bundle`. `directory` is the name of the archive's top-level directory.
 fn build_archive(
     bundle: &Bundle,
     scrubber: &Scrubber,

@@ -1,8 +1,8 @@
 //! Redacts secrets from specs, HAProxy configuration and the agent configuration for the support bundle.
 //!
-//! [`Redactor`] uses an allowlist: an unknown HAProxy directive keeps only its first token. It also records the values
-//! that it finds where secrets belong, such as after `password`. [`Scrubber`] then removes those values from all other
-//! files, because HAProxy quotes rejected tokens in its error messages.
+//! [`Redactor`] uses an allowlist: an unknown HAProxy directive keeps only its first token. The redactor also records
+//! likely secrets, such as the token after `password`. [`Scrubber`] then removes those secrets from all other files.
+//! This is needed because HAProxy's error messages quote the configuration.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +14,7 @@ use toml_edit::{DocumentMut, Item, TableLike};
 
 const REDACTED: &str = "(redacted)";
 
-/// The maps of a spec whose values are free-form and may be secret, such as passwords, headers and variables.
+/// The spec fields that are maps with free-form values. These values may be secret, like passwords or header values.
 const SECRET_MAPS: [&str; 9] = [
     "users",
     "set",
@@ -27,7 +27,6 @@ const SECRET_MAPS: [&str; 9] = [
     "vars",
 ];
 
-/// The fields of a spec whose value is a secret.
 const SECRET_FIELDS: [&str; 1] = ["public_client_secret"];
 
 /// The fields of a spec that contain HAProxy configuration, as one string or as a list of lines.
@@ -118,7 +117,7 @@ const SECRET_KEYWORDS: [&str; 14] = [
 ];
 
 /// The phrases after which HAProxy's error messages quote rejected input. The [`Scrubber`] redacts the rest of such a
-/// line, because a rejected spec is never stored and its secrets are therefore unknown.
+/// line. It cannot search for the secrets instead, because a rejected spec is never stored and so was never scanned.
 const QUOTED_INPUT_MARKERS: [&str; 9] = [
     "unmatched quote",
     "(in the line `",
@@ -236,8 +235,8 @@ impl Redactor {
         lines.collect::<Vec<_>>().join("\n")
     }
 
-    /// Redacts one line of HAProxy configuration. In a template, a line may continue an expression from the previous
-    /// line, so an unknown first token is redacted too.
+    /// Redacts one line of HAProxy configuration. In a template, even an unknown first token is redacted. That token
+    /// could be a secret, because a template expression can span several lines.
     fn redact_line(&mut self, line: &str, is_template: bool) -> String {
         let tokens = split(line);
         let Some(first) = tokens.first().map(String::as_str) else {
@@ -266,11 +265,11 @@ impl Redactor {
         format!("{indent}{}", output.join(" "))
     }
 
-    /// Records all `tokens` after the first of the [`SECRET_KEYWORDS`]. `directive` is the first token of the line.
+    /// Records every token that follows one of the [`SECRET_KEYWORDS`]. `directive` is the first token of the line.
     fn record_line_secrets(&mut self, directive: &str, tokens: &[String]) {
         let precedes_secret = |token: &String| {
             let keyword = token.split('(').next().unwrap_or_default();
-            // In `http-check send`, only the headers and the body are secret, and each has a keyword of its own.
+            // Not everything after `http-check send` is secret. Its secrets follow the keywords `hdr` and `body`.
             let is_http_check_send = directive == "http-check" && keyword == "send";
             SECRET_KEYWORDS.contains(&keyword) && !is_http_check_send
         };
@@ -284,8 +283,8 @@ impl Redactor {
 
     /// Returns the redacted agent configuration without comments.
     ///
-    /// A valid configuration has only known keys, which refer to secrets by file path. If `is_valid` is false, any
-    /// value may be a secret, so all are redacted.
+    /// A valid configuration keeps its secrets in separate files, so most values can stay. If `is_valid` is false, an
+    /// unknown key could hold a secret, so all values are redacted.
     ///
     /// # Errors
     /// Fails if `text` is not valid TOML.
@@ -376,7 +375,6 @@ pub(super) struct Scrubber {
 }
 
 impl Scrubber {
-    /// Returns `text` with known secrets and quoted HAProxy input redacted.
     pub(super) fn scrub_text(&self, text: &str) -> String {
         let lines = text.split('\n').map(redact_quoted_input);
         let text = lines.collect::<Vec<_>>().join("\n");

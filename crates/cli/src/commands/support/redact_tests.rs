@@ -101,7 +101,7 @@ fn spec_secrets_are_redacted_and_the_rest_is_kept() {
         "{output}"
     );
 
-    // A rejected spec is never stored, so its secrets must be redacted by context alone.
+    // The redactor never sees a rejected spec. The scrubber must recognise its secrets from the surrounding error text.
     for log in [
         r#"unmatched quote at position 40:\n  http-request set-header Authorization "Basic geheim"#,
         "'http-request set-header' expects either 'if' or 'unless' followed by a condition but found 'geheim'.",
@@ -111,7 +111,6 @@ fn spec_secrets_are_redacted_and_the_rest_is_kept() {
         assert!(!output.contains("geheim") && output.len() > 20, "{output}");
     }
 
-    // JSON values are scrubbed too.
     let mut value = serde_json::json!({"error": ["geheim-stats of ada:geheim-stats"]});
     scrubber.scrub_value(&mut value);
     assert!(!value.to_string().contains("geheim"), "{value}");
@@ -159,7 +158,7 @@ fn every_free_form_map_is_classified() {
     }
     let mut maps = BTreeSet::new();
     find_free_form_maps("", &Spec::json_schema(), &mut maps);
-    // The schema lists the type of `error_pages` separately from the field.
+    // The map `error_pages` is in `SECRET_MAPS`, but the schema lists it under its type name, `ErrorPages`.
     let is_classified = |name: &String| {
         let name = name.as_str();
         SECRET_MAPS.contains(&name) || NON_SECRET_MAPS.contains(&name) || name == "ErrorPages"

@@ -33,7 +33,7 @@ use crate::print::{self, Printer};
 
 /// The time after which a node is shown as not responding.
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The time after which a refresh is abandoned, so that the next one can try another endpoint.
+/// The time after which a refresh is abandoned. The next refresh reconnects, and may reach another agent.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(6);
 const KEYBOARD_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The comment that the history shows for a drain or undrain made in `top`.
@@ -102,7 +102,7 @@ impl<'a> Poller<'a> {
             node_timeout: NODE_TIMEOUT,
             ..QueryOptions::default()
         };
-        // The connection is put back only after a successful query, so a failure or timeout causes a reconnect.
+        // The connection is cached again only after a successful query, so a failure or timeout causes a reconnect.
         let mut querier = match self.querier.take() {
             Some(querier) => querier,
             None => Querier::connect(options, self.target)
@@ -113,7 +113,8 @@ impl<'a> Poller<'a> {
         let mut evaluation = querier.evaluate(&self.query).await;
         let is_rejected = |failure: &Failure| failure.exit == Exit::Invalid;
         if evaluation.as_ref().is_err_and(is_rejected) {
-            // Older agents reject the query that also counts HAProxy's pre-reload processes. Switch to the basic query.
+            // `query_across_reloads` also counts the traffic of old HAProxy processes after a reload. Older agents
+            // reject that query, so fall back to the basic one.
             self.query = Overview::query().map_err(|error| error.to_string())?;
             evaluation = querier.evaluate(&self.query).await;
         }
@@ -208,8 +209,8 @@ async fn run_ui(
     }
 }
 
-/// Waits for the next tick and refreshes. The future borrows both arguments mutably, so it returns them for the caller
-/// to pass to the next refresh.
+/// Waits for the next tick and refreshes. Also returns both mutable references, so that the caller can start the next
+/// refresh without a second borrow.
 async fn refresh_after_tick<'a, 'b>(
     poller: &'a mut Poller<'b>,
     ticks: &'a mut tokio::time::Interval,
@@ -242,7 +243,6 @@ fn spawn_event_reader() -> mpsc::Receiver<Event> {
     receiver
 }
 
-/// Executes `action`, and sends its outcome to the UI as a message for the status line.
 async fn execute_and_report(action: Action, target: Target, outcome_sender: mpsc::Sender<String>) {
     let message = match execute(&action, &target).await {
         Ok(response) if response.unchanged => {

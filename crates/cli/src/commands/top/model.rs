@@ -12,7 +12,7 @@ use super::table::{self, Row, Subject, View};
 
 /// The number of rows by which Page Up and Page Down move the selection.
 const PAGE_ROWS: isize = 10;
-/// The shortest interval over which a rate is computed, which prevents a division by zero.
+/// A lower bound on the interval of a rate, to prevent a division by zero.
 const MIN_RATE_INTERVAL_SECONDS: f64 = 0.001;
 
 /// The side effect that a key press requests.
@@ -59,10 +59,10 @@ pub(super) struct Model {
     /// The index of each view's sort column. The default is the first column.
     sort_columns: BTreeMap<View, usize>,
     is_reversed: bool,
-    /// The node, backend or server of the selected row. Unlike a row index, it survives reordering.
+    /// The node, backend or server of the selected row. A row index would become wrong when the rows are reordered.
     selected: Option<Subject>,
     pub(super) snapshot: Option<Snapshot>,
-    /// The age of the snapshot at the last refresh, which grows while refreshes fail.
+    /// The time from the last successful refresh to the last attempt. This is zero unless refreshes are failing.
     snapshot_age_seconds: f64,
     /// Each node's errors per second since the previous snapshot.
     error_rates: BTreeMap<String, f64>,
@@ -147,8 +147,8 @@ impl Model {
     }
 
     pub(super) fn handle_key(&mut self, key: KeyEvent) -> Effect {
-        // A letter with Ctrl must not act as the plain letter. Terminals send Ctrl+J for a pasted newline, and some
-        // send Ctrl+H for Backspace.
+        // Ignore Ctrl+letter, so that it does not trigger the letter's action. Apart from Ctrl+C, there are two
+        // exceptions: terminals send Ctrl+J for a pasted newline, and some send Ctrl+H for Backspace.
         let code = match key.code {
             code if !key.modifiers.contains(KeyModifiers::CONTROL) => code,
             KeyCode::Char('c') => return Effect::Quit,
@@ -279,7 +279,6 @@ impl Model {
     }
 }
 
-/// Describes a server's state, how long the state has lasted, and the last health check.
 fn describe_server(server: &Server) -> String {
     let check = match server.detail.as_str() {
         "" => "no health check",
@@ -305,11 +304,11 @@ fn receives_traffic(server: &Server) -> bool {
     })
 }
 
-/// Returns the errors per second between two snapshots that are `seconds` apart, for the nodes that are in both.
+/// Returns each node's errors per second between two snapshots that are `seconds` apart. Omits newly added nodes.
 fn error_rates(before: &Snapshot, now: &Snapshot, seconds: f64) -> BTreeMap<String, f64> {
     let rate = |node: &Node| {
         let earlier = before.nodes.iter().find(|earlier| earlier.id == node.id)?;
-        // A counter that has decreased, as after a restart, counts as no new errors.
+        // A restart resets the counter. Treat a decrease as zero new errors.
         let new_errors = node.traffic.errors.saturating_sub(earlier.traffic.errors);
         Some((
             node.id.clone(),

@@ -1,8 +1,8 @@
 //! Drives the UI of `top` with key presses: `1` to `3` select the nodes, backends or servers, `s` sorts by the next
 //! column, `o` reverses the order, `/` starts a filter, `d` drains, `r` returns to service, and `y` confirms.
 //!
-//! The fixture `snapshot()` has the servers app/s1 and app/s2, and the nodes n1 to n3, of which n3 does not respond.
-//! app/s1 is up on both other nodes. app/s2 is down on n2, and has the longer queue.
+//! The fixture `snapshot()` has two servers and three nodes. Server app/s1 is up on n1 and n2. Server app/s2 is up on
+//! n1 and down on n2, and has the longer queue. Node n3 does not respond.
 
 use ratatui::Terminal;
 use ratatui::backend::TestBackend;
@@ -85,7 +85,7 @@ fn rows_can_be_sorted_and_filtered() {
     assert_eq!(row_names(&model), ["app/s1", "app/s2"]);
     press(&mut model, "o");
     assert_eq!(row_names(&model), ["app/s2", "app/s1"]);
-    // Restore the order, then sort by the fourth column. Numbers sort in descending order.
+    // Restore the order, then sort by the `queue` column. Numbers sort in descending order.
     press(&mut model, "o");
     press(&mut model, "sss");
     assert_eq!(model.view.columns()[model.sort_column()].title, "queue");
@@ -159,12 +159,12 @@ fn draining_last_available_server_shows_warning() {
 #[test]
 fn selection_survives_reordering_and_removal() {
     let mut model = loaded_model();
-    // The selection stops at the last row, app/s2, and follows it when the order is reversed.
+    // The selection stops at the last row, app/s2. That server stays selected when the order is reversed.
     press(&mut model, "↓↓↓");
     assert_eq!(model.selected_index(&model.rows()), Some(1));
     press(&mut model, "o");
     assert_eq!(model.selected_index(&model.rows()), Some(0));
-    // Without app/s2, the first row is selected.
+    // When the selected server disappears, the first row is selected.
     let mut fewer = snapshot();
     fewer.servers.pop();
     model.update(Ok(fewer), REFRESH_SECONDS);
@@ -185,10 +185,11 @@ fn failed_refresh_keeps_stale_data() {
 }
 
 #[test]
-fn error_rate_spans_failed_refreshes() {
+fn error_rate_is_measured_since_last_successful_refresh() {
     let mut model = loaded_model();
     let mut later = snapshot();
     later.nodes[0].traffic.errors += 10;
+    // The 10 new errors are spread over 3 s plus 1 s.
     model.update(Err("no response".into()), 3.0);
     model.update(Ok(later), 1.0);
     press(&mut model, "1");
@@ -259,7 +260,7 @@ fn control_keys_are_not_treated_as_letters() {
         model.handle_key(KeyEvent::new(KeyCode::Char(letter), KeyModifiers::CONTROL));
         assert_eq!(model.filter, "app");
     }
-    // Ctrl+J ended the input, as a pasted newline does. Ctrl+D must not start a drain.
+    // Ctrl+J acts as Enter, so it has ended filter mode. Ctrl+D must not act as `d`, which would start a drain.
     assert_eq!(model.mode, Mode::Browse);
     model.handle_key(KeyEvent::new(KeyCode::Char('d'), KeyModifiers::CONTROL));
     assert_eq!(model.mode, Mode::Browse);

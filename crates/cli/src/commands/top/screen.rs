@@ -101,7 +101,7 @@ fn draw_table(frame: &mut Frame<'_>, model: &Model, area: Rect) {
     });
     let header = Row::new(header).style(Style::new().add_modifier(Modifier::BOLD));
     let body = rows.iter().map(|row| render_row(row, &visible));
-    // The name and state columns share the remaining width.
+    // The name and state columns expand to fill any spare width.
     let widths = visible.iter().map(|position| match *position {
         NAME_COLUMN | STATE_COLUMN => Constraint::Min(columns[*position].width),
         other => Constraint::Length(columns[other].width),

@@ -24,7 +24,7 @@ pub(super) struct Node {
     pub(super) applied_revision: String,
     /// The HAProxy version.
     pub(super) version: String,
-    /// The reason why the node cannot apply the latest spec, or empty if there is none.
+    /// The reason why the node cannot apply the latest spec. Empty if the node has no such problem.
     pub(super) problem: String,
     #[serde(flatten)]
     pub(super) traffic: Traffic,
@@ -118,7 +118,7 @@ fn merge_server_view(server: &mut Server, view: ServerView) {
     server.backend = view.backend;
     server.name = view.name;
     server.backup = view.backup;
-    // Prefer the check result of a node on which the server is not up.
+    // If the server is not up on some node, show that node's check result, because it explains the failure.
     if server.check.is_empty() || view.status != "UP" {
         server.check = view.check;
         server.detail = view.detail;
@@ -129,7 +129,7 @@ fn merge_server_view(server: &mut Server, view: ServerView) {
     server.performance.add(view.performance);
 }
 
-/// Formats the common state, or each state with its node count if the nodes disagree.
+/// Formats a single state as is. If the nodes disagree, adds the node counts, as in `DOWN on 1, UP on 2`.
 pub(super) fn format_states(states: &BTreeMap<String, u64>) -> String {
     match states.len() {
         1 => states.keys().cloned().collect(),
@@ -161,7 +161,7 @@ pub(super) mod tests {
         }
     }
 
-    /// Returns a snapshot in which `s2` is down on the second of two nodes, and a third node does not respond.
+    /// Returns a snapshot with three nodes. Server `s2` is up on `n1` and down on `n2`, and `n3` does not respond.
     pub(in super::super) fn snapshot() -> Snapshot {
         let node_view = |id: &str, s2_status: &str| NodeView {
             id: id.to_owned(),

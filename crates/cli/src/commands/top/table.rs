@@ -203,7 +203,7 @@ fn text_cell(text: impl Into<String>) -> Cell {
     Cell::Text(sanitize_line(&text.into()))
 }
 
-/// Returns a cell for an integer. Its sort key saturates at `u32::MAX`, so that it converts to `f64` without loss.
+/// Returns a cell for an integer. The sort key is capped at `u32::MAX`, because `u64` has no lossless `f64` conversion.
 fn count_cell(count: u64) -> Cell {
     let value = u32::try_from(count).unwrap_or(u32::MAX);
     Cell::Number {
@@ -318,7 +318,6 @@ fn server_row(server: &Server) -> Row {
     }
 }
 
-/// Returns `Good` if all nodes report `UP` or `OPEN`, `Bad` if any reports `DOWN`, and otherwise `Warning`.
 fn state_tone(states: &BTreeMap<String, u64>) -> Tone {
     if states.keys().any(|state| state.starts_with("DOWN")) {
         Tone::Bad

@@ -29,11 +29,11 @@ struct Watch<'a> {
     connection: Connection<'a>,
     /// The time to watch (`--for`), or `None` to watch until a signal arrives.
     duration: Option<Duration>,
-    /// The end of `duration`. It is set by the first update, so that the time to connect does not count.
+    /// The time at which `duration` expires. The first update starts the timer, so connecting does not count.
     deadline: Option<Instant>,
     interrupt: Signal,
     terminate: Signal,
-    /// Whether any node has been capturing requests. If none has, empty output does not mean that there was no traffic.
+    /// Whether any node has been capturing requests. If not, the output is empty even if there was traffic.
     has_captured: bool,
 }
 
@@ -74,7 +74,7 @@ impl<'a> Watch<'a> {
         Ok(Some(update))
     }
 
-    /// Fails if nothing was captured, or if the agent is unreachable.
+    /// Returns the command's result. Fails if no node was capturing, or if the connection is down.
     fn finish(self) -> Result<(), Failure> {
         if self.connection.stream.is_none() {
             return Err(Failure::new(
@@ -100,7 +100,7 @@ struct Connection<'a> {
 }
 
 impl Connection<'_> {
-    /// Returns the next update. Reconnects if the stream ends, stalls or fails, unless the caller is denied access.
+    /// Returns the next update. Reconnects if the stream ends, stalls, or fails with anything but `PermissionDenied`.
     async fn next(&mut self) -> Result<v1::TrafficUpdate, Failure> {
         loop {
             if let Some(stream) = &mut self.stream {
@@ -143,7 +143,7 @@ async fn open_stream(
     request: &v1::WatchTrafficRequest,
 ) -> Result<Streaming<v1::TrafficUpdate>, Failure> {
     let mut client = Client::connect(target).await?;
-    // The deadline applies only to the response headers.
+    // `request` sets a timeout. It applies only to the response headers, so it does not end the stream.
     let request = client.request(request.clone());
     match client.admin.watch_traffic(request).await {
         Ok(response) => Ok(response.into_inner()),
@@ -175,7 +175,6 @@ fn format_latency(milliseconds: f64) -> String {
     }
 }
 
-/// Returns `-` in place of empty text.
 fn or_dash(text: &str) -> &str {
     if text.is_empty() { "-" } else { text }
 }
