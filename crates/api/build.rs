@@ -64,7 +64,6 @@ fn main() -> Result<(), Box<dyn Error>> {
             ".hafleet.join.v1.SignInRequest",
         ])
         .compile_fds(join_files)?;
-    // Generate the JSON serialization.
     pbjson_build::Builder::new()
         .register_descriptors(&descriptors)?
         .preserve_proto_field_names()

@@ -24,13 +24,12 @@ use crate::config::TracesConfig;
 
 /// The timeout for connecting to the collector, and for each export.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The number of traces buffered while the collector is unavailable. The oldest are dropped first.
+/// The maximum number of records to buffer while the collector is unavailable. The oldest are dropped first.
 const MAX_UNSENT: usize = 1_000;
 const SPAN_ID_HEX_DIGITS: usize = 16;
 /// New traces wake the loop, so the hourly interval is only a fallback. Failed exports are retried with backoff.
 pub(crate) const SCHEDULE: Schedule = Schedule::every_ms(3_600_000).backoff_ms(2_000, 60_000);
 
-/// The control loop that buffers trace records and exports them in batches.
 pub(crate) struct OtlpLoop {
     config: TracesConfig,
     resource: Resource,
@@ -168,16 +167,17 @@ impl Reconcile for OtlpLoop {
 enum ExportError {
     /// The same batch may succeed later.
     Retryable(String),
-    /// The collector rejects the batch. It is dropped so that it does not block later traces.
+    /// The collector will never accept the batch. The agent drops the batch, so that later traces are not blocked.
     Permanent(String),
 }
 
 /// Returns whether retrying the same batch is pointless (OTLP specification, "Failures"). Transport and authentication
-/// errors are retried, because they may be fixed in the meantime.
+/// errors are retried, because their cause may be fixed before the next attempt.
 fn is_permanent(status: &tonic::Status) -> bool {
     use tonic::Code;
     match status.code() {
-        // These codes are permanent only if the collector sent them. A status from the transport has an error source.
+        // These codes are permanent only if the collector sent them. Transport errors have the same codes, but also
+        // have an `Error::source`.
         Code::Unknown | Code::Internal => std::error::Error::source(status).is_none(),
         Code::InvalidArgument
         | Code::NotFound
@@ -189,7 +189,8 @@ fn is_permanent(status: &tonic::Status) -> bool {
     }
 }
 
-/// Builds a span for one node's work on a revision (`record.part`: a write or an apply), with a child span per step.
+/// Builds one span for a node's write or apply of a revision, and a child span for each step. `record.part` is that
+/// node's portion of the trace, not a team's part.
 fn build_spans(record: &TraceRecord) -> Vec<Span> {
     let TraceRecord { revision, id, part } = record;
     let trace_id = id.to_bytes().to_vec();
@@ -202,7 +203,6 @@ fn build_spans(record: &TraceRecord) -> Vec<Span> {
         // The fallback is 1, because OTLP treats an ID of zero as invalid.
         number.unwrap_or(1).to_be_bytes().to_vec()
     };
-    // The leader's write is the root span, which has no parent. Every apply is its child.
     let (node_span_id, parent_span_id) = match is_root {
         true => (id.root_span_id().to_vec(), Vec::new()),
         false => (span_id("apply"), id.root_span_id().to_vec()),

@@ -1,5 +1,5 @@
-//! The ports of the agent's optional listeners. If one cannot be bound, the agent runs without that listener, reports
-//! the error and retries.
+//! The ports of the agent's optional listeners. If a port cannot be bound, the agent runs without that listener,
+//! reports the error and retries.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -34,7 +34,6 @@ impl Ports {
         }
     }
 
-    /// Returns the bind errors as one message, or `None` if there are none.
     pub(crate) fn bind_errors(&self) -> Option<String> {
         let errors = self.0.lock();
         let messages: Vec<_> = errors.values().map(String::as_str).collect();
@@ -64,7 +63,7 @@ impl Port {
         }
     }
 
-    /// Stops reporting the bind error, because the port is now bound or no longer needed.
+    /// Stops reporting the bind error. Called once the port is bound or no longer needed.
     pub(crate) fn clear_error(&self) {
         self.errors.0.lock().remove(self.key);
     }
@@ -77,8 +76,8 @@ impl Port {
 /// The listen backlog. The kernel caps it at `net.core.somaxconn`.
 const BACKLOG: u32 = 4096;
 
-/// Binds `address` with a larger backlog than the standard library's 128. Unwanted connections can only be rejected
-/// after they are accepted, so a flood could otherwise crowd out other nodes.
+/// Binds `address` with a larger backlog than the standard library's 128. The agent can reject a connection only after
+/// accepting it. A flood would fill a small backlog, and the kernel would then drop connections from other nodes.
 pub(crate) fn bind(address: SocketAddr) -> std::io::Result<TcpListener> {
     let socket = match address {
         SocketAddr::V4(_) => TcpSocket::new_v4(),
@@ -94,7 +93,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn port_is_bound_once_free() {
+    async fn bind_is_retried_until_the_port_is_free() {
         let occupying_listener = bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = occupying_listener.local_addr().unwrap();
         let ports = Ports::default();

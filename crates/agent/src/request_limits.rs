@@ -1,8 +1,7 @@
 //! Per-caller limits on request rate, in-flight bytes and the time to receive a request.
 //!
 //! Connection limits are enforced earlier, by [`hafleet_identity::admission`]. An RPC that exceeds a limit fails with
-//! `RESOURCE_EXHAUSTED` or `DEADLINE_EXCEEDED` and a message that names the limit; the connection stays open. Gossip
-//! streams last as long as their connection, so their frames are limited where they are decoded.
+//! `RESOURCE_EXHAUSTED` or `DEADLINE_EXCEEDED` and a message that names the limit. The connection stays open.
 
 use std::collections::HashMap;
 use std::num::NonZeroU32;
@@ -24,19 +23,19 @@ use tonic::transport::Server;
 
 use crate::config::RequestLimits;
 
-/// The gossip RPCs. Their request streams never end, so they are exempt from the deadline and the byte limit.
+/// The gossip RPCs. Their request streams last as long as the connection, so they are exempt from the deadline and the
+/// byte limit. The gossip decoder limits each frame instead.
 const GOSSIP_PATHS: [&str; 2] = ["/hafleet.v1.Peer/Gossip", "/hafleet.v1.Peer/GossipBothWays"];
-/// The multiplier for a node's rate limit, which is higher because a node relays the requests of all its users.
+/// A node's rate limit is this multiple of a user's, because a node relays the requests of many users.
 const NODE_RATE_FACTOR: NonZeroU32 = const { NonZeroU32::new(20).unwrap() };
 /// The idle time before an HTTP/2 ping, and the timeout for its acknowledgement.
 const KEEPALIVE: Duration = Duration::from_secs(20);
 /// The maximum size of a request's headers, in bytes.
 const MAX_HEADERS_LEN: u32 = 16 * 1024;
-/// The number of tracked callers above which idle callers are evicted.
+/// Above this limit, idle callers are evicted from `Shared::in_flight`.
 const MAX_CALLERS: usize = 1_000;
 
 impl RequestLimits {
-    /// Returns a gRPC server builder with the HTTP/2 stream, header and keepalive limits.
     pub(crate) fn server(&self) -> Server {
         Server::builder()
             .max_concurrent_streams(self.streams_per_connection)
@@ -57,7 +56,7 @@ struct Shared {
     limits: RequestLimits,
     user_rates: KeyedRateLimiter<Identity>,
     node_rates: KeyedRateLimiter<Identity>,
-    /// Each caller's total bytes of requests that have not been responded to yet.
+    /// For each caller, the total size in bytes of the requests that are waiting for a response.
     in_flight: Mutex<HashMap<Identity, Arc<AtomicUsize>>>,
     rejections: Mutex<EventCounter>,
 }
@@ -95,7 +94,6 @@ impl Shared {
         )))
     }
 
-    /// Returns the counter of `caller`'s in-flight request bytes.
     fn in_flight_bytes(&self, caller: &Identity) -> Arc<AtomicUsize> {
         let mut in_flight = self.in_flight.lock();
         if in_flight.len() > MAX_CALLERS {
@@ -105,7 +103,7 @@ impl Shared {
         Arc::clone(in_flight.entry(caller.clone()).or_default())
     }
 
-    /// Counts a rejection. Logging is rate-limited, because one caller can cause many rejections.
+    /// Logs rejections as rate-limited summaries, because one caller can cause many rejections.
     fn log_rejection(&self, caller: &Identity, reason: &str) {
         let mut rejections = self.rejections.lock();
         let summary = rejections.record(Instant::now());

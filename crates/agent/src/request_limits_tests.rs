@@ -35,13 +35,13 @@ fn rate_limit_is_per_caller() {
             .count()
     };
     let admitted_for_ada = admitted_of_150(&user("ada"));
-    // The burst allowance is twice the rate, or 10. The limiter refills during a slow test run and may admit more.
+    // The burst allowance is 10 requests, twice the rate. If the test runs slowly, the limiter refills and admits more.
     assert!((10..50).contains(&admitted_for_ada), "{admitted_for_ada}");
     let status = guard.shared.check_rate_limit(&user("ada")).unwrap_err();
     assert_eq!(status.code(), Code::ResourceExhausted);
     assert!(status.message().contains("limits.requests_per_second"));
     assert!(guard.shared.check_rate_limit(&user("bob")).is_ok());
-    // Nodes have a separate rate limit.
+    // Nodes have a much higher rate limit.
     assert_eq!(admitted_of_150(&node()), 150);
 }
 

@@ -12,16 +12,16 @@ pub enum AccessRule {
     Anyone,
     /// Users with at least this role, either directly or through a node that forwards the call.
     Role(Role),
-    /// Users with at least this role, and members of the team that owns the call's target. The gate admits every user,
-    /// because only the leader has the newest spec. The handler must complete the check, for a write with
-    /// [`authorize_for_team`].
+    /// Users with at least this role, and members of the team that owns the call's target. `Gate` cannot check
+    /// membership, because only the leader is sure to have the newest spec. `Gate` therefore admits every user, and the
+    /// handler must complete the check. Handlers of writes use [`authorize_for_team`].
     RoleOrTeam(Role),
     /// Only nodes acting on their own behalf.
     Node,
     /// Nodes acting on their own behalf, and users with at least this role.
     NodeOrRole(Role),
-    /// Only nodes acting on behalf of a user with at least this role. The call concerns the calling node itself, as
-    /// when that node leaves the fleet, so no other node may relay the call.
+    /// Only nodes acting on behalf of a user with at least this role. The call is about the calling node, for example a
+    /// node that is leaving the fleet. No other node may relay the call.
     NodeOnBehalfOf(Role),
 }
 
@@ -35,7 +35,7 @@ impl AccessRule {
         }
     }
 
-    /// Returns whether calls under this rule are audited: those that need a role above viewer, or team membership.
+    /// Calls are audited if their rule requires a role above viewer, or team membership.
     fn is_audited(self) -> bool {
         match self {
             Self::Role(role) | Self::NodeOrRole(role) | Self::NodeOnBehalfOf(role) => {
@@ -46,7 +46,7 @@ impl AccessRule {
         }
     }
 
-    /// Returns whether `caller` satisfies the rule. `is_forwarded` means that a node made the call on their behalf.
+    /// `is_forwarded` means that a node made the call on behalf of `caller`.
     fn allows(self, caller: &Principal, is_forwarded: bool) -> bool {
         match (self, caller) {
             (Self::Anyone, _)
@@ -76,7 +76,7 @@ pub enum HandledBy {
     /// The node that received the call.
     ThisNode,
     Leader {
-        /// The command that shows whether the call took effect if the response is lost, such as `hafleet spec history`.
+        /// A command such as `hafleet spec history`. If the response is lost, it shows whether the call took effect.
         verify_command: &'static str,
     },
     /// The node that the request names, or the receiving node if that field is empty.
@@ -107,7 +107,7 @@ const LEADER_DNS: HandledBy = leader("hafleet dns");
 
 type Methods = &'static [(&'static str, AccessRule, HandledBy)];
 
-/// The access table, by service. Calls to unlisted methods are rejected. A test compares it with the proto files.
+/// The access table, by service. Unlisted methods are rejected. A test checks the table against the proto files.
 pub const SERVICES: [(&str, Methods); 6] = [
     ("hafleet.v1.Admin", ADMIN_METHODS),
     ("hafleet.v1.Query", QUERY_METHODS),
@@ -173,7 +173,7 @@ const ADMIN_METHODS: Methods = &[
     ("BlockNetworks", OPERATOR, LEADER_BLOCKS),
     ("UnblockNetworks", OPERATOR, LEADER_BLOCKS),
     ("ListBlocks", VIEWER, LOCAL),
-    // A stopping node calls this to learn when it has left DNS.
+    // Nodes are allowed, because a node that is shutting down polls this until it has been removed from DNS.
     ("ListDns", AccessRule::NodeOrRole(Role::Viewer), LEADER_DNS),
     ("PlanDns", VIEWER, LEADER_DNS),
     ("AdoptDns", ADMIN, LEADER_DNS),
@@ -181,7 +181,7 @@ const ADMIN_METHODS: Methods = &[
     ("WatchDeparture", VIEWER, LOCAL),
     ("ForgetNode", ADMIN, LEADER_OVERRIDES),
     ("LeaveFleet", OPERATOR, NODE_IN_FIELD_1),
-    // A node-local configuration overrides the spec. `FollowFleet` removes it, and `GetOwnConfiguration` reads it.
+    // The next two methods remove and read a node's local configuration, which that node runs instead of the spec.
     ("FollowFleet", OPERATOR, NODE_IN_FIELD_1),
     ("GetOwnConfiguration", ADMIN, NODE_IN_FIELD_1),
     ("ReloadNode", OPERATOR, NODE_IN_FIELD_1),
@@ -191,7 +191,7 @@ const ADMIN_METHODS: Methods = &[
         AccessRule::NodeOnBehalfOf(Role::Operator),
         LEADER_OVERRIDES,
     ),
-    // A node sends its Docker servers, and its rate-limit counters, to the leader.
+    // With these two methods, a node sends the leader its discovered Docker servers and its rate-limit counters.
     ("PublishFound", AccessRule::Node, LOCAL),
     ("ShareCounts", AccessRule::Node, LOCAL),
     // Each node checks team grants against its own copy of the spec, so that traffic is visible without a leader.
@@ -260,7 +260,8 @@ pub const RELOAD_FLEET: Method = Method {
     rule: ADMIN,
     handled_by: LOCAL,
 };
-/// The lb-agent request to reconfigure only this node. Nodes are allowed, because a local client acts as the node.
+/// The lb-agent request to reconfigure only this node. The rule admits nodes, because a client on the same machine is
+/// given the node's identity.
 pub const RELOAD_NODE: Method = Method {
     name: "POST /reloadHaproxy",
     rule: AccessRule::NodeOrRole(Role::Admin),
@@ -302,8 +303,8 @@ const SPEC_EVALUATING_METHODS: [&str; 3] = ["CheckSpec", "PlanSpec", "PlanPart"]
 const OPTIONAL_SPEC_METHODS: [&str; 2] = ["GetRoute", "RenderSpec"];
 
 impl Method {
-    /// Returns whether an allowed call is audited only if the caller sent a spec. The handler signals this by setting
-    /// the audit record's *subject*, the item that the call acts on.
+    /// Returns whether the handler decides if an allowed call is audited. The handler requests an audit record by
+    /// setting the record's `subject`, and does so only if the caller sent a spec.
     pub fn is_audited_if_subject_set(self) -> bool {
         OPTIONAL_SPEC_METHODS.contains(&self.name)
     }
@@ -343,9 +344,9 @@ pub fn authorize(caller: &Caller, method: Method) -> Result<(), Failure> {
     })
 }
 
-/// Completes the authorization of the `Admin` service's method `name`, whose rule is [`AccessRule::RoleOrTeam`].
+/// Completes the check for the rule [`AccessRule::RoleOrTeam`]. `name` is a method of the `Admin` service.
 ///
-/// `team` owns the call's target; if it is `None`, only the role counts. `spec` must be the leader's newest spec.
+/// `team` is the team that owns the call's target, if any. `spec` must be the leader's newest spec.
 ///
 /// # Errors
 /// Fails unless `caller` has the method's role, or is a member of `team`.
@@ -382,7 +383,6 @@ pub fn authorize_for_team(
     }
 }
 
-/// Returns whether `caller` may apply a spec that they submit, or only preview it.
 pub fn spec_permission(caller: &Caller) -> SpecPermission {
     match ADMIN.allows(&caller.identity.principal, caller.via.is_some()) {
         true => SpecPermission::Apply,

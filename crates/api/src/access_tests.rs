@@ -82,7 +82,7 @@ fn lookup_requires_exact_path() {
 }
 
 #[test]
-fn sample_methods_allow_expected_callers() {
+fn representative_methods_allow_the_expected_callers() {
     let direct_callers = |path: &str| {
         let rule = method(path).unwrap().rule;
         let allowed = all_principals()
@@ -109,7 +109,7 @@ fn sample_methods_allow_expected_callers() {
     assert_eq!(direct_callers("/hafleet.v1.Admin/ApplySpec"), [admin]);
     assert_eq!(direct_callers("/hafleet.v1.Admin/PublishFound"), [node]);
     assert_eq!(direct_callers("/hafleet.v1.Admin/ShareCounts"), [node]);
-    // This method is allowed only when a node calls on behalf of a user.
+    // No direct caller may use `AcceptLeave`. A node must call it on behalf of a user.
     assert!(direct_callers("/hafleet.v1.Admin/AcceptLeave").is_empty());
     assert_eq!(direct_callers("/hafleet.v1.Peer/StoreDocument"), [node]);
     assert_eq!(
@@ -119,7 +119,7 @@ fn sample_methods_allow_expected_callers() {
 }
 
 #[test]
-fn only_spec_evaluation_is_always_audited_for_viewers() {
+fn only_viewer_methods_that_evaluate_a_spec_are_always_audited() {
     let audited = ADMIN_METHODS.iter().filter(|(name, ..)| {
         let method = method(&format!("/hafleet.v1.Admin/{name}"));
         method.is_some_and(Method::is_audited)
@@ -131,7 +131,7 @@ fn only_spec_evaluation_is_always_audited_for_viewers() {
     assert_eq!(audited_for_viewers, ["CheckSpec", "PlanSpec", "PlanPart"]);
 }
 
-/// The gate admits every user to these methods. Each handler must complete the check, for a write on the leader.
+/// `Gate` admits every user to these methods, so each handler must complete the check. The leader checks writes.
 #[test]
 fn only_known_methods_leave_authorization_to_their_handlers() {
     let deferred = ADMIN_METHODS.iter();
@@ -155,9 +155,10 @@ fn only_known_methods_leave_authorization_to_their_handlers() {
     );
 }
 
-/// The two exceptions store the intermediate CA and certify a user. They grant nothing new: a node holds that CA's key.
+/// `PutIssuer` stores the intermediate CA, and `CertifyPerson` issues a user certificate. Nodes gain no access through
+/// these methods, because they already hold the intermediate CA's key.
 #[test]
-fn nodes_cannot_make_changes_on_their_own_behalf() {
+fn nodes_may_call_only_two_privileged_methods() {
     let node = &all_principals()[0];
     let mutating = ADMIN_METHODS.iter();
     let mutating = mutating.filter(|(_, rule, _)| rule.is_audited() && rule.allows(node, false));

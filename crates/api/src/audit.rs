@@ -20,7 +20,7 @@ pub trait Recorder: Send + Sync + 'static {
 }
 
 impl v1::AuditRecord {
-    /// Returns the revision with its document, such as `overrides 1.19`. Each document numbers its own revisions.
+    /// Returns a label such as `overrides 1.19`. It names the document because each document numbers its own revisions.
     pub fn labelled_revision(&self) -> String {
         let label = format!("{} {}", self.document, self.revision);
         label.trim().to_owned()
@@ -65,7 +65,6 @@ pub(crate) struct PendingRecord {
     pub(crate) subject: String,
     /// The revision that the call created.
     pub(crate) revision: String,
-    /// The document that `revision` belongs to.
     pub(crate) document: String,
     pub(crate) trace_id: String,
 }

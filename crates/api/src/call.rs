@@ -16,7 +16,6 @@ pub type RpcResult<T> = Result<Response<T>, Status>;
 pub struct WriteIntent {
     /// The user or node named in the caller's certificate, such as `ada (admin)`.
     pub author: String,
-    /// The author's reason for the change.
     pub comment: String,
     /// Whether to write even without a quorum.
     pub force: bool,
@@ -34,7 +33,7 @@ impl WriteIntent {
         }
     }
 
-    /// Sets the preparation time. A missing or invalid duration counts as zero.
+    /// A missing or invalid duration counts as zero.
     pub fn with_preparation_time(self, elapsed: Option<pbjson_types::Duration>) -> Self {
         let elapsed = elapsed.and_then(|elapsed| elapsed.try_into().ok());
         Self {
@@ -103,7 +102,7 @@ pub fn required<T: std::str::FromStr<Err: std::fmt::Display>>(
     optional(field, text)?.ok_or_else(missing_error)
 }
 
-/// Splits a write request into its audit context, its authenticated author and its message.
+/// Returns `(audit_context, author, message)` for a write request.
 pub fn split_write_request<T>(request: Request<T>) -> Result<(AuditContext, String, T), Status> {
     Ok((
         audit_context(&request),
@@ -112,7 +111,8 @@ pub fn split_write_request<T>(request: Request<T>) -> Result<(AuditContext, Stri
     ))
 }
 
-/// Rejects a malformed `node_id`. A call that names another node is forwarded before it reaches a handler.
+/// Rejects a malformed `node_id`. Handlers need no other check, because a call that names another node is forwarded
+/// before it reaches them.
 pub fn validate_node_id(node_id: &str) -> Result<(), Failure> {
     optional::<NodeId>("node_id", node_id).map(drop)
 }

@@ -1,10 +1,11 @@
-//! Conversions from domain types to protobuf messages, and the reverse where an agent reads a peer's response.
+//! Conversions from domain types to protobuf messages. Reverse conversions let an agent read a peer's response.
 //!
-//! Some protobuf names differ from the glossary:
+//! Some protobuf names use older terms:
 //!
 //! | Name | Meaning |
 //! |---|---|
-//! | `Answers`, `unanswered` | The traffic failures of a node; the failed requests |
+//! | `Answers` | The traffic failures of a node |
+//! | `unanswered` | The requests that got no response |
 //! | `began_with` | The revision with which failures started |
 //! | `ending` | Expiring soon |
 //! | `Finding` | A diagnostic |
@@ -28,7 +29,7 @@ pub use hafleet_query::wire::timestamp;
 use crate::v1;
 
 impl v1::NodeDetail {
-    /// Returns the total client connections of the current and old HAProxy processes, if HAProxy responded.
+    /// Returns the client connections of the current and old HAProxy processes, or `None` if HAProxy did not respond.
     pub fn connections(&self) -> Option<u64> {
         let old_processes = self.old_processes.iter();
         let old: u64 = old_processes.map(|old| u64::from(old.connections)).sum();
@@ -80,7 +81,7 @@ impl From<ApplyState> for v1::ApplyStatus {
             .running()
             .map(|revision| revision.to_string())
             .unwrap_or_default();
-        // Protobuf uses the empty string for an absent value. `change` is the method of the apply, such as a reload.
+        // Protobuf uses the empty string for an absent value. `change` is the apply method, such as a reload.
         let (kind, revision, change, error) = match state {
             ApplyState::Waiting => (State::Waiting, None, "", String::new()),
             ApplyState::Applying { revision } => {

@@ -7,7 +7,7 @@ use http::HeaderMap;
 use tonic::Request;
 use tonic::metadata::{AsciiMetadataValue, BinaryMetadataValue};
 
-/// The metadata key for the user's certificate (DER). Only nodes may send this key, and the certificate must be valid.
+/// The metadata key for the user's certificate (DER). The receiver accepts it only from a node, and verifies it.
 pub const ON_BEHALF_OF_BIN: &str = "hafleet-on-behalf-of-bin";
 /// The metadata key for the user's name, which older agents rely on.
 pub const ON_BEHALF_OF: &str = "hafleet-on-behalf-of";
@@ -15,14 +15,13 @@ pub const ON_BEHALF_OF: &str = "hafleet-on-behalf-of";
 pub const CALLER_ADDRESS: &str = "hafleet-caller-address";
 
 tokio::task_local! {
-    /// The caller on whose behalf this task runs.
     static CALLER: Arc<Caller>;
 }
 
 /// Runs `work` on behalf of `caller`.
 ///
-/// The caller is task-local because forwarding happens deep in the call stack. Spawned tasks do not inherit the caller;
-/// their calls run with the node's own, limited rights.
+/// The caller is stored in a task-local variable, because forwarding happens deep in the call stack. Spawned tasks do
+/// not inherit the caller. Their calls have only the node's own permissions.
 pub async fn on_behalf_of<T>(caller: Caller, work: impl Future<Output = T>) -> T {
     CALLER.scope(Arc::new(caller), work).await
 }

@@ -56,7 +56,7 @@ pub enum Failure {
     UnknownNode(NodeId),
     #[error("the fleet has no certificate {0}; `hafleet certificate list` shows its certificates")]
     UnknownCertificate(CertificateName),
-    /// No live node has an intermediate CA, or the requested node has none. The string says which case applies.
+    /// The string explains whether no live node has an intermediate CA, or only the requested node lacks one.
     #[error(
         "{0}: create an intermediate CA with `hafleet pki intermediate`, which requires the root CA's key"
     )]
@@ -64,8 +64,8 @@ pub enum Failure {
     /// Some live nodes run a version that does not support the request. The string lists those nodes.
     #[error("some agents run an older version that does not support this: upgrade {0} first")]
     Outdated(String),
-    /// The caller has a temporary certificate (from `--expires-in` or `hafleet login`), and the call would extend their
-    /// access. The string completes the message.
+    /// The call would extend the access of a caller who has a temporary certificate. The string states the restriction,
+    /// such as "cannot be renewed".
     #[error(
         "your certificate was issued with --expires-in or by `hafleet login`, and {0}: ask an admin for another certificate"
     )]
@@ -90,10 +90,9 @@ pub enum Failure {
     )]
     CertificateInUse {
         name: CertificateName,
-        /// The places in the spec that refer to the certificate.
+        /// The frontends and other sections of the spec that refer to the certificate.
         users: Vec<String>,
     },
-    /// The leader is a witness (a node without HAProxy), and no other node is available to validate the spec.
     #[error(
         "this node is a witness without HAProxy, and no live node with HAProxy responded to \
          validate the spec: {0}; retry when one is available"
@@ -150,7 +149,6 @@ pub enum Failure {
         "{0} has changed in the meantime, so nothing was written; review `hafleet part get {0}` and retry"
     )]
     PartConflict(PartId),
-    /// The spec would be rolled out in waves, which the client is too old to support.
     #[error(
         "this fleet rolls out changes in waves, which your client does not support: install hafleet {} to apply",
         env!("CARGO_PKG_VERSION")
@@ -158,7 +156,7 @@ pub enum Failure {
     ClientLacksRollouts,
     #[error("this spec was rolled back: {0}; use --again to apply it anyway")]
     PreviouslyRolledBack(String),
-    /// The spec would undo a revision that was written while the caller waited. The string describes what is undone.
+    /// The spec would undo a revision that was written while the command was waiting. The string describes that change.
     #[error(
         "nothing was applied: this spec {0}, which was written while the command waited; merge that change into your file, or use --overwrite"
     )]
@@ -183,7 +181,7 @@ pub enum Failure {
         known: usize,
         /// The size of a quorum.
         needed: usize,
-        /// The members that are not live, each with the time when it was last seen.
+        /// One description per member that is not live, with the time when that member was last seen.
         missing: Vec<String>,
     },
     /// There is no leader, or the node that must handle the call is unreachable.
@@ -228,14 +226,13 @@ fn revision_or_none(revision: Option<Revision>) -> String {
     revision.map_or_else(|| "none".to_owned(), |revision| revision.to_string())
 }
 
-/// The maximum number of missing nodes that a message lists by name.
 const MAX_LISTED_NODES: usize = 10;
 
 fn format_missing(missing: &[String]) -> String {
     hafleet_kit::abridged(missing, MAX_LISTED_NODES)
 }
 
-/// `ErrorInfo` reasons, by which clients distinguish errors with the same status code.
+/// The values of `ErrorInfo.reason`. Clients use them to distinguish errors that have the same status code.
 pub mod reason {
     /// The expected revision is no longer current. Metadata: `current`, unless the conflict is about a part.
     pub const REVISION_CONFLICT: &str = "REVISION_CONFLICT";
@@ -352,12 +349,11 @@ impl From<Failure> for Status {
     }
 }
 
-/// Adds an `ErrorInfo` with `reason` and no metadata.
 fn set_reason(details: &mut ErrorDetails, reason: &str) {
     details.set_error_info(reason, DOMAIN, HashMap::<String, String>::new());
 }
 
-/// Returns the `field` of the gRPC field violation for `diagnostic`: its path, after `part TEAM/NAME: ` for a part.
+/// Returns the diagnostic's path for a gRPC field violation. A path inside a part gets the prefix `part TEAM/NAME: `.
 fn path_with_part(diagnostic: &Diagnostic) -> String {
     match &diagnostic.part {
         Some(part) => format!("part {part}: {}", diagnostic.path),
@@ -380,7 +376,7 @@ fn format_with_position(diagnostic: &Diagnostic) -> String {
     }
 }
 
-/// Reverses [`format_with_position`] for a `text` that starts with a position. Returns the line, column and message.
+/// Reverses [`format_with_position`]. Returns `(line, column, message)`, or `None` if `text` has no position.
 fn split_position(text: &str) -> Option<(u64, Option<u64>, &str)> {
     let (position, message) = text.split_once(": ")?;
     match position.split_once(':') {

@@ -12,13 +12,13 @@ use parking_lot::Mutex;
 
 use super::backends::ATTRIBUTION_WINDOW_MS;
 
-/// The allowed clock skew: a change may appear to be this much later than the failure that it caused.
+/// A change can be blamed even if its timestamp is up to this much after the failure, because clocks differ.
 pub(super) const MAX_CLOCK_SKEW_MS: i64 = 1_000;
 const MAX_REVISIONS_SEARCHED: usize = 8;
 /// Results are cached because every status request repeats the same searches.
 const CACHE_CAPACITY: usize = 32;
 
-/// The latest spec, the backend name and the start time of the failure.
+/// The newest spec's revision ID, the backend name, and the failure's start time in Unix milliseconds.
 type CacheKey = (RevisionId, String, i64);
 type CacheEntry = (CacheKey, Option<BackendChange>);
 
@@ -26,11 +26,12 @@ type CacheEntry = (CacheKey, Option<BackendChange>);
 #[derive(Clone)]
 pub(crate) struct BackendChange {
     pub(crate) header: Header,
-    /// The team's part that defines the backend, if the revision changed that part.
+    /// The part that defines the backend. `None` unless the revision changed that part.
     pub(crate) part: Option<PartId>,
 }
 
-/// Returns the command that restores `revision`: only the team's `part`, or else the fleet's spec without its parts.
+/// Returns the command that restores `revision`. If `part` is given, the command restores only that part. Otherwise it
+/// restores the spec and keeps the newest parts.
 pub(super) fn rollback_command(revision: Revision, part: Option<&str>) -> String {
     match part {
         Some(part) => format!("hafleet rollback --part {part} {revision}"),
@@ -55,8 +56,8 @@ impl ChangeHistory {
         }
     }
 
-    /// Returns the latest spec that changed `backend`, or shared settings, shortly before the backend failed at the
-    /// Unix time `failed_at_ms`. Returns `None` if there is no such spec or the history is unavailable.
+    /// Returns the last change to `backend` or to shared settings that was made shortly before `failed_at_ms`
+    /// (Unix time). Returns `None` if there is no such change or the history is unavailable.
     pub(crate) fn change_before(&self, backend: &str, failed_at_ms: i64) -> Option<BackendChange> {
         let newest = self.specs.document()?;
         let key = (newest.revision_id(), backend.to_owned(), failed_at_ms);
@@ -70,7 +71,7 @@ impl ChangeHistory {
         change
     }
 
-    /// Walks back through the history from `newest`. A revision that cannot be parsed counts as a change.
+    /// Walks back through the history, starting at `newest`.
     fn find(
         &self,
         newest: Arc<Document>,
@@ -98,6 +99,7 @@ impl ChangeHistory {
         None
     }
 
+    /// Assumes that the backend has changed if either document cannot be parsed.
     fn may_have_changed(&self, backend: &str, before: &Document, after: &Document) -> bool {
         match (self.specs.read(before), self.specs.read(after)) {
             (Ok(before), Ok(after)) => has_changed(backend, &before.spec, &after.spec),
@@ -105,7 +107,7 @@ impl ChangeHistory {
         }
     }
 
-    /// Returns the part that defines `backend` in `after`, unless that part is the same in `before`.
+    /// Returns the part that defines `backend`, if that part changed between `before` and `after`.
     fn changed_part(&self, backend: &str, before: &Document, after: &Document) -> Option<PartId> {
         let (before, after) = (self.specs.read(before).ok()?, self.specs.read(after).ok()?);
         let part = after.spec.backend_owner(backend)?;
@@ -136,15 +138,15 @@ fn has_changed(backend: &str, before: &Spec, after: &Spec) -> bool {
     find_backend(before) != find_backend(after)
         || find_load_balancer(before) != find_load_balancer(after)
         || shared_settings(before) != shared_settings(after)
-        || has_text_changed(backend, before.raw.as_deref(), after.raw.as_deref())
-        || has_text_changed(
+        || raw_text_change_affects(backend, before.raw.as_deref(), after.raw.as_deref())
+        || raw_text_change_affects(
             backend,
             before.haproxy_cfg.as_deref(),
             after.haproxy_cfg.as_deref(),
         )
 }
 
-fn has_text_changed(backend: &str, before: Option<&str>, after: Option<&str>) -> bool {
+fn raw_text_change_affects(backend: &str, before: Option<&str>, after: Option<&str>) -> bool {
     let relevant_tokens = |text: Option<&str>| match text {
         Some(text) => words_affecting_proxy(text, backend).join(" "),
         None => String::new(),
@@ -167,7 +169,7 @@ backends:
 ";
 
     #[test]
-    fn only_own_and_shared_settings_change_a_backend() {
+    fn backend_is_affected_only_by_its_own_and_shared_settings() {
         let changed = |after: &str| {
             let spec = |text| load(text).unwrap().spec;
             has_changed("site", &spec(SPEC), &spec(after))

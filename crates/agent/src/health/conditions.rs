@@ -8,7 +8,7 @@ use hafleet_query::{Level, Problem};
 
 use super::problems::{format_names, problem, truncate_text};
 
-/// Describes something that the spec asks for but that is not in effect. `detail` has the form `subject: reason`.
+/// Describes a fault in a feature that the spec configures, such as DNS. `detail` has the form `subject: reason`.
 fn spec_condition_problem(condition: NodeCondition, detail: &str) -> Problem {
     let (subject, reason) = detail.split_once(": ").unwrap_or((detail, ""));
     let subject = truncate_text(subject);
@@ -89,8 +89,8 @@ fn spec_condition_problem(condition: NodeCondition, detail: &str) -> Problem {
     }
 }
 
-/// Describes a faulty file of allowed or denied client addresses. `detail` has the form `file: reason`. If `file` is an
-/// absolute path, it is a local file on `nodes`; other files are replicated with the spec.
+/// Describes a fault in an allow list or deny list of client addresses. `detail` has the form `file: reason`.
+/// An absolute path names a local file on `nodes`. Any other name refers to a file that is replicated with the spec.
 fn address_list_problem(condition: NodeCondition, detail: &str, nodes: Vec<String>) -> Problem {
     let (file, reason) = detail.split_once(": ").unwrap_or((detail, ""));
     let file = truncate_text(file);
@@ -128,7 +128,7 @@ fn address_list_problem(condition: NodeCondition, detail: &str, nodes: Vec<Strin
     }
 }
 
-/// Reports the `nodes` that cannot read the same Kubernetes `clusters`. `cause` is the first node's error.
+/// Reports that `nodes` cannot access the Kubernetes `clusters`. `cause` is the first node's error.
 fn kubernetes_problem(clusters: &str, cause: &str, nodes: Vec<String>) -> Problem {
     let subject = truncate_text(clusters);
     let symptom = format!(
@@ -144,7 +144,6 @@ fn kubernetes_problem(clusters: &str, cause: &str, nodes: Vec<String>) -> Proble
     }
 }
 
-/// Reports the `nodes` that serve blocked clients, if there are any.
 fn unenforced_blocks_problem(nodes: Vec<String>) -> Option<Problem> {
     let symptom = format!("Blocks are not enforced on {}", format_names(&nodes));
     (!nodes.is_empty()).then(|| Problem {
@@ -155,7 +154,7 @@ fn unenforced_blocks_problem(nodes: Vec<String>) -> Option<Problem> {
     })
 }
 
-/// Reports the `reporters` that cannot reach `peer`, which has the form `NODE at ADDRESS`.
+/// Reports that the nodes in `reporters` cannot reach `peer`. `peer` has the form `NODE at ADDRESS`.
 fn unreachable_peer_problem(peer: &str, reporters: Vec<String>) -> Problem {
     let verb = if reporters.len() == 1 { "is" } else { "are" };
     let symptom = format!(
@@ -174,23 +173,23 @@ fn unreachable_peer_problem(peer: &str, reporters: Vec<String>) -> Problem {
 
 /// Returns the problems for the conditions that the `live` nodes report.
 ///
-/// Most conditions become one problem per node. Unreachable peers and clusters, unenforced blocks and address list
-/// errors are collected first, so that one problem lists all the nodes that report the same fault.
+/// Most conditions become one problem per node. For four kinds of fault, a single problem lists all affected nodes:
+/// unreachable peers, inaccessible Kubernetes clusters, unenforced blocks and address list errors.
 pub(crate) fn condition_problems<'a>(live: impl Iterator<Item = &'a Member>) -> Vec<Problem> {
     let mut problems = Vec::new();
     // Maps each unreachable peer, as `NODE at ADDRESS`, to the nodes that cannot reach it.
     let mut reporters_by_peer: BTreeMap<&str, Vec<String>> = BTreeMap::new();
-    // `NODE at ` for each node that has lost its address, for matching the keys of `reporters_by_peer`.
+    // Holds the prefix `NODE at ` for each node that has lost its address. Keys of `reporters_by_peer` start that way.
     let mut lost_address_prefixes = Vec::new();
     let mut nodes_without_block_rule = Vec::new();
     let mut has_reported_routing_test = false;
     let mut reporters_by_list_error: BTreeMap<_, Vec<String>> = BTreeMap::new();
-    // Maps the inaccessible Kubernetes clusters to the first node's error and to all nodes that report them.
+    // The key names the inaccessible Kubernetes clusters. The value is the first node's error and all affected nodes.
     let mut reporters_by_cluster: BTreeMap<&str, (&str, Vec<String>)> = BTreeMap::new();
     for member in live {
         let id = &member.report.id;
         for (condition, detail) in &member.report.conditions {
-            // The first arms describe a warning about this one node. The others handle their condition and `continue`.
+            // The arms that yield a tuple describe a warning about this node. All other arms end with `continue`.
             let (problem_id, symptom, cause, remedy) = match condition {
                 NodeCondition::DiskWriteFailure => (
                     "disk-fails",
@@ -303,7 +302,7 @@ pub(crate) fn condition_problems<'a>(live: impl Iterator<Item = &'a Member>) -> 
                     });
                     continue;
                 }
-                // A condition of a newer agent version.
+                // A newer agent has reported a condition that this version does not know.
                 NodeCondition::Other => continue,
             };
             problems.push(Problem {

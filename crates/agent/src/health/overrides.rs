@@ -15,7 +15,7 @@ use super::problems::{
 pub(super) const STALE_OVERRIDE_MS: i64 = 24 * HOUR_MS;
 /// How long an automatic rollback is reported.
 const ROLLBACK_NOTICE_MS: i64 = STALE_OVERRIDE_MS;
-/// A drain that lasts at least an hour gets an expiry notice this long before it expires.
+/// How long before a drain expires a notice appears. Drains that are shorter than an hour get no such notice.
 const DRAIN_EXPIRY_NOTICE_MS: i64 = 15 * 60_000;
 
 fn format_provenance(provenance: &Provenance) -> String {
@@ -75,7 +75,8 @@ impl HealthSnapshot<'_> {
         let remaining_ms = provenance.until_ms?.saturating_sub(self.now_ms);
         let names = format_names(&nodes);
         let symptom = match &rollout.plan {
-            // The rollout is suspended until its confirmation retry, or waits for its discovery sources.
+            // A rollout has no canaries while it waits for its discovery sources, or while the leader has suspended a
+            // wave because of a suspected regression.
             _ if nodes.is_empty() => {
                 "A rollout is in progress, but no node runs its canary spec at the moment"
                     .to_owned()
@@ -100,7 +101,7 @@ impl HealthSnapshot<'_> {
         })
     }
 
-    /// Reports an automatic rollback for a day, or until the next spec or rollout.
+    /// Reports an automatic rollback. The problem clears after a day, or when a new spec or rollout follows.
     fn rollback_problem(&self) -> Option<Problem> {
         let rollback = self
             .overrides
@@ -128,7 +129,7 @@ impl HealthSnapshot<'_> {
         })
     }
 
-    /// Reports, per backend, the servers that have been manually out of service for over a day with no expiry.
+    /// Returns one problem per backend for servers whose drain or maintenance is over a day old and has no expiry.
     fn stale_server_overrides(&self) -> Vec<Problem> {
         let mut stale_by_backend: BTreeMap<&str, Vec<(&str, &Provenance)>> = BTreeMap::new();
         for (path, server) in &self.overrides.servers {

@@ -1,7 +1,7 @@
 //! Derives the problems of `hafleet status` from the reports of all nodes. Performs no I/O.
 //!
-//! Each root cause yields one problem: a dead node's stale report is ignored, and a lost quorum replaces the problems
-//! of the missing nodes. Every problem suggests the next command to run.
+//! Each root cause yields one problem. For example, faults in a dead node's last report are ignored. If the quorum is
+//! lost, the missing nodes are not also reported one by one. Every problem suggests the next command to run.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -30,7 +30,8 @@ pub(crate) struct HealthSnapshot<'a> {
     /// The overrides that have not expired.
     pub(crate) overrides: &'a Overrides,
     pub(crate) spec: Option<&'a Header>,
-    /// Finds the latest spec that changed a backend, or shared settings, before the given Unix time in milliseconds.
+    /// Finds the last spec change that affected a backend. The arguments are the backend's name and the time at which
+    /// the backend failed, in Unix milliseconds.
     pub(crate) find_change: &'a dyn Fn(&str, i64) -> Option<BackendChange>,
     /// Specs that were superseded in a conflict, newest first.
     pub(crate) conflicts: &'a [Header],
@@ -60,7 +61,6 @@ pub(crate) fn detect_problems(snapshot: &HealthSnapshot<'_>) -> Vec<Problem> {
     problems
 }
 
-/// Creates a problem with its ID, severity and symptom. Callers add `cause` and `remedy`.
 pub(super) fn problem(id: &str, level: Level, symptom: String) -> Problem {
     Problem {
         id: id.to_owned(),
@@ -109,7 +109,7 @@ impl<'a> HealthSnapshot<'a> {
         self.view.live()
     }
 
-    /// Returns the live nodes that are not witnesses.
+    /// Returns the live nodes that run HAProxy. A *witness* is a node that only counts toward the quorum.
     pub(super) fn live_balancers(&self) -> impl Iterator<Item = &'a Member> {
         self.live_members()
             .filter(|member| !member.report.is_witness)
@@ -119,7 +119,6 @@ impl<'a> HealthSnapshot<'a> {
         self.overrides.nodes.contains_key(&report.id)
     }
 
-    /// Reports a lost quorum, unreachable nodes and a missing leader.
     fn membership_problems(&self) -> Vec<Problem> {
         let dead: Vec<_> = self
             .voting_members()
@@ -180,7 +179,7 @@ impl<'a> HealthSnapshot<'a> {
         })
     }
 
-    /// Returns this node's ID and the reason, if one of the `dead` peers rejects this node's certificate.
+    /// If one of the `dead` peers rejects this node's certificate, returns this node's ID and the rejection's reason.
     fn certificate_rejection(&self, dead: &[&'a Member]) -> Option<(&'a NodeId, &'a str)> {
         let rejection = dead.iter().find_map(|member| match &member.link {
             Some(LinkState::Unreachable {
@@ -194,7 +193,6 @@ impl<'a> HealthSnapshot<'a> {
         Some((local_id, rejection))
     }
 
-    /// Reports one unreachable node. If this node rejects the peer's certificate, the peer has to join the fleet again.
     fn unreachable_node_problem(&self, member: &Member) -> Problem {
         let id = &member.report.id;
         let reason = match &member.liveness {
@@ -212,6 +210,7 @@ impl<'a> HealthSnapshot<'a> {
             nodes: vec![id.to_string()],
             since: timestamp_from_ms(member.last_seen_ms),
             cause: impact,
+            // If this node rejects the peer's certificate, the peer has to join the fleet again.
             remedy: match &member.link {
                 Some(LinkState::Unreachable {
                     rejected_by: Some(ConnectionSide::Local),
@@ -233,7 +232,6 @@ impl<'a> HealthSnapshot<'a> {
         }
     }
 
-    /// Reports clock skew, telemetry failures, node conditions, ineligible leaders, version skew and conflicts.
     fn agent_problems(&self) -> Vec<Problem> {
         let mut problems = self.clock_skew_problems();
         problems.extend(self.telemetry_problems());
@@ -298,8 +296,8 @@ impl<'a> HealthSnapshot<'a> {
         problems
     }
 
-    /// Warns if at most one of three or more live nodes is eligible to lead, so that leadership cannot fail over. A
-    /// node is ineligible if it reports an `unfit_reason`.
+    /// Warns if fewer than two nodes are eligible to lead, because leadership then cannot fail over. The check applies
+    /// only if at least three nodes are live.
     fn leader_eligibility_problem(&self) -> Option<Problem> {
         let live: Vec<_> = self.live_members().collect();
         let ineligible: Vec<_> = live

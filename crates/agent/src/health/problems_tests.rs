@@ -122,7 +122,8 @@ fn ids_and_symptoms(view: &View, spec: &Header) -> Vec<(String, String)> {
     pairs.collect()
 }
 
-/// Returns a failure of a backend with two servers: both are down (`ALL_DOWN`), or only one is (`SOME_DOWN`).
+/// Returns a failure of a backend with two servers. `is_down` is `ALL_DOWN` if no server is up, or `SOME_DOWN` if one
+/// server is up. `down` names the servers that have failed their health check.
 fn backend_failure(backend: &str, is_down: bool, down: &[&str], since_ms: i64) -> DegradedBackend {
     DegradedBackend {
         backend: backend.into(),
@@ -203,7 +204,8 @@ fn provenance_since(since_ms: i64) -> Provenance {
     }
 }
 
-/// Returns overrides with a manual canary on `nodes`, started 2 s after `spec`.
+/// Returns overrides in which `nodes` are the canaries of a rollout without waves. The rollout started 2 s after `spec`
+/// was written. An empty `nodes` means that the rollout is suspended.
 fn with_canary(spec: &Header, nodes: &[&str]) -> Overrides {
     let mut patch = rollout::SpecPatch::between("a", "b");
     patch.base = spec.id.digest;
@@ -254,7 +256,7 @@ fn canary_failure_is_not_blamed_on_the_spec() {
 fn outage_caused_by_an_override_is_not_blamed_on_the_spec() {
     let (mut view, spec) = fleet();
     let since_ms = spec.written_at_ms + 10_000;
-    // Makes all nodes report `failure`, while the server at `path` has an override of its state or weight.
+    // Makes all nodes report `failure`, and overrides the state or weight of the server `path` at the time `set_at_ms`.
     let mut is_spec_blamed = |failure: &DegradedBackend, path: &str, state, weight, set_at_ms| {
         report_failure(&mut view, &[0, 1, 2], failure);
         let provenance = provenance_since(set_at_ms);
@@ -302,7 +304,8 @@ fn outage_caused_by_an_override_is_not_blamed_on_the_spec() {
         since_ms
     ));
 
-    // Unrelated overrides: on another backend, with a usable weight, before the spec, or after the outage began.
+    // The next four overrides do not explain the outage. The first is on another backend, and the second has a nonzero
+    // weight. The third was set before the spec was written, and the fourth after the outage began.
     assert!(is_spec_blamed(
         &none_failed,
         "api/s1",
@@ -345,7 +348,7 @@ fn rollout_without_canaries_is_reported() {
 }
 
 #[test]
-fn node_returning_from_a_canary_is_reported_as_applying() {
+fn node_that_reapplies_the_spec_is_reported_as_applying() {
     let (mut view, spec) = fleet();
     let revision = spec.id.revision;
     Arc::make_mut(&mut view.members[1].report).apply = ApplyState::Applying { revision };
@@ -436,7 +439,7 @@ fn dead_node_and_lost_quorum_are_one_problem_each() {
 }
 
 #[test]
-fn local_node_rejected_by_its_peers_is_advised_to_rejoin() {
+fn remedy_is_to_rejoin_if_peers_reject_this_node() {
     let (mut view, spec) = fleet();
     for member in &mut view.members[1..] {
         let error = ConnectError::RejectedByPeer {
@@ -464,7 +467,7 @@ fn local_node_rejected_by_its_peers_is_advised_to_rejoin() {
 }
 
 #[test]
-fn rejected_peer_needs_rejoin_instead_of_restart() {
+fn remedy_for_revoked_peer_is_rejoin_instead_of_restart() {
     let (mut view, spec) = fleet();
     let error = ConnectError::RejectedLocally {
         target: view.members[2].report.address.to_string(),
@@ -490,7 +493,7 @@ fn rejected_peer_needs_rejoin_instead_of_restart() {
 }
 
 #[test]
-fn problems_sort_by_severity_and_stale_drains_warn() {
+fn problems_are_sorted_by_severity_and_stale_drain_is_a_warning() {
     let (mut view, spec) = fleet();
     let report = Arc::make_mut(&mut view.members[1].report);
     report.data_plane.health = DataPlaneHealth::Down;
@@ -525,7 +528,7 @@ fn problems_sort_by_severity_and_stale_drains_warn() {
 }
 
 #[test]
-fn rollback_for_regression_is_reported_for_a_day_or_until_next_spec() {
+fn automatic_rollback_is_reported_for_a_day_or_until_next_spec() {
     let (view, mut spec) = fleet();
     let (just_now, regression, no_regression) = (NOW - 9, true, false);
     let rollback = |at_ms, is_regression| RollbackRecord {
@@ -567,7 +570,7 @@ fn rollback_for_regression_is_reported_for_a_day_or_until_next_spec() {
         None
     );
 
-    // A spec that was written after the rollback ends the report.
+    // The problem clears once a newer spec has been written.
     spec.written_at_ms = NOW - 1;
     assert_eq!(
         reported_symptom(&spec, rollback(just_now, regression)),
@@ -582,7 +585,7 @@ fn paused_rollout_warns_after_an_hour() {
     // Returns the ID and cause of the first problem, for a rollout that has been paused for `paused_ms`.
     let first_problem = |paused_ms: i64| {
         let mut patch = rollout::SpecPatch::between("a", "b");
-        // A patch applies to the spec with the digest `base`. `result` and `submitted` are the candidate's digest.
+        // The rollout counts only if `base` is the current spec's digest. `patch.result` is the candidate's digest.
         patch.base = spec.id.digest;
         let mut rollout = Rollout {
             submitted: patch.result,
@@ -599,7 +602,7 @@ fn paused_rollout_warns_after_an_hour() {
                 until_ms: None,
             },
         };
-        // The time of the pause is derived from the last renewal of the deadline.
+        // A rollout does not store when it was paused. That time is derived from the deadline, which `renew` sets.
         rollout.renew(NOW - paused_ms);
         let overrides = Overrides {
             rollout: Some(Arc::new(rollout)),
@@ -617,7 +620,7 @@ fn paused_rollout_warns_after_an_hour() {
 }
 
 #[test]
-fn failed_or_lagging_node_shows_running_revision() {
+fn symptom_names_the_revision_that_a_failed_or_lagging_node_runs() {
     let (mut view, spec) = fleet();
     let report = Arc::make_mut(&mut view.members[1].report);
     report.apply = ApplyState::Failed {
@@ -642,7 +645,6 @@ fn failed_or_lagging_node_shows_running_revision() {
     assert_eq!(symptoms, expected);
 }
 
-/// Returns the ID, level and symptom of each problem.
 fn summaries(problems: &[Problem]) -> Vec<(&str, Level, &str)> {
     let problems = problems.iter();
     problems
@@ -651,7 +653,7 @@ fn summaries(problems: &[Problem]) -> Vec<(&str, Level, &str)> {
 }
 
 #[test]
-fn questionable_agent_settings_are_reported() {
+fn unknown_users_and_plaintext_key_uploads_are_reported() {
     let (mut view, spec) = fleet();
     let details = [
         (NodeCondition::UnknownUsers, "deploi"),
@@ -676,7 +678,7 @@ fn questionable_agent_settings_are_reported() {
 }
 
 #[test]
-fn leader_dns_and_discovery_failures_are_reported() {
+fn dns_and_discovery_failures_on_the_leader_are_reported() {
     let (mut view, spec) = fleet();
     let details = [
         (

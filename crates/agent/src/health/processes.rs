@@ -15,8 +15,7 @@ use super::problems::{
 
 /// The time that a node has to apply a new spec before it is reported as lagging.
 const MAX_APPLY_LAG_MS: i64 = 60_000;
-/// The number of old processes, still draining after reloads, that causes a warning. Fewer are normal if some clients
-/// are slow.
+/// A node with this many old HAProxy processes gets a warning. A few are normal after reloads if some clients are slow.
 const OLD_PROCESS_THRESHOLD: u32 = 5;
 
 /// Reports that HAProxy is not serving. The agent cannot replace a suspended or hung process, so an operator must act.
@@ -55,8 +54,7 @@ fn haproxy_down_problem(report: &NodeReport, level: Level) -> Problem {
     }
 }
 
-/// Reports a crash loop.
-fn repeated_exits_problem(report: &NodeReport, level: Level) -> Option<Problem> {
+fn crash_loop_problem(report: &NodeReport, level: Level) -> Option<Problem> {
     let exits = report.data_plane.crash_loop.as_ref()?;
     let last_exit = match exits.last_exit_status.as_str() {
         "" => String::new(),
@@ -110,7 +108,6 @@ pub(crate) fn outdated_haproxy_problem<'a>(
 }
 
 impl HealthSnapshot<'_> {
-    /// Reports each node's HAProxy problems, and warns if drains have left no load balancer in service.
     pub(super) fn haproxy_problems(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
         let balancers: Vec<_> = self.live_balancers().collect();
@@ -127,7 +124,7 @@ impl HealthSnapshot<'_> {
                 true => Level::Warning,
                 false => Level::Critical,
             };
-            problems.extend(repeated_exits_problem(report, level).map(on_node));
+            problems.extend(crash_loop_problem(report, level).map(on_node));
             if report.data_plane.health == DataPlaneHealth::Down {
                 problems.push(on_node(haproxy_down_problem(report, level)));
                 continue;
@@ -181,12 +178,12 @@ impl HealthSnapshot<'_> {
             if report.canary.is_none() {
                 return Some(local_config_problem(id, local_config));
             }
-            // On a canary, `local_config` describes the candidate. A failure of the fleet's spec takes precedence.
+            // On a canary, `local_config` describes the candidate. If the node has also failed to apply the fleet's
+            // spec, skip the candidate and report that failure below.
             if !matches!(report.apply, ApplyState::Failed { .. }) {
                 return failed_candidate_problem(id, local_config);
             }
         }
-        // The remaining causes require that the fleet has a spec.
         let spec = self.spec?;
         if let Some(failed_spec) = failed_spec_problem(report, spec) {
             return Some(failed_spec);
@@ -205,7 +202,7 @@ impl HealthSnapshot<'_> {
         self.lagging_node_problem(report)
     }
 
-    /// Reports a node that does not run the newest spec although that spec is older than [`MAX_APPLY_LAG_MS`].
+    /// Reports a node that has not applied the newest spec within [`MAX_APPLY_LAG_MS`].
     fn lagging_node_problem(&self, report: &NodeReport) -> Option<Problem> {
         let (id, spec) = (&report.id, self.spec?);
         let (newest_revision, written_at_ms) = (spec.id.revision, spec.written_at_ms);

@@ -1,8 +1,12 @@
 //! Runs the routing tests of the current spec and of the teams' parts, and reports the first failure.
 //!
-//! A spec that fails its tests is normally rejected. It can still become current through a client that ignores tests, a
-//! rollback or `--without-tests`, and its tests can start failing for HTTP/2 requests after an upgrade. A team's tests
-//! can also fail after any change by an admin. One load balancer of each HAProxy version, the *runner*, runs the tests.
+//! A spec that fails its tests is normally rejected, but the tests of the current spec can still fail:
+//!
+//! - The spec was applied by a rollback, with `--without-tests`, or by a client that ignores tests.
+//! - An upgrade has changed the result for HTTP/2 requests.
+//! - An admin's change has broken a team's tests.
+//!
+//! For each HAProxy version, one load balancer runs the tests. That node is the version's *runner*.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,12 +27,11 @@ use tokio::time::Instant;
 pub(crate) const SCHEDULE: Schedule = Schedule::every_ms(60_000).backoff_ms(5_000, 300_000);
 /// The minimum interval between test runs, because API clients may change the spec very often.
 const MIN_RUN_INTERVAL: Duration = Duration::from_secs(3);
-/// The interval after a slow run, as a multiple of its duration. This bounds the CPU time for the tests of many parts.
+/// The interval between runs is this multiple of the last run's duration. This bounds CPU use if many parts have tests.
 const INTERVAL_PER_RUN_TIME: u32 = 10;
 const MAX_RUN_INTERVAL: Duration = Duration::from_secs(30);
 const MAX_LISTED_PARTS: usize = 3;
 
-/// The control loop that runs the tests if this node is the test runner for its HAProxy version.
 pub(crate) struct RouteMonitor {
     cluster: Cluster,
     renderer: Renderer,
@@ -70,7 +73,8 @@ impl RouteMonitor {
         });
     }
 
-    /// Returns [`describe_failures`] for the tests of the spec and of `parts`, or an error if the tests could not run.
+    /// Runs the tests of the spec and of `parts`. Returns `Ok(Some(description))` if a test fails, and `Err` if the
+    /// tests could not run.
     async fn run_tests(
         &self,
         document: &Document,
@@ -84,8 +88,8 @@ impl RouteMonitor {
     }
 }
 
-/// Describes the first failure as `URL: reason`, or returns `None` if there is none. The parts with failing tests
-/// precede the URL, so that one team's failure does not hide another's.
+/// Describes the first failure as `URL: reason`. The description starts with the names of the parts whose tests fail,
+/// so that one team's failure does not hide another team's failure.
 fn describe_failures(failures: &[TestFailure]) -> Option<String> {
     let first = &failures.first()?.diagnostic;
     let parts = failures
@@ -102,8 +106,8 @@ fn describe_failures(failures: &[TestFailure]) -> Option<String> {
     })
 }
 
-/// Returns this node's HAProxy version if this node is the runner for that version, which is the case if no other live
-/// load balancer with the version has a lower ID.
+/// Returns this node's HAProxy version if this node is a runner. Among the live load balancers with the same version,
+/// the runner is the one with the lowest ID.
 fn runner_version(view: &View) -> Option<String> {
     let balancers = || view.live().filter(|member| !member.report.is_witness);
     let own = &balancers().find(|member| member.is_self)?.report;

@@ -7,7 +7,7 @@
 //! | `answers` | The failed requests on a node |
 //! | `held_revision` | The revision that a node has stored |
 //! | `issuer` | The serial number of the intermediate CA |
-//! | `judged` | This agent fills in `problems` |
+//! | `judged` | Whether the agent fills in `problems`; always true in this version |
 //! | `origin`, `knows_origins` | The fleet ID; whether the agent supports fleet IDs |
 //! | `own_configuration` | Set while a node runs a local configuration or a candidate instead of the fleet's spec |
 //! | `taken_out` | The servers that were already out of service when the agent took over HAProxy |
@@ -101,8 +101,8 @@ pub(crate) async fn node(
     }))
 }
 
-/// Lists the HAProxy processes that reloads have replaced, oldest first, with their connection counts. A process that
-/// appears only in `counters` was replaced after the data plane's last observation, so its age is given as zero.
+/// Lists the HAProxy processes that reloads have replaced, oldest first. `observed` comes from the data plane's last
+/// poll, and `counters` is newer. A process that appears only in `counters` was just replaced, so its age is zero.
 fn old_processes(observed: &[OldProcess], counters: Option<&NodeTraffic>) -> Vec<v1::OldProcess> {
     let current_connections = |pid: u32| {
         counters
@@ -164,7 +164,7 @@ impl StatusSource {
             .borrow()
             .clone();
         let loaded = self.fleet.specs.newest();
-        // A restored fleet on hold assigns no VIPs, so none is expected to have a holder.
+        // A restored fleet assigns no VIPs while it is on hold. Leave the list empty, so that no VIP is reported.
         let mut vips: Vec<IpAddr> = Vec::new();
         if let Some(loaded) = &loaded
             && !self.fleet.is_on_hold()
@@ -219,8 +219,8 @@ impl StatusSource {
                 .is_some_and(|rollout| rollout.nodes.contains(id));
             let mut status = node_status(member);
             if member.report.canary.is_some() && !is_designated_canary {
-                // The node still reports a candidate but is no longer a canary, so it is about to return to the spec.
-                // Hide the candidate, so that API clients wait for that change.
+                // The node still reports a candidate but is no longer a canary. Hide the candidate, so that API clients
+                // keep waiting until the node runs the fleet's spec again.
                 status.own_configuration = None;
                 status.tries.clear();
             }

@@ -21,7 +21,6 @@ pub(super) fn team_statuses(spec: &Spec) -> Vec<v1::TeamStatus> {
         teams.insert(team.name.as_str(), status);
     }
 
-    // Count each team's backends, and list the first few.
     for backend in &spec.backends {
         if let Some(team) = (backend.part.as_ref()).and_then(|part| teams.get_mut(part.team())) {
             team.backends += 1;
@@ -31,9 +30,8 @@ pub(super) fn team_statuses(spec: &Spec) -> Vec<v1::TeamStatus> {
         }
     }
 
-    // Visit the parts from the most to the least recently changed. `record.previous` is the spec revision that preceded
-    // a part's last change. The first part visited for a team is thus the team's latest change, and the position of that
-    // part determines the team's position in the result.
+    // Visit the most recently changed parts first, so that a team's first part is its latest change and sets its rank.
+    // `record.previous` orders the changes: it is the spec revision on which the part's last change was based.
     let mut parts: Vec<_> = spec.parts.iter().collect();
     parts.sort_by_key(|(_, record)| Reverse(record.previous));
     let mut ranks = BTreeMap::new();
@@ -56,7 +54,8 @@ pub(super) fn team_statuses(spec: &Spec) -> Vec<v1::TeamStatus> {
     teams
 }
 
-/// Adds the owning team and the last author to the cause of each problem with a team's backend or server.
+/// Extends the cause of each problem that concerns a team's backend or server. The added text names the team and the
+/// last author of the part.
 pub(super) fn name_owners(problems: &mut [Problem], spec: &Spec) {
     for problem in problems {
         // The subject of such a problem is `BACKEND` or `BACKEND/SERVER`.

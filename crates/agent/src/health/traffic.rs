@@ -26,10 +26,10 @@ use tokio::time::Instant;
 
 pub(super) use problems::detect_problems;
 
-/// A report in which only numbers have changed is gossiped at most this often.
+/// The minimum interval between two gossiped reports that differ only in their counters.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The node's traffic monitor, shared with the API, which reads the traffic history from before a change.
+/// The node's traffic monitor. The API shares it in order to read the traffic history that precedes a change.
 pub(crate) type SharedMonitor = Arc<Mutex<Monitor>>;
 
 /// The traffic fields of the node's report.
@@ -46,7 +46,6 @@ struct RunningRevision {
     spec: Option<Arc<LoadedSpec>>,
 }
 
-/// The link between HAProxy's statistics, the [`Monitor`] and the node's gossip report.
 pub(crate) struct TrafficTracker {
     cluster: Cluster,
     specs: SpecCache,
@@ -63,8 +62,8 @@ pub(crate) struct TrafficTracker {
 }
 
 impl TrafficTracker {
-    /// Creates the tracker, and restores the open incidents from `file`. An unreadable file is ignored, which loses
-    /// only the record of which change caused each incident.
+    /// Restores the open incidents from `file`. An unreadable file is ignored. The agent then only forgets which change
+    /// caused each incident.
     pub(crate) fn open(
         cluster: Cluster,
         specs: SpecCache,
@@ -87,7 +86,7 @@ impl TrafficTracker {
         }
     }
 
-    /// Returns whether a revision is being analysed, which needs a sample every second.
+    /// Returns whether the monitor is analysing a revision. An analysis needs a sample every second.
     pub(crate) fn is_analysing(&self) -> bool {
         let monitor = self.monitor.lock();
         (monitor.change_report()).is_some_and(|report| report.conclusion.is_none())
@@ -121,9 +120,9 @@ impl TrafficTracker {
 
     /// Notifies the monitor if HAProxy now runs another revision.
     ///
-    /// The monitor analyses the revision's *scope*: the frontends and backends that the revision changes, or all of
-    /// them if the old or new spec is unreadable. Two revisions have no scope and are not analysed: the first one after
-    /// the agent starts, and the promotion of a candidate that this node already ran as a canary.
+    /// The monitor analyses the revision's *scope*, which is the frontends and backends that the revision changes. If
+    /// the old or new spec is unreadable, the scope includes all of them. The first revision after the agent starts has
+    /// no scope and is not analysed. The same applies to a promoted candidate that this node already ran as a canary.
     fn track_revision(&mut self, revision: Revision, report: &NodeReport) {
         let candidate_digest = self.track_candidate(report);
         if let Some(running) = &self.running
@@ -222,7 +221,7 @@ impl TrafficTracker {
     }
 }
 
-/// An entry of a report without its counters. A change to the set of subjects is gossiped immediately.
+/// An incident or backend in a report, without its counters. A change to the set of subjects is gossiped immediately.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Subject<'a> {
     Incident { proxy: &'a str, since_ms: i64 },
@@ -230,7 +229,6 @@ enum Subject<'a> {
 }
 
 impl TrafficReport {
-    /// Returns which incidents and backends the report covers, without their counters.
     fn subjects(&self) -> BTreeSet<Subject<'_>> {
         let incidents = self
             .failures

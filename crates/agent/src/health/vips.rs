@@ -1,6 +1,6 @@
 //! Detects VIPs that have no holder or several holders, do not respond, or share their VRRP ID with another router.
 //!
-//! A report's `vips` map has a key for each VIP that the node can hold, with a value while the node holds that VIP.
+//! A report's `vips` map has a key for each VIP that the node can hold. The value is `Some` while the node holds it.
 
 use std::net::IpAddr;
 
@@ -11,7 +11,7 @@ use hafleet_query::{Level, Problem};
 
 use super::problems::{HealthSnapshot, format_names, problem, timestamp_from_ms};
 
-/// How long two nodes may appear to hold a VIP. Holders overlap briefly during a failover, and gossip can lag.
+/// How long two nodes may both report that they hold a VIP. They overlap briefly during a failover, and gossip can lag.
 const MAX_OVERLAP_MS: i64 = 5_000;
 
 pub(super) fn detect_problems(snapshot: &HealthSnapshot<'_>) -> Vec<Problem> {
@@ -44,7 +44,7 @@ pub(super) fn detect_problems(snapshot: &HealthSnapshot<'_>) -> Vec<Problem> {
             }
             ([], _) => problems.push(unassigned_vip_problem(snapshot, *address)),
             ([holder], _) => problems.extend(unresponsive_vip_problem(snapshot, *address, holder)),
-            // A brief overlap.
+            // Several holders are tolerated for up to `MAX_OVERLAP_MS`.
             _ => {}
         }
         problems.extend(id_conflict_problem(snapshot, *address));
@@ -65,7 +65,8 @@ fn faults_of(snapshot: &HealthSnapshot<'_>, address: IpAddr) -> Vec<(String, Vip
     faults.collect()
 }
 
-/// Reports failed probes of `address`. This is only a warning, because a firewall may admit clients but not the nodes.
+/// Reports that nodes cannot connect to `address`. This is only a warning, because a firewall may block the nodes'
+/// probes but admit clients.
 fn unresponsive_vip_problem(
     snapshot: &HealthSnapshot<'_>,
     address: IpAddr,
@@ -97,7 +98,6 @@ fn unresponsive_vip_problem(
     })
 }
 
-/// Reports another router that uses the VRRP ID of `address`.
 fn id_conflict_problem(snapshot: &HealthSnapshot<'_>, address: IpAddr) -> Option<Problem> {
     let mut faults = faults_of(snapshot, address).into_iter();
     faults.find_map(|(node, fault)| {

@@ -1,7 +1,7 @@
 //! Detects faults in the host's disk, addresses, ports and network paths, and questionable settings in `agent.toml`.
 //!
-//! Only the node itself can observe these *conditions*. It gossips them in its report, because it would otherwise look
-//! healthy to its peers.
+//! Only the node itself can observe these *conditions*. The node gossips them in its report, so that its peers do not
+//! mistake it for healthy.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -35,9 +35,9 @@ pub(crate) struct HostMonitor {
     data_dir: PathBuf,
     /// The agent's listen address and HAProxy's client-facing address.
     monitored_addresses: Vec<IpAddr>,
-    /// Conditions caused by `agent.toml`, which are fixed at startup.
+    /// Conditions caused by `agent.toml`. They are computed once, at startup.
     config_conditions: BTreeMap<NodeCondition, String>,
-    /// The HTTP listener's token files, which may change at runtime.
+    /// The HTTP listener's token files. Every check rereads them, because their contents may change.
     token_files: Vec<PathBuf>,
     ports: Ports,
     inspector: Inspector,
@@ -82,7 +82,6 @@ impl HostMonitor {
         }
     }
 
-    /// Keeps the machine's addresses in the node's report up to date.
     fn publish_machine_addresses(&self, view: &View) {
         let addresses = machine_addresses();
         let reserved_addresses = Networks::read().reserved_addresses();
@@ -141,7 +140,6 @@ impl HostMonitor {
             .collect()
     }
 
-    /// Logs the conditions that have appeared or cleared since the last report.
     fn log_changes(&self, conditions: &BTreeMap<NodeCondition, String>) {
         for (kind, detail) in conditions {
             if !self.reported_conditions.contains_key(kind) {
@@ -171,7 +169,7 @@ impl HostMonitor {
         (!missing.is_empty()).then(|| missing.join(", "))
     }
 
-    /// Describes a monitored address that the host no longer has, and the address that now reaches the peers.
+    /// Describes a monitored address that the host has lost. Also names the source address that it now uses for peers.
     fn lost_address(&self, view: &View) -> Option<String> {
         let mut addresses = self.monitored_addresses.iter();
         let lost = addresses.find(|address| !is_local_address(**address))?;
@@ -188,7 +186,7 @@ impl HostMonitor {
     }
 }
 
-/// Returns the settings that deserve a warning but do not prevent startup.
+/// Returns a condition for each setting that deserves a warning but does not prevent startup.
 fn config_conditions(config: &Config) -> BTreeMap<NodeCondition, String> {
     let mut conditions = BTreeMap::new();
     if let Some(lb_agent) = &config.lb_agent {
@@ -205,10 +203,10 @@ fn config_conditions(config: &Config) -> BTreeMap<NodeCondition, String> {
     conditions
 }
 
-/// Describes a full disk. Without this check, an idle node would notice only when it fails to store the next change.
+/// Describes a full disk. Without this check, a full disk would go unnoticed until the node fails to store a change.
 fn full_disk(data_dir: &Path) -> Option<String> {
     let disk = block_in_place(|| rustix::fs::statvfs(data_dir)).ok()?;
-    // Only root can use the reserved blocks, which `f_bfree` includes.
+    // `f_bfree` includes the blocks that are reserved for root, and `f_bavail` excludes them.
     let free = match rustix::process::geteuid().is_root() {
         true => disk.f_bfree,
         false => disk.f_bavail,
@@ -219,7 +217,7 @@ fn full_disk(data_dir: &Path) -> Option<String> {
     is_full.then(|| format!("No space left on the disk of {}", data_dir.display()))
 }
 
-/// Returns whether `address` is assigned to this host. Assumes that it is if the check fails.
+/// Returns whether `address` is assigned to this host. Returns `true` if the check fails for an unrelated reason.
 fn is_local_address(address: IpAddr) -> bool {
     let bound = UdpSocket::bind((address, 0));
     !bound.is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)

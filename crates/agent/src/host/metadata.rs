@@ -16,13 +16,13 @@ use tokio::time::timeout;
 
 use crate::config::ValueSource;
 
-/// IMDS is link-local and its responses rarely change.
+/// Polling once a minute suffices because addresses rarely change. It is cheap because IMDS is link-local.
 pub(crate) const ADDRESSES_SCHEDULE: Schedule =
     Schedule::every_ms(60_000).backoff_ms(1_000, 60_000);
 /// The instance ID never changes, so the interval is long and only the retry backoff matters.
 pub(crate) const INSTANCE_SCHEDULE: Schedule =
     Schedule::every_ms(3_600_000).backoff_ms(5_000, 300_000);
-/// How long startup waits for IMDS. A node is not published in DNS until its address is known.
+/// How long startup waits for IMDS. Startup waits because a node is not published in DNS until its address is known.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The control loop that keeps the node's reported addresses in sync with IMDS.
@@ -52,7 +52,6 @@ pub(crate) async fn addresses_at_start(
     known
 }
 
-/// Returns the configured instance, or queries IMDS within the startup timeout.
 pub(crate) async fn instance_at_start(
     source: Option<&ValueSource<InstanceName>>,
 ) -> Option<InstanceName> {

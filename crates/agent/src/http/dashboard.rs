@@ -30,9 +30,9 @@ use crate::ports::Port;
 use crate::request_limits::GuardedService;
 
 const LINK_TTL: Duration = Duration::from_secs(300);
-/// The number of pending links at which a new link replaces the oldest.
+/// At this limit, a new login link replaces the oldest pending link.
 const MAX_PENDING_LINKS: usize = 1_000;
-/// The number of sessions at which idle sessions are evicted.
+/// At this limit, idle sessions are evicted.
 const MAX_SESSIONS: usize = 1_000;
 
 /// The agent's gRPC services, including authorization and request limits.
@@ -72,11 +72,10 @@ impl Logins {
         })
     }
 
-    /// Creates a login link for `caller` and returns it with its lifetime.
+    /// Creates a login link for `caller`. Returns the URL and its TTL.
     ///
     /// # Errors
-    /// Fails if the dashboard's port is not bound. Another process on that port could capture the link and use it
-    /// later.
+    /// Fails if the agent has not bound the dashboard's port. Another process on that port could steal the link.
     pub(crate) fn create_link(&self, caller: Caller) -> Result<(String, Duration), String> {
         if let Some(problem) = self.port.bind_error() {
             return Err(problem);
@@ -131,7 +130,6 @@ pub(super) fn router(
     hafleet_dashboard::router(Arc::new(authenticator))
 }
 
-/// The sessions of signed-in users, and what is needed to create new ones.
 struct SessionStore {
     logins: Logins,
     credentials: Arc<Credentials>,
@@ -168,7 +166,7 @@ impl SessionStore {
 impl SessionProvider for SessionStore {
     fn redeem_link(&self, secret_digest: Digest, client: &HttpPeer) -> Option<Arc<Session>> {
         let caller = self.logins.redeem(secret_digest)?;
-        // The session has the browser's address, not the address from which the link was requested.
+        // Give the session the browser's address. `caller` has the address of the CLI that requested the link.
         self.get_or_create_session(&Caller {
             remote: client.remote,
             ..caller

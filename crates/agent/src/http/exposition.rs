@@ -15,7 +15,6 @@ pub(crate) enum Format {
 }
 
 impl Format {
-    /// Selects OpenMetrics if the `Accept` header lists it.
     pub(crate) fn negotiate(headers: &HeaderMap) -> Self {
         let accepted = headers.get_all(header::ACCEPT).iter();
         let mut accepted = accepted.filter_map(|value| value.to_str().ok());
@@ -38,7 +37,6 @@ pub(crate) enum MetricType {
     /// A value that only increases until a restart. Its name ends in `_total`.
     Counter,
     Gauge,
-    /// A value that may be a counter or a gauge.
     Unknown,
 }
 
@@ -52,7 +50,7 @@ pub(crate) struct FamilyFilter {
 }
 
 impl FamilyFilter {
-    /// Includes `name`, or excludes it if it starts with `-`. Any inclusion turns the filter into an allow list.
+    /// Adds a rule: `NAME` includes a family, and `-NAME` excludes it. Any inclusion makes the filter an allow list.
     pub(crate) fn add_rule(&mut self, name: &str) {
         let (name, is_included) = match name.strip_prefix('-') {
             Some(name) => (name, false),
@@ -69,10 +67,10 @@ impl FamilyFilter {
     }
 }
 
-/// The size of a response chunk in bytes. Thousands of servers produce megabytes, and the allocator would retain a
-/// single buffer of that size.
+/// The size of a response chunk in bytes. With thousands of servers, a response has several megabytes. It is split into
+/// chunks because the allocator would not return one large buffer to the OS.
 const CHUNK_SIZE: usize = 64 * 1024;
-/// The free space, in bytes, below which a chunk counts as full.
+/// A chunk counts as full when it has fewer than this many free bytes.
 const CHUNK_HEADROOM: usize = CHUNK_SIZE / 16;
 
 /// A metrics response under construction. The samples of a family must be written consecutively.
@@ -84,7 +82,7 @@ pub(crate) struct Exposition {
     current_chunk: String,
     /// The name of the current family's samples, including any `_total` suffix.
     sample_name: String,
-    /// The documented label names of the current family, if it is in the catalog.
+    /// The label names that `catalog` defines for the current family. `None` for HAProxy's metrics.
     label_names: Option<&'static [&'static str]>,
     filter: FamilyFilter,
     /// Whether the current family passes the filter. If not, its samples are discarded.
@@ -96,7 +94,7 @@ pub(crate) struct Exposition {
 pub(crate) struct Labels(String);
 
 impl Exposition {
-    /// Creates an empty response whose samples all have `labels`.
+    /// Creates an empty response. `labels` are added to every sample.
     pub(crate) fn new(format: Format, labels: &[(&str, String)]) -> Self {
         let mut encoded = String::new();
         for (name, value) in labels {
@@ -162,7 +160,7 @@ impl Exposition {
         Labels(encoded)
     }
 
-    /// Writes a sample of the current family. For a catalog metric, `labels` must have the documented names, in order.
+    /// Writes a sample of the current family. For a [`Metric`], `labels` must match its label names, in the same order.
     pub(crate) fn sample(&mut self, labels: &[(&str, &str)], value: impl Display) -> &mut Self {
         let names = labels.iter().map(|(name, _)| name);
         debug_assert!(self.label_names.is_none_or(|expected| names.eq(expected)));
@@ -170,7 +168,6 @@ impl Exposition {
         self.sample_with(&labels, &[], &value.to_string())
     }
 
-    /// Writes a sample with pre-encoded `labels`, `extra` labels and a formatted value.
     pub(crate) fn sample_with(
         &mut self,
         labels: &Labels,

@@ -27,8 +27,8 @@ pub(super) fn write_metrics(handles: &HttpHandles, exposition: &mut Exposition) 
     write_rollouts(handles, exposition, &status);
     write_agent(handles, exposition);
     write_certificates(handles, exposition, local_node);
-    // The problems are exported under two names. `PROBLEM` has samples only on an agent that is the leader or knows no
-    // leader, which avoids duplicates across the fleet. `PROBLEM_SEEN` has samples on every agent.
+    // Every agent exports the problems as `PROBLEM_SEEN`. To avoid duplicates across the fleet, only the leader also
+    // exports them as `PROBLEM`. If an agent knows of no leader, it exports `PROBLEM` too.
     let reports_for_fleet = leadership.leader.is_empty() || leadership.leader == status.node_id;
     let problems = status.problems.iter().cloned().map(Problem::from);
     let problems: Vec<_> = problems.collect();
@@ -41,8 +41,8 @@ pub(super) fn write_metrics(handles: &HttpHandles, exposition: &mut Exposition) 
     write_discovery_and_dns(handles, exposition);
 }
 
-/// Writes the totals of blocked requests and of client traffic across reloads. The traffic totals are omitted if
-/// HAProxy is unresponsive, and on a *witness*, a node without HAProxy.
+/// Writes the totals of blocked requests and client traffic. Reloads do not reset the totals. The traffic totals are
+/// omitted if HAProxy is unresponsive, or if this node is a *witness*, which runs no HAProxy.
 pub(super) async fn write_client_metrics(handles: &HttpHandles, exposition: &mut Exposition) {
     if let Some(blocker) = &handles.blocklist.blocker {
         let (rejected, _) = blocker.counts().await;
@@ -125,7 +125,6 @@ fn write_node(exposition: &mut Exposition, local_node: &v1::NodeStatus, status: 
             .metric(&catalog::HAPROXY_OLD_PROCESSES)
             .sample(&[], haproxy.old_processes);
     }
-    // Whether this node holds each virtual IP.
     exposition.metric(&catalog::ADDRESS_HELD);
     for address in &status.addresses {
         let mut holders = address.holders.iter();
@@ -156,7 +155,7 @@ fn write_rollouts(handles: &HttpHandles, exposition: &mut Exposition, status: &v
     }
 }
 
-/// Writes the data plane's metrics. The label `change` is the method of an apply, such as a reload.
+/// Writes the data plane's metrics. The label `change` shows how a change was applied, for example by a reload.
 fn write_applies(handles: &HttpHandles, exposition: &mut Exposition) {
     let counts = handles.local.metrics.totals();
     exposition.metric(&catalog::APPLIES_TOTAL);
@@ -231,7 +230,7 @@ fn write_certificates(
     for (name, expiry) in expiries {
         exposition.sample(&[("use", "traffic"), ("name", name)], expiry.as_second());
     }
-    // The time from which each served certificate counts as expiring soon.
+    // This metric is the time at which the expiry warning for a served certificate starts.
     exposition.metric(&catalog::CERTIFICATE_ENDING_TIMESTAMP_SECONDS);
     let warning_starts: BTreeMap<_, _> = served
         .iter()

@@ -131,7 +131,6 @@ fn write_stick_tables(exposition: &mut Exposition, headers: &str) {
     }
 }
 
-/// Splits a stick table's header line into `(name, value)` pairs.
 fn stick_table_fields(header: &str) -> Vec<(&str, &str)> {
     let fields = header.split(',').filter_map(|field| field.split_once(':'));
     fields
@@ -142,7 +141,6 @@ fn stick_table_fields(header: &str) -> Vec<(&str, &str)> {
 /// A row with its encoded proxy, server or listener labels.
 type LabeledRow<'s> = (Row<'s>, Labels);
 
-/// Writes the frontend, backend, server and listener metrics from `show stat` that `filter` selects.
 fn write_rows(exposition: &mut Exposition, statistics: &Statistics, filter: &ScrapeFilter) {
     for (kind_index, kind) in KINDS.into_iter().enumerate() {
         if filter.has_scope(Scope::Rows(kind)) {
@@ -165,7 +163,7 @@ fn write_rows(exposition: &mut Exposition, statistics: &Statistics, filter: &Scr
     }
 }
 
-/// Writes the metrics of `rows`, all of kind `KINDS[kind_index]`. The index also selects each column's metric name.
+/// Writes the metrics of `rows`, which all have the same kind. `kind_index` indexes both `KINDS` and `Column::metrics`.
 fn write_row_kind(
     exposition: &mut Exposition,
     statistics: &Statistics,
@@ -204,7 +202,8 @@ fn write_row_kind(
     }
 }
 
-/// Writes the counters of HAProxy's modules, such as `h2_headers_rcvd`. Their columns follow the column named `-`.
+/// Writes the counters of HAProxy's modules, such as `h2_headers_rcvd`. In `show stat`, these counters come after a
+/// separator column named `-`.
 fn write_extra_counters(
     exposition: &mut Exposition,
     statistics: &Statistics,
@@ -268,14 +267,14 @@ fn state_label<'s>(row: Row<'s>) -> &'s str {
     // Ignore the details in a status such as "UP 1/3" or "MAINT (via app/s1)".
     let word = row.status().split([' ', '(']).next().unwrap_or_default();
     match (row.kind(), word) {
-        // "no check" marks a server without health checks, which is up. A listening frontend has the status "OPEN".
+        // "no" is the first word of "no check": a server without health checks counts as up. A listening frontend has
+        // the status "OPEN".
         (RowKind::Server, "no") | (RowKind::Frontend, "OPEN") => "UP",
         (RowKind::Frontend, _) => "DOWN",
         (_, word) => word,
     }
 }
 
-/// Writes one sample per state: 1 for the current state and 0 for the others.
 fn write_status(exposition: &mut Exposition, kind: RowKind, rows: &[LabeledRow<'_>]) {
     let (metric, states) = status_metric(kind);
     exposition.family(
@@ -394,7 +393,7 @@ mod tests {
         web,FRONTEND,3,40,OPEN,,39,0,,7,\napp,s1,1,20,UP 1/3,12,19,2,,,\napp,s2,0,0,no check,,,2,,,\n\
         app,s3,0,0,MAINT (via app/s1),,,2,,,\napp,BACKEND,1,20,UP,12,19,1,,,\n";
 
-    /// Returns the lines that a scrape with the URL query string `query` exports from `SHOW_STAT_OUTPUT`.
+    /// Converts `SHOW_STAT_OUTPUT` to metric lines, filtered by the URL query string `query`.
     fn scrape(query: &str) -> Vec<String> {
         let mut exposition = Exposition::new(Format::Text, &[]);
         let filter = ScrapeFilter::parse(query).unwrap();
@@ -408,7 +407,7 @@ mod tests {
         text.lines().map(str::to_owned).collect()
     }
 
-    /// Asserts whether any exported line starts with `line`.
+    /// If `is_exported`, asserts that an exported line starts with `line`. Otherwise asserts that no such line exists.
     #[track_caller]
     fn assert_exported(query: &str, line: &str, is_exported: bool) {
         let lines = scrape(query);

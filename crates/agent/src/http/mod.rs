@@ -1,8 +1,9 @@
 //! The HTTP listener: readiness and liveness probes, Prometheus metrics and service discovery, and the dashboard.
 //!
-//! [`fleet`] exports the agent's metrics. [`haproxy`] exports HAProxy's statistics under the [`names`] of its built-in
-//! exporter, filtered by [`selection`]. [`exposition`] encodes both. [`statsd`] pushes metrics instead, and
-//! [`dashboard`] handles user sessions.
+//! - [`fleet`] exports the agent's metrics, and [`haproxy`] exports HAProxy's statistics.
+//! - [`names`] gives those statistics the metric names of HAProxy's built-in exporter, and [`selection`] filters them.
+//! - [`exposition`] encodes metrics for Prometheus, and [`statsd`] pushes metrics to StatsD.
+//! - [`dashboard`] handles user sessions.
 
 mod catalog;
 pub(crate) mod dashboard;
@@ -87,7 +88,7 @@ pub(crate) async fn serve(
     };
     let listener = port.listen().await;
     let tls = config.tls.then_some(&credentials);
-    // Access does not depend on a caller's local Unix user, so that user is not looked up.
+    // The acceptor can look up the Unix user of a local client, but this listener does not authorize by Unix user.
     let uid_lookup = None;
     let acceptor = HttpIncoming::listen(listener, tls.map(Arc::as_ref), limits, uid_lookup);
     let acceptor = acceptor.map_err(|error| with_causes(&error))?;
@@ -104,7 +105,7 @@ pub(crate) async fn serve(
 
 fn router(state: HttpState) -> Router {
     let state = Arc::new(state);
-    // Metric names are so repetitive that the fastest level compresses well.
+    // Metric names are very repetitive, so even the fastest compression level works well.
     let compression = CompressionLayer::new().quality(CompressionLevel::Fastest);
     Router::new()
         .route("/metrics", get(metrics).layer(compression))
@@ -145,8 +146,8 @@ impl HttpConfig {
             };
             return self.token_rejection_reason(Digest::of(token.trim().as_bytes()));
         }
-        // Only loopback scrapers may omit credentials, and only if no tokens are configured. Browsers are excluded: an
-        // `Origin` header may mean CSRF, and a `Host` other than loopback may mean DNS rebinding.
+        // Only loopback scrapers may omit credentials, and only if no tokens are configured. A browser always needs
+        // credentials: an `Origin` header may indicate CSRF, and a non-loopback `Host` may indicate DNS rebinding.
         let is_local = client.remote.ip().is_loopback() && self.listen.ip().is_loopback();
         let is_browser = headers.contains_key(header::ORIGIN) || !is_for_loopback(headers);
         let may_omit_credentials = is_local && !is_browser && self.tokens.is_empty();
@@ -221,7 +222,6 @@ async fn scrape_targets(State(state): State<Arc<HttpState>>) -> Response {
     Json(targets.collect::<Vec<_>>()).into_response()
 }
 
-/// Serves the agent's metrics and the selected HAProxy metrics in the negotiated format.
 async fn metrics(State(state): State<Arc<HttpState>>, uri: Uri, headers: HeaderMap) -> Response {
     let filter = match ScrapeFilter::parse(uri.query().unwrap_or_default()) {
         Ok(filter) => filter,

@@ -15,8 +15,8 @@ pub(super) struct Column {
     pub(super) is_ms: bool,
 }
 
-/// Builds the column table. Each line gives the column, the metric type, the unit (`n` for a plain number or `ms` for
-/// milliseconds), the row kinds (`F`rontend, `B`ackend, `S`erver, `L`istener) and the suffix of the metric name.
+/// Builds the column table. Each line has the form `COLUMN TYPE UNIT [ROW_KINDS] METRIC_SUFFIX`. The unit is `n` (plain
+/// number) or `ms` (milliseconds). The row kinds are `F` (frontend), `B` (backend), `S` (server) and `L` (listener).
 macro_rules! columns {
     ($($name:literal $kind:ident $unit:ident [$($row:ident)*] $suffix:literal;)*) => {
         &[$(Column {

@@ -31,7 +31,7 @@ pub(super) struct ScrapeFilter {
     scopes: BTreeSet<Scope>,
     /// The metric families that the `metrics` parameter selects.
     pub(super) selection: FamilyFilter,
-    /// Whether servers in maintenance are included. `no-maint` clears it.
+    /// Whether servers in maintenance are included. The `no-maint` parameter excludes them.
     pub(super) includes_maintenance: bool,
     /// Whether the counters of HAProxy's modules are included (`extra-counters`).
     pub(super) includes_extra_counters: bool,

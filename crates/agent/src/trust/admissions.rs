@@ -1,7 +1,8 @@
-//! The record of *admissions*: which users and nodes (*holders*) were issued a certificate, and at whose request.
+//! The record of *admissions*. An admission states that a user or node (the *holder*) was issued a certificate, and who
+//! authorized the certificate.
 //!
-//! Issuing needs no quorum, so the record is not a replicated document. It is a grow-only set: each node stores a copy,
-//! gossips its digest, and merges the copies of peers whose digest differs.
+//! Issuing needs no quorum, so the record is not a replicated document. It is a grow-only set. Each node stores a copy
+//! and gossips the copy's digest. If a peer's digest differs, the node fetches and merges that peer's copy.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,7 +23,7 @@ use tokio::sync::watch;
 
 pub(crate) const SCHEDULE: Schedule = super::revocations::SCHEDULE;
 
-/// The record's capacity. Entries of nodes are evicted before entries of users, because autoscaling keeps adding nodes.
+/// The record's capacity. Nodes are evicted before users, because autoscaling keeps adding nodes.
 const MAX_ADMISSIONS: usize = 20_000;
 const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -70,7 +71,7 @@ impl Admissions {
         self.state.lock().entries.values().cloned().collect()
     }
 
-    /// Persists that `certificate` was issued at the request of `admitted_by`, and announces it to the peers.
+    /// Saves an admission for `certificate`, which `admitted_by` authorized, and gossips the record's new digest.
     pub(crate) fn record(
         &self,
         certificate: &CertificateDetails,
@@ -113,7 +114,6 @@ impl Admissions {
             .map_err(|error| format!("{}: {error}", self.path.display()))
     }
 
-    /// Adds `admissions` to the record, and saves the file if that changes the record.
     fn merge(&self, admissions: Vec<Admission>) -> io::Result<()> {
         let mut state = self.state.lock();
         let entries = merged(state.entries.clone(), admissions);
@@ -140,8 +140,8 @@ impl Admissions {
 
 /// Adds `admissions` to `entries`. The result does not depend on their order, so all nodes converge.
 fn merged(mut entries: Entries, admissions: Vec<Admission>) -> Entries {
-    // Admissions with the same key become one entry. The merge does not know which of their certificates are revoked,
-    // so it keeps the latest times: an entry may overstate access, but never understates it.
+    // Admissions with the same key become one entry. The merge cannot tell which certificates are revoked, so it keeps
+    // the latest timestamps. An entry may therefore overstate the holder's access, but never understates it.
     let latest =
         |a: Option<pbjson_types::Timestamp>, b| std::cmp::max_by_key(a, b, |at| sort_key(*at));
     for admission in admissions {
@@ -167,7 +167,6 @@ fn merged(mut entries: Entries, admissions: Vec<Admission>) -> Entries {
     entries
 }
 
-/// Removes the entries beyond [`MAX_ADMISSIONS`].
 fn evict_excess(entries: &mut Entries) {
     let excess = entries.len().saturating_sub(MAX_ADMISSIONS);
     if excess > 0 {
@@ -186,7 +185,6 @@ fn evict_excess(entries: &mut Entries) {
     }
 }
 
-/// Returns an orderable form of a protobuf timestamp.
 fn sort_key(at: Option<pbjson_types::Timestamp>) -> Option<(i64, i32)> {
     at.map(|at| (at.seconds, at.nanos))
 }
@@ -268,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn temporary_certificate_does_not_hide_a_renewable_one() {
+    fn merged_entry_has_no_expiry_if_one_certificate_is_renewable() {
         let renewable = admission("person/eve", 1_000, None);
         let temporary = admission("person/eve", 2_000, Some(3_000));
         let forward = merged(Entries::new(), vec![renewable.clone(), temporary.clone()]);
@@ -279,7 +277,7 @@ mod tests {
 
     #[test]
     fn full_record_drops_the_oldest_nodes_and_keeps_users() {
-        // The nodes fill the record, n1 being the oldest. The user is older still, and exceeds the capacity by one.
+        // The nodes fill the record, and n1 is the oldest node. The user is even older, and is one entry too many.
         let nodes = (1..=MAX_ADMISSIONS).zip(1..);
         let nodes = nodes.map(|(number, at)| admission(&format!("node/n{number}"), at, None));
         let all = nodes.chain([admission("person/eve", 0, None)]).collect();

@@ -19,7 +19,7 @@ use tokio::time::{sleep, timeout};
 use super::node_certificate::renewed_files;
 use crate::config::Config;
 
-/// The time that a node waits for the CA to be replicated to it.
+/// How long a node waits to receive the CA through replication.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -32,7 +32,7 @@ pub(crate) struct IntermediateCaProvider {
 }
 
 impl IntermediateCaProvider {
-    /// Returns the fleet's intermediate CA, if there is one that a trusted root CA signed and has not revoked.
+    /// Returns the fleet's intermediate CA. Ignores a CA that is revoked or not signed by a trusted root CA.
     pub(crate) fn current(&self) -> Option<IntermediateCa> {
         let secrets = self.secrets.decrypt_newest().ok()?;
         let mut candidates = candidates(&self.config, &secrets);
@@ -75,7 +75,7 @@ pub(crate) fn candidates(
     stored.into_iter().chain(load_pending(config))
 }
 
-/// Loads the pending CA, if any. Its files may instead hold a CA for this node only, which is ignored.
+/// Loads the pending CA, if any. Returns `None` if the files hold a per-node CA, which the fleet does not share.
 pub(crate) fn load_pending(config: &Config) -> Option<IntermediateCa> {
     let [certificate, key] = pending_files(config);
     let ca = IntermediateCa::load(&config.fleet, &certificate, &key);
@@ -85,7 +85,7 @@ pub(crate) fn load_pending(config: &Config) -> Option<IntermediateCa> {
 /// Generates a new key for this node and issues a certificate for it with the same names as `previous`.
 ///
 /// The new certificate inherits `held_since`, the time at which the node got its first certificate. Revocation checks
-/// use that time, so a revoked node stays revoked.
+/// use `held_since` instead of the issue time, so a revoked node cannot regain access by renewing.
 pub(crate) fn renew_node_certificate(
     config: &Config,
     ca: &IntermediateCa,

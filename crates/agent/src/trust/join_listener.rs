@@ -1,7 +1,7 @@
-//! The listener at which new nodes, and users who sign in, request their certificates.
+//! The listener that issues certificates to joining nodes and to users who sign in.
 //!
-//! It is open only while a join token is valid or the spec has `sign_in`, or permanently if `agent.toml` gives this
-//! node its own intermediate CA.
+//! The listener is normally open only while a join token is valid, or while the spec has a `sign_in` section.
+//! If `agent.toml` gives this node its own intermediate CA, the listener is always open.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use super::joins::{Enrollment, JoinService};
 use super::sign_in::SignInService;
 use crate::ports::Port;
 
-/// The interval between checks whether the listener is still needed.
+/// How often the agent checks whether the listener is still needed.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a request to create a join token waits for the listener to open.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
@@ -104,7 +104,7 @@ impl JoinServer {
                 self.stop.run_until_cancelled(handle.woken.notified()).await;
                 continue;
             }
-            // Binding retries while the port is in use, so give up if the listener is no longer needed.
+            // `listen` retries forever while the port is in use. Stop retrying once the listener is no longer needed.
             tokio::select! {
                 listener = handle.port.listen() => self.serve_on(listener).await?,
                 () = self.poll_while_needed(|| {}) => handle.port.clear_error(),
@@ -129,8 +129,8 @@ impl JoinServer {
         let address = enrollment.ca_provider.config.issuer_address();
         tracing::info!(%address, "listening for join requests and sign-ins");
 
-        // A `join_address` in this node's report means that new nodes can get their certificates here. It is therefore
-        // not set while the listener is open only for sign-ins.
+        // A `join_address` in this node's report means that new nodes can get their certificates here. Leave the field
+        // unset while the listener is open only for sign-ins.
         let mut is_advertised = false;
         let mut advertise = |accepts_joins: bool| {
             if is_advertised != accepts_joins {

@@ -1,7 +1,7 @@
 //! Issues certificates to new nodes that present a join token, and renews the certificates of callers.
 //!
-//! New nodes connect to a dedicated port ([`super::join_listener`]). Certificates are signed by the fleet's
-//! intermediate CA or, if there is none, by a *per-node* intermediate CA from the `issuer` section of `agent.toml`.
+//! New nodes connect to a dedicated port ([`super::join_listener`]). The fleet's intermediate CA signs certificates.
+//! If the fleet has none, a *per-node* intermediate CA signs them. The `issuer` section of `agent.toml` configures it.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -32,12 +32,11 @@ use super::tokens::{JoinTokenError, StoredToken, TokenStore};
 use crate::audit::AuditLog;
 use crate::config::Config;
 
-/// The lifetime of a token whose creator specifies none.
 const DEFAULT_TOKEN_TTL: Duration = Duration::from_secs(15 * 60);
 const MAX_TOKEN_TTL: Duration = Duration::from_secs(24 * 3600);
 /// The maximum number of IP addresses in a node's certificate.
 const MAX_ADDRESSES: usize = 16;
-/// The length to which the audit log truncates text from an unauthenticated request.
+/// Text from an unauthenticated request is truncated to this length in the audit log.
 const MAX_AUDITED_CHARS: usize = 80;
 /// The rate limit for invalid tokens from one source address.
 const MAX_INVALID_PER_MINUTE: NonZeroU32 = const { NonZeroU32::new(10).unwrap() };
@@ -83,8 +82,8 @@ impl Enrollment {
         data_dir.join("join-tokens.json")
     }
 
-    /// Returns the fleet's intermediate CA, or else the per-node one, or a message if neither is usable. The CA is
-    /// reloaded on every call, so it can be replaced like any other certificate.
+    /// Returns the CA to sign with. The fleet's intermediate CA takes precedence over the per-node CA. Every call
+    /// reloads the CA, so replacing it needs no restart.
     pub(crate) fn signing_ca(&self) -> Result<IntermediateCa, String> {
         match (
             self.ca_provider.current(),
@@ -99,7 +98,7 @@ impl Enrollment {
         }
     }
 
-    /// Returns whether nodes can join: always with a per-node CA, and otherwise while a token is valid.
+    /// Returns whether new nodes can join through this node. That requires a per-node CA or a valid token.
     pub(crate) fn accepts_joins(&self) -> bool {
         self.config().issuer.local_ca_files().is_some() || self.tokens.has_valid(Timestamp::now())
     }
@@ -123,8 +122,8 @@ impl Enrollment {
             )
         })?;
 
-        // Store only the digest of the secret. The author's certificate is recorded so that its revocation cancels the
-        // token.
+        // Store only the digest of the secret. The `author` is the caller who creates the token. Record the author's
+        // certificate, so that revoking that certificate also cancels the token.
         let (id, secret) =
             JoinToken::generate_secret().map_err(|error| Failure::Internal(error.to_string()))?;
         let stored = StoredToken {
@@ -148,7 +147,7 @@ impl Enrollment {
             return Err(Failure::Internal(reason));
         }
 
-        // The token for the new node also has what that node needs to find and authenticate this node.
+        // The returned token also tells the new node where to connect and which root CA to trust.
         let token = JoinToken {
             id,
             secret,
@@ -169,13 +168,13 @@ impl Enrollment {
         stored.iter().map(|token| self.token_info(token)).collect()
     }
 
-    /// Removes a valid token. Returns whether this node had it.
+    /// Removes the token `id`. Returns `false` if this node has no valid token with that ID.
     pub(crate) fn remove_token(&self, id: &str) -> Result<bool, Failure> {
         let removed = self.tokens.remove(id, Timestamp::now());
         removed.map_err(|error| Failure::Internal(format!("cannot remove the token: {error}")))
     }
 
-    /// Issues a certificate with the same names as `caller`'s for the key in `csr`, and audits the attempt.
+    /// Renews `caller`'s certificate for the new key in `csr`, and records the attempt in the audit log.
     pub(crate) fn renew(&self, caller: &Caller, csr: &[u8]) -> Result<String, Failure> {
         let result = self.try_renew(caller, csr);
         let (outcome, message) = match &result {
@@ -197,8 +196,8 @@ impl Enrollment {
         result
     }
 
-    /// Renews a certificate that is not temporary. Renewal is allowed only in the last third of the lifetime, so that a
-    /// stolen certificate cannot be extended before then.
+    /// Issues a certificate with the same names as the caller's. Renewal is allowed only in the last third of the
+    /// lifetime, so that a thief cannot extend a stolen certificate right away.
     fn try_renew(&self, caller: &Caller, csr: &[u8]) -> Result<String, Failure> {
         let details = certificate::parse_der(&caller.certificate)
             .map_err(|error| Failure::Internal(error.to_string()))?;
@@ -281,9 +280,9 @@ impl Enrollment {
         }
 
         let node = self.resolve_node_id(&token, requested_id)?;
-        // A token cannot readmit a node that was revoked after the token was created. Revoking a node sets a *cutoff*
-        // time, `revoked_before`, which invalidates its earlier certificates. The token records the latest cutoff that
-        // was known at its creation, so a later cutoff means a later revocation.
+        // A token must not readmit a node that was revoked after the token was created. Each revocation has a *cutoff*
+        // time, `revoked_before`: the node's earlier certificates are invalid. `token.revoked_up_to_ms` is the latest
+        // cutoff that existed when the token was created. If the node's cutoff is later, the revocation is newer.
         let revoked_before = revocations.revoked_before(&Holder::Node(node.clone()));
         if revoked_before.is_some_and(|at| at.as_millisecond() > token.revoked_up_to_ms) {
             return Err(JoinTokenError::Revoked(node).into());
@@ -313,8 +312,8 @@ impl Enrollment {
         }
     }
 
-    /// Records the *admission* of a new certificate: who obtained it, and who authorized that. If this fails, the
-    /// certificate must not be given to its holder.
+    /// Records who obtained a new certificate and who authorized it. If recording fails, the caller must not hand out
+    /// the certificate.
     pub(crate) fn record_admission(
         &self,
         certificate_pem: &str,
@@ -326,7 +325,7 @@ impl Enrollment {
             .map_err(|error| format!("cannot record the certificate: {error}"))
     }
 
-    /// Returns the ID of the joining node. Only a token that names a node can reuse an existing ID.
+    /// Returns the ID of the joining node. An existing ID can be reused only with a token that was created for that ID.
     fn resolve_node_id(
         &self,
         token: &StoredToken,
@@ -347,7 +346,8 @@ impl Enrollment {
         Ok(node)
     }
 
-    /// Returns the latest known revocation cutoff of any user or node, in Unix milliseconds, or 0 if there is none.
+    /// Returns the cutoff time of the most recent revocation of any user or node, in Unix milliseconds. Returns 0 if
+    /// there is none.
     fn latest_cutoff_ms(&self) -> i64 {
         let latest = self.credentials.revocations().latest_cutoff();
         latest.map_or(0, Timestamp::as_millisecond)
@@ -381,7 +381,6 @@ impl Enrollment {
     }
 }
 
-/// Returns the source address of a request to the join port.
 pub(super) fn remote_address<T>(request: &Request<T>) -> Result<SocketAddr, Status> {
     let peer = request.extensions().get::<JoinPeer>();
     let peer = peer.ok_or_else(|| Status::internal("the request's source address is unknown"))?;
@@ -396,7 +395,6 @@ pub(super) fn timestamped(record: v1::AuditRecord) -> v1::AuditRecord {
     }
 }
 
-/// Returns the serial number of a certificate, or an empty string if it cannot be parsed.
 pub(super) fn serial_of(pem: &str) -> String {
     let details = certificate::parse_pem(pem);
     details
@@ -457,8 +455,8 @@ impl From<&JoinError> for Status {
     }
 }
 
-/// Returns the addresses for the node's certificate: the token's addresses or, if it has none, the request's source
-/// address. Fails if the node requests any other address.
+/// Returns the addresses for the node's certificate. These are the token's addresses, or the request's source address
+/// if the token lists none. Fails if the node requests any other address.
 fn granted_addresses(
     token: &StoredToken,
     requested: &[String],
@@ -477,7 +475,6 @@ fn granted_addresses(
     }
 }
 
-/// Parses an optional node ID, for which the empty string means `None`.
 fn parse_node_id(text: &str) -> Result<Option<NodeId>, Failure> {
     if text.is_empty() {
         return Ok(None);
@@ -536,8 +533,8 @@ impl JoinService {
 
     /// Handles `request` and records it in the audit log.
     ///
-    /// A request from an address that has sent too many invalid tokens is rejected without checking its token. It is
-    /// not recorded either, because such requests could flood the audit log.
+    /// If the source address has sent too many invalid tokens, the request is rejected before its token is checked.
+    /// Such rejections are not recorded, because they could flood the audit log.
     fn handle(&self, request: &wire::JoinRequest, remote: SocketAddr) -> JoinResult {
         let address = remote.ip().to_canonical();
         let source = SourceKey::from(address);
@@ -552,7 +549,7 @@ impl JoinService {
         result
     }
 
-    /// Counts an invalid token against the limit of `address`. Warns once, for the token that reaches the limit.
+    /// Counts an invalid token against the rate limit of `address`. Logs a warning when the limit is reached.
     fn count_invalid_token(&self, address: IpAddr) {
         let source = SourceKey::from(address);
         let was_below_limit = self.invalid_tokens.allow(source, Instant::now());

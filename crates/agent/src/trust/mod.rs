@@ -7,7 +7,7 @@
 //! - [`sign_in`]: issues temporary certificates to users and CI jobs that present an OpenID Connect token.
 //! - [`admissions`]: records which users and nodes were issued certificates.
 //! - [`rpc`] and [`users`]: the RPC handlers.
-//! - [`security`]: this node's part of `hafleet check security`.
+//! - [`security`]: the checks that `hafleet check security` runs on this node.
 
 pub(crate) mod admissions;
 pub(crate) mod intermediate_ca;

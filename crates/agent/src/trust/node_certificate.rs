@@ -1,8 +1,7 @@
 //! Loads and validates the certificate that this node presents to peers and clients.
 //!
-//! The certificate and key come either from the files that `agent.toml` names or from the self-renewed pair in the data
-//! directory ([`super::renewal`]), whichever is newer. Renewal therefore works even if the configured files are
-//! read-only.
+//! There can be two certificates: one in the files that `agent.toml` names, and one that [`super::renewal`] wrote to
+//! the data directory. The newer one is used. Renewal therefore works even if the configured files are read-only.
 
 use std::net::IpAddr;
 
@@ -12,16 +11,13 @@ use crate::config::Config;
 
 #[derive(Debug, thiserror::Error)]
 pub enum NodeCertificateError {
-    /// The certificate, key or root CA is unreadable or invalid.
     #[error(transparent)]
     Credentials(#[from] CredentialsError),
-    /// The certificate has expired, and automatic renewal failed.
     #[error(
         "{error}. Automatic renewal failed: {reason}. Obtain a new certificate with `hafleet init \
          --join HOST` and a join token"
     )]
     NotRenewed { error: Box<Self>, reason: String },
-    /// The certificate belongs to a different node, user or fleet.
     #[error(
         "{certificate} belongs to {found}, but this is node {node} of fleet {fleet}; issue a \
          certificate with `hafleet pki issue --node {node} --out {node}`, or set node_id and fleet \
@@ -33,7 +29,6 @@ pub enum NodeCertificateError {
         node: String,
         fleet: String,
     },
-    /// The certificate is not valid for the address that this node advertises.
     #[error(
         "{certificate} is valid for {granted}, but `address` in agent.toml is {address}; issue a \
          certificate with `--address {address}`, or change `address`"

@@ -1,14 +1,14 @@
 //! Reloads and renews this node's certificate without a restart.
 //!
-//! The certificate, key and root CAs are reloaded whenever their files change. If the files are invalid, as they
-//! briefly are while being replaced one by one, the previous credentials stay in use and `hafleet status` reports the
-//! error.
+//! The certificate, key and root CAs are reloaded whenever their files change. If the files are invalid, the previous
+//! credentials stay in use and `hafleet status` reports the error. This happens briefly during a normal replacement,
+//! because the files are replaced one by one.
 //!
 //! The node renews its own certificate with the *fleet's intermediate CA*, whose key all nodes share through the
-//! secrets. The certificate is renewed in the last third of its lifetime, or if another CA issued it.
+//! secrets. It renews in the last third of the certificate's lifetime, or immediately if a different CA issued it.
 //!
-//! A fleet without that shared CA may have *per-node CAs*, each configured in one node's `agent.toml`. A certificate
-//! from a per-node CA is renewed by any live node that has such a CA.
+//! A fleet without that shared CA may have *per-node CAs*, each configured in one node's `agent.toml`. A node then
+//! requests its new certificate from any live node that has a per-node CA.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -40,16 +40,15 @@ pub(crate) const SCHEDULE: Schedule = Schedule::every_ms(60_000).backoff_ms(1_00
 /// The minimum interval between warnings that the certificate expires soon.
 const WARNING_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
-/// The minimum interval between renewals. If the CA is about to expire, a renewed certificate may be due again at once.
+/// The minimum interval between renewals. It prevents a busy loop: a CA that is about to expire may issue certificates
+/// that are already due for renewal.
 const RENEWAL_INTERVAL: SignedDuration = SignedDuration::from_secs(60);
 
 /// How long a permanently removed node may still rejoin automatically, in case the removal was a mistake.
 const REJOIN_GRACE_PERIOD_MS: i64 = 30 * 24 * 3_600_000;
 
-/// The retry delay of [`RenewalLoop::store_pending_ca`] while there is no leader.
 const NO_LEADER_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The result of [`RenewalLoop::store_pending_ca`].
 enum StoreCaOutcome {
     Done,
     NoLeader,
@@ -63,18 +62,18 @@ pub(crate) struct RenewalLoop {
     cluster: Cluster,
     writer: CertificateWriter,
     secrets: watch::Receiver<Option<Arc<Document>>>,
-    /// Notified when a peer provides the key that decrypts the secrets, which can arrive after the secrets.
+    /// Notified when a peer provides the key that decrypts the secrets. That key can arrive later than the secrets.
     keys: watch::Receiver<u64>,
     watches: Vec<DirectoryWatch>,
     /// The digests of the root CA, certificate and key files that were last loaded successfully.
     loaded_digests: Option<[Digest; 3]>,
     last_warning: Option<Instant>,
-    /// The time of the last renewal, and the serial number of the fleet's intermediate CA then, if there was one.
+    /// The time of the last renewal, and the serial number of the CA that signed it. The serial number is `None` if a
+    /// per-node CA signed it.
     last_renewal: Option<(Timestamp, Option<Serial>)>,
 }
 
 impl RenewalLoop {
-    /// Creates the loop for the credentials in `ca_provider`, which have just been loaded from their files.
     pub(crate) fn new(ca_provider: IntermediateCaProvider, writer: CertificateWriter) -> Self {
         let IntermediateCaProvider {
             config,
@@ -137,7 +136,7 @@ impl RenewalLoop {
         Ok(())
     }
 
-    /// Describes the certificate for the node's report. A revocation is reported in preference to `error`.
+    /// Describes the certificate for the node's report. If the certificate is revoked, that error replaces `error`.
     fn certificate_state(&self, error: Option<&str>) -> CertificateState {
         let details = self.credentials.certificate_details();
         let is_revoked = self
@@ -175,9 +174,9 @@ impl RenewalLoop {
 
     /// Moves the *pending* intermediate CA, which so far exists only in local files, into the fleet's secrets.
     ///
-    /// The move takes two calls. The first sends the pending CA to the leader. A later call finds that `current_ca`,
-    /// the CA that this node signs with, is in the secrets. It then deletes the local files, so that the key does not
-    /// stay on disk.
+    /// The move takes two rounds of the loop. The first round sends the pending CA to the leader. A later round deletes
+    /// the local files once the secrets contain `current_ca`, so that the key does not stay on disk. `current_ca` is
+    /// the CA that this node signs with.
     async fn store_pending_ca(
         &self,
         current_ca: Option<&IntermediateCa>,
@@ -214,8 +213,8 @@ impl RenewalLoop {
         Ok(StoreCaOutcome::Done)
     }
 
-    /// Rejects the old certificates of nodes that were removed more than [`REJOIN_GRACE_PERIOD_MS`] ago, either by an
-    /// operator (`Forgotten`) or because their EC2 instance was terminated.
+    /// Rejects the old certificates of nodes that were permanently removed more than [`REJOIN_GRACE_PERIOD_MS`] ago. A
+    /// removal is permanent if an operator requested it (`Forgotten`) or the node's EC2 instance was terminated.
     fn reject_removed_nodes(&self) {
         let overrides = self.writer.fleet.overrides.newest();
         let cutoff_ms = now_ms().saturating_sub(REJOIN_GRACE_PERIOD_MS);
@@ -233,18 +232,18 @@ impl RenewalLoop {
         self.credentials.set_removed_nodes(removed.collect());
     }
 
-    /// Renews this node's certificate if it is due, or was not signed by the fleet's intermediate `ca`.
+    /// Renews this node's certificate if it is due, or if `ca` did not sign it. `ca` is the fleet's intermediate CA.
     ///
-    /// If `ca` is `None`, only a certificate from an intermediate CA is renewed, by a node with a per-node CA. A
-    /// certificate that a root CA issued directly is left alone.
+    /// If `ca` is `None`, the renewal is requested from a node with a per-node CA. In that case, a certificate that a
+    /// root CA issued directly is not renewed.
     async fn renew_if_due(&mut self, ca: Option<&IntermediateCa>) -> Result<(), String> {
         let details = self.credentials.certificate_details();
         let now = Timestamp::now();
         // A certificate that is not valid yet, for example after a clock step, is also due.
         let is_due = now >= details.renewable_from() || now < details.not_before;
         let ca_serial = ca.map(|ca| ca.details().serial.clone());
-        // Skip the renewal if the same CA has only just renewed the certificate. The interval is measured on the wall
-        // clock, so that a clock step in either direction ends it.
+        // Skip the renewal if the same CA has only just renewed the certificate. The check uses the wall clock, so that
+        // a clock step in either direction allows an immediate renewal.
         if let Some((renewed_at, last_ca_serial)) = &self.last_renewal
             && now.duration_since(*renewed_at).abs() < RENEWAL_INTERVAL
             && *last_ca_serial == ca_serial
@@ -264,13 +263,13 @@ impl RenewalLoop {
         self.reload()
     }
 
-    /// Requests a certificate for a new key from a node with a per-node CA, and replaces the certificate and key files.
+    /// Generates a new key, and requests its certificate from a node with a per-node CA. Replaces both files.
     async fn renew_via_peer(&self) -> Result<(), String> {
         let view = self.cluster.view();
         let nodes_with_ca: Vec<NodeId> = {
             let view = view.borrow();
             let live = view.live();
-            // A node with a join listener has a CA, with which it certifies joining nodes.
+            // A node advertises a `join_address` only if it has a CA to sign with.
             let with_ca = live.filter(|member| member.report.join_address.is_some());
             with_ca.map(|member| member.report.id.clone()).collect()
         };
@@ -318,7 +317,6 @@ impl Reconcile for RenewalLoop {
         self.secrets.borrow_and_update();
         self.reject_removed_nodes();
 
-        // Reload the files, and renew the certificate if necessary.
         let reload_error = self.reload().err();
         let ca = self.ca_provider.current().map(Arc::new);
         if let Some(ca) = &ca {
@@ -330,7 +328,6 @@ impl Reconcile for RenewalLoop {
             .map(|error| format!("renewal failed: {error}"));
         let certificate_error = reload_error.or(renewal_error);
 
-        // Publish the result in the node's report.
         let state = self.certificate_state(certificate_error.as_deref());
         self.warn_if_expiring(&state);
         self.cluster.update_report(|report| {

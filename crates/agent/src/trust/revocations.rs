@@ -3,8 +3,8 @@
 //! No leader is involved. CRLs are signed and cumulative, so any node can accept them from any other, even during a
 //! network partition.
 //!
-//! An `authority` is the ID of the CA that signed a CRL. A node usually has one CRL per CA. It keeps several if copies
-//! of the CA's key have signed CRLs that do not include each other's revocations.
+//! An `authority` is the ID of the CA that signed a CRL. A node usually has one CRL per CA. However, two copies of a
+//! CA's key can sign CRLs independently. If neither CRL includes the other's revocations, the node keeps both.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -25,12 +25,12 @@ use tokio::sync::watch;
 pub(crate) const SCHEDULE: Schedule = Schedule::every_ms(30_000).backoff_ms(1_000, 30_000);
 
 const STARTUP_FETCH_TIMEOUT: Duration = Duration::from_secs(2);
-/// The time that publishing a CRL waits for the peers to receive it.
+/// How long a node that publishes a CRL waits for its peers to receive the CRL.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of peer digests that are remembered as already merged.
 const MAX_MERGED_DIGESTS: usize = 1_000;
 const CRL_SUFFIX: &str = ".crl";
-/// The number of hex digits of a CRL's digest in its file name, which distinguish the CRLs of one CA.
+/// A CRL's file name includes this many hex digits of its digest, to distinguish several CRLs from one CA.
 const DIGEST_PREFIX_LEN: usize = 16;
 
 #[derive(Debug, thiserror::Error)]
@@ -59,8 +59,8 @@ impl RevocationStore {
         &self.credentials
     }
 
-    /// Opens the store in `directory`, creating the directory if necessary. Applies the stored CRLs, and imports those
-    /// in `bundle_path`, the file beside this node's certificate.
+    /// Opens or creates the store in `directory`, and applies the stored CRLs. Also imports the CRLs in `bundle_path`,
+    /// which is a file beside this node's certificate.
     ///
     /// # Errors
     /// Fails if the directory cannot be created or read.
@@ -113,8 +113,8 @@ impl RevocationStore {
         }
     }
 
-    /// Persists and applies `list` if it is newer than its CA's current CRLs, or revokes something that they do not.
-    /// Returns the parsed CRL and whether it was applied.
+    /// Persists and applies the CRL `list`, unless it is redundant. A CRL is redundant if it is not newer than its CA's
+    /// stored CRLs and adds no revocation. Returns the parsed CRL and whether it was applied.
     ///
     /// # Errors
     /// Fails if the CRL is invalid or cannot be written.
@@ -127,7 +127,8 @@ impl RevocationStore {
         };
         self.persist(list.signer(), updated.lists_from(list.signer().as_str()))?;
         let was_applied = self.credentials.add_crl(list.der())?;
-        // `revoked` counts single certificates. `holders` counts certificate owners, each revoked up to a cutoff time.
+        // `revoked` counts individually revoked certificates. `holders` counts the users and nodes whose certificates
+        // are all revoked up to a cutoff time.
         tracing::info!(
             authority = %list.signer(),
             number = list.number(),
@@ -140,9 +141,9 @@ impl RevocationStore {
 
     /// Replaces the CRL files of `authority` with `lists`, which are ordered newest first.
     ///
-    /// The newest CRL goes to `AUTHORITY.crl`, the only file that older agents read, and each other CRL goes to
-    /// `AUTHORITY-DIGEST.crl`. `AUTHORITY.crl` is written last, so that a crash loses nothing: by then, its previous
-    /// CRL either has its own file or is covered by the other CRLs.
+    /// The newest CRL goes to `AUTHORITY.crl`, the only file that older agents read. Every other CRL goes to
+    /// `AUTHORITY-DIGEST.crl`. `AUTHORITY.crl` is overwritten last, so that a crash loses nothing. If the CRL that it
+    /// held is still needed, that CRL has by then been written to a file of its own.
     fn persist(&self, authority: &CaId, lists: &[Arc<RevocationList>]) -> Result<(), AddCrlError> {
         let path_of = |name: String| self.directory.join(name);
         let mut current_paths = Vec::new();
@@ -178,7 +179,7 @@ impl RevocationStore {
         }
     }
 
-    /// Gossips, for each CA, the sequence number of its newest CRL and the digest of all its CRLs on this node.
+    /// Gossips two values per CA: the sequence number of the newest CRL, and a digest of all stored CRLs.
     pub(crate) fn announce(&self, cluster: &Cluster) {
         let revocations = self.credentials.revocations();
         let (numbers, digests) = (revocations.numbers(), revocations.digests());
@@ -208,7 +209,6 @@ impl RevocationStore {
         }
     }
 
-    /// Returns the connected peers that have not reported the same CRLs as this node.
     fn out_of_sync_peers<'a>(&self, view: &'a View) -> impl Iterator<Item = &'a NodeId> {
         let revocations = self.credentials.revocations();
         let (numbers, digests) = (revocations.numbers(), revocations.digests());
@@ -243,7 +243,7 @@ pub(crate) struct RevocationLoop {
     store: RevocationStore,
     cluster: Cluster,
     view: watch::Receiver<Arc<View>>,
-    /// The state of the startup check: which peers have responded, and how long to wait for the others.
+    /// Tracks which peers have responded to the startup check, and how long to wait for the others.
     startup_query: RevocationQuery,
     /// The digests of peers' CRL sets that have already been merged into the store.
     merged_digests: BTreeSet<Digest>,
@@ -300,8 +300,8 @@ impl RevocationLoop {
                 self.startup_query.record_response(node, now);
             }
         }
-        // No documents are accepted yet, so a spec is either from an earlier run or written by this node. In the second
-        // case the node may be a fleet of one, to which no peer will ever respond, so the wait needs a timeout.
+        // This node accepts no documents yet. If it has a spec, it either stored the spec in an earlier run or has just
+        // written the spec itself. It may then be the fleet's only node, so it must not wait forever for a peer.
         if self.cluster.document(DocumentKind::Spec).borrow().is_some() {
             self.startup_query.start_timeout(now);
         }
@@ -356,8 +356,8 @@ pub(crate) struct CrlSource {
 
 /// Returns the peers to fetch CRLs from. An empty result means that this node is up to date.
 ///
-/// A peer qualifies if its CRL number is higher than in `local`. With an equal number, it qualifies if its digest
-/// differs from the local digest and has not been `merged` yet.
+/// A peer qualifies if it has a higher CRL number than this node (`local`). If the numbers are equal, the peer
+/// qualifies if its digest differs from this node's and is not in `merged`.
 pub(crate) fn crl_sources(
     view: &View,
     local: &Revocations,

@@ -10,7 +10,7 @@ use hafleet_model::FleetName;
 
 use super::*;
 
-/// Returns new credentials for node lb1, which know no CRLs yet.
+/// Returns new credentials for node lb1, without any CRLs.
 fn credentials(root_ca: &RootCa) -> Arc<Credentials> {
     let node = Principal::Node(NodeId::new("lb1").unwrap());
     let issued = root_ca.issue(&IssueRequest::new(node)).unwrap();
@@ -35,13 +35,13 @@ fn open_in(credentials: &Arc<Credentials>, directory: &Path) -> RevocationStore 
     .unwrap()
 }
 
-/// Adds `crl` to `store` and returns whether it was applied.
+/// Returns whether `crl` was applied.
 fn add_crl(store: &RevocationStore, crl: &str) -> bool {
     let (_, was_applied) = store.add(crl.as_bytes()).unwrap();
     was_applied
 }
 
-/// Returns a CRL that revokes the node `holder` and builds on no earlier CRL.
+/// Returns a CRL that revokes only the node `holder`. It includes no revocations from earlier CRLs.
 fn crl_revoking(root_ca: &RootCa, holder: &str) -> String {
     let request = RevokeRequest {
         holders: vec![Holder::Node(NodeId::new(holder).unwrap())],
@@ -89,7 +89,7 @@ fn crl_survives_restart_and_is_not_replaced_by_an_older_one() {
         reloaded_credentials.verify_crl(&lists[0]).unwrap().number(),
         2
     );
-    // An unknown CA has no CRLs.
+    // "0" is the ID of an unknown CA.
     assert!(store.lists("0").is_empty());
 }
 
@@ -130,7 +130,7 @@ fn corrupt_crl_file_is_ignored() {
 }
 
 #[test]
-fn independent_crls_are_kept_until_one_covers_them_all() {
+fn independent_crls_are_kept_until_a_combined_crl_replaces_them() {
     let root_ca = RootCa::create(FleetName::new("shop").unwrap()).unwrap();
     let directory = tempfile::tempdir().unwrap();
     let original = credentials(&root_ca);
@@ -148,7 +148,7 @@ fn independent_crls_are_kept_until_one_covers_them_all() {
         let holder = Holder::Node(NodeId::new(holder).unwrap());
         assert!(reloaded.revocations().revoked_before(&holder).is_some());
     }
-    // A CRL that builds on both replaces them.
+    // A CRL that includes the revocations of both CRLs replaces them.
     let stored_crls: Vec<_> = reloaded.revocations().lists().cloned().collect();
     let both = stored_crls.iter().map(|list| &**list);
     let empty_request = RevokeRequest::default();
@@ -214,9 +214,9 @@ fn view_with_peer(revocations: &Revocations, reports: PeerReports) -> View {
 }
 
 #[test]
-fn crls_are_fetched_from_peers_that_may_have_missing_ones() {
+fn crls_are_fetched_if_peer_has_higher_number_or_new_digest() {
     let root_ca = RootCa::create(FleetName::new("shop").unwrap()).unwrap();
-    // Each variable holds the CRLs of a node that knows of these revoked nodes.
+    // Each variable is a set of CRLs, named after the nodes that it revokes.
     let [none, lb3, lb4, both] = [&[][..], &["lb3"], &["lb4"], &["lb3", "lb4"]].map(|holders| {
         let local = credentials(&root_ca);
         for holder in holders {

@@ -19,7 +19,6 @@ use super::revocations::{AddCrlError, RevocationStore};
 
 const MAX_AUTHORITY_CHARS_IN_ERROR: usize = 40;
 
-/// The handles that the RPC handlers for certificates and revocation need.
 #[derive(Clone)]
 pub(crate) struct TrustApi {
     pub(crate) fleet: Fleet,
@@ -40,8 +39,8 @@ pub(crate) async fn publish_revocations(
     Ok(Response::new(published))
 }
 
-/// Adds the CRL `list` (DER or PEM), and waits briefly for the peers to receive it. The caller's next write may contain
-/// a new private key, which a revoked node could fetch from any peer that does not have the CRL yet.
+/// Adds the CRL `list` (DER or PEM), and waits briefly for the peers to receive it. The wait protects the caller's next
+/// write, which may contain a new private key. A revoked node could fetch that key from a peer that lacks the CRL.
 pub(crate) async fn publish_crl(
     trust: &TrustApi,
     list: &[u8],
@@ -93,7 +92,8 @@ pub(crate) async fn create_token(
     let creator = caller(&request)?.clone();
     let creator_certificate = trust.confirm_caller(&creator).await?;
     if creator_certificate.is_temporary {
-        // The caller's access is meant to expire, but a join token yields a node key, and thus permanent admin access.
+        // A temporary certificate's access must expire. With a join token, the caller could obtain a node certificate,
+        // which amounts to permanent admin access.
         return Err(Failure::TemporaryCertificate("cannot create join tokens").into());
     }
     let request = request.into_inner();
@@ -168,7 +168,8 @@ pub(crate) async fn remove_token(
     Err(Failure::UnknownToken(id).into())
 }
 
-/// Stores the fleet's intermediate CA. Runs on the leader. Only a user can replace a CA that is still valid.
+/// Stores the fleet's intermediate CA, which this RPC calls the "issuer". Runs on the leader. A user may replace a CA
+/// that is still valid, but a node may not.
 pub(crate) async fn put_issuer(
     trust: &TrustApi,
     request: Request<v1::PutIssuerRequest>,
@@ -212,14 +213,14 @@ pub(crate) async fn renew(
 ) -> RpcResult<v1::RenewCertificateResponse> {
     let caller = caller(&request)?.clone();
     if let Some(node) = &caller.via {
-        // The relaying node could substitute a key of its own.
+        // Reject relayed requests, because the relaying node could replace the caller's key with its own.
         let message = format!(
             "the request was relayed by node {node}; renewal requires a direct connection to an agent"
         );
         return Err(Status::permission_denied(message));
     }
     trust.confirm_caller(&caller).await?;
-    // Check for a CA first, to report its absence as such instead of as an internal error.
+    // Check for a CA first. Otherwise `renew` would report a missing CA as an internal error.
     trust
         .enrollment
         .signing_ca()
@@ -234,8 +235,7 @@ pub(crate) async fn renew(
 impl TrustApi {
     /// Rechecks the certificate of `caller` before a call that grants long-term access, and returns its details.
     ///
-    /// An agent may have missed revocations while it was down, so this waits until it has fetched them from reachable
-    /// peers.
+    /// The agent may have missed revocations while it was down, so this first waits for the CRLs of reachable peers.
     pub(crate) async fn confirm_caller(
         &self,
         caller: &Caller,
@@ -259,7 +259,7 @@ impl TrustApi {
         }
     }
 
-    /// Forwards `request` to the peer that it names as `issuer`, or else to the first peer that accepts joins.
+    /// Forwards `request` to the peer `request.issuer`. If that field is empty, uses the first peer that accepts joins.
     async fn create_token_on_peer(
         &self,
         request: v1::CreateJoinTokenRequest,
@@ -282,8 +282,7 @@ impl TrustApi {
         peer.create_token(request).await
     }
 
-    /// Returns the live peers whose join listener is open. A node opens it if it has an intermediate CA in local files,
-    /// or while it stores a valid join token.
+    /// Returns the live peers that accept joins. These peers have their own intermediate CA or a valid join token.
     fn peers_accepting_joins(&self) -> Vec<NodeId> {
         let view = self.fleet.cluster.view();
         let view = view.borrow();

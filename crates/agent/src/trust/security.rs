@@ -33,7 +33,6 @@ const OTHERS_ANY_ACCESS: u32 = 0o007;
 const OTHERS_READ: u32 = 0o004;
 const OTHERS_SEARCH: u32 = 0o001;
 
-/// The security checks of this node, with the parts of the agent configuration that they need.
 #[derive(Debug, Clone)]
 pub(crate) struct SecurityChecker {
     node: NodeId,
@@ -46,7 +45,6 @@ pub(crate) struct SecurityChecker {
     agent_binary: Option<PathBuf>,
 }
 
-/// The user-facing text of a problem: what is wrong, why, and what to do next.
 struct ProblemText {
     symptom: String,
     cause: String,
@@ -147,8 +145,8 @@ impl SecurityChecker {
     }
 
     fn check_root_ca_key(&self) -> Option<Problem> {
-        // `try_exists` fails if the key's directory exists but the agent's user cannot search it. Assume then that root
-        // has left the key there.
+        // `try_exists` fails if the key's directory exists but the agent's user may not search it. In that case, assume
+        // that root has left the key there.
         let mut keys = self.root_ca_key_paths.iter();
         let key = keys.find(|key| key.try_exists().unwrap_or(true))?;
         let texts = ProblemText {
@@ -179,7 +177,7 @@ impl SecurityChecker {
         })
     }
 
-    /// Detects world-readable access logs, which agents up to 0.2.0 wrote.
+    /// Detects world-readable access logs. Agents up to version 0.2.0 created the logs with such permissions.
     fn check_access_logs(&self) -> Option<Problem> {
         let directory = self.elb_access_log_dir.as_ref()?;
         let readable_file = find_world_readable_file(directory)?;
@@ -194,8 +192,8 @@ impl SecurityChecker {
         Some(self.problem("access-logs-readable", Level::Warning, texts))
     }
 
-    /// Detects a spec that routes clients to an agent. Versions up to 0.2.0 accepted such a spec without a warning, so
-    /// the route may be unintended.
+    /// Detects a spec that routes clients to an agent. The route may be unintended, because agents up to version 0.2.0
+    /// accepted such a spec without a warning.
     fn check_agent_exposure(&self, renderer: &Renderer) -> Option<Problem> {
         let spec = renderer.fleet.specs.newest()?;
         let warnings = renderer.resolver.known().agents.warnings(&spec.spec);
@@ -354,7 +352,8 @@ impl SecurityChecker {
         })
     }
 
-    /// Detects secrets that a revoked node can decrypt. Leaders up to 0.2.0 also encrypt new keys for revoked nodes.
+    /// Detects secrets that a revoked node can decrypt. Even keys that are newer than the revocation can be affected,
+    /// because leaders up to version 0.2.0 kept encrypting for revoked nodes.
     fn check_secrets_recipients(
         &self,
         cluster: &Cluster,
@@ -379,7 +378,7 @@ impl SecurityChecker {
 }
 
 fn is_node_revoked(node: &NodeId, view: &View, revocations: &Revocations) -> bool {
-    // A new machine may have reused the node ID. If it is connected, its certificate is not revoked.
+    // A new machine may have reused the ID of a revoked node. A node can connect only with an unrevoked certificate.
     let is_connected = view.members.iter().any(|member| {
         member.report.id == *node && (member.is_self || member.link == Some(LinkState::Connected))
     });

@@ -24,10 +24,10 @@ use tonic::{Code, Request, Response, Status};
 
 use super::joins::{Enrollment, remote_address, serial_of, timestamped};
 
-/// The delay before each rejection. A connection has one request at a time, so this slows a flood of invalid tokens.
-/// A limit per address would also lock out the valid callers behind the same NAT gateway.
+/// The delay before each rejection. It slows a flood of invalid tokens, because a connection handles one request at a
+/// time. A rate limit per address is not used, because it would lock out valid callers behind the same NAT gateway.
 const REJECTION_DELAY: Duration = Duration::from_millis(200);
-/// The claims that identify a run of GitHub Actions, a GitLab job and a Kubernetes pod.
+/// The claims that identify a GitHub Actions run, a GitLab job and a Kubernetes pod, respectively.
 const RUN_CLAIMS: [&str; 3] = ["run_id", "job_id", "/kubernetes.io/pod/name"];
 
 #[derive(Debug, thiserror::Error)]
@@ -65,12 +65,11 @@ impl SignInError {
     }
 }
 
-/// The gRPC service `SignIn`.
 pub(crate) struct SignInService {
     enrollment: Arc<Enrollment>,
     specs: SpecCache,
-    /// The `sign_in` section of the newest spec, with its files. Unauthenticated requests read this copy, so that they
-    /// never contend for the spec cache.
+    /// A copy of the newest spec that has only the `sign_in` section and its files. Unauthenticated requests read this
+    /// copy, so that they never contend for the spec cache.
     settings: Mutex<Arc<Spec>>,
     keys: KeyCache,
 }
@@ -118,7 +117,7 @@ impl SignInService {
         }
     }
 
-    /// Handles `request`, and adds each fact to `details` for the audit log as soon as it is established.
+    /// Handles `request`. Fills in `details` for the audit log at each step, so that a failed request has details too.
     async fn handle(
         &self,
         request: &wire::SignInRequest,
@@ -169,8 +168,8 @@ impl SignInService {
         }
     }
 
-    /// Verifies the request's token, and returns its claims and issue time. The provider's public keys come from a file
-    /// of the spec if `provider.keys` names one, and are otherwise fetched from the issuer.
+    /// Verifies the request's token, and returns its claims and issue time. If `provider.keys` names a file of the
+    /// spec, that file has the provider's public keys. Otherwise the keys are fetched from the issuer.
     async fn verify(
         &self,
         settings: &Spec,
@@ -191,7 +190,7 @@ impl SignInService {
         })?)
     }
 
-    /// Describes the certificate to issue. Fails if the user has been revoked since `issued_at`, the token's issue time.
+    /// Returns the parameters of the new certificate. Fails if the user was revoked after the token's `issued_at` time.
     fn issue_request(
         &self,
         provider: &SignInProvider,
@@ -202,7 +201,7 @@ impl SignInService {
         let name = name.map_err(|error| SignInError::Internal(error.to_string()))?;
         let revocations = self.enrollment.credentials.revocations();
         let revoked_before = revocations.revoked_before(&Holder::User(name.clone()));
-        // Both times are whole seconds, so a token with the same second as the revocation may have been issued before it.
+        // Both times have a resolution of one second. If they are equal, the token may predate the revocation.
         if revoked_before.is_some_and(|cutoff| issued_at <= cutoff) {
             return Err(SignInError::Revoked(name));
         }
@@ -333,8 +332,8 @@ impl wire::sign_in_server::SignIn for SignInService {
         match &result {
             Ok(_) if request.explain => {}
             Ok(_) => audit.record(record),
-            // Anyone can get a valid token from a public provider such as GitHub. Even a denial of a valid token is
-            // therefore recorded as unauthenticated, which rate-limits the records.
+            // Record every denial as unauthenticated, because such records are rate-limited. This includes denials of
+            // valid tokens, since anyone can get a valid token from a public provider such as GitHub.
             Err(_) => {
                 audit.record_unauthenticated(remote.ip(), record);
                 tokio::time::sleep(REJECTION_DELAY).await;

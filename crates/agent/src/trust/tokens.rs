@@ -14,15 +14,15 @@ use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-/// The time for which a token is kept after its expiry, so that a rejection can state the reason.
+/// How long an expired token is kept, so that a rejection can report "expired" instead of "unknown".
 const RETENTION: Duration = Duration::from_secs(24 * 3600);
 const MAX_VALID_TOKENS: usize = 1_000;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StoredToken {
-    /// The public part of the token.
+    /// The token's public identifier.
     pub(crate) id: String,
-    /// The digest of the token's private part, which is itself never stored.
+    /// The digest of the token's secret. The secret itself is never stored.
     pub(crate) secret: Digest,
     /// The only node that may use the token, or `None` for any node.
     pub(crate) node: Option<NodeId>,
@@ -33,15 +33,16 @@ pub(crate) struct StoredToken {
     pub(crate) author: String,
     /// The node that has redeemed the token.
     pub(crate) used_by: Option<NodeId>,
-    /// The latest revocation *cutoff* that was known when the token was created. Revoking a node or user sets a cutoff
-    /// time, which invalidates its earlier certificates. If the joining node has a later cutoff, it was revoked after
-    /// the token was created, and cannot use the token.
+    /// The latest *cutoff* that was known when the token was created. Revoking a node or user sets a cutoff time, and
+    /// invalidates its certificates from before that time. A node with a later cutoff was revoked after the token was
+    /// created, so it cannot use the token.
     #[serde(default)]
     pub(crate) revoked_up_to_ms: i64,
     /// The serial number of the author's certificate. Empty in tokens that were created before 0.4.0.
     #[serde(default)]
     pub(crate) author_serial: String,
-    /// When the author obtained the certificate, ignoring later renewals. It is compared with the author's cutoff.
+    /// When the author first obtained the certificate; renewals do not change this time. The token is cancelled if the
+    /// author has a later cutoff.
     #[serde(default)]
     pub(crate) author_held_since_ms: i64,
 }
@@ -55,7 +56,7 @@ impl StoredToken {
 
     /// Returns whether the author's certificate has been revoked, which cancels the token.
     pub(crate) fn is_cancelled(&self, revocations: &Revocations) -> bool {
-        // A token from before 0.4.0 has no serial number, so only a revocation of its author by name cancels it.
+        // A token from before 0.4.0 has no `author_serial`. Only revoking the author by name cancels such a token.
         revocations.is_revoked(&RevocationKey {
             serial: self.author_serial.parse().unwrap_or(Serial::new(&[])),
             holder: self.creator(),
@@ -149,7 +150,7 @@ impl TokenStore {
     /// Marks the token `id` as used by `node`, and saves the file. Only one of several concurrent callers succeeds.
     ///
     /// # Errors
-    /// The inner error says why the token is invalid; the outer error is a failed write. Neither changes the token.
+    /// The outer error is a failed write, and the inner error is an invalid token. An error leaves the token unchanged.
     pub(crate) fn redeem(
         &self,
         id: &str,
@@ -214,7 +215,7 @@ impl TokenStore {
     }
 }
 
-/// Returns whether `token` is unused and unexpired. Revocations are checked separately, by the caller of the store.
+/// Returns whether `token` is unused and unexpired. This does not check revocations; see [`StoredToken::is_cancelled`].
 fn is_valid(token: &StoredToken, now: Timestamp) -> bool {
     token.used_by.is_none() && now.as_millisecond() < token.expires_at_ms
 }
@@ -228,8 +229,7 @@ fn without_long_expired(tokens: &[StoredToken], now: Timestamp) -> Vec<StoredTok
     recent.cloned().collect()
 }
 
-/// Finds the token with `id` and `secret`, and checks that it is valid for `node`.
-/// A `node` of `None` matches any token.
+/// Finds the token with `id` and `secret`, and checks that it is valid. If `node` is given, the token must allow it.
 fn find_valid<'a>(
     stored: &'a [StoredToken],
     id: &str,

@@ -12,7 +12,7 @@ fn time_at_ms(ms: i64) -> Timestamp {
     Timestamp::from_millisecond(1_800_000_000_000 + ms).unwrap()
 }
 
-/// Returns a token with the secret "secret" that expires after 60 s, optionally restricted to `node`.
+/// Returns a token that expires after 60 s and whose secret is "secret". If `node` is given, only that node may use it.
 fn token(id: &str, node: Option<&str>) -> StoredToken {
     StoredToken {
         id: id.into(),
@@ -110,7 +110,7 @@ fn rejection_states_the_reason() {
 }
 
 #[test]
-fn valid_tokens_are_limited_and_expired_tokens_are_pruned() {
+fn token_count_is_limited_and_expired_tokens_are_pruned() {
     let directory = tempfile::tempdir().unwrap();
     let tokens = open_store(&directory);
     for number in 0..MAX_VALID_TOKENS {

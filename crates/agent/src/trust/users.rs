@@ -1,5 +1,5 @@
-//! RPC handlers that issue and revoke user certificates with the fleet's intermediate CA, and list *admissions*, the
-//! records of issued certificates. In the released RPC names, "person" means a user.
+//! RPC handlers that issue and revoke user certificates with the fleet's intermediate CA. Other handlers list
+//! *admissions*, which are the records of issued certificates. In the released RPC names, "person" means a user.
 
 use std::time::{Duration, SystemTime};
 
@@ -29,8 +29,8 @@ pub(crate) async fn certify(
     let principal = Principal::User { name, role };
     audit.set_subject(principal.to_string());
 
-    // A node may request a user certificate only from its own agent. That grants nothing new, because a caller with the
-    // node's key is already root on this machine.
+    // A caller with a node certificate may use this method only on that same node. Such a caller gains no new access:
+    // having the node's key means that it is already root on this machine.
     let calling_node = caller.identity.node_id();
     if calling_node.is_some_and(|node| *node != trust.fleet.node) {
         let denied = Failure::Denied {
@@ -49,7 +49,7 @@ pub(crate) async fn certify(
     let caller_certificate = trust.confirm_caller(&caller).await?;
     let ttl = ttl.min(CERTIFICATE_VALIDITY);
 
-    // A temporary certificate cannot be renewed. Its holder must not extend their access by issuing another one.
+    // A caller with a temporary certificate must not extend their access by issuing a certificate that lasts longer.
     let would_outlive_caller =
         || !request.temporary || Timestamp::now() + ttl > caller_certificate.not_after;
     if caller_certificate.is_temporary && would_outlive_caller() {
@@ -118,7 +118,7 @@ pub(crate) async fn list_admissions(
         .map(|node| admission_store.fetch_and_merge(&trust.fleet.cluster, node));
     let failures = join_all(fetches).await.into_iter().filter_map(Result::err);
 
-    // Members that count towards the quorum but are not live were not queried, so they are reported as missing too.
+    // Only live peers were queried. Also report the dead nodes as missing, if they still count towards the quorum.
     let view = trust.fleet.view();
     let unreachable = view
         .members
@@ -128,7 +128,7 @@ pub(crate) async fn list_admissions(
         })
         .map(|member| format!("{}: unreachable", member.report.id));
 
-    // Revoking a user or node sets a cutoff time, which invalidates all of its certificates from before that time.
+    // Revoking a user or node sets a cutoff time. All its certificates from before the cutoff are revoked.
     let revocations = trust.revocations.credentials().revocations();
     let mut admissions = admission_store.list();
     for admission in &mut admissions {

@@ -13,11 +13,12 @@ use hafleet_rollout::Ratio;
 use crate::health::change_history::rollback_command;
 use crate::health::problems::{HealthSnapshot, format_names, node_ids, problem, timestamp_from_ms};
 
-/// The factor by which a node's failure rate or latency must exceed that of its peers.
+/// A node is an outlier only if its failure rate or latency is at least this multiple of its peers' value.
 const OUTLIER_FACTOR: u64 = 3;
-/// The fraction of unanswered requests that is critical. A web page takes about 20 requests, so most users notice.
+/// The fraction of unanswered requests that is critical. A web page takes about 20 requests, so at 5 % most page loads
+/// are affected.
 const CRITICAL_UNANSWERED: f64 = 0.05;
-/// The fraction and count from which 5xx responses are critical. Both are high, as applications return some anyway.
+/// 5xx responses are critical once both thresholds are reached. They are high because some 5xx responses are normal.
 const CRITICAL_5XX_FRACTION: f64 = 0.5;
 const CRITICAL_5XX_COUNT: u64 = 20;
 
@@ -48,8 +49,8 @@ struct Incident<'a> {
     is_unanswered: bool,
 }
 
-/// Returns one problem for each failing proxy, except for backends that are down or that fail only on outliers. The
-/// problems `backend-down` and `lb-worse` already report those.
+/// Returns one problem for each failing proxy. Skips a backend that is down, which is reported as `backend-down`. Also
+/// skips a backend that fails only on outlier nodes, which are reported as `lb-worse`.
 fn incident_problems(snapshot: &HealthSnapshot<'_>, outliers: &[Outlier<'_>]) -> Vec<Problem> {
     let mut down_backends = BTreeSet::new();
     let mut incidents_by_proxy: BTreeMap<Proxy<'_>, Vec<Incident<'_>>> = BTreeMap::new();
@@ -177,7 +178,7 @@ fn incident_problem(
     }
 }
 
-/// Suggests a rollback if `change` is the newest revision. Otherwise a rollback would undo later revisions too.
+/// Suggests a rollback only if `change` is the newest revision, because a rollback would also undo any later revisions.
 fn remedy_for_change(
     snapshot: &HealthSnapshot<'_>,
     change: Revision,
@@ -188,9 +189,8 @@ fn remedy_for_change(
     let Some((spec, parent)) = newest.and_then(|spec| Some((spec, spec.parent?))) else {
         return format!("hafleet spec diff {change}");
     };
-    // Roll back only the team's part if possible. The revision's header names that part, unless the revision was
-    // applied from a *spec directory*, which holds the spec and all parts. In that case the change history shows
-    // whether the revision changed the part that defines the backend.
+    // If the revision changed a team's part, roll back only that part. The revision's header usually names the part.
+    // It does not if the spec and all parts were applied together from a directory, so also search the change history.
     let backend_change =
         (snapshot.find_change)(proxy, since_ms).filter(|found| found.header.id == spec.id);
     let changed_part = backend_change.and_then(|found| found.part);
@@ -210,8 +210,8 @@ enum OutlierKind {
     Latency { own_ms: u64, peer_ms: u64 },
 }
 
-/// Returns each undrained outlier node with its worst backend. Nodes are compared only if they have requests for the
-/// same backend and run the fleet's spec, not a local configuration. This excludes idle and newly started nodes.
+/// Returns the outliers, except for drained nodes. Nodes are compared only if they have requests for the same backend,
+/// so idle and newly started nodes are skipped. Nodes that do not run the fleet's spec are skipped too.
 fn find_outliers<'a>(snapshot: &'a HealthSnapshot<'_>) -> Vec<Outlier<'a>> {
     let mut backends: BTreeMap<&str, Vec<(&Member, &BackendPerformance)>> = BTreeMap::new();
     for member in serving_nodes(snapshot).filter(|member| member.report.local_config.is_none()) {
@@ -221,8 +221,7 @@ fn find_outliers<'a>(snapshot: &'a HealthSnapshot<'_>) -> Vec<Outlier<'a>> {
         }
     }
 
-    // Compare each node with its peers. If a node is an outlier for several backends, keep the backend with the most
-    // failed connection attempts.
+    // If a node is an outlier for several backends, keep the backend with the most failed connection attempts.
     let mut outliers: BTreeMap<_, Outlier<'_>> = BTreeMap::new();
     for reports in backends.values() {
         for &(member, stats) in reports {
@@ -250,7 +249,8 @@ fn find_outliers<'a>(snapshot: &'a HealthSnapshot<'_>) -> Vec<Outlier<'a>> {
     outliers.into_values().collect()
 }
 
-/// Checks whether the connection failures of `member` to a backend, or else its latency, clearly exceed those of `peers`.
+/// Checks whether `member` performs clearly worse than `peers` for one backend. Connection failures are checked first,
+/// then latency.
 fn compare_with_peers(
     member: &Member,
     stats: &BackendPerformance,
@@ -268,9 +268,8 @@ fn compare_with_peers(
         return Some(OutlierKind::Failures { peer_attempts });
     }
 
-    // Latency is only comparable within a zone. `latency_range_ms` holds a node's lowest and highest recent mean. This
-    // node's lowest must exceed the peers' highest both by `OUTLIER_FACTOR` and by `SLOW_MS`, so that small
-    // differences are ignored.
+    // Latency is only comparable within a zone. `latency_range_ms` is the range of a node's recent mean latencies.
+    // Compare this node's minimum with the peers' maximum. The absolute margin `SLOW_MS` filters out small differences.
     let same_zone = peers
         .iter()
         .filter(|(peer, _)| peer.report.zone == member.report.zone);

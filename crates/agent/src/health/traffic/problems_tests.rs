@@ -82,7 +82,7 @@ enum ProxyKind {
     Backend,
 }
 
-/// Returns an incident in which 100 of 200 requests fail. It started with the spec revision `revision(sequence)`.
+/// Returns an incident in which 100 of 200 requests get no response. It started with spec revision `4.<sequence>`.
 fn unanswered(name: &str, kind: ProxyKind, sequence: u64) -> Option<TrafficFailures> {
     let incident = ProxyFailures {
         name: name.into(),
@@ -99,8 +99,8 @@ fn unanswered(name: &str, kind: ProxyKind, sequence: u64) -> Option<TrafficFailu
     })
 }
 
-/// Returns statistics for backend `site`: `failed` of 300 connection attempts fail, and latency ranges from
-/// `min_ms` to 20 % more. With over 5 failures, the node itself considers the backend to be failing.
+/// Returns statistics for backend `site`, in which `failed` of 300 connection attempts fail. If more than 5 fail, the
+/// backend is marked as failing. The latency ranges from `min_ms` to 1.2 times `min_ms`.
 fn backend_stats(failed: u64, min_ms: u64) -> Vec<BackendPerformance> {
     vec![BackendPerformance {
         backend: "site".into(),
@@ -114,7 +114,7 @@ fn backend_stats(failed: u64, min_ms: u64) -> Vec<BackendPerformance> {
 }
 
 #[test]
-fn unrouted_requests_name_the_change_and_suggest_rollback() {
+fn unrouted_requests_are_blamed_on_the_change_and_rollback_is_suggested() {
     let view = fleet(3, |_, report| {
         report.traffic_failures = unanswered("web", ProxyKind::Frontend, 33);
     });
@@ -139,7 +139,7 @@ fn unrouted_requests_name_the_change_and_suggest_rollback() {
 }
 
 #[test]
-fn server_errors_are_critical_from_50_percent() {
+fn server_errors_become_critical_at_50_percent() {
     for (failed, level) in [(40, Level::Warning), (100, Level::Critical)] {
         let view = fleet(2, move |_, report| {
             // Turn the unanswered requests into `failed` 5xx responses out of 200.
@@ -194,7 +194,7 @@ fn node_with_more_failures_than_peers_is_reported() {
         symptoms_for_failures([0, 0, 15]),
         ["lb3 has more connection failures to site than other nodes: 5 % versus none"]
     );
-    // No outlier: all nodes fail alike, the difference is not significant, or no peer has data.
+    // There is no outlier if all nodes fail at similar rates, if the difference is small, or if no peer has data.
     assert_eq!(symptoms_for_failures([90, 100, 110]), Vec::<String>::new());
     assert_eq!(symptoms_for_failures([0, 0, 9]), Vec::<String>::new());
     let only_lb1_has_data = fleet(2, |number, report| {

@@ -29,7 +29,7 @@ pub(super) fn datagrams(config: &StatsdConfig, node: &str, batch: &MetricBatch) 
     datagrams
 }
 
-/// Formats a StatsD line, whose metric name identifies the frontend, backend or server.
+/// Formats a StatsD line. StatsD has no tags, so the metric name includes the frontend, backend or server.
 fn plain_line(config: &StatsdConfig, node: &str, key: &Key, value: u64, kind: char) -> String {
     let (subject, name) = key;
     let (prefix, node) = (
@@ -51,7 +51,7 @@ fn plain_line(config: &StatsdConfig, node: &str, key: &Key, value: u64, kind: ch
     format!("{prefix}.{node}{scope}.{name}:{value}|{kind}")
 }
 
-/// Formats a DogStatsD line, whose tags identify the frontend, backend or server.
+/// Formats a DogStatsD line. Tags identify the frontend, backend or server.
 fn tagged_line(config: &StatsdConfig, node: &str, key: &Key, value: u64, kind: char) -> String {
     let (subject, name) = key;
     let (scope, tags) = match subject {
@@ -92,7 +92,7 @@ enum Dots {
     Replace,
 }
 
-/// Replaces unsafe characters with `_`. In a StatsD name, a dot would add a hierarchy level.
+/// Replaces unsafe characters with `_`. Use `Dots::Replace` inside a StatsD name, where a dot starts a hierarchy level.
 fn sanitize(text: &str, dots: Dots) -> String {
     let allow_dots = matches!(dots, Dots::Keep);
     let is_safe =
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn subject_is_encoded_in_name_or_tags() {
+    fn proxy_appears_in_statsd_name_or_dogstatsd_tags() {
         let batch = MetricBatch {
             gauges: [server_up_gauge("web1.example.com")].into(),
             counters: [((Subject::Frontend("web".into()), "sessions"), 40)].into(),

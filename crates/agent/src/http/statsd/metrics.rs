@@ -59,8 +59,8 @@ impl CounterTracker {
         }
     }
 
-    /// Returns the metrics of the `serving` and `old` processes, together with the node's `clients` totals. Returns
-    /// `None` if the serving process's output cannot be parsed.
+    /// Returns the metrics of one interval. `serving` comes from the current HAProxy process, and `old` from processes
+    /// that are draining after a reload. Returns `None` if `serving` cannot be parsed.
     pub(super) fn next_batch(
         &mut self,
         clients: statistics::TrafficTotals,
@@ -91,8 +91,7 @@ impl CounterTracker {
 
     /// Adds one process's metrics to `batch` and its PID to `pids`. The serving process must be added first.
     ///
-    /// If HAProxy reloads between the queries, the same process appears as both serving and old. Its gauges are then
-    /// added only once.
+    /// If HAProxy reloads during collection, one process appears as both serving and old. Its gauges are added once.
     fn add_process(
         &mut self,
         output: &RawStats,
@@ -106,8 +105,8 @@ impl CounterTracker {
         let is_first_occurrence = pids.insert(pid);
         let uptime = Duration::from_secs(info.number("Uptime_sec").unwrap_or_default());
 
-        // The previous agent has already sent the counts of a process that is older than this agent. The first sample
-        // of such a process therefore only sets the baseline.
+        // If the process started before this agent, an earlier run of the agent has already sent its counts. In that
+        // case, the first sample only sets the baseline.
         let was_sent_by_previous_agent =
             !self.previous_by_pid.contains_key(&pid) && uptime > self.started_at.elapsed();
 
@@ -131,7 +130,7 @@ impl CounterTracker {
                 };
                 let key = (subject.clone(), name);
                 let previous_total = previous.insert(key.clone(), total).unwrap_or_default();
-                // The counters of a server that was removed and added again restart at zero.
+                // A total can decrease: if a server is removed and added again, its counters restart at zero.
                 let delta = total.checked_sub(previous_total).unwrap_or(total);
                 if delta > 0 && !was_sent_by_previous_agent {
                     *batch.counters.entry(key).or_default() += delta;
@@ -151,7 +150,8 @@ impl MetricBatch {
         }
     }
 
-    /// Adds a gauge of server states. States cannot be summed, so `row` must come from the serving process.
+    /// Adds the gauge `up` or `active_servers`. These cannot be summed over processes, so `row` must come from the
+    /// serving process.
     fn add_state_gauge(&mut self, subject: &Subject, row: Row<'_>) {
         match row.kind() {
             RowKind::Server => {
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn old_and_new_processes_count_across_reload() {
+    fn deltas_include_old_and_new_processes_after_reload() {
         let mut tracker = CounterTracker::new();
         let mut next_batch =
             |serving, old: &[_]| tracker.next_batch(clients(6, 2), &serving, old).unwrap();

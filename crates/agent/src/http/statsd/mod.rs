@@ -1,6 +1,6 @@
 //! Pushes HAProxy's main metrics to StatsD or DogStatsD receivers.
 //!
-//! All receivers get the one configured format, because a receiver corrupts or drops lines of the other format.
+//! The agent sends only the configured format, never both. A receiver corrupts or drops lines in the wrong format.
 
 mod lines;
 mod metrics;
