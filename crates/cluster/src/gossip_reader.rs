@@ -15,12 +15,12 @@ use crate::roster::{GossipNode, GossipState};
 
 /// A caching reader of chitchat's state.
 ///
-/// In a large fleet most messages are only heartbeats, so each node's state ([`Facts`]) is parsed once per version.
+/// In a large fleet, most messages are only heartbeats. The reader therefore parses a node's key-value pairs into
+/// [`Facts`] only when their version changes.
 #[derive(Debug)]
 pub(crate) struct GossipReader {
     heartbeats: HeartbeatMonitor,
     parsed: HashMap<ChitchatId, ParsedFacts>,
-    /// The fingerprint of chitchat's state at the last read.
     last_fingerprint: u64,
     gone: BTreeSet<(NodeId, u64)>,
 }
@@ -42,8 +42,8 @@ impl GossipReader {
         }
     }
 
-    /// Records that this node is running. A long gap between calls to this method or [`GossipReader::read`] counts as a
-    /// local stall.
+    /// Records that this node is running. If neither this method nor [`GossipReader::read`] is called for a gossip
+    /// interval, the reader assumes that this node was paused, and restarts the peers' heartbeat timers.
     pub(crate) fn record_activity(&mut self) {
         self.heartbeats.record_activity(Instant::now());
     }
@@ -92,8 +92,7 @@ impl GossipReader {
                 facts,
             });
         }
-        // Remove departed nodes from the cache. Chitchat's states include this node but the cache does not, so even an
-        // equal length means that the cache has a stale entry.
+        // Remove departed nodes from the cache. The cache omits this node, so it should be smaller than chitchat's map.
         if self.parsed.len() >= chitchat.node_states().len() {
             let states = chitchat.node_states();
             self.parsed.retain(|id, _| states.contains_key(id));
@@ -135,7 +134,7 @@ fn fingerprint(chitchat: &Chitchat) -> u64 {
     for (id, state) in chitchat.node_states() {
         (id.generation_id, &id.node_id, state.max_version()).hash(&mut hasher);
     }
-    // The sets are unordered, so their elements' hashes are summed.
+    // The live and expiring nodes come in no fixed order. Summing their hashes makes the order irrelevant.
     let hash_id = |id: &ChitchatId| {
         let mut id_hasher = DefaultHasher::new();
         (id.generation_id, &id.node_id).hash(&mut id_hasher);

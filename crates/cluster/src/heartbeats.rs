@@ -1,8 +1,8 @@
 //! Fast failure detection for peers that are unreachable and whose heartbeats have also stopped.
 //!
 //! The gossip library, chitchat, needs five to ten intervals to detect a failure, because heartbeats are its only
-//! evidence. Combined with a broken connection, a shorter silence is enough: other nodes relay heartbeats, so a live
-//! peer's heartbeats arrive even if the direct path is down.
+//! evidence. This module waits less if the connection to the peer is also broken. A broken connection alone is not
+//! enough: other nodes relay heartbeats, so a live peer's heartbeats arrive even if the direct path is down.
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
@@ -12,8 +12,8 @@ use chitchat::{Chitchat, ChitchatId, Heartbeat};
 
 /// The number of gossip intervals without a heartbeat after which an unreachable peer is considered dead.
 const DEAD_AFTER_INTERVALS: u32 = 4;
-/// The number of gossip intervals for which a heartbeat counts as recent. An older heartbeat justifies asking other
-/// peers about the node, but proves no failure: a one-second pause, which breaks no connection, can also cause it.
+/// The number of gossip intervals for which a heartbeat counts as recent. An older heartbeat is only a reason to query
+/// other peers about the node, because the node may merely have paused for a second.
 const RECENT_HEARTBEAT_INTERVALS: u32 = 2;
 
 /// Tracks when each peer's heartbeat last advanced.
@@ -35,7 +35,8 @@ impl HeartbeatMonitor {
         }
     }
 
-    /// Records that this node is running. After a local stall, all timers restart so that peers do not appear silent.
+    /// Records that this node is running. If this node was paused (a *local stall*), all timers restart, so that the
+    /// peers do not appear silent.
     pub(crate) fn record_activity(&mut self, now: Instant) {
         let gap = self.active_at.map_or(Duration::ZERO, |active_at| {
             now.saturating_duration_since(active_at)

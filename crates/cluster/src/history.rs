@@ -1,9 +1,9 @@
 //! A document's linear history, and the rules for merging an incoming revision into it.
 //!
-//! Revision IDs are ordered by revision number and then by digest, so all nodes choose the same winner. Order alone
-//! does not show whether one revision descends from another, so each revision travels with its *ancestry*: the IDs of
-//! its predecessors, newest first. If a node adopts a revision whose ancestry lacks some local revisions, the history
-//! has forked and those revisions become conflicts. This module performs no I/O.
+//! Revision IDs are ordered by revision number (term and sequence) and then by digest, so all nodes choose the same
+//! winner. That order does not show whether one revision descends from another. Each revision is therefore sent with
+//! its *ancestry*: the IDs of its predecessors, newest first. If a node adopts a revision whose ancestry lacks some
+//! local revisions, the history has forked and those local revisions become conflicts. This module performs no I/O.
 
 use hafleet_model::RevisionId;
 
@@ -17,7 +17,6 @@ pub struct History {
 /// The relation of an incoming revision to a history.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Classification {
-    /// The revision is already in the history.
     Known,
     /// The revision predates the retained history, and may once have been part of it.
     Older,
@@ -28,7 +27,7 @@ pub enum Classification {
     Divergent,
     /// The revision is newer, but its ancestry is too short to find the common ancestor.
     NeedsAncestry,
-    /// The revision is newer. The new history is the common prefix, then [`Adoption::between`], then the revision.
+    /// The revision is newer, and becomes the head.
     Adopt(Adoption),
 }
 
@@ -55,8 +54,8 @@ pub enum AncestryError {
     RootHasParent { first: RevisionId },
 }
 
-/// Checks that `ancestry` (newest first) is valid for a revision: at each step the sequence number decreases by one and
-/// the term does not increase.
+/// Checks that `ancestry` (newest first) is valid for a revision. From each child to its parent, the sequence number
+/// must decrease by one, and the term must not increase.
 pub fn check_ancestry(
     revision_id: RevisionId,
     ancestry: &[RevisionId],
@@ -160,8 +159,8 @@ impl History {
         })
     }
 
-    /// Like [`History::classify`], but for an ancestry that the peer cannot extend. Never returns `NeedsAncestry`.
-    /// Local revisions that are not proven ancestors become conflicts, so that none is dropped silently (invariant I4).
+    /// Like [`History::classify`], but for when the sender has no longer ancestry to offer. If no common ancestor is
+    /// found, all local revisions become conflicts, so that none is dropped silently (invariant I4).
     pub fn classify_final(&self, incoming: RevisionId, ancestry: &[RevisionId]) -> Classification {
         match self.classify(incoming, ancestry) {
             Classification::NeedsAncestry => Classification::Adopt(Adoption {
@@ -201,8 +200,8 @@ impl History {
         (self.revision_ids.get(position) == Some(&revision_id)).then_some(position)
     }
 
-    /// Returns whether trimming cannot have removed the revision, so that its absence proves a fork. That holds if the
-    /// history still starts at sequence 1, or if the revision is newer than the oldest retained revision.
+    /// Returns whether the revision lies in the untrimmed part of the history. If such a revision is missing, the
+    /// history has forked.
     fn is_within_retained_range(&self, revision_id: RevisionId) -> bool {
         self.revision_ids.first().is_some_and(|first| {
             first.revision.sequence == 1 || revision_id.revision > first.revision

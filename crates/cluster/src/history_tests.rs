@@ -7,7 +7,6 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// Returns the ID of the revision `term.sequence`.
 fn id(term: u64, sequence: u64) -> RevisionId {
     id_with_body(term, sequence, "")
 }
@@ -39,7 +38,7 @@ fn child_of_the_head_extends_the_history() {
 }
 
 #[test]
-fn missed_revisions_are_listed() {
+fn adoption_lists_the_missed_ancestors() {
     let local = history(&[id(1, 1)]);
     let classification = local.classify(id(2, 4), &[id(1, 3), id(1, 2), id(1, 1)]);
     assert_eq!(classification, adoption(&[id(1, 2), id(1, 3)], &[]));
@@ -55,14 +54,14 @@ fn local_revisions_outside_the_ancestry_become_conflicts() {
 }
 
 #[test]
-fn unrelated_history_loses_entirely() {
+fn all_local_revisions_become_conflicts_without_a_common_ancestor() {
     let local = history(&[id(1, 1), id(1, 2)]);
     let classification = local.classify(id(3, 2), &[id(3, 1)]);
     assert_eq!(classification, adoption(&[id(3, 1)], &[id(1, 1), id(1, 2)]));
 }
 
 #[test]
-fn short_ancestry_counts_as_a_fork_only_if_final() {
+fn short_ancestry_counts_as_a_fork_only_in_classify_final() {
     let local = history(&[id(1, 1)]);
     assert_eq!(
         local.classify(id(1, 9), &[id(1, 8)]),
@@ -118,7 +117,7 @@ fn divergent_older_revision_is_not_adopted() {
 }
 
 #[test]
-fn revision_below_the_head_is_known_lost_or_older() {
+fn older_unknown_revision_is_a_conflict_unless_possibly_trimmed() {
     let local = history(&[id(1, 1), id(3, 2)]);
     assert_eq!(local.classify(id(1, 1), &[]), Classification::Known);
     assert_eq!(local.classify(id(2, 2), &[id(1, 1)]), Classification::Lost);
@@ -146,8 +145,8 @@ fn trees() -> impl Strategy<Value = Vec<(usize, u64)>> {
     prop::collection::vec((0..20_usize, 0..3_u64), 1..20)
 }
 
-/// Returns, for each revision in `tree`, its history from the root. A parent index is taken modulo the number of paths
-/// built so far. Index 0 is an empty placeholder path, so it starts a new root.
+/// Returns the path from the root to each revision in `tree`. A parent index wraps around at the number of paths built
+/// so far. The parent index 0 starts a new root.
 fn paths_of(tree: &[(usize, u64)]) -> Vec<Vec<RevisionId>> {
     let mut paths: Vec<Vec<RevisionId>> = vec![Vec::new()];
     for (number, (parent, term_increment)) in tree.iter().enumerate() {
@@ -168,10 +167,9 @@ fn paths_of(tree: &[(usize, u64)]) -> Vec<Vec<RevisionId>> {
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// For any arrival order, every stored revision stays in the history or the conflicts (I4), the history stays a
-    /// chain of parents and children, and its head never decreases.
+    /// Checks invariant I4. Also checks that the history remains a valid chain, and that its head never decreases.
     #[test]
-    fn nothing_stored_is_ever_lost(tree in trees(), order in prop::collection::vec(0..20_usize, 1..60), ancestry_len in 0..4_usize) {
+    fn stored_revision_stays_in_the_history_or_becomes_a_conflict(tree in trees(), order in prop::collection::vec(0..20_usize, 1..60), ancestry_len in 0..4_usize) {
         let paths = paths_of(&tree);
         let mut local = History::default();
         let (mut stored, mut conflicts) = (BTreeSet::new(), BTreeSet::new());
@@ -210,10 +208,9 @@ proptest! {
         }
     }
 
-    /// Nodes that have seen the same revisions reach the same head in any order, even if two bodies share the highest
-    /// revision number.
+    /// This holds even if two revisions with different digests share the highest revision number.
     #[test]
-    fn order_of_arrival_does_not_matter(tree in trees(), order in prop::collection::vec(0..20_usize, 20..40)) {
+    fn head_is_independent_of_arrival_order(tree in trees(), order in prop::collection::vec(0..20_usize, 20..40)) {
         let paths = paths_of(&tree);
         let highest = paths.iter().filter_map(|path| path.last()).max().copied().unwrap();
         let mut local = History::default();

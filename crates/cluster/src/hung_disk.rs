@@ -12,12 +12,11 @@ use crate::leadership::Role;
 use crate::roster::GossipState;
 use crate::view::LeadershipStatus;
 
-/// How long a membership refresh may block on the disk before peers are notified.
+/// How long a membership update may block on the disk before this node tells its peers that the disk is unresponsive.
 pub const DISK_TIMEOUT: Duration = Duration::from_secs(2);
-/// The reason that the node reports to its peers.
 pub(crate) const REASON: &str = "the disk that holds the agent's store is not responding";
 
-/// Returns the facts to publish while the disk is unresponsive. They withdraw any leadership claim, because peers would
+/// Returns the state to gossip while the disk is unresponsive. That state has no leadership claim, because peers would
 /// otherwise wait for a leader that cannot write.
 pub fn degraded_facts(last_facts: &Facts) -> Facts {
     let mut facts = last_facts.clone();

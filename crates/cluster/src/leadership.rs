@@ -1,15 +1,15 @@
 //! The leader election state machine.
 //!
 //! Among live and eligible nodes, the claim with the highest term wins, and ties go to the lowest node ID. If no live
-//! node has a claim, the eligible node with the lowest ID claims after a delay that is long enough to hear from a slow
-//! leader. Leadership is sticky: a joining node with a lower ID does not preempt the leader.
+//! node has a claim, the eligible node with the lowest ID claims a new term. It first waits for the *election delay*,
+//! in case the leader is only slow. Leadership is sticky: a joining node with a lower ID does not preempt the leader.
 //!
 //! Two leaders can coexist briefly, or for the duration of a partition. Documents and DNS fencing tolerate that, and no
 //! code may assume a single leader. The guarantee is that terms only increase (invariant I1): a term is durable before
 //! it is claimed, and each claim exceeds every term seen so far, including those of dead nodes.
 //!
-//! A node skips the delay if a stopping leader names it as successor, or after a *succession attempt* in which a quorum
-//! confirms that no leader is reachable.
+//! A node skips the election delay if a stopping leader names it as successor. It also skips the delay after a
+//! successful *succession attempt*, in which a quorum confirms that no leader is reachable.
 //!
 //! A node has *stalled* if it did not run for a while, such as in a paused VM. It is *settling* for a short time after
 //! a start or a stall. A node is *unfit*, or ineligible, if it reports a reason why it must not lead.
@@ -23,10 +23,8 @@ use hafleet_model::{NodeId, Term};
 use crate::config::Timing;
 use crate::succession::SuccessionTimer;
 
-/// The reason in [`Role::Undecided`] for a node that is about to become the leader.
 const REASON_CLAIMING: &str = "claiming a new term";
 
-/// The evidence about whether a peer is running.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Presence {
     /// The peer is connected, or gossip's failure detector has not yet declared it dead.
@@ -37,7 +35,6 @@ pub enum Presence {
     Gone,
 }
 
-/// The election's view of any peer, whether or not it is eligible to lead.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ElectionPeer {
     pub id: NodeId,
@@ -52,8 +49,7 @@ pub struct ElectionPeer {
     pub is_responsive: bool,
     /// The node to which the peer wants to hand over leadership.
     pub successor: Option<NodeId>,
-    /// The time since which the connection to the peer has been down and reconnecting has failed. `None` if the peer
-    /// responds or was never connected.
+    /// The time at which the connection to the peer broke. `None` if the peer is connected again or never was.
     pub unreachable_since: Option<Instant>,
 }
 
@@ -61,15 +57,14 @@ pub struct ElectionPeer {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Observation {
     pub peers: Vec<ElectionPeer>,
-    /// The reason why this node is ineligible to lead, if it is.
     pub unfit_reason: Option<String>,
     /// The highest term seen anywhere, including the persisted term.
     pub highest_term: Term,
-    /// Whether every seed and known member is connected and has reported its claim, so that there is no reason to wait
-    /// longer. Also true if there are no seeds and members.
+    /// Whether every seed and known member is connected and has reported whether it claims leadership. If so, no
+    /// unknown leader can exist among them. Also true if there are no seeds and members.
     pub have_all_responded: bool,
-    /// Whether more than half of the known nodes, including this one, are connected and have reported their claims. If
-    /// so, this node would learn through gossip of any heartbeat that those nodes receive from the leader.
+    /// Whether more than half of the known nodes, including this one, are connected and have reported whether they
+    /// claim leadership. Those nodes relay the leader's heartbeats to this node.
     pub is_majority_connected: bool,
 }
 
@@ -108,9 +103,9 @@ pub struct Leadership {
     succession_timer: SuccessionTimer,
     /// The term that a quorum has promised to this node, to be claimed at the next step.
     promised_term: Option<Term>,
-    /// The time since which no live node has been seen to claim leadership.
+    /// The start of the current *vacancy*, the period in which no live node claims leadership.
     vacant_since: Option<Instant>,
-    /// The end of the settling period after startup. Until then, this node does not replace a leader quickly.
+    /// The end of the settling period after startup.
     startup_ends_at: Instant,
     /// After a stall, the time until which this node distrusts its observations, because they may predate the stall.
     stale_until: Option<Instant>,
@@ -145,7 +140,6 @@ impl Leadership {
         self.claim
     }
 
-    /// Returns whether this node has recently started or stalled, and would therefore not replace a failed leader yet.
     pub fn is_settling(&self, now: Instant) -> bool {
         now < self.startup_ends_at || self.stale_until.is_some()
     }
@@ -176,8 +170,8 @@ impl Leadership {
         }
     }
 
-    /// Returns a term to claim without the election delay. There is one if the leader named this node as its successor,
-    /// or if a quorum gave this node `promised_term` and that term is still the highest.
+    /// Returns the term to claim if this node may skip the election delay. It may skip the delay if the leader named it
+    /// as successor, or if a quorum promised it the highest term (`promised_term`).
     fn immediate_claim(
         &self,
         promised_term: Option<Term>,
@@ -196,8 +190,8 @@ impl Leadership {
             return Some(observation.highest_term.next());
         }
 
-        // If a leader appeared during the succession attempt, keep that leader. Once it learns of the promised term, it
-        // claims a term above it.
+        // If a leader appeared during the succession attempt, keep that leader. It will claim a higher term when it
+        // learns of `promised_term`.
         if responsive_leader(&observation.peers).is_some() {
             return None;
         }
@@ -249,8 +243,7 @@ impl Leadership {
         }
     }
 
-    /// Returns whether the leader has been unreachable for long enough that peers would have noticed a real failure
-    /// too.
+    /// Returns whether the leader has been unreachable for so long that, if it had failed, the peers would know too.
     pub(crate) fn is_leader_loss_persistent(&self, now: Instant) -> bool {
         self.succession_timer.is_persistent(now, &self.timing)
     }
@@ -275,8 +268,8 @@ impl Leadership {
 
     /// Records that this node is running, and detects a stall since the previous call.
     ///
-    /// The caller must call this at least once per gossip interval while it does not call [`Leadership::observe`], so
-    /// that an idle period is not mistaken for a stall.
+    /// The caller must call this method or [`Leadership::observe`] at least once per gossip interval. Otherwise an idle
+    /// period is mistaken for a stall.
     pub fn record_activity(&mut self, now: Instant) {
         let gap = now.saturating_duration_since(self.last_active_at);
         self.last_active_at = now;
@@ -327,7 +320,6 @@ impl Leadership {
         }
     }
 
-    /// Runs a step for a node that has claimed `term`. The node yields to a winning rival, and pauses after a stall.
     fn step_with_claim(
         &mut self,
         term: Term,
@@ -357,7 +349,6 @@ impl Leadership {
         Decision::NoChange
     }
 
-    /// Follows the winning peer. If no peer has a claim, waits for the election delay and then claims a new term.
     fn step_without_claim(
         &mut self,
         now: Instant,
@@ -391,7 +382,7 @@ impl Leadership {
 
     /// Returns the number of live, eligible peers with a lower ID, which get to claim before this node.
     ///
-    /// A settling peer counts only if it can claim about as early as this node. That holds in two cases:
+    /// Settling peers are normally not counted, because they would claim much later than this node. The exceptions are:
     ///
     /// - All nodes have responded, which lets even a settling peer claim early.
     /// - This node was also settling during the vacancy, as in a newly started fleet.
@@ -425,8 +416,8 @@ impl Leadership {
         let Some(unreachable_since) = self.leader_unreachable_since(now, observation) else {
             return (due, reason);
         };
-        // Claim earlier if a majority has lost the leader. The connection may have failed long ago, so also require
-        // leadership to have been vacant for half of `unreachable_delay`.
+        // Claim earlier if a majority cannot reach the leader. This node's own connection may have failed long before
+        // the leader did, so the vacancy must also last for half of `unreachable_delay`.
         let unreachable_delay = self.timing.unreachable_election_delay;
         let early_due =
             (unreachable_since + unreachable_delay).max(vacant_since + unreachable_delay / 2);
@@ -439,10 +430,10 @@ impl Leadership {
         }
     }
 
-    /// Returns the time since which the last leader has been unreachable, if a majority has lost that leader too.
+    /// Returns the time at which the last leader became unreachable, but only if a majority cannot reach it either.
     ///
-    /// Connected peers relay the leader's heartbeats. If a majority is connected and the leader is still silent, none
-    /// of those peers hears from it. A settling node cannot draw that conclusion, and gets `None`.
+    /// Connected peers relay the leader's heartbeats. If a majority is connected and no heartbeats arrive, those peers
+    /// receive none either. Returns `None` while this node is settling, because its observations are incomplete.
     fn leader_unreachable_since(&self, now: Instant, observation: &Observation) -> Option<Instant> {
         if self.is_settling(now) || !observation.is_majority_connected {
             return None;
@@ -454,13 +445,12 @@ impl Leadership {
         }
     }
 
-    /// Returns the current state of the last leader, if that leader is a known peer.
     fn find_last_leader<'o>(&self, observation: &'o Observation) -> Option<&'o ElectionPeer> {
         let leader_id = self.last_leader.as_ref()?;
         observation.peers.iter().find(|peer| peer.id == *leader_id)
     }
 
-    /// Returns how long leadership must be vacant regardless of connection failures, and the reason for waiting.
+    /// Returns the election delay and the reason for it. [`Self::election_delay_end`] may shorten this delay.
     fn vacancy_delay(&self, now: Instant, observation: &Observation) -> (Duration, &'static str) {
         let leader_presence = self
             .find_last_leader(observation)
@@ -504,7 +494,6 @@ impl Leadership {
     }
 }
 
-/// Returns the leader among the peers that are currently responsive.
 pub(crate) fn responsive_leader(peers: &[ElectionPeer]) -> Option<NodeId> {
     winning_claim(peers.iter().filter(|peer| peer.is_responsive)).map(|(_, id)| id)
 }

@@ -11,7 +11,7 @@
 //! 30,000 ms is replaced at 31,600 ms.
 //!
 //! A node *stalls* if `now` jumps ahead without a step. After a start or a stall, it is *settling* and does not yet
-//! replace a failed leader. In a *succession*, a node skips the delay because a quorum can reach no leader.
+//! replace a failed leader. In a *succession*, a quorum confirms that no leader is reachable, and the delay is skipped.
 
 use super::*;
 
@@ -27,7 +27,6 @@ fn id(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
 }
 
-/// Returns an eligible peer that is responsive only if it is live.
 fn peer(name: &str, presence: Presence, claim: Option<Term>) -> ElectionPeer {
     ElectionPeer {
         id: id(name),
@@ -64,7 +63,7 @@ impl Fixture {
         }
     }
 
-    /// Adds or replaces a peer, and raises the highest seen term to its claim.
+    /// Adds or replaces a peer. If the peer claims a term above `highest_term`, that term becomes `highest_term`.
     fn set_peer(&mut self, peer: ElectionPeer) {
         self.observation.highest_term = self
             .observation
@@ -153,7 +152,7 @@ fn higher_ids_claim_at_staggered_times() {
 }
 
 #[test]
-fn live_claim_is_followed_indefinitely() {
+fn live_leader_is_followed_indefinitely() {
     let mut fixture = Fixture::new("a", &["b", "c"]);
     fixture.set_peer(peer("c", Presence::Live, Some(Term(4))));
     assert_eq!(fixture.run_until(120_000), None);
@@ -173,7 +172,7 @@ fn highest_term_wins_and_ties_go_to_the_lowest_id() {
 }
 
 #[test]
-fn dead_and_ineligible_claims_only_raise_the_term() {
+fn claims_of_dead_or_ineligible_peers_only_raise_the_term() {
     let mut fixture = Fixture::new("a", &[]);
     fixture.set_peer(peer("b", Presence::Silent, Some(Term(7))));
     fixture.set_peer(ElectionPeer {
@@ -225,7 +224,7 @@ fn with_unreachable_leader_since(unreachable_ms: u64) -> Fixture {
 }
 
 #[test]
-fn unreachable_leader_is_replaced_sooner_with_a_majority() {
+fn connected_majority_replaces_an_unreachable_leader_sooner() {
     assert_eq!(
         with_unreachable_leader_since(28_000).run_until(60_000),
         Some((34_000, Decision::Claim(Term(4)))),
@@ -272,7 +271,7 @@ fn stalled_node_waits_the_full_delay_for_an_unreachable_leader() {
 }
 
 #[test]
-fn confirmed_exit_shortens_the_delay() {
+fn delay_shortens_when_a_silent_leader_is_found_to_have_exited() {
     let mut fixture = Fixture::new("a", &["b"]);
     fixture.set_peer(peer("c", Presence::Live, Some(Term(3))));
     fixture.run_until(30_000);
@@ -318,7 +317,7 @@ fn leader_that_returns_in_time_is_kept() {
 }
 
 #[test]
-fn joining_lower_id_does_not_preempt_the_leader() {
+fn new_node_with_a_lower_id_does_not_preempt_the_leader() {
     let mut fixture = Fixture::new_leader("b", &["c"]);
     fixture.set_peer(peer("a", Presence::Live, None));
     assert_eq!(fixture.run_until(60_000), None);
@@ -326,7 +325,7 @@ fn joining_lower_id_does_not_preempt_the_leader() {
 }
 
 #[test]
-fn leader_steps_down_for_a_higher_id_only_in_a_higher_term() {
+fn rival_with_a_higher_id_needs_a_higher_term_to_win() {
     let mut fixture = Fixture::new_leader("b", &["a", "c"]);
     fixture.set_peer(peer("c", Presence::Live, Some(Term(1))));
     assert_eq!(
@@ -340,14 +339,14 @@ fn leader_steps_down_for_a_higher_id_only_in_a_higher_term() {
 }
 
 #[test]
-fn leader_steps_down_for_an_equal_claim_from_a_lower_id() {
+fn rival_with_a_lower_id_wins_in_the_same_term() {
     let mut fixture = Fixture::new_leader("b", &["a", "c"]);
     fixture.set_peer(peer("a", Presence::Live, Some(Term(1))));
     assert_eq!(fixture.step(), Decision::StepDown);
 }
 
 #[test]
-fn leader_claims_above_a_dead_nodes_higher_term() {
+fn leader_claims_a_new_term_if_a_dead_node_had_a_higher_term() {
     let mut fixture = Fixture::new_leader("a", &["b"]);
     fixture.set_peer(peer("c", Presence::Silent, Some(Term(9))));
     assert_eq!(fixture.step(), Decision::Claim(Term(10)));
@@ -391,7 +390,7 @@ fn leader_steps_down_when_it_becomes_ineligible() {
 }
 
 #[test]
-fn settling_peers_are_skipped_during_failover() {
+fn failover_does_not_wait_for_settling_peers() {
     let settling = |name| ElectionPeer {
         is_settling: true,
         ..peer(name, Presence::Live, None)
@@ -409,7 +408,7 @@ fn settling_peers_are_skipped_during_failover() {
 }
 
 #[test]
-fn settling_peers_are_not_skipped_in_a_new_fleet() {
+fn first_election_waits_for_settling_peers() {
     let mut fixture = Fixture::new("b", &[]);
     let lower = ElectionPeer {
         is_settling: true,
@@ -426,7 +425,7 @@ fn settling_peers_are_not_skipped_in_a_new_fleet() {
 
 /// Once all nodes have responded, the settling `a` may claim early too, so `b` waits an extra 1.5 s for it.
 #[test]
-fn settling_peers_are_not_skipped_once_all_nodes_have_responded() {
+fn failover_waits_for_settling_peers_if_all_nodes_have_responded() {
     let lower = ElectionPeer {
         is_settling: true,
         ..peer("a", Presence::Live, None)
@@ -482,7 +481,7 @@ fn stalled_leader_yields_to_its_replacement() {
 }
 
 #[test]
-fn short_stall_needs_only_a_short_wait() {
+fn leader_resumes_quickly_after_a_short_stall() {
     let mut fixture = Fixture::new_leader("a", &["b"]);
     fixture.now += Duration::from_millis(2_500);
     fixture.step();
@@ -517,14 +516,14 @@ fn leader_pauses_only_after_two_intervals_without_activity() {
     }
     fixture.step();
     assert!(matches!(fixture.leadership.role(), Role::Leader(_)));
-    // A real gap of under two gossip intervals does not interrupt the leader either.
+    // A stall of under two gossip intervals does not interrupt the leader.
     fixture.now += Duration::from_millis(1_900);
     fixture.step();
     assert!(
         matches!(fixture.leadership.role(), Role::Leader(_)),
         "the stall was too short for a replacement"
     );
-    // A longer gap does, even if `record_activity` is the call that detects it.
+    // A longer stall interrupts the leader, even if `record_activity` detects the stall instead of `step`.
     fixture.now += Duration::from_millis(2_100);
     fixture.leadership.record_activity(fixture.now);
     fixture.step();

@@ -3,9 +3,9 @@
 //! Nodes discover each other through gossip over gRPC and elect a leader. The leader writes revisions of opaque
 //! documents, and every node persists them in its [`Store`]. The crate does not interpret the documents.
 //!
-//! [`Cluster::start`] joins the fleet. The [`Cluster`] handle provides the current [`View`] of the members, the
-//! documents, and [`Cluster::write`] for the leader. The caller serves the returned [`PeerServer`] on the same port as
-//! its other services, over [`hafleet_identity::Incoming`]:
+//! [`Cluster::start`] joins the fleet. The [`Cluster`] handle provides the documents and the current [`View`] of the
+//! members. The leader writes with [`Cluster::write`]. The caller serves the returned [`PeerServer`] on the same port
+//! as its other services, over [`hafleet_identity::Incoming`]:
 //!
 //! ```no_run
 //! # async fn example(
@@ -20,7 +20,7 @@
 //! # Ok(()) }
 //! ```
 //!
-//! The protocol logic consists of state machines without network I/O, which a thin layer of tasks drives:
+//! The protocol logic consists of state machines that perform no network I/O. A thin layer of tasks drives them:
 //!
 //! | Concern | Logic | Tasks and I/O |
 //! |---|---|---|
@@ -36,7 +36,8 @@
 //!
 //! - A *generation* identifies one run of an agent, and increases at each start.
 //! - A node *claims* a term by announcing in gossip that it is the leader of that term.
-//! - A *promise* is a node's durable vote to accept writes from only one leader of a term, and from no earlier term.
+//! - A *promise* is a node's durable vote for one leader of a term. The node then rejects writes from other leaders of
+//!   that term and from all earlier terms.
 //! - The *fleet ID* (`origin` in stored data) is the fleet's random identity. A document with another ID is *foreign*.
 //! - *Attachments* (`texts` in stored data) are files that are stored and transferred separately from a document's body.
 //! - A *conflict* is a revision that was stored but is not an ancestor of the winning revision.

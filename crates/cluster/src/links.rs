@@ -2,7 +2,7 @@
 //!
 //! Each link carries gossip and shares its channel with all other RPCs to the peer. Links also detect a process exit
 //! immediately: the stream closes, and the reconnection is refused. A small fleet is a full mesh. In a large fleet,
-//! most nodes link only to a few, mainly their *neighbours* (see `peer_set`).
+//! most nodes link to only a few peers, mainly those with nearby IDs, called *neighbours* (see `peer_set`).
 
 mod runner;
 
@@ -33,19 +33,18 @@ use crate::view::LinkState;
 
 use runner::LinkRunner;
 
-/// The number of frames that may be queued per peer.
+/// The number of gossip messages (*frames*) that may be queued per peer.
 const QUEUE_LEN: usize = 16;
 /// The reconnection delay after the first failure. It doubles with each further failure.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
-/// How long the first connection attempt may run before the peer counts as unreachable, although the attempt continues.
+/// The time after which a peer counts as unreachable if the first connection attempt is still pending.
 const UNREACHABLE_AFTER: Duration = Duration::from_millis(1500);
-/// The initial delay between *introductions*. An introduction is gossip that is sent to a connected peer that the
-/// gossip library does not know yet.
+/// The initial delay between *introductions*. If a peer is connected but unknown to the gossip library, this node
+/// introduces itself by starting a gossip exchange with that peer.
 const INITIAL_INTRODUCTION_BACKOFF: Duration = Duration::from_millis(200);
 const MAX_INTRODUCTION_BACKOFF: Duration = Duration::from_secs(3);
-/// The maximum number of introductions started at one time.
 const MAX_INTRODUCTIONS: usize = 8;
-/// How long an unneeded connection stays open, because the two ends may not agree on the membership yet.
+/// How long an unneeded link stays open. The peer may still need it, if the two nodes disagree on the membership.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone)]
@@ -53,7 +52,7 @@ pub struct LinkStatus {
     pub state: LinkState,
     /// The node that last responded at this address.
     pub peer: Option<NodeId>,
-    /// The channel for RPCs, which is available from the first connection until a reconnection fails.
+    /// The channel for RPCs. `None` before the first connection, and after a failed reconnection.
     pub(crate) channel: Option<Channel>,
 }
 
@@ -92,7 +91,7 @@ struct LinkTable {
     peers: PeerSet,
     /// The addresses of all peers, for lazy connections in a fleet that is too large for a full mesh.
     peer_addresses: HashMap<NodeId, SocketAddr>,
-    /// The peers marked for a *push*: their next gossip frame is always sent, even if a large fleet drops most frames.
+    /// The peers marked for a *push*. The next frame to such a peer is exempt from sampling (see `route_frame`).
     pending_pushes: HashSet<SocketAddr>,
     /// The peers that gossip with this node, but to which this node has no link.
     unlinked_peers: HashSet<SocketAddr>,
@@ -102,7 +101,6 @@ struct LinkTable {
 
 #[derive(Debug)]
 struct Link {
-    /// The gossip frames that wait to be sent to the peer.
     queue: mpsc::Sender<Bytes>,
     status: LinkStatus,
     /// The last time at which either end needed the link.
@@ -114,7 +112,7 @@ struct Link {
     stop: CancellationToken,
 }
 
-/// The retry state of the introductions to a peer that the gossip library does not know yet.
+/// The retry state of the introductions to one peer.
 #[derive(Debug, Clone, Copy)]
 struct Introduction {
     due: Instant,
@@ -227,10 +225,10 @@ impl Links {
         }
     }
 
-    /// Closes the links that are neither in `addresses` nor in use.
+    /// Closes unneeded links. Links to `addresses` are always kept.
     ///
-    /// A link is in use if it is connecting or connected: its peer may not be a known member yet, and needs the link to
-    /// become one. Outside a full mesh, the link must also have been needed within [`IDLE_TIMEOUT`].
+    /// Other links are kept while they are connecting or connected, because their peers may be joining the fleet. In a
+    /// large fleet, such a link is closed after [`IDLE_TIMEOUT`] without use.
     pub(crate) fn retain(&self, addresses: &HashSet<SocketAddr>) {
         let mut table = self.table.lock();
         let is_full_mesh = table.peers.is_all();
@@ -261,7 +259,8 @@ impl Links {
         statuses.collect()
     }
 
-    /// Returns the connected addresses outside `known` that are due for an introduction, and marks them for a push.
+    /// Returns the peers that are due for an introduction, and marks them for a push. `known` holds the addresses that
+    /// the gossip library knows.
     ///
     /// A peer that stays unknown is retried with backoff, because it may be overloaded.
     pub(crate) fn begin_introductions(&self, known: &HashSet<SocketAddr>) -> Vec<SocketAddr> {
@@ -315,8 +314,8 @@ impl Links {
         self.table.lock().local_addresses.clone()
     }
 
-    /// Returns the channel of the link to `node`, which connects lazily if the link has just closed. Without a link,
-    /// a large fleet gets a new lazily connecting channel, and a full mesh gets `None`.
+    /// Returns a channel for RPCs to `node`, preferably that of its link. If no link has a channel, a node in a large
+    /// fleet creates a channel that connects on first use. In a full mesh, this method returns `None` instead.
     pub(crate) fn channel(&self, node: &NodeId) -> Option<Channel> {
         let table = self.table.lock();
         let mut links = table
@@ -371,7 +370,6 @@ impl Links {
         }
     }
 
-    /// Records that `address` leads back to this node, and removes its link.
     fn mark_local(&self, address: SocketAddr) {
         let mut table = self.table.lock();
         table.links.remove(&address);
@@ -389,9 +387,9 @@ impl LinkTable {
 
     /// Returns the actual recipient of a frame that the gossip library addressed to `to`, or `None` to drop the frame.
     ///
-    /// A frame is either a `Syn`, which starts a gossip exchange, or a reply. Any peer can respond to a `Syn`, so a
-    /// neighbour receives it if there is no link to `to`. A very large fleet sends only a sample of its `Syn` frames,
-    /// because their size grows with the fleet.
+    /// A frame is either a `Syn`, which starts a gossip exchange, or a reply. Any peer can respond to a `Syn`. If there
+    /// is no link to `to`, the `Syn` is therefore redirected to a neighbour. In a very large fleet, `Syn` frames are
+    /// large, so only a random sample of them is sent.
     fn route_frame(&mut self, to: SocketAddr, is_syn: bool) -> Option<SocketAddr> {
         let PeerSet::Partial { neighbours, .. } = &self.peers else {
             // This node links to every peer, so it neither samples nor redirects frames.

@@ -1,9 +1,11 @@
 //! The membership state machine. Each [`Membership::refresh`] derives the members, the term, the leader and this node's
 //! gossip state from its observations of the peers.
 //!
-//! A node is *new* until it becomes *established* as a member: either a leader *admits* it, or it *founds* a fleet with
-//! most of its *seeds*, the peers in its configuration. Until then, seeds that it has never reached count as dead
-//! members. A node's *heads* are the newest revision of each document. An *unfit* node is ineligible to lead.
+//! *Seeds* are the peers listed in a node's configuration. A node is *new* until it becomes an *established* member.
+//! That happens when a leader *admits* the node, or when the node *founds* a fleet together with most of its seeds. A
+//! new node counts the seeds that it has never reached as dead members.
+//!
+//! A *head* is the newest revision of a document. An *unfit* node is ineligible to lead.
 //!
 //! The invariants depend on the order within a refresh: a new term is durable before any decision uses it, and a claim
 //! is durable before it is published. Methods may block on an fsync.
@@ -43,17 +45,13 @@ use leader_evidence::LeaderEvidence;
 /// How long a node stays ineligible to lead after it failed to persist a term.
 const STORE_ERROR_COOLDOWN: Duration = Duration::from_secs(10);
 
-/// The reason why a new node is ineligible while an established node can lead.
 const UNFIT_NOT_ADMITTED: &str =
     "the node is new, and can lead once an established leader with a quorum has admitted it";
-/// The reason why a node is ineligible if its peers reject its term.
 const UNFIT_IMPLAUSIBLE_TERM: &str = "its term is far above those of all other nodes, which reject it: see the Troubleshooting page of the manual";
 
-/// The reason why a node is ineligible while it waits to switch to another fleet's documents.
 const UNFIT_OTHER_FLEET: &str =
     "its documents belong to a different fleet than the majority's, and will be kept as conflicts";
 
-/// A snapshot of the gossip, connection and seed state.
 #[derive(Debug, Default)]
 pub struct MembershipInputs {
     pub gossip: GossipState,
@@ -69,8 +67,8 @@ pub struct MembershipUpdate {
     pub facts: Facts,
     /// The addresses of all members and seeds.
     pub addresses: HashSet<SocketAddr>,
-    /// Whether the caller should start a `Succession`, which asks a quorum to replace an unreachable leader, and pass
-    /// its outcome to [`Membership::on_succession_finished`].
+    /// Whether the caller should start a *succession attempt*, which asks a quorum to replace an unreachable leader.
+    /// The caller passes the outcome to [`Membership::on_succession_finished`].
     pub should_start_succession: bool,
 }
 
@@ -95,18 +93,16 @@ pub struct Membership {
     leadership: Leadership,
     /// The leader that was reachable at the last refresh, which may be this node.
     reachable_leader: Option<NodeId>,
-    /// What the last succession attempt revealed about whether the leader is alive.
     leader_evidence: LeaderEvidence,
     /// How long a condition must persist before this node acts on it, such as switching fleets or admitting a node.
     confirmation_delay: Duration,
-    /// When this node founded a fleet. `None` once [`Membership::confirm_founding`] has confirmed the founding.
+    /// When this node founded a fleet. [`Membership::confirm_founding`] resets this to `None`.
     founded_at: Option<Instant>,
     /// When each live peer that is still new was first seen.
     joining_since: BTreeMap<NodeId, Instant>,
     /// The Unix time at which this node started.
     started_at_ms: i64,
     store_error: Option<TermStoreFailure>,
-    /// The reason why this node currently defers leadership to its peers.
     deferral_reason: Option<&'static str>,
     pending_switch: Option<PendingFleetSwitch>,
     throttle: LogThrottle,
@@ -161,7 +157,7 @@ impl Membership {
         })
     }
 
-    /// Returns the view before any observation, which contains only this node and no leader.
+    /// Returns the view at startup, which contains only this node and no leader.
     ///
     /// # Errors
     /// Fails if the term cannot be read.
@@ -237,7 +233,7 @@ impl Membership {
         }
     }
 
-    /// Persists the member list. A failure is only logged, and the next refresh retries.
+    /// Persists the member list. If that fails, the next refresh retries.
     fn persist_members(&mut self, observations: &BTreeMap<NodeId, PeerObservation>, now: Instant) {
         if let Err(error) = self.roster.persist(observations, self.removed.nodes()) {
             let message = error.to_string();
@@ -301,9 +297,10 @@ impl Membership {
         observations.iter().find(can_lead).map(|(id, _)| id.clone())
     }
 
-    /// Returns the new nodes that this node admits, if it is an established leader with a quorum.
+    /// Returns the new nodes to admit. Only an established leader with a quorum admits nodes.
     ///
-    /// A node must first be live for `confirmation_delay`, so that a partitioned leader notices the loss of its quorum.
+    /// A new node must first be live for `confirmation_delay`. If the leader has just been partitioned from the fleet,
+    /// it notices the loss of its quorum within that time.
     fn admit_new_nodes(&mut self, view: &View) -> BTreeSet<NodeId> {
         let now = self.clock.now();
         self.track_joining_nodes(view, now);
@@ -330,7 +327,7 @@ impl Membership {
         }
     }
 
-    /// Returns the reason why this node should leave leadership to its peers, if any.
+    /// Returns the reason why this node should let a peer lead instead, if any.
     fn find_deferral_reason(
         &self,
         observations: &BTreeMap<NodeId, PeerObservation>,
@@ -417,10 +414,10 @@ impl Membership {
         unreached_seed_count: usize,
     ) -> FleetIdDecision {
         let removed = self.removed.nodes();
-        // Removed nodes normally do not count. But the two sides of a partition may have removed each other's nodes, so
-        // this node's documents may list its current leader as removed. This node cannot undo the removals, because only
-        // a leader can readmit nodes. It would therefore never see a majority for the leader's fleet, and never switch to
-        // that fleet's documents. So if the leader is listed as removed, live removed nodes count too.
+        // Removed nodes normally do not count. However, the two sides of a partition may have removed each other's
+        // nodes. After the partition heals, this node's documents may then list its new leader as removed, and only a
+        // leader can readmit nodes. In that case, live removed nodes count too. Otherwise this node would never see a
+        // majority for the leader's fleet, and would never switch to that fleet's documents.
         let leader = self
             .reachable_leader
             .as_ref()
@@ -472,7 +469,6 @@ impl Membership {
             return false;
         };
 
-        // Find the highest term that a majority of the live, established nodes has reached.
         let live = observations
             .values()
             .filter(|peer| peer.liveness().is_live());
@@ -494,12 +490,11 @@ impl Membership {
 
         self.strip_implausible_peer_terms(observations, known_term);
 
-        // Check this node's own term.
         if has_established_peers {
             return terms::is_far_above(local_term, majority_term);
         }
-        // Without live established peers, compare with the documents, whose revisions record the terms of past leaders.
-        // A node that knows no peers at all is a fleet of its own, so any term is plausible.
+        // No peer's term is available, so compare this node's term with the terms in which its documents were written.
+        // A node that knows no peers at all is a single-node fleet, in which any term is plausible.
         let heads = self.documents.heads();
         let written_term = heads
             .iter()
@@ -529,8 +524,8 @@ impl Membership {
 
     /// Establishes this node if it was admitted or can found a fleet.
     ///
-    /// Returns the seeds that count against the quorum because they are unreached or not live. There are none once this
-    /// node is admitted or its founding is confirmed.
+    /// Returns the missing seeds, which make it harder for a new node to reach a quorum. The result is empty once this
+    /// node has been admitted, or once [`Membership::confirm_founding`] no longer requires the seeds.
     fn evaluate_seeds_and_establish(
         &mut self,
         observations: &BTreeMap<NodeId, PeerObservation>,
@@ -576,7 +571,7 @@ impl Membership {
     /// The requirement ends in either of these cases:
     ///
     /// - `confirmation_delay` has passed, and a majority of the seeds is live.
-    /// - A user's document is stored. That is any but the endpoints, which are *observed* by discovery.
+    /// - This node stores a document other than the endpoints, which discovery writes without a user.
     fn confirm_founding(
         &mut self,
         observations: &BTreeMap<NodeId, PeerObservation>,
@@ -603,7 +598,7 @@ impl Membership {
         }
     }
 
-    /// Marks this node as established. From then on its stored members define the fleet, regardless of its seeds.
+    /// Marks this node as established. From then on, the quorum depends on the stored member list and not on the seeds.
     ///
     /// Returns an empty status, or the unchanged `seed_status` if the write fails.
     fn establish(&mut self, seed_status: SeedStatus) -> SeedStatus {
@@ -689,7 +684,6 @@ impl Membership {
         }
     }
 
-    /// Returns the reason why this node is ineligible to lead, if any.
     fn unfit_reason(&self) -> Option<String> {
         let store_error = self.store_error.as_ref().filter(|failure| {
             self.clock

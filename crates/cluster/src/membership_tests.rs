@@ -51,7 +51,7 @@ fn start_with_clock(directory: &TempDir, clock: Clock) -> (Membership, Arc<Docum
     (membership.unwrap(), documents)
 }
 
-/// Returns inputs in which `peers` are alive. There are three seeds: `address(2)`, and two that are never reached.
+/// Returns inputs in which `peers` are alive. `address(2)` is a seed, and two other seeds are never reached.
 fn inputs_with(peers: &[Facts]) -> MembershipInputs {
     let mut gossip_state = GossipState::default();
     for facts in peers {
@@ -175,8 +175,8 @@ struct FailedLinkFixture {
     elapsed_ms: Arc<AtomicU64>,
 }
 
-/// Returns a node that followed `a` until the link failed at 900 ms. `link_state` receives the time of the failure.
-/// Gossip still considers `a` alive, and `has_recent_heartbeat` is whether its heartbeats keep arriving.
+/// Returns a node that followed the leader `a` until the link to `a` failed at 900 ms. Gossip still considers `a`
+/// alive. `link_state` builds the failed link's state from the time of the failure.
 fn with_failed_leader_link(
     directory: &TempDir,
     link_state: impl Fn(Instant) -> LinkState,
@@ -217,7 +217,7 @@ fn with_failed_leader_link(
 }
 
 #[test]
-fn leader_is_kept_if_only_this_node_is_refused() {
+fn refused_connection_is_ignored_if_peers_can_reach_the_leader() {
     let directory = tempfile::tempdir().unwrap();
     let refused = |since| LinkState::Refused { since };
     let has_recent_heartbeat = true;
@@ -230,12 +230,13 @@ fn leader_is_kept_if_only_this_node_is_refused() {
     let reachable = || SuccessionOutcome::LeaderReachable(id("a"));
     assert!(membership.refresh(&inputs).should_start_succession);
 
-    // A peer reports that the leader is reachable. This is ignored at first, as the peer may not have noticed an exit.
+    // A peer reports that the leader is reachable. The node ignores this first report, because the leader may have
+    // exited without the peer noticing yet.
     let retry_delay = membership.on_succession_finished(reachable());
     assert!(!retry_delay.is_zero());
     assert_eq!(membership.reachable_leader().unwrap(), None);
 
-    // After more than `succession_stagger` (250 ms), the same response outweighs the refused connection.
+    // Once the leader has been unreachable for `succession_stagger` (250 ms), the node trusts the peer's report.
     elapsed_ms.store(1_300, Ordering::Relaxed);
     assert!(membership.refresh(&inputs).should_start_succession);
     membership.on_succession_finished(reachable());

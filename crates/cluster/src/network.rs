@@ -12,17 +12,16 @@ use tonic::transport::Channel;
 
 /// Opens authenticated outgoing connections to peers.
 ///
-/// Incoming connections are the caller's responsibility: it serves the [`crate::PeerServer`] on connections that carry
-/// a [`hafleet_identity::Caller`].
+/// This trait does not handle incoming connections. The agent accepts them, attaches a [`hafleet_identity::Caller`] to
+/// each, and passes their requests to the [`crate::PeerServer`].
 #[tonic::async_trait]
 pub trait Network: fmt::Debug + Send + Sync + 'static {
-    /// Returns the identity that this node presents to peers.
     fn identity(&self) -> Identity;
 
-    /// Returns the addresses that this node's certificate permits. An empty list permits any address.
+    /// Returns the IP addresses that this node may use, according to its certificate. An empty list permits any.
     fn permitted_addresses(&self) -> Vec<IpAddr>;
 
-    /// Connects to any node at `address`, and waits for the result.
+    /// Connects to `address`, and accepts whichever node responds there.
     ///
     /// # Errors
     /// An implementation must return [`ConnectError::Refused`] only if nothing listens on the port, because the cluster

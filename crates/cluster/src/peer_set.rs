@@ -3,10 +3,10 @@
 //! Fleets of up to [`MAX_FULL_MESH_NODES`] nodes use a full mesh. In a larger fleet, the keepalives alone would keep
 //! every node busy, so a node connects only to:
 //!
-//! - Its neighbours: on average up to [`MAX_AVERAGE_NEIGHBOURS`] nodes, chosen by hashing pairs of addresses. Both ends
-//!   of a pair agree, a membership change affects few pairs, and gossip still reaches every node in a few rounds.
-//! - The hubs: the leader and the first nodes in the election order. Hubs connect to every node, so that writes, the
-//!   leader's exit and a new leader's claim reach all nodes immediately.
+//! - Its neighbours. A hash of two nodes' addresses decides whether they are neighbours, so both nodes agree and a
+//!   membership change affects few links. Gossip between neighbours reaches every node in a few rounds.
+//! - The hubs: the leader and the eligible nodes with the lowest IDs, which would be elected next. Hubs connect to
+//!   every node, so that all nodes immediately learn of a write, of the leader's exit and of a new leader.
 //! - Temporarily, any node that a hub advertises as unreachable, in order to confirm the failure.
 //!
 //! This module performs no I/O.
@@ -17,14 +17,13 @@ use std::net::{IpAddr, SocketAddr};
 use hafleet_model::NodeId;
 
 pub(crate) const MAX_FULL_MESH_NODES: usize = 32;
-/// The upper bound on a node's average number of neighbours in a large fleet. The lower bound is half of this.
+/// In a large fleet, a node's average number of neighbours lies between half of this value and this value.
 const MAX_AVERAGE_NEIGHBOURS: u64 = 16;
 /// The fleet size above which each node opens proportionally fewer gossip exchanges.
 const MAX_FULL_GOSSIP_NODES: usize = 200;
 /// The number of eligible nodes with the lowest IDs that are hubs. The leader is always a hub too.
 const HUB_COUNT: usize = 3;
 
-/// A member, as far as it affects the topology.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct TopologyNode {
     pub(crate) id: NodeId,
@@ -41,7 +40,6 @@ pub(crate) enum PeerSet {
     Partial {
         /// The peers with which this node gossips.
         neighbours: HashSet<SocketAddr>,
-        /// The peers that connect to every node.
         hubs: HashSet<SocketAddr>,
     },
 }
@@ -94,20 +92,20 @@ impl PeerSet {
     }
 }
 
-/// Returns the fraction of gossip exchanges that a node opens in a fleet of `nodes`.
+/// Returns the probability that a node starts a scheduled gossip exchange, in a fleet of `nodes` nodes.
 ///
-/// Total gossip traffic would grow quadratically. Sampling keeps each node's traffic constant above
-/// [`MAX_FULL_GOSSIP_NODES`].
+/// Gossip messages grow with the fleet. Above [`MAX_FULL_GOSSIP_NODES`], a node therefore skips some exchanges, which
+/// keeps its traffic constant.
 pub(crate) fn gossip_sample_rate(nodes: usize) -> f64 {
     let nodes = u32::try_from(nodes.max(MAX_FULL_GOSSIP_NODES)).unwrap_or(u32::MAX);
     let full = u32::try_from(MAX_FULL_GOSSIP_NODES).unwrap_or(u32::MAX);
     f64::from(full) / f64::from(nodes)
 }
 
-/// Returns the `pair_hash` below which two nodes are neighbours. The threshold changes only when `nodes` passes a power
-/// of two, so nodes with slightly different member counts nearly always agree.
+/// Returns the `pair_hash` below which two nodes are neighbours. Hashes are uniform, so two nodes are neighbours with
+/// probability `MAX_AVERAGE_NEIGHBOURS / rounded_nodes`.
 ///
-/// Hashes are uniform, so a pair is below it with probability `MAX_AVERAGE_NEIGHBOURS / rounded_nodes`.
+/// The fleet size is rounded up to a power of two, so that nodes with slightly different member counts usually agree.
 fn neighbour_threshold(nodes: usize) -> u64 {
     let nodes = u64::try_from(nodes).unwrap_or(u64::MAX);
     let rounded_nodes = nodes.checked_next_power_of_two().unwrap_or(u64::MAX);
@@ -160,7 +158,7 @@ mod tests {
             .collect()
     }
 
-    /// Returns the peers of the node at `index`. `leader` is the leader's index.
+    /// Returns the peers of `fleet[index]` if `fleet[leader]` is the leader.
     fn peers_of(fleet: &[TopologyNode], index: usize, leader: usize) -> PeerSet {
         let other_nodes: Vec<_> = fleet
             .iter()

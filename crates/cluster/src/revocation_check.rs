@@ -1,8 +1,8 @@
 //! The startup check that makes a node fetch the revocation lists before it accepts any document from peers.
 //!
-//! Nodes reject a peer whose certificate is revoked. A node that is new, or was down at the time of the revocation,
-//! does not know of it. That node could accept a revision from the revoked peer, and the whole fleet would then fetch
-//! the revision as the newest. The agent fetches the lists; this module decides when the check is complete.
+//! Nodes reject a peer whose certificate is revoked. However, a node misses the revocation if it was down or had not
+//! joined yet. That node could accept a forged revision from the revoked peer, and the whole fleet would then replicate
+//! that revision. The agent fetches the lists; this module decides when the check is complete.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -23,7 +23,7 @@ pub struct StartupRevocationCheck {
 }
 
 impl Default for StartupRevocationCheck {
-    /// Returns an open gate.
+    /// Returns a check that has already finished.
     fn default() -> Self {
         Self {
             is_finished: watch::Sender::new(true),
@@ -32,12 +32,11 @@ impl Default for StartupRevocationCheck {
 }
 
 impl StartupRevocationCheck {
-    /// Closes the gate until [`StartupRevocationCheck::finish`] is called.
+    /// Blocks documents from peers until [`StartupRevocationCheck::finish`] is called.
     pub fn begin(&self) {
         self.is_finished.send_replace(false);
     }
 
-    /// Opens the gate, once this node has the revocation lists.
     pub fn finish(&self) {
         self.is_finished.send_replace(true);
     }
@@ -63,14 +62,14 @@ impl StartupRevocationCheck {
 pub struct RevocationQuery {
     /// The peers that have responded. A peer whose request failed is queried again.
     responded: BTreeSet<NodeId>,
-    /// The time at which [`RESPONSE_TIMEOUT`] started to run.
     timer_started_at: Option<Instant>,
 }
 
 impl RevocationQuery {
-    /// Starts the query. With `may_time_out`, the timeout starts now, so the check finishes even if no peer responds.
-    /// This suits a node that already has the fleet's documents, or received a revocation list with its certificate.
-    /// Otherwise the first response starts the timeout.
+    /// Starts the query. Normally the first response starts the timeout.
+    ///
+    /// With `may_time_out`, the timeout starts now, so the check finishes even if no peer responds. Set it if this node
+    /// already has the fleet's documents, or received a revocation list with its certificate.
     pub fn new(may_time_out: bool, now: Instant) -> Self {
         Self {
             responded: BTreeSet::new(),
@@ -94,7 +93,6 @@ impl RevocationQuery {
         self.start_timeout(now);
     }
 
-    /// Starts the timeout, unless it is already running.
     pub fn start_timeout(&mut self, now: Instant) {
         self.timer_started_at.get_or_insert(now);
     }

@@ -13,7 +13,8 @@ fn id(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
 }
 
-/// Returns the view of a new node that is connected to `peers`.
+/// Returns the view of a new node that is connected to `peers`. `unreached_seeds` are the peer addresses in its
+/// configuration to which it has never connected.
 fn view(peers: &[&str], unreached_seeds: &[&str]) -> View {
     let member = |name: &&str| Member {
         report: blank_report(id(name), 1, "192.0.2.1:7400".parse().unwrap()).into(),
@@ -95,7 +96,7 @@ fn wait_for_unreached_seeds_is_bounded() {
 }
 
 #[test]
-fn existing_list_suffices_if_no_peer_responds() {
+fn check_finishes_without_responses_if_it_may_time_out() {
     let now = Instant::now();
     let may_time_out = true;
     let query = RevocationQuery::new(may_time_out, now);

@@ -24,10 +24,10 @@ use crate::view::{LinkState, PeerObservation};
 /// How often a live member's last-seen time is persisted.
 const LAST_SEEN_PERSIST_INTERVAL: Duration = Duration::from_secs(600);
 
-/// The number of gossip intervals for which refused connections mark a peer as dead, even if gossip reports it alive.
+/// A peer that refuses connections counts as dead for this many gossip intervals, even if gossip reports it as alive.
 ///
-/// Gossip notices a real failure in about five intervals. If the peer is still alive in gossip after this limit,
-/// something like a firewall causes the refusals.
+/// Gossip notices a real failure in about five intervals. If gossip still reports the peer as alive after this limit,
+/// the peer is running and the refusals have another cause, such as a firewall.
 const REFUSAL_PRECEDENCE_INTERVALS: u32 = 10;
 
 /// The nodes that gossip currently knows.
@@ -44,15 +44,13 @@ pub struct GossipNode {
     pub is_alive: bool,
     /// Whether a heartbeat arrived within about the last two gossip intervals.
     pub has_recent_heartbeat: bool,
-    /// Whether gossip has scheduled the node for deletion and no longer propagates its state.
+    /// Whether the node has been silent for so long that gossip no longer propagates its state, and will delete it.
     pub is_expiring: bool,
 }
 
 impl GossipState {
-    /// Adds one generation (run) of a node, unless a higher-ranked generation of that node is known (invariant I5).
-    ///
-    /// A generation that gossip has scheduled for deletion, after a long silence, ranks below all that are not
-    /// scheduled. Otherwise, the higher generation number wins.
+    /// Adds a node. If several generations of a node are added, only the newest is kept (invariant I5). As an
+    /// exception, an expiring generation always loses to a generation that is not expiring.
     pub fn add(&mut self, node: GossipNode) {
         let existing = self.nodes.get(&node.facts.report.id);
         if existing.is_none_or(|existing| existing.rank() < node.rank()) {
@@ -77,7 +75,6 @@ impl GossipState {
 }
 
 impl GossipNode {
-    /// Returns the sort key of a node's generations: one that is not expiring wins, and then the higher number.
     fn rank(&self) -> (bool, u64) {
         (!self.is_expiring, self.facts.report.generation)
     }
@@ -90,10 +87,10 @@ pub(crate) struct Roster {
     clock: Clock,
     /// How long a removed node stays stored after it was last seen.
     member_retention: Duration,
-    /// How long a peer whose port refuses connections counts as dead, even though gossip still reports it as alive.
+    /// See [`REFUSAL_PRECEDENCE_INTERVALS`].
     refusal_precedence: Duration,
     stored_members: BTreeMap<NodeId, KnownMember>,
-    /// The Unix time at which each member was last live. The store has this time too, but updates it only rarely.
+    /// The exact Unix time at which each member was last live. The time in `stored_members` is updated only rarely.
     last_live_at_ms: BTreeMap<NodeId, i64>,
     is_established: bool,
 }
@@ -110,7 +107,7 @@ impl Roster {
             .into_iter()
             .map(|member| (member.report.id.clone(), member))
             .collect();
-        // If every member was last seen before the retention period, the stored list no longer describes the fleet.
+        // If no member has been seen for the whole retention period, the stored list no longer describes the fleet.
         let now_ms = clock.now_ms();
         let is_outdated = !stored_members.is_empty()
             && stored_members
@@ -128,8 +125,10 @@ impl Roster {
         })
     }
 
-    /// Returns whether this node is a confirmed member of a fleet. Until then, seeds that it has never reached count as
-    /// dead members in the quorum. Afterwards, only the stored members count, and seeds serve only to find peers.
+    /// Returns whether this node has joined or founded a fleet.
+    ///
+    /// Until then, each *seed* (a peer address in the configuration) that this node has never reached counts as a dead
+    /// member. Afterwards, only the stored members determine the quorum, and seeds serve only to find peers.
     pub(crate) fn is_established(&self) -> bool {
         self.is_established
     }
@@ -140,7 +139,6 @@ impl Roster {
         Ok(())
     }
 
-    /// Returns the Unix time at which a member was last live, from memory or from the store, whichever is later.
     fn last_seen_ms(&self, id: &NodeId) -> Option<i64> {
         let persisted = self
             .stored_members
@@ -183,7 +181,7 @@ impl Roster {
         stored.chain(gossiped).filter(is_included).collect()
     }
 
-    /// Returns the observation of a member that gossip does not know, whose report is the stored one.
+    /// Returns the observation of a member that gossip does not know. The observation uses the member's stored report.
     fn observe_stored_member(
         &self,
         id: &NodeId,
@@ -206,7 +204,6 @@ impl Roster {
         }
     }
 
-    /// Returns the observation of a node that gossip knows, whose report is therefore *current*.
     fn observe_gossip_node(
         &self,
         id: &NodeId,
@@ -239,7 +236,7 @@ impl Roster {
             // at every refresh.
             return observation;
         }
-        // For a dead peer, the exact time at which it was last live no longer changes.
+        // A dead peer gets the exact time at which it was last live, because that time no longer changes.
         let last_seen_ms = self.last_seen_ms(id).unwrap_or(observation.last_seen_ms);
         PeerObservation {
             last_seen_ms,
@@ -248,10 +245,10 @@ impl Roster {
     }
 
     /// Persists the live members, writing only changes that matter after a restart. Deletes the `removed` members that
-    /// were last seen before the retention period.
+    /// have not been seen for `member_retention`.
     ///
-    /// Members never expire by time alone, because a node that forgot one would compute a smaller quorum than its
-    /// peers. The address of a `removed` node is retained for a while, in case the node returns.
+    /// Other members are never deleted, because a node that forgot a member would compute a smaller quorum than its
+    /// peers. A `removed` member is retained for a while so that this node can reconnect if that member returns.
     pub(crate) fn persist(
         &mut self,
         observations: &BTreeMap<NodeId, PeerObservation>,
@@ -341,8 +338,8 @@ pub(crate) fn highest_term(observations: &BTreeMap<NodeId, PeerObservation>) -> 
 
 /// The nodes that the fleet has removed, according to the newest overrides.
 ///
-/// Each revision is parsed once. An unreadable revision changes nothing, because wrongly treating a node as removed
-/// would shrink the quorum.
+/// If a revision of the overrides cannot be parsed, the previous set stays in effect. A guess could wrongly treat a
+/// node as removed, which would shrink the quorum.
 #[derive(Debug)]
 pub(crate) struct RemovedNodes {
     documents: Arc<Documents>,
@@ -428,7 +425,7 @@ mod tests {
             );
             observations.contains_key(&a)
         };
-        // The member was last seen before the retention period, but stays while it is not removed.
+        // The member has not been seen for longer than `RETENTION`, but is kept because it has not been removed.
         let none_removed = BTreeSet::new();
         roster.persist(&BTreeMap::new(), &none_removed).unwrap();
         assert!(is_observed(&roster, &none_removed) && is_observed(&load(&store), &none_removed));
@@ -447,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn node_stays_established_unless_all_members_are_outdated() {
+    fn node_stays_established_unless_no_member_was_seen_within_the_retention() {
         let directory = tempfile::tempdir().unwrap();
         let store = Store::open(directory.path().join("state.redb")).unwrap();
         assert!(!load(&store).is_established());

@@ -11,7 +11,6 @@ use tokio_util::sync::CancellationToken;
 
 /// The interval between lookups once all seeds have addresses.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
-/// The minimum interval between warnings about a seed that cannot be resolved.
 const WARNING_INTERVAL: Duration = Duration::from_secs(3_600);
 /// The interval between lookups while a seed has no address.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);

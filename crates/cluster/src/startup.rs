@@ -60,7 +60,8 @@ pub(crate) async fn start(
     components.spawn_tasks(config).await
 }
 
-/// Checks that the certificate names this node and fleet, and includes the advertised address if it lists any.
+/// Checks that the certificate names this node and fleet. If the certificate lists IP addresses, they must include the
+/// node's advertised address.
 fn check_identity(config: &ClusterConfig, network: &dyn Network) -> Result<(), ClusterError> {
     let identity = network.identity();
     if identity.fleet != config.fleet || identity.node_id() != Some(&config.node_id) {
@@ -87,7 +88,6 @@ struct Components {
     documents: Arc<Documents>,
     links: Arc<Links>,
     network: Arc<dyn Network>,
-    /// The number that identifies this run of the agent.
     generation: u64,
     wake_driver: Arc<Notify>,
     /// Notified whenever chitchat has processed a message.
@@ -107,7 +107,6 @@ impl Components {
         let node = config.node_id.clone();
         let history_limit = config.history_limit;
         let history_bytes = config.history_bytes;
-        // Disk access blocks, so load the documents on another thread.
         let task_store = Arc::clone(&store);
         let task_wake_driver = Arc::clone(&wake_driver);
         let load = offload(move || {
@@ -381,7 +380,7 @@ fn chitchat_config(config: &ClusterConfig, generation: u64) -> ChitchatConfig {
         cluster_id: config.fleet.to_string(),
         gossip_interval: interval,
         listen_addr: config.address,
-        // chitchat needs no seeds: `Links` connects to them, and the driver gossips with each seed that responds.
+        // `Links` connects to the seeds, and the driver starts gossip with them, so chitchat needs no seed list.
         seed_nodes: Vec::new(),
         failure_detector_config: FailureDetectorConfig {
             phi_threshold: PHI_THRESHOLD,
@@ -392,8 +391,8 @@ fn chitchat_config(config: &ClusterConfig, generation: u64) -> ChitchatConfig {
         },
         marked_for_deletion_grace_period: DELETED_KEY_GRACE_PERIOD,
         catchup_callback: None,
-        // On each change, chitchat copies the state of every node that passes this predicate for its watchers. hafleet
-        // has no watchers, so rejecting all nodes avoids the copies. Failure detection is unaffected.
+        // chitchat publishes a copy of each live node's state on a watch channel, filtered by this predicate. hafleet
+        // does not read that channel, so rejecting all nodes avoids the copies. Failure detection is unaffected.
         extra_liveness_predicate: Some(Box::new(|_| false)),
     }
 }

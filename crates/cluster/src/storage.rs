@@ -14,8 +14,8 @@ use crate::store::{Conflict, HistoryRecord, KnownMember, Store, StoreChange, Sto
 /// Runs `work` on the blocking thread pool. Returns `None` if the runtime is shutting down or `work` panics. A panic
 /// still stops the agent, whose panic hook observes every thread.
 ///
-/// The callers bound the number of concurrent calls: one write and one repair per document, one term change, and one
-/// call per peer request, which HTTP/2 limits.
+/// The number of concurrent calls is bounded. There is at most one write and one repair per document, one term change,
+/// and one call per peer request. HTTP/2 limits the number of concurrent requests.
 pub(crate) async fn offload<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Option<T> {
@@ -31,8 +31,8 @@ pub trait Storage: Debug + Send + Sync + 'static {
     /// Returns a name for error messages, such as the file's path.
     fn name(&self) -> String;
 
-    /// Binds the storage to `node` and returns the generation of this run: `now_ms` or the previous generation plus
-    /// one, whichever is higher. Fails if the storage belongs to another node.
+    /// Records `node` as the owner, and returns the generation of this run: `max(now_ms, previous generation + 1)`.
+    /// Fails if the storage belongs to another node.
     fn begin_generation(&self, node: &NodeId, now_ms: i64) -> Result<u64, StoreError>;
 
     /// Ensures that the next run's generation exceeds `generation`.
@@ -41,7 +41,6 @@ pub trait Storage: Debug + Send + Sync + 'static {
     /// Returns whether this node is *established*: a leader has admitted it to a fleet, or it has founded one.
     fn is_established(&self) -> Result<bool, StoreError>;
 
-    /// Records that this node is established.
     fn establish(&self) -> Result<(), StoreError>;
 
     fn highest_term(&self) -> Result<Term, StoreError>;
@@ -94,8 +93,8 @@ pub trait Storage: Debug + Send + Sync + 'static {
     /// Applies `change` to `kind` atomically.
     fn apply(&self, kind: DocumentKind, change: &StoreChange) -> Result<(), StoreError>;
 
-    /// Erases the bodies of `kind` that match `should_erase`, except that of `newest`, and leaves no trace of them on
-    /// disk. Returns their number. The default implementation has no disk and does nothing.
+    /// Erases the bodies of `kind` that match `should_erase`, leaving no trace on disk. The body of `newest` is always
+    /// kept. Returns the number of erased bodies. The default implementation has no disk and does nothing.
     fn erase_bodies(
         &self,
         _kind: DocumentKind,
@@ -105,7 +104,6 @@ pub trait Storage: Debug + Send + Sync + 'static {
         Ok(0)
     }
 
-    /// Returns the stored member list.
     fn members(&self) -> Result<Vec<KnownMember>, StoreError>;
 
     /// Stores the `updated` members and deletes those whose node IDs are in `expired`.
@@ -122,11 +120,11 @@ pub struct Promises {
 }
 
 impl Promises {
-    /// Decides a request to promise `term` to `leader`, if that is possible without a write. Returns:
+    /// Checks a request to promise `term` to `leader` against the earlier promises. Returns:
     ///
     /// - `None` if the promise is new. The caller must persist it.
     /// - `Some(term)` if the same promise was already made.
-    /// - A higher term, which `leader` must exceed, if the promise is rejected.
+    /// - `Some(higher_term)` if the request is rejected. `leader` must exceed that term in its next attempt.
     pub fn check(&self, term: Term, leader: &NodeId) -> Option<Term> {
         if self.highest_term > term {
             return Some(self.highest_term);
@@ -135,8 +133,8 @@ impl Promises {
             Some((promised, promised_to)) if *promised == term && promised_to == leader => {
                 Some(term)
             }
-            // The term is already promised to another leader, and only one leader per term may get a quorum. Returning
-            // `promised` itself could signal success, so return the next term.
+            // The term is already promised to another leader, so the request is rejected. `promised` may equal `term`,
+            // which the caller would read as success, so return the next term.
             Some((promised, _)) if *promised >= term => Some(promised.next()),
             _ => None,
         }

@@ -11,9 +11,9 @@ use hafleet_model::report::NodeReport;
 
 /// The largest accepted increase over the highest known term.
 ///
-/// A new node must accept the fleet's term in one step, and even one election per minute takes two years to reach this
-/// value. An attacker can raise the term by at most this much per message, so exhausting the terms takes billions of
-/// messages.
+/// The limit must be high, because a new node jumps from term 0 to the fleet's term. Even with one election per minute,
+/// a fleet takes two years to reach this term. The limit still means that an attacker needs billions of messages to
+/// exhaust the terms.
 pub const MAX_TERM_STEP: u64 = 1_000_000;
 
 pub fn is_far_above(term: Term, known: Term) -> bool {

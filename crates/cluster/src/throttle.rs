@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// The minimum interval between two log entries for the same error.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]

@@ -23,10 +23,11 @@ use crate::leadership::{ElectionPeer, Presence, Role};
 pub enum LinkState {
     /// The first connection attempt is in progress.
     Connecting,
-    /// The peer is connected and authenticated.
     Connected,
     /// The peer's port refuses connections, so no process listens on it.
-    Refused { since: Instant },
+    Refused {
+        since: Instant,
+    },
     /// The connection failed for any other reason.
     Unreachable {
         since: Instant,
@@ -42,7 +43,6 @@ pub enum ConnectionSide {
     Remote,
 }
 
-/// A member's availability, as seen by this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Liveness {
     /// The member is connected, or alive in gossip and not known to have exited.
@@ -81,13 +81,13 @@ pub struct Member {
     pub link: Option<LinkState>,
     /// A digest of the conflict IDs for each document that has conflicts.
     pub conflict_digests: BTreeMap<DocumentKind, Digest>,
-    /// Whether the member counts towards the quorum. A node removed from the fleet does not, until readmitted.
+    /// Whether the member counts towards the quorum. `false` if the node was removed from the fleet and not readmitted.
     pub is_counted: bool,
 }
 
 impl Member {
-    /// Returns how long this node has failed to connect to the member while gossip reports it as alive. A member that
-    /// has just crashed is also in this state, until gossip detects the failure.
+    /// Returns how long a [`Liveness::Suspect`] member has been unreachable, or `None` for other members. A member that
+    /// has just crashed can also be suspect, until gossip detects the failure.
     pub fn unreachable_for(&self) -> Option<Duration> {
         match (&self.liveness, self.link.as_ref()?) {
             (
@@ -142,7 +142,7 @@ pub struct View {
 
 /// The lack of a live majority of seeds, which prevents a quorum.
 ///
-/// If a fleet forms during a partition, each side may hold a majority of the nodes that it has met, but only one can
+/// If a fleet forms during a partition, each side may hold a majority of the nodes that it knows. Only one side can
 /// hold a majority of the seeds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SeedShortfall {
@@ -176,7 +176,7 @@ impl View {
         self.counted().count() + self.unreached_seeds.len()
     }
 
-    /// Returns whether a majority of the fleet is live. A quorum needs more than that (see [`Self::is_quorum`]).
+    /// Returns whether a majority of the fleet is live. [`Self::is_quorum`] has further conditions.
     fn are_most_live(&self) -> bool {
         self.live_count() * 2 > self.known_count()
     }
@@ -222,13 +222,13 @@ impl View {
         self.is_quorum(|member| member.liveness.is_live())
     }
 
-    /// Returns whether most members are live, but form no quorum because too few of them are admitted (*established*).
+    /// Returns whether the quorum is missing only because too many live members are new and not yet admitted.
     pub fn lacks_established_quorum(&self) -> bool {
         self.seed_shortfall.is_none() && self.are_most_live() && !self.has_quorum()
     }
 
-    /// Returns `(live, total)` to explain a missing quorum. If most members are live, the counts are those of the group
-    /// that falls short: the seeds or the admitted members. Otherwise they are those of the whole fleet.
+    /// Returns `(live, total)` for the group of nodes that explains a missing quorum. That group is normally the whole
+    /// fleet. If most of the fleet is live, the group is either the seeds or the admitted members.
     pub fn quorum_counts(&self) -> (usize, usize) {
         match &self.seed_shortfall {
             Some(shortfall) if self.are_most_live() => (
@@ -244,13 +244,13 @@ impl View {
 
     /// Returns whether `member` belongs to a different fleet. `local_fleet_id` is the ID in this node's documents.
     ///
-    /// Usually this just compares the IDs. The hard case is a member with an ID while this node has none. A fleet gets
-    /// its ID at its first unforced write, and nodes learn it one by one, so the ID may be this fleet's own. The member
-    /// is then foreign only if both of these conditions hold:
+    /// Usually this just compares the fleet IDs. That does not work if the member has a fleet ID and this node has
+    /// none. A fleet gets its ID at its first unforced spec write, so this node may simply not have learned the ID yet.
+    /// In that case, the member is foreign only if both of these conditions hold:
     ///
-    /// - A majority of the nodes *opposes* the member's ID. Live nodes without an ID oppose it. So do the live nodes
-    ///   with the most common ID, if that ID is not the member's.
-    /// - Some live node without an ID has a spec, so there are documents that the member's could replace.
+    /// - A majority of the nodes *opposes* the member's fleet ID. A live node opposes it if that node has no fleet ID,
+    ///   or has a different ID that is the most common among the live nodes.
+    /// - Some live node without a fleet ID has a spec, which the member's documents could overwrite.
     pub(crate) fn is_foreign(&self, local_fleet_id: Option<FleetId>, member: &Member) -> bool {
         let member_fleet_id = member.report.fleet_id;
         if local_fleet_id.is_some() || member_fleet_id.is_none() {
@@ -285,14 +285,13 @@ impl View {
             .max_by_key(|&(fleet_id, count)| (count, fleet_id))
     }
 
-    /// Returns the live members whose agents predate fleet IDs. The fleet gets no ID while there are any.
+    /// Returns the live members whose agents are too old to support fleet IDs.
     pub fn without_fleet_id_support(&self) -> impl Iterator<Item = &Member> {
         let live = self.counted().filter(|member| member.liveness.is_live());
         live.filter(|member| !member.report.supports_fleet_ids)
     }
 
-    /// Returns whether the next spec write may generate the fleet ID: no member has one, there is a quorum, and all
-    /// live members support fleet IDs.
+    /// Returns whether the next spec write may generate the fleet ID.
     pub fn can_generate_fleet_id(&self) -> bool {
         let mut members = self.members.iter();
         self.has_quorum()
@@ -322,8 +321,8 @@ impl View {
         });
         let mut absent: Vec<_> = dead.chain(unreached).collect();
 
-        // Seeds that are not live are usually listed above, as dead members. List them as seeds only if most members are
-        // live, because only the seeds can then explain the missing quorum.
+        // A dead seed is usually already in `absent`, as a dead member. List the seeds separately only if most members
+        // are live, because the seeds are then the only reason for the missing quorum.
         if let Some(shortfall) = &self.seed_shortfall
             && self.are_most_live()
         {
@@ -381,9 +380,11 @@ pub(crate) struct PeerObservation {
     pub(crate) has_left: bool,
     /// The node to which the peer wants to hand over leadership.
     pub(crate) successor: Option<NodeId>,
-    /// Whether gossip takes precedence over refused connections. This is the case once the peer's port has refused them
-    /// for longer than gossip needs to detect a failure. If gossip still reports the peer as alive by then, something
-    /// like a firewall causes the refusals, and the peer has not exited. Also set for a leader that other nodes can reach.
+    /// Whether to trust gossip even though the peer's port refuses connections. A refusal normally proves that the peer
+    /// has exited, but a firewall can also cause it. This flag is set in two cases:
+    ///
+    /// - The refusals have lasted for longer than gossip needs to detect an exit.
+    /// - The peer is the leader, and another node can reach it.
     pub(crate) is_refusal_outweighed: bool,
     pub(crate) link: Option<LinkState>,
     pub(crate) conflict_digests: BTreeMap<DocumentKind, Digest>,
@@ -415,7 +416,7 @@ impl PeerObservation {
         }
     }
 
-    /// Returns whether the peer is connected and its report, with any leadership claim, has arrived through gossip.
+    /// Returns whether the peer is connected and its current report has arrived, so that its leadership claim is known.
     pub(crate) fn is_connected(&self) -> bool {
         self.is_current && self.link == Some(LinkState::Connected)
     }
@@ -450,7 +451,6 @@ impl PeerObservation {
         }
     }
 
-    /// Returns the part of this observation that the leader election uses.
     pub(crate) fn election_peer(&self) -> ElectionPeer {
         ElectionPeer {
             id: self.report.id.clone(),
@@ -486,8 +486,8 @@ impl PeerObservation {
     }
 }
 
-/// Returns, for each document, the newest revision of each live peer, mapped to the peers that have that revision.
-/// Revisions of other fleets are excluded.
+/// Groups the live peers by their newest revision of each document: document → revision → peers. Revisions of other
+/// fleets are excluded.
 pub(crate) fn held_by_peers(
     view: &View,
     documents: &Documents,
@@ -519,7 +519,6 @@ pub(crate) fn held_by_peers(
 mod tests {
     use super::*;
 
-    /// Returns a peer that is alive in gossip and whose connection is in the state `link`.
     fn observation(link: LinkState) -> PeerObservation {
         PeerObservation {
             report: Arc::new(crate::facts::blank_report(
@@ -615,7 +614,7 @@ mod tests {
     }
 
     #[test]
-    fn stored_claim_is_ignored() {
+    fn leadership_claim_from_the_stored_member_list_is_ignored() {
         let mut stored = observation(LinkState::Connecting);
         Arc::make_mut(&mut stored.report).claim = Some(Term(7));
         assert_eq!(stored.election_peer().claim, Some(Term(7)));

@@ -11,7 +11,8 @@ use crate::view::View;
 
 /// A vote in which a node asks its peers to promise that they accept only this node as the leader of a term.
 ///
-/// A node uses a vote to win an election. A leader uses one to confirm its term before it changes an external system.
+/// A node starts a vote to win an election. A leader starts a vote to confirm its term before it changes an external
+/// system.
 #[derive(Debug, Clone)]
 pub struct TermVote {
     view: Arc<View>,
@@ -47,12 +48,11 @@ impl TermVote {
         self.term
     }
 
-    /// Returns the peers that have not responded yet.
     pub fn pending(&self) -> Vec<NodeId> {
         self.pending.iter().cloned().collect()
     }
 
-    /// Records a peer's response. Returns `false` if none was expected from that peer.
+    /// Records a peer's response. Returns `false` if the peer was not asked or has already responded.
     pub fn record(&mut self, peer: &NodeId, has_promised: bool) -> bool {
         let is_expected = self.pending.remove(peer);
         if is_expected && has_promised {

@@ -1,4 +1,5 @@
-//! Finds out whether another node can access the resources, such as DNS zones or clusters, that the leader cannot.
+//! Finds out whether a follower can access the external resources that the leader cannot, such as DNS zones or
+//! Kubernetes clusters.
 //!
 //! The leader gossips a *key* (a digest) for each resource that it cannot access. Each follower probes those resources
 //! and gossips the results. Leadership moves only if a follower succeeded, so a resource denied to every node causes no
@@ -25,7 +26,7 @@ use crate::virtual_ip::elastic::read::check_access;
 
 /// The shortest interval between two probes of a resource by one node.
 const MIN_INTERVAL: Duration = Duration::from_secs(30);
-/// The probe interval per live node. A large fleet probes less often, because AWS rate-limits the account.
+/// The probe interval grows by this much for each live node, because AWS applies one rate limit to the whole account.
 const INTERVAL_PER_NODE: Duration = Duration::from_secs(3);
 /// The delay between the first probes of consecutive nodes.
 const STAGGER: Duration = Duration::from_millis(200);
@@ -41,7 +42,6 @@ pub struct AccessLoop {
     zones: Arc<dyn ZoneLookup>,
     /// The keys of the resources that the leader could not access in the last round. `None` if this node was leader.
     requested: Option<BTreeSet<String>>,
-    /// The probe state of each requested resource, by key.
     results: BTreeMap<String, ProbeState>,
 }
 
@@ -73,7 +73,6 @@ impl AccessLoop {
         }
     }
 
-    /// Returns whether this node can access the resource.
     async fn probe(&self, probe: &Probe, view: &View) -> bool {
         match probe {
             Probe::Source(query) => self.ec2.instances(query).await.is_ok(),
@@ -172,7 +171,8 @@ impl Reconcile for AccessLoop {
             Some(keys) => self.probe_requested(&keys, &view).await,
             None => self.results.clear(),
         }
-        // Publish the resources that this node failed to access while it was the leader, and the results of its probes.
+        // `faults` lists the jobs that failed while this node was the leader. Publish their resources as inaccessible,
+        // together with the probe results.
         let denied = faults.keys().filter_map(Job::resource);
         let denied = denied.map(|resource| (resource.key(), false));
         let results = self.results.iter();

@@ -22,7 +22,6 @@ use crate::gossip::GossipStreamError;
 use crate::proto;
 use crate::view::{ConnectionSide, LinkState};
 
-/// The disconnection reason if the peer closed the stream cleanly.
 const CLOSED_BY_PEER: &str = "the peer closed the gossip stream";
 
 /// A link is *flapping* if two consecutive connections are shorter than this. It then reconnects with backoff.
@@ -31,7 +30,6 @@ const MIN_STABLE_DURATION: Duration = Duration::from_secs(1);
 pub(super) struct LinkRunner {
     pub(super) links: Arc<Links>,
     pub(super) address: SocketAddr,
-    /// The gossip frames that are queued for the peer.
     pub(super) frames: mpsc::Receiver<Bytes>,
     /// A signal that ends the current backoff early.
     pub(super) retry_now: Arc<Notify>,
@@ -66,13 +64,13 @@ impl LinkRunner {
                     let is_flapping = previous_was_short && is_short;
                     previous_was_short = is_short;
                     if !is_flapping {
-                        // The peer may have just exited, even right after starting. Reconnect immediately to find out.
+                        // Reconnect immediately to find out whether the peer has exited.
                         self.backoff.reset();
                         continue;
                     }
                 }
                 Err(error) => {
-                    // A refusal means that the peer exited. That explains the last short connection, so forget it.
+                    // The peer has exited, so its last short connection was not a sign of flapping.
                     if error.is_refused() {
                         previous_was_short = false;
                     }
@@ -86,7 +84,6 @@ impl LinkRunner {
     async fn wait_before_retry(&mut self) {
         let jitter = rand::rng().random_range(0.5..1.0);
         let delay = self.backoff.next_delay().mul_f64(jitter);
-        // Both the timeout and the notification mean that it is time to retry.
         let _ = tokio::time::timeout(delay, self.retry_now.notified()).await;
     }
 
@@ -202,7 +199,6 @@ impl LinkRunner {
         }
     }
 
-    /// Logs a failed connection attempt, and marks the link as refused or unreachable.
     fn record_failure(&mut self, error: &ConnectError) {
         self.log_failure(error);
         let now = Instant::now();
@@ -228,7 +224,7 @@ impl LinkRunner {
     }
 }
 
-/// Returns a link's state after `error`. The start time is kept for as long as the failure is of the same kind.
+/// Returns a link's state after `error`. Repeated failures of the same kind keep the original `since`.
 fn state_after_failure(previous: &LinkState, error: &ConnectError, now: Instant) -> LinkState {
     if error.is_refused() {
         let since = match previous {

@@ -7,21 +7,21 @@ use hafleet_model::NodeId;
 
 use crate::view::PeerObservation;
 
-/// The result of the last succession attempt, as it affects the leader's liveness.
+/// What the last succession attempt revealed about whether the leader is alive.
 #[derive(Debug, Default)]
 pub(super) enum LeaderEvidence {
     /// There was no attempt, or it was inconclusive.
     #[default]
     None,
-    /// A peer can reach the leader. Until the deadline, a refused connection indicates only a network problem.
+    /// A peer can reach the leader. Until the given deadline, a refused connection to the leader is treated as a
+    /// network problem, and not as proof that the leader has exited.
     Reachable(NodeId, Instant),
     /// A quorum cannot reach the leader, so the leader should be treated as dead.
     Unreachable(NodeId),
 }
 
 impl LeaderEvidence {
-    /// Applies the evidence to the leader's entry in `observations`. `Reachable` expires at its deadline, and
-    /// `Unreachable` when the leader responds again or is no longer known.
+    /// Applies the evidence to the leader's entry in `observations`, and discards evidence that has expired.
     pub(super) fn apply_to(
         &mut self,
         observations: &mut BTreeMap<NodeId, PeerObservation>,

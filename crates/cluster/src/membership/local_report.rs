@@ -15,7 +15,7 @@ use crate::facts::Facts;
 #[derive(Debug)]
 pub struct LocalReport {
     facts: Mutex<Facts>,
-    /// The reason why this node has resigned, which overrides the eligibility in its report.
+    /// The reason given to [`LocalReport::resign`]. While it is set, this node is ineligible to lead.
     resigned: Mutex<Option<String>>,
     /// Whether this node is stopping and wants to hand over leadership.
     is_handing_over: AtomicBool,
@@ -56,7 +56,7 @@ impl LocalReport {
         self.wake.notify_one();
     }
 
-    /// Makes this node name a successor for as long as it is the leader.
+    /// Starts handing over leadership. While this node is still the leader, its gossip names a peer as its successor.
     pub fn hand_over(&self) {
         self.is_handing_over.store(true, Ordering::Relaxed);
         self.wake.notify_one();

@@ -23,7 +23,7 @@ use rules::{RepairAction, RepairState, RevisionFetch, adopt_fetched};
 
 /// The timeout per fetch, long enough for the largest document on a slow network.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(60);
-/// The maximum number of consecutive fetches for one document, so that it cannot starve the other documents.
+/// The maximum number of consecutive fetches for one document, so that one document cannot starve the others.
 const BATCH_SIZE: usize = 64;
 
 #[derive(Debug, thiserror::Error)]
@@ -81,7 +81,7 @@ pub(crate) async fn fetch_missing_attachments(
     Ok(document.with_attachments(&attachments))
 }
 
-/// The task that keeps this node's documents up to date with its peers'.
+/// The task that fetches missing revisions from peers.
 pub(crate) struct Repairer {
     pub(crate) documents: Arc<Documents>,
     pub(crate) links: Arc<Links>,

@@ -26,7 +26,7 @@ pub enum RepairAction {
     Wait(Option<Duration>),
 }
 
-/// An attempt to fetch one revision by trying each of its `holders`, the peers that may have it. The attempt fails with
+/// An attempt to fetch one revision. It tries each *holder*, a peer that may have the revision. The final error is
 /// "not found" only if every holder responds that it lacks the revision.
 #[derive(Debug)]
 pub struct RevisionFetch {
@@ -53,8 +53,10 @@ impl RevisionFetch {
         self.revision_id
     }
 
-    /// Returns a connection to the next holder for which `connect` succeeds, or `None` if no holder is left. A holder
-    /// without a connection is recorded as `NoHolder` rather than "not found", because it may have the revision.
+    /// Returns a connection to the next holder, or `None` if no holder is left.
+    ///
+    /// A holder is skipped if `connect` fails. That does not count as "not found", because the holder may have the
+    /// revision.
     pub fn next_holder<W>(&mut self, connect: impl Fn(&NodeId) -> Option<W>) -> Option<W> {
         while let Some(holder) = self.holders.pop_front() {
             match connect(&holder) {
@@ -65,7 +67,6 @@ impl RevisionFetch {
         None
     }
 
-    /// Records the current peer's failure, keeping the most informative error.
     pub fn record_failure(&mut self, error: RepairError) {
         let is_at_least_as_informative =
             |previous: &RepairError| error_rank(&error) >= error_rank(previous);
@@ -92,7 +93,7 @@ fn error_rank(failure: &RepairError) -> u8 {
 #[derive(Debug)]
 pub struct RepairState {
     kind: DocumentKind,
-    /// How long to wait for the leader's push before fetching a revision that a peer reports.
+    /// How long to wait for the leader to push a revision before fetching that revision from a peer.
     push_grace_period: Duration,
     target: Option<RepairTarget>,
     /// The end of the backoff after a failed fetch.
@@ -100,11 +101,11 @@ pub struct RepairState {
     backoff: Backoff,
     /// The peers that were live at the last backfill.
     backfill_peers: Vec<NodeId>,
-    /// The missing revisions that none of `backfill_peers` has any more.
+    /// The missing revisions that all `backfill_peers` have reported as not found.
     unobtainable: HashSet<RevisionId>,
 }
 
-/// The peer revision that this node needs in order to catch up.
+/// The revision that this node must fetch in order to catch up.
 #[derive(Debug, Clone, Copy)]
 struct RepairTarget {
     revision_id: RevisionId,
@@ -144,7 +145,6 @@ impl RepairState {
             revision_id,
             first_seen_at,
         });
-        // Give the leader's push time to arrive before fetching the revision.
         let grace_ends_at = first_seen_at + self.push_grace_period;
         let due = retry_at.map_or(grace_ends_at, |retry_at| retry_at.max(grace_ends_at));
         if now < due {
@@ -155,8 +155,8 @@ impl RepairState {
 
     /// Returns the highest revision that this node needs, and the peers that have it.
     ///
-    /// A revision is needed if it is newer than this node's newest revision (its *head*). It is also needed if it
-    /// has the head's revision number but a lesser digest, and is not yet listed as a conflict.
+    /// A revision is needed if it is newer than this node's newest revision (its *head*), or if it is a conflict that
+    /// this node has not recorded yet.
     fn find_target(&self, view: &View, documents: &Documents) -> Option<(RevisionId, Vec<NodeId>)> {
         let kind = self.kind;
         let local_head = documents
@@ -165,8 +165,8 @@ impl RepairState {
         let holders_by_revision = held_by_peers(view, documents).remove(&kind)?;
         let is_needed = |revision_id: &RevisionId| match local_head {
             None => true,
-            // The peer has a different body under the same revision number, and the local body wins. Fetch the losing
-            // body once, to list it as a conflict. Observed documents (the endpoints) keep no conflicts.
+            // The peer's revision has the same number as the head, but loses because of its lesser digest. Fetch it
+            // once, to record it as a conflict. The endpoints (`is_observed`) keep no conflicts.
             Some(local_head)
                 if local_head.revision == revision_id.revision && local_head > *revision_id =>
             {
@@ -180,7 +180,7 @@ impl RepairState {
             .find(|(revision_id, _)| is_needed(revision_id))
     }
 
-    /// Returns a fetch of the newest revision that is known only by its ID, or a wait if there is nothing to backfill.
+    /// Returns the next backfill action. Missing revisions are fetched newest first.
     fn backfill(&mut self, view: &View, documents: &Documents) -> RepairAction {
         let holders = live_peers(view);
         // A newly live peer may have the revisions that the others lacked.

@@ -20,7 +20,6 @@ fn id(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
 }
 
-/// Returns the view of the node `local_id`, in which that node and all `peers` are live.
 fn view(local_id: &str, peers: &[&str]) -> View {
     let member = |name: &str, is_self| Member {
         report: blank_report(id(name), 1, "192.0.2.1:7400".parse().unwrap()).into(),

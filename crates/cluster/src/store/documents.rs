@@ -17,9 +17,7 @@ type HistoryKey = (u8, u64, u64);
 /// (kind, term, sequence, digest in hexadecimal).
 type RevisionIdKey = (u8, u64, u64, &'static str);
 
-/// Revision → JSON of [`HistoryRecord`].
-///
-/// The table keeps its released name, `line`.
+/// Revision → JSON of [`HistoryRecord`]. The table is called `line` for compatibility with existing stores.
 pub(super) const HISTORY: TableDefinition<'_, HistoryKey, &str> = TableDefinition::new("line");
 /// Revision and digest → body, for the history and the conflicts alike.
 pub(super) const BODIES: TableDefinition<'_, RevisionIdKey, &str> = TableDefinition::new("bodies");
@@ -30,7 +28,6 @@ pub(super) const CONFLICTS: TableDefinition<'_, RevisionIdKey, &str> =
 /// An entry in a document's history.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HistoryRecord {
-    /// The revision ID, which the stored format calls `stamp`.
     #[serde(rename = "stamp")]
     pub id: RevisionId,
     /// `None` if the revision has yet to be fetched, and is known only as an ancestor of a later revision.
@@ -58,7 +55,7 @@ pub enum ConflictReason {
 /// The changes to one document's tables, applied in a single transaction.
 #[derive(Debug, Default)]
 pub struct StoreChange {
-    /// A revision to store in the history, either as the newest or in place of an entry that has only an ID.
+    /// A revision to store in the history. It either becomes the newest, or completes an entry that has no header.
     pub put: Option<Document>,
     /// A revision that is stored directly as a conflict.
     pub conflict: Option<(Document, ConflictReason)>,
@@ -129,8 +126,8 @@ impl Store {
         })
     }
 
-    /// Returns the newest revision of `kind` whose body is stored, without its attached files, or `None` if that body
-    /// is corrupt. Intended for use before the cluster has started.
+    /// Returns the newest revision of `kind` whose body is stored, or `None` if that body is corrupt. Attachments are
+    /// not loaded. Intended for use before the cluster has started.
     pub fn newest(&self, kind: DocumentKind) -> Result<Option<Document>, StoreError> {
         for record in self.history(kind)?.into_iter().rev() {
             let body = self.body(kind, record.id)?;
@@ -178,8 +175,8 @@ impl Store {
         self.read(|transaction| read_conflicts(kind, &transaction.open_table(CONFLICTS)?))
     }
 
-    /// Deletes the bodies that match `should_erase`, except that of the revision `newest`, and returns their number.
-    /// The deleted text stays in the file until [`Store::rewrite`].
+    /// Deletes the bodies that match `should_erase`, but always keeps the body of `newest`. Returns the number of
+    /// deleted bodies. The deleted text stays in the file until [`Store::rewrite`].
     pub(crate) fn erase_bodies(
         &self,
         kind: DocumentKind,
@@ -212,13 +209,12 @@ impl Store {
         Ok(matching.len())
     }
 
-    /// Applies `change` to `kind` atomically and durably.
     pub(crate) fn apply(&self, kind: DocumentKind, change: &StoreChange) -> Result<(), StoreError> {
         self.write(|transaction, _| {
             let mut tables = Tables::open(transaction, kind)?;
             // These attachments are known to be stored already, so they need not be written again.
             let stored_attachments = tables.newest_attachments()?;
-            // Losing revisions leave the history first, because their replacements may have the same keys.
+            // Remove the `lost` revisions first, because their replacements may have the same keys.
             for (revision_id, reason) in &change.lost {
                 tables.move_to_conflicts(*revision_id, *reason, change)?;
             }
@@ -301,7 +297,6 @@ impl<'t> Tables<'t> {
         Ok(())
     }
 
-    /// Returns the digests of the newest revision's attachments.
     fn newest_attachments(&self) -> Result<Vec<Digest>, TransactionError> {
         let code = kind_code(self.kind);
         let mut history = self.history.range((code, 0, 0)..(code + 1, 0, 0))?;
@@ -353,8 +348,8 @@ impl<'t> Tables<'t> {
 
     /// Adds a revision to the history when the caller has only its ID.
     ///
-    /// The new entry keeps any header that is already stored. That header can be in the conflicts, from which it is
-    /// removed. It can also be in the history, because a change that reported an error may still have reached the disk.
+    /// If the revision's header is already stored, the new entry reuses that header. This happens if the revision was a
+    /// conflict, or if an earlier write of the revision reached the disk although it reported an error.
     fn put_id_only(&mut self, revision_id: RevisionId) -> Result<(), TransactionError> {
         let conflict_header = self
             .take_conflict(revision_id)?
@@ -408,7 +403,7 @@ impl<'t> Tables<'t> {
         change: &StoreChange,
     ) -> Result<(), TransactionError> {
         let existing = self.read_record(revision_id.revision)?;
-        // An earlier change may have reached the disk although it reported an error, and already replaced the entry.
+        // The entry may already have been replaced, by an earlier write that reported an error but reached the disk.
         let Some(record) = existing.filter(|record| record.id == revision_id) else {
             return Ok(());
         };
@@ -423,7 +418,7 @@ impl<'t> Tables<'t> {
         }
     }
 
-    /// Deletes the lowest conflicts until at most `limit` remain.
+    /// Deletes conflicts, lowest revision first, until at most `limit` remain.
     fn trim_conflicts(&mut self, limit: usize) -> Result<(), TransactionError> {
         let conflicts = read_conflicts(self.kind, &self.conflicts)?;
         let excess = conflicts.len().saturating_sub(limit);
@@ -433,7 +428,6 @@ impl<'t> Tables<'t> {
         Ok(())
     }
 
-    /// Deletes a conflict and its body, and releases its attachments.
     fn remove_conflict(&mut self, revision_id: RevisionId) -> Result<(), TransactionError> {
         let Some(conflict) = self.take_conflict(revision_id)? else {
             return Ok(());

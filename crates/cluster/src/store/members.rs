@@ -1,5 +1,5 @@
 //! The persisted member list. Without it, a node that restarts on the minority side of a partition would not know that
-//! the rest of the fleet exists, and would count too few nodes for a quorum.
+//! the rest of the fleet exists, and would mistake that minority for a quorum.
 
 use hafleet_model::report::NodeReport;
 use redb::{ReadableTable as _, TableDefinition};

@@ -77,7 +77,7 @@ pub enum StoreError {
         found: String,
         expected: NodeId,
     },
-    /// The file found after a disk error is not the store that this agent opened.
+    /// The file was reopened after a disk error, but is not the store that this agent was using.
     #[error(
         "{path} is not the store that this agent opened ({reason}): mount its disk or restore the \
          file, and the agent resumes automatically; or restart the agent to use the current file"
@@ -93,7 +93,6 @@ pub enum StoreError {
 
 pub struct Store {
     path: PathBuf,
-    /// Opens the database, which is a file unless the store was created with [`Store::open_on`].
     opener: Box<DatabaseOpener>,
     /// `None` while the database cannot be reopened after a disk error.
     database: RwLock<Option<Database>>,
@@ -166,7 +165,7 @@ impl Store {
         &self.path
     }
 
-    /// Binds the store to `node` and returns the generation of this run.
+    /// Records `node` as the store's owner, and returns the generation of this run.
     ///
     /// The generation is at least `now_ms`, so it increases even if the store was lost. It also exceeds the stored
     /// generation, so it increases even if the clock was set back.
@@ -221,7 +220,6 @@ impl Store {
         })
     }
 
-    /// Records that this node is a confirmed member of a fleet.
     pub(crate) fn establish(&self) -> Result<(), StoreError> {
         self.write(|transaction, _| {
             transaction.open_table(META)?.insert(ESTABLISHED, 1)?;
@@ -328,8 +326,8 @@ impl Store {
         self.with_database(|database| body(&database.begin_read()?))
     }
 
-    /// Runs `body` in a transaction, and commits it unless `body` fails. `body` also receives the store's path for its
-    /// errors. It may run twice (see [`Self::with_database`]).
+    /// Runs `body` in a transaction, and commits unless `body` fails. `body` also receives the store's path, for use in
+    /// error messages. `body` may run twice (see [`Self::with_database`]).
     fn write<T>(
         &self,
         body: impl Fn(&WriteTransaction, &Path) -> Result<T, TransactionError>,
@@ -344,14 +342,14 @@ impl Store {
 
     /// Runs `body` on the database.
     ///
-    /// After an I/O error, redb rejects all operations until the file is reopened. This method then reopens it once,
-    /// verifies that it is the same store, and retries.
+    /// After an I/O error, redb rejects all operations until the file is reopened. In that state, this method reopens
+    /// the file, verifies that the file is the same store, and retries `body` once.
     fn with_database<T>(
         &self,
         body: impl Fn(&Database) -> Result<T, TransactionError>,
     ) -> Result<T, StoreError> {
         let first_result = {
-            // A database that an earlier call could not reopen counts as poisoned, so this call tries again.
+            // `None` means that an earlier call failed to reopen the database. `Poisoned` triggers another attempt.
             let database = self.database.read();
             database
                 .as_ref()
@@ -393,7 +391,7 @@ fn remedy(error: &io::Error) -> &'static str {
 enum TransactionError {
     /// An earlier I/O error has made redb unusable until the file is reopened.
     Poisoned,
-    /// The transaction's body failed with a complete error, which is returned unchanged.
+    /// The transaction's closure failed with a [`StoreError`], which already includes the path.
     Rejected(StoreError),
     Damaged(String),
     Disk(String),
@@ -466,8 +464,8 @@ fn builder() -> Builder {
     builder
 }
 
-/// Opens the file and verifies all page checksums, which redb otherwise does only after a crash. This detects
-/// corruption at startup, before any data is trusted.
+/// Opens the file and verifies all page checksums, to detect corruption before any data is trusted. By default, redb
+/// verifies them only after a crash.
 fn open_database(path: &Path, mode: OpenMode) -> Result<Database, StoreError> {
     if mode == OpenMode::CreateIfMissing {
         create_database(path)?;
@@ -497,8 +495,8 @@ fn open_database(path: &Path, mode: OpenMode) -> Result<Database, StoreError> {
     }
 }
 
-/// Creates an empty store if `path` does not exist. The file gets its name only once it is complete, because a partial
-/// file left by a full disk could never be opened.
+/// Creates an empty store if `path` does not exist. The file is written completely before it is moved to `path`.
+/// Otherwise a full disk could leave a partial file there, which could never be opened.
 fn create_database(path: &Path) -> Result<(), StoreError> {
     let file_error = |source| StoreError::File {
         path: path.to_owned(),
@@ -548,7 +546,6 @@ fn is_corruption(error: &io::Error) -> bool {
     )
 }
 
-/// Reads the highest term, and the last term that this node has promised to a leader.
 fn read_promises(
     integer_meta: &impl ReadableTable<&'static str, u64>,
     text_meta: &impl ReadableTable<&'static str, &'static str>,

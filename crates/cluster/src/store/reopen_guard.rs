@@ -55,13 +55,11 @@ impl ReopenGuard {
         state.term.filter(|term| *term >= state.attempted_term)
     }
 
-    /// Records a term that was read or successfully written.
     pub(super) fn record_term(&self, term: Term) {
         let mut state = self.state.lock();
         state.term = state.term.max(Some(term));
     }
 
-    /// Records a term that is about to be written.
     pub(super) fn record_attempted_term(&self, term: Term) {
         let mut state = self.state.lock();
         state.attempted_term = state.attempted_term.max(term);

@@ -8,7 +8,7 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use super::*;
 
-/// A clock reading of zero, with which the generations count up from 1.
+/// A clock reading of zero. With this clock, generations count up from 1.
 const EPOCH_MS: i64 = 0;
 
 fn node(name: &str) -> NodeId {
@@ -111,8 +111,8 @@ fn acknowledged_writes_survive_a_crash() {
         let mut copies = Vec::new();
         for sequence in acknowledged {
             let copy = directory.path().join(format!("{sequence}.redb"));
-            // Reading the file during a write can mix old and new pages in a way that no crash does. So read it twice,
-            // and use the copy only if both reads agree. It must contain at least the revisions acknowledged so far.
+            // A read during a write can mix old and new pages, which a real crash never does. The test therefore reads
+            // the file twice, and uses the copy only if both reads agree.
             let before = fs::read(&path).unwrap();
             let after = fs::read(&path).unwrap();
             if before == after {
@@ -201,7 +201,6 @@ fn missing_directory_is_a_file_error() {
     assert!(matches!(error, StoreError::File { .. }), "{error}");
 }
 
-/// After any corruption, the store either fails to open or returns only data that was written.
 #[test]
 fn damaged_store_never_returns_corrupt_data() {
     let directory = tempfile::tempdir().unwrap();
@@ -265,10 +264,8 @@ fn store_of_another_node_is_rejected() {
     assert_eq!(store.begin_generation(&node("a"), EPOCH_MS).unwrap(), 2);
 }
 
-/// A generation is at least the clock reading, and above the stored generation. Generations therefore keep increasing
-/// if either the store is lost or the clock is set back.
 #[test]
-fn generations_increase_despite_clock_changes() {
+fn generations_increase_despite_clock_changes_or_a_lost_store() {
     let directory = tempfile::tempdir().unwrap();
     let store = Store::open(directory.path().join("state.redb")).unwrap();
     let begin = |now_ms| store.begin_generation(&node("a"), now_ms).unwrap();
@@ -394,7 +391,6 @@ fn attached_files_are_deduplicated_and_garbage_collected() {
         Some("page")
     );
 
-    // Trim the first revision from the history.
     let trim = StoreChange {
         trimmed: vec![first.revision_id()],
         ..StoreChange::default()
@@ -457,8 +453,8 @@ fn missing_store_is_not_recreated_after_a_disk_error() {
         Term(4),
         "the cached term remains available"
     );
-    // A different store at the same path is rejected. The first has no owner, like a store that was created under an
-    // unmounted mount point. The second belongs to node `c`.
+    // Two other stores at the same path are rejected. One has no owner, as if it had been created while the disk was
+    // unmounted. The other belongs to node `c`.
     for owner in [None, Some("c")] {
         let other = Store::open(&path).unwrap();
         if let Some(owner) = owner {

@@ -48,7 +48,6 @@ impl Store {
     }
 }
 
-/// Stores `attachments`, except those whose digests are in `already_stored`.
 pub(super) fn put(
     transaction: &WriteTransaction,
     attachments: &Attachments,
@@ -64,7 +63,7 @@ pub(super) fn put(
     let mut table = transaction.open_table(ATTACHMENTS)?;
     for (digest, content) in [first].into_iter().chain(unstored) {
         let digest = digest.to_string();
-        // An older revision may still reference the file, and reading is cheaper than writing.
+        // The file may already be stored for an older revision. Checking for that is cheaper than writing it again.
         let exists = table.get(digest.as_str())?.is_some();
         if !exists {
             table.insert(digest.as_str(), &**content)?;
@@ -73,7 +72,7 @@ pub(super) fn put(
     Ok(())
 }
 
-/// Deletes those attachments among `candidates` that are no longer referenced by any revision whose body is stored.
+/// Deletes the unreferenced attachments among `candidates`. A reference counts only if the revision's body is stored.
 pub(super) fn sweep(
     transaction: &WriteTransaction,
     mut candidates: BTreeSet<Digest>,

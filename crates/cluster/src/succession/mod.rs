@@ -5,8 +5,8 @@
 //! reach no leader and promises the next term to the node, the node claims that term. If only this node has lost its
 //! connection, it keeps following the leader.
 //!
-//! Agents up to 0.2.0 do not support the query. Without enough responses, the election delay in [`crate::leadership`]
-//! applies.
+//! Agents up to 0.2.0 cannot report which leader they reach. If too few peers respond, the node waits for the normal
+//! election delay in [`crate::leadership`].
 
 pub mod rules;
 mod runner;
@@ -38,14 +38,16 @@ struct Retry {
 }
 
 impl SuccessionTimer {
-    /// Resets the timer, because a leader is reachable or this node cannot tell.
+    /// Resets the timer. Called when a leader is reachable, or when this node may not start an attempt.
     pub(crate) fn reset(&mut self) {
         self.leaderless_since = None;
         self.retry = None;
     }
 
-    /// Returns whether to start an attempt, while no leader is reachable. Each of the `nodes_ahead` nodes that precede
-    /// this node in the election order delays the attempt, so that they can try first.
+    /// Returns whether to start an attempt now. Call this only while no leader is reachable.
+    ///
+    /// `nodes_ahead` is the number of eligible peers with a lower ID. Each such peer delays the attempt by
+    /// `succession_stagger`, so that those peers can try first.
     ///
     /// After `true`, the caller must call [`SuccessionTimer::on_attempt_finished`].
     pub(crate) fn should_start(&mut self, now: Instant, nodes_ahead: u32, timing: &Timing) -> bool {

@@ -12,19 +12,18 @@ use crate::exchange::handlers::HandlerError;
 use crate::view::{LinkState, View};
 use crate::vote::TermVote;
 
-/// The caller's next action.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SuccessionAction {
     Wait,
-    /// Call [`Succession::start_vote`]. If it succeeds, request these peers' promises for [`Succession::term`], as a
-    /// leader does before writing, and pass each response to [`Succession::on_promise`].
+    /// Call [`Succession::start_vote`]. If that succeeds, ask these peers to promise [`Succession::term`], and pass
+    /// each response to [`Succession::on_promise`].
     RequestPromises(Vec<NodeId>),
     Finish(SuccessionOutcome),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SuccessionOutcome {
-    /// A quorum cannot reach any leader, and has promised this term to this node, which should claim it immediately.
+    /// A quorum has promised this term to this node. This node should claim the term immediately.
     Elected(Term),
     /// A peer can still reach this leader.
     LeaderReachable(NodeId),
@@ -98,7 +97,8 @@ impl Succession {
         ))
     }
 
-    /// Starts the vote with this node's own promise, so that it cannot promise the next term to another candidate.
+    /// Starts the vote. This node first promises the next term to itself, so that it cannot also promise that term to a
+    /// rival.
     ///
     /// # Errors
     /// Fails if this node has promised a later term to another node, or if the promise cannot be persisted.
@@ -115,7 +115,6 @@ impl Succession {
         Ok(term)
     }
 
-    /// Records whether a peer has promised [`Succession::term`] to this node.
     pub fn on_promise(&mut self, from: &NodeId, has_promised: bool) -> SuccessionAction {
         let Some(vote) = &mut self.vote else {
             return SuccessionAction::Wait;

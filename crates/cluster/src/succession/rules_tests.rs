@@ -55,7 +55,7 @@ fn documents_at_term_4() -> (TempDir, Documents) {
 }
 
 #[test]
-fn leaderless_quorum_elects_the_candidate() {
+fn node_is_elected_if_a_quorum_reaches_no_leader() {
     let (_directory, documents) = documents_at_term_4();
     let mut succession = Succession::begin(&id("a"), &view());
     assert_eq!(succession.peers(), ["b", "c", "d"].map(id));
@@ -87,8 +87,8 @@ fn leaderless_quorum_elects_the_candidate() {
         succession.on_promise(&id("d"), PROMISED),
         SuccessionAction::Finish(SuccessionOutcome::Elected(Term(5)))
     );
-    // Node `a` has promised term 5 to itself. It rejects a rival's request for that term (the `heads` RPC), and
-    // responds with the term that the rival must exceed.
+    // Node `a` has promised term 5 to itself. When `b` requests the same promise through the `heads` RPC, `a` rejects
+    // the request and responds with the term that `b` must exceed.
     let rival = handlers::heads(&documents, &id("b"), Term(5));
     assert!(
         matches!(rival, Err(HandlerError::LaterTerm(Term(6)))),
@@ -97,7 +97,7 @@ fn leaderless_quorum_elects_the_candidate() {
 }
 
 #[test]
-fn isolated_node_learns_that_the_leader_is_reachable() {
+fn attempt_reports_a_leader_that_a_peer_can_still_reach() {
     let mut succession = Succession::begin(&id("a"), &view());
     assert_eq!(
         succession.on_leader_response(&id("b"), Ok(Some(id("e")))),

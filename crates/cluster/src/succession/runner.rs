@@ -16,7 +16,6 @@ use crate::membership::Membership;
 use crate::storage::offload;
 use crate::view::View;
 
-/// Drives a [`Succession`] over the network.
 #[derive(Debug, Clone)]
 pub(crate) struct SuccessionRunner {
     pub(crate) local_id: NodeId,
@@ -72,8 +71,7 @@ impl SuccessionRunner {
         let documents = Arc::clone(&self.documents);
         let membership = Arc::clone(&self.membership);
         let start_vote = move || {
-            // A leader may have appeared while the peers were queried. Give up then: a new term would only interrupt
-            // its writes.
+            // Give up if a leader has appeared in the meantime, because a new term would interrupt its writes.
             let leader = membership.lock().reachable_leader().ok()?;
             if leader.is_some() {
                 return None;

@@ -1,8 +1,8 @@
 //! Brings a new leader's documents up to date before the leader handles requests.
 //!
 //! The election ignores what each node has stored, so the winner may have missed revisions, for example during a
-//! restart. A write fetches those revisions itself, but only after its caller has read the outdated document. Without
-//! this step, the caller could wrongly conclude that there is nothing to change.
+//! restart. A write also fetches missed revisions, but that is too late: its caller has already read the outdated
+//! document, and may have wrongly concluded that there is nothing to change.
 //!
 //! A peer's *heads* are the IDs of its newest revision of each document.
 
@@ -77,7 +77,8 @@ impl Writer {
     /// Returns the peers' heads as soon as the responders and this node form a quorum. That is enough, because every
     /// committed revision is on at least one node of any quorum.
     ///
-    /// Without a quorum, retries while a live peer is temporarily unavailable, and otherwise returns the heads received.
+    /// If too few peers respond, retries for as long as some live peer is temporarily unavailable. Then returns the
+    /// responses of the last round.
     async fn heads_of_quorum(&self, view: &View, term: Term) -> Vec<(NodeId, HeadsResponse)> {
         loop {
             let mut requests = self.request_heads(&live_peers(&self.view()), term);

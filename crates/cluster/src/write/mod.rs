@@ -17,13 +17,12 @@ use crate::store::StoreError;
 
 pub(crate) use writer::Writer;
 
-/// The precondition of a write.
+/// The precondition of a write, which applies to the document's newest revision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Expect {
     Any,
     /// The document must not exist yet.
     Absent,
-    /// The newest revision must be this one.
     Revision(Revision),
 }
 
@@ -83,8 +82,8 @@ pub struct ReplicationStatus {
     pub nodes: Vec<NodeId>,
     /// The fleet size; see [`View::known_count`](crate::View::known_count).
     pub known_members: usize,
-    /// Whether the revision is certain to stay in the history: a quorum acknowledged it to the leader that wrote it, or
-    /// it is the newest on all nodes.
+    /// Whether the revision is certain to stay in the history. That holds if a quorum acknowledged the revision to the
+    /// leader that wrote it, or if it is the newest revision on all nodes.
     ///
     /// It is not enough that a majority has the revision now. A node may have fetched it after promising its vote to a
     /// later leader. That leader has not seen the revision, and may overwrite it.
@@ -94,7 +93,7 @@ pub struct ReplicationStatus {
 /// The result of [`Cluster::ensure_committed`](crate::Cluster::ensure_committed).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfirmedRevision {
-    /// The header of the original revision or, if it had to be written again to reach a quorum, of the new revision.
+    /// The revision's header. If the content was written again to reach a quorum, this is the new revision's header.
     pub header: Header,
     pub replication: ReplicationStatus,
 }
@@ -106,7 +105,6 @@ pub enum WriteError {
     NotLeader {
         /// The leader to which the write should be sent, if known.
         leader: Option<(NodeId, SocketAddr)>,
-        /// A description of this node's current role.
         reason: String,
     },
     #[error(

@@ -1,8 +1,9 @@
 //! The state machine of one write. Each [`WriteStep`] names the next action and the method that takes its result.
 //!
-//! Before its first write in a term, the leader asks a quorum for their newest revisions (their *heads*), and for their
-//! promises to reject other leaders of the same or earlier terms. It fetches any newer revision, appends its own, and
-//! pushes that to the peers with its *ancestry*, the IDs of the preceding revisions.
+//! Before its first write in a term, the leader *prepares* the term. It asks a quorum for their newest revisions (their
+//! *heads*), and for their promises to reject other leaders of the same or earlier terms. If a peer has a newer
+//! revision, the leader fetches that revision. The leader then appends the new revision to its history, and pushes it
+//! to the peers together with its *ancestry*, the IDs of the preceding revisions.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,7 +26,6 @@ use crate::view::View;
 /// The number of ancestor IDs in the first push. A peer that is further behind requests the full ancestry.
 const SHORT_ANCESTRY_LEN: usize = 16;
 
-/// The caller's next action for a write.
 #[derive(Debug)]
 pub enum WriteStep {
     /// Request these peers' heads and promises for [`PendingWrite::term`], then call [`PendingWrite::on_heads`].
@@ -38,8 +38,8 @@ pub enum WriteStep {
     /// Fail the write. Nothing was stored.
     Reject {
         error: WriteError,
-        /// A later term that the caller must record, so that this node claims a higher term and peers accept its writes
-        /// again.
+        /// A later term that a peer reported. The caller must record it. This node then claims a higher term, in which
+        /// the peers accept its writes again.
         later_term: Option<Term>,
     },
 }
@@ -74,7 +74,7 @@ impl PendingWrite {
     ) -> Result<(Self, WriteStep), WriteError> {
         check_size(&request)?;
         let term = leader_term(view)?;
-        // The only observed document is the endpoints. It needs no quorum, because discovery finds lost content again.
+        // `is_observed` holds only for the endpoints. They need no quorum, because discovery redoes a lost write.
         let skips_quorum = request.force || request.kind.is_observed();
         if !skips_quorum && !view.has_quorum() {
             return Err(no_quorum_error(view, now_ms));
@@ -101,8 +101,9 @@ impl PendingWrite {
         self.term
     }
 
-    /// Returns whether later writes in this term may skip collecting heads once this write reaches
-    /// [`WriteStep::Append`]. A forced write reaches that step without a quorum, so it may miss a committed revision.
+    /// Returns whether this write prepares the term by reaching [`WriteStep::Append`]. If so, later writes in the term
+    /// skip [`WriteStep::RequestHeads`]. A forced write may miss a committed revision, so it does not prepare the term,
+    /// except for the endpoints.
     pub fn prepares_term(&self) -> bool {
         self.needs_quorum() || self.kind().is_observed()
     }
@@ -121,7 +122,6 @@ impl PendingWrite {
         documents: &Documents,
         responses: &[(NodeId, HeadsResponse)],
     ) -> WriteStep {
-        // Give up if a peer has promised a later term.
         let later_terms = responses
             .iter()
             .filter_map(|(_, response)| response.as_ref().err().and_then(later_term_of))
@@ -141,7 +141,6 @@ impl PendingWrite {
         if !self.view.forms_quorum(responders.iter().copied()) && !self.skips_quorum {
             return reject(self.too_few_responses(responders.len(), responses));
         }
-        // Catch up first if a peer of this fleet has a newer revision.
         match holder_of_newer_head(&self.view, self.term, self.kind(), documents, responses) {
             Some(holder) => WriteStep::Fetch {
                 from: holder.clone(),
@@ -151,7 +150,7 @@ impl PendingWrite {
     }
 
     /// Decides the next step from the result of [`WriteStep::Fetch`]. A failed fetch is reported as `Superseded`,
-    /// because a peer has a newer revision on which this node cannot build.
+    /// because a peer has a newer revision, and this node cannot write without it.
     pub fn on_fetched(&self, result: Result<(), RepairError>) -> WriteStep {
         match result {
             Ok(()) => WriteStep::Append,
@@ -194,15 +193,15 @@ impl PendingWrite {
         match documents.with_promise((&self.local_id, self.term), append)? {
             Ok(appended) => appended,
             Err(later_term) => {
-                // If this node remains the leader, it will claim a term above this one.
+                // If this node remains the leader, it will claim a term above `later_term`.
                 documents.raise_term(later_term)?;
                 Err(WriteError::Superseded)
             }
         }
     }
 
-    /// Returns whether this write may generate the fleet ID. Only an unforced spec write may, because it goes to a
-    /// quorum. A later leader fetches the newest spec from a quorum, so it finds this ID instead of generating another.
+    /// Returns whether this write may generate the fleet ID. The ID must reach a quorum, so that a later leader finds
+    /// it and does not generate another ID. Therefore only an unforced spec write qualifies.
     fn can_generate_fleet_id(&self) -> bool {
         let is_spec = self.kind() == DocumentKind::Spec;
         is_spec && !self.request.force && self.view.can_generate_fleet_id()
@@ -318,8 +317,7 @@ impl PendingWrite {
     }
 }
 
-/// The push of one revision to one peer. It sends a short ancestry first, and the full ancestry if the peer requests
-/// it.
+/// The push of one revision to one peer. The full ancestry is sent only if a short ancestry is not enough for the peer.
 #[derive(Debug, Clone)]
 pub struct Push {
     ancestry: Arc<[RevisionId]>,
@@ -341,7 +339,7 @@ pub enum PushStatus {
 }
 
 impl Push {
-    /// Creates the push of a revision with this ancestry, newest first.
+    /// Creates a push. `ancestry` is ordered newest first.
     pub fn new(ancestry: Arc<[RevisionId]>) -> Self {
         let sends_full_ancestry = ancestry.len() <= SHORT_ANCESTRY_LEN;
         Self {
@@ -447,7 +445,6 @@ fn no_quorum_error(view: &View, now_ms: i64) -> WriteError {
     }
 }
 
-/// Returns the term that this node leads, or the error that explains why it is not the leader.
 fn leader_term(view: &View) -> Result<Term, WriteError> {
     let reason = match &view.leadership.role {
         Role::Leader(term) => return Ok(*term),

@@ -1,6 +1,7 @@
-//! Tests of promises, commitment and the fleet ID in the write state machine. In `handlers::heads`, a node promises a
-//! term to a leader and returns its *heads* (newest revisions). A revision is *committed* once it is certain to stay in the
-//! history.
+//! Tests of promises, commitment and the fleet ID in the write state machine.
+//!
+//! In `handlers::heads`, a node promises a term to a leader and returns its *heads* (newest revisions). A revision is
+//! *committed* once it is certain to stay in the history.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +27,6 @@ fn local_id() -> NodeId {
     NodeId::new("a").unwrap()
 }
 
-/// Returns the view of the single node `a`, which leads `term`.
 fn single_node_view(term: Term) -> Arc<View> {
     fleet_view(&["a"], term)
 }
@@ -85,7 +85,7 @@ fn leader_cannot_write_after_promising_a_later_term() {
     let other_leader = NodeId::new("n9").unwrap();
     let (first, second) = (begin_write(&view), begin_write(&view));
     assert!(first.append(&documents, ENTROPY, still_leads).is_ok());
-    // This node promises term 6 to another leader, which sees the first write and will build on it.
+    // This node promises term 6 to another leader. The response tells that leader about the first write.
     assert_eq!(
         handlers::heads(&documents, &other_leader, Term(6))
             .unwrap()
@@ -101,7 +101,7 @@ fn leader_cannot_write_after_promising_a_later_term() {
 }
 
 #[test]
-fn term_is_promised_to_one_leader_across_restarts() {
+fn promise_to_another_leader_survives_a_restart() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("state.redb");
     let other_leader = NodeId::new("n9").unwrap();
@@ -116,7 +116,7 @@ fn term_is_promised_to_one_leader_across_restarts() {
     let write = begin_write(&single_node_view(Term(5)));
     let result = write.append(&documents, ENTROPY, still_leads);
     assert!(matches!(result, Err(WriteError::Superseded)), "{result:?}");
-    // Term 5 belongs to the other leader, so this node raises its term and can lead only a later one.
+    // Term 5 belongs to the other leader, so the failed write has raised this node's term.
     assert_eq!(documents.highest_term().unwrap(), Term(6));
     let rival = handlers::heads(&documents, &local_id(), Term(5));
     assert!(
@@ -165,8 +165,8 @@ fn revision_fetched_by_a_majority_is_not_committed() {
     crate::repair::rules::adopt_fetched(&c, document, &ancestry).unwrap();
 
     let ids = |names: &[&str]| names.iter().map(|name| id(name)).collect::<BTreeSet<_>>();
-    // Only `a` has acknowledged the write (the first set), although `a` and `c` both have it (the second set).
-    let status = replication_status(&first_view, &ids(&["a"]), &ids(&["a", "c"]));
+    let (acknowledged, holders) = (ids(&["a"]), ids(&["a", "c"]));
+    let status = replication_status(&first_view, &acknowledged, &holders);
     assert_eq!((status.nodes.len(), status.is_committed), (2, false));
 
     // The later leader's write wins, and the first write becomes a conflict on the nodes that have it.
@@ -182,15 +182,15 @@ fn revision_fetched_by_a_majority_is_not_committed() {
 }
 
 #[test]
-fn revision_in_history_is_served_with_the_nodes_current_fleet_id() {
+fn fetched_revision_carries_the_serving_nodes_current_fleet_id() {
     let directory = tempfile::tempdir().unwrap();
     let [a, b] = ["a", "b"].map(|name| open_documents(&directory, name));
     let (local_fleet_id, foreign_fleet_id) = (FleetId::generate(3, 0), FleetId::generate(1, 0));
-    // Node `a` serves only to build the revision.
+    // Build a revision of another fleet. Node `a` has no further role in this test.
     let foreign = begin_write(&fleet_view(&["a", "b"], Term(1))).append(&a, ENTROPY, still_leads);
     let foreign = (*foreign.unwrap()).clone().with_fleet_id(foreign_fleet_id);
 
-    // `serving_node` accepts the revision while it has no fleet ID. Afterwards, it and `b` get the local fleet ID.
+    // `serving_node` has no fleet ID yet, so it accepts the revision. Then `serving_node` and `b` get `local_fleet_id`.
     let serving_node = open_documents(&directory, "other");
     let is_full_ancestry = true;
     serving_node
@@ -200,7 +200,7 @@ fn revision_in_history_is_served_with_the_nodes_current_fleet_id() {
         documents.set_fleet_id(Some(local_fleet_id)).unwrap();
     }
 
-    // `b` would not add the revision to its history if it arrived with the foreign ID.
+    // `b` accepts the revision, which shows that `serving_node` replaced the foreign fleet ID with its own.
     let (document, ancestry) = handlers::fetch(&serving_node, DocumentKind::Spec, None).unwrap();
     crate::repair::rules::adopt_fetched(&b, document, &ancestry).unwrap();
     assert!(b.is_in_history(DocumentKind::Spec, foreign.revision_id()));
@@ -254,7 +254,7 @@ fn view_with_old_agents(names: &[&str], old_agents: &[&str]) -> Arc<View> {
 }
 
 #[test]
-fn fleet_id_is_committed_by_a_quorum_write() {
+fn fleet_id_is_persisted_once_a_quorum_stores_it() {
     let directory = tempfile::tempdir().unwrap();
     let documents = open_documents(&directory, "a");
     let names = ["a", "b", "c"];
@@ -284,7 +284,7 @@ fn fleet_id_is_committed_by_a_quorum_write() {
     let generated = document.header().fleet_id;
     assert!(generated.is_some());
 
-    // The ID takes effect once a quorum has it, and no other ID is generated in the meantime.
+    // The node persists the fleet ID only once a quorum has stored it. Until then, later writes reuse the same ID.
     let uncommitted = first.finish(&document, &upgraded, Vec::new());
     first.commit_fleet_id(&documents, &uncommitted).unwrap();
     assert_eq!(documents.fleet_id(), None);
@@ -299,7 +299,7 @@ fn fleet_id_is_committed_by_a_quorum_write() {
 }
 
 #[test]
-fn forced_write_does_not_prepare_the_term() {
+fn forced_write_does_not_let_later_writes_skip_collecting_heads() {
     let view = fleet_view(&["a", "b", "c"], Term(2));
     let prepares_term = |kind, force| {
         let request = WriteRequest {

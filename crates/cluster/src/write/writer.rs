@@ -40,11 +40,10 @@ pub(crate) struct Writer {
     pub(crate) view: watch::Receiver<Arc<View>>,
     /// The timeout of each request to a peer. It also limits how long a write is retried.
     pub(crate) push_timeout: Duration,
-    /// For each document, the term in which promises were last collected. The lock also serializes its writes.
+    /// For each document, the term in which promises were last collected. Each lock serializes its document's writes.
     pub(crate) prepared_terms: [Mutex<Option<Term>>; DocumentKind::ALL.len()],
-    /// A new leader's attempt to fetch the revisions that it missed. The lock makes concurrent requests share that attempt.
+    /// A new leader's attempt to fetch the revisions that it missed. Concurrent requests wait for the same attempt.
     pub(crate) catch_up: Mutex<Option<CatchUp>>,
-    /// This node's last write of each document.
     pub(crate) acknowledged: parking_lot::Mutex<BTreeMap<DocumentKind, LastWrite>>,
 }
 
@@ -75,7 +74,6 @@ impl Writer {
             if !matches!(result, Err(WriteError::Superseded)) {
                 return result;
             }
-            // Repeat a superseded write if this node is re-elected in a later term.
             let is_reelected = self
                 .wait_for_reelection(view.leadership.term, deadline)
                 .await;
@@ -85,8 +83,8 @@ impl Writer {
         }
     }
 
-    /// Returns whether this node is re-elected before `deadline`, after a later term has superseded `term`. Returns
-    /// `false` immediately if no later term is known.
+    /// Waits until `deadline` for this node to be re-elected in a term after `term`, and returns whether it was.
+    /// Returns `false` immediately if no later term is known.
     ///
     /// A peer may have promised a later term to a node that then lost the election. The peer keeps that promise, and
     /// rejects the current leader's next write. The rejected write has stored nothing, so the leader can repeat it
@@ -105,7 +103,6 @@ impl Writer {
         matches!(new_view, Ok(Ok(view)) if view.leadership.is_leader())
     }
 
-    /// Makes one attempt at a write: runs the steps that prepare it, appends the revision locally, and pushes it.
     async fn write_once(
         &self,
         request: WriteRequest,
@@ -153,7 +150,7 @@ impl Writer {
         if view.leadership.role != Role::Leader(term) || !view.has_quorum() {
             return false;
         }
-        // Starting the vote persists this node's own promise, so it must not block the runtime.
+        // Starting the vote writes this node's own promise to disk, so it runs on a blocking thread.
         let documents = Arc::clone(&self.documents);
         let local_id = self.local_id.clone();
         let start = move || TermVote::start(&local_id, &view, term, live_peers(&view), &documents);
@@ -223,8 +220,8 @@ impl Writer {
         Some(PeerHandle::new(self.links.channel(id)?, self.push_timeout))
     }
 
-    /// Requests the heads of `peers`. Retries while the quorum depends on peers that are temporarily unavailable, such
-    /// as starting nodes.
+    /// Requests the heads of `peers`. If too few respond, retries until `push_timeout` while some peer is temporarily
+    /// unavailable, for example because that peer is starting.
     async fn collect_heads(&self, write: &PendingWrite, peers: &[NodeId]) -> WriteStep {
         let deadline = Instant::now() + self.push_timeout;
         loop {
@@ -285,8 +282,8 @@ impl Writer {
         appended.await.ok_or(WriteError::Stopping)?
     }
 
-    /// Pushes `document` to all live peers, and records which nodes have stored it. Retries while the quorum depends on
-    /// peers that are temporarily unavailable, such as starting nodes.
+    /// Pushes `document` to all live peers, and records which nodes have stored it. Retries a temporarily unavailable
+    /// peer, such as a starting node, if a quorum needs that peer.
     async fn push(&self, write: &PendingWrite, document: &Document) -> WriteReceipt {
         let deadline = Instant::now() + self.push_timeout;
         let view = self.view();

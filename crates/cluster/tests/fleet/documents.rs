@@ -80,7 +80,7 @@ async fn restarted_node_fetches_the_whole_history() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn write_waits_for_a_starting_node_that_the_quorum_needs() {
+async fn write_waits_for_a_starting_node_to_reach_a_quorum() {
     let mut fleet = Fleet::launch(3).await;
     let (leader, followers) = fleet.wait_for_leader_and_followers().await;
     // The first write collects the promises, so the second one only pushes.
@@ -133,8 +133,8 @@ async fn write_without_quorum_requires_force() {
     assert!(!receipt.committed);
     assert_eq!(receipt.stored_by, std::slice::from_ref(&leader));
 
-    // The revision stays uncommitted, even after a second node has fetched it: the third node might hold a write by
-    // another leader. Without a quorum's acknowledgement, a revision is committed only once every node has it.
+    // No quorum acknowledged the write, so the revision is committed only once every node has it. The test checks this
+    // with one node, and then with two. Two are not enough, because the third might hold a write by another leader.
     let newest = survivor.newest(DocumentKind::Spec).unwrap();
     let revision_id = newest.revision_id();
     let short_wait = Duration::from_millis(50);
@@ -172,7 +172,6 @@ async fn write_without_quorum_requires_force() {
     let rewritten = survivor.newest(DocumentKind::Spec).unwrap();
     assert_eq!(rewritten.body(), newest.body());
 
-    // A second call finds the revision committed.
     let confirmed = survivor
         .cluster
         .ensure_committed(&rewritten, "ada", short_wait)
@@ -184,7 +183,6 @@ async fn write_without_quorum_requires_force() {
     );
 }
 
-/// Returns a spec write that needs no quorum.
 fn forced_request(body: &str) -> WriteRequest {
     WriteRequest {
         force: true,
@@ -252,8 +250,8 @@ async fn divergent_writes_converge_with_one_conflict() {
     for id in [&leader, other] {
         fleet.node(id).wait_for_spec("right").await;
     }
-    // Both nodes list the losing revision, even `other`, which never had it in its history. It also survives a restart
-    // of `other`.
+    // Both nodes list "left" as a conflict, although "left" was never in the history of `other`. The conflict also
+    // survives a restart of `other`.
     for id in [&leader, other] {
         fleet.node(id).wait_for_conflict("left").await;
     }

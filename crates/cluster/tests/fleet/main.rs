@@ -1,5 +1,5 @@
-//! Integration tests that run whole fleets in one process, with real stores, TLS and loopback ports, and shortened
-//! timing.
+//! Integration tests that run whole fleets in one process. They use real stores, TLS and loopback ports, but shorter
+//! intervals and timeouts than production.
 
 #![cfg(test)]
 

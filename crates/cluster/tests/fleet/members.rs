@@ -1,4 +1,4 @@
-//! Tests of membership and leader election.
+//! Tests of membership and leader election. *Seeds* are the peer addresses in a node's configuration.
 
 use std::time::Duration;
 
@@ -77,7 +77,7 @@ async fn stopping_leader_rejects_writes_even_if_its_successor_is_late() {
         freeze_guards.push(fleet.node(follower).freeze().await);
     }
     let mut shutdown = std::pin::pin!(leader.cluster.shutdown());
-    // The shutdown blocks writes from its first poll.
+    // Poll the shutdown once, which makes it block writes.
     assert!(futures_util::poll!(&mut shutdown).is_pending());
     let ((), error) = tokio::join!(shutdown, leader.expect_write_error());
     assert!(matches!(error, WriteError::NotLeader { .. }), "{error:?}");
@@ -160,7 +160,7 @@ async fn new_node_rejects_writes_until_it_reaches_most_seeds() {
     assert_eq!(missing.len(), 2);
     assert!(message.contains("never reached"), "{message}");
 
-    // A restart does not help: the unreached seeds still count as dead members.
+    // The node has no quorum after a restart either, because the unreached seeds still count as dead members.
     fleet.restart(&ids[0]).await;
     let first = fleet.node(&ids[0]);
     first.wait_until_elected().await;

@@ -72,7 +72,7 @@ impl Node {
         );
     }
 
-    /// Freezes the node with its connections open, until the returned sender is dropped.
+    /// Pauses all of the node's tasks until the returned sender is dropped. The node's connections stay open.
     pub(crate) async fn freeze(&self) -> std::sync::mpsc::Sender<()> {
         let (resume_sender, resume_receiver) = std::sync::mpsc::channel();
         let (frozen_sender, frozen_receiver) = tokio::sync::oneshot::channel();
@@ -238,7 +238,6 @@ impl Fleet {
         self.running.insert(id.clone(), node);
     }
 
-    /// Starts a stopped node at its assigned address.
     pub(crate) async fn start(&mut self, id: &NodeId) {
         let address = self.machines.get(id).unwrap().address;
         let listener = rebind(address).await;
@@ -269,7 +268,7 @@ impl Fleet {
         self.machines.get_mut(id).unwrap().directory = tempfile::tempdir().unwrap();
     }
 
-    /// Returns the IDs of the agreed leader and of the other running nodes.
+    /// Waits until the nodes agree on a leader. Returns the leader's ID and the IDs of the other running nodes.
     pub(crate) async fn wait_for_leader_and_followers(&self) -> (NodeId, Vec<NodeId>) {
         let leader = self.wait_for_leader().await.id.clone();
         let others = self.running.keys().filter(|id| **id != leader);
@@ -323,7 +322,7 @@ impl Fleet {
         }
     }
 
-    /// Returns the leader if it is running, and all running nodes report the same leader and term.
+    /// Returns the leader, provided that it is running and that all running nodes report the same leader and term.
     fn agreed_leader(&self) -> Option<&Node> {
         let mut statuses = self.nodes().map(|node| node.view().leadership.clone());
         let first = statuses.next()?;

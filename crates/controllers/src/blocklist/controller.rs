@@ -24,7 +24,7 @@ pub struct BlocklistStatus {
 }
 
 impl BlocklistStatus {
-    /// Returns the detail of the node's `BlocksNotEnforced` condition, if the node has that condition.
+    /// Returns the message for the `BlocksNotEnforced` condition in this node's report, or `None` if it does not apply.
     pub fn condition(&self) -> Option<String> {
         self.problem.clone().filter(|_| self.lacks_deny_rule)
     }
@@ -34,14 +34,13 @@ impl BlocklistStatus {
 #[derive(Clone)]
 pub struct BlocklistHandle {
     pub fleet: Fleet,
-    /// Provides the lockout guard, which objects to blocks that would lock out the caller, a node or a trusted proxy.
+    /// Provides the check that rejects a block if it would lock out the caller, a node or a trusted proxy.
     pub lists: ListsCache,
     /// Changes the blocks in the local HAProxy. `None` on a witness, a node that runs no HAProxy.
     pub blocker: Option<Blocker>,
     pub status: watch::Sender<BlocklistStatus>,
 }
 
-/// The control loop that applies the blocklist to the local HAProxy.
 pub struct BlocklistController {
     cache: BlocksCache,
     blocker: Blocker,
@@ -93,7 +92,7 @@ impl Reconcile for BlocklistController {
             status.lacks_deny_rule = matches!(result, Err(BlockError::NoBlockRule));
         });
         if !active.networks.is_empty() {
-            // `counts` also saves HAProxy's counters of rejected requests, which would be lost when its process exits.
+            // Called for its side effect: it saves HAProxy's counters of rejected requests, which a reload would reset.
             self.blocker.counts().await;
         }
         match (result, problem) {

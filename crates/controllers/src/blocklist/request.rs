@@ -14,8 +14,8 @@ const MAX_OWNER_LEN: usize = 255;
 /// The blocks that a request refers to.
 pub(super) struct Selection {
     pub(super) networks: Vec<Network>,
-    /// The label with which a program, such as fail2ban, adds and removes its own blocks. A network has one block per
-    /// owner. The label is not an access control.
+    /// A label that lets a program, such as fail2ban, add and remove only its own blocks. A network can have one block
+    /// per owner. The label is not used for access control.
     pub(super) owner: Option<String>,
 }
 
@@ -66,7 +66,7 @@ fn parse_client_networks(texts: &[String]) -> Result<Vec<Network>, Failure> {
     Ok(networks)
 }
 
-/// Rejects an oversized request before its comment is copied for each network.
+/// Rejects an oversized request. Each block gets a copy of the comment, so call this before creating the blocks.
 pub(super) fn check_size(networks: &[Network], comment: &str) -> Result<(), Failure> {
     if comment.len() > MAX_COMMENT_LEN {
         return Err(Failure::invalid(

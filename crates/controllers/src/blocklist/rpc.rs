@@ -1,8 +1,8 @@
 //! RPC handlers that add, remove and list blocks. In the API's field names, a `network` is a CIDR, `lasting` is a
 //! block's TTL, and `refused` counts rejected requests.
 //!
-//! A CIDR can have one block per *owner*, the label with which a program adds and removes its own blocks. The CIDR
-//! stays blocked until the longest of these blocks expires.
+//! An *owner* is a label that lets a program, such as fail2ban, add and remove only its own blocks. A CIDR can have one
+//! block per owner, and stays blocked until the last of these blocks expires.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;
@@ -31,11 +31,12 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of owners that can block the same CIDR.
 const MAX_OWNERS: usize = 100;
 
-/// The result of editing the blocklist.
 struct EditOutcome {
     has_changed: bool,
-    /// The CIDRs for the response's `remaining`. After a block, these are the requested CIDRs that have a longer block.
-    /// After an unblock, they are the blocked CIDRs that still overlap the requested ones.
+    /// The CIDRs for the response's `remaining`:
+    ///
+    /// - For [`block`], the requested CIDRs that already have a block that expires later.
+    /// - For [`unblock`], the CIDRs that are still blocked and overlap a requested CIDR.
     remaining: BTreeSet<Network>,
 }
 
@@ -89,7 +90,6 @@ pub async fn block(
         .await
 }
 
-/// Adds `block` to each of `networks`. Fails if a CIDR would exceed [`MAX_OWNERS`].
 fn add_block<'n>(
     blocks: &mut Blocklist,
     networks: impl IntoIterator<Item = &'n Network>,
@@ -182,8 +182,8 @@ pub async fn list(
 }
 
 impl BlocklistHandle {
-    /// Adds the unexpired blocks of a backup, whose expiry times are wall-clock times. Returns whether a quorum has
-    /// stored the result.
+    /// Adds the unexpired blocks from a backup. The expiry times in `restored` must be wall-clock times. Returns
+    /// whether a quorum has stored the result.
     pub async fn restore(
         &self,
         restored: &Blocklist,
@@ -222,7 +222,7 @@ impl BlocklistHandle {
             comment => format!("{summary}: {comment}"),
         };
         let mut remaining = Vec::new();
-        // `cache.update` calls this again if a concurrent write intervenes. `None` means that nothing has to change.
+        // `cache.update` calls `draft` again after a concurrent write. `draft` returns `None` if nothing has to change.
         let mut draft = |current: Option<&Document>| -> Result<Option<Draft>, Failure> {
             let mut blocks = self.blocks_for_edit(current)?;
             let outcome = change(&mut blocks, now_ms())?;
@@ -242,7 +242,7 @@ impl BlocklistHandle {
             Ok(Some(Draft::new(blocks.body(), comment.clone())))
         };
         let lock = cache.lock().await;
-        // The revision that the last attempt read, which the response describes if nothing was written.
+        // If nothing is written, the response describes the revision that was read last.
         let mut last_read = None;
         let written = cache.update(Author::from_intent(intent), |current| {
             last_read = current;
@@ -300,7 +300,6 @@ impl BlocklistHandle {
         Ok(self.with_node_statuses(response).await)
     }
 
-    /// Adds each node's status for the written revision to `response`.
     async fn with_node_statuses(
         &self,
         mut response: Response<v1::WriteBlocksResponse>,
@@ -315,8 +314,8 @@ impl BlocklistHandle {
         response
     }
 
-    /// Returns this node's blocklist once HAProxy has applied `revision`, applying has failed, or [`APPLY_TIMEOUT`] has
-    /// elapsed.
+    /// Waits up to [`APPLY_TIMEOUT`] for `revision` to be applied to HAProxy, and then returns this node's blocklist.
+    /// The wait ends early if applying fails.
     ///
     /// A node without HAProxy has no `blocker`. Such a node does not wait, and reports no node status.
     async fn wait_for_local_blocks(&self, revision: Option<Revision>) -> v1::ListBlocksResponse {
@@ -332,8 +331,8 @@ impl BlocklistHandle {
         self.list_response(&BTreeMap::new(), None)
     }
 
-    /// Describes this node's blocklist. `rejected` counts the rejected requests per CIDR since `counted_since`, which
-    /// is `None` on a node without HAProxy.
+    /// Describes this node's blocklist. `rejected` counts the rejected requests per CIDR since `counted_since`. On a
+    /// node without HAProxy, `counted_since` is `None`.
     fn list_response(
         &self,
         rejected: &BTreeMap<Network, u64>,
@@ -370,8 +369,8 @@ impl BlocklistHandle {
         }
     }
 
-    /// Queries the other load balancers. Returns each node's status for `revision`, and their total rejected requests
-    /// per CIDR.
+    /// Queries the other load balancers. Returns each node's status for `revision`, and the number of rejected requests
+    /// per CIDR, summed over those nodes.
     async fn query_peers(&self, revision: &str) -> (Vec<v1::BlocksOnNode>, BTreeMap<String, u64>) {
         let requests = self
             .fleet

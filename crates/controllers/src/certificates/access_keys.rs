@@ -1,5 +1,7 @@
-//! RPC handlers for the access keys of the ELB-compatible API. Each key stores the certificate of its *owner*, the user
-//! on whose behalf it acts. Key IDs share the type `CertificateName`. Responses never include a key's secret.
+//! RPC handlers for the access keys of the ELB-compatible API.
+//!
+//! A key acts on behalf of a user, its *owner*, and is stored with that user's client certificate. The code reuses the
+//! type `CertificateName` for key IDs. Responses never include a key's secret.
 
 use hafleet_api::call::{RpcResult, WriteIntent, required, split_write_request};
 use hafleet_api::{Failure, v1};

@@ -29,13 +29,12 @@ pub const SCHEDULE: Schedule = Schedule::every_ms(20_000).backoff_ms(1_000, 60_0
 /// The interval between rounds while a certificate is due, so that checks and retries start on time.
 const BUSY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The conditions that this controller reports: a certificate is missing, or its renewal is overdue.
 const CONDITIONS: &[NodeCondition] = &[
     NodeCondition::CertificatesNotIssued,
     NodeCondition::RenewalsFailing,
 ];
 
-/// The delay before a failed confirmation of the term is repeated.
+/// The retry delay if a quorum has not confirmed this leader's term.
 const CONFIRM_RETRY: Duration = Duration::from_millis(500);
 
 /// The leader task that orders, renews and stores the certificates of the spec.
@@ -53,12 +52,11 @@ pub struct AcmeController {
     secrets: watch::Receiver<Option<Arc<Document>>>,
     /// Watched because the overrides record whether the fleet is on hold after a restore.
     overrides: watch::Receiver<Option<Arc<Document>>>,
-    /// Whether there was a quorum in the last round.
     had_quorum: bool,
     /// The last term of this node that a quorum confirmed.
     confirmed_term: Option<Term>,
     term_state: Option<TermState>,
-    /// The time of the next round, if it should come before the one that [`SCHEDULE`] sets.
+    /// The time of an early next round. If `None`, the next round follows [`SCHEDULE`].
     next_round: Option<Instant>,
     conditions: ConditionReporter,
 }
@@ -104,7 +102,7 @@ impl AcmeController {
     ) -> Result<Outcome, String> {
         let mut secrets = self.sync_scheduler(state, spec, spec_id)?;
         state.collect_results(Timestamp::now());
-        // Requests and results are written to the secrets, so the scheduler is synchronized again after each write.
+        // Handling a request writes to the secrets, so the scheduler must be synchronized again afterwards.
         for request in self.handle.take_requests() {
             self.handle_request(state, spec, request).await;
             secrets = self.sync_scheduler(state, spec, spec_id)?;
@@ -128,7 +126,7 @@ impl AcmeController {
         self.handle
             .set_status(Some(statuses.to_response(secrets.acme())));
         self.conditions.update(&statuses.conditions());
-        // A failed write ends the round only now, after the status has been published.
+        // Return a store error only here, so that the status is published even if the write failed.
         store_result.map_err(|error| format!("cannot store a certificate yet: {error}"))?;
         self.next_round = state
             .scheduler
@@ -173,7 +171,8 @@ impl AcmeController {
             |name: &&String| spec.certificates.iter().any(|order| order.name() == **name);
         let result = match names.iter().find(|name| !is_in_spec(name)) {
             Some(unknown) => Err(RenewError::UnknownCertificate(unknown.clone())),
-            // Store the request before starting the order. A request that is stored later could trigger a second order.
+            // Store the request before starting the order. If it were stored afterwards, the scheduler could treat it
+            // as a new request and place a second order.
             None => self.store_renewal_request(&names, revoke, author).await,
         };
         if result.is_ok() {
@@ -250,7 +249,7 @@ impl LeaderTask for AcmeController {
             Err(error) => return Outcome::Failed(error.to_string()),
         };
         let state_of_term = self.term_state.take().filter(|state| state.term == term);
-        // A new `TermState` deletes the challenge records of earlier leaders, which needs a confirmed term (I21).
+        // A new `TermState` deletes earlier leaders' challenge records, so a quorum must first confirm the term (I21).
         let needs_confirmation = !loaded.spec.certificates.is_empty();
         if needs_confirmation && self.confirmed_term != Some(term) {
             if !self.cluster.confirm_term(term).await {
@@ -269,7 +268,7 @@ impl LeaderTask for AcmeController {
         outcome.unwrap_or_else(Outcome::Failed)
     }
 
-    /// Stops all orders. `lead` also calls this on a leader that must not order certificates.
+    /// Stops all orders. `lead` also calls this method if there is no spec or the fleet is on hold.
     fn step_down(&mut self) {
         self.term_state = None;
         self.conditions.update(&BTreeMap::new());

@@ -1,8 +1,8 @@
 //! Certificate revocation and account key rollover. Pending jobs are recorded in the secrets, so a new leader resumes
 //! them.
 //!
-//! A *rollover* switches the fleet's account at one ACME CA to a new key. Until it is done, the registration for that
-//! CA keeps the old key in `former_key`. `to_revoke` lists the replaced certificates that await revocation.
+//! A *rollover* switches the fleet's account at one ACME CA to a new key. The rollover is pending while that CA's
+//! registration has a `former_key`. A revocation is pending while `AcmeAccount::to_revoke` lists the certificate.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +26,6 @@ struct JobState {
     is_running: bool,
     is_done: bool,
     failures: u32,
-    /// The earliest time of the next attempt.
     retry_at: Option<Timestamp>,
     last_error: String,
 }
@@ -55,7 +54,7 @@ impl MaintenanceQueue {
         }
     }
 
-    /// Returns a job that is due and marks it as running, unless too many are running.
+    /// Returns a job that is due, and marks it as running. Returns `None` if [`MAX_CONCURRENT_JOBS`] are running.
     pub(super) fn start_next(&mut self, now: Timestamp) -> Option<MaintenanceJob> {
         if self.0.values().filter(|state| state.is_running).count() >= MAX_CONCURRENT_JOBS {
             return None;
@@ -108,7 +107,7 @@ impl MaintenanceQueue {
         done.map(|(job, _)| job.clone()).collect()
     }
 
-    /// Returns the last error of the revocation of the certificate `sha256`, or an empty string if it has not failed.
+    /// Returns the last error from revoking the certificate with the fingerprint `sha256`, or an empty string.
     pub(super) fn revocation_error(&self, sha256: &str) -> &str {
         let state = self.0.get(&MaintenanceJob::Revoke(sha256.to_owned()));
         state.map_or("", |state| &state.last_error)
@@ -127,7 +126,7 @@ impl MaintenanceJob {
         }
     }
 
-    /// Runs the job. For a key rollover this does nothing, because `client` rolls the key over when it connects.
+    /// Runs the job. A key rollover needs no work here, because `client` already rolled the key over when it connected.
     pub(super) async fn run(
         &self,
         client: &CaClient,
@@ -148,7 +147,6 @@ impl MaintenanceJob {
         Ok(())
     }
 
-    /// Removes the record of this job from `account`.
     pub(super) fn remove_from(&self, account: &mut AcmeAccount) {
         match self {
             Self::ChangeKey(directory) => {

@@ -27,10 +27,9 @@ const STAGING_TIMEOUT: Duration = Duration::from_secs(120);
 pub(super) struct OrderJob {
     pub(super) task: OrderTask,
     pub(super) client: CaClient,
-    /// The client for the staging environment that the task names.
+    /// The client for the CA's staging environment, if the order must first be tried there.
     pub(super) staging_client: Option<CaClient>,
     pub(super) zones: Arc<ChallengeZones>,
-    /// The zones that can hold the order's DNS-01 records.
     pub(super) writable_zones: Vec<WritableZone>,
     pub(super) writer: CertificateWriter,
 }
@@ -53,7 +52,7 @@ impl OrderJob {
     }
 
     /// Places a new order, runs its challenges and generates the certificate's key. [`Self::resume`] completes the
-    /// order in a later step. `check_caa` first checks that the CAA records in DNS permit this CA.
+    /// order in a later step. With `check_caa`, the order is placed only if the CAA records in DNS permit this CA.
     async fn place(
         &self,
         replaces: Option<&Confidential>,
@@ -111,7 +110,7 @@ impl OrderJob {
             }
             OrderState::Ready => return Ok(OrderOutcome::Waiting { retry_after: None }),
         };
-        // The validity period is left to the scheduler, whose check tolerates clock skew.
+        // `validate_pem` ignores the validity period. The scheduler checks that period, allowing for clock skew.
         match self.writer.validate_pem(&pem).await {
             Ok(bundle) if bundle.pem().expose().len() > MAX_PEM_BYTES => {
                 Err(AcmeError::unusable_certificate("its chain is too long"))
@@ -145,7 +144,7 @@ impl OrderJob {
         result
     }
 
-    /// Confirms with a quorum that this node still leads, as every external change requires (invariant I21).
+    /// Asks a quorum to confirm that this node is still the leader. This must precede external changes (invariant I21).
     async fn confirm_term(&self) -> Result<(), AcmeError> {
         let cluster = &self.writer.fleet.cluster;
         let term = leader_term(&cluster.view().borrow());

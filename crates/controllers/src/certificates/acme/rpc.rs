@@ -13,7 +13,6 @@ use super::requests::{AcmeHandle, RenewError};
 use crate::certificates::writer::CertificateWriter;
 use crate::task_handle::leader_not_ready;
 
-/// Returns the status of the spec's certificate orders.
 pub async fn list(
     fleet: &Fleet,
     acme: &AcmeHandle,
@@ -58,7 +57,7 @@ pub async fn order(
         Err(not_managed(name))?;
     }
     let renewal = acme.renew(ordered.clone(), request.revoke, author.clone());
-    // With `revoke`, these certificates were uploaded by a user, so the fleet replaces them but cannot revoke them.
+    // `unrevoked` lists the certificates that the fleet can replace but not revoke, because a user uploaded them.
     let unrevoked = renewal.await.map_err(|error| match error {
         RenewError::NotLeading => leader_not_ready(),
         RenewError::UnknownCertificate(name) => not_managed(&name),
@@ -164,7 +163,7 @@ pub async fn put_issuer(
     Ok(written.await?.into_response(&audit))
 }
 
-/// Returns the request's external account binding, if any. Its key ID, HMAC key and directory URL must come together.
+/// Returns the request's external account binding, if any. A binding needs a key ID, an HMAC key and a directory URL.
 fn parse_binding(
     request: &v1::PutCertificateIssuerRequest,
 ) -> Result<Option<AccountBinding>, Failure> {
@@ -203,7 +202,7 @@ fn put_account(
 ) -> Result<bool, Failure> {
     let mut account = secrets.acme().unwrap_or(generated).clone();
     if let Some(imported) = imported.filter(|imported| imported.thumbprint != account.thumbprint) {
-        // The accounts at the CAs belong to the replaced key, so only the external account bindings are kept.
+        // The existing ACME accounts are tied to the old key, so forget them. Keep the external account bindings.
         account
             .registrations
             .retain(|_, registration| registration.binding.is_some());
