@@ -38,7 +38,7 @@ backends:
       - {name: s1, address: 192.0.2.1, port: 80}
 ";
 
-/// Returns [`BASE`] with a `maxconn`, by which the tests recognise the candidate.
+/// Returns [`BASE`] with `maxconn` added. The tests recognise the candidate by that setting.
 fn candidate() -> String {
     BASE.replace("name: web,", "name: web, maxconn: 77,")
 }
@@ -86,7 +86,6 @@ pub(crate) async fn start_leader() -> (Node, Changes) {
     (node, changes)
 }
 
-/// Returns the intent of an unforced write by `ada`.
 pub(crate) fn intent() -> WriteIntent {
     let force = false;
     WriteIntent::new("ada".to_owned(), String::new(), force)
@@ -119,7 +118,6 @@ async fn start_canary(changes: &Changes) -> Arc<Rollout> {
     rollout
 }
 
-/// Edits the spec to add the server `s2`.
 async fn add_server(changes: &Changes) -> Result<(), Failure> {
     let edits: Arc<[_]> = Arc::new([v1::SpecEdit {
         action: v1::spec_edit::Action::Add.into(),
@@ -149,13 +147,13 @@ async fn abort_and_assert_base_spec(changes: &Changes) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn edit_reaches_the_candidate_and_survives_its_promotion() {
+async fn edit_during_a_rollout_applies_to_the_candidate_and_survives_promotion() {
     let (_node, changes) = start_leader().await;
     let rollout = start_canary(&changes).await;
     add_server(&changes).await.unwrap();
     assert!(current_spec(&changes).contains("s2") && !current_spec(&changes).contains("maxconn"));
 
-    // The rollout keeps a patch for the old spec too, for canaries that have not stored the edit yet (invariant I19).
+    // A canary may not have stored the edit yet, so the rollout also keeps its patch for the old spec (invariant I19).
     let (stored_rollout, edited_candidate) = changes.fleet.rollout().unwrap();
     let patch_for_base = stored_rollout
         .patch_for(Digest::of(BASE.as_bytes()))
@@ -192,7 +190,7 @@ async fn sign_in_needs_an_intermediate_ca_and_usable_files() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sign_in_change_skips_the_rollout_and_is_listed_by_the_write() {
+async fn sign_in_change_needs_no_rollout_and_commit_lists_changed_rules() {
     let (node, changes) = start_leader().await;
     node.write(DocumentKind::Spec, &with_sign_in("")).await;
     let text = with_sign_in("").replace("sub: deploy", "sub: release");
@@ -217,7 +215,7 @@ async fn abort_ends_a_canary_and_keeps_the_spec() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn single_node_commits_immediately_and_abort_restores_previous_spec() {
+async fn single_node_fleet_commits_immediately_and_abort_restores_previous_spec() {
     let (_node, changes) = start_leader().await;
     let proposal = Proposal {
         text: candidate(),
@@ -239,7 +237,7 @@ async fn single_node_commits_immediately_and_abort_restores_previous_spec() {
 async fn controller_rolls_back_a_candidate_that_haproxy_rejects() {
     let (_node, changes) = start_leader().await;
     let (fleet, rollout) = (&changes.fleet, start_canary(&changes).await);
-    // Gossip that HAProxy rejected the candidate. A canary reports its error in `local_config`.
+    // Simulate a canary whose HAProxy rejected the candidate. A canary gossips that error in `local_config`.
     fleet.cluster.update_report(|report| {
         report.canary = Some(CanaryState {
             candidate: rollout.submitted,
@@ -264,7 +262,7 @@ async fn controller_rolls_back_a_candidate_that_haproxy_rejects() {
     assert_eq!(current_spec(&changes), BASE);
 }
 
-/// Runs `call` on a runtime in which parsing cannot start until the deadline has passed.
+/// Runs `call` so that any attempt to parse a spec times out.
 fn run_past_parse_deadline<T>(call: impl Future<Output = T>) -> T {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     builder
@@ -273,7 +271,7 @@ fn run_past_parse_deadline<T>(call: impl Future<Output = T>) -> T {
         .max_blocking_threads(1);
     builder.build().unwrap().block_on(async {
         let (release, released) = mpsc::channel::<()>();
-        // Specs are parsed on a blocking thread. Keep the only one busy while the clock advances past the deadline.
+        // Parsing needs a blocking thread. Occupy the only such thread while the clock advances past the deadline.
         tokio::task::spawn_blocking(move || released.recv());
         let (result, ()) =
             tokio::join!(biased; call, tokio::time::advance(Duration::from_secs(60)));
@@ -284,8 +282,8 @@ fn run_past_parse_deadline<T>(call: impl Future<Output = T>) -> T {
 }
 
 #[test]
-fn edits_and_the_undo_check_have_a_parse_deadline() {
-    // The leader runs on this runtime, and each call under test on its own, whose clock is paused.
+fn edit_and_undo_check_time_out_if_parsing_is_too_slow() {
+    // The leader runs on this runtime. Each call under test gets a separate runtime with a paused clock.
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let _context = runtime.enter();
     let (_node, changes) = runtime.block_on(start_leader());
@@ -298,7 +296,7 @@ fn edits_and_the_undo_check_have_a_parse_deadline() {
 }
 
 #[test]
-fn ended_canary_is_named_with_or_without_nodes() {
+fn canary_ended_message_lists_the_nodes_if_there_are_any() {
     let message = |nodes: &[&str]| {
         let patch = hafleet_model::rollout::SpecPatch::between("a", "b");
         crate::rollout_store::canary_ended_message(&Rollout {

@@ -53,7 +53,6 @@ const VERSION: &str = match (cfg!(feature = "ec2"), cfg!(feature = "kubernetes")
 #[derive(Debug, Parser)]
 #[command(name = "hafleet", version = VERSION, propagate_version = true, after_help = EXIT_STATUS)]
 pub(crate) struct Cli {
-    /// The command to run.
     #[command(subcommand)]
     pub command: Command,
 
@@ -70,7 +69,7 @@ impl Cli {
     pub(crate) fn format(&self) -> Format {
         match self.output {
             Some(Output::Format(format)) => format,
-            // Only `plan` accepts Markdown, and only `update` accepts a file. Both handle the option themselves.
+            // Only `plan` accepts Markdown, and only `update` accepts a file. Both commands read `output` directly.
             Some(Output::Markdown | Output::File(_)) | None => Format::Table,
         }
     }
@@ -174,12 +173,11 @@ pub(crate) enum Command {
         #[arg(long, value_name = "DIR")]
         dir: Option<PathBuf>,
     },
-    /// A command's former name, kept for compatibility. [`Cli::resolve_aliases`] replaces it before the command runs.
+    /// A command name from an earlier release. [`Cli::resolve_aliases`] replaces it before the command runs.
     #[command(flatten)]
     Alias(Alias),
 }
 
-/// The commands of `compat`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum CompatCommand {
     /// Manage access keys for the AWS ELB-compatible API
@@ -189,7 +187,6 @@ pub(crate) enum CompatCommand {
     Update(Box<UpdateArgs>),
 }
 
-/// Options of `overrides`.
 #[derive(Debug, Args)]
 pub(crate) struct OverridesArgs {
     /// Defaults to `list`.
@@ -197,21 +194,18 @@ pub(crate) struct OverridesArgs {
     pub command: Option<OverridesCommand>,
 }
 
-/// The commands of `overrides`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum OverridesCommand {
     /// List drained nodes, and server state and weight overrides [default]
     List,
 }
 
-/// The commands of `agent`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum AgentCommand {
     /// Run VIP failover with keepalived, independently of the agent
     Vrrp(VrrpArgs),
 }
 
-/// Options of `agent`.
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct AgentArgs {
@@ -234,7 +228,6 @@ pub(crate) struct VrrpArgs {
     pub config: PathBuf,
 }
 
-/// Options of `demo`.
 #[derive(Debug, Args)]
 pub(crate) struct DemoArgs {
     /// Number of load balancers, on consecutive addresses from 127.0.0.11
@@ -251,7 +244,6 @@ pub(crate) struct DemoArgs {
     pub spec: Option<PathBuf>,
 }
 
-/// Options of `status`.
 #[derive(Debug, Args)]
 pub(crate) struct StatusArgs {
     /// Refresh after each change, until Ctrl-C
@@ -266,7 +258,6 @@ pub(crate) struct ServersArgs {
     pub backend: Option<String>,
 }
 
-/// The commands of `node`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum NodeCommand {
     /// List nodes
@@ -285,7 +276,6 @@ pub(crate) enum NodeCommand {
         /// The `--for` option.
         #[command(flatten)]
         lasting: OverrideExpiryArgs,
-        /// Write options.
         #[command(flatten)]
         write: BasicWriteArgs,
         /// Wait until the node is safe to stop: out of DNS, with no client connections [default: 5m]
@@ -317,13 +307,11 @@ pub(crate) enum NodeCommand {
     Undrain {
         /// Node name
         node: NodeId,
-        /// Write options.
         #[command(flatten)]
         write: BasicWriteArgs,
     },
 }
 
-/// Options of `plan`.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Exit status with --exit-code: 0 no changes, 5 changes pending. Statuses 1 to 4 have their usual meanings."
@@ -340,7 +328,6 @@ pub(crate) struct PlanArgs {
     pub exit_code: bool,
 }
 
-/// Options of `apply`.
 #[derive(Debug, Args)]
 #[command(
     after_help = "A quorum of nodes stores the spec, then each node applies it to its HAProxy. Reapplying an identical spec changes \
@@ -354,7 +341,6 @@ pub(crate) struct ApplyArgs {
     /// Replace all the fleet's parts with those in the spec directory
     #[arg(long)]
     pub with_parts: bool,
-    /// Canary options.
     #[command(flatten)]
     pub trial: CanaryArgs,
     /// Rollout options.
@@ -363,12 +349,10 @@ pub(crate) struct ApplyArgs {
     /// Skip the spec's routing tests
     #[arg(long)]
     pub without_tests: bool,
-    /// Write options.
     #[command(flatten)]
     pub write: WriteArgs,
 }
 
-/// The commands of `spec`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum SpecCommand {
     /// Print the spec in its original form
@@ -442,7 +426,6 @@ pub(crate) struct ImportArgs {
     pub leave_files: bool,
 }
 
-/// The commands of `certificate`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum CertificateCommand {
     /// Add or replace a certificate. A replacement takes effect without a reload
@@ -461,7 +444,6 @@ pub(crate) enum CertificateCommand {
         /// The `--yes` option.
         #[command(flatten)]
         consent: ConfirmArgs,
-        /// Write options.
         #[command(flatten)]
         write: BasicWriteArgs,
     },
@@ -497,20 +479,17 @@ pub(crate) enum CertificateCommand {
         /// The `--yes` option.
         #[command(flatten)]
         consent: ConfirmArgs,
-        /// Write options.
         #[command(flatten)]
         write: BasicWriteArgs,
     },
     /// Re-encrypt all certificates and keys with a new key, and rotate the ACME account key. Removed and revoked nodes cannot
     /// decrypt later writes
     RotateKey {
-        /// Write options.
         #[command(flatten)]
         write: BasicWriteArgs,
     },
 }
 
-/// The commands of `certificate issuer`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum CertificateIssuerCommand {
     /// List the ACME CAs where the fleet has an account
@@ -541,7 +520,6 @@ pub(crate) enum CertificateIssuerCommand {
     },
 }
 
-/// Options of `source`.
 #[derive(Debug, Args)]
 pub(crate) struct SourcesArgs {
     /// Defaults to `list`.
@@ -549,7 +527,6 @@ pub(crate) struct SourcesArgs {
     pub command: Option<SourcesCommand>,
 }
 
-/// The commands of `source`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum SourcesCommand {
     /// List sources, their errors and deferred server removals [default]
@@ -565,7 +542,6 @@ pub(crate) enum SourcesCommand {
     },
 }
 
-/// Options of `audit`.
 #[derive(Debug, Args)]
 pub(crate) struct AuditArgs {
     /// Maximum number of records
@@ -576,7 +552,6 @@ pub(crate) struct AuditArgs {
     pub this_node: bool,
 }
 
-/// Options of `support`.
 #[derive(Debug, Args)]
 pub(crate) struct SupportArgs {
     /// Output file [default: ./hafleet-support-FLEET-TIME.tar.gz]
@@ -604,8 +579,8 @@ pub(crate) struct RenderArgs {
     pub certificate_dir: String,
 }
 
-/// Finds the name of the top-level command in a command line that clap may have rejected. `arguments` starts with the
-/// program name. Option values are skipped, because they may equal a command name.
+/// Returns the name of the top-level command, even if clap rejects the command line. `arguments` starts with the
+/// program name. The values of options are skipped, so `--endpoint check` is not mistaken for the command `check`.
 pub(crate) fn top_level_command(arguments: &[String]) -> Option<&str> {
     let cli = Cli::command();
     let takes_value = |argument: &str| {
@@ -644,7 +619,7 @@ mod tests {
     }
 
     #[test]
-    fn output_option_names_a_file_only_after_the_update_command() {
+    fn output_option_is_a_file_name_only_after_the_update_command() {
         let parse = |arguments: &[&str]| Cli::try_parse_from(arguments);
         let cli = parse(&["hafleet", "nodes", "--output", "json"]).unwrap();
         assert_eq!(cli.format(), Format::Json);

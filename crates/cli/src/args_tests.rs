@@ -10,11 +10,11 @@ fn parse(line: &str) -> Result<Cli, clap::Error> {
     help::parse_from(arguments.map(OsString::from).collect())
 }
 
-/// Asserts that `line` parses, and returns the parsed options as `Debug` text, so that two lines can be compared.
+/// Returns the parsed options as `Debug` text, so that two command lines can be compared.
 fn parse_or_panic(line: &str) -> String {
     let cli = parse(line).unwrap_or_else(|error| panic!("{line}: {error}"));
     let command = match cli.command {
-        // `block NETWORK` and `block add NETWORK` differ until the default subcommand is filled in.
+        // Fill in the default subcommand, so that `block NETWORK` compares equal to `block add NETWORK`.
         Command::Block(args) => format!("{:?}", args.into_command()),
         command => format!("{command:?}"),
     };
@@ -118,7 +118,7 @@ fn every_wait_option_has_an_optional_duration() {
 }
 
 #[test]
-fn bare_wait_does_not_consume_a_positional_argument() {
+fn wait_without_a_duration_does_not_consume_a_positional_argument() {
     assert_equivalent(&[
         ("apply --wait 30s a.yaml", "apply a.yaml --wait=30s"),
         (
@@ -152,7 +152,7 @@ fn malformed_wait_duration_is_a_usage_error() {
 }
 
 #[test]
-fn forever_means_no_expiry() {
+fn for_option_accepts_forever_as_no_expiry() {
     assert_equivalent(&[
         (
             "block 192.0.2.1 --for ever",

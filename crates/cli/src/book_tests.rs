@@ -28,7 +28,6 @@ fn pages() -> BTreeMap<PathBuf, String> {
     paths.into_iter().map(read).collect()
 }
 
-/// Returns the files in `directory` and its subdirectories that have one of `extensions`.
 fn find_files(directory: &Path, extensions: &[&str]) -> Vec<PathBuf> {
     let (mut directories, mut paths) = (vec![directory.to_owned()], Vec::new());
     while let Some(directory) = directories.pop() {
@@ -51,7 +50,7 @@ fn prose(text: &str) -> String {
     prose.flat_map(|(_, line)| [line, "\n"]).collect()
 }
 
-/// Iterates over the lines of a page, each with the language of its fenced code block, or `None` outside blocks.
+/// Yields `(language, line)` for each line of a page. `language` is that of the enclosing code block, if any.
 fn lines_with_language(text: &str) -> impl Iterator<Item = (Option<&str>, &str)> {
     let mut block_language = None;
     text.lines().filter_map(move |line| {
@@ -66,7 +65,7 @@ fn lines_with_language(text: &str) -> impl Iterator<Item = (Option<&str>, &str)>
     })
 }
 
-/// Extracts the hafleet commands from a shell line, skipping other uses of the name, as in `journalctl -u hafleet`.
+/// Returns the arguments of each `hafleet` command in a shell line. Skips other uses, such as `journalctl -u hafleet`.
 fn hafleet_invocations(line: &str) -> Vec<Vec<String>> {
     let line = line.replace(';', " ; ");
     let words = shlex::split(&line).unwrap_or_default();
@@ -88,12 +87,12 @@ fn hafleet_invocations(line: &str) -> Vec<Vec<String>> {
     invocations.collect()
 }
 
-/// Returns the shell input in the code blocks of a page, without prompts and with continued lines joined.
+/// Returns the shell commands in the code blocks of a page. Strips prompts, and joins lines that end in a backslash.
 fn shell_lines(text: &str) -> Vec<String> {
     let mut shell_lines = Vec::new();
     let mut pending_command = String::new();
     for (language, line) in lines_with_language(text) {
-        // A `console` block mixes commands and output. Commands follow a prompt (`lb1$ `) or continue a line.
+        // A `console` block mixes commands and output. A command starts with a prompt, such as `lb1$ `.
         let (prompt, after_prompt) = line.split_once(['$', '#']).unwrap_or_default();
         let has_prompt = !prompt.contains(' ') && after_prompt.starts_with(' ');
         let input = match language {
@@ -171,11 +170,11 @@ fn find_unknown_word(synopsis: &str) -> Option<String> {
 }
 
 #[test]
-fn inline_commands_exist() {
+fn commands_in_inline_code_exist() {
     let (mut errors, mut count) = (Vec::new(), 0);
     for (path, text) in pages() {
         let prose = prose(&text);
-        // After splitting at backticks, every second part is an inline code span.
+        // After splitting at backticks, every second piece is an inline code span.
         for code in prose.split('`').skip(1).step_by(2) {
             if !code.starts_with("hafleet ") {
                 continue;
@@ -195,7 +194,7 @@ fn inline_commands_exist() {
 
 /// Returns the link targets of a page: its headings and its explicit HTML IDs.
 fn anchors(text: &str) -> BTreeSet<String> {
-    // `entries` splits any Markdown page at its headings, and derives the anchor of each.
+    // `entries` was written for `hafleet explain`, but it returns the heading anchors of any Markdown page.
     let mut anchors: BTreeSet<_> = entries(text).into_iter().map(|entry| entry.id).collect();
     let explicit = text
         .split("id=\"")
@@ -241,7 +240,7 @@ fn relative_links_resolve() {
     assert!(count > 100, "only {count} links were found");
 }
 
-/// Help texts, messages and protobuf comments cannot contain links, so they cite pages by title after `docs:`.
+/// Help texts, messages and protobuf comments cannot contain links. They cite a page as `docs:` followed by its title.
 #[test]
 fn referenced_page_titles_exist() {
     let pages = pages();
@@ -254,7 +253,7 @@ fn referenced_page_titles_exist() {
         let extensions = ["rs", "proto", "service", "conf", "yml", "yaml"];
         for path in find_files(&repository_root().join(directory), &extensions) {
             let text = std::fs::read_to_string(&path).unwrap();
-            // `concat!` keeps this line from matching itself.
+            // This test also scans its own source file. `concat!` prevents the search pattern from matching here.
             let references = text.split(concat!("(docs", ": ")).skip(1);
             let references = references.filter_map(|rest| rest.split(')').next());
             for title in references.flat_map(|titles| titles.split(", ")) {

@@ -19,7 +19,7 @@ use crate::options::{AGENT_CONFIG_PATH, Target};
 use crate::print::note;
 use crate::session::{self, LoginSettings};
 
-/// The agent's port, used for endpoints that specify none.
+/// The agent's default port, used if an endpoint has no port.
 pub(crate) const DEFAULT_PORT: u16 = 7440;
 /// The port on which agents accept join tokens and sign-ins.
 const JOIN_PORT: u16 = 7441;
@@ -31,8 +31,8 @@ pub(crate) fn record_start_time() {
     LazyLock::force(&STARTED_AT);
 }
 
-/// Returns the time since the command started. Write requests carry it in an optional field, so that
-/// `hafleet spec explain` can show the time spent in the CLI.
+/// Returns the time since the command started, for an optional field of write requests. `hafleet spec explain` shows
+/// this value as the time spent in the CLI.
 pub(crate) fn elapsed_since_start() -> Option<pbjson_types::Duration> {
     Some(STARTED_AT.elapsed().into())
 }
@@ -46,14 +46,14 @@ pub(crate) struct Client {
     /// The caller, as named in the client certificate.
     pub principal: hafleet_identity::Principal,
     timeout: Duration,
-    /// The end of the client certificate's validity, at which agents close the connection.
+    /// The expiry time of the client certificate. Agents close the connection at that time.
     expires_at: Timestamp,
 }
 
 impl Client {
     /// Connects to the first reachable endpoint, and renews the caller's certificate if that is due and allowed.
     pub(crate) async fn connect(target: &Target) -> Result<Self, Failure> {
-        // Report a missing endpoint before a missing identity.
+        // If both the endpoint and the identity are missing, report the endpoint.
         endpoints(target)?;
         let (credentials, files) = load_credentials(target.identity.as_deref())?;
         let mut client = Self::connect_as(&credentials, target).await?;
@@ -69,7 +69,7 @@ impl Client {
         let warning_period = expiry_warning_period(certificate.lifetime(), MAX_USER_EXPIRY_WARNING);
         let expires_soon = certificate.not_after <= Timestamp::now() + warning_period;
         match identity::renew(&mut client, &files).await {
-            // Reconnect with the new certificate, or the agent would warn that the old one expires soon.
+            // Reconnect with the new certificate. Otherwise the agent would warn that the old one expires soon.
             Ok(()) if expires_soon => {
                 let (renewed, _) = load_credentials(target.identity.as_deref())?;
                 client = Self::connect_as(&renewed, target).await?;
@@ -80,7 +80,7 @@ impl Client {
                     "{file} expires at {expiry} and could not be renewed: {failure}"
                 ));
             }
-            // Unless the certificate expires soon, ignore the result: a later command can retry a failed renewal.
+            // The old certificate is valid for a while yet. If the renewal failed, a later command retries it.
             _ => {}
         }
         Ok(client)
@@ -117,8 +117,8 @@ impl Client {
         Err(connection_failure(&failures))
     }
 
-    /// Sleeps between two polls, and fails if the certificate has expired. A loop that ignores failed polls would
-    /// otherwise wait until its deadline, and could miss a rollback.
+    /// Sleeps between two polls, then fails if the client certificate has expired. After expiry, every poll fails.
+    /// Without this check, a loop that ignores failed polls would run until its deadline and could miss a rollback.
     pub(crate) async fn pause(&self, interval: Duration) -> Result<(), Failure> {
         tokio::time::sleep(interval).await;
         if Timestamp::now() < self.expires_at {
@@ -150,7 +150,7 @@ pub(crate) fn into_message<T>(result: Result<tonic::Response<T>, Status>) -> Res
         .map_err(Failure::from)
 }
 
-/// Returns the configured endpoints, or else those that `hafleet login` saved, or else the local agent's.
+/// Returns the endpoints from the first source that has any: `--endpoint`, the saved login, or the local agent.
 fn endpoints(target: &Target) -> Result<Vec<String>, Failure> {
     let mut endpoints = target.endpoint.clone();
     if endpoints.is_empty()
@@ -169,7 +169,6 @@ fn endpoints(target: &Target) -> Result<Vec<String>, Failure> {
     Ok(endpoints)
 }
 
-/// Returns the local agent's address, if its configuration is readable.
 fn local_endpoint() -> Option<String> {
     let config = hafleet_agent::Config::load(Path::new(AGENT_CONFIG_PATH)).ok()?;
     Some(config.address().to_string())
@@ -179,7 +178,7 @@ pub(crate) fn default_identity_dir() -> Option<PathBuf> {
     Some(home_dir()?.join(".config/hafleet/identity"))
 }
 
-/// Returns `HOME`, or the home directory in the password database, because services and cron jobs may not set `HOME`.
+/// Returns `HOME`. Falls back to the password database, because services and cron jobs may not set `HOME`.
 pub(crate) fn home_dir() -> Option<PathBuf> {
     std::env::home_dir().filter(|home| home.is_absolute())
 }
@@ -206,8 +205,8 @@ pub(crate) fn load_credentials(
     let files = IdentityFiles::from_directory(directory);
     let mut loaded = Credentials::load(&files);
     if matches!(loaded, Err(CredentialsError::WrongKey { .. })) {
-        // Another command may be renewing the identity, and holds the directory's lock until the key and certificate
-        // match again. Wait for the lock, then retry.
+        // Another command may be halfway through renewing the identity. That command locks the directory until it has
+        // written both the key and the certificate. Wait for the lock, then retry.
         let lock = std::fs::File::open(directory).and_then(|handle| handle.lock_shared());
         if lock.is_ok() {
             loaded = Credentials::load(&files);
@@ -233,7 +232,7 @@ pub(crate) fn load_credentials(
     Ok((credentials, files))
 }
 
-/// Creates the error for a missing or expired identity, with a hint for issuing one in `directory`.
+/// Creates the error for a missing or expired identity. Adds a hint on how to issue a new identity in `directory`.
 fn identity_error(message: String, directory: Option<&Path>) -> Failure {
     match directory.and_then(identity::issue_hint) {
         Some(hint) => Failure::invalid(format!("{message}\n{hint}")),
@@ -246,7 +245,7 @@ pub(crate) fn with_default_port(endpoint: &str) -> String {
     with_port(host, port.unwrap_or(DEFAULT_PORT))
 }
 
-/// Parses `HOST[:PORT]` into the host and the address of its join port.
+/// Parses `HOST[:PORT]` and returns `(HOST, HOST:PORT)`. The port defaults to [`JOIN_PORT`].
 pub(crate) fn parse_join_host(text: &str) -> (String, String) {
     let (host, port) = split_port(text);
     (host.to_owned(), with_port(host, port.unwrap_or(JOIN_PORT)))

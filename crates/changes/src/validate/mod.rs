@@ -1,5 +1,5 @@
-//! Validates a spec against its files, the capabilities of all agents, every HAProxy version in the fleet, and the
-//! ports in use. A *witness* is a node without HAProxy; it delegates the HAProxy checks to another node.
+//! Validates a spec. Its files must exist, all agents must support it, every HAProxy version in the fleet must accept
+//! it, and its ports must be free. A *witness* (a node without HAProxy) delegates the HAProxy checks to another node.
 
 mod routing_tests;
 pub(crate) mod undo;
@@ -26,7 +26,7 @@ pub(crate) struct HaproxyReport {
     pub(crate) untested: Vec<Diagnostic>,
 }
 
-/// Returns the error for when no node's HAProxy is available, with one reason per node.
+/// Returns the error that no node could validate a spec with HAProxy. `reasons` has one entry per node.
 pub(crate) fn no_haproxy_error(reasons: &[String]) -> Failure {
     Failure::NoHaproxy(match reasons.is_empty() {
         true => "the fleet has no live load balancer".to_owned(),
@@ -47,7 +47,7 @@ pub(crate) struct ValidatedSpec<'a> {
     text: &'a str,
     pub(crate) files: Attachments,
     pub(crate) warnings: Vec<Diagnostic>,
-    /// The timings of the steps so far, for the trace.
+    /// The duration of each step so far, which is reported in the trace of the change.
     pub(crate) stopwatch: Stopwatch,
 }
 
@@ -66,7 +66,7 @@ impl Validator {
         mut stopwatch: Stopwatch,
     ) -> Result<ValidatedSpec<'a>, Failure> {
         stopwatch.start("read the spec");
-        // The fleet or the spec cache already has the content of each file, so none is passed in.
+        // The map of new file contents is empty, because this node already has every file that the spec refers to.
         let files = self.files.resolve(text, HashMap::new())?.attachments;
         let mut rendered = self.renderer.read(text, origin)?;
         let current_spec = self.fleet.specs.newest();
@@ -84,7 +84,7 @@ impl Validator {
                 let report = self
                     .check_all_versions(&rendered, text, origin, permit)
                     .await?;
-                // A spec that the fleet has run before can be restored even if its ports have been taken since.
+                // Skip the port check for a stored revision, so that a taken port cannot block a rollback.
                 if origin != SpecOrigin::Stored {
                     self.check_port_conflicts(&rendered, text).await?;
                 }
@@ -99,7 +99,7 @@ impl Validator {
         })
     }
 
-    /// Validates `rendered`, the rendered `spec_text`, and runs its routing tests. A witness delegates to a peer.
+    /// Validates the spec with HAProxy and runs its routing tests. A witness sends `spec_text` to a peer instead.
     pub(crate) async fn check_with_haproxy(
         &self,
         rendered: &RenderedSpec,
@@ -149,7 +149,7 @@ impl Validator {
     }
 
     /// Warns about changes in `spec` that a canary cannot evaluate reliably. New restrictions on the
-    /// `accepted_frontends` are intended (`--accept`), and cause no warning.
+    /// `accepted_frontends` cause no warning, because the user has approved them with `--accept`.
     pub(crate) fn canary_warnings(
         &self,
         spec: &Spec,
@@ -161,7 +161,8 @@ impl Validator {
         })
     }
 
-    /// Returns the ports that `rendered` adds to the `newest` spec and that another process on this node is using.
+    /// Returns a diagnostic for each new port that another process on this node is using. A port is new if `rendered`
+    /// binds it and the `newest` spec does not.
     pub(crate) fn local_port_conflicts(
         &self,
         rendered: &RenderedSpec,
@@ -173,7 +174,7 @@ impl Validator {
         rendered.port_conflicts(&self.renderer.inspector, newest)
     }
 
-    /// Rejects `rendered`, the rendered `spec_text`, if it binds a new port that another process is using on any node.
+    /// Rejects the spec if it binds a new port that another process is using on any node.
     pub(crate) async fn check_port_conflicts(
         &self,
         rendered: &RenderedSpec,
@@ -183,7 +184,7 @@ impl Validator {
         if !rendered.adds_listeners_to(newest.as_ref()) {
             return Ok(());
         }
-        // Peers report their conflicts in a plan, so give this node's conflicts the same form.
+        // Peers report their port conflicts in a `NodePlan`. Wrap the local conflicts in a `NodePlan` too.
         let local_plan = v1::NodePlan {
             node_id: self.fleet.node.to_string(),
             taken_ports: self
@@ -207,7 +208,6 @@ impl Validator {
     }
 }
 
-/// Returns an error for each port that `plan` reports as taken, with the name of its node.
 fn port_errors(plan: v1::NodePlan) -> impl Iterator<Item = Diagnostic> {
     let node = plan.node_id;
     plan.taken_ports.into_iter().map(move |conflict| {

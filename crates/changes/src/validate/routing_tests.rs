@@ -1,6 +1,6 @@
 //! Runs a spec's routing tests (its `tests` section) during validation, and decides whether failures reject the spec.
 //!
-//! A test can run over several HTTP versions. A *version difference* describes a test that fails over only one of them.
+//! A test can run over several HTTP versions. A *version difference* is a failure that occurs over only one version.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +14,7 @@ use super::Validator;
 /// The warnings about routing tests that did not reject the spec.
 #[derive(Default)]
 pub(super) struct TestWarnings {
-    /// The tolerated failures, and the rules that the tests cannot evaluate.
+    /// Test failures that the current spec has too, and routing rules that the tests cannot evaluate.
     pub(super) results: Vec<Diagnostic>,
     /// The routing rules that no test covers.
     pub(super) uncovered: Vec<Diagnostic>,
@@ -23,9 +23,8 @@ pub(super) struct TestWarnings {
 impl Validator {
     /// Runs the routing tests of `rendered`, if they are enforced, and fails if a test fails.
     ///
-    /// A test that fails over only one HTTP version is tolerated if the fleet's spec fails it in the same way. Older
-    /// agents tested only HTTP/1.1, and an HAProxy upgrade can enable HTTP/2, so such a failure may not be caused by the
-    /// change.
+    /// A version difference is only a warning if the current spec has it too. The current spec can have such
+    /// failures because older agents tested only HTTP/1.1, or because an HAProxy upgrade enabled HTTP/2.
     pub(super) async fn run_routing_tests(
         &self,
         rendered: &RenderedSpec,
@@ -69,13 +68,12 @@ impl Validator {
         Ok(TestWarnings { results, uncovered })
     }
 
-    /// Returns the [`TestFailure::version_difference`] of each failing test of the fleet's spec. Returns an empty set
-    /// if those tests cannot run, in which case no failure is tolerated.
+    /// Runs the current spec's tests and returns their version differences. The set is empty if the tests cannot run.
     async fn stored_version_differences(&self, proposal: &RenderedSpec) -> BTreeSet<String> {
         let Some(mut stored) = self.renderer.current() else {
             return BTreeSet::new();
         };
-        // The caller's permission limits what HAProxy may read in the sandbox, even for the stored spec.
+        // The permission limits what HAProxy may read in the sandbox, so the caller's permission must apply here too.
         stored.permission = proposal.permission;
         let report = stored.run_tests(&self.renderer.inspector).await;
         let failures = report.unwrap_or_default().failures.into_iter();

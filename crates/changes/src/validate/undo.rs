@@ -1,7 +1,7 @@
 //! Detects when a spec would undo the changes of other users, typically because it was edited from an outdated copy.
 //!
-//! A proposed spec *undoes* a change if it restores an item to its value from before that change, and the current spec
-//! does not already have that value.
+//! A proposed spec *undoes* a past change if it sets an item back to the value that the item had before that change.
+//! This does not count if the current spec already has the old value.
 
 use std::cell::LazyCell;
 use std::cmp::Reverse;
@@ -17,14 +17,14 @@ use crate::parts;
 
 /// The maximum number of revisions that are examined individually. Each requires parsing a spec.
 const MAX_REVISIONS: usize = 10;
-/// The maximum number of changes that are examined for all parts together. Each requires reading a revision's parts.
+/// The maximum number of changes that are examined, summed over all parts. Each requires reading a revision's parts.
 const MAX_PART_CHANGES: usize = 50;
 const MAX_LISTED_PATHS: usize = 3;
 
-/// Returns a warning for each revision that `spec` undoes, back to the last revision by `author`.
+/// Returns a warning for each revision that `spec` undoes. The search stops at the last revision by `author`.
 ///
-/// `base_revision` is the revision that the caller started from. Later revisions are *unseen*: the caller cannot have
-/// read them. Fails if `spec` undoes an unseen revision, even one by `author`, or if parsing times out.
+/// `base_revision` is the revision that the caller started editing from. Later revisions are *unseen*, and are searched
+/// even if `author` wrote them. Undoing an unseen revision is an error. So is a timeout while parsing.
 pub(crate) async fn check_undo(
     fleet: &Fleet,
     spec: &str,
@@ -40,8 +40,7 @@ pub(crate) async fn check_undo(
     if newest_text == proposed_text {
         return Ok(Vec::new());
     }
-    // If the newest revision only changed a part, search even if `author` wrote it: an earlier user may have
-    // changed the spec outside the parts.
+    // The search skips revisions that only changed a part. Such a revision does not stop it, even if `author` wrote it.
     let is_part_change = newest.header().part().is_some();
     if !is_part_change && !is_unseen_or_by_other_author(&newest, author, base_revision) {
         return Ok(Vec::new());
@@ -64,7 +63,7 @@ fn is_unseen(document: &Document, base_revision: Option<Revision>) -> bool {
     base_revision.is_some_and(|base_revision| document.revision() > base_revision)
 }
 
-/// Returns a function that walks back from a revision to the nearest one, possibly itself, that is not a part change.
+/// Returns a function that finds the last spec change at or before a given revision. It skips changes to parts.
 fn spec_change_finder(fleet: &Fleet) -> impl Fn(Arc<Document>) -> Option<Arc<Document>> {
     let history = LazyCell::new(|| {
         fleet
@@ -87,7 +86,7 @@ fn spec_change_finder(fleet: &Fleet) -> impl Fn(Arc<Document>) -> Option<Arc<Doc
     }
 }
 
-/// Walks back from `newest`, and checks whether `spec` undoes the change from each parent to its child.
+/// Walks the history back from `newest`, and checks for each revision whether `spec` undoes it.
 fn search_history(
     fleet: &Fleet,
     newest: Arc<Document>,
@@ -101,18 +100,18 @@ fn search_history(
     else {
         return Ok(Vec::new());
     };
-    // Parse each text directly, because the spec cache would replace the digests of files with their contents.
+    // Bypass the spec cache. It would replace each file's digest with the file's content, and only digests are needed.
     let parse_items = |text: &str| Some(SpecItems::from_spec(&spec::load(text).ok()?.spec));
     let (Some(proposed), Some(current)) = (parse_items(spec), parse_items(child.body())) else {
         return Ok(Vec::new());
     };
 
-    // Each step examines the change that `child` made: `before` has its parent's items, and `after` its own.
+    // Each step examines the revision `child`. `before` has its parent's items, and `after` has the items of `child`.
     let mut after = current.clone();
     let mut warnings = Vec::new();
     for step in 1..=MAX_REVISIONS {
         let direct_parent = child.header().parent.map(|parent| parent.revision);
-        // At the limit, compare directly with `base_revision`, which covers all remaining unseen revisions at once.
+        // The last step compares `child` with `base_revision`, which covers all remaining unseen revisions together.
         let skips_to_base = step == MAX_REVISIONS
             && is_unseen(&child, base_revision)
             && direct_parent != base_revision;
@@ -147,16 +146,15 @@ fn search_history(
     Ok(warnings)
 }
 
-/// Returns a warning for each earlier change that replacing the `current` parts with `proposed` would undo. Examines
-/// each part's history back to its last change by `author`, starting with the most recently changed parts.
+/// Returns a warning for each past change to a part that the `proposed` parts would undo. For each part, the search
+/// stops at the last change by `author`.
 pub(crate) fn undone_part_changes(
     fleet: &Fleet,
     (current, proposed): (&StoredParts, &StoredParts),
     author: &str,
 ) -> Vec<Diagnostic> {
-    // List other users' recent changes to each part that the proposal changes.
     let mut ids = Vec::from_iter(parts::changed(current, proposed));
-    // `previous` is the revision that a part's last change was based on, so it orders the changes.
+    // Examine the most recently changed parts first. `previous` is the revision just before a part's last change.
     ids.sort_by_key(|id| Reverse(current.get(*id).map(|part| part.previous)));
     let changes = ids.into_iter().flat_map(|id| {
         let recent = part_changes(fleet, id, current.get(id).cloned()).take(MAX_REVISIONS);
@@ -213,7 +211,7 @@ fn part_items(part: Option<&StoredPart>) -> SpecItems {
     }
 }
 
-/// Returns a warning for each of the `proposed` parts that a user other than `author` has removed.
+/// Returns a warning for each part that `proposed` adds back after a user other than `author` removed it.
 fn undone_removals(
     fleet: &Fleet,
     (current, proposed): (&StoredParts, &StoredParts),
@@ -229,8 +227,8 @@ fn undone_removals(
     let warnings = added.filter_map(|id| {
         let mut headers = history.iter();
         let last_change = headers.find(|header| header.part() == Some(id.as_str()))?;
-        // If the part is absent from the revision `last_change`, that revision removed the part. Otherwise a later
-        // change of the whole spec did.
+        // `last_change` removed the part only if the part is absent from that revision. If the part is present, it was
+        // removed later by a change of the whole spec, which causes no warning here.
         let document = fleet.revision(Some(last_change.id.revision)).ok()?;
         let is_removal = !parts::read(&fleet.specs, document.body())
             .ok()?
@@ -261,7 +259,8 @@ fn part_changes(
     })
 }
 
-/// Describes the undone `paths` of `document`. With `includes_earlier`, an earlier revision may have changed them.
+/// Formats the message that `document` is undone. `includes_earlier` means that an earlier revision may be the one
+/// that changed `paths`.
 fn describe_undo(document: &Document, includes_earlier: bool, paths: &[String]) -> String {
     let listed_paths = abridged(paths, MAX_LISTED_PATHS);
     let earlier = if includes_earlier {

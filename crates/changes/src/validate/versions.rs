@@ -1,5 +1,5 @@
-//! Validates a spec with each HAProxy version in the fleet. Versions are mixed during an upgrade, and each rejects
-//! different directives. Routing tests can differ too: since 2.8, a TLS bind without `alpn` offers HTTP/2.
+//! Validates a spec with each HAProxy version in the fleet. During an upgrade, nodes run several versions, which accept
+//! different directives. Routing test results can differ too: since 2.8, a TLS bind without `alpn` offers HTTP/2.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,21 +18,19 @@ use hafleet_state::{Peer, PeerCallError, Permit};
 
 use super::{HaproxyReport, Validator};
 
-/// The time allowed for any node of a version to respond.
+/// The timeout for getting one verdict for an HAProxy version, across all nodes that are queried.
 const VERSION_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay before the request is also sent to the next node of the same version.
 const HEDGE_DELAY: Duration = Duration::from_secs(1);
 const MAX_NODES_PER_VERSION: usize = 3;
 const MAX_LISTED_NODES: usize = 4;
 
-/// The validation request that other nodes receive.
 #[derive(Clone, Copy)]
 struct PeerRequest<'a> {
     spec: &'a str,
     without_tests: bool,
 }
 
-/// The result of validating the spec with one HAProxy version.
 #[derive(Debug)]
 struct VersionCheck {
     /// The version and its nodes, such as "HAProxy 3.4.7 on lb2".
@@ -49,12 +47,12 @@ enum Verdict {
         /// Whether the node is *behind*: it has also failed to apply the fleet's current spec.
         is_behind: bool,
     },
-    /// No node returned a result, for this reason.
+    /// No node returned a result. The string is the reason.
     Unavailable(String),
 }
 
 impl Validator {
-    /// Validates `spec`, whose rendered form is `rendered`, with the local HAProxy and one node of every other version.
+    /// Validates the spec with the local HAProxy, and on one node for each other HAProxy version.
     ///
     /// Fails if the local HAProxy rejects the spec. Another version's rejection is also an error, unless the spec is
     /// already stored or the rejecting node is behind (see [`merge_checks`]). `permit` limits concurrent validations on
@@ -73,11 +71,11 @@ impl Validator {
         };
         let request = PeerRequest {
             spec,
-            // A peer cannot skip only the teams' tests, so in that case it skips all tests.
+            // A peer runs either all tests or none. If the teams' tests must be skipped, it runs none.
             without_tests: !rendered.enforces_tests || origin.skips_team_tests(),
         };
-        // A witness has no HAProxy, so it delegates the local check to another node. That check must finish first,
-        // because its report names the node whose version needs no further check.
+        // A witness is a node without HAProxy, so it delegates the local check to a peer. It must wait for that peer's
+        // report to learn which version has been checked. Other nodes run all checks concurrently.
         let (mut report, mut other_checks) = match self.renderer.is_witness {
             true => {
                 let report = local_check.await?;
@@ -101,8 +99,8 @@ impl Validator {
         Ok(report)
     }
 
-    /// Sends `request` to one voting member of each version other than that of `checked_node`. Agents that predate
-    /// rollouts are skipped, because they would forward the request or fail to parse the spec.
+    /// Sends `request` to one voting member for each HAProxy version, except the version that `checked_node` runs.
+    /// Skips agents that predate rollouts: they would forward the request to the leader, or fail to parse the spec.
     async fn check_other_versions(
         &self,
         checked_node: &NodeId,
@@ -300,7 +298,7 @@ mod tests {
             merge_checks(&mut warnings, vec![rejection(is_behind)], is_strict).unwrap();
             assert_eq!(warnings[1].to_string(), message);
         }
-        // A warning that the local HAProxy also reported is not repeated, and an unavailable version adds one.
+        // A warning that the local HAProxy also reported is not repeated. An unavailable version adds a warning.
         let mut warnings = local_warnings();
         let others = [
             Verdict::Accepted([local_warnings(), vec![error()]].concat()),

@@ -1,7 +1,7 @@
 //! Hidden top-level commands that keep the command names of earlier releases working.
 //!
-//! A command that was only renamed has a clap `alias` instead. Neither kind of alias prints a deprecation warning,
-//! because cron jobs and monitoring systems treat unexpected output as a failure.
+//! These commands have since become subcommands or options. A command that was only renamed has a clap `alias` instead.
+//! Aliases print no deprecation warning, because cron jobs and monitoring systems treat unexpected output as a failure.
 
 use std::time::Duration;
 
@@ -22,7 +22,6 @@ use crate::options::BasicWriteArgs;
 /// The time limit of `wait` without `--timeout`.
 const DEFAULT_WAIT: Duration = Duration::from_secs(300);
 
-/// Released commands that have moved below another command.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Alias {
     /// Alias for `node list`
@@ -60,19 +59,17 @@ pub(crate) enum Alias {
     Secrets(SecretsCommand),
 }
 
-/// The commands of `secrets`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum SecretsCommand {
     /// Alias for `certificate rotate-key`
     RotateKey {
-        /// Write options.
         #[command(flatten)]
         write: BasicWriteArgs,
     },
 }
 
 impl Alias {
-    /// Returns the documented command. `timeout` is the global `--timeout`, which `wait` uses as its time limit.
+    /// Returns the command that this alias stands for. `timeout` is the global `--timeout`, the time limit of `wait`.
     fn resolve(self, timeout: Option<Duration>) -> Command {
         match self {
             Self::Nodes => Command::Node(NodeCommand::List),
@@ -107,7 +104,7 @@ fn blocklist(command: BlocklistCommand) -> Command {
 }
 
 impl Cli {
-    /// Replaces an [`Alias`] with the documented command.
+    /// Replaces an [`Alias`] with the command that it stands for.
     pub(crate) fn resolve_aliases(self) -> Self {
         let command = match self.command {
             Command::Alias(alias) => alias.resolve(self.target.timeout),

@@ -18,7 +18,7 @@ const MARKER: &str =
 /// The environment variable that makes the tests write the pages instead of comparing them.
 const WRITE_ENV_VAR: &str = "HAFLEET_WRITE_REFERENCE";
 
-/// The number of commands that must share an option for it to be documented once, as a common option.
+/// An option that at least this many commands share is documented only once, under "Common options".
 const MIN_COMMON_USES: usize = 3;
 
 #[test]
@@ -31,7 +31,7 @@ fn columns_page_is_up_to_date() {
     check_or_update_page("columns.md", &columns_page());
 }
 
-/// Compares the part of `page` after [`MARKER`] with `generated`, or rewrites it if [`WRITE_ENV_VAR`] is set.
+/// Asserts that the text after [`MARKER`] in `page` equals `generated`. With [`WRITE_ENV_VAR`], updates the page.
 fn check_or_update_page(page: &str, generated: &str) {
     let path = repository_root().join("docs/src").join(page);
     let text = std::fs::read_to_string(&path).unwrap();
@@ -104,7 +104,7 @@ impl CommonOptions {
             .is_some_and(|count| *count >= MIN_COMMON_USES)
     }
 
-    /// Formats all common options, each as defined by the first command that has it.
+    /// Formats all common options. Each option's definition is taken from the first command that has the option.
     fn format_all(&self, command: &Command) -> String {
         fn collect_options<'c>(command: &'c Command, by_key: &mut BTreeMap<OptionKey, &'c Arg>) {
             for command in visible_subcommands(command) {
@@ -156,7 +156,7 @@ fn is_documented(argument: &Arg) -> bool {
 fn write_command(command: &Command, path: &str, common: &CommonOptions, text: &mut String) {
     let about = command.get_about().map(ToString::to_string);
     let about = about.unwrap_or_default();
-    // An alias does not repeat the arguments or examples of its target.
+    // The entry for an alias omits arguments and examples, because the entry for the real command has them.
     let is_alias = about.starts_with("Alias for ");
     let arguments = command
         .get_arguments()
@@ -202,7 +202,7 @@ fn write_command(command: &Command, path: &str, common: &CommonOptions, text: &m
 }
 
 fn write_notes(command: &Command, text: &mut String) {
-    // The text after the help has examples, notes and a pointer to the global options. Keep only the notes.
+    // clap's `after_help` text has examples, notes and a pointer to the global options. Keep only the notes.
     let after_help = command.get_after_help().map(ToString::to_string);
     let after_help = after_help.unwrap_or_default();
     let notes = after_help.split("\n\n").filter(|part| {

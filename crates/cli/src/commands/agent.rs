@@ -14,7 +14,7 @@ use crate::failure::{Exit, Failure};
 use crate::print::{self, Printer};
 use crate::systemd;
 
-/// The time that an exiting agent waits for its final error to be written, and for its threads to stop.
+/// The time limit for each of two steps when the agent exits: stopping its threads, and printing its error.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) fn run(args: &AgentArgs, printer: Printer) -> ExitCode {
@@ -28,7 +28,7 @@ pub(crate) fn run(args: &AgentArgs, printer: Printer) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             let exit = failure.exit.into();
-            // Writing to stderr blocks if nothing reads it, but the agent must still exit so that it can be restarted.
+            // Print on another thread, because stderr blocks if nothing reads it. The agent must exit to be restarted.
             let (sender, receiver) = mpsc::channel();
             thread::spawn(move || {
                 printer.print_failure(&failure);
@@ -40,8 +40,8 @@ pub(crate) fn run(args: &AgentArgs, printer: Printer) -> ExitCode {
     }
 }
 
-/// Reruns `--check` as the user of the agent's unit, because root can read files that this user cannot. Returns `None`
-/// if the caller is not root, the unit has no other user, or the command cannot be run.
+/// Reruns `--check` as the user of the agent's systemd unit, because root can read files that this user cannot.
+/// Returns `None` if the check was not rerun, for example because the caller is not root or the unit runs as root.
 fn check_as_service_user() -> Option<ExitCode> {
     if !rustix::process::geteuid().is_root() || !systemd::is_booted() {
         return None;

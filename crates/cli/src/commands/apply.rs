@@ -16,8 +16,8 @@ use crate::options::{Target, WriteArgs};
 use crate::print::{self, Printer};
 use crate::spec_file::{SpecFile, with_file_contents};
 
-/// Applies a spec file. The file may also be a haproxy.cfg, which takes the settings that it cannot express, such as
-/// DNS, from the current spec. In that case, the write fails if the current spec changes in the meantime.
+/// Applies a spec, a part or a haproxy.cfg. A haproxy.cfg cannot express some settings, such as DNS, so it inherits
+/// them from the current spec. In that case, the write fails if the current spec changes in the meantime.
 pub(crate) async fn apply(
     args: &ApplyArgs,
     target: &Target,
@@ -79,8 +79,8 @@ pub(crate) async fn apply(
         ..v1::ApplySpecRequest::default()
     };
     args.waves.add_to(&mut request, &args.write);
-    // If a rollout is in progress, the write may have to wait for it, and the spec may change in the meantime. Without
-    // `--overwrite`, the write must not undo such changes, so pass the revision that was current before the wait.
+    // The write may have to wait for a rollout in progress, and the spec may change during that wait. `base_revision`
+    // is the revision from before the wait. If it is set, the leader rejects a write that would undo a later change.
     let base_revision = match &watcher {
         Some(watcher) if !args.waves.overwrite => Some(watcher.base_revision.as_str()),
         _ => None,
@@ -103,7 +103,7 @@ pub(super) fn apply_failure(file: &SpecFile, status: &Status) -> Failure {
 
 /// Suggests `--without-tests` if `status` reports a failed routing test.
 pub(super) fn with_skip_tests_hint(failure: Failure, status: &Status) -> Failure {
-    // A failed test has the path `tests[N]`. A longer path means an invalid field, which cannot be skipped.
+    // A failed test has the path `tests[N]`. A longer path means an invalid field, and `--without-tests` cannot help.
     let is_failed_test =
         |Diagnostic { path, .. }: &Diagnostic| path.starts_with("tests[") && path.ends_with(']');
     match diagnostics(status).iter().any(is_failed_test) {
@@ -122,7 +122,7 @@ pub(super) fn print_warnings(warnings: &[v1::Finding], file: &SpecFile) {
     }
 }
 
-/// Prints the warnings of a write that has no local file.
+/// Prints the warnings of a write that did not come from a local file, so they have no file name or line number.
 pub(super) fn print_fleet_warnings(response: &v1::WriteSpecResponse) {
     for warning in &response.warnings {
         print::note(&format!("{} (warning)", Diagnostic::from(warning.clone())));
@@ -154,8 +154,8 @@ pub(crate) async fn finish(
         return Err(failure);
     }
 
-    // The leader may *guard* a change: analyse its traffic and roll it back on failure. If the leader has
-    // already done so, report that instead of rolling back again. With a deadline of now, this does not wait.
+    // The leader may *guard* a change: it analyses the traffic, and rolls the change back on failure. If the leader has
+    // already rolled it back, `wait_for_guard` returns an error. The deadline is now, so the call does not wait.
     let revision = response.revision.clone().unwrap_or_default();
     waves::wait_for_guard(&mut client, &revision, tokio::time::Instant::now()).await?;
     if write.rollback_on_failure {
@@ -179,7 +179,7 @@ pub(super) fn ensure_committed(
     )
 }
 
-/// Adds the command that rolls back the write, if the write changed the spec and has a parent revision.
+/// Appends a suggested `hafleet rollback` command to `failure`, if there is a change to roll back.
 fn with_rollback_hint(
     failure: &Failure,
     response: &v1::WriteSpecResponse,
@@ -201,7 +201,8 @@ fn with_rollback_hint(
     Failure::new(failure.exit, format!("{failure}{hint}"))
 }
 
-/// Rolls back the write in `response`, unless a later change affects its `scope`, and adds the outcome to `failure`.
+/// Rolls back the write in `response`, and appends the outcome to `failure`. The rollback fails if another write has
+/// since changed the spec or part that `scope` names.
 async fn roll_back_failed_write(
     client: &mut Client,
     response: &v1::WriteSpecResponse,

@@ -57,7 +57,7 @@ fn backend_states(node: &NodeView) -> Vec<BackendState> {
     states.collect()
 }
 
-/// Formats one row per backend, or one row per distinct state if the load balancers disagree.
+/// Formats one row per backend. If the load balancers report different states for a backend, each state gets a row.
 fn table(states: &[BackendState], node_count: usize) -> String {
     if states.is_empty() {
         return "no backends".to_owned();

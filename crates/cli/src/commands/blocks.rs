@@ -1,7 +1,8 @@
 //! `hafleet block add|list|remove`: manages the blocklist of client addresses that every load balancer rejects.
 //!
-//! A *block* rejects one network, optionally until an expiry time. A program can label its blocks with an *owner*, so
-//! that it later removes only its own. One network can therefore have several blocks. A *longer* block expires later.
+//! A *block* rejects one network, optionally until an expiry time. A program can label its blocks with an *owner*, and
+//! later remove only the blocks with that label. A network can therefore have several blocks, one per owner.
+//! *Longer* and *shorter* compare the expiry times of blocks, not their prefix lengths.
 
 use std::net::IpAddr;
 
@@ -21,8 +22,8 @@ use crate::failure::{Exit, Failure};
 use crate::options::{BasicWriteArgs, Expiry, Target, expiry};
 use crate::print::{self, Printer, Tone, note, plain, truncated_list};
 
-/// The maximum number of *remaining* blocks that `block add` and `block remove` print. These are the longer or
-/// overlapping blocks that stay in effect. JSON output has all of them.
+/// After `block add` or `block remove`, longer or overlapping blocks may remain in effect. The table shows at most this
+/// many of them. JSON output has all of them.
 const MAX_REMAINING_SHOWN: usize = 20;
 
 /// Options of `block`.
@@ -33,16 +34,15 @@ const MAX_REMAINING_SHOWN: usize = 20;
     arg_required_else_help = true
 )]
 pub(crate) struct BlocklistArgs {
-    /// Absent in the older form `block NETWORK`.
+    /// `None` for the older syntax `block NETWORK`, which means `block add NETWORK`.
     #[command(subcommand)]
     command: Option<BlocklistCommand>,
-    /// The arguments of the older form, which the help omits.
+    /// The arguments of the older syntax. The help omits them.
     #[command(flatten)]
     add: BlockArgs,
 }
 
 impl BlocklistArgs {
-    /// Returns the subcommand, which defaults to `add`.
     pub(crate) fn into_command(self) -> BlocklistCommand {
         self.command.unwrap_or(BlocklistCommand::Add(self.add))
     }
@@ -83,7 +83,6 @@ pub(crate) struct BlockArgs {
     /// Label the blocks, so that `block remove --owner` can remove them without affecting other blocks of the same networks
     #[arg(long, value_name = "LABEL", value_parser = NonEmptyStringValueParser::new())]
     pub owner: Option<String>,
-    /// Write options.
     #[command(flatten)]
     pub write: BasicWriteArgs,
 }
@@ -100,12 +99,11 @@ pub(crate) struct UnblockArgs {
     /// Remove only the blocks that were added with this label. Implies --exact
     #[arg(long, value_name = "LABEL", value_parser = NonEmptyStringValueParser::new())]
     pub owner: Option<String>,
-    /// Write options.
     #[command(flatten)]
     pub write: BasicWriteArgs,
 }
 
-/// The CIDRs that one command-line argument expands to. A range can need several.
+/// The CIDRs that one command-line argument expands to. An address range may expand to several CIDRs.
 #[derive(Debug, Clone)]
 pub(crate) struct NetworkArg(Vec<Network>);
 
@@ -188,10 +186,10 @@ async fn unblock(args: &UnblockArgs, target: &Target, printer: Printer) -> Resul
     report_write(&response, &summary, heading, write, printer)
 }
 
-/// Returns the two request fields that can carry the CIDRs: the plain `networks` list and the `BlockSelection`.
+/// Puts the CIDRs into exactly one of two request fields: the plain `networks` list, or a `BlockSelection`.
 ///
-/// `--owner` and `--exact` need the selection, and then the plain list stays empty. An older leader ignores the
-/// selection and finds no networks, so it rejects the request instead of changing the blocks of other owners.
+/// `--owner` and `--exact` use the `BlockSelection`, which an older leader ignores. That leader then finds the plain
+/// list empty and rejects the request. If the list were filled too, it would change the blocks of other owners.
 fn request_fields(
     networks: &[NetworkArg],
     owner: Option<&str>,
@@ -232,7 +230,7 @@ fn rpc_failure(status: Status) -> Failure {
             Exit::Refused,
             "the leader's version does not support blocks; upgrade it first",
         ),
-        // The response of agents before 0.4.0 to an empty `networks` field. See `request_fields`.
+        // A leader older than 0.4.0 returns this error if the CIDRs are in a `BlockSelection`. See `request_fields`.
         Code::InvalidArgument if status.message() == "networks: it is missing" => Failure::new(
             Exit::Refused,
             "the leader's version does not support --exact or --owner; upgrade it first",
@@ -241,8 +239,8 @@ fn rpc_failure(status: Status) -> Failure {
     }
 }
 
-/// Prints the nodes that have applied the write, and the remaining blocks. Fails if the write is not committed, or if a
-/// live node has not applied it.
+/// Prints the nodes that have applied the write, and the blocks that remain in effect. Fails if no quorum has stored
+/// the write, or if a live node has not applied it.
 fn report_write(
     response: &v1::WriteBlocksResponse,
     summary: &str,
@@ -293,7 +291,7 @@ fn report_write(
     Err(Failure::new(Exit::Failed, lines.join("\n")))
 }
 
-/// Returns the reason that `node` has not applied the write, or `None` if it has.
+/// Returns the reason why `node` has not applied the write, or `None` if the write is applied.
 fn pending_reason(node: &v1::BlocksOnNode, response: &v1::WriteBlocksResponse) -> Option<String> {
     let parse_revision = |text: &str| text.parse::<hafleet_model::Revision>().ok();
     let written = response

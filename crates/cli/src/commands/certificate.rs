@@ -105,7 +105,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Returns a warning if the certificate `name` is in use and `bundle` does not cover all of its domains.
+/// Returns a warning if the certificate `name` is in use and its replacement, `bundle`, lacks some of its domains.
 async fn replacement_warning(
     client: &mut Client,
     name: &CertificateName,
@@ -130,7 +130,7 @@ async fn replacement_warning(
     }))
 }
 
-/// Returns the `domains` that match none of `certified`, either exactly or by wildcard.
+/// Returns the `domains` that no name in `certified` covers. A name covers a domain exactly or as a wildcard.
 fn uncovered_domains(mut domains: Vec<String>, certified: &[String]) -> Vec<String> {
     domains.retain(|domain| {
         let wildcard = domain
@@ -143,7 +143,8 @@ fn uncovered_domains(mut domains: Vec<String>, certified: &[String]) -> Vec<Stri
     domains
 }
 
-/// Returns the warning for removing `name`. A failed lookup only omits the usage; the removal reports any real error.
+/// Returns the warning to confirm before `name` is removed, including where the certificate is used. A failed lookup is
+/// ignored, because the removal itself reports any real error.
 async fn removal_warning(client: &mut Client, name: &CertificateName) -> String {
     let used_by = fetch_certificate(client, name)
         .await
@@ -190,7 +191,6 @@ fn read_bundle(files: &[PathBuf], password_file: Option<&Path>) -> Result<Bundle
     Ok(bundle)
 }
 
-/// Prints the result of a write, and reports if no quorum has stored it.
 fn report_write(
     response: &v1::WriteCertificateResponse,
     name: &CertificateName,
@@ -232,7 +232,7 @@ fn format_list(list: &v1::ListCertificatesResponse) -> String {
 }
 
 fn format_certificates(list: &v1::ListCertificatesResponse) -> String {
-    // With ACME certificates, the table also needs a renewal column.
+    // `orders` is the renewal status of ACME certificates. If there are any, use the table with a renewal column.
     if !list.orders.is_empty() {
         return orders::table(list);
     }

@@ -1,5 +1,5 @@
 //! Shows and triggers the renewal of ACME certificates, for `hafleet certificate list` and `renew`. An *order* is the
-//! renewal state of one such certificate. Its `names` are domains, and its `issuers` are the ACME CAs to try, in order.
+//! renewal state of one certificate. `order.names` are its domains, and `order.issuers` are the ACME CAs to try.
 
 use std::collections::BTreeMap;
 
@@ -129,8 +129,7 @@ fn unissued_row(order: &v1::CertificateOrder, now: Timestamp) -> Vec<(String, To
     ]
 }
 
-/// Formats the details that are too long for a table cell: the order's error (`problem`), the CA's explanation URL, and
-/// the reason why a revocation is still pending (`unrevoked`). Empty fields are omitted.
+/// Formats the details of `order` that are too long for a table cell. They are printed below the table.
 fn format_problems(order: &v1::CertificateOrder) -> String {
     let name = &order.name;
     let next_attempt = order.next_attempt.as_ref().and_then(to_timestamp);
@@ -160,7 +159,7 @@ fn to_timestamp(time: &pbjson_types::Timestamp) -> Option<Timestamp> {
     Timestamp::from_second(time.seconds).ok()
 }
 
-/// Formats the next renewal date and the CA, or the state of the current order.
+/// Formats the `renewal` column: the next renewal date and the CA, or the status of a renewal that is already due.
 fn format_renewal(order: &v1::CertificateOrder, now: Timestamp) -> (String, Tone) {
     if order.is_waiting {
         return ("waiting, see below".to_owned(), Tone::Warning);
@@ -225,7 +224,7 @@ mod tests {
             line("shop").is_some_and(|line| line.contains("2096-10-02, letsencrypt")),
             "{table}"
         );
-        // The space selects the table row, not the problem line that starts with "new:".
+        // The trailing space in "new " selects the table row, not the problem line that starts with "new:".
         let new = line("new ").copied().unwrap_or_default();
         assert!(
             new.contains("not issued yet")

@@ -30,7 +30,7 @@ use crate::options::Target;
 use crate::print::{self, Printer};
 use crate::spec_file::SpecFile;
 
-/// The runtime socket of a node with the default agent configuration. Local rendering assumes the `DEFAULT_*` paths.
+/// The runtime socket path in the default agent configuration. Without a fleet, rendering uses the `DEFAULT_*` paths.
 const DEFAULT_SOCKET: &str = "/var/lib/hafleet/run/haproxy-1.sock";
 /// The parent directory of the maps. Each rendered configuration has its own subdirectory.
 const DEFAULT_MAPS_DIR: &str = "/var/lib/hafleet/haproxy/maps";
@@ -47,8 +47,8 @@ const NOT_INSTALLED: &str = "it is not installed on this machine";
 #[derive(Serialize)]
 struct ValidationReport {
     valid: bool,
-    /// What validated the spec: `the fleet`, `HAProxy`, or `its form alone` (only the fields were checked, without
-    /// HAProxy). Scripts may match these values.
+    /// One of "the fleet", "HAProxy" or "its form alone". The last means that only the spec's fields were checked.
+    /// Scripts may match these values.
     checked_by: &'static str,
     warnings: Vec<Diagnostic>,
     /// The number of routing tests that passed.
@@ -58,7 +58,6 @@ struct ValidationReport {
     skip_reason: Option<&'static str>,
 }
 
-/// Runs `spec validate`.
 pub(crate) async fn validate(
     files: &[PathBuf],
     target: &Target,
@@ -72,7 +71,7 @@ pub(crate) async fn validate(
     let report = if target.endpoint.is_empty() {
         let local_report = validate_locally(file, &mut loaded).await?;
         if local_report.skip_reason == Some(NOT_INSTALLED) {
-            // Without a local HAProxy, the local agent, if any, can forward the spec to a node that has one.
+            // This machine has no HAProxy. If an agent is reachable, it can forward the spec to a node with HAProxy.
             match Client::connect(target).await {
                 Ok(client) => validate_on_fleet(file, &loaded, client).await?,
                 Err(_) => local_report,
@@ -110,7 +109,8 @@ pub(crate) async fn validate(
     })
 }
 
-/// Validates a part, whose fields [`SpecFile`] has already checked. Only the fleet knows the team's grant.
+/// Validates a part. [`SpecFile`] has already checked its fields. Further checks need `--endpoint`, because only the
+/// fleet knows the team's grant.
 async fn validate_part(file: &SpecFile, target: &Target, printer: Printer) -> Result<(), Failure> {
     let name = &file.name;
     let mut report = ValidationReport {
@@ -153,7 +153,7 @@ async fn validate_on_fleet(
         .map_err(|status| file.rpc_failure(&status))?
         .into_inner();
     let warnings: Vec<Diagnostic> = response.warnings.into_iter().map(Into::into).collect();
-    // A failing test is only a warning if it also fails with the fleet's current spec. Do not count it as passed.
+    // The fleet reports a failed test as a warning if the current spec fails it too. Do not count such tests as passed.
     let paths = warnings.iter().map(|warning| &warning.path);
     let failed: BTreeSet<_> = paths.filter(|path| path.starts_with("tests[")).collect();
     let passed_tests = loaded.spec.tests.len().saturating_sub(failed.len());
@@ -166,13 +166,13 @@ async fn validate_on_fleet(
     })
 }
 
-/// Validates the spec's fields and then its configuration, without a fleet. Inlines the referenced files in `loaded`.
+/// Validates the spec without a fleet. As a side effect, inlines the contents of referenced files into `loaded`.
 async fn validate_locally(
     file: &SpecFile,
     loaded: &mut LoadedSpec,
 ) -> Result<ValidationReport, Failure> {
-    // `check_proposal` tolerates mistakes that the fleet's current spec already has. That spec is unknown here, so every
-    // mistake counts. `FEATURES.check` rejects fields that need a Cargo feature that this binary lacks.
+    // `check_proposal` would tolerate errors that the fleet's current spec already has, but that spec is unknown here.
+    // `FEATURES.check` rejects fields that need a Cargo feature that this binary lacks.
     let current_spec = None;
     spec::check_proposal(loaded, SpecPermission::Apply, current_spec)
         .and_then(|()| crate::FEATURES.check(loaded))
@@ -241,7 +241,6 @@ async fn validate_with_local_haproxy(
     })
 }
 
-/// Returns the number of routing tests in the spec and its parts.
 fn test_count(loaded: &LoadedSpec) -> usize {
     let part_tests = loaded.parts().map(|part| part.part.tests.len());
     loaded.spec.tests.len() + part_tests.sum::<usize>()
@@ -286,7 +285,7 @@ impl LocalHaproxy {
         })
     }
 
-    /// Runs the spec's routing tests, and returns warnings about the rules that they do not evaluate or cover.
+    /// Runs the routing tests, and returns warnings about routing rules that the tests cannot evaluate or do not cover.
     async fn run_routing_tests(
         &self,
         file: &SpecFile,
@@ -341,8 +340,7 @@ impl LocalHaproxy {
         }
     }
 
-    /// Returns the input for a *dry run*, which traces requests through a sandboxed HAProxy that runs the rendered spec.
-    /// The dry run does not use the state of a running fleet.
+    /// Returns the input for a *dry run*, which sends test requests through a sandboxed HAProxy. No fleet is involved.
     pub(super) fn dry_run_input<'a>(&'a self, loaded: &'a LoadedSpec) -> DryRunInput<'a> {
         DryRunInput {
             rendered: &self.rendered,
@@ -366,7 +364,7 @@ impl LocalHaproxy {
     }
 }
 
-/// Converts a validation error, adding the locations in `file` to its diagnostics.
+/// Converts `error` to a failure whose diagnostics include their line numbers in `file`.
 pub(super) fn validation_failure(
     file: &SpecFile,
     loaded: &LoadedSpec,
@@ -387,12 +385,13 @@ fn with_locations(loaded: &LoadedSpec, diagnostics: Vec<Diagnostic>) -> Vec<Diag
         .collect()
 }
 
-/// Returns whether `spec`, a result of [`elb::expanded`], needs files from a node's certificate directory.
+/// Returns whether `spec` needs files from a node's certificate directory. `spec` must come from [`elb::expanded`], so
+/// that its ELB-style load balancers appear as ordinary frontends and backends.
 fn uses_node_certificates(spec: &Spec) -> bool {
     let binds = spec.frontends.iter().flat_map(|frontend| &frontend.binds);
     let servers = spec.backends.iter().flat_map(|backend| &backend.servers);
     let mut ca_files = servers.filter_map(|server| server.tls.as_ref()?.ca.as_ref());
-    // A CA file that the spec does not contain comes from that directory too.
+    // TLS binds load their certificates from that directory. So do servers whose CA file is not in the spec.
     binds.into_iter().any(|bind| bind.tls.is_some())
         || ca_files.any(|ca| !spec.files.contains_key(ca))
 }
@@ -441,7 +440,7 @@ pub(crate) async fn render(
     printer.print_file(&rendering, &rendering.haproxy_cfg)
 }
 
-/// Describes the node to render for without a fleet, using placeholders for the fleet name and the default node ID.
+/// Returns the node settings for rendering without a fleet. The fleet name and the default node ID are placeholders.
 pub(super) fn local_node_context(
     node: Option<NodeId>,
     certificate_dir: &str,
@@ -459,7 +458,7 @@ pub(super) fn local_node_context(
     })
 }
 
-/// Renders `expanded`, the result of [`elb::expanded`] for `loaded`. `file` and `loaded` provide the error locations.
+/// Renders `expanded`, which is `elb::expanded(&loaded.spec)`. `file` and `loaded` provide line numbers for errors.
 fn render_locally(
     file: &SpecFile,
     loaded: &LoadedSpec,

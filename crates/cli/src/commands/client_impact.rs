@@ -16,8 +16,8 @@ use crate::print::truncated_list;
 /// The time that each load balancer has to report its server states.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Describes what clients would lose, and which configuration would be discarded, if `change` were applied to the
-/// current spec. Returns `None` if nothing would be lost, or if the current spec cannot be fetched or parsed.
+/// Returns a warning that lists the services and the configuration that `change` would remove from the current spec.
+/// Returns `None` if nothing would be lost, or if the current spec cannot be fetched or parsed.
 pub(crate) async fn for_spec_change(
     client: &mut Client,
     change: impl FnOnce(&Spec) -> Spec,
@@ -40,8 +40,7 @@ pub(crate) async fn fetch_parsed_spec(client: &mut Client, revision: &str) -> Op
     spec::load(&text).ok().map(|loaded| loaded.spec)
 }
 
-/// Describes what clients would lose without `server`. Returns `None` if its backend has another available server, or
-/// if the server states are unknown.
+/// Returns a warning if `server` is the last available server of its backend. Returns `None` if that is unknown.
 pub(crate) async fn for_server(client: &Client, server: &ServerPath) -> Option<String> {
     describe(&backends_left_without_servers(client, std::slice::from_ref(server)).await)
 }

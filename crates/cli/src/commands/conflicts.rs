@@ -22,7 +22,7 @@ pub(crate) async fn run(
         write,
     }) = command
     else {
-        // Without `dismiss`, list the conflicts. They come with the spec's history, where `limit: 0` means no limit.
+        // Without `dismiss`, list the conflicts, which are part of the history response. `limit: 0` means no limit.
         let request = client.request(v1::ListSpecHistoryRequest { limit: 0 });
         let mut history = into_message(client.admin.list_spec_history(request).await)?;
         history.revisions.clear();

@@ -1,5 +1,5 @@
-//! `hafleet dashboard`: serves the dashboard locally with the caller's identity, or prints a login link for an agent's
-//! dashboard.
+//! `hafleet dashboard` serves the web UI on this machine, using the caller's client certificate.
+//! `hafleet dashboard login` instead prints a login link for the dashboard that an agent serves.
 
 use std::fs::Permissions;
 use std::io;
@@ -31,7 +31,6 @@ use crate::print::{self, Printer};
 
 const REDIRECT_FILE_LIFETIME: Duration = Duration::from_secs(60);
 
-/// Options of `dashboard`.
 #[derive(Debug, Args)]
 pub(crate) struct DashboardArgs {
     /// Loopback address to listen on. Port 0 selects a free port
@@ -44,7 +43,6 @@ pub(crate) struct DashboardArgs {
     pub(crate) command: Option<DashboardCommand>,
 }
 
-/// Commands of `dashboard`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum DashboardCommand {
     /// Print a single-use login link for an agent's built-in dashboard, valid for 5 minutes
@@ -94,14 +92,13 @@ impl Connector for FleetConnector {
         Ok(connection(client.channel))
     }
 
-    /// Loads the identity again, because it can expire, and `hafleet login` can replace it, while the dashboard runs.
+    /// Reloads the client certificate on each call. It may expire or be replaced while the dashboard runs.
     fn denial_reason(&self) -> Option<String> {
         let failure = load_credentials(self.0.identity.as_deref()).err()?;
         Some(failure.to_string())
     }
 }
 
-/// Serves the dashboard until Ctrl-C, or runs `dashboard login`.
 pub(crate) async fn run(
     args: &DashboardArgs,
     target: &Target,
@@ -174,8 +171,8 @@ pub(crate) async fn run(
     Ok(())
 }
 
-/// Opens `url` through a private HTML redirect file, because other users could read the URL's secret from the browser's
-/// command line. Returns the file's directory, which is deleted when dropped.
+/// Opens `url` through a private HTML redirect file. `url` contains a secret, which other users could read if it were
+/// on the browser's command line. Returns the file's directory, which is deleted when dropped.
 fn open_in_browser(url: &str) -> io::Result<TempDir> {
     let mut builder = tempfile::Builder::new();
     builder

@@ -13,7 +13,7 @@ use crate::spec_file::SpecFile;
 /// Returns a warning about the differences between the directory's parts and the fleet's.
 ///
 /// - With `--with-parts`, the warning names the parts that would be removed.
-/// - Without it, the warning names all parts that differ, and only the unchanged parts stay in `file.parts`.
+/// - Without that option, the warning names all parts that differ, and those parts are removed from `file.parts`.
 pub(super) async fn compare(
     client: &mut Client,
     file: &mut SpecFile,
@@ -43,7 +43,7 @@ async fn removed_parts_warning(
     )))
 }
 
-/// Reads the part files that match the fleet's parts into `file.parts`, and returns a warning about all other parts.
+/// Loads into `file.parts` only the part files that are identical to the fleet's parts. Warns about all other parts.
 async fn load_unchanged_parts(
     client: &mut Client,
     file: &mut SpecFile,
@@ -60,8 +60,8 @@ async fn load_unchanged_parts(
 
     let mut fleet_digests = part::fetch_digests(client, part::LATEST_REVISION).await?;
     let mut differing = Vec::new();
-    // The fleet's diagnostics about a part are shown with the name of its local file. That is only correct if the
-    // fleet uses the text of that file, so drop all other files.
+    // `file.parts` is used to show the fleet's diagnostics with local file names. Drop each file that differs from the
+    // fleet's part, because those diagnostics would not apply to it.
     file.parts.retain(|id, part| {
         let fleet_digest = fleet_digests.remove(id.as_str());
         let matches_fleet = fleet_digest == Some(part.loaded.digest().to_string());
@@ -83,8 +83,8 @@ async fn load_unchanged_parts(
 
 /// Prints the `warning` from [`compare`], and prompts if it is about removed parts.
 ///
-/// A directory without any part is more likely an incomplete checkout than a request to remove every service. Removing
-/// all parts therefore requires an empty `parts` directory, and either `--yes` or a prompt.
+/// If the directory has no parts, the checkout is probably incomplete. To really remove all parts, the user must keep
+/// an empty `parts` directory, and must confirm with `--yes` or at the prompt.
 pub(super) fn confirm(
     warning: String,
     file: &SpecFile,

@@ -1,5 +1,5 @@
-//! `hafleet dns`: lists and previews the fleet's DNS records, *adopts* (takes over) names that already have records,
-//! and *releases* (stops publishing) names.
+//! `hafleet dns`: lists the fleet's DNS records and previews changes to them. `dns adopt` takes over a DNS name that
+//! already has records, and `dns release` stops publishing a name.
 //!
 //! The API uses these field names:
 //!
@@ -67,8 +67,8 @@ pub(crate) async fn run(
     }
 }
 
-/// Extends `result`, the outcome of `check dns`, with the number of names that had the desired records when the leader
-/// last read them from the DNS provider.
+/// Adds to the `result` of `hafleet check dns` how many DNS names have the desired records. The count is based on the
+/// leader's last read from the DNS provider.
 pub(super) async fn add_record_status(client: &mut Client, result: &mut CheckResult) {
     let request = client.request(v1::ListDnsRequest {});
     let names = match into_message(client.admin.list_dns(request).await) {
@@ -89,8 +89,8 @@ pub(super) async fn add_record_status(client: &mut Client, result: &mut CheckRes
         .filter_map(|name| name.read_at)
         .min_by_key(|time| time.seconds);
     let Some(oldest_read) = oldest_read else {
-        // The spec has no names, the leader has not read any yet, or the leader's version does not report read times.
-        // Only the second case is a concern, and it shows as a name without records.
+        // No name has a read time. That is harmless if the spec has no names, or if the leader is too old to report
+        // read times. A name without records, however, means that the leader has not read the records yet.
         let has_unread_name = names.iter().any(|name| name.published.is_empty());
         if has_unread_name && result.standing() == CheckStatus::Ok {
             result.set_standing(CheckStatus::Unknown);
@@ -108,7 +108,8 @@ pub(super) async fn add_record_status(client: &mut Client, result: &mut CheckRes
         names.len(),
         format_age(&oldest_read, now)
     );
-    // `result` derives from the fleet's problems, which show a mismatch only after several seconds. Warn about it now.
+    // `result` is based on the fleet's health problems, which report a mismatch only after several seconds.
+    // Warn about a mismatch immediately.
     if in_sync_count < names.len() && result.standing() == CheckStatus::Ok {
         result.set_standing(CheckStatus::Warning);
         result.summary = read_summary;
@@ -168,7 +169,6 @@ async fn release_warning(
     })
 }
 
-/// Returns whether `entry` is for `name`, ignoring case and a trailing dot in `name`.
 fn has_name(entry: &v1::DnsName, name: &str) -> bool {
     entry.name.eq_ignore_ascii_case(name.trim_end_matches('.'))
 }

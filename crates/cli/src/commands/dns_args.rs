@@ -4,7 +4,6 @@ use clap::{Args, Subcommand};
 
 use crate::prompt::ConfirmArgs;
 
-/// Options of `dns`.
 #[derive(Debug, Args)]
 pub(crate) struct DnsArgs {
     /// Defaults to `list`.
@@ -12,7 +11,6 @@ pub(crate) struct DnsArgs {
     pub command: Option<DnsCommand>,
 }
 
-/// The commands of `dns`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum DnsCommand {
     /// List the fleet's DNS records and the nodes that they point to [default]

@@ -63,7 +63,7 @@ pub(crate) async fn run_backend(
     submit_edit(edit, &args, target, printer).await
 }
 
-/// Submits `edit` and reports the result. Without `--yes`, prompts first if a removal or zero weight affects clients.
+/// Submits `edit` and reports the result. Asks for confirmation first if the edit takes a service away from clients.
 pub(super) async fn submit_edit(
     edit: v1::SpecEdit,
     EditArgs {
@@ -110,8 +110,8 @@ fn leader_ignored_feed(response: &v1::WriteSpecResponse) -> bool {
     let Some(revision) = &response.revision else {
         return false;
     };
-    // A feed update (`file put --feed`) is a scheduled file replacement that rollbacks skip. The leader marks such a
-    // revision by setting `feed_file`, so a new revision without that mark shows that the leader ignored the option.
+    // `file put --feed` marks a file update as automated, so that rollbacks do not revert it. A leader that supports
+    // `--feed` sets `feed_file` in the new revision. If that field is empty, the leader ignored the option.
     let has_new_content = !response.unchanged && revision.digest != revision.parent_digest;
     has_new_content && revision.feed_file.is_empty()
 }

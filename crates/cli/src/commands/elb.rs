@@ -16,7 +16,6 @@ use crate::options::{Target, long_duration};
 use crate::print::{self, Printer, plain};
 use crate::prompt::ConfirmArgs;
 
-/// The commands of `elb`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ElbCommand {
     /// Manage access keys
@@ -35,7 +34,7 @@ pub(crate) enum KeyCommand {
     Remove {
         /// Access key ID
         id: String,
-        /// Confirmation options.
+        /// The `--yes` option.
         #[command(flatten)]
         consent: ConfirmArgs,
     },

@@ -13,7 +13,6 @@ use crate::options::{EditArgs, Target};
 use crate::print::{self, Printer, plain};
 use crate::spec_file::read_content;
 
-/// The commands of `file`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum FileCommand {
     /// Add a file to the spec, or replace its content
@@ -31,7 +30,6 @@ pub(crate) enum FileCommand {
         /// Mark the change as a scheduled feed update, which `hafleet rollback` does not undo by default
         #[arg(long)]
         feed: bool,
-        /// Write options.
         #[command(flatten)]
         write: EditArgs,
     },
@@ -51,7 +49,6 @@ pub(crate) enum FileCommand {
     Remove {
         /// File name in the spec, such as countries.map
         name: String,
-        /// Write options.
         #[command(flatten)]
         write: EditArgs,
     },

@@ -13,7 +13,7 @@ const MAX_AGE_WIDTH: usize = 12;
 /// The column at which a problem's description starts.
 const INDENT: usize = 10;
 
-/// Formats the summary line and each problem with its next step, wrapped to `width` columns if given.
+/// Formats the summary line, then each problem and its suggested remedy. Wraps lines at `width` columns, if given.
 pub(crate) fn format_health(status: &v1::FleetStatus, width: Option<u16>) -> String {
     let with_level = |level: Level| {
         status
@@ -83,7 +83,7 @@ pub(crate) fn format_health(status: &v1::FleetStatus, width: Option<u16>) -> Str
     lines.join("\n")
 }
 
-/// Formats a problem's headline with its age, then its cause and its next step. `now` is in Unix seconds.
+/// Formats one problem: a headline with the problem's age, the cause, and the remedy. `now` is in Unix seconds.
 fn format_problem(problem: &v1::Problem, now: i64, width: Option<u16>) -> Vec<String> {
     let level = match problem.level() {
         Level::Critical => "CRITICAL",
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn critical_problem_is_detailed_before_notices() {
+    fn critical_problem_is_shown_in_full_before_info_notices() {
         let problems = vec![
             problem("a", Level::Critical),
             problem("b", Level::Information),

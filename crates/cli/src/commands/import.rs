@@ -21,8 +21,8 @@ use crate::spec_file::SpecFile;
 const MAX_INLINE_BYTES: usize = 4096;
 const MAX_INLINE_LINES: usize = 100;
 
-/// Prints the structured spec that is equivalent to a haproxy.cfg, or to a spec with `haproxy_cfg`. Notes on stderr list
-/// the parts that stay in raw HAProxy syntax.
+/// Converts a haproxy.cfg to a structured spec, and prints that spec. The input may also be a spec that embeds a
+/// haproxy.cfg in its `haproxy_cfg` field. Notes on stderr list the lines that stay in raw HAProxy syntax.
 pub(crate) fn run(args: &ImportArgs, printer: Printer) -> Result<(), Failure> {
     let file = SpecFile::read(&args.files)?;
     let mut source = file.load()?.spec;
@@ -36,8 +36,8 @@ pub(crate) fn run(args: &ImportArgs, printer: Printer) -> Result<(), Failure> {
         };
         return Err(Failure::invalid(format_args!("{} {reason}", file.name)));
     };
-    // Read referenced files only for a plain haproxy.cfg. If the input is a spec, its `files` section already has
-    // the files that nodes share. Any other file is local to each node, and may differ from the file on this machine.
+    // Import referenced files only if the input is a plain haproxy.cfg. A spec already has the shared files in its
+    // `files` section. Any other file that a spec references is local to each node, so this machine's copy may differ.
     let referenced = match args.leave_files || !file.is_haproxy_cfg() {
         true => ReferencedFiles::default(),
         false => ReferencedFiles::collect(&text, args)?,
@@ -54,7 +54,7 @@ pub(crate) fn run(args: &ImportArgs, printer: Printer) -> Result<(), Failure> {
             spec.insert("files".to_owned(), json!(referenced.files));
         }
     }
-    // Add a note for each skipped file, unless the importer has reported it (such as a bind's certificate).
+    // Add a note for each skipped file, unless a note from `import` already names it, as for a bind's certificate.
     let mut skipped = referenced.skipped;
     let mentions = |note: &ImportNote, file: &str| note.message.split(' ').any(|word| word == file);
     skipped.retain(|(file, _)| !notes.iter().any(|note| mentions(note, file)));
@@ -150,7 +150,7 @@ pub(crate) fn fits_inline(content: &str) -> bool {
     content.len() <= MAX_INLINE_BYTES && content.lines().count() <= MAX_INLINE_LINES
 }
 
-/// Builds an entry of the spec's `files`: the content of a small file, or otherwise its path relative to `spec_dir`.
+/// Builds an entry for the spec's `files`. A small file is inlined. A large file is referenced by its path.
 fn file_entry(content: &str, path: &Path, spec_dir: &Path) -> Value {
     if fits_inline(content) {
         return json!(content);

@@ -36,7 +36,6 @@ pub(crate) const ROOT_ISSUED_CERT_LIFETIME: Duration = Duration::from_secs(365 *
 /// A documentation address (RFC 5737), used only for a route lookup. No packet is sent to it.
 const ROUTE_PROBE_ADDRESS: &str = "192.0.2.1:9";
 
-/// Options of `init`.
 #[derive(Debug, Args)]
 pub(crate) struct InitArgs {
     /// Join the fleet of the node at HOST, with a token from `hafleet node token`
@@ -90,7 +89,6 @@ struct NodeSetup {
     next_steps: Vec<String>,
 }
 
-/// Creates or joins a fleet, writes the agent configuration, starts the agent if possible, and prints the next steps.
 pub(crate) async fn run(args: &InitArgs, target: &Target, printer: Printer) -> Result<(), Failure> {
     if !rustix::process::geteuid().is_root() {
         return Err(Failure::invalid(
@@ -134,7 +132,6 @@ pub(crate) async fn run(args: &InitArgs, target: &Target, printer: Printer) -> R
         systemd::start_agent().await?;
     }
 
-    // The next steps depend on whether the agent was started.
     if let Some(existing_haproxy) = &existing_haproxy {
         next_steps.insert(
             0,
@@ -186,7 +183,8 @@ fn find_unmanaged_haproxy() -> Option<String> {
     })
 }
 
-/// Handles `init` on a machine that is already a node: with `--join`, replaces a certificate that the fleet rejects.
+/// Handles `init` on a machine that is already a node. With `--join`, replaces the node's certificate if it is unusable
+/// or the fleet rejects it. In all other cases, fails.
 async fn rejoin_fleet(args: &InitArgs, target: &Target, printer: Printer) -> Result<(), Failure> {
     let config = Config::load(Path::new(AGENT_CONFIG_PATH)).map_err(Failure::invalid)?;
     let node = &config.node_id;
@@ -201,7 +199,7 @@ async fn rejoin_fleet(args: &InitArgs, target: &Target, printer: Printer) -> Res
     };
 
     let (seed, join_address) = parse_join_host(host);
-    // A certificate that cannot be loaded is replaced. One that loads is first tested against the seed.
+    // If the current certificate loads, connect to the seed with it to test whether the fleet still accepts it.
     if let Ok(current) = hafleet_agent::own_credentials(&config) {
         match hafleet_identity::connect(&current, &with_default_port(&seed), ExpectedPeer::AnyNode)
             .await
@@ -299,7 +297,7 @@ fn create_fleet(fleet: &FleetName, args: &InitArgs) -> Result<NodeSetup, Failure
         vec![address],
         Path::new(NODE_IDENTITY_DIR),
     )?;
-    // The agent finds the intermediate CA beside its identity, and stores it in the fleet after it starts.
+    // Save the intermediate CA in the node's identity directory. Once started, the agent stores that CA in the fleet.
     intermediate_ca::stage(
         &intermediate_ca::create(&root_ca, ca_dir)?,
         Path::new(NODE_IDENTITY_DIR),
@@ -330,7 +328,7 @@ fn create_fleet(fleet: &FleetName, args: &InitArgs) -> Result<NodeSetup, Failure
     })
 }
 
-/// Joins a fleet with a token, or reuses the identity that an interrupted attempt left behind.
+/// Joins a fleet with a token. If an interrupted attempt has already obtained a certificate, reuses it instead.
 async fn join_fleet(host: &str, args: &InitArgs, target: &Target) -> Result<NodeSetup, Failure> {
     let (seed, join_address) = parse_join_host(host);
     let credentials = if Path::new(NODE_IDENTITY_DIR).join("cert.pem").exists() {

@@ -16,7 +16,7 @@ use crate::options::Target;
 use crate::print::Printer;
 use crate::progress::Progress;
 
-/// The minimum timeout of `LeaveFleet`. A leadership handover can take longer than the default RPC timeout.
+/// The minimum timeout of the `LeaveFleet` RPC. A leadership handover can take longer than the default timeout.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) async fn leave(
@@ -34,7 +34,7 @@ pub(crate) async fn leave(
     let id: NodeId = node.id.parse().map_err(Failure::invalid)?;
     args.consent
         .confirm(describe_impact(&id, &detail, args), printer)?;
-    // A witness only votes and serves no traffic, so it needs no drain.
+    // A witness is a node that only counts toward the quorum. It serves no traffic, so it needs no drain.
     if !args.now && !node.witness {
         drain(&mut client, &id, args).await?;
     }
@@ -77,7 +77,7 @@ fn describe_impact(id: &NodeId, detail: &v1::NodeDetail, args: &LeaveArgs) -> St
 async fn drain(client: &mut Client, id: &NodeId, args: &LeaveArgs) -> Result<(), Failure> {
     let request = client.request(v1::ListDnsRequest {});
     let dns = into_message(client.admin.list_dns(request).await)?;
-    // Without DNS names to withdraw or an HAProxy to stop, a drain has nothing to wait for.
+    // Skip the drain if the fleet has no DNS records and HAProxy keeps running. There would be nothing to wait for.
     if dns.names.is_empty() && !args.stop_haproxy {
         return Ok(());
     }

@@ -1,4 +1,4 @@
-//! Arguments of the membership commands and of `spec conflicts`.
+//! The options of `node leave`, `node remove` and `spec conflicts`.
 
 use std::time::Duration;
 
@@ -22,10 +22,9 @@ pub(crate) struct LeaveArgs {
     /// Also stop the node's HAProxy, and kill it if it is still running after 30 s
     #[arg(long)]
     pub stop_haproxy: bool,
-    /// Confirmation options.
+    /// The `--yes` option.
     #[command(flatten)]
     pub consent: ConfirmArgs,
-    /// Write options.
     #[command(flatten)]
     pub write: MemberArgs,
 }
@@ -35,7 +34,6 @@ pub(crate) struct LeaveArgs {
 pub(crate) struct RemoveNodeArgs {
     /// Node name
     pub node: NodeId,
-    /// Write options.
     #[command(flatten)]
     pub write: MemberArgs,
 }
@@ -61,7 +59,7 @@ pub(crate) struct MemberArgs {
 /// Options of `spec conflicts`.
 #[derive(Debug, Args)]
 pub(crate) struct ConflictsArgs {
-    /// The subcommand. Defaults to `list`.
+    /// Defaults to `list`.
     #[command(subcommand)]
     pub command: Option<ConflictsCommand>,
 }
@@ -78,7 +76,6 @@ pub(crate) enum ConflictsCommand {
         /// Document with the conflict: spec, overrides or secrets
         #[arg(long, default_value = "spec", value_name = "DOCUMENT")]
         document: DocumentKind,
-        /// Write options.
         #[command(flatten)]
         write: crate::options::BasicWriteArgs,
     },

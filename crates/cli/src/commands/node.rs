@@ -1,9 +1,11 @@
 //! `hafleet node show|follow-fleet|reload`: inspects and controls individual load balancers.
 //!
-//! A node's *local configuration* replaces the fleet's spec on that node only. The API has these fields for it:
+//! A node's *local configuration* replaces the fleet's spec on that node only. `follow-fleet` discards it.
+//! The API uses these field names:
 //!
-//! - `own_configuration`: the local configuration. A canary sets this field too, but has nothing to discard.
-//! - `tries`: the digest of the candidate spec on a canary, and empty on other nodes.
+//! - `own_configuration`: the local configuration. A canary also reports its candidate here, but `follow-fleet` does
+//!   not discard a candidate.
+//! - `tries`: the digest of the candidate spec if the node is a canary, and otherwise empty.
 //! - `given_up`: the local configuration that a request has discarded.
 
 use std::time::Duration;
@@ -21,7 +23,7 @@ use crate::prompt::ConfirmArgs;
 
 /// The time to wait for a node's new state to spread through gossip.
 const GOSSIP_TIMEOUT: Duration = Duration::from_secs(5);
-/// The width of the labels in `node show`, by which wrapped lines are indented.
+/// The width of the label column in `node show`. Wrapped lines are indented by this much.
 const LABEL_WIDTH: usize = 13;
 
 pub(crate) async fn show(
@@ -64,8 +66,8 @@ pub(crate) async fn follow_fleet(
     })
 }
 
-/// Prompts for confirmation if the node has a local configuration to discard. Returns the node's actual ID, which
-/// matters if `node_id` is empty: the request must then go to the node that the user has confirmed.
+/// Prompts for confirmation if the node has a local configuration to discard. `node_id` may be empty, so this returns
+/// the node's actual ID. The caller uses that ID to send its request to exactly the node that the user confirmed.
 async fn confirm_discard(
     client: &mut Client,
     node_id: String,
@@ -98,8 +100,8 @@ fn is_canary(node: &v1::NodeStatus) -> bool {
     !node.tries.is_empty()
 }
 
-/// Waits until the connected agent sees that `node` has no local configuration, so that a later `--wait` includes the
-/// node. Errors are ignored, because the change itself has succeeded.
+/// Waits until gossip shows that `node` has no local configuration. Until then, a later command with `--wait` would
+/// skip that node. Errors are ignored, because the change itself has succeeded.
 async fn wait_for_gossip(client: &mut Client, node: &str) {
     let request = client.request_with_timeout(v1::WatchStatusRequest {}, GOSSIP_TIMEOUT);
     let Ok(updates) = client.admin.watch_status(request).await else {

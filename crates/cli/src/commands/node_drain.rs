@@ -48,12 +48,12 @@ pub(crate) async fn drain(
     }
 }
 
-/// The progress of a drain that a command can wait for.
+/// A stage of a drain that a command can wait for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DrainStage {
     /// The node is withdrawn from DNS, and cached records have expired.
     OutOfDns,
-    /// In addition, no client is connected.
+    /// The node is out of DNS, and no client is connected.
     Stoppable,
 }
 

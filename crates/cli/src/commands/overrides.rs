@@ -48,8 +48,6 @@ fn format_write_result(response: &v1::WriteOverrideResponse, summary: &str) -> S
     )
 }
 
-/// Formats up to three sections: the table of overrides, the overrides that have no effect, and the revisions that
-/// lost a conflict.
 fn format_overrides(list: &v1::ListOverridesResponse, now: Timestamp) -> String {
     let nodes = list.nodes.iter().map(|node| {
         let setting = "drain".to_owned();
@@ -171,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn overrides_are_formatted_with_expiry_and_effect() {
+    fn list_shows_expiry_and_why_an_override_has_no_effect() {
         let now = Timestamp::from_second(1_800_000_000).unwrap();
         let provenance_expiring_in = |seconds: Option<i64>| v1::Provenance {
             author: "ada (admin)".into(),
@@ -210,11 +208,10 @@ mod tests {
         ] {
             assert!(text.contains(expected), "{expected:?} is not in\n{text}");
         }
-        // An empty list is reported as such.
         assert!(
             format_overrides(&v1::ListOverridesResponse::default(), now).contains("no overrides")
         );
-        // The one-line form omits the expiry if there is none.
+        // A drain without an expiry has no "until" clause.
         assert_eq!(
             format_node_drain("lb1", &provenance_expiring_in(None)),
             "lb1: drained by ada (admin): disks"

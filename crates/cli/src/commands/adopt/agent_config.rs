@@ -13,8 +13,8 @@ use toml_edit::{DocumentMut, Item, Table, value};
 use super::inspection::{HAPROXY_HOME, Inspection};
 use crate::failure::Failure;
 
-/// The `[haproxy]` keys that are removed first. Their old values may describe another way of running HAProxy, or name
-/// directories that do not survive a reboot.
+/// The `[haproxy]` keys that are removed before the new values are written. Their old values may describe another way
+/// of running HAProxy, or name directories that do not survive a reboot.
 const OBSOLETE_KEYS: [&str; 8] = [
     "binary",
     "unit",
@@ -62,13 +62,13 @@ pub(super) fn update_haproxy_section(
     if let Some(files_dir) = &inspection.files_dir.path {
         haproxy.insert("files_dir", path_value(files_dir));
     }
-    // The directory must be persistent, because HAProxy starts before the agent at boot and needs it then.
+    // `runtime_dir` must survive a reboot. At boot, HAProxy needs this directory before the agent has started.
     haproxy.insert("runtime_dir", value(HAPROXY_HOME));
     Ok(document.to_string())
 }
 
-/// Parses `text` as the agent configuration at `path`. `Config::load` reads only files, so `text` is written to a
-/// temporary file, whose name is replaced by `path` in errors.
+/// Parses `text` as an agent configuration. `Config::load` reads only files, so `text` is written to a temporary file.
+/// Error messages name `path` instead of that file.
 pub(super) fn parse(path: &Path, text: &str) -> Result<Config, Failure> {
     let mut temporary = tempfile::Builder::new()
         .suffix(".toml")
@@ -94,8 +94,8 @@ pub(super) fn write(path: &Path, text: &str) -> Result<(), Failure> {
     Ok(result.with_context(|| path.display().to_string())?)
 }
 
-/// Returns the systemd drop-in that relaxes a hardened agent unit. The agent needs these privileges because HAProxy's
-/// files, socket and service belong to root, and because it switches to another user to validate configurations.
+/// Returns a systemd drop-in that gives the agent's hardened unit more privileges. The agent needs them to manage
+/// HAProxy's root-owned files, socket and service, and to switch to another user when it validates a configuration.
 pub(super) fn privileges_drop_in(inspection: &Inspection) -> String {
     let directory = inspection.files.first().and_then(|path| path.parent());
     let directory = directory.unwrap_or(Path::new("/etc/haproxy"));
@@ -121,7 +121,7 @@ fn is_in_protected_home(path: &Path) -> bool {
         .any(|home| path.starts_with(home))
 }
 
-/// Returns whether the configuration `text` references an existing path that `ProtectHome=` hides.
+/// Returns whether the HAProxy configuration `text` references an existing path that `ProtectHome=` hides.
 fn references_protected_home(text: &str) -> bool {
     let mut words = text.split(|c: char| c.is_whitespace() || "\"'(),".contains(c));
     words.any(|word| is_in_protected_home(Path::new(word)) && Path::new(word).exists())

@@ -6,7 +6,6 @@ use clap::Args;
 
 use crate::options::AGENT_CONFIG_PATH;
 
-/// Options of `adopt`.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Exit status: 0 success; 1 HAProxy rejected the change and keeps serving as before; 2 HAProxy not found, or usage \

@@ -45,7 +45,7 @@ pub(super) enum Segment {
 pub(super) struct MergedTemplate(pub(super) Vec<Segment>);
 
 impl MergedTemplate {
-    /// Merges `texts`, which is keyed by node ID, by diffing each text against the most common one.
+    /// Merges the nodes' files. `texts` maps each node ID to that node's haproxy.cfg.
     pub(super) fn merge(texts: &BTreeMap<String, String>) -> Self {
         let base = most_common(texts.values());
         let base_lines = split_lines(&base);
@@ -76,8 +76,7 @@ impl MergedTemplate {
         Self(segments)
     }
 
-    /// Parses a template written by [`Self::to_template`]. The text outside its conditionals may have been edited
-    /// since.
+    /// Parses a template written by [`Self::to_template`]. A user may have edited the text outside the conditionals.
     pub(super) fn parse(template: &str) -> Self {
         let mut segments = Vec::new();
         let mut lines = template.split_inclusive('\n');
@@ -105,8 +104,8 @@ impl MergedTemplate {
         })
     }
 
-    /// Settles difference `number`, counted from 1, by using the variant of `node` everywhere. Returns whether the
-    /// difference exists.
+    /// Settles difference `number` (counted from 1): all nodes get the variant of `node`. Returns `false` if there is
+    /// no such difference.
     pub(super) fn settle(&mut self, number: usize, node: &str) -> bool {
         let mut differences = self
             .0
@@ -158,12 +157,12 @@ impl MergedTemplate {
         template
     }
 
-    /// Joins the results of [`Self::describe_differences`], each of which starts with a newline.
     pub(super) fn format_differences(&self, all_nodes: &BTreeSet<String>) -> String {
         self.describe_differences(all_nodes).concat()
     }
 
-    /// Formats each difference with its number, section and variants. `all_nodes` is used to name the `else` nodes.
+    /// Formats each difference with its number, HAProxy section and variants. Each string starts with a newline.
+    /// An `else` branch is labelled with the nodes in `all_nodes` that no other branch names.
     pub(super) fn describe_differences(&self, all_nodes: &BTreeSet<String>) -> Vec<String> {
         let mut descriptions = Vec::new();
         let mut section = "start of file".to_owned();
@@ -195,7 +194,7 @@ impl MergedTemplate {
                 };
                 output.push_str(&format_variant(variant, &node_names));
             }
-            // A difference may itself start a section.
+            // The lines of a difference may include a section header.
             let last_header = variants
                 .last()
                 .and_then(|variant| last_section(&variant.text));
@@ -206,7 +205,7 @@ impl MergedTemplate {
     }
 }
 
-/// Consumes the `lines` that follow the `if` tag for `if_nodes`.
+/// Parses the rest of a conditional. `lines` starts after the `if` tag, whose condition names `if_nodes`.
 fn parse_variants_until_endif<'t>(
     if_nodes: Vec<String>,
     lines: impl Iterator<Item = &'t str>,
@@ -254,7 +253,7 @@ fn format_variant(variant: &Variant, node_names: &str) -> String {
     output
 }
 
-/// A text and its differences from the base text.
+/// One node's text and its diff against the base text.
 struct LineDiff<'t> {
     lines: Vec<&'t str>,
     /// Pairs of a line range in the base text and the range that replaces it in this text.
@@ -262,7 +261,7 @@ struct LineDiff<'t> {
 }
 
 impl<'t> LineDiff<'t> {
-    /// Diffs `text` against the normalised lines of the base text.
+    /// Diffs `text` against `base`, which holds the lines of the base text with normalised whitespace.
     fn new(text: &'t str, base: &[String]) -> Self {
         let lines = split_lines(text);
         let changes = capture_diff_slices(Algorithm::Myers, base, &normalized_lines(text));
@@ -277,7 +276,8 @@ impl<'t> LineDiff<'t> {
         }
     }
 
-    /// Returns this text's version of the base text's lines in `range`. No change may cross an end of `range`.
+    /// Returns the lines of `base` in `range`, with this diff's changes applied. Each change must lie entirely inside
+    /// or entirely outside `range`.
     fn text_for(&self, range: &Range<usize>, base: &[&str]) -> String {
         let (mut text, mut copied_until) = (String::new(), range.start);
         let changes_in_range = self
@@ -354,7 +354,7 @@ fn most_common<'t>(texts: impl Iterator<Item = &'t String>) -> String {
         .unwrap_or_default()
 }
 
-/// Groups the nodes by their version of the base text's lines in `range`, and returns `(text, nodes)` for each group.
+/// Groups the nodes by the text that they have in place of `base_lines[range]`. Returns `(text, nodes)` per group.
 fn group_nodes_by_text(
     texts: &BTreeMap<String, String>,
     diffs: &BTreeMap<&str, LineDiff<'_>>,
@@ -395,14 +395,13 @@ fn escape_tags(text: &str) -> String {
     while let Some(position) = TAG_OPENERS.iter().filter_map(|tag| rest.find(tag)).min() {
         let (before, from_tag) = rest.split_at(position);
         let (tag, after) = from_tag.split_at("{{".len());
-        // Write the opener as a Jinja string literal, such as `{{ "{%" }}`.
+        // Write the delimiter as a Jinja string literal, such as `{{ "{%" }}`.
         let _ = write!(escaped, "{before}{{{{ \"{tag}\" }}}}");
         rest = after;
     }
     escaped + rest
 }
 
-/// Returns the Jinja condition that is true only on `nodes`.
 fn condition(nodes: &[String]) -> String {
     match nodes {
         [node] => format!("node.id == \"{node}\""),
@@ -455,7 +454,6 @@ mod tests {
             .collect()
     }
 
-    /// Returns the text that `template` produces on `node`.
     fn expand(template: &str, node: &str) -> String {
         let template = Template {
             source: template.to_owned(),
@@ -551,7 +549,7 @@ mod tests {
         ];
         assert_eq!(listing, expected);
         assert!(merged.settle(2, "lb2"));
-        // Difference 2 no longer exists.
+        // Settling removed difference 2, so it cannot be settled again.
         assert!(!merged.settle(2, "lb2"));
         assert!(merged.settle(1, "lb1"));
         for node in ["lb1", "lb2"] {

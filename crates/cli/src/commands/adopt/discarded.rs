@@ -1,8 +1,8 @@
 //! Warns if a new spec discards configuration that `hafleet adopt --merge` preserved.
 //!
 //! That command merges the nodes' haproxy.cfg files into one template. Wherever the files disagree, the template has a
-//! *difference*: a conditional with one [`Variant`] for each group of nodes. A spec that a user later imports from one
-//! node's original file lacks these differences, and also the spec sections that a haproxy.cfg cannot express.
+//! *difference*: a conditional with one [`Variant`] for each group of nodes. If a user later imports one node's
+//! original file, the new spec lacks these differences. It also lacks the sections that a haproxy.cfg cannot express.
 
 use std::collections::BTreeSet;
 
@@ -31,7 +31,7 @@ pub(crate) fn warnings(current: &Spec, proposed: &Spec) -> Vec<String> {
     warnings.into_iter().flatten().collect()
 }
 
-/// Quotes the differences that `after` lacks. A difference whose lines were only edited is not reported.
+/// Returns a warning that quotes the differences that `after` no longer has. Edited differences are not reported.
 fn discarded_differences(before: &MergedTemplate, after: &MergedTemplate) -> Option<String> {
     // The fleet's nodes are unknown here, so each `else` branch is labelled "other nodes".
     let all_nodes = BTreeSet::new();
@@ -65,8 +65,8 @@ fn is_removed(difference: &[Variant], before: &MergedTemplate, after: &MergedTem
     {
         return false;
     }
-    // An edited difference has another text, but still groups the nodes in the same way. A difference was
-    // therefore removed only if `after` has fewer differences with that grouping.
+    // The difference was either edited or removed. Editing changes its text, but not how it groups the nodes.
+    // It was therefore removed only if `after` has fewer differences with that grouping.
     let count_with_same_nodes = |template: &MergedTemplate| {
         template
             .differences()
@@ -94,9 +94,9 @@ fn affects_haproxy(variants: &[Variant]) -> bool {
     distinct.len() > 1
 }
 
-/// Names the per-node variables that a user has added to the template `before`, and that `after` does not use.
+/// Returns a warning that lists the per-node variables that `before` uses and `after` does not.
 fn discarded_variables(before: &MergedTemplate, after: &str) -> Option<String> {
-    // The differences also use `node.id`, but `discarded_differences` reports them.
+    // Search only the common text. Every difference uses `node.id`, and `discarded_differences` already reports those.
     let common_texts = before.0.iter().filter_map(|segment| match segment {
         Segment::Common(text) => Some(text.as_str()),
         Segment::Difference(_) => None,
@@ -117,8 +117,8 @@ fn discarded_variables(before: &MergedTemplate, after: &str) -> Option<String> {
     })
 }
 
-/// Names the sections and files that are lost if `proposed` replaces the `template` or `haproxy_cfg` field of `current`
-/// with another form of spec.
+/// Returns a warning that lists the spec sections and files that a conversion loses. In a conversion, `current` has a
+/// `template` or `haproxy_cfg` field, and `proposed` no longer has that field.
 fn discarded_sections(current: &Spec, proposed: &Spec) -> Option<String> {
     let is_conversion = (current.template.is_some() && proposed.template.is_none())
         || (current.haproxy_cfg.is_some() && proposed.haproxy_cfg.is_none());
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn conversion_that_reverts_a_stored_file_is_reported() {
+    fn conversion_warns_if_it_changes_the_content_of_a_file() {
         let load = |text: &str| hafleet_model::spec::load(text).unwrap().spec;
         let stored = format!("{{a.map: {{sha256: '{}'}}}}", Digest::of(b"new"));
         let current = load(&format!(
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn node_variable_is_named_only_if_dropped() {
+    fn warning_lists_a_node_variable_only_if_it_is_dropped() {
         let by_zone = "{% if node.zone == \"a\" %}\n maxconn 5\n{% endif %}\n";
         assert!(template_warnings(by_zone, "global\n").contains("uses node.zone."));
         assert_eq!(template_warnings(by_zone, &by_zone.replace('5', "6")), "");

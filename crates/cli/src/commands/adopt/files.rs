@@ -1,5 +1,5 @@
-//! Copies the files that the nodes' existing HAProxy configurations reference into the spec that
-//! `hafleet adopt --merge` builds. If a file differs between nodes, each node keeps its own version.
+//! The nodes' existing HAProxy configurations reference files, such as maps and ACLs. `hafleet adopt --merge` copies
+//! these files into the spec. If a file differs between nodes, each node keeps its own version.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ use similar::{Algorithm, ChangeTag, capture_diff_slices_deadline};
 use super::selection::join_with_and;
 
 const MAX_DIFF_LINES: usize = 6;
-/// The time limit for diffing large files, after which the diff may overstate the changes.
+/// The time limit for diffing two files. If it is reached, the diff may show unchanged lines as changed.
 const DIFF_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The configuration that an adopted node runs until it follows the fleet's spec.
@@ -36,7 +36,7 @@ pub(super) struct MergeInput {
 }
 
 impl MergeInput {
-    /// Takes the configurations unchanged, leaving their files on the nodes.
+    /// Copies no files into the spec. The configurations keep referring to the files on each node.
     pub(super) fn without_files(configs: BTreeMap<String, LocalConfig>) -> Self {
         Self {
             texts: configs
@@ -65,7 +65,7 @@ impl FileVersion<'_> {
 pub(super) fn import_files(configs: &BTreeMap<String, LocalConfig>) -> MergeInput {
     let references = referenced_paths(configs);
     let (mut imported, mut remarks) = (ImportedFiles::default(), Vec::new());
-    // For each node: the name in the spec that replaces each of its paths.
+    // For each node, a map from a file's path on that node to the file's name in the spec.
     let mut renames_by_node: BTreeMap<&str, BTreeMap<String, String>> = BTreeMap::new();
     for (path, FileUse { kind, nodes }) in references {
         if !kind.is_allowed_in_spec() {
@@ -183,7 +183,7 @@ fn describe_differences(path: &str, versions: &[FileVersion<'_>]) -> Option<Stri
     })
 }
 
-/// Formats the first changed lines between `base` and `other` in the style of `diff`.
+/// Formats up to [`MAX_DIFF_LINES`] changed lines in the style of `diff`.
 fn changed_lines(base: &str, other: &str) -> String {
     let (base, other): (Vec<_>, Vec<_>) = (base.lines().collect(), other.lines().collect());
     let deadline = Some(Instant::now() + DIFF_TIMEOUT);
@@ -217,7 +217,7 @@ pub(super) fn strip_directories(line: &str) -> String {
 mod tests {
     use super::*;
 
-    /// Builds a configuration whose `files` each have either their content or the reason why they cannot be copied.
+    /// Each entry of `files` is a path with either `Ok(content)` or `Err(reason why the file cannot be copied)`.
     fn local_config(text: &str, files: &[(&str, Result<&str, &str>)]) -> LocalConfig {
         let files = files.iter().map(|(name, result)| v1::OwnFile {
             name: (*name).to_owned(),
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_not_copied_if_a_node_reports_none() {
+    fn files_are_not_copied_if_an_older_agent_does_not_report_them() {
         let text = "acl a src -f /x/a.lst\n";
         let nodes = [
             ("lb1", local_config(text, &[("/x/a.lst", Ok("1"))])),

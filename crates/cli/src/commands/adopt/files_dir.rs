@@ -1,5 +1,5 @@
-//! Chooses the directory for the maps and certificates that hafleet writes. The default is the agent's data directory,
-//! but an existing HAProxy that `hafleet adopt` takes over may be unable to read it.
+//! Chooses the directory for the maps and certificates that hafleet writes. The default is the agent's data directory.
+//! An adopted HAProxy may be unable to read it if HAProxy is unprivileged, confined by SELinux or in a container.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,23 +10,22 @@ use hafleet_kit::file;
 
 use super::inspection::HAPROXY_HOME;
 
-/// The location of hafleet's files for an HAProxy that is unprivileged, confined by SELinux or in a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct FilesDir {
     /// The directory as HAProxy sees it, or `None` to use the agent's data directory.
     pub(super) path: Option<PathBuf>,
-    /// A symlink to create on the host, and its target, so that the container's paths also resolve on the host.
+    /// The `(link, target)` of a symlink to create on the host, so that the container's paths also resolve there.
     pub(super) link: Option<(PathBuf, PathBuf)>,
     /// The UID that owns the directory.
     owner: u32,
 }
 
 impl FilesDir {
-    /// Chooses the directory for `instance`. Adds to `blockers` if its container's mounts prevent the adoption.
+    /// Chooses the directory for `instance`. Adds a message to `blockers` if container mounts prevent the adoption.
     pub(super) fn choose(instance: &HaproxyInstance, blockers: &mut Vec<String>) -> Self {
         let owner = instance.user;
         let Some(container) = &instance.container else {
-            // SELinux lets HAProxy read files with the label of its home directory, which new files there inherit.
+            // New files in `HAPROXY_HOME` inherit that directory's SELinux label, which HAProxy is allowed to read.
             let has_selinux = Path::new("/sys/fs/selinux/enforce").exists();
             let is_unprivileged = owner != 0;
             let path =
@@ -38,7 +37,7 @@ impl FilesDir {
             };
         };
 
-        // HAProxy runs in a container, so the files go into its configuration directory, which the host must share.
+        // In a container, the files go into HAProxy's configuration directory. It must be mounted from the host.
         let directory = container.directory.display();
         let Some(host_dir) = &container.mounted_from else {
             blockers.push(format!(
@@ -49,7 +48,7 @@ impl FilesDir {
             return Self::default();
         };
 
-        // The agent uses the container's paths on the host too, so they must lead to the mounted directory there.
+        // The agent runs on the host but uses the container's paths. On the host, they must reach the same directory.
         let same_path_on_host = fs::canonicalize(&container.directory);
         let link = match same_path_on_host {
             Ok(existing)
@@ -66,7 +65,7 @@ impl FilesDir {
                 ));
                 None
             }
-            // The host does not have that path, so a symlink can provide it.
+            // The container's path does not exist on the host. Plan a symlink from that path to the mounted directory.
             Err(_) => Some((container.directory.clone(), host_dir.clone())),
         };
         Self {

@@ -1,4 +1,4 @@
-//! Inspects a running HAProxy for problems that block its *adoption*, in which hafleet takes it over. Changes nothing.
+//! Inspects a running HAProxy before `hafleet adopt` takes it over, and finds problems that would block the adoption.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -21,8 +21,7 @@ use super::server_states::{ServerStates, allows_runtime_changes, changed_map_war
 use crate::failure::{Exit, Failure};
 use crate::spec_file::SpecFile;
 
-/// The directory for hafleet's runtime socket. Every HAProxy package creates it and allows HAProxy to create sockets
-/// there.
+/// The directory for hafleet's runtime socket. Every HAProxy package creates it and lets HAProxy create sockets there.
 pub(super) const HAPROXY_HOME: &str = "/var/lib/haproxy";
 
 const ROOT_UID: u32 = 0;
@@ -45,7 +44,7 @@ pub(super) struct Inspection {
     /// The HAProxy binary, if it differs from the one that the agent would find by default.
     pub(super) binary: Option<PathBuf>,
     pub(super) process_mode: ProcessMode,
-    /// The directory, readable by HAProxy, in which the agent will write its files.
+    /// The directory in which the agent will write files for HAProxy.
     pub(super) files_dir: FilesDir,
     /// The problems that prevent adoption, each with its remedy.
     pub(super) blockers: Vec<String>,
@@ -53,7 +52,7 @@ pub(super) struct Inspection {
     pub(super) remarks: Vec<String>,
     /// The state of each server, or `None` if HAProxy cannot be queried.
     pub(super) servers: Option<ServerStates>,
-    /// The drained and maintenance servers, if they are known only from a stats page and not from a runtime socket.
+    /// The servers in drain or maintenance, as read from the stats page. Empty if HAProxy has a runtime socket.
     pub(super) stats_page_states: BTreeMap<String, AdminState>,
 }
 
@@ -67,12 +66,11 @@ impl Inspection {
         let mut remarks = Vec::new();
         let mut instance = select(HaproxyInstance::find(), args, &mut remarks)?;
         let process_mode = detect_process_mode(&instance, &mut blockers);
-        // The checks below concern the process that a reload starts, so they need the user of that process.
+        // A reload may start HAProxy as root even if it now runs unprivileged. The checks below must then assume root.
         if starts_as_root(&instance, &process_mode) {
             instance.user = ROOT_UID;
         }
 
-        // Read the configuration.
         let mut files: Vec<_> = instance
             .files
             .iter()
@@ -95,7 +93,7 @@ impl Inspection {
                 joined_config.name
             )));
         };
-        // Preserve a symlink by writing to its target.
+        // If the first file is a symlink, manage its target instead, so that the symlink is preserved.
         if let Some(first) = files.first_mut().filter(|first| first.is_symlink()) {
             let link_target = fs::canonicalize(&first).map_err(anyhow::Error::from)?;
             remarks.push(format!(
@@ -140,7 +138,7 @@ impl Inspection {
         check_socket_dir(&instance, &mut blockers);
         let files_dir = FilesDir::choose(&instance, &mut blockers);
 
-        // Read the state that was set at runtime, and tell the user which of it survives the adoption.
+        // Server states and maps may have been changed at runtime. Tell the user which changes survive the adoption.
         let servers = match &socket {
             Some(socket) => ServerStates::from_socket(socket).await,
             None => ServerStates::from_stats_page(&instance, &original).await,
@@ -189,8 +187,8 @@ impl Inspection {
     /// Validates the configuration as hafleet would render it, and returns the rendered file. If HAProxy rejects it,
     /// adds a blocker and returns an empty string.
     pub(super) async fn validate(&mut self, config: &Config) -> Result<String, Failure> {
-        // The adoption creates a symlink through which a container's paths resolve on the host. That symlink does not
-        // exist yet, so validate with the paths of its target.
+        // For a container, the adoption will create a symlink so that the container's paths resolve on the host.
+        // The symlink does not exist yet, so substitute its target in the configuration.
         let text = match &self.files_dir.link {
             Some((link, link_target)) => {
                 let name = |path: &Path| path.display().to_string();
@@ -212,7 +210,7 @@ impl Inspection {
                     })
                     .collect();
                 let errors = errors.join("\n    ");
-                // Relative paths can fail only without a master process, when HAProxy's working directory is unknown.
+                // Without a master process, HAProxy's working directory is unknown, so relative paths may not resolve.
                 let may_be_relative_path =
                     !self.instance.has_master && errors.contains("failed to open");
                 let remedy = match may_be_relative_path {
@@ -242,9 +240,9 @@ impl Inspection {
         format!("line {}: {detail}", self.original_line_number(line))
     }
 
-    /// Maps a line number of `text` to the original file. An inserted line maps to the original line before it.
+    /// Maps a line number in `self.text` to the original file. An inserted line maps to the original line before it.
     fn original_line_number(&self, mut line: usize) -> usize {
-        // Remove each group of inserted lines in turn, from the top of the file.
+        // Subtract each group of inserted lines, starting at the top of the file.
         for (after_line, inserted) in &self.added {
             if line > *after_line + inserted.len() {
                 line -= inserted.len();

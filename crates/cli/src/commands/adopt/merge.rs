@@ -1,8 +1,8 @@
 //! `hafleet adopt --merge` and `--settle`, which turn the nodes' adopted haproxy.cfg files into one spec.
 //!
-//! An adopted file is the node's *local configuration* (`own_configuration` in the API). The merged spec is a template
-//! in which shared lines appear once, and each difference is a conditional. Every node thus keeps its own version
-//! until a user *settles* the difference by choosing one version for all nodes.
+//! An adopted file is the node's *local configuration* (`own_configuration` in the API). The merged spec is a template.
+//! Lines that all nodes share appear once. Wherever the files disagree, the template has a *difference*: a conditional
+//! that gives each node its own version. A user *settles* a difference by choosing one version for all nodes.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::str::FromStr;
@@ -56,7 +56,6 @@ impl FromStr for Settlement {
 struct MergeReport {
     revision: String,
     nodes: Vec<String>,
-    /// The number of remaining differences.
     #[serde(rename = "places")]
     difference_count: usize,
     reloaded: Vec<String>,
@@ -94,7 +93,6 @@ pub(super) async fn merge(
     let (current, current_revision) = current_spec(&mut client).await?;
     let file_names: Vec<_> = files.keys().cloned().collect();
 
-    // Show the differences between the nodes, and prompt if there are warnings.
     if printer.is_human_readable() {
         print::line(&format_comparison(&template, &nodes))?;
         if !file_names.is_empty() {
@@ -108,7 +106,7 @@ pub(super) async fn merge(
             "This replaces the fleet's current spec, revision {revision}."
         ));
     }
-    // A witness only counts toward the quorum, and runs no HAProxy.
+    // Skip witnesses. A witness is a node that only counts toward the quorum and runs no HAProxy.
     let unadopted_nodes = status
         .nodes
         .iter()
@@ -121,7 +119,7 @@ pub(super) async fn merge(
     }));
     confirm_warnings(&warnings, skip_prompt, printer)?;
 
-    // Apply the spec. Comparing each node's last reload before and after shows which nodes had to reload.
+    // Record each node's last reload before applying the spec, to detect afterwards which nodes had to reload.
     let reloads_before = last_reloads(&mut client, &nodes).await?;
     let revision = apply_merged(
         &mut client,
@@ -248,7 +246,7 @@ pub(super) async fn settle(
     })
 }
 
-/// Returns the files of `current`, except those that `old_text` references and `settled_text` no longer does.
+/// Returns the files of the `current` spec, without the files that only the discarded versions referenced.
 fn files_after_settling(
     current: Option<&Spec>,
     old_text: &str,
@@ -267,8 +265,8 @@ async fn fleet_status(client: &mut Client) -> Result<v1::FleetStatus, Failure> {
     into_message(client.admin.get_status(request).await)
 }
 
-/// Returns the ID of the last successful reload of each node that has had one. Queries each node directly, because
-/// gossip may still describe the HAProxy process from before the node's adoption.
+/// Returns the ID of each node's last successful reload, if any. Queries each node directly, because gossip may still
+/// describe the HAProxy process from before the adoption.
 async fn last_reloads(
     client: &mut Client,
     nodes: &BTreeSet<String>,
@@ -286,7 +284,6 @@ async fn last_reloads(
     Ok(ids)
 }
 
-/// Returns the local configuration of each live load balancer that has one.
 async fn fetch_local_configs(
     client: &mut Client,
     status: &v1::FleetStatus,
@@ -368,8 +365,8 @@ async fn current_spec(client: &mut Client) -> Result<(Option<Spec>, Option<Strin
     }
 }
 
-/// Applies `merged` without a rollout, keeping the [`Spec::preserved_sections`] of `current`, and returns the new
-/// revision. Fails if the fleet's revision is not `expected_revision`.
+/// Applies `merged` without a rollout, and returns the new revision. Fails if the fleet's spec is no longer at
+/// `expected_revision`.
 async fn apply_merged(
     client: &mut Client,
     merged: &MergedTemplate,
@@ -399,14 +396,14 @@ async fn apply_merged(
     Ok(response.revision.unwrap_or_default().revision)
 }
 
-/// Builds the spec from `merged`, `files` and the preserved sections of `current`.
+/// Builds a spec from `merged` and `files`. Keeps the sections of `current` that a haproxy.cfg cannot express.
 fn merged_spec(
     merged: &MergedTemplate,
     current: Option<&Spec>,
     mut files: BTreeMap<String, SpecFile>,
 ) -> Spec {
     let mut spec = current.unwrap_or(&Spec::default()).preserved_sections();
-    // If a name is in both, the preserved file wins.
+    // If a new file has the same name as a file kept from `current`, the kept file wins.
     files.append(&mut spec.files);
     spec.files = files;
     let template = merged.to_template();
@@ -419,7 +416,7 @@ fn merged_spec(
     spec
 }
 
-/// Serialises a spec with a template or haproxy.cfg as readable YAML, or as JSON if the YAML would not round-trip.
+/// Serialises `spec` as readable YAML. Falls back to JSON if the YAML would not parse back to the same spec.
 fn serialize_spec(spec: &Spec) -> Result<String, Failure> {
     if let Some(configuration) = &spec.haproxy_cfg
         && spec.files.is_empty()
@@ -437,7 +434,7 @@ fn serialize_spec(spec: &Spec) -> Result<String, Failure> {
     ];
     for (key, block) in blocks {
         let Some(block) = block else { continue };
-        // A YAML literal block that is indented by 2 and keeps its trailing blank lines.
+        // `|2+` starts a YAML literal block that is indented by 2 spaces and keeps its trailing blank lines.
         text.push_str(&format!("{key}: |2+\n"));
         for line in block.lines() {
             let line = match line.is_empty() {
@@ -488,7 +485,6 @@ async fn wait_for_revision(
     }
 }
 
-/// Prints `warnings` and, if there are any, prompts for confirmation.
 fn confirm_warnings(
     warnings: &[String],
     skip_prompt: bool,

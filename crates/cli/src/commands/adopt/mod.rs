@@ -63,8 +63,7 @@ struct AdoptionReport {
     changed: bool,
 }
 
-/// Adopts the local HAProxy, or runs `--merge`, `--settle` or `--undo`. `--settle` resolves the differences between
-/// nodes that `--merge` leaves.
+/// Adopts the local HAProxy, or runs `--merge`, `--settle` or `--undo`.
 pub(crate) async fn run(
     args: &AdoptArgs,
     target: &Target,
@@ -155,8 +154,8 @@ async fn adopt(args: &AdoptArgs, config: &Config, printer: Printer) -> Result<()
     report.pid = take_over(&inspection, &config.data_dir, &new_config, &record).await?;
     agent_config::write(&args.config, &new_agent_toml)?;
 
-    // HAProxy is adopted even if the agent fails to start, so return that error only after the report. Save the record
-    // again, because `start_agent` may add a drop-in to it.
+    // HAProxy is now adopted even if the agent fails to start, so print the report before returning a start error.
+    // Save the record again, because `start_agent` may have added the path of a systemd drop-in to it.
     let start_result = start_agent(&inspection, &mut record).await;
     record.write(&config.data_dir)?;
     report.backups = record.files.into_iter().map(|(_, backup)| backup).collect();
@@ -193,8 +192,7 @@ fn back_up_files(
     Ok(record)
 }
 
-/// Saves `record` in `data_dir`, stops the agent and reloads HAProxy. Returns HAProxy's new PID. If stopping or
-/// reloading fails, reverts the earlier steps.
+/// Stops the agent, reloads HAProxy and returns HAProxy's new PID. If a step fails, reverts the earlier steps.
 async fn take_over(
     inspection: &Inspection,
     data_dir: &Path,
@@ -231,7 +229,7 @@ async fn reload_haproxy(
 ) -> Result<u32, Failure> {
     inspection.files_dir.create()?;
     record.join_files(&inspection.text)?;
-    // If HAProxy had no runtime socket, only its stats page showed the servers in drain or maintenance.
+    // Without a runtime socket, the reload cannot read the server states. Pass in the states from the stats page.
     let out_of_service = inspection.stats_page_states.clone();
     let adoption =
         hafleet_agent::adopt_haproxy(config, &inspection.text, author(), out_of_service).await;
@@ -247,7 +245,6 @@ fn is_unmanaged_agent_running(config: &Config) -> bool {
     !systemd::is_booted() && is_in_use(&config.haproxy.files_in(&config.data_dir))
 }
 
-/// Returns the author to record for the node's local configuration.
 fn author() -> String {
     let user = ["SUDO_USER", "USER", "LOGNAME"]
         .into_iter()
@@ -256,7 +253,7 @@ fn author() -> String {
     format!("{} via `hafleet adopt`", user.unwrap_or("root".to_owned()))
 }
 
-/// Starts the agent service, after granting it the privileges that it needs to manage the adopted HAProxy.
+/// Grants the agent's systemd unit the privileges to manage the adopted HAProxy, then starts the unit.
 async fn start_agent(inspection: &Inspection, record: &mut AdoptionRecord) -> Result<(), Failure> {
     if !systemd::is_booted() {
         print::note(
@@ -358,12 +355,12 @@ fn format_dry_run(inspection: &Inspection, rendered: &str) -> String {
     text
 }
 
-/// Waits up to [`RECOVERY_TIMEOUT`] for the ports and server states to match those before the adoption, and summarises
-/// the result.
+/// Waits until HAProxy has the same ports and server states as before the adoption, or until [`RECOVERY_TIMEOUT`].
+/// Returns a summary for the user.
 async fn verify_recovery(inspection: &Inspection) -> String {
     let deadline = tokio::time::Instant::now() + RECOVERY_TIMEOUT;
     let mut missing_ports = Vec::new();
-    // The number of servers that kept their state, and of all servers. `None` if the states are unknown.
+    // `(servers that kept their state, all servers)`, or `None` if the states are unknown.
     let mut unchanged_and_total = None;
     while tokio::time::Instant::now() < deadline {
         let reloaded = inspection.instance.rediscover();
@@ -376,7 +373,7 @@ async fn verify_recovery(inspection: &Inspection) -> String {
             .difference(&ports)
             .map(u16::to_string)
             .collect();
-        // hafleet's runtime socket exists by now, even if HAProxy had none before.
+        // Reread the configuration to find hafleet's runtime socket. HAProxy may have had no socket before.
         let config_text = inspection.files.first().map(|first| read_lossy(first));
         let servers = match &reloaded {
             Some(reloaded) => ServerStates::query(reloaded, &config_text.unwrap_or_default()).await,

@@ -1,5 +1,5 @@
-//! Preflight checks for *adoption*, in which hafleet takes over a running HAProxy. They add *blockers*, which prevent
-//! the adoption and include a remedy, and *remarks*, which are shown before the confirmation prompt.
+//! Preflight checks that run before `hafleet adopt` takes over a running HAProxy. They report two kinds of message.
+//! A *blocker* prevents the adoption and includes a remedy. A *remark* is shown before the confirmation prompt.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -41,7 +41,7 @@ pub(super) fn detect_process_mode(
                 return ProcessMode::Systemd { unit: unit.clone() };
             }
         }
-        // Use the init script only without a master process, because a master process can be reloaded by signal.
+        // Use the init script only if HAProxy has no master process. A master process is reloaded by signal instead.
         Supervisor::Unit(_) | Supervisor::Unknown
             if !instance.has_master && Path::new(INIT_SCRIPT).exists() && !systemd::is_booted() =>
         {
@@ -50,7 +50,7 @@ pub(super) fn detect_process_mode(
         }
         _ => {}
     }
-    // No service manager can reload HAProxy. That leaves a signal, which needs a master process.
+    // No service manager can reload HAProxy, so it must be reloaded by signal. That requires a master process.
     if !instance.has_master {
         blockers.push(
             "HAProxy has no master process and no reload command, and a restart would drop all \
@@ -152,7 +152,7 @@ pub(super) fn check_unloaded_changes(
     }
 }
 
-/// Checks for a `program` section that runs the Data Plane API, and describes the effect of a reload on connections.
+/// Adds a blocker if a `program` section runs the Data Plane API. Adds remarks on how a reload affects connections.
 pub(super) fn check_directives(
     text: &str,
     file: &SpecFile,
@@ -188,7 +188,7 @@ pub(super) fn check_directives(
             _ => {}
         }
     }
-    // Without `option idle-close-on-response`, a reload closes idle HTTP connections, which a client may be reusing.
+    // Without `option idle-close-on-response`, a reload may close an idle connection just as a client reuses it.
     remarks.push(match has_http_mode && !has_idle_close {
         true => "The reload drops no new connections. A keep-alive client may have to retry one request."
             .to_owned(),
@@ -268,7 +268,6 @@ pub(super) fn check_other_writers(
     }
 }
 
-/// Returns the names of all processes on this machine, sorted and without duplicates.
 fn running_process_names() -> Vec<String> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let process_names =

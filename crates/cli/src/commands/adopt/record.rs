@@ -9,7 +9,7 @@ use anyhow::Context as _;
 use hafleet_kit::file;
 use serde::{Deserialize, Serialize};
 
-/// The suffix of backups, which hafleet never deletes.
+/// The file name suffix of backups. hafleet never deletes a backup.
 const BACKUP_SUFFIX: &str = "before-hafleet";
 
 /// The content of `adopted.json` in the agent's data directory.
@@ -30,7 +30,7 @@ pub(super) struct AdoptionRecord {
     pub(super) text: String,
     /// The path and original content of the agent configuration.
     pub(super) agent_file: (PathBuf, String),
-    /// The drop-in file that was added to the agent's unit.
+    /// The drop-in file that was added to the agent's systemd unit.
     pub(super) drop_in: Option<PathBuf>,
     /// If HAProxy runs in a container, the symlink that makes the container's paths resolve on the host.
     #[serde(rename = "link", default, skip_serializing_if = "Option::is_none")]
@@ -74,11 +74,11 @@ impl AdoptionRecord {
         Ok(())
     }
 
-    /// Restores the original files from their backups, which are kept. Symlinks are only recreated, because their
-    /// targets were never modified.
+    /// Restores the original files, and keeps the backups. If a file was a symlink, only the symlink is recreated,
+    /// because its target was never modified.
     pub(super) fn restore_files(&self) -> anyhow::Result<()> {
-        // `join_files` copied the content of all files into the first one. The loop restores that file first, so
-        // that no content is ever present twice.
+        // The order matters. After `join_files`, the first file holds the content of all files. If another file were
+        // restored before it, HAProxy could load that file's content twice.
         for (path, backup) in &self.files {
             let mut symlinks = self.config_symlinks.iter();
             if let Some((_, link_target)) = symlinks.find(|(symlink, _)| symlink == path) {
@@ -94,7 +94,6 @@ impl AdoptionRecord {
         Ok(())
     }
 
-    /// Removes the symlink that was created for a container's paths, if there is one.
     pub(super) fn remove_container_symlink(&self) -> anyhow::Result<()> {
         match &self.container_symlink {
             Some(link) if link.is_symlink() => {
@@ -122,8 +121,8 @@ impl AdoptionRecord {
     }
 }
 
-/// Copies `path` to an unused backup name in the same directory, or reuses an identical backup. Returns the backup's
-/// path.
+/// Backs up `path` in the same directory, and returns the backup's path. An existing backup is never overwritten,
+/// but is reused if it has the same content.
 fn create_backup(path: &Path) -> anyhow::Result<PathBuf> {
     let (content, metadata) = read_with_metadata(path)?;
     let mut number = 1;
@@ -152,7 +151,7 @@ pub(super) fn backup_name(path: &Path) -> String {
     format!("{name}.{BACKUP_SUFFIX}")
 }
 
-/// Reads a file's content and metadata through one handle, so that both belong to the same file even if it is replaced.
+/// Reads a file's content and metadata through one handle, so that they match even if `path` is replaced meanwhile.
 fn read_with_metadata(path: &Path) -> anyhow::Result<(Vec<u8>, Metadata)> {
     let read = || -> io::Result<(Vec<u8>, Metadata)> {
         let mut file = File::open(path)?;
@@ -163,7 +162,6 @@ fn read_with_metadata(path: &Path) -> anyhow::Result<(Vec<u8>, Metadata)> {
     read().with_context(|| path.display().to_string())
 }
 
-/// Writes `path` with the owner and permissions in `metadata`.
 fn write_with_metadata(path: &Path, content: &[u8], metadata: &Metadata) -> anyhow::Result<()> {
     file::write_like(path, content, metadata).with_context(|| path.display().to_string())
 }

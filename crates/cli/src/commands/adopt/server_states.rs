@@ -1,5 +1,5 @@
 //! Reads server states from a running HAProxy, through a runtime socket or a stats page. `hafleet adopt` reloads
-//! HAProxy when it takes over, and uses these states to preserve drains and to verify the result.
+//! HAProxy. It uses these states to keep servers drained, and to verify that the reload changed no state.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -22,7 +22,7 @@ const STATS_PAGE_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) struct ServerStates(BTreeMap<String, String>);
 
 impl ServerStates {
-    /// Queries the server states of `haproxy`, which runs `config_text`. Returns `None` if it does not respond.
+    /// Queries `haproxy` through a socket or stats page that `config_text` defines. Returns `None` if none responds.
     pub(super) async fn query(haproxy: &HaproxyInstance, config_text: &str) -> Option<Self> {
         match haproxy.responsive_socket(config_text).await {
             Some(socket) => Self::from_socket(&socket).await,
@@ -90,7 +90,7 @@ impl ServerStates {
         servers.collect()
     }
 
-    /// Returns how many of these servers have the same state in `current`, and how many servers there are in `self`.
+    /// Returns `(unchanged, total)` for the servers in `self`. A server is unchanged if `current` has the same state.
     pub(super) fn count_unchanged(&self, current: &Self) -> (usize, usize) {
         let unchanged = self.0.iter();
         let unchanged = unchanged.filter(|(server, state)| current.0.get(*server) == Some(state));
@@ -108,8 +108,7 @@ fn csv_stats_url(page: StatisticsPage) -> StatsPageUrl {
     }
 }
 
-/// Returns whether server states can be changed at runtime, through a runtime socket or a stats page with `stats
-/// admin`.
+/// Returns whether server states can be changed at runtime, through a runtime socket or `stats admin`.
 pub(super) fn allows_runtime_changes(haproxy: &HaproxyInstance, config_text: &str) -> bool {
     let grants_access = |line: &str| {
         let words = split(line);

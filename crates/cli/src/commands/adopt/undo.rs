@@ -25,7 +25,7 @@ use crate::failure::{Exit, Failure};
 use crate::print::{self, Printer};
 use crate::{prompt, systemd};
 
-/// The maximum number of discarded lines to show.
+/// The maximum number of configuration lines to list in the warning about lost changes.
 const MAX_LOST_LINES: usize = 20;
 /// The number of consecutive polls that must show the restored server states. One poll is not enough, because the old
 /// HAProxy process may still respond just after the reload.
@@ -67,7 +67,7 @@ pub(super) async fn run(
         .with_context(|| managed_file.display().to_string())?;
     let lost_lines = added_since_adoption(&record.text, &current_config);
 
-    // Read the drain and maintenance states now, because the reload loses them.
+    // Read the drain and maintenance states now, because the reload below resets them.
     let haproxy = HaproxyInstance::find()
         .into_iter()
         .find(|candidate| candidate.reads(managed_file) && candidate.is_trusted());
@@ -82,7 +82,6 @@ pub(super) async fn run(
         .as_ref()
         .is_some_and(|haproxy| !haproxy.has_runtime_socket(&original_config));
 
-    // Show the consequences, and prompt for confirmation.
     if printer.is_human_readable() {
         print::line(&format_plan(&record, &lost_lines))?;
         if original_lacks_socket && !out_of_service.is_empty() {
@@ -148,8 +147,8 @@ fn reinstate_adoption(
     managed_file: &Path,
     config_text: &str,
 ) -> Result<(), Failure> {
-    // `join_files` concatenates the files again, but does nothing if there is only one, so the managed
-    // file is also written directly. `agent_config::write` works for any file, and keeps its permissions.
+    // `join_files` writes nothing if there is only one configuration file, so also write the managed file directly.
+    // Despite its module, `agent_config::write` works for any file. It keeps the file's permissions.
     record.join_files(config_text)?;
     agent_config::write(managed_file, config_text)?;
     if systemd::is_booted() && systemd::unit_exists(systemd::AGENT_UNIT) {
@@ -158,8 +157,7 @@ fn reinstate_adoption(
     Ok(())
 }
 
-/// Reverts the adoption's changes outside HAProxy's configuration: the agent configuration, the systemd drop-ins, the
-/// agent's HAProxy files, and the symlink that made a container's paths resolve on the host.
+/// Restores `agent.toml`. Removes the systemd drop-ins, files and symlink that were created for the adopted HAProxy.
 async fn revert_agent_setup(record: &AdoptionRecord, config: &Config) -> Result<(), Failure> {
     let (agent_config_path, original_agent_config) = &record.agent_file;
     agent_config::write(agent_config_path, original_agent_config)?;
@@ -187,7 +185,8 @@ fn added_since_adoption(adopted: &str, current: &str) -> Vec<String> {
     let diff = TextDiff::from_lines(adopted, body);
     let changes = diff.iter_all_changes();
     let inserted = changes.filter(|change| change.tag() == ChangeTag::Insert);
-    // Ignore lines that only moved, changed in whitespace, or now refer to the fleet's copy of the same file.
+    // Ignore a line if only its position, its whitespace or the directory of a file path has changed. Directories
+    // change when `adopt --merge` copies files into the spec.
     let collapse_whitespace = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
     let normalize = |line: &str| collapse_whitespace(&strip_directories(line));
     let adopted_lines: BTreeSet<_> = adopted.lines().map(normalize).collect();
@@ -271,9 +270,8 @@ async fn reload(
     }
 }
 
-/// Restores the drain and maintenance states in `desired`, which a reload without hafleet loses. The old process may
-/// still respond on the socket for a moment, so the states are reapplied until [`REQUIRED_CONFIRMATIONS`] consecutive
-/// polls match.
+/// Sets the drain and maintenance states in `desired` again after the reload. Repeats this until
+/// [`REQUIRED_CONFIRMATIONS`] consecutive polls show these states.
 async fn restore_server_states(
     config_text: &str,
     haproxy: &HaproxyInstance,
@@ -341,7 +339,7 @@ mod tests {
             ["server b 192.0.2.2:80"]
         );
         assert!(added_since_adoption(adopted, adopted).is_empty());
-        // A path that moved to the fleet's directory is no change (a.lst), unless the file name differs too (c.map).
+        // The first line is not listed, because only the directory changed. In the second, the file name changed too.
         let local_paths = "acl a src -f /x/a.lst\nacl b path,map(/x/b.map) -m found\n";
         let fleet_paths =
             "acl a src -f \"${M}/files/a.lst\"\nacl b path,map(\"'${M}/files/c.map'\") -m found\n";

@@ -18,10 +18,9 @@ use crate::failure::{Exit, Failure};
 use crate::options::Target;
 use crate::print::{self, Printer};
 
-/// The number of bytes that identify a file as a backup.
+/// The number of bytes to read from the start of a file to recognise it as a backup.
 const HEADER_BYTES: usize = 64;
 
-/// Options of `backup`.
 #[derive(Debug, Args)]
 pub(crate) struct BackupArgs {
     /// File to write, or - for standard output. An earlier backup is replaced atomically
@@ -29,7 +28,6 @@ pub(crate) struct BackupArgs {
     pub file: PathBuf,
 }
 
-/// A description of a backup's contents.
 #[derive(Serialize)]
 struct BackupSummary {
     fleet: String,
@@ -54,7 +52,7 @@ struct BackupResult {
 
 impl BackupSummary {
     fn new(backup: &Backup) -> Self {
-        // All parts are stored in one attachment, next to the spec's files.
+        // `backup.files` holds the spec's files, plus one extra entry that contains all parts.
         let (_, parts_digest) = split_parts(&backup.spec);
         let parts_text = parts_digest.and_then(|digest| backup.files.get(&digest));
         let parts: Option<StoredParts> =
@@ -121,7 +119,7 @@ pub(crate) async fn run(
             format_args!("no backup was written: {failure}"),
         )
     })?;
-    // Never replace an earlier backup with one that cannot be restored.
+    // Parse the new backup before writing it, so that an invalid backup never replaces a valid one.
     let backup = Backup::parse(response.backup.as_bytes());
     let backup = backup.map_err(|error| Failure::new(Exit::Failed, error))?;
     for warning in &response.warnings {
@@ -141,7 +139,8 @@ pub(crate) async fn run(
     })
 }
 
-/// Rejects a `path` that exists but is neither empty nor a backup, such as the spec, the age key or a device.
+/// Accepts `path` only if it is missing, empty or an earlier backup. This protects other files, such as the spec or
+/// the backup's decryption key, from being overwritten.
 fn check_destination(path: &Path) -> Result<(), Failure> {
     let Ok(metadata) = path.symlink_metadata() else {
         return Ok(());

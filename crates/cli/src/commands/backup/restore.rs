@@ -1,8 +1,8 @@
 //! `hafleet restore`: loads a backup into a fleet.
 //!
-//! A restored fleet is *on hold* until the *take-over*, when it starts to manage the original fleet's DNS records,
-//! addresses and ACME renewals. The command decrypts the secrets itself, so the age identity (the private key) never
-//! leaves this machine.
+//! A restored fleet starts *on hold*: it leaves the original fleet's DNS records, VIPs, Elastic IPs and ACME renewals
+//! alone. The *take-over* ends the hold. Secrets are encrypted with the `age` tool's format. This command decrypts
+//! them locally, so the private key (the *age identity*) never leaves this machine.
 
 use std::path::{Path, PathBuf};
 
@@ -26,7 +26,6 @@ use crate::prompt::{self, ConfirmArgs};
 
 const MAX_KEY_FILE_BYTES: usize = 1024 * 1024;
 
-/// Options of `restore`.
 #[derive(Debug, Args)]
 pub(crate) struct RestoreArgs {
     /// Backup file, or - for standard input. Omit it to only take over after an earlier restore
@@ -49,11 +48,10 @@ pub(crate) struct RestoreArgs {
     pub consent: ConfirmArgs,
 }
 
-/// The steps that the command has completed.
+/// The output of the command. A field is `None` if its step did not run.
 #[derive(Default, Serialize)]
 struct RestoreResult {
     backup: Option<BackupSummary>,
-    /// The write of the restored spec. `None` for a dry run, or for a take-over without a backup.
     spec: Option<v1::WriteSpecResponse>,
     on_hold: bool,
     take_over: Option<v1::TakeOverResponse>,
@@ -118,7 +116,7 @@ fn decrypt_secrets(backup: &Backup, args: &RestoreArgs) -> Result<Confidential, 
     }
 }
 
-/// Sends the backup to the fleet, and waits until every live node has applied its spec.
+/// Sends the backup to the fleet, and waits until every live node has applied the restored spec.
 async fn restore(
     client: &mut Client,
     mut backup: Backup,
@@ -153,8 +151,8 @@ async fn restore(
     Ok(response)
 }
 
-/// Returns the revision of the spec that the restore replaces, once the user has confirmed that. Returns an empty
-/// string if the fleet has no spec.
+/// Asks the user to confirm that the restore replaces the fleet's current spec. Returns the revision of that spec, or
+/// an empty string if the fleet has no spec.
 async fn confirm_replacement(
     client: &mut Client,
     backup: &Backup,

@@ -4,7 +4,6 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-/// Options of `login`.
 #[derive(Debug, Args)]
 pub(crate) struct LoginArgs {
     /// Any load balancer, as HOST or HOST:PORT (default port: 7441). Further ones are fallbacks [default: those of the last login, then the hosts of --endpoint]
@@ -37,7 +36,7 @@ pub(crate) struct LoginArgs {
 }
 
 impl LoginArgs {
-    /// Returns whether the options or the environment ask for the token of a CI job instead of a user's.
+    /// Returns whether this is a CI job's sign-in rather than a user's, based on the options and the environment.
     pub(super) fn is_ci_job(&self) -> bool {
         let is_github_job = super::ci_token::is_github_actions() && !self.is_interactive();
         is_github_job || self.has_token() || self.audience.is_some()
@@ -51,7 +50,7 @@ impl LoginArgs {
         self.token_env.is_some() || self.token_file.is_some()
     }
 
-    /// Returns the arguments that select the same source of tokens again.
+    /// Returns the given options that select where the ID token comes from, as command-line arguments.
     pub(super) fn source_arguments(&self) -> Vec<String> {
         let token_file = self.token_file.as_ref();
         let options = [

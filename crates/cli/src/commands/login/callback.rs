@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::failure::{Exit, Failure};
 
-/// The time that the browser gets to receive its page, if the command is about to fail.
+/// The delay before a denied sign-in exits, so that the browser can still receive its response.
 const RESPONSE_DELAY: Duration = Duration::from_millis(200);
 
 type Parameters = HashMap<String, String>;
@@ -34,7 +34,7 @@ pub(super) struct Callback {
 }
 
 impl Callback {
-    /// Listens on the address in `redirect_uri`, or on a free port if it has none.
+    /// Listens on the address in `redirect_uri`. Uses a free port if the URI has no port.
     pub(super) async fn listen(redirect_uri: &str) -> Result<Self, Failure> {
         let (mut url, ip) = parse_loopback_url(redirect_uri).ok_or_else(|| {
             let uri = excerpt(redirect_uri);
@@ -46,8 +46,8 @@ impl Callback {
             let remedy = "stop the program that uses the port, such as another `hafleet login`, or pass --device";
             Failure::new(Exit::Failed, format_args!("cannot listen on {url}: {error}; {remedy}"))
         })?;
-        // Providers compare the URI as text, and parsing may have added a slash. Keep the original text, unless the bound
-        // port must be inserted.
+        // Providers compare the redirect URI as text, but parsing may have added a trailing slash. Therefore use the
+        // original text, unless the bound port must be inserted.
         let url = match url.port() {
             Some(_) => RedirectUrl::new(redirect_uri.to_owned()).map_err(Failure::invalid)?,
             None => {
@@ -108,7 +108,8 @@ impl Drop for Callback {
     }
 }
 
-/// Binds the port of `url`, or a free one, on `ip`. For `localhost`, also binds it on `::1`, which browsers try first.
+/// Listens on `ip`, at the port of `url` or else at a free port. Returns the listeners and the port. For `localhost`,
+/// also listens on `::1`, because browsers try that address first.
 async fn bind(url: &Url, ip: IpAddr) -> io::Result<(Vec<TcpListener>, u16)> {
     let listener = TcpListener::bind((ip, url.port().unwrap_or(0))).await?;
     let port = listener.local_addr()?.port();
@@ -134,8 +135,8 @@ fn parse_loopback_url(text: &str) -> Option<(Url, IpAddr)> {
     ip.is_loopback().then_some((url, ip))
 }
 
-/// Forwards the parameters of a request that has `state`. Other requests, such as for an icon or from the tab of an
-/// earlier attempt, do not end the sign-in.
+/// Returns a router that sends a request's query parameters to `redirects` if they include the expected `state`. Other
+/// requests, such as for a favicon or from an earlier attempt's browser tab, do not end the sign-in.
 fn router(state: String, redirects: mpsc::Sender<Parameters>) -> Router {
     Router::new().fallback(async move |uri: Uri| {
         let query = uri.query().unwrap_or_default();

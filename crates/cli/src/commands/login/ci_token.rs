@@ -1,4 +1,4 @@
-//! Obtains the OpenID Connect ID token with which a CI job runs `hafleet login`: from an environment variable, a file
+//! Obtains a CI job's OpenID Connect ID token for `hafleet login`. The token comes from an environment variable, a file
 //! or GitHub Actions.
 
 use std::path::Path;
@@ -29,7 +29,7 @@ pub(super) fn is_github_actions() -> bool {
 }
 
 pub(super) fn from_variable(name: &str) -> Result<Confidential, Failure> {
-    // A mistaken `--token-env $NAME` passes the token itself, which must not reach the job's log.
+    // If the user wrote `--token-env $NAME` by mistake, `name` is the token itself. The error must not print it.
     if !name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_') || name.is_empty() {
         return Err(Failure::invalid(
             "--token-env needs the name of an environment variable, without `$`",
@@ -43,7 +43,7 @@ pub(super) fn from_variable(name: &str) -> Result<Confidential, Failure> {
 }
 
 pub(super) fn from_file(file: &Path) -> Result<Confidential, Failure> {
-    // Read more than `MAX_TOKEN_BYTES`, and leave it to the agent to reject a token that exceeds that limit.
+    // Allow 50% more than `MAX_TOKEN_BYTES` here. The agent enforces the exact limit.
     let text = Confidential::new(read_text_limited(file, MAX_TOKEN_BYTES * 3 / 2)?);
     match text.expose().trim() {
         "" => Err(Failure::invalid(format_args!(
@@ -54,7 +54,7 @@ pub(super) fn from_file(file: &Path) -> Result<Confidential, Failure> {
     }
 }
 
-/// Requests a token for `audience` from GitHub Actions, and retries the transient failures that are common there.
+/// Requests a token for `audience` from GitHub Actions. Retries transient failures, which are common there.
 pub(super) async fn from_github_actions(
     provider: &Provider,
     audience: &str,
@@ -119,7 +119,7 @@ async fn request_token(
         let parsed = parsed.map_err(|_| failure(Exit::Failed, "malformed response".to_owned()))?;
         return Ok(Confidential::new(parsed.value));
     }
-    // GitHub also responds with 403 for a moment after a queued job has started.
+    // 403 counts as transient, because GitHub briefly returns it after a queued job has started.
     let is_transient = status.is_server_error()
         || [StatusCode::FORBIDDEN, StatusCode::TOO_MANY_REQUESTS].contains(&status);
     let exit = if is_transient {
@@ -131,7 +131,7 @@ async fn request_token(
     Err(failure(exit, format!("HTTP status {status}: {body}")))
 }
 
-/// Returns the environment variable `name` without surrounding whitespace, unless that leaves nothing.
+/// Returns the trimmed value of the environment variable `name`, or `None` if it is unset or blank.
 fn variable(name: &str) -> Option<String> {
     let value = std::env::var(name).ok()?;
     Some(value.trim().to_owned()).filter(|value| !value.is_empty())

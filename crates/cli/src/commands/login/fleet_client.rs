@@ -1,4 +1,4 @@
-//! The fleet client of `hafleet login`, which calls the `SignIn` service of the first node that can handle the request.
+//! The gRPC client of `hafleet login`. It calls the `SignIn` service of the first node that can handle the request.
 //!
 //! A node has two ports. The user has no client certificate yet, so sign-ins go to the *join port*. Later commands use
 //! the agent's main port. After a sign-in, this module also selects which addresses to save for both ports.
@@ -23,7 +23,7 @@ use crate::options::Target;
 use crate::session::LoginSettings;
 
 const MAX_CA_BYTES: usize = 1024 * 1024;
-/// The number of nodes that are saved as fallbacks. Each unreachable node delays a command by a few seconds.
+/// The maximum number of nodes to save as fallbacks. Each unreachable node delays a later command by a few seconds.
 const MAX_SAVED_NODES: usize = 5;
 const NOT_ENABLED_HINT: &str = "A node accepts sign-ins only if the fleet's spec has a `sign_in` section, on port 7441 by default.";
 
@@ -35,7 +35,7 @@ pub(super) struct FleetClient {
 }
 
 impl FleetClient {
-    /// Determines the nodes and the root CAs from the options, and from the previous sign-in in `directory`.
+    /// Takes the node addresses and root CAs from the options. Falls back to those that the previous sign-in saved.
     pub(super) fn new(
         args: &LoginArgs,
         target: &Target,
@@ -83,8 +83,8 @@ impl FleetClient {
         self.call(request, call).await
     }
 
-    /// Sends `message` to each node in turn, until a node accepts or rejects it. Every call opens a new connection,
-    /// because the agent would close a connection while the user is still signing in with the provider.
+    /// Sends `message` to each node in turn, until a node accepts or rejects it. Connections are not reused between
+    /// calls, because the agent would close an idle connection while the user signs in with the provider.
     async fn call<T: Clone, R>(
         &mut self,
         message: T,
@@ -96,7 +96,7 @@ impl FleetClient {
             let channel = match sign_in_channel(&self.trust, address).await {
                 Ok(channel) => channel,
                 Err(error) => {
-                    // A node refuses connections to its join port if it does not listen there, so sign-in may be disabled.
+                    // A node with sign-in disabled may not listen on its join port, and then refuses connections.
                     may_be_disabled |= error.is_refused();
                     failures.push(connection_failure(&[error]));
                     continue;
@@ -128,20 +128,21 @@ impl FleetClient {
         Err(all_nodes_failed(&failures, may_be_disabled))
     }
 
-    /// Returns the addresses for the next sign-in. Other nodes are assumed to use the port of the node that responded.
+    /// Returns the join port addresses to save for the next sign-in. Assumes that all nodes use the same join port.
     pub(super) fn sign_in_addresses(&self, response: &SignInResponse) -> Vec<String> {
         let nodes = with_port_of(self.addresses.first(), listed_nodes(response));
         unique(self.preferred_addresses().cloned().chain(nodes))
     }
 
-    /// Returns the addresses of the agents' main ports, for later commands.
+    /// Returns the main port addresses to save for later commands.
     pub(super) fn endpoints(&self, response: &SignInResponse) -> Vec<String> {
         let preferred = with_port_of(response.agent_addresses.first(), self.preferred_addresses());
         unique(preferred.into_iter().chain(listed_nodes(response).cloned()))
     }
 
-    /// Returns the address that responded, and all host names. They may work where the nodes' own IP addresses do not,
-    /// as behind NAT. Other IP addresses are dropped, so that removed nodes do not accumulate.
+    /// Returns the known addresses that are worth saving again: the one that responded, and all host names. Behind NAT,
+    /// these may work where the IP addresses that the agent lists do not. Other IP addresses are dropped, so that the
+    /// addresses of removed nodes do not accumulate.
     fn preferred_addresses(&self) -> impl Iterator<Item = &String> {
         let is_name = |address: &&String| address.parse::<SocketAddr>().is_err();
         let names = self.addresses.iter().filter(is_name);
@@ -164,7 +165,7 @@ fn listed_nodes(response: &SignInResponse) -> impl Iterator<Item = &String> {
     response.agent_addresses.iter().take(MAX_SAVED_NODES)
 }
 
-/// Returns `addresses` with their ports replaced by that of `port_source`.
+/// Returns `addresses` with each port replaced by the port of `port_source`.
 fn with_port_of<'a>(
     port_source: Option<&String>,
     addresses: impl Iterator<Item = &'a String>,
@@ -180,7 +181,7 @@ fn with_port_of<'a>(
         .collect()
 }
 
-/// Loads the root CAs from `ca` or from `directory`, with the revocations that the previous sign-in saved there.
+/// Loads the root CAs from the file `ca`, or else from `directory`. Also loads the revocation lists in `directory`.
 fn load_trust(ca: Option<&Path>, directory: &Path) -> Result<SignInTrust, Failure> {
     let files = IdentityFiles::from_directory(directory);
     if ca.is_none() && !files.ca.exists() {

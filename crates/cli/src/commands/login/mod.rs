@@ -1,6 +1,7 @@
 //! `hafleet login`: exchanges an OpenID Connect ID token for a short-lived user certificate.
 //!
-//! The token comes from [`ci_token`] or [`oauth`]. The CLI never parses it; the agent verifies it and applies the rules.
+//! The token comes from [`ci_token`] or [`oauth`]. The CLI never parses the token. The agent verifies it, and derives
+//! the user's role and teams from the spec's `sign_in` rules.
 
 pub(crate) mod args;
 mod callback;
@@ -72,8 +73,8 @@ pub(crate) async fn run(
     save_and_print(&session, &response, &directory, printer)
 }
 
-/// Returns the provider that `--provider` names. Without that option, the candidates are either the providers for CI
-/// jobs or those for users, depending on the caller. Returns the candidate named `previous`, or else the only candidate.
+/// Returns the provider that `--provider` names. Without that option, a CI job gets a provider for CI jobs, and a user
+/// gets a provider for users. If several fit, `previous` decides: it names the provider of the last sign-in.
 fn select_provider<'a>(
     providers: &'a [Provider],
     args: &LoginArgs,
@@ -91,8 +92,7 @@ fn select_provider<'a>(
             )
         });
     }
-    // The fleet's only provider may be for CI jobs while the caller is a user, or the reverse. Try it anyway, because
-    // `obtain_token` reports if the provider cannot be used.
+    // If the fleet has only one provider, select it for any caller. `obtain_token` fails if it cannot be used.
     if let [provider] = providers {
         return Ok(provider);
     }
@@ -157,12 +157,12 @@ async fn obtain_token(
     if args.device {
         return oauth.device_flow().await;
     }
-    // The nonce binds the token to this signing request.
+    // The provider copies the nonce into the token. This binds the token to `signing_request`.
     let nonce = oidc::nonce(signing_request.csr());
     oauth.browser_flow(&nonce, !args.no_browser).await
 }
 
-/// Creates a client that trusts the provider's `ca`, or else the system's CAs.
+/// Creates a client that trusts the CA that the spec configures for `provider`, or else the system's CAs.
 fn https_client(provider: &Provider) -> Result<HttpsClient, Failure> {
     let ca_pem = Some(provider.ca_pem.as_str()).filter(|pem| !pem.is_empty());
     let trust = oidc::trust(ca_pem).map_err(|error| {
@@ -249,7 +249,7 @@ mod tests {
     use crate::args::{Cli, Command};
 
     #[test]
-    fn provider_is_selected_by_name_history_or_kind() {
+    fn provider_is_selected_by_option_kind_or_previous_sign_in() {
         let providers = [("company", "id"), ("github", ""), ("gitlab", "")];
         let providers = providers.map(|(name, client_id)| Provider {
             name: name.to_owned(),

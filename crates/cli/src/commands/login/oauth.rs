@@ -43,7 +43,8 @@ impl ExtraTokenFields for IdTokenField {}
 
 type TokenResponse = StandardTokenResponse<IdTokenField, BasicTokenType>;
 
-/// A client whose token responses include the ID token. Of its endpoints, only the token endpoint may be set.
+/// An OAuth client whose token responses include the ID token. `HasTokenUrl` is the `oauth2` crate's marker type for
+/// whether the token endpoint is set.
 type Client<HasTokenUrl> = oauth2::Client<
     BasicErrorResponse,
     TokenResponse,
@@ -57,7 +58,7 @@ type Client<HasTokenUrl> = oauth2::Client<
     HasTokenUrl,
 >;
 
-/// A provider for users, with its discovered endpoints.
+/// A provider that users (not CI jobs) sign in with, and the endpoints from its OpenID Connect discovery document.
 pub(super) struct OAuthProvider<'a> {
     provider: &'a Provider,
     metadata: ProviderMetadata,
@@ -106,7 +107,6 @@ impl<'a> OAuthProvider<'a> {
             .set_pkce_challenge(challenge)
             .url();
 
-        // Send the user to the provider, and wait for the redirect with the authorization code.
         note(&format!(
             "To sign in, open this URL in a browser on this machine:\n{url}"
         ));
@@ -125,7 +125,6 @@ impl<'a> OAuthProvider<'a> {
             Failure::new(Exit::Unreachable, message)
         })??;
 
-        // Exchange the code for the token.
         let send = |request| self.send(request);
         let request = client.exchange_code(code).set_pkce_verifier(verifier);
         let response = request.request_async(&send).await;
@@ -139,8 +138,8 @@ impl<'a> OAuthProvider<'a> {
         let client = self
             .client()?
             .set_device_authorization_url(DeviceAuthorizationUrl::from_url(endpoint));
-        // Keycloak requires PKCE in this flow too, if its client settings enforce PKCE. Sending the parameters is always
-        // safe, because other providers must ignore unknown parameters.
+        // If a Keycloak client is configured to enforce PKCE, Keycloak requires it in the device flow too. Other
+        // providers must ignore unknown parameters, so it is safe to always send the PKCE parameters.
         let (challenge, verifier) = PkceCodeChallenge::new_random_sha256();
         let send = |request| self.send(request);
         let authorization = client
@@ -180,7 +179,8 @@ impl<'a> OAuthProvider<'a> {
         })
     }
 
-    /// Parses the metadata field `name`. Only HTTPS is accepted, because the URL may be passed to the desktop's opener.
+    /// Parses `url`, the value of the metadata field `name`. Accepts only HTTPS, because the URL may be opened with a
+    /// program such as `xdg-open`, which launches other applications for other schemes.
     fn endpoint(&self, name: &str, url: &Option<String>) -> Result<Url, Failure> {
         let url = url.as_deref().and_then(|url| Url::parse(url).ok());
         url.filter(|url| url.scheme() == "https")
@@ -191,7 +191,8 @@ impl<'a> OAuthProvider<'a> {
         self.provider.scopes.iter().cloned().map(Scope::new)
     }
 
-    /// Sends a request for `oauth2`. Overload counts as a transport error, after which the device flow keeps polling.
+    /// Sends an HTTP request for the `oauth2` crate. Returns a 5xx or 429 response as a transport error, because the
+    /// crate's device flow keeps polling after a transport error.
     async fn send(&self, request: HttpRequest) -> std::io::Result<HttpResponse> {
         let response = self.https.send(request.map(Into::into)).await;
         let response = response.map_err(std::io::Error::other)?;
