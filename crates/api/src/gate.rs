@@ -90,8 +90,8 @@ impl Gate {
         })
     }
 
-    /// Runs `work`, a call that did not arrive over gRPC, on behalf of an already authorized `caller`. Records the
-    /// outcome if `method` is audited.
+    /// Runs `work` on behalf of `caller`, and records the outcome if `method` is audited. This is for calls that did
+    /// not arrive over gRPC. The call must already be authorized.
     pub async fn run_audited<T, E>(
         &self,
         caller: Caller,
@@ -176,8 +176,8 @@ impl<S> Layer<S> for Gate {
     }
 }
 
-/// Returns a clearer error for an already denied call, if an older agent forwarded it. Such an agent sends only the
-/// user's name, which cannot be verified, and must be upgraded.
+/// Returns an error that recommends an upgrade, if an older agent forwarded the denied call. Older agents send the
+/// user's name instead of the certificate, and a name cannot be verified.
 fn legacy_forwarding_error(caller: &Caller, headers: &HeaderMap) -> Option<Status> {
     let node = caller.identity.node_id()?;
     if !headers.contains_key(ON_BEHALF_OF) {
@@ -270,7 +270,7 @@ impl AuditContext {
         self.0.lock().user = user.into();
     }
 
-    /// Records the item that the call acts on, such as a node ID. It is truncated to fit in a response header.
+    /// Records the item that the call acts on, such as a node ID. The text is truncated to fit in a response header.
     pub fn set_subject(&self, subject: impl Into<String>) {
         self.0.lock().subject = subject.into().chars().take(MAX_SUBJECT_LEN).collect();
     }
@@ -330,7 +330,6 @@ where
             Ok(admitted) => admitted,
             Err(status) => return reject(status),
         };
-        // Pass the caller to the handler, with an audit context for the handler to fill in.
         let may_be_audited = method.is_audited() || method.is_audited_if_subject_set();
         let pending_record = may_be_audited.then(|| PendingRecord::new(&caller, path));
         let recorder = Arc::clone(&self.gate.recorder);
@@ -348,8 +347,8 @@ where
             if is_forwarded && let Ok(response) = &mut response {
                 audit.write_to_headers(response.headers_mut());
             }
-            // Some methods take an optional spec, and are audited only if the caller sent one. Their handlers signal
-            // this by setting the subject.
+            // Some methods take an optional spec, and are audited only if the request contains a spec. The handler
+            // signals that case by setting the audit subject.
             if let Some(mut record) = pending_record
                 && (method.is_audited() || audit.has_subject())
                 && let Ok(response) = &response

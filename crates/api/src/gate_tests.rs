@@ -124,8 +124,8 @@ impl Fixture {
         }
     }
 
-    /// Calls `path` through the gate as the TLS peer `caller`, or without a client certificate if that is `None`. With
-    /// `on_behalf_of`, the call is forwarded for the user with that certificate, whose address is 192.0.2.1:5.
+    /// Calls `path` through the gate. `caller` is the TLS peer, and `None` means no client certificate. `on_behalf_of`
+    /// is the user's certificate in a forwarded call. That user's address is reported as 192.0.2.1:5.
     async fn call(
         &self,
         path: &str,
@@ -156,7 +156,7 @@ impl Fixture {
 fn expected_code(rule: access::AccessRule, principal: &Principal) -> Code {
     match (rule, principal) {
         (access::AccessRule::Anyone, _) => Code::Ok,
-        // The leader's handler checks the role or the membership.
+        // The gate admits every user, because the handler checks the role or team membership.
         (access::AccessRule::RoleOrTeam(_), Principal::User { .. }) => Code::Ok,
         (access::AccessRule::Node | access::AccessRule::NodeOrRole(_), Principal::Node(_)) => {
             Code::Ok
@@ -186,7 +186,7 @@ async fn gate_enforces_access_table_for_all_callers() {
                 let direct = fixture.call(&path, Some(caller), None).await;
                 assert_eq!(direct, expected, "{principal} {path}");
                 if let Principal::User { role, .. } = principal {
-                    // Forwarding changes the result only for methods that require forwarding.
+                    // A forwarded call has the same result as a direct call, unless the method requires forwarding.
                     let expected = match rule {
                         access::AccessRule::NodeOnBehalfOf(min_role) if role >= min_role => {
                             Code::Ok
@@ -204,13 +204,12 @@ async fn gate_enforces_access_table_for_all_callers() {
     }
     // Guard against an empty list of methods or principals.
     assert!(checked > 100, "{checked} calls");
-    // A method that is not in the table is rejected.
     let unknown = fixture.call("/hafleet.v1.Admin/Nothing", Some(node), None);
     assert_eq!(unknown.await, Code::Unimplemented);
 }
 
 #[tokio::test]
-async fn forwarded_call_is_attributed_to_user_via_node() {
+async fn forwarded_call_records_both_user_and_node() {
     let fixture = Fixture::new();
     let ada = user("ada", Role::Admin);
     let certificate = fixture.caller(&ada).certificate;
@@ -332,7 +331,6 @@ async fn forwarded_call_needs_valid_user_certificate() {
         assert_eq!(record.outcome(), audit_record::Outcome::Denied, "{case}");
         assert_eq!(record.caller, "node lb1", "{case}");
     }
-    // None of these calls has reached the service.
     assert!(fixture.callers.lock().is_empty());
     let node = fixture.caller(&lb1());
     let code = fixture

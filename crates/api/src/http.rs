@@ -43,8 +43,8 @@ pub async fn serve(mut listener: HttpIncoming, router: Router, stop: Cancellatio
 
 /// Closes the connection after a 401 or 403 response.
 ///
-/// This slows down guessing: each retry needs a new connection, and connections are rate-limited per address. The
-/// agent's gRPC port has the same limit, but rejects unauthenticated clients during the TLS handshake.
+/// This slows down credential guessing: each retry needs a new connection, and connections are rate-limited per
+/// address. The gRPC port has the same rate limit, but rejects unauthenticated clients during the TLS handshake.
 async fn close_on_auth_failure(mut response: Response) -> Response {
     if [StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN].contains(&response.status()) {
         let close = HeaderValue::from_static("close");

@@ -44,7 +44,7 @@ impl fmt::Debug for v1::SignInRequest {
 }
 
 impl fmt::Debug for v1::JoinRequest {
-    /// Omits the secret.
+    /// Omits the join token's secret.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("JoinRequest")
             .field("fleet", &self.fleet)

@@ -9,9 +9,9 @@
 //! - [`call`]: helpers for RPC handlers.
 //! - [`query`]: the `Query` service, which runs [`hafleet_query`] checks and expressions across the fleet.
 //! - [`overrides`]: validation of override requests.
-//! - [`traffic`]: filters and coverage of live traffic streams.
+//! - [`traffic`]: filters for live traffic streams, and reports of the requests that a stream missed.
 //! - [`convert`]: conversions between domain types and messages.
-//! - [`access`]: the required role and the handling node of each method.
+//! - [`access`]: the role that each method requires, and the node that handles the method.
 //! - [`gate`]: authorization and auditing.
 //! - [`relay`]: forwarding to other agents.
 //! - [`delegation`]: propagation of the caller's identity in forwarded requests.

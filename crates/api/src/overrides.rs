@@ -50,7 +50,7 @@ pub enum OverrideChange {
     Forget {
         node: NodeId,
     },
-    /// Removes a node from the fleet at its own request.
+    /// Removes a running node that has asked to leave the fleet.
     Leave {
         node: NodeId,
         /// The generation of the agent process that is leaving.
@@ -63,7 +63,6 @@ pub enum OverrideChange {
     },
 }
 
-/// Each constructor validates the request of one RPC.
 impl OverrideWrite {
     pub fn drain(author: String, request: v1::DrainNodeRequest) -> Result<Self, Failure> {
         Ok(Self {
@@ -148,9 +147,9 @@ impl OverrideWrite {
     pub fn dismiss(author: String, request: v1::DismissConflictRequest) -> Result<Self, Failure> {
         let kind: Option<DocumentKind> = optional("document", &request.document)?;
         let kind = kind.unwrap_or(DocumentKind::Spec);
-        // An *observed* document, the endpoints, records what discovery has found, and never has conflicts.
+        // Only the endpoints are *observed*: they record what discovery has found, so they never have conflicts.
         let can_have_conflicts = !kind.is_observed();
-        // Dismissals are stored in the overrides, which an older agent cannot parse if they name an unknown kind.
+        // Dismissals are stored in the overrides. An unknown kind would stop older agents from parsing that document.
         let is_known_to_all_agents = DocumentKind::LEGACY.contains(&kind);
         if !can_have_conflicts || !is_known_to_all_agents {
             return Err(Failure::invalid(

@@ -31,7 +31,7 @@ use crate::v1::admin_client::AdminClient;
 use crate::v1::admin_server::{Admin, AdminServer};
 use crate::{Failure, delegation, failure};
 
-/// How long a call waits for a leader. Together with [`LEADER_TIMEOUT`], this fits within the clients' 30 s timeout.
+/// How long a call waits for an election. This plus [`LEADER_TIMEOUT`] must fit within the clients' 30 s timeout.
 const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(12);
 /// The delay between attempts while leadership is changing.
 const LEADER_RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -42,20 +42,15 @@ pub const RESTORE_TIMEOUT: Duration = Duration::from_secs(300);
 /// The timeout for a call that is forwarded to a named node. `LeaveFleet` takes longest: the node steps down, waits for
 /// a new leader, and then waits for that leader's write.
 const NODE_TIMEOUT: Duration = Duration::from_secs(27);
-/// The size of a message's prefix: a compression flag, which is unused, and a four-byte length (gRPC over HTTP/2,
-/// "Requests").
+/// The size of a gRPC message prefix: a compression flag and a four-byte length (gRPC over HTTP/2, "Requests").
 const FRAME_HEADER_BYTES: usize = 5;
 
 /// Resolves the destination of a call from the agent's view of the cluster.
 pub trait NodeLocator: Send + Sync + 'static {
-    /// Locates the leader.
-    ///
     /// # Errors
     /// Returns [`Failure::NoLeader`] if there is no leader or no route to it.
     fn leader(&self) -> Result<CallDestination, Failure>;
 
-    /// Locates `node`.
-    ///
     /// # Errors
     /// Fails if the node is unknown.
     fn locate(&self, node: &NodeId) -> Result<CallDestination, Failure>;
@@ -99,7 +94,7 @@ impl<S> Layer<S> for Relay {
     }
 }
 
-/// A service behind a [`Relay`], which passes it only the calls that this node has to handle.
+/// A service behind a [`Relay`]. The service receives only the calls that this node has to handle.
 #[derive(Clone)]
 pub struct Relayed<S> {
     relay: Relay,
@@ -125,8 +120,8 @@ where
         let method = access::method(request.uri().path());
         let handled_by = method.map_or(HandledBy::ThisNode, |method| method.handled_by);
         let caller = request.extensions().get::<Caller>();
-        // A call is already routed if a node forwarded it, or sent it on its own behalf to the presumed leader.
-        // Forwarding it again would loop if two nodes each considered the other the leader.
+        // A call from another node is already routed: that node chose this node as the leader. The call may be a
+        // user's or that node's own. Forwarding it again would loop if two nodes each considered the other the leader.
         let allows_nodes =
             method.is_some_and(|method| matches!(method.rule, AccessRule::NodeOrRole(_)));
         let is_already_routed = caller.is_some_and(|caller| {
@@ -134,7 +129,7 @@ where
             let is_nodes_own_call = allows_nodes && caller.identity.node_id().is_some();
             is_forwarded || is_nodes_own_call
         });
-        // The exception is an intermediary, which the previous node has asked to forward the call once more.
+        // An intermediary does forward an already routed call, because the previous node asked for an extra hop.
         let is_intermediary = request.headers().contains_key(EXTRA_HOP_HEADER)
             && allows_indirect_route(request.uri());
         let inner = self.inner.clone();
@@ -292,8 +287,8 @@ impl BufferedCall {
         intermediaries: Vec<Channel>,
         timeout: Duration,
     ) -> Result<Response<Body>, Status> {
-        // This error is returned if no intermediary is tried. It is `NoLeader` even if `node` is not the leader,
-        // because that is how callers recognise a call that was not delivered and can be retried.
+        // This is the result if no intermediary is tried. Callers read `NoLeader` as "not delivered, safe to retry",
+        // so that error is used even if `node` is not the leader.
         let partitioned = Failure::NoLeader {
             reason: format!(
                 "{node} is unreachable from this node, and no other node could forward the call: \
@@ -301,7 +296,6 @@ impl BufferedCall {
             ),
         };
         let mut last_result = Err(Status::from(partitioned));
-        // A call takes at most one extra hop.
         let may_take_extra_hop = !self.head.headers.contains_key(EXTRA_HOP_HEADER)
             && allows_indirect_route(&self.head.uri);
         if !may_take_extra_hop {
@@ -358,8 +352,8 @@ impl BufferedCall {
     }
 }
 
-/// Returns whether the method may pass through an intermediary. A call that concerns the calling node itself, such as
-/// `AcceptLeave`, may not, because the receiver would attribute the call to the intermediary.
+/// Returns whether the method may pass through an intermediary. Methods such as `AcceptLeave` act on the calling node,
+/// so they must be sent directly. Otherwise the receiver would take the intermediary for the calling node.
 fn allows_indirect_route(uri: &Uri) -> bool {
     let method = access::method(uri.path());
     !method.is_some_and(|method| matches!(method.rule, AccessRule::NodeOnBehalfOf(_)))
@@ -381,8 +375,8 @@ fn is_no_leader_response(response: &Response<Body>) -> bool {
     error_status(response).is_some_and(|status| failure::is_no_leader(&status))
 }
 
-/// Classifies a missing response from `leader`. After a connection error the call is safe to retry; otherwise its
-/// outcome is unknown.
+/// Returns the error for a call to which `leader` did not respond. If connecting failed, the call is safe to retry.
+/// Otherwise the call's outcome is unknown.
 fn no_response_status(leader: &NodeId, status: &Status, verify_command: &str) -> Status {
     if let Some(error) = ConnectError::find_in(status) {
         let reason = error.to_string();

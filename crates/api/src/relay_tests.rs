@@ -124,7 +124,7 @@ impl NodeLocator for ScriptedLocator {
     }
 }
 
-/// A relay on lb1, with the `local` service behind it and the `audit` context that each call carries.
+/// A relay on lb1. `local` is the service behind the relay, and `audit` is attached to each call.
 struct Fixture {
     service: Relayed<MockService>,
     local: MockService,
@@ -132,7 +132,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// Creates a relay on lb1. The parameters are the fields of [`ScriptedLocator`].
+    /// The parameters are the fields of [`ScriptedLocator`].
     fn new(leaders: &[Result<Option<Channel>, &'static str>], lb2: Option<Channel>) -> Self {
         let leaders = Mutex::new(leaders.iter().cloned().collect());
         let local = MockService::default();
@@ -221,7 +221,7 @@ async fn waits_for_leader_until_timeout() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn read_without_a_leader_is_not_reported_as_a_write() {
+async fn no_leader_error_for_a_read_does_not_mention_writes() {
     let mut leaderless = Fixture::new(&[Err("no leader is elected yet")], None);
     let status = leaderless.call_for_error("ListSources", &[]).await.unwrap();
     assert!(failure::is_no_leader(&status));
@@ -273,7 +273,6 @@ impl NodeLocator for PartitionedLocator {
     }
 }
 
-/// Returns a relay that can reach other nodes only through `intermediary`.
 fn partitioned_fixture(intermediary: Channel) -> Fixture {
     let mut fixture = Fixture::new(&[Err("unused")], None);
     let locator = Arc::new(PartitionedLocator(intermediary));

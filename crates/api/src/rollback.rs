@@ -1,8 +1,8 @@
 //! Derives from the spec's history what a rollback undoes. The leader acts on this plan, and the CLI previews it.
 //!
-//! By default, a rollback undoes every revision after its target, except for *feed updates* (revisions from
-//! `hafleet file put --feed`) and changes to the teams' parts. [`RollbackScope`] can include either kind. The plan's
-//! `kept` lists, for each feed file, the newest update that the rollback preserves.
+//! A rollback undoes the revisions after its target. By default, it skips changes to the teams' parts and *feed
+//! updates*, which are revisions from `hafleet file put --feed`. [`RollbackScope`] makes it undo those revisions too.
+//! The plan's `kept` field lists the newest skipped update of each feed file.
 
 use hafleet_model::Revision;
 
@@ -16,8 +16,7 @@ pub struct RollbackScope {
 }
 
 impl v1::RevisionInfo {
-    /// Returns whether a rollback undoes this revision. Rollbacks skip revisions with unchanged content, and those
-    /// outside `scope`.
+    /// Returns whether this revision changed the content and is within `scope`.
     pub fn is_undone_by_rollback(&self, scope: RollbackScope) -> bool {
         self.digest != self.parent_digest
             && (scope.feeds || self.feed_file.is_empty())

@@ -16,7 +16,8 @@ const MAX_MESSAGE_CHARS: usize = 4000;
 /// The prefix that the SDK repeats for each provider without credentials.
 const NOT_ENABLED_PREFIX: &str = "the credential provider was not enabled: ";
 
-/// The start of the opaque, kilobytes-long suffix of a denial, which only `DecodeAuthorizationMessage` can read.
+/// The start of an opaque blob that AWS appends to authorization errors. The blob is several kilobytes long, and only
+/// `DecodeAuthorizationMessage` can read it.
 const ENCODED_MESSAGE_PREFIX: &str = "Encoded authorization failure message";
 
 /// Error codes of the Security Token Service (STS) for a transient failure of the identity provider (AWS STS API
@@ -75,7 +76,6 @@ pub fn likely_cause(code: &str) -> Option<&'static str> {
     })
 }
 
-/// Formats a service error with its code and likely cause.
 pub fn format_service_error(code: &str, message: &str) -> String {
     let message = message
         .split(ENCODED_MESSAGE_PREFIX)
@@ -116,7 +116,7 @@ fn credentials_hint(error: &CredentialsError, details: &str) -> Option<&'static 
 
 /// Returns the hint for a failure of the instance metadata service (IMDS).
 fn imds_hint(error: &CredentialsError) -> Option<&'static str> {
-    // The last attempt has the error of IMDS, the last provider in the default chain.
+    // IMDS is the last provider in the default chain, so the last attempt holds its error.
     let attempts = find_source::<ProviderChainError<CredentialsError>>(error);
     let last_attempt = attempts.and_then(|chain| chain.attempts().last());
     let last_error = last_attempt.map(|attempt| format_error_chain(attempt.error()));
@@ -144,7 +144,6 @@ fn imds_hint(error: &CredentialsError) -> Option<&'static str> {
     None
 }
 
-/// Returns the hint for a failure to assume a role.
 fn sts_hint(error: &CredentialsError) -> Option<&'static str> {
     let code = sts_error(error).map(|(code, _)| code).unwrap_or_default();
     match code.as_str() {
@@ -161,7 +160,7 @@ fn sts_hint(error: &CredentialsError) -> Option<&'static str> {
     }
 }
 
-/// Returns the hint for a problem with the AWS profile, which only the error's text `details` reveals.
+/// Returns the hint for a problem with the AWS profile. Such problems can be recognized only from the error's text.
 fn profile_hint(details: &str) -> Option<&'static str> {
     // The SDK's error names a Cargo feature that this binary does not enable.
     if details.contains("credentials-login") {

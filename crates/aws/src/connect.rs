@@ -14,9 +14,9 @@ use crate::settings::StaticKey;
 
 /// Returns a loader for the shared configuration. `timeout` applies to each attempt.
 ///
-/// The SDK's `BehaviorVersion` is pinned to the newest tested version. With it, the SDK refreshes credentials minutes
-/// before they expire, keeps the old credentials while the provider is unavailable, and discards credentials that a
-/// service reports as expired.
+/// The SDK's `BehaviorVersion` is pinned to the newest tested version. That version refreshes credentials minutes
+/// before they expire, and keeps the old credentials while the provider is unavailable. It also discards credentials
+/// that a service reports as expired.
 pub async fn loader(
     region: String,
     timeout: Duration,
@@ -25,7 +25,8 @@ pub async fn loader(
 ) -> ConfigLoader {
     let timeouts = TimeoutConfig::builder()
         .operation_attempt_timeout(timeout)
-        // Covers all retries. It expires before discovery's own deadline, so the error names the call and its region.
+        // This timeout covers all retries. It must expire before discovery's deadline, so that the user gets the more
+        // specific error, which names the call and its region.
         .operation_timeout(timeout * 5 / 2)
         .build();
     let mut loader = aws_config::defaults(BehaviorVersion::v2026_12_14())

@@ -20,7 +20,7 @@ pub const EC2_DISABLED: &str = "this hafleet binary was built without the `ec2` 
 pub struct DisabledEc2;
 
 impl DisabledEc2 {
-    /// Returns the client. The settings are unused, but make this function an [`Ec2Factory`](crate::Ec2Factory).
+    /// Ignores the settings. The parameter exists only to match the [`Ec2Factory`](crate::Ec2Factory) signature.
     pub fn connect(_: Ec2Settings) -> Arc<dyn Ec2Api> {
         Arc::new(Self)
     }

@@ -25,7 +25,7 @@ pub trait Ec2Api: ElasticIpApi + Debug + Send + Sync {
     ///
     /// # Errors
     /// Fails, without a partial result, if any call exhausts its retries. [`Ec2Settings::timeout`] and
-    /// [`Ec2Settings::attempts`] apply to each page in each region and role.
+    /// [`Ec2Settings::attempts`] apply to each request, which fetches one page of results for one region and role.
     async fn instances(&self, query: &InstanceQuery) -> Result<Vec<Instance>, SourceError>;
 
     /// Like [`Ec2Api::instances`], but may return results up to `max_age` old. Queries that filter only by instance ID
@@ -41,7 +41,7 @@ pub trait Ec2Api: ElasticIpApi + Debug + Send + Sync {
 
     /// Returns the EC2 state, such as `stopped`, of each instance in `ids`. `region` defaults to the client's region.
     ///
-    /// Instances that EC2 does not know are omitted, which happens some time after termination.
+    /// Unknown instances are omitted. EC2 forgets an instance some time after its termination.
     ///
     /// # Errors
     /// See [`Ec2Api::instances`].

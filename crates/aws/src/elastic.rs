@@ -16,7 +16,6 @@ pub struct ElasticIp {
     /// The network border group, which is the set of zones in which the address can be associated.
     pub border_group: Option<String>,
     pub address: Ipv4Addr,
-    /// `None` while the address is not associated.
     pub association: Option<Association>,
 }
 
@@ -25,7 +24,7 @@ pub struct ElasticIp {
 pub struct Association {
     /// The association ID, `eipassoc-…`.
     pub id: String,
-    /// `None` if the resource is not an instance, such as a NAT gateway.
+    /// `None` if the resource is not an instance, for example if it is a NAT gateway.
     pub instance: Option<String>,
 }
 
@@ -39,7 +38,7 @@ pub struct PrivateAddress {
     /// The network interface ID, `eni-…`.
     pub interface: String,
     pub address: Ipv4Addr,
-    /// Whether this is the interface's primary address, which carries the instance's own public IP, if it has one.
+    /// Whether this is the interface's primary address. An auto-assigned public IP maps to the primary address.
     pub is_primary: bool,
     /// The public IP that is currently associated with this address.
     pub public: Option<Ipv4Addr>,
@@ -47,7 +46,7 @@ pub struct PrivateAddress {
 
 impl PrivateAddress {
     /// Returns whether the address is in an *edge zone*: a Local Zone or Wavelength Zone, such as `us-west-2-lax-1a`.
-    /// The name of a regular Availability Zone is the region plus one letter, and its border group is the region.
+    /// In contrast, a regular zone's name is the region plus one letter, and its network border group is the region.
     pub fn is_in_edge_zone(&self) -> bool {
         self.zone.as_ref().is_some_and(|zone| {
             let suffix = zone.strip_prefix(&self.region);
@@ -94,7 +93,7 @@ pub trait ElasticIpApi: Debug + Send + Sync {
     /// Checks with a dry run that the credentials permit moving `address` to the private address `to`.
     ///
     /// # Errors
-    /// Fails if a permission is missing, which the error names, or if the check itself fails.
+    /// Fails if the check itself fails, or if a permission is missing. The error names the missing permission.
     async fn dry_run_move(
         &self,
         address: &ElasticIp,

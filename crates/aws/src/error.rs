@@ -122,7 +122,7 @@ impl SourceError {
         }
     }
 
-    /// Classifies an error response by its AWS `code` (or "") and HTTP `status`. Other codes count as `Unconfigured`.
+    /// Classifies an error response by its HTTP `status` and its AWS error `code`, which is empty if there is none.
     pub fn from_response(what: String, code: &str, status: u16, reason: String) -> Self {
         if THROTTLING_CODES.contains(&code) || status == 429 {
             Self::Throttled { what, reason }

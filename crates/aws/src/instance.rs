@@ -36,7 +36,6 @@ impl Instance {
     /// Scaling groups and instances").
     pub const GROUP_TAG: &str = "aws:autoscaling:groupName";
 
-    /// Returns the name of the Auto Scaling group, from the instance's tags.
     pub fn auto_scaling_group(&self) -> Option<&str> {
         self.tags.get(Self::GROUP_TAG).map(String::as_str)
     }

@@ -13,7 +13,7 @@ struct TruncatedResponseError(usize);
 /// An interceptor for every AWS client.
 ///
 /// It rejects truncated responses, which the SDK's XML parser would accept as complete. It also invalidates credentials
-/// that a service reports as expired, which not all SDK clients do.
+/// that a service reports as expired, because some SDK clients keep using them.
 #[derive(Debug, Clone, Copy)]
 pub struct ResponseInterceptor;
 

@@ -25,11 +25,11 @@ pub struct ImdsClient {
 /// A kind of address in the instance metadata.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MetadataAddress {
-    /// The public IPv4 address (`public-ipv4`).
+    /// The public IPv4 address.
     Public,
-    /// The private IPv4 address of the first interface (`local-ipv4`).
+    /// The private IPv4 address of the first interface.
     Private,
-    /// The first IPv6 address of the first interface (`ipv6`).
+    /// The first IPv6 address of the first interface.
     Ipv6,
 }
 

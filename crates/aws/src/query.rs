@@ -44,7 +44,7 @@ impl InstanceQuery {
         Ok(self.split_by_security_group(&self.common_filters()?))
     }
 
-    /// Returns the filters that all calls share, which is all but the security groups.
+    /// Returns the filters that all calls share: every filter except the security groups.
     fn common_filters(&self) -> Result<Filters, SourceError> {
         let mut common_filters = Filters::new();
         let state_filter = "instance-state-name";
@@ -101,7 +101,8 @@ impl InstanceQuery {
         Some(ids).filter(|ids| has_only_id_filter && ids.iter().all(is_exact_id))
     }
 
-    /// Returns copies of this query in which a filter on `ids` replaces `filters`, split to fit EC2's limit.
+    /// Splits `ids` into chunks that fit in one EC2 filter, and returns a copy of this query for each chunk. In each
+    /// copy, the chunk's ID filter replaces `filters`.
     pub fn with_ids(&self, ids: &BTreeSet<String>) -> Vec<Self> {
         let ids: Vec<_> = ids.iter().cloned().collect();
         let queries = ids.chunks(MAX_FILTER_VALUES).map(|ids| Self {
@@ -111,8 +112,8 @@ impl InstanceQuery {
         queries.collect()
     }
 
-    /// Returns the filters of the calls that find the instances `ids`, running or not. Filters are used because EC2
-    /// rejects the whole call if its `InstanceId` parameter has an unknown ID.
+    /// Returns one set of filters per call, to find the instances `ids` in any state. EC2's `InstanceId` parameter is
+    /// not used, because one unknown ID in it fails the whole call.
     pub fn any_state_filters(ids: &BTreeSet<String>) -> Vec<Filters> {
         let ids: Vec<_> = ids.iter().cloned().collect();
         let calls = ids.chunks(MAX_FILTER_VALUES);

@@ -47,7 +47,7 @@ impl<T: Clone> Reloadable<T> {
             if now < cached.earliest_reload || !self.is_rejected.load(Ordering::Relaxed) {
                 return cached.value.clone();
             }
-            // Keep increasing the delay, unless the previous reload was long ago.
+            // The backoff keeps growing while reloads are frequent, and restarts after a long time without a reload.
             if now < cached.earliest_reload + MAX_BACKOFF * 2 {
                 backoff = cached.backoff.clone();
             }
@@ -63,7 +63,6 @@ impl<T: Clone> Reloadable<T> {
         value
     }
 
-    /// Records that AWS rejected the cached value.
     pub fn mark_rejected(&self) {
         self.is_rejected.store(true, Ordering::Relaxed);
     }
@@ -81,8 +80,8 @@ mod tests {
         tokio::time::advance(Duration::from_secs(1_000)).await;
         assert_eq!(loaded_at().await, 0);
 
-        // Reject the value every second. Each value is its own load time, so the distinct values show the delay
-        // doubling up to 30 s.
+        // Reject the value every second. The cached value is the time at which it was loaded, so `loads` shows that the
+        // delay doubles up to 30 s.
         let mut loads = Vec::new();
         for _ in 0..100 {
             cache.mark_rejected();

@@ -65,7 +65,7 @@ impl Default for CallRateLimit {
 pub struct StaticKey {
     /// The access key ID, `AKIA…`.
     pub id: String,
-    /// The secret access key, which `Debug` omits.
+    /// The secret access key. `Debug` output omits it.
     pub secret: String,
 }
 

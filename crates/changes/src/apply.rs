@@ -105,7 +105,7 @@ impl Changes {
         }
     }
 
-    /// Validates the spec `text` with one HAProxy, for use as this node's local configuration.
+    /// Validates the spec `text` for use as this node's local configuration. Other HAProxy versions are not checked.
     pub async fn check_local_config(&self, text: &str) -> Result<(), Failure> {
         let origin = SpecOrigin::Proposed(SpecPermission::Apply);
         let rendered = self.local.renderer.read(text, origin)?;
@@ -117,18 +117,19 @@ impl Changes {
 
     /// Parses and validates a proposal, and then commits it or starts its rollout.
     ///
-    /// To commit, this calls [`SpecWriter::replace`]. Like every spec change, that ends in [`SpecWriter::commit`],
-    /// which makes up to four writes. Their order matters, because the leader may fail midway:
+    /// To commit, this calls [`SpecWriter::replace`]. Every spec change goes through [`SpecWriter::commit`], which
+    /// makes up to four writes. Their order matters, because the leader may fail midway:
     ///
-    /// 1. **Overrides.** A stored candidate is active whenever the fleet's spec has the text that the candidate was
-    ///    based on. If the new spec restores that text, the leftover candidate is rolled back first (invariant I16).
-    ///    An *edit*, a targeted change such as `hafleet file put`, is instead applied to the running candidate too. The
-    ///    result is stored beside the old candidate, so that canaries never miss an edit (I19).
-    /// 2. **Endpoints.** Static servers that the new spec replaces with discovery are copied here, so that no backend
-    ///    becomes empty.
+    /// 1. **Overrides.** The stored candidate is prepared for the new spec, in one of two ways:
+    ///    - A leftover candidate is rolled back if it is based on the same text as the new spec. Otherwise, committing
+    ///      that text would reactivate the candidate (invariant I16).
+    ///    - An *edit*, such as `hafleet file put`, is also applied to the running candidate. The edited candidate is
+    ///      stored beside the old candidate, so that canaries never miss an edit (I19).
+    /// 2. **Endpoints.** If the new spec replaces static servers with discovery, those servers are copied to the
+    ///    endpoints, so that no backend becomes empty.
     /// 3. **Spec.** This write is the commit.
-    /// 4. **Overrides.** The end of a canary or last wave is recorded. The new spec has already ended it, so a failure
-    ///    here is harmless.
+    /// 4. **Overrides.** If the new spec ended a rollout, that is recorded. A failure here is harmless, because write 3
+    ///    has already ended the rollout.
     pub(crate) async fn apply(
         &self,
         proposal: Proposal,
@@ -140,7 +141,6 @@ impl Changes {
         let origin = proposal.origin;
         let author = intent.author.as_str();
 
-        // Parse the text, and resolve its files and parts.
         let parts_guard = writer.lock_parts().await;
         let expected = parts::precondition(&self.fleet, proposal.expected, &proposal.parts)?;
         let files = parts::add_to_files(&self.fleet.specs, proposal.files, proposal.parts, author)?;
@@ -149,12 +149,13 @@ impl Changes {
             .files
             .resolve_proposal(&proposal.text, files, None)
             .await?;
-        // Resolving can move lines. `line_shift` maps line numbers in diagnostics back to the caller's text.
+        // Resolving the files and parts rewrites the text, which can move lines. `line_shift` maps the line numbers in
+        // diagnostics back to the caller's text.
         let text = resolved.text.as_str();
         let line_shift = resolved.shift;
 
-        // If the caller gave a base revision, check whether the spec undoes other users' later changes. The result
-        // holds only for the current revision, so the write expects that revision unless the caller specified one.
+        // If the caller gave a base revision, check whether the spec undoes other users' later changes. A concurrent
+        // write would invalidate that check, so `expected` defaults to the revision that is checked.
         let undo_checked_revision = proposal
             .base_revision
             .and(self.fleet.specs.document())
@@ -178,12 +179,11 @@ impl Changes {
             })
         };
         let last_wave_plan = match rollouts.delivery(text, &intent, proposal.options).await? {
-            // This spec is already being rolled out.
             Delivery::InProgress(current, rollout) => {
                 return staged_response(&current, &rollout, None, warnings);
             }
             Delivery::Waves(current, new_rollout) => {
-                // A new rollout interrupts the previous one, if its last wave is still being monitored.
+                // If the previous rollout's last wave is still being monitored, the new rollout interrupts that wave.
                 let previous_rollout = self.fleet.promoted_rollout();
                 let started = rollouts.start(text, origin, expected, *new_rollout).await;
                 let (rollout, written, rollout_warnings) =
@@ -210,7 +210,7 @@ impl Changes {
             Delivery::Direct => None,
         };
 
-        // Otherwise validate the spec and commit it now.
+        // No canary is needed, so commit the spec now.
         let spec = writer.validate(text, origin, &intent).await;
         let mut spec = spec.map_err(|failure| line_shift.failure(failure))?;
         spec.warnings = line_shift.diagnostics(std::mem::take(&mut spec.warnings));

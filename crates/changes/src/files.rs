@@ -1,8 +1,8 @@
 //! Resolves the files of a spec, and compares the files of two specs.
 //!
-//! A file is either inline text or an *attachment* (`SpecFile::Attached`), which the spec refers to by digest. *Resolving*
-//! finds each attachment's content, among the contents that the caller sent or that the fleet stores, and writes its
-//! digest into the spec text.
+//! A file is either inline text or an *attachment* (`SpecFile::Attached`), which the spec refers to by digest.
+//! *Resolving* finds each attachment's content and writes its digest into the spec text. The content is either sent by
+//! the caller or already stored by the fleet.
 //!
 //! The teams' parts form one more attachment. `split_parts` separates a stored spec into its text and the digest of
 //! that attachment, and `join_parts` combines the two again.
@@ -24,7 +24,7 @@ use crate::edit::files::{FileEntries, parse_entries, with_digests, with_entry, w
 use crate::line_shift::LineShift;
 use crate::parts::{self, PARTS_KEY};
 
-/// The maximum number of lines shown of a file's diff.
+/// The length at which each file's diff is truncated.
 const MAX_DIFF_LINES: usize = 40;
 
 /// A spec for which the contents of all files are available.
@@ -44,8 +44,8 @@ pub(crate) struct SpecFiles {
 }
 
 impl SpecFiles {
-    /// Lists the sign-in changes from the revision `before` to the resolved text `after`. A missing or unreadable
-    /// revision counts as an empty spec.
+    /// Lists the changes to the sign-in rules between the revision `before` and the resolved text `after`. A missing or
+    /// unreadable revision counts as an empty spec.
     pub(crate) fn sign_in_changes(&self, before: Option<&Document>, after: &str) -> Vec<String> {
         let before = before.and_then(|before| self.specs.read(before).ok());
         let Ok(after) = self.specs.read_text(after) else {
@@ -59,14 +59,15 @@ impl SpecFiles {
     }
 
     /// Runs [`Self::resolve`] for a spec that a caller submitted, on another thread and with the spec parsing timeout.
-    /// The spec gets the newest parts, unless `contents` has other parts under [`PARTS_KEY`].
+    /// The teams' parts come from `contents[PARTS_KEY]` if that entry exists, and otherwise from the newest spec.
     pub(crate) async fn resolve_proposal(
         &self,
         mut text: &str,
         mut contents: HashMap<String, String>,
         permit: Option<&Permit>,
     ) -> Result<ResolvedSpec, Failure> {
-        // Strip the references to parts: a copy of a stored text, such as a backup's, must not restore its old parts.
+        // A text that was copied from the store or a backup still refers to its old parts. Strip those references, so
+        // that the old parts are not restored.
         while let (text_without_parts, Some(_)) = split_parts(text) {
             text = text_without_parts;
         }
@@ -84,8 +85,8 @@ impl SpecFiles {
         parse_with_timeout(permit.cloned(), resolve).await?
     }
 
-    /// Resolves the files of the spec `text` from `contents`, which is keyed by file name, or else from the fleet's
-    /// attachments. Fails if the spec or one of its files is invalid, or if the content of a file is unavailable.
+    /// Resolves the files of the spec `text`. `contents` has the files that the caller sent, by name. All other files
+    /// must already be stored by the fleet.
     pub(crate) fn resolve(
         &self,
         text: &str,
@@ -102,7 +103,7 @@ impl SpecFiles {
         let mut text = text.to_owned();
 
         for (name, list) in block_in_place(|| self.converted_lists(&loaded, &contents))? {
-            // A converted inline list becomes an attachment, so that every agent version can read the stored spec.
+            // Replace an inline list with an attachment that has the converted form, which every agent version can use.
             if let Some(entry @ SpecFile::Text(_)) = file_entries.get_mut(&name) {
                 *entry = SpecFile::Attached(AttachedFile::default());
                 text = with_entry(&text, &name)?;
@@ -135,7 +136,6 @@ impl SpecFiles {
             }
             attachments.insert(digest, content);
         }
-        // Any content that is left matches no entry.
         for name in contents.keys() {
             let message =
                 "content was sent for this file, but the spec has no entry for it with `from`";
@@ -145,8 +145,6 @@ impl SpecFiles {
             return Err(Failure::InvalidSpec(Diagnostics(errors)));
         }
 
-        // Add the parts, make all attachments available through the spec cache, and write the new digests into the
-        // text.
         if let Some(digest) = parts {
             let missing =
                 || Failure::Internal("this node does not have the teams' parts".to_owned());
@@ -163,8 +161,8 @@ impl SpecFiles {
         })
     }
 
-    /// Returns the digest and content of the attachment `name`: the `sent` content if there is any, and otherwise the
-    /// fleet's. The error is a message for the user.
+    /// Returns the digest and content of the attachment `name`. Content that the caller `sent` takes precedence over
+    /// stored content. The error is a message for the user.
     fn find_content(
         &self,
         name: &str,
@@ -182,13 +180,13 @@ impl SpecFiles {
         }
         Ok(block_in_place(|| {
             let digest = Digest::of(sent.as_bytes());
-            // The cache has a weak reference to one copy per digest. Reuse that copy if it exists, to keep it alive.
+            // The cache holds only a weak reference to each content. Reuse the cached `Arc` to keep that entry alive.
             let cached = self.specs.file_content(digest);
             (digest, cached.unwrap_or_else(|| sent.into()))
         }))
     }
 
-    /// Applies `edits` to `text` on another thread. The outer error is a timeout; the inner one means invalid edits.
+    /// Applies `edits` to `text` on another thread. The outer error is a timeout. The inner error means invalid edits.
     pub(crate) async fn edit(
         &self,
         text: &str,
@@ -217,8 +215,8 @@ impl SpecFiles {
         self.resolve(&join_parts(&edited, parts), edited_contents(edits))
     }
 
-    /// Converts new or changed address lists (files of client networks) to plain CIDRs, unless HAProxy can already read
-    /// them. Returns the name and new content of each converted list. `contents` are the files that the caller sent.
+    /// Converts new or changed address lists (files of client networks) to plain CIDRs. Skips lists that HAProxy can
+    /// already read. `contents` are the files that the caller sent. Returns `(name, content)` for each converted list.
     fn converted_lists(
         &self,
         loaded: &LoadedSpec,
@@ -249,8 +247,10 @@ impl SpecFiles {
         Ok(converted)
     }
 
-    /// Returns the attachments, by name, that the spec `text` adds to the current spec. Other nodes may lack them.
-    /// If either spec has parts, the result also has those of `text` under [`PARTS_KEY`], or "" if `text` has none.
+    /// Returns the attachments that the spec `text` has and the current spec lacks, by name. Other nodes may not have
+    /// these files yet.
+    ///
+    /// If either spec has parts, the entry [`PARTS_KEY`] holds the parts of `text`. An empty entry means no parts.
     pub(crate) fn new_files(&self, text: &str) -> HashMap<String, String> {
         let specs = &self.specs;
         let current_document = specs.document();
@@ -376,7 +376,6 @@ fn missing_content_message(name: &str, file: &AttachedFile) -> String {
     }
 }
 
-/// Returns `text` after adding and removing the `files` entries that `edits` name.
 fn apply_file_edits(text: &str, edits: &[v1::SpecEdit]) -> Result<String, Failure> {
     let mut text = text.to_owned();
     for edit in edits.iter().filter(|edit| !edit.file.is_empty()) {

@@ -6,7 +6,7 @@
 //!
 //! Each module depends only on those below it:
 //!
-//! - [`rpc`]: the RPC handlers. [`restore`]: the spec of a backup.
+//! - [`rpc`]: the RPC handlers. [`restore`]: validates and commits the spec from a backup.
 //! - [`apply`]: the [`Changes`] services, and the steps of `hafleet apply`.
 //! - [`rollout`]: canaries and waves. It reads traffic and health through [`NodeStatistics`] and [`CriticalProblems`].
 //! - [`commit`]: the ordered writes, and the edit lock. [`rollout_store`]: the rollout's record in the overrides.

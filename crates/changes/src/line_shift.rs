@@ -1,7 +1,7 @@
 //! Translates line numbers from a resolved spec back to the text that the caller submitted.
 //!
-//! The leader *resolves* a spec before validating it: it rewrites the `files` section, by adding each file's digest and
-//! moving converted address lists out of the text. That moves all lines after the section.
+//! The leader *resolves* a spec before validating it. Resolving rewrites the `files` section: it adds each file's
+//! digest, and may replace an inline address list with an attachment. All lines after that section shift as a result.
 
 use hafleet_api::{Failure, failure};
 use hafleet_model::spec::{Diagnostic, Diagnostics};
@@ -9,8 +9,8 @@ use hafleet_model::spec::{Diagnostic, Diagnostics};
 /// The text that precedes a rule's line number in the message of a routing test.
 const LINE_REFERENCE: &str = " (line ";
 
-/// The number of the last rewritten line, in the submitted and in the resolved text. The two texts are identical after
-/// these lines. Both numbers are 0 if nothing was rewritten.
+/// The line at which the rewritten region ends, in the submitted text and in the resolved text. The two texts are
+/// identical after that region. Both numbers are 0 if nothing was rewritten.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct LineShift {
     submitted_end: u64,
@@ -31,8 +31,8 @@ impl LineShift {
         }
     }
 
-    /// Translates a line number of the resolved text. A line after the rewritten lines keeps its distance from them.
-    /// Any other line keeps its number, up to the last rewritten line of the submitted text.
+    /// Translates a line number of the resolved text. Lines after the rewritten region are shifted. All other lines
+    /// keep their number, capped at `submitted_end`.
     fn line(self, line: u64) -> u64 {
         match line.checked_sub(self.resolved_end) {
             Some(distance @ 1..) => self.submitted_end + distance,

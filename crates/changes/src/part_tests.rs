@@ -41,8 +41,8 @@ fn changed_spec() -> String {
     SPEC.replace("name: web,", "name: web, maxconn: 77,")
 }
 
-/// Returns a request by `user`. Only `root` is an admin. In [`SPEC`], `ada` is a member of `shop`, `bob` of `blog`, and
-/// `eve` of no team.
+/// Returns a request by `user`. Only `root` is an admin. In [`SPEC`], `ada` is in the team `shop`, `bob` is in `blog`,
+/// and `eve` is in no team.
 fn by<T>(user: &str, message: T) -> Request<T> {
     let role = if user == "root" {
         Role::Admin
@@ -88,7 +88,7 @@ async fn remove_cart(changes: &Changes, user: &str) -> WriteOutcome {
         .map(Response::into_inner)
 }
 
-/// Rolls back `shop/cart` if it has `expected_digest`. `None` accepts any state, and "" requires an absent part.
+/// Rolls back `shop/cart`. `expected_digest` is the precondition: `None` accepts any state, and "" expects no part.
 async fn roll_back_cart(
     changes: &Changes,
     user: &str,
@@ -154,7 +154,7 @@ fn errors(written: WriteOutcome) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_current_members_change_a_part() {
+async fn former_members_and_outsiders_cannot_change_a_part() {
     let (_node, changes) = start().await;
     apply_spec(&changes, proposal(SPEC.replace("[ada]", "[amy]")))
         .await
@@ -187,7 +187,6 @@ async fn part_rollback_restores_only_that_part() {
     let (_node, changes) = start().await;
     apply_part(&changes, "ada", part("cart", 82)).await.unwrap();
     apply_part(&changes, "ada", part("pay", 81)).await.unwrap();
-    // Applying a part again changes nothing.
     assert!(
         apply_part(&changes, "ada", part("pay", 81))
             .await
@@ -195,7 +194,7 @@ async fn part_rollback_restores_only_that_part() {
             .unchanged
     );
 
-    // A rollback needs the digest of the current version, and leaves `pay` alone.
+    // A rollback with an outdated digest is rejected. With the current digest, it restores `cart` and keeps `pay`.
     let digest = |port| Some(Digest::of(part("cart", port).as_bytes()).to_string());
     let stale = roll_back_cart(&changes, "ada", digest(81)).await;
     assert_eq!(stale.unwrap_err().code(), Code::Aborted);
@@ -224,7 +223,7 @@ async fn admin_writes_keep_the_newest_parts() {
     let (first, stale_copy) = (revision(&changes), current_spec(&changes));
     apply_part(&changes, "ada", part("cart", 82)).await.unwrap();
 
-    // An apply from a copy that predates the part change neither conflicts with that change nor undoes it.
+    // The admin applies a copy of the spec from before the part change. The apply succeeds and keeps the new part.
     let stale = v1::ApplySpecRequest {
         expected_revision: first.clone(),
         ..proposal(stale_copy.replace("name: web,", "name: web, maxconn: 77,"))
@@ -278,7 +277,7 @@ async fn admin_writes_keep_the_newest_parts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn edit_with_expected_revision_ignores_only_part_changes() {
+async fn expected_revision_stays_valid_after_a_part_change() {
     let (_node, changes) = start().await;
     let first = revision(&changes);
     apply_part(&changes, "ada", part("cart", 82)).await.unwrap();
@@ -298,7 +297,7 @@ async fn edit_with_expected_revision_ignores_only_part_changes() {
     };
     set_port(8081).await.unwrap();
     assert_eq!(part_texts(&changes).await, [part("cart", 82)]);
-    // An admin's change now follows `first` too.
+    // `first` is now outdated by an admin's edit, not only by a part change, so the next edit conflicts.
     assert_eq!(set_port(8082).await.unwrap_err().code(), Code::Aborted);
 }
 
@@ -316,13 +315,14 @@ async fn concurrent_admin_and_team_writes_lose_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn narrowed_grant_needs_the_parts_to_change_with_it() {
+async fn grant_change_is_rejected_unless_the_parts_fit_it() {
     let (_node, changes) = start().await;
     let narrowed = SPEC.replace("10.20.0.0/16", "10.21.0.0/16");
     let rejected = errors(apply_spec(&changes, proposal(&narrowed)).await);
     assert!(rejected.starts_with("part shop/cart:4:"), "{rejected}");
 
-    // The same spec is accepted together with a part that fits the new grant, if the part has its correct name.
+    // The same spec is accepted if the request also moves the part into the new network. The part must be submitted
+    // under its own name.
     let moved = part("cart", 81).replace("10.20.", "10.21.");
     let with_part = |name: &str| v1::ApplySpecRequest {
         parts: [(name.to_owned(), moved.clone())].into(),
@@ -342,7 +342,7 @@ async fn narrowed_grant_needs_the_parts_to_change_with_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn part_change_reaches_the_candidate_or_is_rejected() {
+async fn part_change_during_a_canary_must_also_fit_the_candidate() {
     let (_node, changes) = start().await;
     // Start a canary whose candidate narrows the team's network.
     let request = v1::StartRolloutRequest {
@@ -350,7 +350,7 @@ async fn part_change_reaches_the_candidate_or_is_rejected() {
         node_ids: vec![changes.fleet.node.to_string()],
         ..Default::default()
     };
-    // A node can be a canary only once the view shows that it supports rollouts.
+    // Wait until gossip shows that this node supports rollouts. Until then it cannot be a canary.
     changes
         .fleet
         .cluster
@@ -364,7 +364,7 @@ async fn part_change_reaches_the_candidate_or_is_rejected() {
         .await
         .unwrap();
 
-    // The spec grants this address, but the candidate does not.
+    // The team's grant allows this address in the current spec, but not in the candidate.
     let outside_candidate = part("cart", 82).replace("10.20.0.1", "10.20.9.1");
     let rejected = apply_part(&changes, "ada", outside_candidate)
         .await

@@ -12,16 +12,15 @@ use hafleet_model::spec::PartId;
 use hafleet_model::{Attachments, Digest, DocumentKind, Revision, diff};
 use hafleet_state::{Fleet, SpecCache, StoredPart, StoredParts, store_failure};
 
-/// The key under which a request's `files` carry the parts' attachment between agents. No file can have this name.
+/// The key of the encoded parts in a request's `files` map. It is not a valid file name, so it cannot collide.
 pub(crate) const PARTS_KEY: &str = "/parts";
 
-/// The maximum total size of one team's parts. All parts share one attachment, which each change replicates.
+/// The maximum total size of one team's parts. The size matters because every part change replicates all teams' parts.
 const MAX_TEAM_BYTES: usize = 4 * 1024 * 1024;
 
 /// The texts that replace all parts, by name, or `None` to keep the newest parts.
 pub(crate) type Replacement = Option<HashMap<String, String>>;
 
-/// Returns a request's `parts` as a replacement if it sets `with_parts`. Fails if it has parts without that flag.
 pub(crate) fn replacement(
     parts: HashMap<String, String>,
     with_parts: bool,
@@ -61,12 +60,12 @@ pub(crate) fn add_to_files(
     Ok(files)
 }
 
-/// Returns the parts of the stored or resolved spec `text`.
+/// Returns the parts that the spec `text` refers to by digest.
 pub(crate) fn read(specs: &SpecCache, text: &str) -> Result<StoredParts, Failure> {
     specs.parts(text).map_err(Failure::InvalidSpec)
 }
 
-/// Returns the content of the attachment for `parts`, which is empty if there are none.
+/// Encodes `parts` as an attachment, and enforces [`MAX_TEAM_BYTES`]. Returns an empty string if there are no parts.
 pub(crate) fn encode(parts: &StoredParts) -> Result<String, Failure> {
     let mut team_bytes = BTreeMap::<_, usize>::new();
     for (id, part) in parts {
@@ -87,8 +86,8 @@ pub(crate) fn encode(parts: &StoredParts) -> Result<String, Failure> {
     encoded.map_err(|error| Failure::Internal(error.to_string()))
 }
 
-/// Adds the `encoded` parts to `attachments`, and registers them in `specs` until `attachments` is dropped. Returns
-/// their digest, or `None` if there are no parts.
+/// Adds the `encoded` parts to `attachments`. The cache `specs` can read the parts until `attachments` is dropped.
+/// Returns their digest, or `None` if there are no parts.
 pub(crate) fn attach(
     specs: &SpecCache,
     encoded: String,
@@ -98,7 +97,7 @@ pub(crate) fn attach(
         return None;
     }
     let digest = block_in_place(|| Digest::of(encoded.as_bytes()));
-    // The cache has a weak reference to one copy per digest, so an existing copy must be the one that is kept alive.
+    // The cache holds only a weak reference to each content. Reuse the cached `Arc` to keep that entry alive.
     let content = specs.file_content(digest);
     attachments.insert(digest, content.unwrap_or_else(|| encoded.into()));
     specs.register_files(attachments);
@@ -109,7 +108,6 @@ pub(crate) fn text_of<'p>(parts: &'p StoredParts, id: &PartId) -> Option<&'p Arc
     parts.get(id).map(|part| &part.text)
 }
 
-/// Returns the parts whose texts differ between `old` and `new`.
 pub(crate) fn changed<'p>(old: &'p StoredParts, new: &'p StoredParts) -> BTreeSet<&'p PartId> {
     let ids = old.keys().chain(new.keys());
     ids.filter(|id| text_of(old, id) != text_of(new, id))
@@ -129,8 +127,8 @@ pub(crate) fn diff(
     diffs.collect()
 }
 
-/// Converts the caller's `expected` revision to the precondition of the write. Later part changes are a conflict only
-/// if the proposal has a `replacement` for the parts.
+/// Converts the caller's `expected` revision to the precondition of the write. Part changes after `expected` cause a
+/// conflict only if the write would overwrite them with a `replacement`.
 pub(crate) fn precondition(
     fleet: &Fleet,
     expected: Option<Revision>,
@@ -142,8 +140,8 @@ pub(crate) fn precondition(
     }
 }
 
-/// Returns `expected`, or its newest descendant if only part changes lie between them. A write that keeps the newest
-/// parts does not conflict with part changes.
+/// Advances `expected` past the part changes that directly follow it. A write that keeps the newest parts uses the
+/// result as its precondition, so that those changes cause no conflict.
 pub(crate) fn after_part_changes(
     fleet: &Fleet,
     mut expected: Revision,

@@ -31,7 +31,7 @@ impl Changes {
         loaded.map_err(Failure::InvalidSpec)
     }
 
-    /// Makes the files and parts of `backup` available to the spec cache while the result exists.
+    /// Makes the files and parts of `backup` available through the spec cache, until the returned value is dropped.
     fn register_attachments(&self, backup: &Backup) -> Attachments {
         let mut attachments = Attachments::default();
         block_in_place(|| {
@@ -60,7 +60,8 @@ impl Changes {
         })
     }
 
-    /// Commits the spec of `backup` for all nodes at once, in place of the revision `replaced`, and ends any rollout.
+    /// Commits the spec of `backup` without a canary, and ends any rollout. `replaced` is the revision to replace, or
+    /// `None` if the fleet has no spec.
     pub async fn restore(
         &self,
         backup: ValidatedBackup<'_>,
@@ -68,8 +69,8 @@ impl Changes {
         intent: &WriteIntent,
     ) -> Result<WriteResult, Failure> {
         let ValidatedBackup { spec, endpoints } = backup;
-        // Write the servers before the spec if possible, so that the backends are never empty. That works only in a
-        // fleet without a spec, because discovery drops the servers of backends that the current spec lacks.
+        // In a fleet without a spec, write the servers first, so that the backends are never empty. Otherwise the spec
+        // must come first, because discovery drops the servers of any backend that is not in the current spec.
         if replaced.is_none() {
             self.add_endpoints(endpoints, intent).await?;
         }
@@ -81,7 +82,7 @@ impl Changes {
         if replaced.is_some() {
             self.add_endpoints(endpoints, intent).await?;
         }
-        // A new revision ends a rollout implicitly, but an unchanged spec does not.
+        // A new revision ends a rollout implicitly. If the spec is unchanged, the rollout must be aborted explicitly.
         if let Some((rollout, _)) = self.fleet.rollout().filter(|_| written.is_unchanged) {
             let store = &self.rollouts.store;
             let warning = store.abort_for_current_spec(&rollout, &intent.author);
@@ -90,8 +91,7 @@ impl Changes {
         Ok(written)
     }
 
-    /// Adds the `restored` servers of each backend for which discovery has no result. Adds the `restored` etcd services
-    /// if discovery has found no services.
+    /// Merges the `restored` servers and etcd services into the endpoints. Current discovery results take precedence.
     async fn add_endpoints(
         &self,
         restored: &Endpoints,

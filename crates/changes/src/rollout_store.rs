@@ -1,8 +1,8 @@
 //! Updates the rollout record, which is a field of the overrides document. This module never writes the spec.
 //!
-//! A stored candidate is a patch against one spec text, its *base*. The candidate is inactive once the spec changes,
-//! but writing the base again would *revive* it. In the *last wave*, the candidate has been promoted to the spec, and
-//! the leader still analyses its traffic.
+//! A stored candidate is a patch against one spec text, its *base*. The candidate becomes inactive once the spec
+//! changes. Writing the base again would *revive* the candidate. In the *last wave*, the candidate has been promoted to
+//! the spec, but the leader is still analysing the traffic.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -33,7 +33,7 @@ pub(crate) enum RolloutEnding {
 }
 
 impl RolloutEnding {
-    /// Returns the ending for a last wave whose analysis was interrupted by `author`'s change. The spec stays in place.
+    /// Returns the ending for a last wave that a change by `author` has interrupted. This does not count as a rollback.
     pub(crate) fn interrupted_by(author: &str) -> Self {
         let reason = format!("a change by {author} ended the analysis of the last wave");
         Self::Completed(Conclusion::inconclusive(reason))
@@ -46,8 +46,8 @@ pub(crate) struct RolloutStore {
 }
 
 impl RolloutStore {
-    /// Applies `change` to the overrides if they still contain a rollout for which `is_expected` returns true, and
-    /// otherwise succeeds without writing. `files` become the attachments of the new revision.
+    /// Applies `change` to the overrides if the stored rollout satisfies `is_expected`. Otherwise succeeds without
+    /// writing. `files` become the attachments of the new revision.
     pub(crate) async fn update_overrides(
         &self,
         is_expected: impl Fn(&Rollout) -> bool,
@@ -75,7 +75,7 @@ impl RolloutStore {
             .map(drop)
     }
 
-    /// Applies `change` to the stored rollout if `verify` accepts it, and renews its deadline according to its plan.
+    /// Applies `change` to the stored rollout and renews its deadline. Fails if `verify` rejects the stored rollout.
     pub(crate) async fn update_rollout(
         &self,
         author: &str,
@@ -132,8 +132,8 @@ impl RolloutStore {
 
     /// Ensures that writing `spec` cannot revive a candidate on any node. Returns a warning if `spec` ends a canary.
     ///
-    /// A stored candidate whose base is `spec` is rolled back. Unless the write is forced, a quorum must store the end
-    /// of the last canary.
+    /// If `spec` is the base of the stored candidate, that candidate is rolled back. If no candidate is stored here,
+    /// another node may still have an old one. The current overrides are then replicated to a quorum first.
     pub(crate) async fn prepare_spec_write(
         &self,
         spec: &str,
@@ -158,7 +158,7 @@ impl RolloutStore {
             self.roll_back_inactive_candidate(write_author).await?;
             return Ok(None);
         }
-        // Any other spec ends the canary, unless it is the candidate itself.
+        // Writing `spec` ends any running canary. Warn about that, unless `spec` is the canary's own candidate.
         let active = self.fleet.overrides.unexpired();
         Ok(current_digest.and_then(|current_digest| {
             let rollout = active.rollout_for(current_digest)?;
@@ -167,8 +167,8 @@ impl RolloutStore {
         }))
     }
 
-    /// Replicates the current overrides to a quorum, unless the write is forced. A node that missed the end of a canary
-    /// could otherwise revive it.
+    /// Replicates the current overrides to a quorum, unless the write is forced. Otherwise, a node that missed the end
+    /// of a canary could revive its candidate.
     async fn ensure_quorum_has_overrides(&self, author: Author<'_>) -> Result<(), Failure> {
         if author.force {
             return Ok(());
@@ -187,8 +187,8 @@ impl RolloutStore {
         Ok(())
     }
 
-    /// Rolls back the stored candidate, whose base is about to be written again. Unless the write is forced, a quorum
-    /// must store the rollback.
+    /// Rolls back the stored candidate because its base is about to be written again. Unless the write is forced, a
+    /// quorum must store the rollback.
     async fn roll_back_inactive_candidate(&self, write_author: Author<'_>) -> Result<(), Failure> {
         let (author, force) = (write_author.name, write_author.force);
         let rewrite = |stored: &Overrides| -> Result<Option<OverridesUpdate>, Failure> {
@@ -208,8 +208,8 @@ impl RolloutStore {
         Ok(())
     }
 
-    /// Fails unless a quorum has stored the end of the last canary, which a spec write could otherwise revive
-    /// (invariant I16). `stored_by` is the number of nodes that have stored it.
+    /// Fails unless a quorum has stored the overrides that ended the most recent canary (invariant I16). `stored_by` is
+    /// the number of nodes that have stored those overrides.
     fn require_commit(&self, is_committed: bool, stored_by: usize) -> Result<(), Failure> {
         let view = self.fleet.view();
         // Without leadership or a quorum, the spec write itself fails with a more precise error.
@@ -223,7 +223,7 @@ impl RolloutStore {
         }))
     }
 
-    /// Records the `ending` of the promoted `rollout` for the commands that wait for it.
+    /// Records how the promoted `rollout` ended. CLI commands that wait for the rollout read this record.
     pub(crate) async fn record_ending(
         &self,
         rollout: &Rollout,
@@ -290,8 +290,8 @@ impl RolloutStore {
         }
     }
 
-    /// Records a last wave for the spec `revision_id`, which was committed without a canary. The leader then analyses
-    /// its traffic under `plan`.
+    /// Starts a last wave for the spec `revision_id`, which was committed without a canary. The leader then analyses
+    /// the traffic according to `plan`.
     pub(crate) async fn start_last_wave(
         &self,
         plan: RolloutPlan,
@@ -334,8 +334,8 @@ impl RolloutStore {
     /// Returns the verdict of a whole rollout.
     ///
     /// This is normally the verdict of the last wave. That wave can be inconclusive, for example if its nodes are idle.
-    /// In that case the preceding wave's verdict (`plan.conclusion`) is used, unless a node reports a traffic alarm.
-    /// An alarm does not count if it names a frontend or backend in `plan.accept`, which are allowed to regress.
+    /// The preceding wave's verdict (`plan.conclusion`) is then used instead, unless a node reports a suspected
+    /// regression (an *alarm*). Alarms are ignored for the frontends and backends in `plan.accept`.
     fn overall_conclusion(&self, rollout: &Rollout, last_wave: &Conclusion) -> Conclusion {
         if last_wave.verdict == Verdict::Passed {
             return last_wave.clone();
@@ -358,7 +358,6 @@ impl RolloutStore {
     }
 }
 
-/// Fails with a conflict unless the `newest` spec has the `expected` revision.
 pub(crate) fn expect_spec(expected: Revision, newest: &Document) -> Result<(), Failure> {
     let current = newest.revision();
     match current == expected {

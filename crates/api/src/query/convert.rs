@@ -16,7 +16,6 @@ const MAX_DURATION: Duration = Duration::from_secs(100 * 365 * 86_400);
 /// The maximum number of servers that one request may name.
 const MAX_SERVERS: usize = 1_000;
 
-/// Parses the options of a query, using defaults for absent fields. Rejects negative and excessive durations.
 pub fn parse_options(message: Option<v1::QuestionTerms>) -> Result<QueryOptions, Failure> {
     let defaults = QueryOptions::default();
     let Some(message) = message else {
@@ -64,7 +63,6 @@ fn parse_duration(
     }
 }
 
-/// Validates that the fields of a check are present and in range.
 pub fn validate_check(message: Option<Check>) -> Result<Check, Failure> {
     let check = message.ok_or_else(|| Failure::invalid("check", "a value is required"))?;
     let require_name = |field, name: &str| match name {
@@ -107,7 +105,7 @@ pub fn validate_check(message: Option<Check>) -> Result<Check, Failure> {
     Ok(check)
 }
 
-/// Limits the number of servers, because each server requires a search of all rows of HAProxy's statistics.
+/// Limits the number of servers, because looking up one server scans all rows of HAProxy's statistics.
 fn validate_server_count(field: &'static str, servers: &[String]) -> Result<(), Failure> {
     match servers.len() {
         0..=MAX_SERVERS => Ok(()),

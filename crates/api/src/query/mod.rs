@@ -1,5 +1,5 @@
-//! The `Query` service, which runs checks and expressions over the [`Part`] (the local data) of every node. It
-//! validates each request and delegates it to a [`QueryHandler`]. `terms` is the wire name of [`QueryOptions`].
+//! The `Query` service, which runs checks and expressions across the fleet. Each node contributes its local data as a
+//! [`Part`]. A [`QueryHandler`] executes the validated requests. `terms` is the wire name of [`QueryOptions`].
 
 pub mod convert;
 

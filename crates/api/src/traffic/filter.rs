@@ -17,7 +17,7 @@ const MAX_STATUSES: usize = 32;
 /// A validated [`v1::TrafficFilter`].
 #[derive(Debug, Clone)]
 pub struct Filter {
-    /// The filter as the client sent it. The other fields hold the parts that need parsing.
+    /// The filter as the client sent it. The fields below hold the parsed form of its conditions.
     fields: v1::TrafficFilter,
     host: String,
     client: Option<Network>,
@@ -26,8 +26,6 @@ pub struct Filter {
 }
 
 impl Filter {
-    /// Validates the filter of `request`.
-    ///
     /// # Errors
     /// Returns [`Failure::InvalidArgument`] for a field that is malformed or could never match.
     pub fn parse(request: &v1::WatchTrafficRequest) -> Result<Self, Failure> {

@@ -1,4 +1,4 @@
-//! The parts of `WatchTraffic` that agents and clients share: the request filter, and the summary of a stream's coverage.
+//! `WatchTraffic` code that agents and clients share: the request filter, and a summary of what a stream missed.
 
 mod filter;
 
@@ -6,7 +6,7 @@ pub use filter::{Filter, host_name};
 
 use crate::v1;
 
-/// The maximum number of rows in a ranking, and of keys that each node contributes to it.
+/// The maximum number of rows in `hafleet top`. Each node also reports at most this many keys.
 pub const MAX_ROWS: usize = 200;
 
 /// Describes how complete a stream is, as in `3 of 4 nodes; lb1 sampled 1:8; 0 lost; lb4: …`. The text is not escaped.

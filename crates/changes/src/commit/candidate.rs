@@ -36,9 +36,8 @@ pub(crate) struct CanaryEnding {
 impl SpecWriter {
     /// Applies `edits` to the candidate, before the edited spec `next` replaces the fleet's spec `current`.
     ///
-    /// A rollout stores candidates in its `patches` field. Afterwards that field holds two: the old
-    /// candidate as a patch to `current`, and the edited one as a patch to `next`. Each canary switches when it
-    /// receives `next`.
+    /// Afterwards, the rollout's `patches` field holds two candidates: the old candidate as a patch to `current`, and
+    /// the edited candidate as a patch to `next`. Each canary switches to the edited candidate when it receives `next`.
     pub(crate) async fn edit_candidate(
         &self,
         current: &Document,
@@ -68,8 +67,8 @@ impl SpecWriter {
         self.store_patches(&edited_rollout, &files, intent).await
     }
 
-    /// Like [`Self::edit_candidate`], for a spec `next` that differs from `current` only in the part `id`. Fails instead
-    /// of ending the rollout.
+    /// Applies a change of the part `id` to the candidate, before the spec `next` replaces `current`. Unlike
+    /// [`Self::edit_candidate`], this never ends the rollout. It rejects a change that conflicts with the rollout.
     pub(crate) async fn change_candidate_part(
         &self,
         current: &Document,
@@ -82,7 +81,7 @@ impl SpecWriter {
             author: rollout.provenance.author.clone(),
             reason,
         };
-        // A promoted candidate is still monitored for a while (the *last wave*). A new spec revision would end that.
+        // A promoted candidate is monitored for a while (the *last wave*). A new spec revision would end that wave.
         if let Some(rollout) = self.fleet.promoted_rollout() {
             return Err(rejection(
                 &rollout,
@@ -93,7 +92,7 @@ impl SpecWriter {
             return Ok(CandidateEffect::None);
         };
 
-        // Give the candidate the part as it is in `next`, or no such part if `next` has removed it.
+        // Copy the part from `next` to the candidate. If `next` has removed the part, remove it from the candidate too.
         let specs = &self.fleet.specs;
         let mut candidate_parts = parts::read(specs, &candidate_text)?;
         let current_parts = parts::read(specs, current.body())?;
@@ -120,7 +119,7 @@ impl SpecWriter {
         self.store_patches(&edited_rollout, &files, intent).await
     }
 
-    /// Replaces the patches of the stored rollout with those of `edited_rollout`, whose candidates need `files`.
+    /// Copies the patches of `edited_rollout` to the stored rollout. `files` are the candidates' attachments.
     async fn store_patches(
         &self,
         edited_rollout: &Rollout,
@@ -160,8 +159,8 @@ impl SpecWriter {
 
     /// Validates `edited`, the result of editing `candidate_text`, as a candidate for the spec `next`.
     ///
-    /// Returns the edited text, and the files that the old and the edited candidate need. The error is the reason why
-    /// the edits cannot be applied, and uses `description` to name them.
+    /// Returns the edited text, and the files that the old and the edited candidate need. The error explains why the
+    /// edits cannot be applied. `description` names the edits in that explanation, for example "change the part".
     async fn validate_candidate(
         &self,
         candidate_text: &str,
@@ -171,8 +170,8 @@ impl SpecWriter {
     ) -> Result<(String, Attachments), String> {
         let rejection = |failure: Failure| {
             let mut cause = with_causes(&failure);
-            // Add the details only of an error in a part. The candidate is validated with an admin's permission, so other
-            // errors may quote content that a team member is not allowed to read.
+            // Show details only if the error is in a part. The candidate is validated with an admin's permission, so an
+            // error elsewhere may quote content that a team member is not allowed to read.
             if let Failure::InvalidSpec(errors) = &failure
                 && let Some(error) = errors.0.iter().find(|error| error.part.is_some())
             {

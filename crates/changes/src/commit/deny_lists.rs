@@ -1,7 +1,7 @@
 //! Normalises new contents for *deny lists*: the spec's files that list the client networks to reject.
 //!
-//! `hafleet file put` often uploads a third-party list unattended, so it skips and reports invalid lines. In contrast,
-//! `hafleet apply` skips nothing.
+//! `hafleet file put` often runs unattended, to upload a third-party list. It therefore skips invalid lines and reports
+//! them. In contrast, `hafleet apply` skips nothing.
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
 //! Commits edits, such as adding a server, each against the newest spec.
 //!
-//! A lock serialises edits so that they do not conflict. Calls by one author that queue up during a commit are batched
-//! into one revision.
+//! A lock serialises edits so that they do not conflict. If several calls from the same author are waiting for the
+//! lock, they are batched into one revision.
 //!
 //! A *feed update* is an edit by a job that replaces one file regularly, with `hafleet file put --feed`.
 
@@ -28,7 +28,7 @@ pub const EMPTY_SPEC: &str = "version: 1\n";
 /// The maximum number of queued calls that are batched into one revision.
 const MAX_BATCH_SIZE: usize = 64;
 
-/// A call that is waiting for the edit lock. The lock's holder may commit its edits and send the `reply`.
+/// A call that is waiting for the edit lock. The lock's holder may commit this call's edits and send the `reply`.
 #[derive(Debug)]
 pub(crate) struct PendingEdit {
     edits: Arc<[v1::SpecEdit]>,
@@ -47,8 +47,8 @@ pub(super) fn feed_file(edits: &[v1::SpecEdit]) -> Option<&str> {
 }
 
 impl SpecWriter {
-    /// Applies `edits` to the newest spec, which must be the revision `expected` if one is given. `origin` selects the
-    /// checks that the edited spec must pass.
+    /// Applies `edits` to the newest spec. If `expected` is given, the newest spec must have that revision. `origin`
+    /// selects the checks that the edited spec must pass.
     pub(crate) async fn edit(
         &self,
         edits: &Arc<[v1::SpecEdit]>,
@@ -62,8 +62,8 @@ impl SpecWriter {
             return Err(Failure::invalid("feed", problem));
         }
 
-        // A call can be batched only if it has no expected revision or comment, and neither forces nor skips tests. A
-        // feed update needs a revision of its own, which rollbacks skip.
+        // A batch is committed with default options, so a call with its own options cannot be batched. A feed update
+        // needs a separate revision, so that a rollback can keep the update while it undoes other edits.
         let can_batch = expected.is_none()
             && !is_feed_update
             && intent.comment.is_empty()
@@ -96,10 +96,10 @@ impl SpecWriter {
         Ok(written)
     }
 
-    /// Dequeues the pending calls of `author` in arrival order, omitting the current call, which owns `edits`.
+    /// Dequeues the other pending calls of `author`, in arrival order. `edits` identifies the current call.
     fn take_pending(&self, author: &str, edits: &Arc<[v1::SpecEdit]>) -> Vec<PendingEdit> {
         let mut pending = self.pending_edits.lock();
-        // Also drop calls that were cancelled.
+        // Remove the current call and any cancelled calls from the queue.
         pending.retain(|call| !Arc::ptr_eq(&call.edits, edits) && !call.reply.is_closed());
         let mut taken = 0;
         let belongs_in_batch = |call: &mut PendingEdit| {
@@ -132,8 +132,7 @@ impl SpecWriter {
         Some(written)
     }
 
-    /// Applies `edits` to the newest spec, or to an empty spec if there is none, and commits the result. Retries after
-    /// a conflict unless the caller requires the revision `expected`.
+    /// Applies `edits` to the newest spec and commits the result. Retries after a conflict, unless `expected` is given.
     async fn commit_edits(
         &self,
         edits: &Arc<[v1::SpecEdit]>,

@@ -1,6 +1,7 @@
-//! Keeps a backend's static servers in service when a new spec replaces them with discovery sources, which have no
-//! servers until they are first polled. The old servers are copied into the endpoints (the document of discovered
-//! servers) before the new spec is written. The copies are removed once all sources have responded.
+//! Keeps a backend's static servers in service when a new spec replaces them with discovery sources.
+//!
+//! A source has no servers until it is first polled. The static servers are therefore copied into the endpoints
+//! document before the new spec is written. The copies are removed once all sources have responded.
 
 use std::collections::BTreeSet;
 use std::future::ready;
@@ -10,7 +11,7 @@ use hafleet_model::spec::Backend;
 use hafleet_model::{Endpoints, Spec};
 use hafleet_state::Fleet;
 
-/// Copies the static servers that the spec `text` replaces with discovery into the endpoints. Failures are only logged.
+/// Copies static servers into the endpoints if the spec `text` replaces them with discovery. Failures are only logged.
 pub(crate) async fn retain_static_servers(fleet: &Fleet, text: &str, author: &str) {
     let (Some(before), Ok(after)) = (fleet.specs.newest(), fleet.specs.read_text(text)) else {
         return;
@@ -30,11 +31,11 @@ pub(crate) async fn retain_static_servers(fleet: &Fleet, text: &str, author: &st
     }
 }
 
-/// Returns `endpoints` with copies of the static servers that discovery replaces, or `None` if there are none.
+/// Returns `endpoints` plus the static servers that discovery replaces, or `None` if there is nothing to copy.
 fn with_static_servers(before: &Spec, after: &Spec, endpoints: &Endpoints) -> Option<Endpoints> {
     let copies = after.backends.iter().filter_map(|backend| {
         let existing = endpoints.for_backend(&backend.name);
-        // No copies are needed without sources, or once a source has found servers.
+        // No copies are needed if the backend has no discovery sources, or if a source has already found servers.
         if backend.sources.is_empty()
             || existing
                 .iter()
@@ -60,7 +61,7 @@ fn with_static_servers(before: &Spec, after: &Spec, endpoints: &Endpoints) -> Op
     Some(desired)
 }
 
-/// Returns the servers that `after` no longer lists, as endpoints. Omits backups and servers with a host name.
+/// Returns an endpoint for each server that `after` no longer lists. Omits backup servers and servers with a DNS name.
 fn removed_servers(before: &Backend, after: &Backend) -> Vec<Endpoint> {
     let remaining: BTreeSet<_> = after.servers.iter().map(|server| &server.name).collect();
     let servers = before.servers.iter();

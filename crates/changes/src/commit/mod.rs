@@ -40,23 +40,22 @@ pub(crate) struct SpecWriter {
     validator: Validator,
     store: RolloutStore,
     traces: Traces,
-    /// Held during an edit, the start of a canary, a promotion and a rollback, so that no candidate misses an edit
-    /// (invariant I19) and no rollback misses a feed update.
+    /// Serialises edits, canary starts, promotions and rollbacks. This ensures that no candidate misses an edit
+    /// (invariant I19), and that no rollback misses a feed update.
     edit_lock: tokio::sync::Mutex<()>,
     /// Edits that are waiting for `edit_lock`. The holder of the lock may commit them together with its own edits.
     pending_edits: Mutex<Vec<PendingEdit>>,
-    /// Held while a part changes, and while a write that keeps the newest parts is validated and committed. It is
-    /// acquired before `edit_lock`.
+    /// Held by each part change. An admin's apply or rollback holds it too, so that the parts do not change between
+    /// validation and commit. It is acquired before `edit_lock`.
     parts_lock: tokio::sync::Mutex<()>,
-    /// Acquired by part changes before `parts_lock`. Waiting part changes thus queue here instead of on `parts_lock`, so
-    /// that an admin's write waits for at most one of them.
+    /// Part changes queue on this lock before they acquire `parts_lock`. An admin's write skips this queue, so it waits
+    /// for at most one part change.
     team_queue: tokio::sync::Mutex<()>,
 }
 
 /// The relation of a committed spec to the previous spec.
 #[derive(Clone, Copy)]
 pub(crate) enum CommitCause<'a> {
-    /// The spec replaces the previous spec.
     Replace,
     /// The spec results from these edits, which must also be applied to any candidate.
     Edits(&'a Arc<[v1::SpecEdit]>),
@@ -95,8 +94,8 @@ impl SpecWriter {
         self.validator.validate(text, origin, stopwatch).await
     }
 
-    /// Makes `spec` the fleet's newest spec. The numbered writes keep their order, because the leader may fail between
-    /// any two of them (see [`crate::Changes::apply`]).
+    /// Makes `spec` the fleet's newest spec. The writes numbered below must stay in this order, because the leader may
+    /// fail between any two of them (see [`crate::Changes::apply`]).
     pub(crate) async fn commit(
         &self,
         mut spec: ValidatedSpec<'_>,
@@ -131,7 +130,7 @@ impl SpecWriter {
             CommitCause::Edits(edits) => feed_file(edits).map(RevisionLabel::Feed),
             CommitCause::Replace | CommitCause::Revert => None,
         };
-        // The spec counts as unchanged only if the precondition also holds. Otherwise the write reports the conflict.
+        // If `expect` is not met, even an identical text goes through the write below, which reports the conflict.
         let is_unchanged = |current: &Arc<Document>| {
             current.body() == text
                 && [Expect::Any, Expect::Revision(current.revision())].contains(&expect)
@@ -146,8 +145,8 @@ impl SpecWriter {
             WriteResult::confirm_existing(&self.fleet.cluster, &current, author).await
         } else {
             spec.stopwatch.start("store it on a majority");
-            // 1b. A stored candidate is active whenever the spec has the text that it was based on. Unless it was just
-            // edited, roll back any stale candidate that writing this text would reactivate.
+            // 1b. Roll back a leftover candidate that is based on `text`, because writing `text` would reactivate that
+            // candidate. This step is skipped if step 1a has handled the candidate.
             if let CandidateEffect::None = candidate_effect {
                 spec.warnings.extend(
                     self.store
@@ -155,7 +154,7 @@ impl SpecWriter {
                         .await?,
                 );
             }
-            // 2. Copy the static servers that discovery replaces into the endpoints.
+            // 2. If discovery replaces static servers, copy those servers into the endpoints.
             retain_static_servers(&self.fleet, text, author).await;
             // 3. Write the spec.
             let request = WriteRequest {
@@ -212,7 +211,7 @@ impl SpecWriter {
         self.commit(spec, cause, expect, intent).await
     }
 
-    /// Makes the candidate of `rollout`, with all edits since its start, the fleet's spec.
+    /// Commits the candidate of `rollout` as the fleet's spec, including all edits made during the rollout.
     pub(crate) async fn promote(
         &self,
         rollout: &Rollout,
@@ -245,14 +244,14 @@ impl SpecWriter {
             let newest = self.fleet.specs.document().ok_or(Failure::NoSpec)?;
             expect_spec(expected, &newest)?;
             let mut overrides = stored.clone();
-            // The digest of the candidate as submitted identifies a rollout even after edits.
+            // `submitted` is the digest of the candidate before any edits, so it identifies the rollout throughout.
             let has_other_candidate =
                 |previous: &Arc<Rollout>| previous.submitted != rollout.submitted;
             if stored.rollout.as_ref().is_some_and(has_other_candidate) {
                 overrides.roll_back(format!("{author} replaced it with another spec"), now_ms());
             }
             overrides.rollout = Some(Arc::clone(rollout));
-            // A rollout has no canary nodes while it only waits for its discovery sources.
+            // A rollout has no canary nodes yet while it waits for the candidate's discovery sources to be polled.
             let comment = match node_names(&rollout.nodes).as_str() {
                 "" => "poll the discovery sources of a candidate spec".to_owned(),
                 names => format!("start a canary on {names}"),

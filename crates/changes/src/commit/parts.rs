@@ -25,7 +25,7 @@ use crate::validate::ValidatedSpec;
 pub(crate) enum PartAction {
     Put(Arc<str>),
     Remove,
-    /// Restores the part from this spec revision or, by default, from before the part's last change.
+    /// Restores the part from the given spec revision. `None` undoes the part's last change.
     Restore(Option<Revision>),
 }
 
@@ -83,14 +83,14 @@ impl PartChange {
 }
 
 impl SpecWriter {
-    /// Commits `change` against the newest spec. Returns the write and, for a restore, the source revision.
+    /// Commits `change` against the newest spec. For a restore, also returns the revision that the part was taken from.
     pub(crate) async fn change_part(
         &self,
         change: &PartChange,
         intent: &WriteIntent,
     ) -> Result<(WriteResult, Option<Revision>), Failure> {
         self.fleet.require_leader()?;
-        // Keep unauthorized callers out of the queue.
+        // Authorize early, so that unauthorized callers cannot queue for the locks. Each attempt authorizes again.
         change.authorize(&self.fleet, self.fleet.specs.document().as_deref())?;
         let _queue = self.team_queue.lock().await;
         let _parts_lock = self.parts_lock.lock().await;
@@ -177,9 +177,8 @@ impl SpecWriter {
 
     /// Commits `spec` in place of the revision `expected`.
     ///
-    /// With a `guard` but no `expected`, the write conflicts if the parts have changed since the guard was acquired.
-    /// That can happen despite the lock, because a new leader may not have the newest revision yet, and may receive it
-    /// only during this write.
+    /// Without `expected`, the write still fails with a conflict if the parts have changed since `guard` was acquired.
+    /// The lock cannot prevent every such change: a new leader may receive the newest revision only during this write.
     pub(crate) async fn replace(
         &self,
         spec: ValidatedSpec<'_>,
@@ -212,7 +211,7 @@ impl SpecWriter {
     }
 }
 
-/// Returns the spec revision before the last change of the part `id`, which may have been its removal.
+/// Returns the spec revision that precedes the last change of the part `id`. Removing the part counts as a change.
 fn before_last_change(
     fleet: &Fleet,
     stored: &StoredParts,

@@ -25,14 +25,14 @@ use crate::edit::files::{parse_entries, with_digests, with_entry};
 pub(crate) struct RollbackOptions {
     /// The revision to restore.
     pub(crate) revision: Revision,
-    /// The revision that must still be current, apart from the feed updates and part changes that the rollback keeps.
+    /// The revision that must still be current. Later revisions are allowed only if the rollback keeps them.
     pub(crate) expected: Option<Revision>,
     /// Whether the feeds and the parts are rolled back too, instead of keeping their newest content.
     pub(crate) scope: RollbackScope,
 }
 
 impl SpecWriter {
-    /// Commits an earlier spec again. Returns the write, and the revisions that it has undone and kept.
+    /// Commits an earlier spec again. The returned plan lists the revisions that were undone and those that were kept.
     pub(crate) async fn roll_back(
         &self,
         options: RollbackOptions,
@@ -48,13 +48,12 @@ impl SpecWriter {
         let history = spec_history(&self.fleet)?;
         let current = self.fleet.revision(None)?;
         let expect = match precondition(&history, &options) {
-            // The fleet has teams. A new leader may receive a revision with newer parts only during the write, so expect
-            // the current revision to avoid overwriting those parts.
+            // The fleet has teams, so an unconditional write is unsafe. A new leader may receive newer parts during the
+            // write, and would then overwrite them.
             Expect::Any if parts_guard.is_some() => Expect::Revision(current.revision()),
             expect => expect,
         };
 
-        // Build the text to commit from the earlier spec, the feed updates to keep, and the parts.
         let plan = v1::RollbackPlan::new(history, options.revision, options.scope);
         let text = with_feed_updates(&self.fleet, &earlier, &plan)?;
         let parts_source = if options.scope.parts {
@@ -73,7 +72,7 @@ impl SpecWriter {
             return Ok((written.await.map_err(add_hint)?, plan));
         }
 
-        // No node has run the earlier spec with these files, so it is validated like a new spec.
+        // No node has run the earlier spec with the newer feed files, so validate the result like a new spec.
         let files = self.validator.files.clone();
         let resolved = parse_with_timeout(None, move || files.resolve(&text, HashMap::new()));
         let resolved = resolved.await?.map_err(add_hint)?;
@@ -106,8 +105,8 @@ fn spec_history(fleet: &Fleet) -> Result<Vec<v1::RevisionInfo>, Failure> {
     Ok(history.into_iter().map(Into::into).collect())
 }
 
-/// Returns the write's precondition: the expected revision, advanced past the revisions that directly follow it and
-/// that the rollback keeps anyway. A feed update or part change in the meantime therefore causes no conflict.
+/// Returns the write's precondition. A feed update or part change after `options.expected` must not cause a conflict
+/// if the rollback keeps it anyway. The expected revision is therefore advanced past such revisions.
 fn precondition(history: &[v1::RevisionInfo], options: &RollbackOptions) -> Expect {
     let Some(mut expected) = options.expected else {
         return Expect::Any;
@@ -121,7 +120,7 @@ fn precondition(history: &[v1::RevisionInfo], options: &RollbackOptions) -> Expe
     Expect::Revision(expected)
 }
 
-/// Returns the admin's text of `earlier` with the digests of the feed updates that `plan` keeps.
+/// Returns the admin's text of `earlier`, with each feed file pointing to the update that `plan` keeps.
 fn with_feed_updates(
     fleet: &Fleet,
     earlier: &Document,
@@ -130,7 +129,7 @@ fn with_feed_updates(
     let (admin_text, _) = split_parts(earlier.body());
     let mut text = admin_text.to_owned();
     for update in &plan.kept {
-        // If the history no longer has the update's content, the current spec has the best substitute.
+        // If the update's content is no longer in the history, use the file from the current spec instead.
         let document = match fleet.revision(update.revision.parse().ok()) {
             Err(Failure::UnknownRevision(_)) => fleet.revision(None),
             document => document,
@@ -148,7 +147,7 @@ fn with_feed_updates(
     Ok(text)
 }
 
-/// Adds the remedy to a validation error that the newest parts or the newest content of a feed may have caused.
+/// Adds a remedy to a validation error, if keeping the newest parts or feed files may have caused the error.
 fn with_hint(failure: Failure, plan: &v1::RollbackPlan, scope: RollbackScope) -> Failure {
     let Failure::InvalidSpec(mut diagnostics) = failure else {
         return failure;

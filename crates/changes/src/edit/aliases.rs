@@ -20,13 +20,13 @@ pub(super) struct Anchors<'n>(HashMap<usize, Anchored<'n>>);
 
 struct Anchored<'n> {
     node: &'n Node<'n>,
-    /// The aliases of the node, in the order of the text.
+    /// The aliases of the node, in document order.
     aliases: Vec<Alias<'n>>,
 }
 
 struct Alias<'n> {
     node: &'n Node<'n>,
-    /// The mapping in which the alias is the value of YAML's merge key, `<<`.
+    /// The enclosing mapping, if the alias is the value of YAML's merge key (`<<: *name`).
     merged_into: Option<&'n Node<'n>>,
 }
 
@@ -43,7 +43,6 @@ impl<'n> Anchors<'n> {
         anchors
     }
 
-    /// Records the anchors and aliases in `node` and its descendants.
     fn add(&mut self, node: &'n Node<'n>, merged_into: Option<&'n Node<'n>>) {
         if let Some(anchor) = &node.anchor {
             let aliases = Vec::new();
@@ -69,7 +68,7 @@ impl<'n> Anchors<'n> {
         }
     }
 
-    /// Returns the index and the entry of `key` in `mapping`, ignoring entries that `<<` includes.
+    /// Returns the index and the entry of `key` in `mapping`. Ignores fields that are merged in through `<<`.
     pub(super) fn find(&self, mapping: &'n Node<'n>, key: &str) -> Option<(usize, &'n Entry<'n>)> {
         let is_key =
             |node| matches!(&self.resolve(node).kind, Kind::Scalar(text, _) if text == key);
@@ -77,7 +76,7 @@ impl<'n> Anchors<'n> {
         entries.find(|(_, entry)| entry.key.as_ref().is_some_and(is_key))
     }
 
-    /// Returns the first `<<` entry of `mapping` that includes `key`, with all fields that it includes.
+    /// Finds the first `<<` entry of `mapping` that supplies `key`. Returns that entry and all fields that it supplies.
     pub(super) fn find_merge(
         &self,
         mapping: &'n Node<'n>,
@@ -108,7 +107,7 @@ impl<'n> Anchors<'n> {
             });
             entries.collect::<Vec<_>>().join(", ")
         };
-        // Numbers, booleans, null and `<<` consist of these characters. Any other scalar is a string.
+        // Numbers, booleans, null and `<<` use only these characters. Any other scalar is a string and can be quoted.
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "._+-~<".contains(c);
         let content = match &node.kind {
             Kind::Scalar(text, ScalarStyle::Plain) if text.chars().all(is_plain) => {
@@ -121,10 +120,10 @@ impl<'n> Anchors<'n> {
         format!("{} {content}", node.tag.as_deref().unwrap_or_default())
     }
 
-    /// Returns the text replacements that preserve every alias's value when `edit` changes the content of `ancestors`.
+    /// Returns extra splices that keep `edit` from changing the value of any alias. `ancestors` enclose the edit.
     ///
-    /// If the edit deletes or changes an anchored value, the anchor moves to its first alias, with a copy of the old
-    /// value. Later aliases then refer to that copy.
+    /// If the edit deletes or changes an anchored value, the first alias is replaced by the anchor and a copy of the
+    /// old value. Later aliases then refer to that copy.
     pub(super) fn preserve_aliases(
         &self,
         source: Source<'_>,
@@ -153,7 +152,6 @@ impl<'n> Anchors<'n> {
                 splices.push(delete_anchor(source, anchor));
             }
 
-            // Replace the first alias with the anchor and a copy of the old value.
             let name = source.slice(anchor.range.clone());
             let copy = format!("{name} {}", format::flow(&self.value(node)?));
             splices.push(Splice::new(first_alias.node.range.clone(), copy));
@@ -161,8 +159,8 @@ impl<'n> Anchors<'n> {
         Ok(splices)
     }
 
-    /// Returns whether the edit of `ancestor` would change the value at `alias`. An alias in a merge is unaffected if
-    /// its mapping sets the edited key itself.
+    /// Returns whether the edit of `ancestor` would change the value at `alias`. A merge (`<<: *name`) is unaffected if
+    /// the enclosing mapping overrides the edited key.
     fn is_affected(&self, alias: &Alias<'n>, ancestor: &Ancestor<'n>) -> bool {
         match (alias.merged_into, ancestor.key) {
             (Some(mapping), Some(edited_key)) => self.find(mapping, edited_key).is_none(),

@@ -66,7 +66,7 @@ fn added_server_matches_style_of_previous_item() {
         diff_lines(&[edit(Action::Add, "api/z", server)]),
         ["+  - name: z", "+    address: 10.0.0.9", "+    port: 8080"]
     );
-    // For a missing list or one in brackets, check only that the edit succeeds.
+    // If the server list is missing or in flow style, check only that the edit succeeds.
     for backend in ["empty", "bracketed"] {
         let path = format!("{backend}/z");
         assert!(!diff_lines(&[edit(Action::Add, &path, server)]).is_empty());
@@ -102,7 +102,7 @@ fn only_changed_lines_are_rewritten() {
 }
 
 #[test]
-fn several_edits_are_one_change() {
+fn several_edits_are_applied_together() {
     let server = r#"{"address": "10.0.0.9", "port": 8080}"#;
     let after = apply_to_spec(&[
         edit(Action::Add, "new", r#"{"balance": "leastconn"}"#),
@@ -170,7 +170,6 @@ fn flow_style_yaml_is_not_treated_as_json() {
 
 #[test]
 fn load_balancers_can_be_added_changed_and_removed() {
-    // Run the same edits on a YAML spec and on a JSON spec.
     for text in [
         "version: 1\n",
         "{\n  \"version\": 1,\n  \"backends\": [{\"name\": \"x\"}]\n}\n",
@@ -250,7 +249,6 @@ fn run_load_balancer_edits(mut text: String) {
     }
 }
 
-/// Returns `text` after `edits`.
 fn edited(text: &str, edits: &[v1::SpecEdit]) -> String {
     let spec = load(text).unwrap().spec;
     let edited = apply_edits(text, &spec, edits, |text| load(text).map(Arc::new));
@@ -258,7 +256,7 @@ fn edited(text: &str, edits: &[v1::SpecEdit]) -> String {
 }
 
 #[test]
-fn list_keeps_its_comment_when_emptied_and_filled() {
+fn list_keeps_its_comment_when_emptied_and_refilled() {
     let text = "version: 1\nbackends:\n- name: app\n  servers: # rack one\n    \
                 - {name: a, address: 10.0.0.1, port: 80}\n\n# Footer.\n";
     let emptied = edited(text, &[edit(Action::Remove, "app/a", "")]);
@@ -289,7 +287,7 @@ backends:
         text.replace("leastconn", "random")
     );
 
-    // Removing the anchored item moves the anchor to its first alias.
+    // If the anchored item is removed, the anchor and its value replace the first alias.
     assert_eq!(
         edited(text, &[edit(Action::Remove, "a", "")]),
         "\
@@ -312,7 +310,7 @@ fn spec_with_70000_lines_can_be_edited() {
         edit(Action::Set, "api", r#"{"balance": "leastconn"}"#),
         edit(Action::Remove, "empty", ""),
     ];
-    // Apart from the padding, the edits and a new `files` entry give the same text as in the short spec.
+    // Make the same changes to the short and the long spec. The results must differ only by the padding.
     let expected = files::with_entry(&edited(SPEC, &edits), "a.map").unwrap();
     let actual = files::with_entry(&edited(&text, &edits), "a.map").unwrap();
     assert_eq!(actual.replacen(&padding, "", 1), expected);

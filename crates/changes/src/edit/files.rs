@@ -1,6 +1,7 @@
 //! Reads and edits the `files` mapping in the text of a spec: block-style YAML, flow-style YAML (`{…}`) or JSON.
 //!
-//! An entry is inline text, or an attachment (`SpecFile::Attached`) that is stored separately and named by `sha256`.
+//! An entry is either inline text or an attachment (`SpecFile::Attached`). An attachment's content is stored outside
+//! the spec, and the entry's `sha256` field refers to that content.
 
 use std::collections::BTreeMap;
 
@@ -51,7 +52,7 @@ impl<'t> FilesSection<'t> {
     }
 }
 
-/// Parses the `files` entries of the valid spec `text`. Tries the `files` section alone, then the whole text.
+/// Parses the `files` entries of `text`, which must be a valid spec.
 pub(crate) fn parse_entries(text: &str) -> Result<FileEntries, Failure> {
     let parse = |text: &str| {
         let root = spec::parse_yaml(text, MAX_SPEC_VALUES).ok()?;
@@ -63,34 +64,31 @@ pub(crate) fn parse_entries(text: &str) -> Result<FileEntries, Failure> {
     entries.ok_or_else(|| unsupported_syntax("`files` cannot be parsed separately"))
 }
 
-/// Returns `text` with `name` as an attachment entry. A new entry is empty until [`with_digests`] sets its `sha256`.
-/// Fails if the text cannot be edited in place.
+/// Ensures that `files` has an attachment entry called `name`. A new entry is empty until [`with_digests`] fills it in.
 pub(crate) fn with_entry(text: &str, name: &str) -> Result<String, Failure> {
     let entries = parse_entries(text)?;
     if let Some(SpecFile::Attached(_)) = entries.get(name) {
         return Ok(text.to_owned());
     }
-    // Without entries, `files` may be missing, so set the whole mapping at the root.
+    // If there are no entries, the `files` key may be missing, so set the whole mapping.
     match entries.is_empty() {
         true => patch(text, &[(&[], Operation::Set(FILES, &json!({name: {}})))]),
         false => patch(text, &[(FILES_PATH, Operation::Set(name, &json!({})))]),
     }
 }
 
-/// Returns `text` without the entry `name`. Fails if the text cannot be edited in place.
 pub(crate) fn without_entry(text: &str, name: &str) -> Result<String, Failure> {
     let entries = parse_entries(text)?;
     if !entries.contains_key(name) {
         return Ok(text.to_owned());
     }
-    // Removing the only entry removes the whole section.
     match entries.len() {
         1 => patch(text, &[(&[], Operation::Unset(FILES))]),
         _ => patch(text, &[(FILES_PATH, Operation::Unset(name))]),
     }
 }
 
-/// Returns `text` with the `sha256` of each named entry set. Fails if the text cannot be edited in place.
+/// Sets the `sha256` field of each entry in `digests`, and returns the new text.
 pub(crate) fn with_digests(text: &str, digests: &[(&str, Digest)]) -> Result<String, Failure> {
     if digests.is_empty() {
         return Ok(text.to_owned());
@@ -109,7 +107,7 @@ pub(crate) fn with_digests(text: &str, digests: &[(&str, Digest)]) -> Result<Str
 /// An operation with the path of the collection that it changes.
 type Change<'a> = (&'a [Segment<'a>], Operation<'a>);
 
-/// Applies `changes` to the `files` section alone if possible, and otherwise to the whole `text`.
+/// Applies `changes` to `text`. For speed, only the `files` section is parsed and patched where possible.
 fn patch(text: &str, changes: &[Change<'_>]) -> Result<String, Failure> {
     // A section with an anchor (`&name`) cannot be patched alone, because the rest of the spec may refer to the anchor.
     let section = FilesSection::find(text).filter(|section| !section.lines.contains('&'));
@@ -147,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn setting_a_digest_keeps_comments_and_is_idempotent_in_every_notation() {
+    fn setting_a_digest_keeps_comments_and_is_idempotent() {
         let texts = [
             "version: 1\nfiles:\n  a.map: {from: ./a.map}\n  b.map: {from: b}\nbackends: [] # none\n",
             "version: 1\nfiles:\n  # Updated weekly.\n  a.map:\n    from: ./a.map\n\n# Servers.\nbackends: []\n",

@@ -42,8 +42,8 @@ pub(super) fn block_mapping(fields: &Fields, column: usize) -> String {
     entries.collect::<Vec<_>>().join(&separator)
 }
 
-/// Formats `value` as the lines below a key at `column`, if it is a top-level section or a list of mappings. Returns
-/// `None` for other values, which belong on the line of their key.
+/// Formats `value` as indented lines below its key, which is at `column`. Only top-level sections and lists of mappings
+/// are written this way. Returns `None` for other values, which belong on the same line as their key.
 pub(super) fn nested_lines(value: &Value, column: usize) -> Option<String> {
     let indent = " ".repeat(column + 2);
     let is_section = column == 0;
@@ -77,7 +77,7 @@ fn string(text: &str) -> String {
     }
 }
 
-/// Formats `text` as a JSON string, and also escapes the characters that only YAML forbids.
+/// Formats `text` as a JSON string, and also escapes the characters that JSON allows but YAML forbids.
 pub(super) fn quoted(text: &str) -> String {
     let mut quoted = String::new();
     for c in Value::from(text).to_string().chars() {

@@ -10,7 +10,7 @@ use super::files::{with_digests, with_entry, without_entry};
 use super::tests::edit;
 use super::*;
 
-/// Returns a spec whose repeated values give the writer opportunities for aliases and merges.
+/// Returns a spec with repeated values, so that [`Writer`] can use aliases and merge keys.
 fn spec() -> Value {
     let server = |name: &str| json!({"name": name, "address": "10.0.0.1", "port": 80, "weight": 5});
     let check = json!({"type": "http", "path": "/health"});
@@ -34,8 +34,8 @@ fn spec() -> Value {
 
 /// Writes a value as YAML, in a layout that a seed selects.
 ///
-/// Each comment names the path of its entry, followed by its byte offset to make it unique, such as
-/// `# /backends/app/servers/a/ 17.`
+/// Each generated comment contains the path of its entry and a byte offset, as in `# /backends/app/servers/a/ 17.`
+/// The offset makes the comment unique.
 struct Writer {
     /// The state of the pseudo-random number generator.
     random: u64,
@@ -43,11 +43,11 @@ struct Writer {
     /// shrink a failure by lowering this number.
     remaining_choices: usize,
     text: String,
-    /// The anchored values, by anchor name. Names are reused.
+    /// The anchored values, by anchor name. A later anchor may reuse a name, which replaces the earlier value.
     anchors: BTreeMap<String, Value>,
 }
 
-/// A key, or `None` for a list item, with its value and path.
+/// An entry of a collection, as `(key, value, path)`. A list item has no key.
 type Child = (Option<String>, Value, String);
 
 impl Writer {
@@ -121,8 +121,8 @@ impl Writer {
         self.text += "\n";
     }
 
-    /// Returns the entries of a collection. A mapping's keys are rotated randomly, and a merge key (`<<`) may replace
-    /// the entries that an anchored mapping, the *base*, already has.
+    /// Returns the entries of a collection. A mapping's keys are rotated randomly. A mapping may also merge in an
+    /// anchored mapping, the *base*, with `<<`. It then omits the entries that the base supplies.
     fn children(&mut self, value: &Value, path: &str) -> Vec<Child> {
         let Value::Object(fields) = value else {
             let items = value.as_array().into_iter().flatten();
@@ -149,7 +149,7 @@ impl Writer {
         children
     }
 
-    /// Writes `key`, sometimes in quotes. The merge key is never quoted, which would make it an ordinary key.
+    /// Writes `key`, sometimes in quotes. The merge key is never quoted, because quotes would make it an ordinary key.
     fn key(&mut self, key: &str) {
         let quote = match key {
             "<<" => "",
@@ -158,7 +158,7 @@ impl Writer {
         self.text += &format!("{quote}{key}{quote}");
     }
 
-    /// Randomly writes an alias if `value` has an anchor. Returns whether it wrote one.
+    /// Sometimes writes an alias instead of `value`, if an equal value has an anchor. Returns whether it did.
     fn try_write_alias(&mut self, value: &Value) -> bool {
         let anchor = self.anchors.iter().find(|(_, anchored)| *anchored == value);
         let Some((name, _)) = anchor else {
@@ -172,15 +172,16 @@ impl Writer {
         uses_alias
     }
 
-    /// Writes an optional anchor and tag, which YAML calls *properties*, and then `value` with `write_content`. The
-    /// closure is told whether any property was written.
+    /// Sometimes writes an anchor or a tag, which YAML calls *properties*. Then calls `write_content` to write `value`.
+    /// The closure's boolean argument is true if a property was written.
     fn with_properties(&mut self, value: &Value, write_content: impl FnOnce(&mut Self, bool)) {
         let length = self.text.len();
         let placeholder = json!(format!("unfinished value at {length}"));
         let name = self.one_in(3).then(|| format!("n{}", self.choose(24)));
         if let Some(name) = &name {
             self.text += &format!(" &{name}");
-            // A nested anchor with the same name hides this one, and then overwrites the placeholder.
+            // The anchor gets its value at the end, unless a nested anchor has reused the name by then. The placeholder
+            // detects that case.
             self.anchors.insert(name.clone(), placeholder.clone());
         }
         match value {
@@ -255,7 +256,7 @@ impl Writer {
                 return self.block_collection(&children, column + 2);
             }
             self.end_line(path);
-            // The last depth, 0, is valid only for a list below a key.
+            // An indentation of 0 is valid only for a list below a key.
             let can_be_unindented = has_key && value.is_array();
             let depths = [2, 4, 1, 0];
             let depth = depths[self.choose(3 + usize::from(can_be_unindented))];
@@ -346,7 +347,7 @@ impl Writer {
     }
 }
 
-/// Generates edits of the servers, backends, files and load balancers of [`spec()`], including items that it lacks.
+/// Generates edits of servers, backends, files and load balancers. Some edits name items that [`spec()`] does not have.
 fn edit_strategy() -> impl Strategy<Value = v1::SpecEdit> {
     let backend = || prop::sample::select(vec!["app", "twin", "api", "one", "none", "bare", "new"]);
     let action = || prop::sample::select(vec![Action::Put, Action::Put, Action::Remove]);
@@ -384,7 +385,7 @@ fn edit_strategy() -> impl Strategy<Value = v1::SpecEdit> {
     ]
 }
 
-/// Returns `text` after `edit`. Edits of files have their own entry points.
+/// Returns `text` after `edit`. `apply_edits` ignores file edits, so those use the `files` module instead.
 fn apply(text: &str, edit: &v1::SpecEdit) -> Result<String, Failure> {
     let file = edit.file.as_str();
     if file.is_empty() {
@@ -435,7 +436,7 @@ proptest! {
         random_choices in 0..3000_usize,
         edits in prop::collection::vec(edit_strategy(), 1..6),
     ) {
-        // JSON is edited as parsed values, so it is a reference that shares no code with the YAML editor.
+        // The JSON spec is the test oracle. It is edited as parsed values, which does not involve the YAML editor.
         let (mut json, mut yaml) = (spec().to_string(), Writer::write(&spec(), seed, random_choices));
         prop_assert_eq!(parse(&yaml), spec(), "the writer changed the spec:\n{}", yaml);
         for edit in &edits {

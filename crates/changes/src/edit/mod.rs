@@ -3,8 +3,8 @@
 //! Each edit is applied twice: to the parsed spec and to the text. It succeeds only if the edited text parses to the
 //! edited spec.
 //!
-//! The [`text`] module changes one value of the text: it finds the value in a [`syntax`] tree, computes the replacement
-//! with [`splice`] and [`format`](mod@format), and protects the YAML [`aliases`] that refer to the value.
+//! The [`text`] module changes one value of the text. It finds the value in a [`syntax`] tree, and computes the
+//! replacement with [`splice`] and [`format`](mod@format). [`aliases`] keeps the change from affecting YAML aliases.
 
 mod aliases;
 pub(crate) mod files;
@@ -57,7 +57,6 @@ pub(crate) fn apply_edits(
     try_apply_edits(text, spec, edits, &parse, PatchScope::WholeText)
 }
 
-/// Makes one attempt at [`apply_edits`], in which each edit patches the text within `scope`.
 fn try_apply_edits(
     text: &str,
     spec: &Spec,
@@ -81,7 +80,6 @@ fn try_apply_edits(
     }
 }
 
-/// Applies `edit`, which names a load balancer, a backend or a server, to `spec` and to its `text`.
 fn apply_edit(
     edit: &v1::SpecEdit,
     spec: &mut Spec,
@@ -110,8 +108,8 @@ fn apply_edit(
     item_edit.apply_in_scope(&mut backend.servers, &parent, text, scope, find_lines)
 }
 
-/// Two adjacent items of a long list, extracted as a small YAML document that is fast to parse. One is the edited item.
-/// Its neighbour keeps the list from becoming empty if the edit is a removal.
+/// The edited list item and one neighbour, extracted as a small YAML document that is fast to parse. The neighbour
+/// keeps the excerpt's list from becoming empty if the edit is a removal.
 struct Excerpt {
     /// The list's key and the items.
     text: SpecText,
@@ -122,8 +120,8 @@ struct Excerpt {
 }
 
 impl Excerpt {
-    /// Extracts the item `name` and a neighbour, or the last two items if `name` is absent. `find_lines` maps item
-    /// indices to line numbers. Returns `None` if the list has fewer than two items or their lines are not found.
+    /// Extracts the item `name` and a neighbour. If `name` is not in the list, extracts the last two items.
+    /// `find_lines` maps item indices to line numbers. Returns `None` if it fails or the list has fewer than two items.
     fn extract<T: NamedItem>(
         text: &str,
         list: &[T],
@@ -134,13 +132,13 @@ impl Excerpt {
             return None;
         }
         let first_index = match list.iter().position(|item| item.name() == name) {
-            // An item pairs with its predecessor, but the first item pairs with the second.
+            // The neighbour is the previous item, or the next item at the start of the list.
             Some(index) => index.saturating_sub(1),
             None => list.len() - 2,
         };
         let lines = find_lines(text, first_index..first_index + 2)?;
-        // Convert the zero-based line numbers to byte offsets. The items start at the end of the preceding line, and
-        // the second `nth` counts their own lines from there.
+        // Convert the zero-based line numbers to byte offsets. The first `nth` skips the lines before the items. The
+        // second `nth` continues from there and skips the items' lines.
         let mut line_ends = text.match_indices('\n').map(|(offset, _)| offset + 1);
         let start = line_ends.nth(lines.start.checked_sub(1)?)?;
         let end = line_ends.nth(lines.len().checked_sub(1)?)?;
@@ -201,8 +199,8 @@ impl NamedItem for Arc<Server> {
     }
 }
 
-/// Rejects an edit of `backend` if the spec defines its backends only as HAProxy text: it has no `backends`, and has
-/// either `haproxy_cfg` or a template that never mentions that list.
+/// Rejects an edit of `backend` if the spec defines its backends only in raw HAProxy text. That text is either
+/// `haproxy_cfg`, or a template that does not use the `backends` list.
 fn require_structured_backends(spec: &Spec, backend: &str) -> Result<(), Failure> {
     let ignores_list = |template: &String| !template.contains(Backend::LIST);
     let is_haproxy_text =
@@ -307,7 +305,7 @@ impl<'a> ItemEdit<'a> {
     }
 
     /// Applies the edit to `list` and to `text`. `parent` is the path of the mapping that contains the list in `text`.
-    /// `first_index` is the index in `list` of the first item that `text` contains: 0, unless `text` is an excerpt.
+    /// If `text` is an excerpt, it starts at item `first_index` of `list`. Otherwise `first_index` is 0.
     fn apply<T: NamedItem>(
         self,
         list: &mut Vec<T>,
@@ -338,7 +336,7 @@ impl<'a> ItemEdit<'a> {
                 let fields = self.fields.into_iter();
                 item.extend(fields.filter(|(_, value)| !value.is_null()));
                 list.push(from_fields(item.clone())?);
-                // For the first item, the text may not have the list yet.
+                // If the list was empty, its key may be missing from the text, so set the whole list.
                 match list.len() {
                     1 => text.patch(parent, Operation::Set(T::LIST, &json!([item]))),
                     _ => text.patch(&list_path, Operation::Append(&Value::Object(item))),
@@ -365,7 +363,6 @@ impl<'a> ItemEdit<'a> {
     }
 }
 
-/// Describes the fields in which `existing` differs from `requested`, for an error message.
 fn differences<T: NamedItem>(existing: &T, requested: &T) -> String {
     let (existing, requested) = (to_fields(existing), to_fields(requested));
     let added_keys = requested.keys().filter(|key| !existing.contains_key(*key));

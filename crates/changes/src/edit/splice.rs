@@ -89,7 +89,7 @@ pub(super) fn append(
     splices
 }
 
-/// Replaces the value of `entry`, which belongs to `collection`. A comment after the key stays there.
+/// Replaces the value of `entry`, which belongs to `collection`. A comment after the key stays on the key's line.
 pub(super) fn replace(
     source: Source<'_>,
     collection: &Node<'_>,
@@ -111,7 +111,7 @@ pub(super) fn replace(
     let is_old_below_key =
         collection.is_block() && has_content && source.starts_line(content_start);
     if is_old_below_key {
-        // The old value has its own lines. Replace those, and any anchor or tag that follows the key.
+        // Replace the lines of the old value, and any anchor or tag on the key's line.
         let (after_key, below_key) = match block_lines {
             Some(lines) => (String::new(), format!("{lines}\n")),
             None => (format!(" {}", format::flow(value)), String::new()),
@@ -123,7 +123,7 @@ pub(super) fn replace(
         ];
     }
     let Some(lines) = block_lines else {
-        // The new value takes the place of the old one. An omitted old value, as in `key:`, has no space before it.
+        // Replace the value in place. If there was no value, as in `key:`, add a space after the colon.
         let space = if old.range.start == indicator_end {
             " "
         } else {
@@ -150,7 +150,7 @@ fn replace_without_indicator(
     match &entry.key {
         // An item of a flow-style list.
         None => Splice::new(old.range.clone(), format::flow(value)),
-        // An explicit key without a value (`? key`), whose colon belongs on the next line.
+        // An explicit key without a value (`? key`). YAML requires the colon on the next line.
         Some(_) if collection.is_block() => {
             let indent = " ".repeat(source.column(entry.start));
             let line = format!("\n{indent}: {}", format::flow(value));
@@ -207,7 +207,8 @@ fn remove_flow_entry(
     entry: &Entry<'_>,
     previous: Option<&Entry<'_>>,
 ) -> Vec<Splice> {
-    // Also remove the entry's lines, or the blanks on one side of it. Indentation before other content is kept.
+    // If the entry has its own lines, remove them entirely. Otherwise remove the entry and the blanks on one side of
+    // it, but keep the line's indentation.
     let range = if has_own_lines(source, entry) {
         source.line_start(entry.start)..source.next_line_start(entry.end())
     } else if entry.comma_end.is_some() && !source.ends_line(entry.end()) {
@@ -217,7 +218,7 @@ fn remove_flow_entry(
     } else {
         source.skip_blanks_back(entry.start)..entry.end()
     };
-    // If the entry is the last one and has no comma, the new last entry loses its comma too.
+    // If the last entry had no trailing comma, remove the comma of the entry that is now last.
     if entry.comma_end.is_none()
         && let Some(comma_end) = previous.and_then(|previous| previous.comma_end)
     {

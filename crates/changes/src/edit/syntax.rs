@@ -1,7 +1,7 @@
 //! A syntax tree of YAML text, with the byte offsets that an edit needs.
 //!
-//! The tree comes from the parser that loads specs, so it exists for every valid spec. *Block style* has one entry per
-//! line, and *flow style* uses `[…]` and `{…}`. A node's *properties* are its anchor (`&name`) and its tag (`!!str`).
+//! The tree is built with the same parser that loads specs, so every valid spec has a tree. *Block style* has one entry
+//! per line, and *flow style* uses `[…]` and `{…}`. A node's *properties* are its anchor (`&name`) and tag (`!!str`).
 
 use std::borrow::Cow;
 use std::iter::Peekable;
@@ -21,7 +21,7 @@ const BLANKS: [char; 2] = [' ', '\t'];
 pub(super) struct Node<'t> {
     /// The node's text, including its properties.
     pub(super) range: Range<usize>,
-    /// The end of the properties or, if there are none, of the preceding token.
+    /// The end of the properties. If the node has no properties, this is the end of the preceding token.
     pub(super) properties_end: usize,
     pub(super) anchor: Option<Anchor>,
     pub(super) tag: Option<String>,
@@ -29,7 +29,7 @@ pub(super) struct Node<'t> {
 }
 
 pub(super) struct Anchor {
-    /// Identifies the anchor, whose name need not be unique.
+    /// A unique ID. The anchor's name may not be unique, because YAML allows names to be reused.
     pub(super) id: usize,
     pub(super) range: Range<usize>,
 }
@@ -160,7 +160,7 @@ impl<'t> Source<'t> {
         self.skip_blanks_back(offset) == self.line_start(offset)
     }
 
-    /// Returns whether at most a comment follows `offset` on its line.
+    /// Returns whether the rest of the line after `offset` is blank or a comment.
     pub(super) fn ends_line(self, offset: usize) -> bool {
         self.next_token(offset) >= self.line_end(offset)
     }
@@ -188,11 +188,11 @@ impl<'t> Source<'t> {
     }
 }
 
-/// Builds the tree from parser events. Events omit punctuation, so the builder finds it in the text between them.
+/// Builds the tree from parser events. Punctuation has no events, so the builder reads it from the source text.
 struct TreeBuilder<'t> {
     source: Source<'t>,
     events: Peekable<Parser<'t, StrInput<'t>>>,
-    /// The end of the last token that belongs to the tree.
+    /// The end of the last token that has been consumed.
     cursor: usize,
 }
 
@@ -246,7 +246,7 @@ impl<'t> TreeBuilder<'t> {
         })
     }
 
-    /// Consumes the content of the node that starts with `event`, whose text is at `range`.
+    /// Consumes a node's content. `event` is the node's first event, and `range` is that event's position.
     fn content(&mut self, event: Event<'t>, range: Range<usize>) -> Result<Kind<'t>, Failure> {
         let style = self.style_of(&event, range.clone());
         self.consume_first_token(&event, style, range);
@@ -265,7 +265,7 @@ impl<'t> TreeBuilder<'t> {
         }
     }
 
-    /// Returns the style of the node that starts with `event`, at `range`. Scalars and aliases count as `Flow`.
+    /// Returns the style of the node that starts with `event`. Scalars and aliases count as `Flow`.
     fn style_of(&self, event: &Event<'_>, range: Range<usize>) -> Style {
         match event {
             Event::MappingStart(StructureStyle::Block, ..)
@@ -275,14 +275,14 @@ impl<'t> TreeBuilder<'t> {
         }
     }
 
-    /// Moves the cursor past the scalar, alias or opening bracket that `event` stands for, at `range`.
+    /// Moves the cursor past the token of `event`, which is a scalar, an alias or an opening bracket.
     fn consume_first_token(&mut self, event: &Event<'_>, style: Style, range: Range<usize>) {
         match event {
             Event::Scalar(_, ScalarStyle::Literal | ScalarStyle::Folded, ..) => {
                 self.cursor = self.block_scalar_end(range.end);
             }
             _ if style == Style::Flow && !range.is_empty() => self.cursor = range.end,
-            // A collection without brackets has no token of its own, and neither has an omitted value.
+            // Omitted values and collections without brackets have no token of their own.
             _ => {}
         }
     }
@@ -312,7 +312,7 @@ impl<'t> TreeBuilder<'t> {
         trimmed.len()
     }
 
-    /// Consumes the entries of a mapping, if `has_keys` is set, or else of a list.
+    /// Consumes the entries of a collection. `has_keys` is true for a mapping and false for a list.
     fn entries(&mut self, style: Style, has_keys: bool) -> Result<Vec<Entry<'t>>, Failure> {
         let is_end = |event: &Event<'_>| matches!(event, Event::MappingEnd | Event::SequenceEnd);
         let mut entries = Vec::new();

@@ -1,8 +1,8 @@
 //! Changes one value in the text of a spec. YAML keeps its comments and formatting, and JSON is serialised again.
 //!
 //! A YAML value cannot be edited in place if it comes from an *alias* (`*name`) or a *merge* (`<<: *name`). An edit
-//! may therefore take several *passes* over the text. Each pass but the last *expands* one such value:
-//! it writes a copy of the value where the edit needs it.
+//! may therefore take several *passes* over the text. Each preparatory pass *expands* one such value, by writing a copy
+//! of the value where the edit needs it. The last pass makes the edit.
 
 use hafleet_api::Failure;
 use serde_json::Value;
@@ -70,9 +70,8 @@ impl SpecText {
             Self::Json { root, .. } => return patch_value(root, path, operation),
             Self::Yaml(text) => text,
         };
-        // The passes see only the text after any byte order mark.
         let start = text.len() - text.trim_start_matches(BYTE_ORDER_MARK).len();
-        // Each preparing pass removes one obstacle from the path, such as an alias, so the loop terminates.
+        // The loop terminates, because each preparatory pass removes one obstacle from the path, such as an alias.
         loop {
             let (patched, progress) = patch_yaml(&text[start..], path, operation)?;
             text.replace_range(start.., &patched);
@@ -110,7 +109,7 @@ pub(super) fn patch_value(
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Progress {
     Finished,
-    /// The pass has only expanded an alias or a merge, or added missing braces, so that the next pass can edit there.
+    /// Another pass is needed. This pass only expanded an alias or a merge, or added missing braces.
     Prepared,
 }
 
@@ -127,7 +126,7 @@ fn patch_yaml(
         ancestors: Vec::new(),
     };
     let (mut splices, progress) = pass.descend(&root, path, operation)?;
-    // If the edit changes an anchored value, further splices keep its aliases from changing with it.
+    // If the edit changes an anchored value, add splices so that its aliases keep the old value.
     let anchors = &pass.anchors;
     splices.extend(anchors.preserve_aliases(pass.source, &splices, &pass.ancestors)?);
     Ok((splice::apply(text, splices)?, progress))
@@ -137,13 +136,13 @@ fn patch_yaml(
 struct Pass<'n> {
     source: Source<'n>,
     anchors: Anchors<'n>,
-    /// The collections that contain the edit, starting with the root. Their aliases must keep the old value.
+    /// The collections that contain the edit, starting with the root. Aliases of these collections must not change.
     ancestors: Vec<Ancestor<'n>>,
 }
 
 impl<'n> Pass<'n> {
     /// Follows `path` from `node`, and returns the splices for `operation`. If the path leads through an alias or a
-    /// merge, returns the splices that expand it instead.
+    /// merge, returns the splices that expand that alias or merge instead.
     fn descend(
         &mut self,
         node: &'n Node<'n>,
@@ -185,7 +184,6 @@ impl<'n> Pass<'n> {
         Ok((splices, Progress::Prepared))
     }
 
-    /// Returns the splices that apply `operation` to the collection `node`.
     fn apply_operation(
         &mut self,
         node: &'n Node<'n>,
@@ -210,7 +208,6 @@ impl<'n> Pass<'n> {
         Ok((splices, Progress::Finished))
     }
 
-    /// Returns the splices that remove `key` from the mapping `node`.
     fn unset(
         &mut self,
         node: &'n Node<'n>,
@@ -220,7 +217,7 @@ impl<'n> Pass<'n> {
             node,
             key: Some(key),
         };
-        // YAML cannot exclude a key that a merge provides, so expand the merged mapping without it.
+        // YAML cannot exclude one key from a merge. Replace the merged mapping with a copy that omits `key`.
         if let Some((merge_entry, mut fields)) = self.anchors.find_merge(node, key)? {
             fields.shift_remove(key);
             let splices = splice::replace(self.source, node, merge_entry, &Value::Object(fields));

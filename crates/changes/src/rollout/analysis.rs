@@ -1,5 +1,7 @@
-//! Collects the inputs of the traffic analysis from other nodes, and combines their reports into a verdict. A node's
-//! `Baseline` summarises its recent traffic. A change's `Scope` is the *proxies* (frontends and backends) it affects.
+//! Collects the inputs of the traffic analysis from other nodes, and combines the nodes' reports into a verdict.
+//!
+//! A `Baseline` summarises one node's recent traffic. A `Scope` lists the *proxies* (frontends and backends) that a
+//! change affects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -66,7 +68,8 @@ impl Rollouts {
         }))
     }
 
-    /// Returns the load balancers that can be canaries for `spec`, with how much of the change their traffic covers.
+    /// Returns the nodes that can be canaries for `spec`. Each node has a `coverage` score, which measures how much of
+    /// the change its traffic would exercise.
     pub(crate) async fn eligible_nodes(&self, spec: &str) -> Vec<EligibleNode> {
         let view = self.fleet.view();
         let members = view
@@ -99,9 +102,10 @@ impl Rollouts {
         eligible.collect()
     }
 
-    /// Combines the verdicts of the nodes that received `revision` without a canary. The `accepted` proxies, which the
-    /// user named with `--accept`, cannot fail the revision. If `part` is given, only the backends of that team's
-    /// part can fail the revision.
+    /// Combines the verdicts of the nodes that received `revision` without a canary.
+    ///
+    /// Regressions are ignored in the `accepted` proxies, which the user named with `--accept`. If `part` is given,
+    /// regressions outside the backends of that part are ignored too.
     pub(crate) fn assess_revision(
         &self,
         revision: Revision,
@@ -109,7 +113,7 @@ impl Rollouts {
         part: Option<&PartId>,
     ) -> Assessment {
         let view = self.fleet.view();
-        // Witnesses run no HAProxy, and a node with a local configuration does not run the fleet's spec.
+        // Skip witnesses, which run no HAProxy, and nodes that run a local configuration instead of the fleet's spec.
         let runs_analysis = |member: &&Member| {
             let report = &member.report;
             report.capabilities.contains(&Capability::TrafficAnalysis)
@@ -125,9 +129,9 @@ impl Rollouts {
             .collect();
 
         let newest = part.and_then(|_| self.fleet.specs.newest());
-        // The closure returns whether to ignore an *alarm*, a suspected regression that involves the proxies `names`.
+        // The closure returns whether to ignore a suspected regression, which involves the proxies `names`.
         combine(revision, &reports, |names| {
-            // The first name is that of the proxy that raised the alarm.
+            // The regression was detected in the first of these proxies.
             let owner = match (names.first(), &newest) {
                 (Some(proxy), Some(newest)) => newest.spec.backend_owner(proxy),
                 _ => None,

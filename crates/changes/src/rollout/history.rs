@@ -6,7 +6,7 @@ use hafleet_model::{DocumentKind, Overrides};
 
 use super::Rollouts;
 
-/// The maximum number of overrides revisions that are searched.
+/// The search covers at most this many revisions of the overrides.
 const MAX_REVISIONS: usize = 200;
 
 impl Rollouts {
@@ -26,7 +26,7 @@ impl Rollouts {
             }
             let document = self.fleet.cluster.revision(kind, header.id.revision)?;
             let overrides = document.and_then(|document| Overrides::parse(document.body()).ok());
-            // Later revisions repeat the latest rollback, so skip duplicates.
+            // Consecutive revisions can hold the same rollback record, so skip duplicates.
             let rollback = overrides.and_then(|overrides| overrides.rollback);
             rollbacks.extend(rollback.filter(|rollback| rollbacks.last() != Some(rollback)));
         }

@@ -1,5 +1,5 @@
-//! Canary rollouts. [`start`] starts a canary, [`waves`] advances, pauses and aborts it, and the leader's
-//! [`controller`] decides when.
+//! Canary rollouts. [`start`] starts a rollout, and [`waves`] advances, pauses or aborts it. The leader's
+//! [`controller`] decides when to take each step.
 
 pub(crate) mod analysis;
 pub mod controller;
@@ -29,7 +29,7 @@ use status::RolloutStatus;
 /// The statistics of the fleet's HAProxy processes.
 #[async_trait]
 pub trait NodeStatistics: Send + Sync {
-    /// Queries the HAProxy of `node`. The result is a [`Part`]: one node's share of the fleet's statistics.
+    /// Queries the HAProxy of `node`. A [`Part`] is one node's response to a query, not a team's part of the spec.
     async fn query(
         &self,
         node: &NodeId,
@@ -56,7 +56,7 @@ pub struct Rollouts {
     pub(crate) store: RolloutStore,
     pub(crate) statistics: Arc<dyn NodeStatistics>,
     pub(crate) problems: Arc<dyn CriticalProblems>,
-    /// The wave that this node analyses as the leader.
+    /// The status of the wave that this node is analysing as the leader.
     pub(crate) status: watch::Sender<Option<RolloutStatus>>,
     /// The outcomes of the rollouts that ended while this node was the leader.
     pub outcomes: RolloutOutcomes,

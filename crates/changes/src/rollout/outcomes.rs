@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 pub struct RolloutOutcomes(Arc<Mutex<BTreeMap<&'static str, u64>>>);
 
 impl RolloutOutcomes {
-    // The values are released metric labels.
+    // These values are public metric labels, so they must not change.
     const PROMOTED: &str = "promoted";
     const ROLLED_BACK_AFTER_REGRESSION: &str = "taken_back";
     const ENDED_FOR_OTHER_REASON: &str = "given_up";

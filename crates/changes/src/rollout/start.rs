@@ -19,7 +19,7 @@ use super::Rollouts;
 use crate::commit::endpoints::retain_static_servers;
 use crate::rollout_store::{canary_ended_message, expect_spec};
 
-/// The time that a candidate's new discovery sources have to respond before its canary starts.
+/// How long the start of a canary waits for the candidate's new discovery sources to respond.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The parameters of a rollout that is about to start. `plan` is `None` if a user runs the canary manually.
@@ -30,8 +30,8 @@ pub(crate) struct NewRollout {
 }
 
 impl Rollouts {
-    /// Starts a canary that runs `spec` on the nodes of `new_rollout`. Fails if `expected` is given and is not the
-    /// revision of the fleet's spec.
+    /// Starts a canary that runs `spec` on the nodes of `new_rollout`. If `expected` is given, the fleet's spec must
+    /// have that revision.
     ///
     /// Returns the rollout, the receipt of the overrides write, and warnings for the caller.
     pub(crate) async fn start(
@@ -63,7 +63,7 @@ impl Rollouts {
         }
 
         let patch = candidate_patch(&base, spec)?;
-        // Keep static servers in service until the discovery sources that replace them respond.
+        // If discovery sources replace static servers, keep those servers in service until the sources respond.
         retain_static_servers(&self.fleet, spec, &new_rollout.provenance.author).await;
 
         let previous_rollout = self.fleet.rollout();
@@ -86,7 +86,7 @@ impl Rollouts {
 
         let undiscovered = self.undiscovered_backends(&base, spec);
         if !undiscovered.is_empty() {
-            // Store the candidate without nodes first, so that its sources are polled before any node runs it.
+            // Store the candidate without nodes first. Its sources are then polled before any node runs the candidate.
             let unassigned = Arc::new(Rollout {
                 nodes: BTreeSet::new(),
                 ..Rollout::clone(&rollout)
@@ -139,7 +139,7 @@ impl Rollouts {
         Ok([chosen.node.clone()].into())
     }
 
-    /// Returns the backends that have sources in `spec` but not in `base`, and that have no endpoints yet.
+    /// Returns the backends that start using discovery in `spec` and have no endpoints yet.
     fn undiscovered_backends(&self, base: &Document, spec: &str) -> Vec<String> {
         let specs = &self.fleet.specs;
         let (Ok(before), Ok(after)) = (specs.read(base), specs.read_text(spec)) else {
@@ -165,7 +165,6 @@ impl Rollouts {
         !newest.readable.endpoints.for_backend(backend).is_empty()
     }
 
-    /// Waits until all `backends` have endpoints, for at most [`DISCOVERY_TIMEOUT`].
     async fn wait_for_endpoints(&self, backends: &[String]) {
         let mut endpoints = self.fleet.cluster.document(DocumentKind::Endpoints);
         let all_discovered = async {
@@ -188,7 +187,6 @@ impl Rollouts {
     }
 }
 
-/// Returns the patch from `base` to the candidate `spec`. Fails if the patch is too large for a canary.
 fn candidate_patch(base: &Document, spec: &str) -> Result<SpecPatch, Failure> {
     let patch = block_in_place(|| SpecPatch::between(base.body(), spec));
     if patch.size() > SpecPatch::MAX_BYTES {
@@ -202,8 +200,8 @@ fn candidate_patch(base: &Document, spec: &str) -> Result<SpecPatch, Failure> {
     Ok(patch)
 }
 
-/// Returns the reason why `member` cannot be a canary, if any. A node that runs a local configuration instead of the
-/// spec is ineligible. A current canary also reports a `local_config`, but stays eligible.
+/// Returns the reason why `member` cannot be a canary, if any. A `local_config` normally means that the node ignores
+/// the fleet's spec. However, a canary reports its candidate in that field too, and stays eligible.
 pub(crate) fn ineligibility(member: &Member) -> Option<Failure> {
     let report = &member.report;
     let id = &report.id;

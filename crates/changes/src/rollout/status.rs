@@ -9,8 +9,7 @@ use hafleet_model::rollout::{RollbackRecord, Rollout};
 use hafleet_model::{Digest, NodeId};
 use hafleet_rollout::{Assessment, CanaryProgress, Counts};
 
-/// Converts `rollout` to its API message, in which `waits` is the reason for a pause. Waves are numbered from 1, and a
-/// promoted rollout is in its last wave. The caller sets `next`, the time of the next wave.
+/// Converts `rollout` to its API message. The caller fills in `next`, the start time of the next wave.
 pub fn rollout_message(view: &View, rollout: &Rollout) -> v1::Rollout {
     let node = |id: &NodeId| {
         let (state, error) = node_state(view.member(id), rollout);
@@ -22,6 +21,7 @@ pub fn rollout_message(view: &View, rollout: &Rollout) -> v1::Rollout {
     };
     let plan = rollout.plan.as_ref();
     let waves = plan.map_or([].as_slice(), |plan| &plan.rules.waves);
+    // The API numbers waves from 1. A promoted rollout is in its last wave.
     let wave_number = plan.map_or(0, |plan| match plan.promoted {
         Some(_) => waves.len(),
         None => plan.wave + 1,
@@ -45,8 +45,8 @@ pub fn rollout_message(view: &View, rollout: &Rollout) -> v1::Rollout {
     }
 }
 
-/// Returns a canary's state, and its error if it has one. The states have released names: `Silent` means unreachable,
-/// `Refused` that HAProxy rejected the candidate, and `Apart` that the node runs a local configuration instead.
+/// Returns a canary's state and its error message, if any. In the API, `Silent` means unreachable. `Refused` means
+/// that HAProxy rejected the candidate. `Apart` means that the node runs a local configuration instead.
 fn node_state(member: Option<&Member>, rollout: &Rollout) -> (v1::rollout_node::State, String) {
     use v1::rollout_node::State;
     let Some(member) = member.filter(|member| member.liveness.is_live()) else {
@@ -70,8 +70,8 @@ fn node_state(member: Option<&Member>, rollout: &Rollout) -> (v1::rollout_node::
     }
 }
 
-/// Converts the traffic of the canaries (`nodes`) and of the nodes on the old spec (`others`) to its API message.
-/// `settled` means that there is a verdict, and `suspicion` is the alarm that suspended the wave until its retry.
+/// Builds the API message that compares the canaries (`nodes`) with the nodes on the old spec (`others`). `settled`
+/// means that there is a verdict. `suspicion` describes a suspected regression that has suspended the wave.
 pub(crate) fn comparison_message(status: RolloutStatus) -> v1::RolloutComparison {
     let traffic = |counts: Counts| v1::RolloutTraffic {
         requests: counts.responses,

@@ -1,7 +1,7 @@
 //! The transitions of a rollout: whether a spec needs one, and how it advances, pauses and rolls back.
 //!
-//! An *automatic* rollout has a `plan` of waves, indexed from 0; a manual canary has none. `Rollout::submitted` is the
-//! digest of the candidate as submitted, and identifies the rollout.
+//! An *automatic* rollout has a `plan` of waves, indexed from 0. A manual canary has no plan. A rollout is identified
+//! by `Rollout::submitted`, the digest of its candidate before any edits.
 //!
 //! In the *last wave*, the candidate has been promoted to the fleet's spec, but its traffic is still being analysed.
 
@@ -25,7 +25,7 @@ use super::status::rollout_message;
 use crate::commit::CommitCause;
 use crate::rollout_store::{RolloutEnding, node_names};
 
-/// The rollout options of `ApplySpec`. [`v1::ApplySpecRequest`] documents them under their released names.
+/// The rollout options of `ApplySpec`. [`v1::ApplySpecRequest`] documents them under their protobuf names.
 #[derive(Default)]
 pub(crate) struct ApplyOptions {
     pub(crate) client_supports_rollouts: bool,
@@ -49,11 +49,11 @@ pub(crate) enum Delivery {
     Direct,
     /// The fleet has only one load balancer. The caller commits the spec, and the leader analyses it under this plan.
     WithoutCanary(Box<RolloutPlan>),
-    /// The submitted spec equals the current spec, so the caller aborts this rollout of a different candidate.
+    /// The user resubmitted the current spec while a canary runs a different spec. The caller aborts that rollout.
     Aborts(Arc<Rollout>),
-    /// The caller starts this rollout. The document is the current spec, which the rollout is based on.
+    /// The caller starts this rollout. The document is the current spec.
     Waves(Arc<Document>, Box<NewRollout>),
-    /// A rollout of the same spec is already in progress. The document is the current spec, which it is based on.
+    /// A rollout of the submitted spec is already in progress. The document is the current spec.
     InProgress(Arc<Document>, Arc<Rollout>),
 }
 
@@ -73,15 +73,14 @@ impl Rollouts {
             return Ok(Delivery::Direct);
         };
 
-        // Handle an unchanged spec, and a rollout that is already in progress.
         let digest = Digest::of(spec.as_bytes());
         let in_progress = self.active_rollout(&current);
         if current.body() == spec {
             let unpromoted = in_progress.filter(|rollout| rollout.promoted().is_none());
             return Ok(unpromoted.map_or(Delivery::Direct, Delivery::Aborts));
         }
-        // If a part changes during the rollout, both the candidate and a resubmitted spec get the new part. The spec
-        // then matches the patched candidate instead of the `submitted` digest.
+        // If a part changes during the rollout, a resubmitted spec includes the new part and no longer matches
+        // `submitted`. The candidate has the new part too, so also compare with the candidate's current digest.
         let is_resubmitted = |rollout: &Rollout| {
             let patch = rollout.patch_for(current.revision_id().digest);
             rollout.submitted == digest || patch.is_some_and(|patch| patch.result == digest)
@@ -106,7 +105,7 @@ impl Rollouts {
         }
         let eligible = self.eligible_nodes(spec).await;
         if !options.replace_active_rollout {
-            // Another rollout may have started while the previous step waited for the nodes' traffic data.
+            // Another rollout may have started while `eligible_nodes` was querying the nodes.
             self.ensure_no_automatic_rollout()?;
         }
         let (first_wave, no_canaries) = (0, BTreeSet::new());
@@ -136,8 +135,8 @@ impl Rollouts {
         Ok(Delivery::Waves(current, new_rollout.into()))
     }
 
-    /// Fails if the last rollback was of the candidate with `digest`, because of a regression or an abort. Such a
-    /// candidate needs `--again`.
+    /// Fails if the most recent rollback was a regression or an abort of the candidate `digest`. The user must pass
+    /// `--again` to retry such a candidate.
     fn ensure_not_rolled_back(&self, digest: Digest) -> Result<(), Failure> {
         let last_rollback = self.fleet.overrides.newest().value.rollback.clone();
         if let Some(rollback) = last_rollback
@@ -149,8 +148,7 @@ impl Rollouts {
         Ok(())
     }
 
-    /// Returns the automatic rollout in progress: either its candidate is based on `current`, or its candidate has been
-    /// promoted to `current` and the last wave is still being analysed.
+    /// Returns the automatic rollout that is in progress for the spec `current`, in a canary wave or in its last wave.
     fn active_rollout(&self, current: &Document) -> Option<Arc<Rollout>> {
         let revision_id = current.revision_id();
         let rollout = self.fleet.overrides.unexpired().rollout?;
@@ -177,8 +175,8 @@ impl Rollouts {
         waves.iter().map(ToString::to_string).collect()
     }
 
-    /// Returns the rollout plan for replacing `current` with `spec`. The `rollout` rules of `current` take precedence.
-    /// Returns `None` if neither spec has rules, or if the change does not affect clients.
+    /// Returns the rollout plan for replacing `current` with `spec`. If both specs have `rollout` rules, those of
+    /// `current` apply. Returns `None` if neither spec has rules, or if the change does not affect clients.
     fn rollout_plan(
         &self,
         current: &Document,
@@ -197,7 +195,7 @@ impl Rollouts {
         })
     }
 
-    /// Starts the next wave of `rollout`, which writes the overrides, or promotes its candidate, which writes the spec.
+    /// Starts the next wave of `rollout` by writing the overrides, or promotes the candidate by writing the spec.
     pub(crate) async fn advance(
         &self,
         rollout: &Rollout,
@@ -232,13 +230,12 @@ impl Rollouts {
         Ok(written.await?.into())
     }
 
-    /// Selects the wave of `plan` that `rollout` runs next, and its nodes.
     async fn select_next_wave(&self, rollout: &Rollout, plan: &RolloutPlan) -> NextWave {
         let eligible = match self.fleet.rollout() {
             Some((_, candidate)) => self.eligible_nodes(&candidate).await,
             None => Vec::new(),
         };
-        // A rollout without nodes has not started its current wave, or must restart it.
+        // A rollout without nodes is either new or suspended, so its current wave still has to run.
         let first_wave = if rollout.nodes.is_empty() {
             plan.wave
         } else {
@@ -360,7 +357,6 @@ impl Rollouts {
     }
 }
 
-/// Returns the error for a change that must wait until `rollout` has ended.
 fn in_progress_error(rollout: &Rollout) -> Failure {
     let plan = rollout.plan.as_ref();
     let waves = plan.map_or(0, |plan| plan.rules.waves.len());
@@ -393,7 +389,7 @@ fn expect_same_wave(stored: &Rollout, expected: &Rollout) -> Result<(), Failure>
     }
 }
 
-/// Fails unless `expected` is empty or is the digest of the rollout's candidate.
+/// Fails if `expected` is not the digest of the rollout's candidate. An empty `expected` matches any candidate.
 pub(crate) fn expect_digest(rollout: &Rollout, expected: &str) -> Result<(), Failure> {
     let expected: Option<Digest> = optional("expected_digest", expected)?;
     match expected.is_none_or(|expected| rollout.submitted == expected) {

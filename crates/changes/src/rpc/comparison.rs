@@ -16,9 +16,9 @@ use crate::validate::undo::{check_undo, undone_part_changes};
 #[derive(Clone, Copy)]
 pub(super) struct PlannedSpec<'a> {
     pub(super) text: &'a str,
-    /// Whether the spec brings its own parts. Otherwise it keeps the newest ones.
+    /// Whether the request replaces the teams' parts. Otherwise the newest parts are kept.
     pub(super) replaces_parts: bool,
-    /// The caller, whose own changes never count as undone. `None` skips the search for undone changes.
+    /// The caller. Only other users' changes are reported as undone. `None` skips the search for undone changes.
     pub(super) author: Option<&'a str>,
 }
 
@@ -71,7 +71,7 @@ impl Changes {
         })
     }
 
-    /// Returns a warning for each recent change by another user, to the spec or to a part, that `spec` would undo.
+    /// Warns about other users' recent changes that `spec` would undo, including changes to parts.
     async fn undone_changes(
         &self,
         (base_text, spec): (&str, &str),
@@ -90,8 +90,8 @@ impl Changes {
         Ok(undone)
     }
 
-    /// Plans a spec that was rejected because it has content that only an admin may submit to HAProxy. The plan has
-    /// only the comparison; the spec is neither validated nor tested.
+    /// Plans a spec that was rejected because it has admin-only content, such as `raw` text. That content must not
+    /// reach HAProxy. The spec is therefore only compared with the fleet's spec, and is neither validated nor tested.
     ///
     /// Fails with `rejection` if the spec was rejected for any other reason.
     pub(super) async fn unvalidated_plan(
@@ -113,7 +113,7 @@ impl Changes {
     }
 }
 
-/// Returns whether two specs differ at most in formatting and comments, including those of a complete haproxy.cfg.
+/// Returns whether two specs differ only in formatting and comments, either in the YAML or inside `haproxy_cfg`.
 fn is_equivalent(a: &LoadedSpec, b: &LoadedSpec) -> bool {
     let settings = |loaded: &LoadedSpec| Spec {
         haproxy_cfg: loaded.spec.haproxy_cfg.as_deref().map(directives),
@@ -131,8 +131,8 @@ fn directives(haproxy_cfg: &str) -> String {
     lines.join("\n")
 }
 
-/// Counts the routing tests that an `accepted` spec has passed. A failed test that does not cause a rejection is among
-/// the `warnings`.
+/// Counts the routing tests that an `accepted` spec has passed. Some test failures do not reject a spec. Those failures
+/// appear in `warnings`, and are subtracted from the total.
 pub(super) fn count_passed_tests(accepted: &RenderedSpec, warnings: &[Diagnostic]) -> u32 {
     if !accepted.enforces_tests {
         return 0;

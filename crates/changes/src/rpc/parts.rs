@@ -56,8 +56,8 @@ pub async fn plan(
         .map_err(|status| inline_spec_locations(Failure::Remote(status.into())))?
         .into_inner();
 
-    // `PlanSpec` compared with the newest revision, in which another team may have changed its parts since `current`
-    // was read. Compare with `current` instead, so that the diff shows only this part.
+    // The diff from `PlanSpec` is against the newest revision. Another team may have changed a part since `current` was
+    // read. Compute the diff against `current` instead, so that it shows only this part.
     plan.base_revision = current.revision().to_string();
     plan.diff =
         block_in_place(|| parts::diff((&plan.base_revision, &stored), ("this file", &proposed)));
@@ -65,7 +65,7 @@ pub async fn plan(
     plan.waves.clear();
     plan.warnings
         .retain(|warning| concerns(&warning.clone().into(), id));
-    // `undoes` repeats the messages of some warnings, so drop those whose warning was just removed.
+    // Each entry of `undoes` duplicates a warning. Drop the entries whose warning was just removed.
     let is_reported = |undo: &String| plan.warnings.iter().any(|warning| warning.message == *undo);
     plan.undoes.retain(is_reported);
     Ok(Response::new(plan))
@@ -155,10 +155,10 @@ pub async fn list(
     }))
 }
 
-/// Describes `part`. A part that was written together with the spec has no timestamp, so the time of that write is
-/// looked up in `history`, which is sorted newest first.
+/// Describes `part`. A part has no timestamp if an admin applied it together with the spec. The time of that write is
+/// then looked up in `history`, which is sorted newest first.
 fn part_info(part: &LoadedPart, stored: &StoredPart, history: &[Header]) -> v1::PartInfo {
-    // That write is the first change of the whole spec after `stored.previous`, the revision that it was based on.
+    // The admin's write is the first revision after `stored.previous` that is not a part change.
     let written_with_spec = || {
         let mut headers = history
             .iter()
@@ -187,8 +187,8 @@ fn part_info(part: &LoadedPart, stored: &StoredPart, history: &[Header]) -> v1::
     }
 }
 
-/// Splits a write request, and rejects a caller who is neither an admin nor a member of any team. The writer later
-/// authorizes the caller for the specific part.
+/// Unpacks a write request. Rejects a caller who is neither an admin nor a member of any team. This is only a coarse
+/// check: `SpecWriter` later authorizes the caller for the specific part.
 fn split_team_request<T>(
     fleet: &Fleet,
     method: &'static str,
@@ -201,7 +201,7 @@ fn split_team_request<T>(
     let authorize = |team| access::authorize_for_team(&caller, method, spec, team);
     let mut teams = spec.into_iter().flat_map(|spec| &spec.teams);
     if !teams.any(|team| authorize(Some(&team.name)).is_ok()) {
-        // The caller is in no team, or the spec has none. The caller then needs the role that `method` requires.
+        // A caller who is in no team needs the role that `method` requires.
         authorize(None).map_err(|_| Failure::NoTeam(caller.identity.principal.to_string()))?;
     }
     Ok((audit_context(&request), caller, request.into_inner()))
@@ -212,7 +212,7 @@ async fn parse(text: String, permit: Option<Permit>) -> Result<LoadedPart, Failu
     parsed.map_err(Failure::InvalidSpec)
 }
 
-/// Returns the intent of a part change, which always needs a quorum.
+/// Returns the intent of a part change. A part change cannot be forced, so it always needs a quorum.
 fn intent(caller: &Caller, comment: String, default_comment: &str) -> WriteIntent {
     let comment = match comment.is_empty() {
         true => default_comment.to_owned(),
@@ -230,7 +230,7 @@ fn parse_expected_digest(expected_digest: Option<&str>) -> Result<ExpectPart, Fa
     Ok(optional("expected_digest", digest)?.map_or(ExpectPart::Absent, ExpectPart::Digest))
 }
 
-/// Writes `change`, and responds with the warnings that concern its part and, for a rollback, the restored revision.
+/// Commits `change`. The response omits warnings that are unrelated to the changed part.
 async fn commit(
     changes: &Changes,
     change: &PartChange,
@@ -259,8 +259,8 @@ fn concerns(warning: &Diagnostic, id: &PartId) -> bool {
     }
 }
 
-/// Moves the location of each error in the fleet's spec into its message, so that a client does not attribute the line
-/// number to the part file.
+/// Rewrites errors that are located in the fleet's spec, by moving their line number into the message. Otherwise the
+/// client would take the number for a line of the part file.
 fn inline_spec_locations(failure: Failure) -> Failure {
     let errors = match &failure {
         Failure::InvalidSpec(errors) => errors.0.clone(),

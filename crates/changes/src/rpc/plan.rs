@@ -21,8 +21,8 @@ use crate::parts;
 
 const DNS_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Validates the spec, then plans it on this node and, unless `this_node_only` is set, on every other live node.
-/// The node that collects the plans sets `this_node_only` in its requests to the others.
+/// Validates the spec, and plans it on every live node. The node that receives the user's call is the *coordinator*. It
+/// requests each other node's plan with `this_node_only` set.
 pub async fn plan(
     changes: &Changes,
     request: Request<v1::PlanSpecRequest>,
@@ -54,15 +54,15 @@ pub async fn plan(
     let planned = PlannedSpec {
         text: spec,
         replaces_parts,
-        // Only the node that collects the plans searches for undone changes, which needs the author.
+        // Only the coordinator searches for undone changes. `None` disables that search.
         author: (!this_node_only).then_some(&author),
     };
 
     // Resolving the files moves lines, so map line numbers in errors back to the submitted text.
     let shift_lines = |failure| resolved.shift.failure(failure);
 
-    // Render and validate the spec. With `allow_unvalidated`, a spec with content that only an admin may submit gets a
-    // plan that has only the comparison with the current spec.
+    // Rendering fails if the spec has content that only an admin may submit, and the caller is not an admin. With
+    // `allow_unvalidated`, the caller still gets a comparison with the current spec.
     let rendered = changes.local.renderer.read(spec, origin);
     let mut rendered = match rendered.map_err(shift_lines) {
         Err(failure) if allow_unvalidated => {
@@ -71,7 +71,7 @@ pub async fn plan(
         }
         rendered => rendered?,
     };
-    // With `this_node_only`, the collecting node runs the routing tests and checks the features.
+    // Only the coordinator runs the routing tests and checks that the binary has the required features.
     rendered.enforces_tests = !this_node_only;
     if !this_node_only {
         rendered.check_features(changes.validator.features)?;
@@ -81,7 +81,6 @@ pub async fn plan(
         .shift
         .diagnostics(report.map_err(shift_lines)?.warnings);
 
-    // Compute the results that apply to the whole fleet.
     let waves = changes.rollouts.planned_waves(spec);
     if !waves.is_empty() {
         let accepted_frontends = BTreeSet::new();
@@ -95,7 +94,6 @@ pub async fn plan(
     let passed_tests = count_passed_tests(&rendered, &warnings);
     let orders = changes.certificate_orders(&rendered, permission).await;
 
-    // Collect each node's plan.
     let mut nodes = Vec::new();
     // A witness counts towards the quorum but runs no HAProxy, so it has no plan.
     if !changes.local.renderer.is_witness {
@@ -191,8 +189,7 @@ impl Changes {
         descriptions
     }
 
-    /// Returns a warning if `name` does not resolve, or resolves to an address that no node reports. A lookup that
-    /// times out gives no warning.
+    /// Warns if `name` does not resolve, or if one of its addresses belongs to no node. A timeout gives no warning.
     async fn dns_warning(&self, name: &str) -> Option<String> {
         let lookup = tokio::time::timeout(DNS_LOOKUP_TIMEOUT, tokio::net::lookup_host((name, 80)));
         let resolved: Vec<_> = match lookup.await.ok()? {

@@ -4,7 +4,7 @@
 //!
 //! | Field | Meaning |
 //! |---|---|
-//! | `accept` | The proxies that the analysis ignores |
+//! | `accept` | The frontends and backends that the analysis ignores |
 //! | `lasting` | The duration of a manual canary |
 //! | `next` | The earliest start of the next wave |
 //! | `taken_back` | The last rollback |
@@ -46,7 +46,7 @@ pub async fn start(
     let duration = parse_duration(request.lasting)?.unwrap_or(DEFAULT_CANARY_DURATION);
 
     let replacement = parts::replacement(request.parts, request.with_parts)?;
-    // The candidate includes the teams' parts, so they must not change until it is stored.
+    // The candidate includes the teams' parts, so the parts must not change until the candidate is stored.
     let _parts_guard = rollouts.writer.lock_parts().await;
     let expected = optional("expected_revision", &request.expected_revision)?;
     let expected = parts::precondition(&rollouts.fleet, expected, &replacement)?;
@@ -87,15 +87,15 @@ pub async fn start(
     }))
 }
 
-/// Returns the rollout in progress, if any, and the last promotion and rollback. If the request names a `revision`, the
-/// analysis is that revision's instead of the current wave's.
+/// Returns the rollout in progress, if any, and the last promotion and rollback. The response's `analysis` covers the
+/// requested `revision`, or by default the current wave.
 pub async fn get(
     rollouts: &Rollouts,
     request: Request<v1::GetRolloutRequest>,
 ) -> RpcResult<v1::GetRolloutResponse> {
     let request = request.into_inner();
-    // Read the rollout first. If it ends between the two reads, the response contains both the rollout and its outcome,
-    // rather than neither.
+    // Read the rollout before the overrides, which record its outcome. In the opposite order, a rollout that ends
+    // between the two reads would be missing from the response, and so would its outcome.
     let canary_rollout = rollouts.fleet.rollout();
     let promoted_rollout = rollouts.fleet.promoted_rollout();
     let overrides = rollouts.fleet.overrides.newest();
@@ -113,14 +113,14 @@ pub async fn get(
         ..v1::GetRolloutResponse::default()
     };
 
-    // Without a canary, there is either no rollout, or a promoted one whose last wave is still being monitored.
+    // If no canary is running, a promoted rollout may still be in its last wave.
     let Some((rollout, candidate_text)) = canary_rollout else {
         let view = rollouts.fleet.view();
         response.rollout = promoted_rollout.map(|rollout| rollout_message(&view, &rollout));
         return Ok(Response::new(response));
     };
 
-    // Add the progress of the wave that the rollout controller is analysing, unless that wave belongs to another rollout.
+    // Add the progress of the current wave. Ignore the controller's status if it is still about an earlier rollout.
     let status = rollouts.status.borrow().clone();
     let status = status.filter(|status| status.candidate_digest == rollout.submitted);
     let mut rollout = Rollout::clone(&rollout);
@@ -159,7 +159,7 @@ pub async fn get(
     }))
 }
 
-/// Starts the next wave, or makes the candidate the spec if that wave is the last or the request sets `all`.
+/// Starts the next wave. If no canary wave is left, or if the request sets `all`, promotes the candidate instead.
 pub async fn promote(
     rollouts: &Rollouts,
     request: Request<v1::PromoteRolloutRequest>,

@@ -42,8 +42,8 @@ pub async fn get<A: Admin>(
 
     let renderer = &changes.local.renderer;
     let uses_stored_spec = text.is_empty();
-    // Resolving a submitted spec adds the digests of its files to its text, which moves lines. `shift` maps line numbers
-    // back to the text that the caller sent.
+    // Resolving a submitted spec inserts the digests of its files, which moves lines. `shift` maps line numbers back to
+    // the text that the caller sent.
     let (spec, shift) = if uses_stored_spec {
         let document = changes.fleet.revision(None)?;
         let spec = renderer.read(document.body(), SpecOrigin::Stored);
@@ -80,7 +80,7 @@ pub async fn get<A: Admin>(
     Ok(Response::new(route))
 }
 
-/// Moves each rule in `traces` to its line in the text that the caller sent.
+/// Maps the line number of each rule in `traces` back to the text that the caller sent.
 fn shift_rule_lines(traces: &mut [RouteTrace], shift: LineShift) {
     for trace in traces {
         let differences = trace.differences.iter_mut().map(|(rule, _)| rule);
@@ -160,15 +160,15 @@ fn route_test(request: v1::GetRouteRequest) -> Result<RouteTest, Failure> {
     }
 }
 
-/// Returns an error for the request field `name`, or for `url` if `name` is not a field of the request.
+/// Returns an error for the request field `name`. An unknown `name` is attributed to the field `url`.
 fn invalid_field(name: &str, problem: String) -> Failure {
     let mut fields = ["method", "headers", "from", "to"].into_iter();
     let field = fields.find(|field| *field == name);
     Failure::invalid(field.unwrap_or("url"), problem)
 }
 
-/// Combines the `traces` of one request, one per HTTP version, into a response. Traces that differ from the first are
-/// listed in `other_protocols`. Returns `None` if there are no traces.
+/// Combines the `traces` of a request into one response. There is a trace for each HTTP version. Traces that differ
+/// from the first are listed in `other_protocols`. Returns `None` if there are no traces.
 pub fn route_message(traces: Vec<RouteTrace>) -> Option<v1::GetRouteResponse> {
     let mut traces = traces.into_iter();
     let first = traces.next()?;

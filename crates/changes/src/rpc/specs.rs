@@ -57,7 +57,7 @@ pub async fn check(
     let mut rendered_spec = rendered_spec.map_err(|failure| shift.failure(failure))?;
     rendered_spec.enforces_tests = !without_tests;
 
-    // Another agent sets `this_node_only` to use this node's HAProxy, and makes the fleet-wide checks itself.
+    // `this_node_only` means that another agent wants only this node's HAProxy check. That agent does the other checks.
     let report = match this_node_only {
         true => {
             changes
@@ -83,7 +83,7 @@ pub async fn check(
     }))
 }
 
-/// Marks a call for the audit log if the caller submitted a spec. An empty `spec` selects the stored spec instead.
+/// Audits the call if the caller submitted a spec. An empty `spec` refers to the stored spec, and is not audited.
 pub(crate) fn audit_proposal<T>(request: &Request<T>, spec: &str) {
     if !spec.is_empty() {
         audit_context(request).set_subject("a proposed spec");
@@ -155,7 +155,7 @@ pub async fn apply(
     let intent = intent.with_preparation_time(request.spent);
     Ok(match changes.apply(proposal, intent).await? {
         Applied::Committed(written) => written.into_response(&audit),
-        // The spec is the candidate of a rollout, so any write was to the overrides.
+        // Starting a rollout writes the overrides and not the spec, so audit that revision.
         Applied::Staged {
             response,
             overrides_revision,
@@ -248,7 +248,7 @@ pub async fn get(
     }))
 }
 
-/// Lists the spec's revisions, its conflicts and, as `tried`, the candidates that were rolled back.
+/// Lists the spec's revisions and conflicts. The field `tried` lists the candidates that were rolled back.
 pub async fn history(
     changes: &Changes,
     request: Request<v1::ListSpecHistoryRequest>,
@@ -293,12 +293,11 @@ pub async fn diff(
     );
     let [from_revision, to_revision] = [&from, &to].map(|document| document.revision().to_string());
     let old = (from_revision.as_str(), from.body());
-    // The scope lists what a rollback restores, which is the opposite of what it keeps.
     let scope = RollbackScope {
         feeds: !request.keep_feeds,
         parts: !request.keep_parts,
     };
-    // To preview a rollback, compare with the text that it would restore, which keeps the newest feeds or parts.
+    // The `keep_` flags request a rollback preview. Compare with the text that the rollback would commit.
     let new = match request.keep_feeds || request.keep_parts {
         true => restored_text(&changes.fleet, &to, scope)?,
         false => to.body().to_owned(),
@@ -317,7 +316,7 @@ pub async fn schema(_: Request<v1::GetSpecSchemaRequest>) -> RpcResult<v1::GetSp
     Ok(Response::new(v1::GetSpecSchemaResponse { json_schema }))
 }
 
-/// Lists the files of a spec revision or, if the request has a `name`, returns only that file, with its content.
+/// Lists the files of a spec revision. If the request has a `name`, returns only that file and includes its content.
 pub async fn files(
     fleet: &Fleet,
     request: Request<v1::GetSpecFilesRequest>,
@@ -326,7 +325,7 @@ pub async fn files(
     let document = fleet.revision(optional("revision", &revision)?)?;
     let loaded = fleet.specs.read(&document);
     let loaded = loaded.map_err(Failure::InvalidSpec)?;
-    // `loaded` has the content of each file. Only the entries in the text still show which files are attachments.
+    // `loaded` has the content of each file, but does not show which files are attachments. Read that from the text.
     let entries = match loaded.spec.files.is_empty() {
         true => FileEntries::new(),
         false => parse_entries(document.body())?,

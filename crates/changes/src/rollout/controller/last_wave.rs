@@ -1,9 +1,9 @@
 //! Monitors the last wave of a rollout, in which the candidate is promoted to the fleet's spec and reaches all
 //! remaining nodes.
 //!
-//! No baseline nodes remain for comparison, so each node that has just received the spec compares its traffic with its
-//! own history. The leader rolls back to the previous revision if these analyses find a regression, or if an HAProxy
-//! rejects the spec or stops responding.
+//! No node runs the old spec any more, so there is no control group. Instead, each node that has just received the spec
+//! compares its traffic with its own history. The leader rolls back to the previous revision if these analyses find a
+//! regression, or if an HAProxy rejects the spec or stops responding.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -27,20 +27,20 @@ const GRACE_PERIOD: Duration = Duration::from_secs(35);
 pub(super) struct LastWave {
     /// The digest of the candidate as submitted ([`Rollout::submitted`]), which identifies the rollout.
     candidate_digest: Digest,
-    /// The result of the previous wave, which led to the promotion. It is kept until the overrides record it.
+    /// The result of the canary wave that led to the promotion. It is kept here until it is written to the overrides.
     promotion_conclusion: Option<Conclusion>,
     processes: BTreeMap<NodeId, ProcessCheck>,
     started_at: Instant,
-    /// The first reason to roll back. It is kept so that the next poll retries a failed rollback.
+    /// The first reason to roll back. It is kept so that the next poll can try again if the rollback fails.
     rollback_reason: Option<String>,
 }
 
 impl LastWave {
     /// Starts monitoring two groups of live nodes:
     ///
-    /// - The canaries that run the candidate. They report it as a `local_config`, so the next group excludes them.
-    /// - The load balancers that follow the fleet's spec. Those that already fail to apply another revision are left
-    ///   out, because their failure predates this rollout.
+    /// - The load balancers that run the fleet's spec. A node that is already failing on another revision is left out,
+    ///   because that failure predates this rollout.
+    /// - The canaries. The first group does not include them, because they report the candidate as a `local_config`.
     pub(super) fn new(
         view: &View,
         rollout: &Rollout,
@@ -83,8 +83,7 @@ impl LastWave {
                     ..
                 }) if *failed == revision => Observation::Rejected(error.clone()),
                 _ => {
-                    // `ProcessCheck` only needs to know whether HAProxy responds. It ignores `is_candidate`, and the
-                    // degraded backends that `member` would supply.
+                    // These arguments are placeholders: `ProcessCheck` only needs to know whether HAProxy responds.
                     let (member, is_candidate) = (None, true);
                     poll::observation(response, member, is_candidate)
                 }
@@ -104,9 +103,10 @@ impl LastWave {
         None
     }
 
-    /// Returns how the rollout ends, or `None` if monitoring continues. Any failure ends it immediately. Otherwise it
-    /// completes once the analyses have a conclusion and the minimum analysis time (`settle`) has passed. A rollout
-    /// without a canary needs only the conclusion. Analyses still pending after [`GRACE_PERIOD`] are inconclusive.
+    /// Returns how the rollout ends, or `None` if monitoring continues. Any failure ends the rollout immediately.
+    ///
+    /// Otherwise the rollout completes when the analyses have concluded and `settle` has passed. A rollout that had no
+    /// canary does not wait for `settle`. Analyses that outlast [`GRACE_PERIOD`] count as inconclusive.
     async fn evaluate(
         &mut self,
         rollouts: &Rollouts,

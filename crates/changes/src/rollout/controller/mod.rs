@@ -1,8 +1,8 @@
 //! The leader's loop that analyses canaries, advances rollouts and rolls them back.
 //!
-//! The crate `hafleet_rollout` makes the decisions from the statistics that [`poll`] collects. An *alarm* is a
-//! suspected regression, after which the wave may be *suspended*: the leader empties the stored rollout's node list, so
-//! the canaries return to the current spec. A *retry* then runs the candidate on them again, to confirm the alarm.
+//! [`poll`] collects statistics, and the crate `hafleet_rollout` analyses them. An *alarm* is a suspected regression.
+//! After an alarm, the leader may *suspend* the wave by emptying the stored rollout's node list. The canaries then
+//! return to the current spec. A *retry* runs the candidate on them again, to confirm the alarm.
 //!
 //! The *last wave* has no canaries: the candidate has become the spec, and [`last_wave`] monitors it on all nodes.
 
@@ -32,7 +32,7 @@ use poll::Poller;
 pub const SCHEDULE: Schedule = Schedule::every_ms(30_000).backoff_ms(1_000, 5_000);
 
 /// How long a rollout may stay *unassigned*, which means that it lists no nodes. A new rollout is unassigned while the
-/// leader waits for the candidate's new discovery sources, so this timeout is longer than that wait.
+/// leader waits for the candidate's new discovery sources to respond. This timeout must be longer than that wait.
 const UNASSIGNED_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub struct RolloutController {
@@ -42,11 +42,11 @@ pub struct RolloutController {
 
     /// The canary wave that this node is analysing. Never the last wave.
     wave: Option<Wave>,
-    /// The rollout in the previous round, for detecting its end.
+    /// The rollout that was running in the loop's previous round. It is used to detect that the rollout has ended.
     previous_rollout: Option<Arc<Rollout>>,
     /// The monitoring of a candidate that has just been promoted to all nodes.
     last_wave: Option<LastWave>,
-    /// When this node first saw that the rollout is unassigned. `None` while this node analyses one of its waves.
+    /// When this node first saw that the rollout is unassigned. `None` while this node is analysing a wave.
     unassigned_since: Option<Instant>,
     /// When the loop must wake up for its next poll, or for [`UNASSIGNED_TIMEOUT`]. Each round sets it again.
     next_poll: Option<Instant>,
@@ -54,7 +54,7 @@ pub struct RolloutController {
 
 /// A canary wave that this node is analysing.
 struct Wave {
-    /// The rollout with all its canaries, even while the wave is suspended.
+    /// A copy of the stored rollout. Unlike the stored rollout, it lists the canaries even during a suspension.
     rollout: Arc<Rollout>,
     poller: Poller,
     started_at: Instant,
@@ -65,7 +65,7 @@ struct Wave {
     wait_reason: String,
 }
 
-/// The cause of a rollback. If the candidate is at fault, a user must pass `--again` to roll it out once more.
+/// The cause of a rollback. If the candidate was the cause, a user must pass `--again` to roll it out a second time.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum RollbackCause {
     Candidate,
@@ -87,8 +87,7 @@ impl RolloutController {
         }
     }
 
-    /// Polls the current wave once, and acts on the result. Starts the analysis first if the wave is new to this node.
-    /// If no rollout is active, polls the last wave instead.
+    /// Polls the current canary wave or last wave once, and acts on the result.
     async fn poll_wave(&mut self) -> Result<(), Failure> {
         let Some(rollout) = self.active_rollout() else {
             (self.wave, self.unassigned_since) = (None, None);
@@ -120,11 +119,11 @@ impl RolloutController {
         self.wave = Some(wave);
 
         let Some(action) = action else {
-            // The analysis demands no action, so advance or pause the rollout if the wave has a verdict by now.
+            // The analysis has not asked for a rollback, suspension or retry. Check whether the wave has a verdict.
             return self.act_on_verdict(&rollout).await;
         };
         self.store_action(&rollout, action).await?;
-        // The action has been stored. A failed write returns early, and leaves the action pending for the next round.
+        // If the write above fails, the action stays pending and the next round tries again.
         if let Some(wave) = &mut self.wave {
             wave.pending_action = None;
         }
@@ -162,7 +161,6 @@ impl RolloutController {
         overrides.rollout_for(spec_digest).cloned()
     }
 
-    /// Sets up the analysis of the canaries of `rollout`. Writes nothing.
     async fn start_analysis(&self, rollout: Arc<Rollout>) -> Wave {
         let rollouts = &self.rollouts;
         let candidate = rollouts.fleet.rollout().map(|(_, candidate)| candidate);
@@ -170,7 +168,7 @@ impl RolloutController {
         let mut baselines = rollouts.fetch_baselines(&rollout.nodes).await;
         let coverage = scope.coverage(&baselines);
         let mut canaries = Vec::from_iter(rollout.nodes.iter().cloned());
-        // The poller prefers the first canaries, so start with those whose traffic exercises most of the change.
+        // The poller takes only the first few canaries. Put those first whose traffic exercises most of the change.
         canaries.sort_by_key(|node| std::cmp::Reverse(coverage.get(node)));
         let drained = rollouts.fleet.overrides.unexpired().nodes;
         let poller = Poller::new(&self.view.borrow(), &canaries, &drained);
@@ -185,10 +183,10 @@ impl RolloutController {
         }
     }
 
-    /// Recovers a rollout once it has been unassigned for [`UNASSIGNED_TIMEOUT`]. A rollout with a plan of waves
-    /// advances. A manual rollout (`apply --canary`), which has no plan, is rolled back.
+    /// Recovers a rollout once it has been unassigned for [`UNASSIGNED_TIMEOUT`]. That happens if the previous leader
+    /// failed during a suspension, or while it was polling new discovery sources.
     ///
-    /// A rollout stays unassigned if the leader fails while it polls new discovery sources, or during a suspension.
+    /// A rollout with a plan of waves advances. A manual rollout (`apply --canary`) has no plan, and is rolled back.
     async fn recover_unassigned_rollout(&mut self, rollout: &Arc<Rollout>) -> Result<(), Failure> {
         let since = *self.unassigned_since.get_or_insert_with(Instant::now);
         if since.elapsed() < UNASSIGNED_TIMEOUT {
@@ -230,7 +228,7 @@ impl RolloutController {
     ) -> Result<(), Failure> {
         tracing::warn!(reason, "rolling back the rollout");
         let change = |overrides: &mut Overrides| {
-            // A suspended rollout lists no nodes. Restore them, so that the rollback record has them.
+            // A suspended rollout lists no nodes. Restore the list, so that the rollback record names the canaries.
             if let Some(rollout) = &mut overrides.rollout {
                 Arc::make_mut(rollout).nodes.clone_from(&expected.nodes);
             }
@@ -306,14 +304,14 @@ impl Wave {
         // While an action is pending, the stored rollout may not reflect the state of the analysis yet.
         let has_stored_suspension =
             self.progress().suspension.is_some() && self.pending_action.is_none();
-        // Storing the suspension emptied the node list, and this node has not started the retry. If the list has
-        // nodes again, another writer has restarted the wave, which then needs a new analysis.
+        // A stored suspension empties the node list until this node retries the wave. If the list has nodes before
+        // then, another writer has restarted the wave. A restarted wave needs a new analysis.
         let was_restarted = has_stored_suspension && !stored.nodes.is_empty();
         has_same_candidate_and_nodes(stored, &self.rollout) && !was_restarted
     }
 
-    /// Replaces the wave's rollout with `stored`, which has the current deadline. During a suspension, `stored` lists
-    /// no nodes, so the wave keeps its own copy, which still names the canaries for the retry.
+    /// Replaces the wave's rollout with `stored`, to pick up the current deadline. During a suspension, `stored` lists
+    /// no nodes. The wave then keeps its own copy, because the retry needs the list of canaries.
     fn with_stored_rollout(mut self, stored: Arc<Rollout>) -> Self {
         if !stored.nodes.is_empty() {
             self.rollout = stored;
@@ -322,7 +320,7 @@ impl Wave {
     }
 }
 
-/// Returns whether `stored` has the candidate and the nodes of `expected`. An unassigned `stored` matches any nodes.
+/// Returns whether both rollouts have the same candidate and nodes. If `stored` is unassigned, the nodes are ignored.
 fn has_same_candidate_and_nodes(stored: &Rollout, expected: &Rollout) -> bool {
     let has_same_nodes = stored.nodes == expected.nodes || stored.nodes.is_empty();
     stored.submitted == expected.submitted && has_same_nodes
@@ -334,7 +332,8 @@ impl LeaderTask for RolloutController {
     const CATCH_UP_DELAY: Option<Duration> = None;
 
     async fn changed(&mut self) {
-        // Wake up as soon as all canaries run the candidate, because the analysis starts with the next poll.
+        // The analysis starts at the first poll after all canaries have switched to the candidate. Wake up for that
+        // poll immediately.
         let wave = self.wave.as_ref();
         let has_started = |view: &Arc<View>| {
             wave.is_some_and(|wave| wave.poller.all_just_started_candidate(view, &wave.rollout))

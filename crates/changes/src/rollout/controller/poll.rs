@@ -22,7 +22,7 @@ use crate::rollout::Rollouts;
 const MAX_NODES: usize = 10;
 pub(super) const TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) const INTERVAL: Duration = Duration::from_secs(1);
-/// The number of statistics rows above which the poll interval doubles, because producing them delays client requests.
+/// The poll interval doubles if a node has more statistics rows than this. Generating many rows slows HAProxy down.
 const MANY_ROWS: usize = 1_000;
 
 /// The nodes that are polled during one wave.
@@ -35,8 +35,8 @@ pub(super) struct Poller {
 }
 
 impl Poller {
-    /// Selects the nodes to poll from `canaries`, which are ordered best first, and from the other nodes. Peers in the
-    /// canaries' zones are preferred if there are at least two such peers.
+    /// Selects the canaries and peers to poll. `canaries` must be in order of preference. If the canaries' zones have
+    /// at least two peers, peers in other zones are not used.
     pub(super) fn new(
         view: &View,
         canaries: &[NodeId],
@@ -97,7 +97,8 @@ impl Poller {
             }),
             ..pid_request()
         };
-        // Read the view first: a node that switches during the poll may respond with the counters of the old spec.
+        // Read the view before polling. A later view could show a node on the candidate, although the node responded
+        // with counters from the old spec.
         let view = rollouts.fleet.view();
         let nodes = || self.canaries.iter().chain(&self.peers);
         let responses =
@@ -126,7 +127,6 @@ impl Poller {
     }
 }
 
-/// Returns a request for only HAProxy's PID.
 pub(super) fn pid_request() -> PartRequest {
     PartRequest {
         info: Columns::Some(["Pid".to_owned()].into()),
@@ -134,7 +134,7 @@ pub(super) fn pid_request() -> PartRequest {
     }
 }
 
-/// Converts a node's poll `response` to an observation. `member` supplies the degraded backends that the node gossips.
+/// Converts a node's poll `response` to an observation. The degraded backends come from the gossip report of `member`.
 pub(super) fn observation(
     response: Result<Part, PartError>,
     member: Option<&Member>,
@@ -162,8 +162,8 @@ fn runs_candidate(member: Option<&Member>, rollout: &Rollout) -> bool {
     canary.is_some_and(|canary| canary.is_running && rollout.has_candidate(canary.candidate))
 }
 
-/// Returns the error with which the node's HAProxy rejects the candidate. The error is in `local_config`, which
-/// describes any configuration that a node uses instead of the fleet's spec, including a candidate.
+/// Returns the error if the node's HAProxy has rejected the candidate. A node reports that error in `local_config`,
+/// because that field covers every configuration other than the fleet's spec.
 fn rejection_error(member: Option<&Member>, rollout: &Rollout) -> Option<String> {
     let report = &member?.report;
     let canary = report.canary?;

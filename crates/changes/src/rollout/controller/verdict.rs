@@ -56,7 +56,6 @@ impl RolloutController {
         .await
     }
 
-    /// Advances or pauses `rollout` if its wave has a verdict. Otherwise the wave continues.
     pub(super) async fn act_on_verdict(&mut self, rollout: &Arc<Rollout>) -> Result<(), Failure> {
         let (Some(plan), Some(wave)) = (&rollout.plan, &mut self.wave) else {
             return Ok(());
@@ -75,7 +74,6 @@ impl RolloutController {
             }
         };
 
-        // The wave has a verdict. Advance, unless there are new critical problems or the verdict needs approval.
         let critical = self.rollouts.problems.critical();
         let new_problems: Vec<_> = critical
             .difference(&plan.preexisting_problems)
@@ -94,8 +92,8 @@ impl RolloutController {
             return self.pause(rollout, &reason, plan.conclusion.as_ref()).await;
         }
 
-        // With `then: pause`, an inconclusive wave needs an admin's approval. The pause stores the conclusion in the plan,
-        // so a stored conclusion means that this wave has already paused, and that an admin has resumed it.
+        // With `then: pause`, an inconclusive wave pauses for an admin's approval. Pausing sets `plan.conclusion`. If
+        // that field is set here, the wave has already paused once and an admin has resumed it.
         let needs_approval = conclusion.verdict != Verdict::Passed
             && plan.rules.then == Then::Pause
             && plan.conclusion.is_none();
@@ -153,12 +151,12 @@ impl RolloutController {
         Ok(())
     }
 
-    /// Returns the author of this controller's writes. `trial` is the released name for a rollout.
+    /// Returns the author of this controller's writes. `trial` is the former term for a rollout.
     pub(super) fn author(&self) -> String {
         format!("{} (trial)", self.rollouts.fleet.node)
     }
 
-    /// Applies `change` to the stored rollout and renews its deadline. Fails if that rollout is no longer `rollout`.
+    /// Applies `change` to the stored rollout and renews its deadline. Fails if `rollout` has been replaced.
     async fn update_rollout(
         &self,
         rollout: &Arc<Rollout>,
@@ -194,7 +192,6 @@ impl Wave {
         Some(now_ms().saturating_add(remaining))
     }
 
-    /// Returns the poll interval, or the time until the next wave can begin if that is shorter.
     pub(super) fn next_poll_delay(&self) -> Duration {
         match self.time_until_next_wave() {
             Some(remaining) if !remaining.is_zero() => remaining.min(self.poller.interval),
