@@ -58,13 +58,13 @@ fn canonical_jwk(key: &KeyPair) -> Result<String, AcmeError> {
     ))
 }
 
-/// Returns the public JWK (RFC 7517) of `key`, which is encoded like `AcmeAccount::key`.
+/// Returns the public JWK (RFC 7517) of the private `key`, given as base64-encoded PKCS #8 DER.
 pub(crate) fn public_jwk(key: &Confidential) -> Result<serde_json::Value, AcmeError> {
     let key = KeyPair::try_from(&decode_key(key)?).map_err(AcmeError::local)?;
     serde_json::from_str(&canonical_jwk(&key)?).map_err(AcmeError::local)
 }
 
-/// Decodes `key`, which is encoded like `AcmeAccount::key`, to PKCS #8 DER.
+/// Decodes a private key from its stored form, base64-encoded PKCS #8 DER.
 pub(crate) fn decode_key(key: &Confidential) -> Result<PrivatePkcs8KeyDer<'static>, AcmeError> {
     let der = STANDARD.decode(key.expose());
     let der = der

@@ -28,7 +28,7 @@ const KEY_COMPROMISE: u8 = 1;
 /// The settings from the spec that are needed to connect to a CA.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CaSettings {
-    /// The directory URL.
+    /// The URL of the CA's ACME directory.
     pub directory: String,
     /// The PEM certificates that verify the CA's server, or `None` for the system trust store.
     pub trust_roots: Option<Arc<str>>,
@@ -37,9 +37,9 @@ pub struct CaSettings {
 }
 
 impl CaSettings {
-    /// Returns the settings for the production environment of `issuer`.
+    /// Returns the settings for the production (not staging) environment of `issuer`.
     ///
-    /// The fleet has one account per CA, so the account gets the contacts of all entries in `spec` for that CA.
+    /// Several certificates in `spec` can use this CA. They share one account, so their contacts are merged.
     pub fn new(spec: &Spec, issuer: &AcmeDirectory) -> Self {
         let entries = spec.certificates.iter().flat_map(|order| &order.issuers);
         let same_ca = entries.filter(|entry| entry.directory() == issuer.directory());
@@ -94,8 +94,8 @@ pub struct CaClient {
 }
 
 impl CaClient {
-    /// Finds or registers `account` at the CA, after completing a pending key rollover. Registering accepts the CA's
-    /// terms of service.
+    /// Completes any pending rollover of the account key, then finds or registers `account` at the CA.
+    /// Registration accepts the CA's terms of service.
     ///
     /// # Errors
     /// Fails if the CA is unreachable or rejects the account.
@@ -148,7 +148,7 @@ impl CaClient {
     /// Checks that CAA records, as resolved from this node, permit this CA to issue for `names` using `challenge`.
     ///
     /// # Errors
-    /// Fails with a description of the records that forbid it.
+    /// Fails if CAA records forbid issuance. The error describes those records.
     pub async fn check_caa(
         &self,
         names: &BTreeSet<String>,

@@ -1,4 +1,4 @@
-//! Checks before an order that the CAA records of its domains (RFC 8659) permit the CA to issue.
+//! Checks that the CAA records (RFC 8659) of a certificate's domains permit the CA to issue, before an order is placed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -58,7 +58,7 @@ pub(crate) async fn forbidden_names(
     failures
 }
 
-/// Returns the relevant CAA record set and its owner: `name` itself, or its closest ancestor that has records.
+/// Walks up from `name` to the first domain that has CAA records. Returns that domain and its records.
 async fn relevant_records(
     resolver: &Resolver,
     name: &str,
@@ -90,7 +90,7 @@ async fn lookup(resolver: &Resolver, name: &str) -> Option<Vec<Property>> {
     Some(properties.collect())
 }
 
-/// Checks that the records of `owner` permit issuance. For a wildcard, `issuewild` records take precedence.
+/// Checks that the CAA records of the domain `owner` permit issuance. For a wildcard, `issuewild` overrides `issue`.
 fn evaluate(
     owner: &str,
     properties: &[Property],
@@ -121,7 +121,8 @@ fn evaluate(
     ))
 }
 
-/// Returns whether the property `value` names the CA, and the order satisfies its parameters (RFC 8657).
+/// Returns whether the record's `value` permits the order. The value must name the CA, and may also restrict the
+/// account and the validation method (RFC 8657).
 fn permits(value: &str, context: &CaaContext<'_>) -> bool {
     let mut parts = value.split(';').map(str::trim);
     let issuer = parts.next().unwrap_or_default();

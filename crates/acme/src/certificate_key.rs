@@ -31,7 +31,7 @@ pub(crate) fn signing_request(
 ) -> Result<String, AcmeError> {
     let names: Vec<_> = names.iter().cloned().collect();
     let mut params = CertificateParams::new(names).map_err(AcmeError::local)?;
-    // Clear rcgen's placeholder subject. The names are in the subject alternative names, which have no 64-byte limit.
+    // Clear rcgen's placeholder subject. A common name is limited to 64 bytes, so the CSR uses only alternative names.
     params.distinguished_name = DistinguishedName::new();
     let request = params
         .serialize_request(&parse(key)?)

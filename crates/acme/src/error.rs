@@ -5,7 +5,7 @@ use std::fmt;
 use hafleet_kit::escape_control;
 use jiff::Timestamp;
 
-/// The maximum length of text from outside in a message, in characters.
+/// The maximum number of characters of external text, such as a CA's response, in an error message.
 pub(crate) const MAX_MESSAGE_LEN: usize = 1_500;
 
 /// The class of a failure, which determines what is retried and when.
@@ -13,7 +13,7 @@ pub(crate) const MAX_MESSAGE_LEN: usize = 1_500;
 pub enum AcmeErrorKind {
     /// The CA did not respond, reported an internal error, or sent an invalid response.
     Unreachable,
-    /// The CA accepts no orders from the account for now, because of a rate limit or high load.
+    /// The CA temporarily rejects all orders from the account, because of a rate limit or high load.
     AccountRateLimited,
     /// The CA accepts no orders from the account until a user acts, for example by accepting new terms.
     AccountBlocked,
@@ -51,7 +51,7 @@ pub struct AcmeError {
     pub kind: AcmeErrorKind,
     /// The description for users.
     pub message: String,
-    /// The earliest time at which the CA accepts a retry, or [`Timestamp::MAX`] if a user has to act first.
+    /// The earliest time at which the CA accepts a retry, or [`Timestamp::MAX`] if a user must act first.
     pub retry_after: Option<Timestamp>,
     /// The last part of the CA's problem type, such as `badNonce`. Empty if the CA sent no problem document.
     pub(crate) problem_type: String,
@@ -101,13 +101,11 @@ impl AcmeError {
         }
     }
 
-    /// Creates the error for an issued certificate that the fleet cannot serve, for the given `reason`.
     pub fn unusable_certificate(reason: impl fmt::Display) -> Self {
         let message = format!("the CA issued an unusable certificate: {reason}");
         Self::new(AcmeErrorKind::UnusableCertificate, message)
     }
 
-    /// Creates the error for a failure on the fleet's side.
     pub fn local(error: impl fmt::Display) -> Self {
         Self::new(AcmeErrorKind::Local, error.to_string())
     }
@@ -131,7 +129,7 @@ pub(crate) fn sanitize(text: &str) -> String {
     escaped.chars().take(MAX_MESSAGE_LEN).collect()
 }
 
-/// Joins `names`, which a CA may have supplied. The limits are those of a valid certificate.
+/// Sanitizes and joins `names`, which a CA may have supplied. The names of a valid certificate are never truncated.
 fn sanitize_names(names: &[&str]) -> String {
     const MAX_NAMES: usize = 100;
     const MAX_NAME_LEN: usize = 255;

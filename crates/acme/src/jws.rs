@@ -18,7 +18,7 @@ pub(crate) struct Signer {
 }
 
 impl Signer {
-    /// Creates a signer from `key`, which is encoded like `AcmeAccount::key`.
+    /// Creates a signer from the private `key`, given as base64-encoded PKCS #8 DER.
     pub(crate) fn new(key: &Confidential) -> Result<Self, AcmeError> {
         let der = decode_key(key)?;
         let pair =

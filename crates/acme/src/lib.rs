@@ -8,8 +8,8 @@
 //!
 //! The ACME controller in `hafleet-controllers` runs the scheduler's tasks on the leader, and replicates the secrets.
 //!
-//! The crate signs its own requests instead of using an ACME library. The fleet registers one existing key with every
-//! CA, resumes orders on other nodes, and needs the `Retry-After` header of each response.
+//! The crate implements the protocol itself instead of using an ACME library, because the fleet has unusual needs. It
+//! registers one existing key with every CA, resumes orders on other nodes, and reads each response's `Retry-After`.
 
 mod account;
 mod ca_client;

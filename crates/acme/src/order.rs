@@ -29,8 +29,8 @@ const GATE_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_TIMEOUT: Duration = Duration::from_secs(30);
 const FIRST_POLL_DELAY: Duration = Duration::from_millis(200);
 
-/// A lock under which new orders are sent one at a time. It holds the account-wide error, if any, that blocks further
-/// orders. Without it, concurrent orders would all run into the same account limit.
+/// A lock that serializes new orders, so that concurrent orders do not all hit the same account limit.
+/// After an order fails with an account-wide error, the gate stores that error and blocks further orders.
 pub(crate) type OrderGate = Arc<Mutex<Option<AcmeError>>>;
 
 /// An order that the CA has accepted.
@@ -46,7 +46,7 @@ pub struct PlacedOrder<'a> {
 /// How far an order has progressed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OrderState {
-    /// The CA is still validating or issuing. `retry_after` is the time that it requested for the next poll.
+    /// The CA is still validating or issuing. `retry_after` is the time at which the CA asked to be polled again.
     Waiting { retry_after: Option<Timestamp> },
     /// All names are validated, and finalization needs a key.
     Ready,
@@ -54,7 +54,7 @@ pub enum OrderState {
     Issued(Confidential),
 }
 
-/// Callbacks through which the caller takes part in an order. An error from either one stops the order.
+/// Callbacks that run while an order advances. An error from a callback stops the order.
 pub trait OrderHooks: Sync {
     /// Publishes the DNS-01 `records`, and completes when they are visible in DNS. HTTP-01 needs no such step, because
     /// HAProxy always serves the responses.
@@ -63,7 +63,7 @@ pub trait OrderHooks: Sync {
         records: &[ChallengeRecord],
     ) -> impl Future<Output = Result<(), AcmeError>> + Send;
 
-    /// Checks, just before finalization, that the certificate could be stored.
+    /// Checks that the fleet is able to store the certificate. Runs just before finalization.
     fn before_finalize(&self) -> impl Future<Output = Result<(), AcmeError>> + Send;
 }
 
@@ -93,8 +93,8 @@ impl CaClient {
     /// such orders from rate limits.
     ///
     /// # Errors
-    /// Fails if the CA is unreachable or rejects the order. After an error that affects the whole account, this client
-    /// and its clones return the same error without contacting the CA, until [`Self::resume_orders`] is called.
+    /// Fails if the CA is unreachable or rejects the order. An account-wide error blocks this client and its clones:
+    /// they return that error without contacting the CA, until [`Self::resume_orders`] is called.
     pub async fn place_order(
         &self,
         request: &CertificateRequest,
@@ -144,8 +144,8 @@ impl CaClient {
         self.session.post(url, &payload).await
     }
 
-    /// Validates the names of `order`, finalizes it and downloads the certificate, as far as that is possible without
-    /// waiting long for the CA.
+    /// Validates the names of the order, finalizes the order and downloads the certificate.
+    /// Returns [`OrderState::Waiting`] if the CA is slow; the caller can then resume the order later.
     ///
     /// # Errors
     /// Fails if validation fails, a hook fails, or the CA is unreachable or rejects a request.
@@ -154,7 +154,7 @@ impl CaClient {
         placed: PlacedOrder<'_>,
         hooks: &impl OrderHooks,
     ) -> Result<OrderState, AcmeError> {
-        // CAs with replicated databases can report an earlier status again, so each step is taken only once.
+        // A CA with a replicated database can report a stale status. These flags prevent a step from running twice.
         let (mut has_validated, mut has_finalized) = (false, false);
         let mut poller = Poller::new();
         let mut response = self.session.fetch(placed.url).await?;
@@ -197,7 +197,7 @@ impl CaClient {
                             .map(OrderState::Issued);
                     }
                 }
-                // For the same names, a CA can return an existing order, whose key the caller does not have.
+                // The CA can reuse an earlier order for the same names. The caller does not have that order's key.
                 (OrderStatus::Valid, None) => {
                     let message =
                         "the CA returned an order that was already finalized with another key";
@@ -228,7 +228,7 @@ impl CaClient {
         self.session.post(url, &payload).await
     }
 
-    /// Returns the reason why `order` is invalid: its failed validations, or else its own error.
+    /// Returns the reason why `order` is invalid. Failed validations take precedence over the order's `error` field.
     async fn explain_invalid(&self, order: &Order) -> AcmeError {
         let authorizations = order.authorizations.as_deref().unwrap_or_default();
         if let Some(error) = self.validation_error(authorizations).await {
@@ -254,8 +254,8 @@ fn new_order_payload(request: &CertificateRequest) -> Value {
     payload
 }
 
-/// Returns whether to repeat a rejected renewal as an ordinary order. CAs report an unacceptable `replaces` with many
-/// problem types, including internal errors.
+/// Returns whether the CA may have rejected an order because of its `replaces` field. The test is deliberately broad:
+/// CAs report a bad `replaces` with many different problem types, including internal errors.
 fn may_be_caused_by_replaces(error: &AcmeError) -> bool {
     let is_limit = error.kind == AcmeErrorKind::RateLimited || error.retry_after.is_some();
     let is_from_ca = !error.problem_type.is_empty();
@@ -276,8 +276,8 @@ impl Poller {
         }
     }
 
-    /// Sleeps until the next poll, and at least until `retry_after`. Returns `false` without sleeping if that is past
-    /// the deadline.
+    /// Sleeps until the next poll is due, and at least until `retry_after`.
+    /// Returns `false` immediately if the sleep would end after the deadline.
     pub(crate) async fn wait(&mut self, retry_after: Option<Timestamp>) -> bool {
         let requested =
             retry_after.and_then(|at| at.duration_since(Timestamp::now()).try_into().ok());

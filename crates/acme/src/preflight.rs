@@ -21,13 +21,13 @@ use url::{Host, Url};
 use crate::error::{AcmeError, AcmeErrorKind, NameFailure};
 use crate::resolver::Resolver;
 
-/// The dummy token that is requested instead of a CA's.
+/// The dummy challenge token that the check requests.
 const PROBE_TOKEN: &str = "hafleet";
 /// The timeout for one address, including redirects.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The number of a name's addresses that are probed.
+/// The maximum number of addresses to probe per name.
 const MAX_ADDRESSES: usize = 8;
-/// Let's Encrypt follows this many redirects, and only to these ports.
+/// Let's Encrypt follows at most this many redirects, and only to `REDIRECT_PORTS`.
 const MAX_REDIRECTS: usize = 10;
 const REDIRECT_PORTS: [u16; 2] = [80, 443];
 /// A refused connection is retried, because HAProxy may be about to open the port.
@@ -39,8 +39,8 @@ const REFUSED_RETRY_DELAY: Duration = Duration::from_secs(1);
 pub enum PreflightOutcome {
     /// Every name leads to this fleet.
     Confirmed,
-    /// No name is known to be wrong, but some could not be checked. For example, a fleet behind a router without
-    /// hairpin NAT is reachable only from outside. `digest` changes when the addresses of those names change.
+    /// No name failed, but some names were unreachable. For example, a fleet behind a router without hairpin NAT is
+    /// reachable only from outside. `digest` is a hash of the unreachable names and their addresses.
     Inconclusive { digest: String },
     /// Some names do not lead to this fleet. The message lists them.
     Failed(String),
@@ -49,12 +49,11 @@ pub enum PreflightOutcome {
 }
 
 impl PreflightOutcome {
-    /// Returns the outcome for a certificate with these failing names.
     pub fn from_failures(failures: &[NameFailure]) -> Self {
         Self::Failed(AcmeError::for_names(AcmeErrorKind::ChallengeFailed, failures).message)
     }
 
-    /// Returns a short form that is equal for equivalent outcomes.
+    /// Returns a short string for comparing outcomes. All failures compare equal, whatever their messages.
     pub(crate) fn summary(&self) -> &str {
         match self {
             Self::Confirmed => "confirmed",
@@ -65,8 +64,8 @@ impl PreflightOutcome {
     }
 }
 
-/// The result of probing a name or one of its addresses. The result for a name is the greatest among its addresses, so
-/// the order of the variants matters.
+/// The result of probing a name or one of its addresses. The variants are ordered by increasing significance, and a
+/// name gets the most significant result of its addresses.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum ProbeResult {
     /// The lookup or the connection failed. A CA may still get through, or fall back from IPv6 to IPv4.
@@ -124,8 +123,8 @@ struct Prober {
 }
 
 impl Prober {
-    /// Resolves and probes `name`. Returns the result, and the addresses that were probed. Cached addresses may be
-    /// outdated, so a failed probe is repeated if the authoritative servers return different ones.
+    /// Resolves and probes `name`. Returns the result and the probed addresses. The DNS cache may be stale, so a failed
+    /// probe is repeated if the authoritative name servers return different addresses.
     async fn check_name(&self, name: &str) -> (ProbeResult, BTreeSet<IpAddr>) {
         let Some(cached) = self.resolver.addresses(name).await else {
             return (ProbeResult::NoResponse, BTreeSet::new());
@@ -199,7 +198,7 @@ impl Prober {
                     "is not an HAProxy of this fleet or does not have this spec yet ({url} responded with {status})"
                 ));
             };
-            if !is_followed_by_cas(&url, &target) {
+            if !ca_would_follow(&url, &target) {
                 return failed(format!(
                     "redirects to {target}, a redirect that CAs do not follow"
                 ));
@@ -225,10 +224,9 @@ async fn get(url: &Url, addresses: &BTreeSet<IpAddr>) -> io::Result<String> {
         .map(|address| SocketAddr::new(*address, port))
         .collect();
     let stream = TcpStream::connect(sockets.as_slice()).await?;
-    // `Url` has percent-encoded both parts, so a redirect cannot inject headers.
+    // `Url` has encoded the host and the path, so a redirect cannot inject headers.
     let host = url.host_str().unwrap_or_default();
     let path = &url[url::Position::BeforePath..url::Position::AfterQuery];
-    // Never treat the response as complete before the server closes the connection.
     let read_until_closed = |_: &[u8]| false;
     let no_headers = "";
     if url.scheme() == "http" {
@@ -265,9 +263,9 @@ fn redirect_target(url: &Url, response: &str) -> Option<Url> {
     url.join(location.trim()).ok()
 }
 
-/// Returns whether a CA follows a redirect from `url` to `target`. These rules also keep a foreign server from sending
-/// the leader to arbitrary ports or addresses.
-fn is_followed_by_cas(url: &Url, target: &Url) -> bool {
+/// Returns whether a CA would follow a redirect from `url` to `target`. These rules also prevent a third-party server
+/// from redirecting this node to arbitrary ports or IP addresses.
+fn ca_would_follow(url: &Url, target: &Url) -> bool {
     let is_allowed_host =
         matches!(target.host(), Some(Host::Domain(_))) || target.host() == url.host();
     let port = target.port_or_known_default();
@@ -281,13 +279,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn redirects_are_followed_only_where_cas_follow() {
+    fn probe_follows_the_same_redirects_as_a_ca() {
         let url = Url::parse("http://a.example/.well-known/acme-challenge/x").unwrap();
         let followed = |location: &str| {
             let response = format!("HTTP/1.1 301 Moved\r\nLOCATION: {location}\r\n\r\n");
             let target = redirect_target(&url, &response);
             target
-                .filter(|target| is_followed_by_cas(&url, target))
+                .filter(|target| ca_would_follow(&url, target))
                 .map(String::from)
         };
         assert_eq!(

@@ -7,10 +7,10 @@ use serde::Deserialize;
 use crate::error::{AcmeError, AcmeErrorKind, MAX_MESSAGE_LEN, NameFailure};
 use crate::validation::Identifier;
 
-/// The wording of rate limits on names. RFC 8555 gives all rate limits the same problem type, so only the wording shows
-/// what a limit applies to. These phrases take precedence, because such a message may mention the account too.
+/// Phrases that identify a rate limit on domain names. RFC 8555 gives all rate limits the same problem type, so only
+/// the message shows a limit's scope. Check these phrases first, because such a message may also mention the account.
 const NAME_LIMIT_PHRASES: [&str; 2] = ["too many certificates", "failed authorizations"];
-/// The wording of rate limits on the whole account.
+/// Phrases that identify a rate limit on the whole account.
 const ACCOUNT_LIMIT_PHRASES: [&str; 7] = [
     "account",
     "new orders",
@@ -20,7 +20,7 @@ const ACCOUNT_LIMIT_PHRASES: [&str; 7] = [
     "quota",
     "busy",
 ];
-/// The ways in which CAs describe an account that is permanently unusable.
+/// Phrases that identify a permanently unusable account.
 const DEACTIVATION_PHRASES: [&str; 3] = ["deactivated", "revoked", "not valid"];
 
 /// A problem document. CAs omit fields or set them to `null`, so all are optional.
@@ -30,7 +30,7 @@ pub(crate) struct Problem {
     detail: Option<String>,
     /// With `userActionRequired`, the URL of instructions for the user.
     instance: Option<String>,
-    /// In a subproblem, the name that it concerns.
+    /// The domain name or IP address that a subproblem refers to.
     identifier: Option<Identifier>,
     subproblems: Option<Vec<Problem>>,
 }
@@ -42,7 +42,7 @@ impl Problem {
         full_type.rsplit(':').next().unwrap_or_default()
     }
 
-    /// Returns the details of the problem and its subproblems, or the type if there are none.
+    /// Joins the `detail` texts of the problem and its subproblems. If the problem has no `detail`, uses its type.
     pub(crate) fn message(&self) -> String {
         let mut message = self
             .detail
@@ -58,7 +58,6 @@ impl Problem {
         message
     }
 
-    /// Converts the response to a rejected request into an error.
     pub(crate) fn to_error(&self) -> AcmeError {
         let (message, kind) = (self.message(), self.kind());
         let name_failures = self.name_failures();
@@ -114,7 +113,6 @@ impl Problem {
     }
 }
 
-/// Returns the error for a deactivated account, which the CA describes with `detail`.
 pub(crate) fn deactivated_error(detail: &str) -> AcmeError {
     let message = format!(
         "the CA has deactivated the fleet's account ({detail}); `hafleet certificate rotate-key` registers a new one"
@@ -123,7 +121,7 @@ pub(crate) fn deactivated_error(detail: &str) -> AcmeError {
 }
 
 /// Returns the error for names that the CA has *paused*: it rejects their orders until a user opens `link`.
-/// It replaces the CA's message, which is written for clients that do not handle pausing.
+/// The error omits the CA's own message, because that message is written for clients that do not handle pausing.
 fn paused_error(link: &str) -> AcmeError {
     AcmeError {
         // Set the message directly, because `AcmeError::new` could truncate the link. `unpause_link` has checked that
@@ -170,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn only_safe_unpause_links_pause_a_name() {
+    fn pausing_is_detected_only_from_a_safe_unpause_link() {
         let with_link =
             |problem_type, link: &str| error(problem_type, &format!("Please visit: {link}"));
         let link = "https://portal.example/sfe/v1/unpause?jwt=abc.d-f_";
@@ -205,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn unauthorized_name_is_not_a_deactivated_account() {
+    fn unauthorized_error_for_one_name_does_not_block_the_account() {
         let kind = |detail| error("unauthorized", detail).kind;
         assert_eq!(
             kind("Account has been deactivated"),

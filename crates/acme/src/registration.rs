@@ -40,10 +40,10 @@ pub(crate) async fn register(
     session.account_url = Some(url.to_owned());
 
     // With an external account binding (RFC 8555, section 7.3.4), the CA may have copied contacts from the external
-    // account. They stay unless the spec has others.
+    // account. Keep those contacts unless the spec lists its own.
     let keeps_contacts = contacts.is_empty() && binding.is_some();
     if !keeps_contacts && account.contact.unwrap_or_default() != contacts {
-        // Outdated contacts are no reason to stop renewing certificates.
+        // Only log a failure, because outdated contacts must not stop renewals.
         if let Err(error) = session.post(url, &json!({"contact": contacts})).await {
             tracing::warn!(account = url, %error, "cannot update the contact of the ACME account");
         }
@@ -63,13 +63,12 @@ async fn find_or_create(
         payload["contact"] = json!(contacts);
     }
     if let Some(binding) = binding {
-        // Some CAs accept a binding only once, so look for the account before sending it.
+        // Some CAs accept a binding only once, so first check whether the account already exists.
         match session
             .post(url, &json!({"onlyReturnExisting": true}))
             .await
         {
-            // A permanent error other than a deactivation is taken to mean that the account does not exist, so it is
-            // created below.
+            // Treat any permanent error except deactivation as "no such account", and create the account below.
             Err(error)
                 if !is_transient(&error) && error.kind != AcmeErrorKind::AccountDeactivated => {}
             result => return result,
@@ -92,9 +91,9 @@ fn sign_binding(binding: &AccountBinding, jwk: &Value, url: &str) -> Result<Valu
     )
 }
 
-/// Moves the account at `account_url` from `former_key` to the key of `session` (RFC 8555, section 7.3.5).
+/// Changes the key of the account at `account_url` from `former_key` to the key of `session` (RFC 8555, section 7.3.5).
 ///
-/// Fails on transient errors, so that the caller retries instead of abandoning the account for a new one.
+/// Fails on transient errors, so that the caller retries the rollover instead of registering a new account.
 pub(crate) async fn roll_over_key(
     session: &Session,
     directory: &Directory,

@@ -11,7 +11,7 @@ use x509_parser::prelude::FromDer as _;
 use crate::ca_client::{CaClient, leaf_der};
 use crate::error::{AcmeError, AcmeErrorKind, sanitize};
 
-/// How often a CA is polled if it sends no `Retry-After`, and the bounds on what it can request (section 4.3).
+/// The poll interval if the CA sends no `Retry-After`. A `Retry-After` is clamped to the limits below (section 4.3).
 pub(crate) const DEFAULT_POLL_INTERVAL: SignedDuration = SignedDuration::from_hours(6);
 const MIN_POLL_INTERVAL: SignedDuration = SignedDuration::from_mins(1);
 const MAX_POLL_INTERVAL: SignedDuration = SignedDuration::from_hours(24);
@@ -67,7 +67,7 @@ impl CaClient {
     }
 }
 
-/// Returns the ID of the first certificate in `pem` (section 4.1), or `None` if it has no authority key identifier.
+/// Returns the ARI ID (section 4.1) of the first certificate in `pem`, or `None` without an authority key identifier.
 pub(crate) fn certificate_id(pem: &str) -> Option<String> {
     let der = leaf_der(pem).ok()?;
     let (_, certificate) = X509Certificate::from_der(&der).ok()?;

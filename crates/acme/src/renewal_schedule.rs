@@ -1,7 +1,7 @@
 //! Pure functions that compute renewal times and retry delays.
 //!
 //! The renewal time depends only on the certificate, the CA's renewal window and the account key, so every leader
-//! computes the same one.
+//! computes the same time.
 
 use hafleet_model::Digest;
 use jiff::{SignedDuration, Timestamp};
@@ -9,11 +9,11 @@ use jiff::{SignedDuration, Timestamp};
 use crate::renewal_info::RenewalWindow;
 
 const DAY: SignedDuration = SignedDuration::from_hours(24);
-/// Certificates with a shorter lifetime are renewed after half of it instead of two thirds.
+/// A certificate whose lifetime is shorter than this is renewed after half of its lifetime, instead of two thirds.
 const SHORT_LIFETIME: SignedDuration = SignedDuration::from_hours(10 * 24);
-/// The lifetime from which retry delays are computed if there is no certificate.
+/// The lifetime that [`retry_delay`] is given if no certificate exists yet.
 pub const DEFAULT_LIFETIME: SignedDuration = SignedDuration::from_hours(64 * 24);
-/// Renewals start in batches at most this far apart, so that one write of the secrets stores many of them.
+/// The maximum interval between renewal batches. Batching lets one write of the secrets store many certificates.
 const MAX_BATCH_INTERVAL: SignedDuration = SignedDuration::from_mins(20);
 /// After this many consecutive failures, [`retry_delay`] reaches its maximum.
 pub(crate) const FAILURES_AT_MAX_DELAY: u32 = 4;
@@ -30,7 +30,7 @@ impl Validity {
         self.not_after.duration_since(self.not_before)
     }
 
-    /// Returns the time at which a third of the lifetime is left. From then on, nothing optional delays the renewal.
+    /// Returns the time at which a third of the lifetime is left. After that time, renewal is urgent.
     pub(crate) fn renewal_deadline(&self) -> Timestamp {
         self.not_after - self.lifetime() / 3
     }
@@ -39,9 +39,9 @@ impl Validity {
 /// Pseudorandom fractions between 0 and 1 that spread renewals over time.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Jitter {
-    /// Separates certificates that were issued together.
+    /// Spreads out the renewals of certificates that were issued together.
     certificate: f64,
-    /// Separates the batches of different fleets, which would otherwise reach the CA in the same second.
+    /// Staggers the batches of different fleets, which would otherwise reach the CA in the same second.
     fleet: f64,
 }
 
@@ -72,8 +72,8 @@ pub(crate) fn default_time(validity: Validity, jitter: Jitter) -> Timestamp {
     pick_time(RenewalWindow { start, end }, validity, jitter)
 }
 
-/// Like [`default_time`], for a certificate that a release before 0.4.0 ordered. An upgrade keeps the time that such a
-/// release announced: [`nominal_time`], rounded up to ten minutes.
+/// Replaces [`default_time`] for a certificate that was ordered before version 0.4.0. Returns [`nominal_time`] rounded
+/// up to ten minutes. Those versions reported this time to users, and an upgrade must not change it.
 pub(crate) fn legacy_time(validity: Validity) -> Timestamp {
     const ROUNDING_SECS: i64 = 600;
     let at = nominal_time(validity);
@@ -81,8 +81,8 @@ pub(crate) fn legacy_time(validity: Validity) -> Timestamp {
     at + SignedDuration::from_secs(seconds_to_next_multiple)
 }
 
-/// Returns a time in the CA's `window` that precedes the renewal deadline. Returns the default time if the whole window
-/// is after that deadline.
+/// Returns a time that is in the CA's `window` and before [`Validity::renewal_deadline`].
+/// Returns [`default_time`] if the whole window is after the deadline.
 pub(crate) fn suggested_time(
     validity: Validity,
     window: RenewalWindow,
@@ -92,7 +92,7 @@ pub(crate) fn suggested_time(
     if window.start >= end {
         return default_time(validity, jitter);
     }
-    // A window in the distant past means the same as one that has just passed.
+    // Any window in the past means "renew now", so it is safe to clamp the window to the start of the validity period.
     let clamp = |at: Timestamp| at.max(validity.not_before);
     pick_time(
         RenewalWindow {
@@ -104,7 +104,7 @@ pub(crate) fn suggested_time(
     )
 }
 
-/// Picks the start of one of the fleet's batches in `window`. A window that is too short for that gets an exact time.
+/// Picks a time in `window` at which a renewal batch starts. Skips batching if the window is too short.
 fn pick_time(window: RenewalWindow, validity: Validity, jitter: Jitter) -> Timestamp {
     let length = window.end.duration_since(window.start);
     let batch_interval = (validity.lifetime() / 200).min(MAX_BATCH_INTERVAL);
@@ -122,8 +122,8 @@ fn pick_time(window: RenewalWindow, validity: Validity, jitter: Jitter) -> Times
     Timestamp::from_second(rounded).unwrap_or(window.start)
 }
 
-/// Returns the delay after `failures` consecutive failures: 1, 10 and 100 minutes, then a day. The delay is capped at
-/// 1/24 of the certificate's `lifetime` or one hour, whichever is longer.
+/// Returns the delay after `failures` consecutive failures: 1, 10 and 100 minutes, then a day.
+/// The delay is capped at 1/24 of the certificate's `lifetime`, but the cap is at least one hour.
 pub fn retry_delay(failures: u32, lifetime: SignedDuration) -> SignedDuration {
     let delay = match failures {
         0 | 1 => SignedDuration::from_mins(1),
@@ -149,13 +149,12 @@ mod tests {
         }
     }
 
-    /// Returns the jitter of certificate `number` in one fleet.
     fn jitter(number: u32) -> Jitter {
         Jitter::new(&number.to_string(), "fleet")
     }
 
     #[test]
-    fn default_time_is_shortly_before_two_thirds_or_half_of_short_lifetime() {
+    fn default_time_is_just_before_the_nominal_time() {
         let minutes = SignedDuration::from_mins;
         // Each pair is a lifetime and the latest renewal time.
         for (lifetime, latest) in [
@@ -204,7 +203,7 @@ mod tests {
 
     #[test]
     fn fleets_renew_at_different_seconds() {
-        // The offset within ten minutes shows whether fleets would reach the CA in the same second.
+        // Without jitter per fleet, every batch would start at a multiple of 600 s, and all remainders would be equal.
         let seconds = (0..100).map(|fleet: u32| {
             let jitter = Jitter::new("certificate", &fleet.to_string());
             default_time(validity(DAY * 90), jitter).as_second() % 600

@@ -1,7 +1,7 @@
 //! DNS lookups that approximate what a CA would see.
 //!
 //! A CA queries a zone's authoritative servers, whereas the system's resolver may have cached a missing or outdated
-//! record for hours. Callers use the system's resolver first, and the authoritative servers for a second opinion.
+//! record for hours. Callers try the system's resolver first, and then the authoritative servers.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -15,7 +15,7 @@ use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::proto::rr::{RData, Record, RecordType};
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
-/// The number of a zone's name servers that are tried.
+/// The maximum number of name servers to try per zone.
 const MAX_NAME_SERVERS: usize = 2;
 
 /// A DNS client. It caches responses, so create a new one for each check.
@@ -41,7 +41,7 @@ impl Resolver {
         servers.is_some_and(|servers| !servers.is_empty())
     }
 
-    /// Returns the addresses of `host`, which may itself be an address. Returns `None` if the lookup fails.
+    /// Returns the addresses of `host`, which is a DNS name or an IP address. Returns `None` if the lookup fails.
     pub(crate) async fn addresses(&self, host: &str) -> Option<BTreeSet<IpAddr>> {
         if let Ok(address) = host.trim_matches(['[', ']']).parse() {
             return Some([address].into());
@@ -64,7 +64,7 @@ impl Resolver {
     pub(crate) async fn authoritative_addresses(&self, name: &str) -> Option<BTreeSet<IpAddr>> {
         let authoritative = self.authoritative_for(name).await?;
         match authoritative.cname(name).await {
-            // The target is usually in another zone.
+            // The target is usually in another zone, for which these servers are not authoritative.
             Some(target) => self.addresses(&target).await,
             None => authoritative.addresses(name).await,
         }
@@ -72,7 +72,8 @@ impl Resolver {
 
     /// Returns the records in the response, including any CNAME chain, or `None` if the lookup fails.
     pub(crate) async fn lookup(&self, name: &str, record_type: RecordType) -> Option<Vec<Record>> {
-        // A trailing dot disables the search domains. Single labels, which private CAs accept, still need them.
+        // A trailing dot disables the search domains. Omit the dot for a single-label name: private CAs accept such
+        // names, and they resolve only through the search domains.
         let root = if name.contains('.') { "." } else { "" };
         let lookup = self.0.lookup(format!("{name}{root}"), record_type);
         match tokio::time::timeout(LOOKUP_TIMEOUT, lookup).await.ok()? {
@@ -130,7 +131,7 @@ impl Resolver {
                 return Some(hosts);
             }
             let (_, parent) = zone.split_once('.')?;
-            // Stop below the top-level domain, whose servers only refer to others.
+            // Do not go up to the top-level domain, because its servers return only referrals.
             if !parent.contains('.') {
                 return None;
             }

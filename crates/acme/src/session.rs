@@ -17,7 +17,7 @@ use crate::transport::{CaResponse, Transport};
 
 /// CAs behind load balancers can reject many nonces in a row.
 const MAX_NONCE_RETRIES: u32 = 20;
-/// Some CAs limit requests per second. A request that hits such a limit is repeated instead of failing its order.
+/// Some CAs limit the requests per second. A throttled request is retried, so that the whole order does not fail.
 const MAX_THROTTLE_RETRIES: u32 = 3;
 const DEFAULT_THROTTLE_DELAY: Duration = Duration::from_secs(2);
 const MAX_THROTTLE_DELAY: Duration = Duration::from_secs(5);
@@ -28,7 +28,7 @@ pub(crate) struct Session {
     pub(crate) transport: Transport,
     pub(crate) signer: Arc<Signer>,
     new_nonce_url: String,
-    /// Identifies the signer. Without it, requests carry the public key, as `newAccount` requires.
+    /// The URL that identifies the signer. If `None`, requests carry the public key, as `newAccount` requires.
     pub(crate) account_url: Option<String>,
     /// The unused nonce from the latest response.
     nonce: Arc<Mutex<Option<String>>>,
@@ -49,7 +49,7 @@ impl Session {
         })
     }
 
-    /// Reads the resource at `url`.
+    /// Reads the resource at `url` with a POST-as-GET request.
     pub(crate) async fn fetch(&self, url: &str) -> Result<CaResponse, AcmeError> {
         self.send_with_retries(url, None).await
     }
@@ -99,7 +99,7 @@ impl Session {
         response.error_for_status()
     }
 
-    /// Returns the unused nonce, or requests a new one. Some CAs send no nonce with their errors.
+    /// Returns the nonce from the latest response, or requests a new nonce. Some CAs omit the nonce from errors.
     async fn take_nonce(&self) -> Result<String, AcmeError> {
         if let Some(nonce) = self.nonce.lock().take() {
             return Ok(nonce);
@@ -128,7 +128,7 @@ fn throttle_delay(error: &AcmeError) -> Option<Duration> {
             let delay = Duration::try_from(at.duration_since(Timestamp::now())).unwrap_or_default();
             (delay <= MAX_THROTTLE_DELAY).then_some(delay)
         }
-        // A plain status 429 comes from a proxy that limits requests per second.
+        // A 429 without an ACME problem document comes from a proxy that limits the requests per second.
         None => error
             .problem_type
             .is_empty()

@@ -42,8 +42,7 @@ impl fmt::Display for ReplacementReason {
 }
 
 impl StoredCertificate {
-    /// Returns the certificate `name`, or `None` if it is missing or unreadable. Parsing is skipped if `previous` is
-    /// the same certificate.
+    /// Returns `None` if the certificate is missing or unreadable. `previous` avoids parsing an unchanged certificate.
     pub fn read(secrets: &Secrets, name: &CertificateName, previous: Option<Self>) -> Option<Self> {
         let pem = secrets.get(name)?;
         let leaf = match previous.filter(|previous| previous.pem == *pem) {
@@ -60,10 +59,10 @@ impl StoredCertificate {
         })
     }
 
-    /// Returns why `order` needs a new certificate, or `None` if this one matches.
+    /// Returns why the spec entry `order` needs a new certificate, or `None` if the stored certificate matches it.
     ///
-    /// The comparison uses what the fleet requested rather than what the CA issued. A CA that adds a name would
-    /// otherwise cause an endless series of orders.
+    /// The entry is compared with the original request, not with the issued certificate. Otherwise, a CA that adds a
+    /// name would cause an endless series of orders.
     pub fn replacement_reason(&self, order: &CertificateOrder) -> Option<ReplacementReason> {
         let Some(record) = &self.record else {
             return Some(ReplacementReason::Uploaded);
@@ -88,8 +87,8 @@ impl StoredCertificate {
         }
     }
 
-    /// Reconstructs the request of a certificate from an earlier release. A certificate does not show its profile, so
-    /// the profile is assumed to be the `desired` one.
+    /// Derives the original request from the certificate, because older hafleet versions did not store the request.
+    /// A certificate does not show its ACME profile, so the profile is taken from `desired`.
     fn presumed_request(&self, desired: &CertificateRequest) -> CertificateRequest {
         CertificateRequest {
             names: self.names(),
@@ -110,7 +109,7 @@ impl StoredCertificate {
             .collect()
     }
 
-    /// Returns the validity period, without the part by which the CA backdated the certificate.
+    /// Returns the validity period. If the CA backdated the certificate, the period starts at the time of issuance.
     pub(crate) fn validity(&self) -> Validity {
         let issued_at = self.record.as_ref().and_then(|record| record.issued_at);
         let start = issued_at.map_or(self.leaf.not_before, |at| at.max(self.leaf.not_before));

@@ -1,4 +1,4 @@
-//! The HTTPS transport to ACME CAs, which converts their error responses.
+//! Sends HTTPS requests to ACME CAs, and converts error responses into [`AcmeError`]s.
 
 use bytes::Bytes;
 use hafleet_identity::ExternalTrust;
@@ -21,7 +21,6 @@ pub(crate) struct Transport {
 }
 
 impl Transport {
-    /// Creates a client that verifies certificates with `trust`.
     pub(crate) fn new(trust: &ExternalTrust) -> Self {
         let client = HttpsClient::new(trust);
         Self { client }
@@ -68,7 +67,6 @@ impl CaResponse {
         serde_json::from_slice(&self.body).map_err(AcmeError::invalid_response)
     }
 
-    /// Converts an unsuccessful response into an error.
     pub(crate) fn error_for_status(self) -> Result<Self, AcmeError> {
         if self.status.is_success() {
             return Ok(self);

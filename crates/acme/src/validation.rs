@@ -44,7 +44,7 @@ struct Authorization {
     retry_after: Option<Timestamp>,
 }
 
-/// One way to validate a name. CAs also offer types with other fields, so all fields are optional.
+/// A challenge that the CA offers for a name. All fields have defaults, because unknown types may lack some of them.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct OfferedChallenge {
@@ -81,7 +81,7 @@ impl Authorization {
             })
     }
 
-    /// Returns the error of a challenge, unless the name has been validated since.
+    /// Returns the first challenge error, unless the authorization is valid.
     fn problem(&self) -> Option<&Problem> {
         if self.status == "valid" {
             return None;
@@ -106,7 +106,7 @@ impl CaClient {
         self.start_challenges(&authorizations, challenge, hooks)
             .await?;
         let state = self.poll_while_pending(&mut authorizations).await?;
-        // Pending authorizations are checked too, because some CAs leave a failed one pending until it expires.
+        // Check pending authorizations for errors too: some CAs leave a failed authorization pending until it expires.
         combine_problems(&authorizations).map_or(Ok(state), Err)
     }
 
@@ -162,7 +162,7 @@ impl CaClient {
         }
     }
 
-    /// Returns the combined errors of the authorizations at `urls`, if there are any and they can be read.
+    /// Returns the combined errors of the authorizations at `urls`. Returns `None` if fetching them fails.
     pub(crate) async fn validation_error(&self, urls: &[String]) -> Option<AcmeError> {
         combine_problems(&self.fetch_authorizations(urls).await.ok()?)
     }
@@ -214,7 +214,7 @@ impl CaClient {
         let Err(error) = self.session.post(&offered.url, &json!({})).await else {
             return Ok(());
         };
-        // The CA also rejects the request if the authorization is no longer pending, which is not an error.
+        // The rejection may only mean that the authorization is no longer pending. That is not an error.
         if error.kind == AcmeErrorKind::Rejected {
             let current = self.fetch_authorization(&authorization.url).await?;
             if !current.is_pending() {
@@ -233,8 +233,8 @@ pub(crate) fn challenge_type(challenge: Challenge) -> &'static str {
     }
 }
 
-/// Combines the errors of all failed challenges, if there are any. If all are internal errors of the CA, the names are
-/// not at fault, so the kind is `Rejected` instead of `ChallengeFailed`.
+/// Combines the errors of all failed challenges. If they are all internal errors of the CA, the names are not at
+/// fault, so the error kind is `Rejected` instead of `ChallengeFailed`.
 fn combine_problems(authorizations: &[Authorization]) -> Option<AcmeError> {
     let (mut failures, mut problem_types) = (Vec::new(), Vec::new());
     for authorization in authorizations {

@@ -26,9 +26,9 @@ use parking_lot::Mutex;
 
 use crate::config::AuditConfig;
 
-/// The number of records of authenticated callers that are kept in memory.
+/// The number of in-memory records for authenticated callers.
 const MAX_RECORDS: usize = 1_000;
-/// The same limit for unauthenticated callers. Their records have a separate buffer, so they cannot evict the others.
+/// Unauthenticated callers have a separate buffer, so that they cannot evict the records of authenticated callers.
 const MAX_UNAUTHENTICATED_RECORDS: usize = 200;
 /// The rate limits for recording the requests of unauthenticated callers.
 const PER_ADDRESS_PER_MINUTE: NonZeroU32 = const { NonZeroU32::new(10).unwrap() };
@@ -99,10 +99,8 @@ pub(crate) struct AuditLog {
 }
 
 impl AuditLog {
-    /// Creates the audit log of `node`, and opens its file if one is configured.
-    ///
     /// # Errors
-    /// Fails if the file cannot be opened for writing.
+    /// Fails if an audit file is configured and cannot be opened for writing.
     pub(crate) fn open(node: NodeId, config: &AuditConfig) -> io::Result<Self> {
         let file = config.file.as_ref();
         let file = file.map(|path| AuditFile::open(path, config)).transpose()?;
@@ -130,7 +128,6 @@ impl AuditLog {
         newest.map(|(_, record)| record.clone()).collect()
     }
 
-    /// Writes `record` to the agent's log, the file and the in-memory buffer.
     fn append(&self, record: v1::AuditRecord, is_unauthenticated: bool) {
         let record = v1::AuditRecord {
             node_id: self.node.to_string(),
@@ -223,12 +220,11 @@ impl AuditFile {
                 tracing::error!(%error, "{file}: failed to write the audit log; records appear only in this log");
                 self.is_failing = true;
             }
-            // This run of failures has already been logged.
             Err(_) => {}
         }
     }
 
-    /// Appends `line`, after reopening the file if it was moved or removed, or rotating it if `line` does not fit.
+    /// Appends `line`. First reopens the file if it was moved or removed, or rotates the file if it is full.
     fn append_line(&mut self, line: &str) -> io::Result<()> {
         let opened = self.file.metadata()?;
         let is_same_file = std::fs::metadata(&self.path)
@@ -242,7 +238,7 @@ impl AuditFile {
         self.file.write_all(line.as_bytes())
     }
 
-    /// Renames `FILE.1` to `FILE.2` and so on, which overwrites the oldest file, then `FILE` to `FILE.1`.
+    /// Renames each `FILE.n` to `FILE.n+1`, and then `FILE` to `FILE.1`. The oldest file is overwritten.
     fn rotate(&mut self) -> io::Result<()> {
         for number in (1..self.max_rotated_files).rev() {
             // Some of the rotated files may not exist yet.

@@ -32,7 +32,7 @@ fn read_subjects(path: &Path) -> Vec<String> {
 }
 
 #[test]
-fn keeps_bounded_records_newest_first() {
+fn memory_buffer_is_bounded_and_lists_newest_first() {
     let log = AuditLog::open(NodeId::new("lb1").unwrap(), &AuditConfig::default()).unwrap();
     for number in 0..MAX_RECORDS + 5 {
         log.record(record(&number.to_string()));
@@ -59,7 +59,7 @@ fn unauthenticated_callers_do_not_evict_other_records() {
         (newest[0].subject.as_str(), newest[10].subject.as_str()),
         ("stranger", "999")
     );
-    // Requests from many addresses, limited to 30 records in total, do not evict authenticated records either.
+    // Requests from many addresses do not evict authenticated records either. The total rate limit allows 30 records.
     (0..10).for_each(|_| (2..=250).for_each(record_unauthenticated));
     let newest = log.newest(usize::MAX);
     assert_eq!(newest.len(), MAX_RECORDS + 30);
@@ -90,7 +90,7 @@ fn full_file_is_rotated_and_oldest_is_deleted() {
 }
 
 #[test]
-fn moved_file_is_recreated_and_existing_file_is_appended() {
+fn log_recreates_a_moved_file_and_appends_to_an_existing_file() {
     let directory = tempfile::tempdir().unwrap();
     let (file, moved) = (
         directory.path().join("audit.jsonl"),

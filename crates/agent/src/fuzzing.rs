@@ -43,7 +43,7 @@ pub fn agent_config(path: &Path) {
     }
 }
 
-/// Checks that a local configuration survives a serialization round trip.
+/// Checks that a node-local HAProxy configuration survives a serialization round trip.
 pub fn local_config(path: &Path) {
     let Ok(store) = LocalConfigStore::open(path.to_owned()) else {
         return;

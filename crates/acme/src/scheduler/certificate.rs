@@ -1,6 +1,6 @@
 //! The scheduler's state for one entry in the spec's `certificates`, and the rule for when that certificate is due.
 //!
-//! `next_step` decides what to do about a due certificate, `results` records what happened, and `status` reports it.
+//! The sibling modules use this state: `next_step` starts tasks, `results` records their results, and `status` reports.
 //!
 //! An ACME CA is identified by its *directory* URL. A *pending* order has been placed but not completed. A *preflight
 //! check* tests whether a challenge would succeed, and *renewal information* (RFC 9773) is the CA's advice on when to
@@ -25,8 +25,8 @@ use crate::renewal_schedule::{
 
 /// No certificate is renewed automatically before it is this old, however short its lifetime.
 const MIN_AGE: SignedDuration = SignedDuration::from_mins(1);
-/// The minimum age at which to renew a certificate that was itself an early renewal. This stops a CA that always
-/// suggests immediate renewal from causing a loop. Let's Encrypt allows one duplicate certificate per 34 hours.
+/// The minimum age for renewing a certificate that came from an early renewal. This prevents a renewal loop if a CA
+/// always suggests immediate renewal. The value respects Let's Encrypt's limit of one duplicate per 34 hours.
 const MIN_AGE_AFTER_EARLY_RENEWAL: SignedDuration = SignedDuration::from_hours(36);
 
 pub(super) struct ManagedCertificate {
@@ -35,14 +35,14 @@ pub(super) struct ManagedCertificate {
     pub(super) order: Arc<CertificateOrder>,
     /// The CAs that the spec entry lists, in order of preference.
     pub(super) issuers: Vec<Issuer>,
-    /// The parts of the spec that reference the certificate. Filled only while it is missing or failing.
+    /// The places in the spec that reference the certificate. Updated only while the certificate is missing or failing.
     pub(super) users: Vec<String>,
     /// The current certificate in the secrets.
     pub(super) stored: Option<StoredCertificate>,
     /// Whether a certificate is needed regardless of the renewal schedule.
     pub(super) needs_replacement: bool,
     jitter: Jitter,
-    /// When the stored certificate should be renewed, or `None` if a new one is needed immediately.
+    /// When to renew the stored certificate, or `None` if a new certificate is needed immediately.
     pub(super) renewal_time: Option<Timestamp>,
     /// The time at which only a third of the stored certificate's lifetime is left.
     renewal_deadline: Option<Timestamp>,
@@ -50,18 +50,18 @@ pub(super) struct ManagedCertificate {
     settings_digest: String,
     /// The part of this state that survives a leader change.
     pub(super) progress: OrderProgress,
-    /// Whether the secrets contain the key of the pending order, so that the order may be finalized.
+    /// Whether the pending order's private key is stored in the secrets. The order must not be finalized before then.
     pub(super) is_key_stored: bool,
     /// A certificate that has been issued but not stored yet.
     pub(super) issued: Option<(Bundle, IssuanceRecord)>,
     pub(super) running: Option<RunningOrder>,
-    /// When the certificate became due, or its last order task finished. This is its position in the queue.
+    /// The position in the order queue: when this certificate became due, or when its last order task finished.
     pub(super) queued_at: Option<Timestamp>,
-    /// The next poll of the pending order, and the reason why the previous poll did not complete the order.
+    /// When to poll the pending order next, and a message that explains why the order is not complete yet.
     pub(super) next_poll: Option<(Timestamp, String)>,
     pub(super) preflight: PreflightCheck,
     pub(super) renewal_info: RenewalInfoQuery,
-    /// For each directory URL that CAA records forbid, the time of the next check and a description of the records.
+    /// The CAs that CAA records forbid, by directory URL. Each value is the next check time and the error message.
     pub(super) caa_failures: BTreeMap<String, (Timestamp, String)>,
     /// Whether the next attempt skips the CA's staging environment and does not wait for a passing preflight check.
     pub(super) is_expedited: bool,
@@ -104,7 +104,7 @@ impl ManagedCertificate {
         }
     }
 
-    /// Adopts the spec entry `order` and its CAs, and updates the progress if either has changed.
+    /// Sets the spec entry and its CAs. If either has changed, discards the outdated progress.
     pub(super) fn set_spec_entry(
         &mut self,
         order: &CertificateOrder,
@@ -123,8 +123,8 @@ impl ManagedCertificate {
         }
     }
 
-    /// Discards the progress that does not apply to the changed spec entry `order`. The fleet's own backoffs end,
-    /// because the change may have fixed their cause. A CA's `Retry-After` still applies, unless the names changed.
+    /// Discards outdated progress after a change to the spec entry. The fleet's own backoffs are cancelled, because
+    /// the change may have fixed the failures. A CA's `Retry-After` still applies, unless the names changed.
     fn discard_outdated_progress(&mut self, order: &CertificateOrder, now: Timestamp) {
         let progress = &mut self.progress;
         let request = order.request();
@@ -144,7 +144,7 @@ impl ManagedCertificate {
             progress.pending = None;
         }
 
-        // Keep only backoffs with a running `Retry-After`, and end the fleet's own delay (`until`) in those too.
+        // Keep only backoffs with an unexpired `Retry-After`, and cancel the fleet's own delay (`until`) in them.
         progress
             .backoffs
             .retain(|_, backoff| backoff.retry_after > Some(now));
@@ -194,9 +194,8 @@ impl ManagedCertificate {
         self.reschedule();
     }
 
-    /// Fills in the `request` of the issuance record, which releases before 0.4.0 did not store. Without it, a later
-    /// change of the profile would go unnoticed. The request is copied from the `previous` record, or else from the
-    /// spec entry if the certificate matches that entry.
+    /// Fills in the issuance record's `request`, which versions before 0.4.0 did not store. The scheduler needs the
+    /// request to detect a change of the ACME profile in the spec. `previous` is the record from the last read.
     fn complete_record(&mut self, previous: Option<IssuanceRecord>) {
         let Some(stored) = &mut self.stored else {
             return;
@@ -218,7 +217,7 @@ impl ManagedCertificate {
         }
     }
 
-    /// Recomputes the renewal time, after the stored certificate or the CA's advice has changed.
+    /// Call this after the stored certificate or its renewal information has changed.
     pub(super) fn reschedule(&mut self) {
         self.renewal_time = self.compute_renewal_time();
     }
@@ -228,7 +227,7 @@ impl ManagedCertificate {
         self.stored.as_ref()?.record.as_ref()
     }
 
-    /// Returns the lifetime with which retry delays scale.
+    /// Returns the certificate's lifetime, which determines the maximum retry delay.
     pub(super) fn lifetime(&self) -> SignedDuration {
         let stored = self.stored.as_ref();
         stored.map_or(DEFAULT_LIFETIME, |stored| stored.validity().lifetime())
@@ -257,8 +256,7 @@ impl ManagedCertificate {
         Some(time.max(earliest))
     }
 
-    /// Returns the renewal time that the CA suggests, or the previous leader's value until this leader has queried the
-    /// CA.
+    /// Returns the renewal time that the CA suggests. Before the first query, uses the value from the previous leader.
     fn suggested_time(&self) -> Option<Timestamp> {
         let validity = self.stored.as_ref()?.validity();
         let latest = self.renewal_info.latest.as_ref();
@@ -278,15 +276,15 @@ impl ManagedCertificate {
             .is_some_and(|deadline| deadline <= now)
     }
 
-    /// Updates the parts of the progress that depend on the time.
+    /// Updates the time-dependent fields of `progress`.
     pub(super) fn update_progress(&mut self, connections: &Connections, now: Timestamp) {
         if !self.is_due(now) {
             return self.reset_progress();
         }
         // Once the CA's suggested time has come, store it, so that the next leader also treats the renewal as due.
         self.progress.suggested_at = self.suggested_time().filter(|time| *time <= now);
-        let is_held_up = !self.failure_message(connections, now).is_empty();
-        if is_held_up {
+        let is_failing = !self.failure_message(connections, now).is_empty();
+        if is_failing {
             self.progress.failing_since.get_or_insert(now);
         }
         self.progress.problem = self.problem(now);
@@ -306,7 +304,7 @@ impl ManagedCertificate {
         self.skips_caa_check = false;
     }
 
-    /// Returns the progress, unless there is nothing that the next leader needs to know.
+    /// Returns the progress if it has a pending order or a failure, which the next leader needs to know about.
     pub(super) fn progress_to_store(&self) -> Option<&OrderProgress> {
         let progress = &self.progress;
         let is_started = progress.failing_since.is_some() || progress.pending.is_some();

@@ -3,7 +3,7 @@
 //! - The *preflight check* tests whether the CA's challenge would succeed, before an order is placed.
 //! - The query for *renewal information* (RFC 9773) asks the CA when to renew the current certificate.
 //!
-//! Neither result is stored, because a new leader can repeat both at no cost.
+//! The results are not persisted, because a new leader can repeat both checks at no cost.
 
 use jiff::{SignedDuration, Timestamp};
 
@@ -12,8 +12,8 @@ use crate::renewal_info::DEFAULT_POLL_INTERVAL;
 use crate::renewal_schedule::{DEFAULT_LIFETIME, retry_delay};
 use crate::{AcmeError, AcmeErrorKind, RenewalInfo};
 
-/// The interval between preflight checks doubles from the minimum to the maximum. Early failures usually mean only that
-/// HAProxy does not have the new spec yet.
+/// The interval between preflight checks doubles from this minimum to the maximum. The interval starts short, because
+/// the first checks usually fail only until HAProxy has the new spec.
 const MIN_PREFLIGHT_INTERVAL: SignedDuration = SignedDuration::from_secs(1);
 pub(super) const MAX_PREFLIGHT_INTERVAL: SignedDuration = SignedDuration::from_secs(45);
 
@@ -53,7 +53,7 @@ pub(super) struct PreflightCheck {
 }
 
 impl PreflightCheck {
-    /// Discards all outcomes, including that of a running check.
+    /// Discards the latest outcome. If a check is running, its outcome will be discarded too.
     pub(super) fn reset(&mut self) {
         *self = Self {
             run: self.run.invalidated(),
@@ -70,7 +70,6 @@ impl PreflightCheck {
         self.next_check
     }
 
-    /// Returns the message of the latest outcome, if it is a failure.
     pub(super) fn failure(&self) -> Option<&str> {
         match &self.outcome {
             Some(PreflightOutcome::Failed(message)) => Some(message),
@@ -104,14 +103,14 @@ impl PreflightCheck {
 #[derive(Debug, Default)]
 pub(super) struct RenewalInfoQuery {
     run: RunState,
-    /// The CA's latest advice. It outlasts failed queries.
+    /// The result of the latest successful query.
     pub(super) latest: Option<RenewalInfo>,
     failures: u32,
     next_query: Option<Timestamp>,
 }
 
 impl RenewalInfoQuery {
-    /// Discards the advice, including that of a running query, because it concerns a replaced certificate.
+    /// Discards the results for a certificate that has been replaced, including the result of a running query.
     pub(super) fn reset(&mut self) {
         *self = Self {
             run: self.run.invalidated(),

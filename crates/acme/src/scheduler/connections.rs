@@ -1,7 +1,8 @@
 //! Tracks the connection to each CA, and the backoffs that apply to all certificates at a CA.
 //!
-//! Failures that do not depend on a certificate's names are handled here. While a CA is down or limits the account, it
-//! gets one request per backoff period instead of one per certificate, and no certificate accumulates failures.
+//! This module handles the failures that do not depend on a certificate's names, such as an outage of the CA or a rate
+//! limit on the account. The fleet then retries once per CA instead of once per certificate. These failures do not
+//! count against any certificate.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,11 +17,11 @@ use super::results::backoff_cause;
 use crate::renewal_schedule::{DEFAULT_LIFETIME, retry_delay};
 use crate::{AcmeError, AcmeErrorKind, CaSettings, Registration};
 
-/// The bounds of the fleet's own delay in a CA's backoff. A longer `Retry-After` still applies.
+/// The bounds of the retry delay that the fleet computes. A longer `Retry-After` from the CA takes precedence.
 const MIN_DELAY: SignedDuration = SignedDuration::from_secs(10);
 const MAX_DELAY: SignedDuration = SignedDuration::from_hours(1);
-/// If a CA sends `Retry-After`, the fleet follows it and keeps its own delay at [`MIN_DELAY`], for up to this many
-/// consecutive failures. After that the delay grows as usual, because each failure causes a write of the secrets.
+/// The number of consecutive failures for which a CA's `Retry-After` alone sets the delay, down to [`MIN_DELAY`].
+/// Further failures increase the delay as usual, because each failure causes a write of the secrets.
 const MAX_FAILURES_AT_MIN_DELAY: u32 = 3;
 
 /// A CA, together with the settings and the account through which the fleet uses it.
@@ -29,7 +30,7 @@ pub struct Ca {
     /// A digest of the settings and the account. Changing either one results in a new connection.
     pub id: String,
     pub settings: CaSettings,
-    /// A digest of the account alone, whose limits outlast a change of the settings.
+    /// A digest of the account alone. It is the key for account rate limits, which persist when the settings change.
     account_id: String,
 }
 
@@ -92,8 +93,7 @@ enum State {
 struct Connection {
     ca: Arc<Ca>,
     state: State,
-    /// Whether to connect. Production CAs are always needed, and staging environments only after
-    /// [`Connections::require`].
+    /// Whether to connect. Always true for a production CA. [`Connections::require`] sets it for a staging environment.
     is_needed: bool,
 }
 
@@ -104,21 +104,21 @@ pub(super) struct Connections {
     /// The backoffs of all CAs. The key is [`Ca::id`] after a failed connection, and [`Ca::account_id`] after an order
     /// failed with an account-wide error.
     pub(super) backoffs: BTreeMap<String, OrderBackoff>,
-    /// The account details that the secrets do not have yet, by directory URL.
+    /// The account details that are not yet stored in the secrets, by directory URL.
     pub(super) unsaved_registrations: BTreeMap<String, Registration>,
-    /// The account details that the secrets have, by directory URL.
+    /// The account details that are stored in the secrets, by directory URL.
     saved_registrations: BTreeMap<String, Registration>,
 }
 
 impl Connections {
-    /// Adopts the CAs in `spec`, and returns the issuers of each of its certificates.
+    /// Updates the connections to match the CAs in `spec`. Returns the issuers of each certificate, in spec order.
     pub(super) fn sync(
         &mut self,
         spec: &Spec,
         account: &AcmeAccount,
         now: Timestamp,
     ) -> Vec<Vec<Issuer>> {
-        // Hundreds of certificates typically share a few distinct entries.
+        // Build each distinct issuer only once, because hundreds of certificates typically share a few issuers.
         let mut distinct: Vec<(&AcmeDirectory, Issuer)> = Vec::new();
         let mut issuer_for = |entry| match distinct.iter().find(|(known, _)| *known == entry) {
             Some((_, issuer)) => issuer.clone(),
@@ -173,7 +173,7 @@ impl Connections {
         connection.is_some_and(|connection| connection.state == State::Connected)
     }
 
-    /// Connects to the staging environment `ca` from now on.
+    /// Marks the staging environment `ca` as needed, so that [`Self::start_connecting`] connects to it.
     pub(super) fn require(&mut self, ca: &Ca) {
         if let Some(connection) = self.by_id.get_mut(&ca.id) {
             connection.is_needed = true;
@@ -190,12 +190,11 @@ impl Connections {
             .max_by_key(|backoff| backoff.ends_at())
     }
 
-    /// Returns the backoff after the last attempt to connect, if that attempt failed.
+    /// Returns the resulting backoff if the last attempt to connect failed.
     pub(super) fn connect_failure(&self, ca: &Ca) -> Option<&OrderBackoff> {
         self.backoffs.get(&ca.id)
     }
 
-    /// Returns all backoffs of `ca`, so that a user's request can shorten them.
     pub(super) fn backoffs_mut(&mut self, ca: &Ca) -> impl Iterator<Item = &mut OrderBackoff> {
         let backoffs = self.backoffs.iter_mut();
         backoffs
@@ -224,7 +223,7 @@ impl Connections {
         result: Result<Registration, AcmeError>,
         now: Timestamp,
     ) {
-        // The settings may have changed while the task was running.
+        // The connection no longer exists if the settings changed while the task was running.
         let Some(connection) = self.by_id.get_mut(&ca.id) else {
             return;
         };
@@ -248,7 +247,7 @@ impl Connections {
     /// Updates the CA's backoff and connection state after an order task. `error` is `None` if the task succeeded.
     pub(super) fn record_order(&mut self, ca: &Ca, error: Option<&AcmeError>, now: Timestamp) {
         use AcmeErrorKind::{AccountDeactivated, AccountUnknown, Unreachable};
-        // Tasks that were already running when a backoff started neither end nor extend it.
+        // A task that finishes during a backoff was started before the backoff. Its result must not change the backoff.
         let backoff = self.backoffs.get(&ca.account_id);
         let is_backing_off = backoff.is_some_and(|backoff| backoff.ends_at() > now);
         if !is_backing_off {

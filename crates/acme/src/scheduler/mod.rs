@@ -14,8 +14,8 @@
 //! preflight check ─▶ place and validate ─▶ store order and key ─▶ finalize and download ─▶ store certificate
 //! ```
 //!
-//! The key is stored before finalization, so a leader that fails never loses an issued certificate. Each attempt uses
-//! one CA. A failure starts a backoff for that certificate at that CA, so the next attempt uses the next listed CA.
+//! The key is stored before finalization, so the next leader can download the certificate if this leader crashes.
+//! Each attempt uses one CA. After a failure, the certificate backs off from that CA and tries the next listed CA.
 
 mod certificate;
 mod checks;
@@ -44,7 +44,7 @@ pub use task::{OrderOutcome, OrderStep, OrderTask, Task, TaskResult};
 /// DNS or for the CA do not hold up the others.
 const MAX_ACTIVE_ORDERS: usize = 8;
 const SLOW_ORDER_AGE: SignedDuration = SignedDuration::from_secs(5);
-/// The limit on the names in all running preflight checks. Each name needs a few sockets.
+/// The limit on the total number of domain names in running preflight checks. Each name needs a few sockets.
 const MAX_PREFLIGHT_NAMES: usize = 128;
 const MAX_RENEWAL_INFO_QUERIES: usize = 4;
 
@@ -53,19 +53,19 @@ const MAX_RENEWAL_INFO_QUERIES: usize = 4;
 pub struct Scheduler {
     certificates: BTreeMap<CertificateName, ManagedCertificate>,
     connections: Connections,
-    /// The progress as this leader last read or wrote it. Any difference from the current state is unwritten.
+    /// The unfinished orders and backoffs that this leader last read from the secrets or wrote to them.
     saved: AcmeProgress,
     /// When the oldest unwritten change was noticed.
     unsaved_since: Option<Timestamp>,
 }
 
 impl Scheduler {
-    /// Adopts the certificates in `spec`, and the state in `secrets`. Does nothing until the fleet has an account key.
+    /// Updates the scheduler from `spec` and `secrets`. Does nothing until the fleet has an account key.
     pub fn sync(&mut self, spec: &Spec, secrets: &Secrets, now: Timestamp) {
         let Some(account) = secrets.acme() else {
             return;
         };
-        // Where `in_secrets` differs from `self.saved`, another leader has written, and its progress wins.
+        // If `in_secrets` differs from `self.saved`, another leader has changed it. That change takes precedence.
         let in_secrets = &account.progress;
         if in_secrets.ca_backoffs != self.saved.ca_backoffs {
             self.connections
@@ -109,7 +109,6 @@ impl Scheduler {
         tasks
     }
 
-    /// Records the result of a task.
     pub fn record(&mut self, result: TaskResult, now: Timestamp) {
         match result {
             TaskResult::Connect { ca, result } => self.connections.record_connect(&ca, result, now),
@@ -144,7 +143,7 @@ impl Scheduler {
         }
     }
 
-    /// Returns whether anything is due or unwritten, in which case rounds should follow each other closely.
+    /// Returns whether a certificate is due or a change is unwritten. If so, the caller should run the next round soon.
     pub fn has_work(&self, now: Timestamp) -> bool {
         self.unsaved_since.is_some()
             || self
@@ -153,7 +152,7 @@ impl Scheduler {
                 .any(|certificate| certificate.is_due(now))
     }
 
-    /// Returns the status of the certificate `name`, or `None` if the spec does not order it.
+    /// Returns `None` if the spec's `certificates` has no entry for `name`.
     pub fn status(&self, name: &CertificateName, now: Timestamp) -> Option<CertificateStatus> {
         Some(self.certificates.get(name)?.status(&self.connections, now))
     }
@@ -254,8 +253,8 @@ impl Scheduler {
 
 /// The names for which orders are in progress.
 ///
-/// CAs share authorizations between an account's orders, and return an existing order for the same set of names. Orders
-/// with a name in common therefore never run at the same time, and orders for the same set at one CA never overlap.
+/// - A CA shares authorizations between an account's orders, so two running tasks must not have a name in common.
+/// - A CA reuses a pending order for the same set of names, so a new order for that set must wait for it to finish.
 #[derive(Default)]
 struct NameClaims {
     in_running_tasks: BTreeSet<String>,
@@ -264,7 +263,6 @@ struct NameClaims {
 }
 
 impl NameClaims {
-    /// Claims the names of the certificate's running task and pending order, if it has any.
     fn add(&mut self, certificate: &ManagedCertificate) {
         let names = &certificate.progress.request.names;
         if certificate.running.is_some() {

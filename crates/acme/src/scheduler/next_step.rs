@@ -4,9 +4,9 @@
 //! *pending* order has been placed but not completed. A *preflight check* tests whether a challenge would succeed.
 //!
 //! The preflight check, the CAA check and the staging environment exist only to avoid failed validations, which CAs
-//! limit. Each of them can be wrong, so none holds up an *urgent* renewal, where at most a third of the lifetime is
-//! left, for more than a few seconds. An order is *expedited* after a user's request or an apparent DNS fix. Backoffs
-//! always apply.
+//! limit. These checks can be wrong, so they delay an *urgent* renewal by a few seconds at most. A renewal is urgent
+//! when at most a third of the lifetime is left. Even an urgent renewal waits for backoffs. An order is *expedited*
+//! after a user requests it or DNS appears to be fixed. It skips staging and the long wait for a preflight check.
 
 use std::sync::Arc;
 
@@ -18,14 +18,14 @@ use super::connections::{Connections, Issuer};
 use super::task::{OrderStep, OrderTask, Task};
 use crate::renewal_schedule::FAILURES_AT_MAX_DELAY;
 
-/// How long a failing preflight or CAA check holds up an order. The order then goes ahead, because the CA may see other
-/// DNS records or network paths than this node.
+/// How long a failing preflight or CAA check delays an order. After that, the order is placed anyway, because the CA
+/// may see different DNS records or network paths than this node.
 const GRACE_PERIOD: SignedDuration = SignedDuration::from_mins(10);
 /// The grace period for an urgent or expedited order. It only gives HAProxy time to apply a new spec or account key.
 const SHORT_PREFLIGHT_GRACE_PERIOD: SignedDuration = SignedDuration::from_secs(5);
 /// After the grace period, CAA records are ignored until this many orders have failed at the CA.
 const MAX_ORDERS_DESPITE_CAA: u32 = 2;
-/// After this many consecutive failures to reach a CA, its pending order is abandoned if another CA is available.
+/// A pending order is abandoned after this many consecutive failures to reach its CA, if another CA is available.
 pub(super) const FAILURES_BEFORE_FALLBACK: u32 = 2;
 
 impl ManagedCertificate {
@@ -71,8 +71,8 @@ impl ManagedCertificate {
         })
     }
 
-    /// Marks an order task as running. Also records the current preflight outcome, so that a later, different outcome
-    /// can end a backoff early.
+    /// Marks an order task as running, and remembers the current preflight outcome. If the order fails and the outcome
+    /// later improves, `record_preflight` ends the backoff early.
     pub(super) fn start_order(&mut self, now: Timestamp) {
         self.queued_at = None;
         self.running = Some(RunningOrder {
@@ -111,8 +111,8 @@ impl ManagedCertificate {
         ))
     }
 
-    /// Returns the earliest time at which the pending order is polled again. Only long delays are stored for the next
-    /// leader, so this is the later of the stored time and the one in memory.
+    /// Returns when to poll the pending order next. Two fields hold such a time: `next_poll` exists only in memory,
+    /// and `poll_at` persists long delays for the next leader.
     pub(super) fn poll_time(&self) -> Option<Timestamp> {
         let stored = self.progress.pending.as_ref()?.poll_at;
         stored.max(self.next_poll.as_ref().map(|(at, _)| *at))
@@ -134,7 +134,7 @@ impl ManagedCertificate {
             && connections.active_backoff(staging_ca, now).is_none()
         {
             if !connections.is_connected(staging_ca) {
-                // If the connection fails, its backoff makes a later round skip staging.
+                // Wait for the connection. If connecting fails, the resulting backoff makes the next call skip staging.
                 connections.require(staging_ca);
                 return None;
             }
@@ -167,18 +167,18 @@ impl ManagedCertificate {
         failing_since.is_some_and(|since| now.duration_since(since) >= GRACE_PERIOD)
     }
 
-    /// Returns whether to check CAA records before ordering. After the grace period, a few orders go ahead without the
-    /// check, in case the CA sees other records. Then the check resumes, because it notices a fix sooner than a retry.
+    /// Returns whether to check CAA records before ordering. After the grace period, a few orders skip the check, in
+    /// case the CA sees different records. If those orders fail, the check resumes: it detects a DNS fix sooner than
+    /// an order that waits for its backoff.
     fn should_check_caa(&self, issuer: &Issuer, now: Timestamp) -> bool {
         let backoff = self.progress.backoffs.get(issuer.directory());
-        let orders_despite_caa = self.is_grace_period_over(now)
+        let should_ignore_caa = self.is_grace_period_over(now)
             && backoff.is_none_or(|backoff| backoff.failures < MAX_ORDERS_DESPITE_CAA);
-        !orders_despite_caa && !self.is_urgent(now) && !self.skips_caa_check
+        !should_ignore_caa && !self.is_urgent(now) && !self.skips_caa_check
     }
 
-    /// Returns whether to order from the CA's staging environment first, because validation is likely to fail. Staging
-    /// is skipped once the backoff has grown to a day, because daily retries stay within any limit on failed
-    /// validations.
+    /// Returns whether to try the CA's staging environment first, because validation is likely to fail. Staging is
+    /// unnecessary once the backoff has grown to a day: one failed validation per day is within any rate limit.
     fn should_try_staging(&self, issuer: &Issuer, now: Timestamp) -> bool {
         let backoff = self.progress.backoffs.get(issuer.directory());
         let is_likely_to_fail = self.preflight.failure().is_some() || self.has_failed_validation();
@@ -188,7 +188,7 @@ impl ManagedCertificate {
             && !self.is_expedited
     }
 
-    /// Returns the stored certificate if `issuer` issued it and it shares a name with the order (RFC 9773, section 5).
+    /// Returns the stored certificate if the new order may declare that it replaces it (RFC 9773, section 5).
     fn predecessor_at(&self, issuer: &Issuer) -> Option<Confidential> {
         let stored = self.stored.as_ref()?;
         let is_predecessor = self.record()?.directory == issuer.directory()
@@ -202,7 +202,7 @@ impl ManagedCertificate {
             .find(|issuer| issuer.directory() == directory)
     }
 
-    /// Returns the first CA at which an order is allowed now.
+    /// Returns the first CA that is not blocked by a backoff or a failed CAA check.
     pub(super) fn available_issuer(
         &self,
         connections: &Connections,
@@ -212,7 +212,7 @@ impl ManagedCertificate {
         issuers.find(|issuer| self.blocked_until(issuer, connections, now).is_none())
     }
 
-    /// Returns the time until which no order is allowed at `issuer`, or `None` if one is allowed now.
+    /// Returns the time until which orders at `issuer` are blocked, or `None` if they are not blocked.
     pub(super) fn blocked_until(
         &self,
         issuer: &Issuer,
@@ -238,7 +238,7 @@ impl ManagedCertificate {
         self.preflight.reset();
         self.edit_backoffs(connections, |backoff| {
             backoff.until = now;
-            // `Timestamp::MAX` marks names that the CA has paused. The user may have unpaused them since.
+            // `Timestamp::MAX` means that the CA has paused issuance until a user acts. The user may have done so now.
             backoff.retry_after.take_if(|at| *at == Timestamp::MAX);
         });
         if self.available_issuer(connections, now).is_none() {
@@ -262,7 +262,7 @@ impl ManagedCertificate {
         }
     }
 
-    /// Returns whether a missing or urgent certificate has no available CA, and a CA has deactivated the account.
+    /// Returns whether a missing or urgent certificate cannot be ordered because a CA has deactivated the account.
     pub(super) fn needs_new_account(&self, connections: &Connections, now: Timestamp) -> bool {
         let mut backoffs = self
             .issuers
@@ -276,8 +276,7 @@ impl ManagedCertificate {
             && backoffs.any(|backoff| backoff.cause == BackoffCause::AccountDeactivated)
     }
 
-    /// Starts a query for renewal information, if one is due. Expired certificates must not be queried (RFC 9773,
-    /// section 4.3).
+    /// Starts a renewal information query if one is due. RFC 9773, section 4.3, forbids this for expired certificates.
     pub(super) fn start_renewal_info_query(
         &mut self,
         connections: &Connections,

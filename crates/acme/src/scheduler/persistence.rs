@@ -1,7 +1,7 @@
 //! Writes the ACME scheduler's durable state to the secrets: new certificates, account details, and the *progress*
 //! (unfinished orders and backoffs) from which the next leader continues.
 //!
-//! Each write replicates all certificates to all nodes, so changes are collected while other orders are running.
+//! Each write replicates all certificates to all nodes, so changes are batched while other orders are running.
 
 use hafleet_model::Secrets;
 use hafleet_model::secrets::{
@@ -45,7 +45,7 @@ impl Scheduler {
 
     /// Returns how long the unwritten changes may wait, or `None` if there are none.
     fn max_write_delay(&self, now: Timestamp) -> Option<SignedDuration> {
-        // While no certificate is due, a CA's backoff holds up no order, and is not worth a write.
+        // A CA's backoff is worth a write only if it delays an order, which requires a due certificate.
         let is_any_due = self
             .certificates
             .values()
@@ -74,7 +74,8 @@ impl Scheduler {
         (has_routine_change || self.has_obsolete_progress()).then_some(MAX_BATCH_DELAY)
     }
 
-    /// Returns whether the secrets still hold the progress, including the key, of a certificate that left the spec.
+    /// Returns whether the secrets still hold the progress of a certificate that was removed from the spec.
+    /// That progress can contain a private key.
     fn has_obsolete_progress(&self) -> bool {
         let is_listed = |name: &String| {
             name.parse()
@@ -83,8 +84,6 @@ impl Scheduler {
         !self.saved.orders.keys().all(is_listed)
     }
 
-    /// Returns whether a CA's deactivation of the account blocks a needed certificate, and the key may be replaced
-    /// again.
     fn should_replace_account_key(&self, now: Timestamp) -> bool {
         let last = self.saved.key_replaced_at;
         let mut certificates = self.certificates.values();
@@ -159,10 +158,10 @@ impl Scheduler {
 }
 
 impl ManagedCertificate {
-    /// Stores the newly issued certificate, if any, and queues its predecessor for revocation if that is compromised.
+    /// Stores the newly issued certificate, if any. If the old certificate is compromised, queues it for revocation.
     fn write_to(&self, secrets: &mut Secrets, account: &mut AcmeAccount) -> Result<(), AcmeError> {
-        // Records from older releases lack `request`, and `complete_record` fills it in only in memory. That triggers
-        // no write of its own, so every write copies the field.
+        // Records from older versions lack `request`. `complete_record` fills in the field in memory, but does not
+        // trigger a write. Persist the field as part of this write.
         if let (Some(in_secrets), Some(completed)) =
             (account.issued.get_mut(&self.name), self.record())
         {

@@ -22,20 +22,20 @@ use crate::{AcmeError, AcmeErrorKind};
 const ORDER_TIMEOUT: SignedDuration = SignedDuration::from_hours(4);
 /// The interval between polls of a slow order, unless the CA requests a longer one.
 const DEFAULT_POLL_INTERVAL: SignedDuration = SignedDuration::from_secs(30);
-/// The cap on the interval that a CA requests. Some CAs request a day between polls, although they finish within
-/// minutes.
+/// The cap on the poll interval that a CA may request. Some CAs request a day but finish within minutes.
 const MAX_POLL_INTERVAL: SignedDuration = SignedDuration::from_hours(1);
 /// The shortest poll interval that is stored for the next leader. Shorter ones are not worth a write of the secrets.
 const MIN_STORED_POLL_INTERVAL: SignedDuration = SignedDuration::from_mins(2);
-/// A new certificate whose validity starts within this time is served immediately, because the leader's clock is
-/// presumably behind.
+/// A new certificate is served immediately even if its `not_before` is up to this far in the future. The likely cause
+/// is that the leader's clock is behind.
 const MAX_CLOCK_SKEW: SignedDuration = SignedDuration::from_mins(10);
-/// How many times a changed preflight outcome can end a backoff. The limit keeps flapping DNS from causing constant
+/// How often an improved preflight outcome may end a backoff early. Without a limit, flapping DNS would cause endless
 /// orders.
 const MAX_EARLY_RETRIES: u32 = 4;
-/// How many of those retries an inconclusive outcome can use. The addresses of some CDNs change with every lookup.
+/// The stricter limit for inconclusive outcomes. Such an outcome changes with the resolved addresses, and some
+/// CDNs return different addresses for every lookup.
 const MAX_INCONCLUSIVE_RETRIES: u32 = 2;
-/// The delay after a certificate had to be discarded. Let's Encrypt allows one duplicate per 34 hours.
+/// The backoff after a CA issues an unusable certificate. Let's Encrypt allows one duplicate certificate per 34 hours.
 const DELAY_AFTER_UNUSABLE: SignedDuration = SignedDuration::from_hours(36);
 
 impl ManagedCertificate {
@@ -43,7 +43,7 @@ impl ManagedCertificate {
     pub(super) fn record_preflight(&mut self, outcome: PreflightOutcome, now: Timestamp) {
         self.preflight.record(outcome, now);
         let progress = &mut self.progress;
-        // Read the outcome back, because `record` discards that of an outdated check.
+        // Use the recorded outcome instead of the argument, because `record` ignores the outcome of an outdated check.
         let Some(outcome) = &self.preflight.outcome else {
             return;
         };
@@ -68,14 +68,14 @@ impl ManagedCertificate {
         progress.early_retries += 1;
         for backoff in validation_backoffs {
             backoff.until = now;
-            // The CA may not see the fix yet. Lower the count, so that another failure delays by minutes, not a day.
+            // The retry may fail because the CA does not see the DNS fix yet. Lower the failure count, so that the
+            // next backoff lasts minutes instead of a day.
             backoff.failures = backoff.failures.min(1);
         }
         self.is_expedited = true;
     }
 
-    /// Records the result of an order task, unless the spec entry now requests another certificate or no longer lists
-    /// `ca`.
+    /// Ignores the result if the spec entry now requests a different certificate or no longer lists `ca`.
     pub(super) fn record_order(
         &mut self,
         ca: &Ca,
@@ -178,7 +178,7 @@ impl ManagedCertificate {
         self.reset_progress();
     }
 
-    /// Returns whether a renewal at `now` comes within the first third of the stored certificate's lifetime.
+    /// Returns whether `now` is within the first third of the stored certificate's lifetime.
     fn is_early_renewal(&self, now: Timestamp) -> bool {
         // Only a scheduled renewal can count as early, not a required replacement.
         if self.needs_replacement {
@@ -200,8 +200,7 @@ impl ManagedCertificate {
                 leaf.not_after
             ));
         }
-        // The order would time out before the certificate becomes valid. If the validity starts sooner than that,
-        // `record_issued` waits for it.
+        // `record_issued` waits for a certificate to become valid, but the order would time out during so long a wait.
         if leaf.not_before > now + ORDER_TIMEOUT {
             return Err(format!(
                 "it is not valid before {}; check the leader's clock",
@@ -228,7 +227,7 @@ impl ManagedCertificate {
         use AcmeErrorKind::{AccountRateLimited, Local, Unreachable};
         let lifetime = self.lifetime();
         self.progress.failing_since.get_or_insert(now);
-        // A pending order outlasts temporary errors, because the CA may already have issued its certificate.
+        // Keep a pending order after a temporary error, because the CA may already have issued its certificate.
         if let Some(pending) = &mut self.progress.pending
             && matches!(error.kind, Unreachable | AccountRateLimited | Local)
             && now.duration_since(pending.placed_at) <= ORDER_TIMEOUT
@@ -243,11 +242,11 @@ impl ManagedCertificate {
             if pending.failed_polls < FAILURES_BEFORE_FALLBACK {
                 return;
             }
-            // The backoff below lets the next CA take over, if there is one.
+            // Polling keeps failing. Start the backoff below, so that the next listed CA can take over.
         } else {
             (self.progress.pending, self.next_poll) = (None, None);
         }
-        // An account-wide error starts a backoff for the whole CA instead of one for this certificate.
+        // For an account-wide error, `Connections::record_order` starts a backoff for the whole CA instead.
         if !error.kind.affects_account() {
             self.back_off(directory, error, now);
         }
@@ -273,7 +272,7 @@ impl ManagedCertificate {
             message: error.message.clone(),
         };
         self.progress.backoffs.insert(directory.to_owned(), backoff);
-        // These exemptions apply to one attempt only.
+        // These flags apply to one attempt only.
         (self.is_expedited, self.skips_caa_check) = (false, false);
     }
 }

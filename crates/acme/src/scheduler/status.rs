@@ -13,17 +13,17 @@ use crate::renewal_schedule::{FAILURES_AT_MAX_DELAY, retry_delay};
 /// How long a certificate may be missing before that is reported.
 const REPORT_MISSING_AFTER: SignedDuration = SignedDuration::from_mins(10);
 
-/// What the leader is doing about one certificate.
+/// The issuance and renewal status of one certificate.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CertificateStatus {
     /// When the stored certificate is due for renewal, or `None` if a new one is needed immediately.
     pub renewal_time: Option<Timestamp>,
-    /// The CA's explanation of the renewal time.
+    /// A page on which the CA explains the renewal time.
     pub explanation_url: Option<String>,
     pub is_running: bool,
     /// The reason why a due certificate has not been issued yet. Empty if nothing is holding it up.
     pub message: String,
-    /// Whether no order has failed, and the fleet is only waiting for DNS, a rate limit or a slow CA.
+    /// Whether the delay is only a wait for DNS, a rate limit or a slow CA, as opposed to a failed order.
     pub is_waiting: bool,
     /// The time of the next check or order. `None` if none is scheduled, or the CA is waiting for a user's action.
     pub next_attempt: Option<Timestamp>,
@@ -31,7 +31,7 @@ pub struct CertificateStatus {
     pub problem: Option<OrderProblem>,
     /// Whether the stored certificate's key may be compromised.
     pub is_compromised: bool,
-    /// The parts of the spec that reference the certificate. Empty once the fleet has one.
+    /// The places in the spec that reference the certificate. Empty unless the certificate is missing.
     pub users: Vec<String>,
 }
 
@@ -41,14 +41,14 @@ impl ManagedCertificate {
             true => self.failure_message(connections, now),
             false => String::new(),
         };
-        let is_held_up = !message.is_empty();
+        let is_delayed = !message.is_empty();
         let renewal_info = self.renewal_info.latest.as_ref();
         CertificateStatus {
             renewal_time: self.renewal_time,
             explanation_url: renewal_info.and_then(|info| info.explanation_url.clone()),
             is_running: self.running.is_some() || self.issued.is_some(),
-            is_waiting: is_held_up && !self.has_failed(connections, now),
-            next_attempt: if is_held_up {
+            is_waiting: is_delayed && !self.has_failed(connections, now),
+            next_attempt: if is_delayed {
                 self.next_attempt(connections, now)
             } else {
                 None
@@ -64,7 +64,7 @@ impl ManagedCertificate {
         }
     }
 
-    /// Returns everything that is holding up the certificate, or an empty string.
+    /// Returns a message with every reason why the certificate is delayed, or an empty string.
     pub(super) fn failure_message(&self, connections: &Connections, now: Timestamp) -> String {
         if self.progress.pending.is_some()
             && let Some((_, reason)) = &self.next_poll
@@ -93,7 +93,7 @@ impl ManagedCertificate {
         parts.join("; ")
     }
 
-    /// Returns the CAs up to the first available one. Problems with later CAs do not affect the certificate.
+    /// Returns the CAs up to and including the first one that is not blocked. Later CAs do not affect the certificate.
     fn tried_issuers(&self, connections: &Connections, now: Timestamp) -> &[Issuer] {
         let mut issuers = self.issuers.iter();
         let available =
@@ -119,7 +119,7 @@ impl ManagedCertificate {
         if let Some(pending) = &self.progress.pending {
             return pending.failed_polls > 0;
         }
-        // A rate limit ends without intervention, unless the CA has paused the names.
+        // A rate limit expires automatically, except when the CA has paused issuance until a user acts (`MAX`).
         let is_failure = |backoff: &OrderBackoff| {
             backoff.cause != BackoffCause::RateLimit || backoff.ends_at() == Timestamp::MAX
         };
@@ -142,8 +142,8 @@ impl ManagedCertificate {
         ends.min().filter(|end| *end < Timestamp::MAX)
     }
 
-    /// Returns the problem to report once failures have lasted long enough. A renewal is overdue after the longest
-    /// retry delay: a day, or 1/24 of the lifetime of a short-lived certificate.
+    /// Returns the problem to report, once failures have lasted long enough. A renewal counts as overdue when it has
+    /// been failing for the longest retry delay. That is a day, or 1/24 of a short-lived certificate's lifetime.
     pub(super) fn problem(&self, now: Timestamp) -> Option<OrderProblem> {
         let failing_for = now.duration_since(self.progress.failing_since?);
         let has_valid_certificate = self

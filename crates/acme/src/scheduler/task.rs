@@ -11,7 +11,7 @@ use super::Ca;
 use crate::preflight::PreflightOutcome;
 use crate::{AcmeError, Registration, RenewalInfo};
 
-/// A unit of I/O. Apart from `Connect`, a task refers only to CAs whose `Connect` task has succeeded.
+/// An I/O operation for the caller to run. Every other task for a CA starts only after `Connect` has succeeded.
 #[derive(Debug)]
 pub enum Task {
     /// Finds or registers the fleet's account at a CA.
@@ -43,11 +43,12 @@ pub struct OrderTask {
 pub enum OrderStep {
     /// Places an order and completes its challenges, but does not finalize it.
     Place {
-        /// The certificate that is being renewed, if the CA would accept it as the predecessor.
+        /// The PEM of the certificate that is being renewed, if the CA would accept it in the order's `replaces` field.
         replaces: Option<Confidential>,
         /// Whether to check first that CAA records permit the CA.
         check_caa: bool,
-        /// A staging environment in which to try the validation first. Only a failed validation stops the order.
+        /// A staging environment in which to try the validation first. If that validation fails, no production order
+        /// is placed. Other staging errors are ignored.
         staging: Option<Arc<Ca>>,
     },
     /// Continues the order at `url`, whose `key` the fleet has stored.
@@ -79,7 +80,7 @@ pub enum TaskResult {
 /// The result of an [`OrderStep`] that did not fail.
 #[derive(Debug)]
 pub enum OrderOutcome {
-    /// No order was placed, because CAA records forbid the CA. The message describes them.
+    /// No order was placed, because CAA records do not permit the CA to issue. The message describes the records.
     ForbiddenByCaa(String),
     /// The order at `url` was placed, and `key` was generated for it.
     Placed {

@@ -1,4 +1,6 @@
-//! A leader for the scheduler's tests. It runs the controller's rounds against simulated CAs that respond instantly.
+//! A test harness that drives the scheduler as the leader does, against simulated CAs that respond instantly.
+//!
+//! One *round* starts the due tasks, writes the secrets if necessary, and records the results of the tasks.
 
 use std::collections::BTreeMap;
 
@@ -38,11 +40,11 @@ pub(super) struct World {
     pub(super) is_forbidden_by_caa: bool,
     /// The time until which orders remain in the status `processing`.
     pub(super) processing_until: Option<Timestamp>,
-    /// The renewal window of all certificates. Without one, queries fail with a temporary error.
+    /// The renewal window that the CAs suggest. If `None`, renewal information queries fail with a temporary error.
     pub(super) window: Option<RenewalWindow>,
     /// The names to put into certificates instead of the requested ones.
     pub(super) issued_names: Option<Vec<String>>,
-    /// The start and end of the validity period, relative to the time of issuance. The default is 90 days from then.
+    /// `not_before` and `not_after`, as offsets from the time of issuance. The default is 0 and 90 days.
     pub(super) validity: Option<[SignedDuration; 2]>,
 }
 
@@ -90,7 +92,7 @@ impl TestLeader {
         leader
     }
 
-    /// Applies a spec with these `certificates`, in which `FIRST` and `SECOND` stand for the CAs, and runs the rounds.
+    /// Applies a spec with these `certificates` and runs until idle. The text can name the CAs as `FIRST` and `SECOND`.
     pub(super) fn apply(&mut self, certificates: &str) {
         self.set_spec(certificates);
         self.run_until_idle();
@@ -107,13 +109,13 @@ impl TestLeader {
                 "SECOND",
                 &format!("{{name: second, directory: '{SECOND}'}}"),
             );
-        // The raw text references a.example, so that its absence is a problem.
+        // A missing certificate is reported only if the spec references it, so mention a.example in `raw`.
         let text = format!("version: 1\nraw: '# a.example'\ncertificates: [{certificates}]");
         self.spec = spec::load(&text).unwrap().spec;
         self.scheduler.sync(&self.spec, &self.secrets, self.now);
     }
 
-    /// Replaces the leader with one that knows only the stored form of the secrets.
+    /// Simulates a leader change. The new scheduler has only the state that was serialized in the secrets.
     pub(super) fn restart(&mut self) {
         self.secrets = Secrets::parse(&self.secrets.body()).unwrap();
         self.scheduler = Scheduler::default();
@@ -121,7 +123,7 @@ impl TestLeader {
         self.run_until_idle();
     }
 
-    /// Advances the clock by `duration`, and runs the rounds after each `step`.
+    /// Advances the clock by `duration` in increments of `step`, and runs until idle after each increment.
     pub(super) fn run_for(&mut self, duration: SignedDuration, step: SignedDuration) {
         let end = self.now + duration;
         while self.now < end {
@@ -216,7 +218,6 @@ impl TestLeader {
                 Ok(OrderOutcome::ForbiddenByCaa("forbidden by CAA".to_owned()))
             }
             OrderStep::Place { staging, .. } => {
-                // Order from the staging environment first, if the task includes one.
                 let staging = staging.iter().map(|ca| ca.settings.directory.as_str());
                 for directory in staging.chain([directory]) {
                     self.log_request("order", directory);

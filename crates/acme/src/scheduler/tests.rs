@@ -52,7 +52,7 @@ fn inconclusive(digest: impl Into<String>) -> PreflightOutcome {
 }
 
 #[test]
-fn only_names_key_profile_and_ca_cause_a_new_order() {
+fn only_changes_to_names_key_profile_or_ca_cause_a_new_order() {
     let mut leader = TestLeader::with_certificate();
     // Applies a spec entry on top of the previous one, and returns how many certificates were issued as a result.
     let mut issued_after = |fields: &str| {
@@ -60,7 +60,7 @@ fn only_names_key_profile_and_ca_cause_a_new_order() {
         leader.apply(&format!("{{name: a.example, {fields}}}"));
         leader.count("issue")
     };
-    // The issuing CA is still listed, although second, renamed and with a contact.
+    // No new order: the issuing CA is still listed, although it has a new position, name and contact.
     let with_contact =
         format!("{{name: renamed, directory: '{FIRST}', contact: 'mailto:a@example.com'}}");
     assert_eq!(
@@ -69,7 +69,7 @@ fn only_names_key_profile_and_ca_cause_a_new_order() {
         )),
         0
     );
-    // An added name counts, but neither the order of the names nor the spelling of an address does.
+    // Adding a name causes an order. Reordering the names or spelling an IP address differently does not.
     assert_eq!(
         issued_after("names: [a.example, '2001:0DB8::1'], issuers: [FIRST]"),
         1
@@ -78,7 +78,7 @@ fn only_names_key_profile_and_ca_cause_a_new_order() {
         issued_after("names: ['2001:db8::1', a.example], issuers: [FIRST]"),
         0
     );
-    // Each of these counts: a removed name, a profile, another key type, and another CA.
+    // Each of these changes causes an order: a removed name, a profile, another key type, and another CA.
     assert_eq!(issued_after("names: [a.example], issuers: [FIRST]"), 1);
     assert_eq!(
         issued_after("names: [a.example], issuers: [FIRST], profile: x"),
@@ -95,7 +95,7 @@ fn only_names_key_profile_and_ca_cause_a_new_order() {
 }
 
 #[test]
-fn upgrade_orders_nothing_but_later_profile_change_does() {
+fn certificate_from_old_version_is_kept_until_its_profile_changes() {
     let with_profile =
         |profile: &str| format!("{{names: [a.example], issuers: [FIRST], profile: {profile}}}");
     let mut leader = TestLeader::new();
@@ -118,7 +118,7 @@ fn upgrade_orders_nothing_but_later_profile_change_does() {
 }
 
 #[test]
-fn unexpected_certificates_are_not_reordered_in_a_loop() {
+fn unexpected_certificate_contents_do_not_cause_an_order_loop() {
     let names = |names: &[&str]| Some(names.iter().map(ToString::to_string).collect());
     // Each case has a description, the issued names, the validity period, and whether the fleet keeps the certificate.
     for (case, issued_names, validity, is_kept) in [
@@ -160,7 +160,7 @@ fn unexpected_certificates_are_not_reordered_in_a_loop() {
 }
 
 #[test]
-fn past_window_causes_immediate_renewal_but_no_loop() {
+fn renewal_window_in_the_past_causes_immediate_renewal_but_no_loop() {
     let mut leader = TestLeader::with_certificate();
     let (start, end) = (leader.now - DAY, leader.now - HOUR);
     leader.world.window = Some(RenewalWindow { start, end });
@@ -190,8 +190,8 @@ fn renewal_info_is_retried_soon_and_not_queried_after_expiry() {
 
 #[test]
 fn certificate_is_issued_soon_after_dns_is_fixed_even_after_days() {
-    // Before the fix, the name has no address, or points to a parked address that does not respond. After the fix, the
-    // preflight check either passes or cannot reach the name from inside the fleet.
+    // `before` is the preflight outcome with broken DNS: the name has no address, or a parked address that does not
+    // respond. `after` is the outcome with correct DNS: the check passes, or the leader cannot reach the address.
     for before in [no_address(), inconclusive("parked")] {
         for after in [PreflightOutcome::Confirmed, inconclusive("fleet")] {
             let mut leader = TestLeader::new();
@@ -215,7 +215,7 @@ fn certificate_is_issued_soon_after_dns_is_fixed_even_after_days() {
 }
 
 #[test]
-fn changing_addresses_do_not_defeat_the_backoff() {
+fn flapping_dns_does_not_bypass_the_backoff() {
     let mut leader = TestLeader::new();
     // `SECOND` has no staging environment, so only production orders are counted.
     leader.set_spec("{names: [a.example], issuers: [SECOND]}");
@@ -241,7 +241,7 @@ fn failing_preflight_delays_first_order_by_ten_minutes() {
     leader.apply(ONE_CA);
     leader.run_for(MINUTE * 9, MINUTE);
     assert!(leader.status().is_waiting && leader.count("order") == 0);
-    // The ten minutes do not start again with each leader.
+    // A leader change does not restart the ten minutes.
     leader.restart();
     leader.run_for(MINUTE, MINUTE);
     assert_eq!(leader.ordered_from(), [STAGING, FIRST]);
@@ -251,7 +251,7 @@ fn failing_preflight_delays_first_order_by_ten_minutes() {
 fn slow_orders_do_not_hold_up_the_queue() {
     let mut leader = TestLeader::new();
     leader.set_spec(&many_certificates(MAX_ACTIVE_ORDERS * 2));
-    // No order task ever finishes.
+    // Starts the due tasks and counts the order tasks among them. Order tasks never finish; all other tasks do.
     let start_orders = |leader: &mut TestLeader| {
         let mut started = 0;
         for task in leader.scheduler.start_tasks(leader.now) {
@@ -265,7 +265,7 @@ fn slow_orders_do_not_hold_up_the_queue() {
         }
         started
     };
-    // The first round only connects and runs preflight checks. The second round fills all order slots.
+    // The first call only connects and runs preflight checks. The second call fills all order slots.
     assert_eq!(
         [(); 3].map(|()| start_orders(&mut leader)),
         [0, MAX_ACTIVE_ORDERS, 0]
@@ -275,7 +275,7 @@ fn slow_orders_do_not_hold_up_the_queue() {
 }
 
 #[test]
-fn backoff_and_warning_survive_daily_leader_changes() {
+fn backoff_and_warning_survive_leader_changes() {
     let mut leader = TestLeader::with_certificate();
     leader.world.order_errors.insert(FIRST, error(Rejected));
     leader.now += DAY * 60;
@@ -320,7 +320,7 @@ fn retry_after_survives_restarts_and_changed_settings() {
 fn account_limit_pauses_all_certificates_without_counting_against_them() {
     let mut leader = TestLeader::new();
     leader.set_spec(&many_certificates(100));
-    // Four failures of their own would delay the certificates by a day.
+    // If these four failures counted against the certificates, they would cause a backoff of one day.
     for _ in 0..4 {
         leader
             .world
@@ -328,7 +328,7 @@ fn account_limit_pauses_all_certificates_without_counting_against_them() {
             .insert(FIRST, error_until(AccountRateLimited, leader.now + MINUTE));
         leader.log.clear();
         leader.run_until_idle();
-        // These tasks started together. `CaClient` sends only the first of them to the CA.
+        // One batch of tasks starts before the error is known. In production, `CaClient` sends only the first order.
         assert_eq!(leader.count("order"), MAX_ACTIVE_ORDERS);
         leader.now += MINUTE;
     }
@@ -338,13 +338,13 @@ fn account_limit_pauses_all_certificates_without_counting_against_them() {
 }
 
 #[test]
-fn urgent_renewal_goes_before_new_names() {
+fn urgent_renewal_has_priority_over_new_certificates() {
     let mut leader = TestLeader::new();
     let urgent = "{names: [z.example], issuers: [FIRST]}";
     leader.apply(urgent);
     leader.now += DAY * 61;
     leader.set_spec(&format!("{}, {urgent}", many_certificates(20)));
-    // The first round runs only the preflight checks, so all orders compete in the second round.
+    // The first `start_tasks` call starts no orders, so all orders compete for slots in the second call.
     for task in leader.scheduler.start_tasks(leader.now) {
         let result = leader.run_task(task);
         leader.scheduler.record(result, leader.now);
@@ -369,7 +369,7 @@ fn short_retry_after_during_an_outage_causes_few_writes() {
 }
 
 #[test]
-fn caa_records_that_only_the_leader_sees_delay_an_order_by_ten_minutes() {
+fn failing_caa_check_delays_an_order_by_ten_minutes() {
     let mut leader = TestLeader::new();
     leader.world.is_forbidden_by_caa = true;
     leader.apply(ONE_CA);
@@ -380,7 +380,7 @@ fn caa_records_that_only_the_leader_sees_delay_an_order_by_ten_minutes() {
 }
 
 #[test]
-fn paused_name_is_retried_only_on_request() {
+fn name_paused_by_the_ca_is_retried_only_on_user_request() {
     let mut leader = TestLeader::with_certificate();
     leader
         .world
@@ -422,7 +422,7 @@ fn slow_order_is_resumed_by_the_next_leader() {
 }
 
 #[test]
-fn pending_order_outlasts_errors_unless_another_ca_is_available() {
+fn failing_pending_order_is_abandoned_only_if_another_ca_is_available() {
     for (certificate, expected_orders) in [(ONE_CA, vec![FIRST]), (TWO_CAS, vec![FIRST, SECOND])] {
         let mut leader = TestLeader::new();
         leader.world.resume_errors.insert(FIRST, error(Unreachable));
@@ -447,7 +447,7 @@ fn order_that_never_completes_is_abandoned() {
 }
 
 #[test]
-fn revoking_during_a_pending_order_also_replaces_that_certificate() {
+fn revocation_also_covers_the_certificate_of_a_pending_order() {
     let mut leader = TestLeader::new();
     leader.world.processing_until = Some(leader.now + MINUTE);
     leader.apply(ONE_CA);
@@ -475,10 +475,10 @@ fn orders_for_the_same_names_do_not_overlap() {
 }
 
 #[test]
-fn nothing_optional_delays_an_urgent_renewal() {
+fn urgent_renewal_ignores_failing_checks_and_skips_staging() {
     let mut leader = TestLeader::with_certificate();
     break_dns(&mut leader, no_address());
-    // Only the leader and the staging environment see a problem.
+    // The preflight check, the CAA check and staging all fail, but the production CA would issue the certificate.
     leader.world.order_errors.remove(FIRST);
     leader.world.is_forbidden_by_caa = true;
     // The CA's suggested window is too late to be followed.
@@ -515,7 +515,7 @@ fn unreachable_staging_environment_is_skipped() {
 }
 
 #[test]
-fn every_failure_leads_to_the_next_ca() {
+fn every_kind_of_failure_falls_back_to_the_next_ca() {
     for kind in [
         Unreachable,
         AccountDeactivated,
@@ -532,7 +532,7 @@ fn every_failure_leads_to_the_next_ca() {
             (vec![FIRST, SECOND], 1),
             "{kind:?}"
         );
-        // Even a deactivated account keeps its key while another CA is available.
+        // The account key is not replaced while another CA is available, even after `AccountDeactivated`.
         assert_eq!(
             leader.secrets.acme().unwrap().progress.key_replaced_at,
             None
@@ -541,7 +541,7 @@ fn every_failure_leads_to_the_next_ca() {
 }
 
 #[test]
-fn outage_costs_one_request_per_hour_for_all_certificates() {
+fn unreachable_ca_is_retried_hourly_regardless_of_certificate_count() {
     let mut leader = TestLeader::new();
     leader
         .world
@@ -571,20 +571,20 @@ fn deactivated_account_is_replaced_once_when_renewal_is_urgent() {
     leader.run_for(DAY, DAY);
     let replacement = thumbprint(&leader);
     assert_ne!(replacement, original);
-    // The CA rejects the new account too.
+    // The CA rejects the new account too, but the key is replaced at most once per week.
     leader.run_for(DAY * 6, HOUR);
     assert_eq!(thumbprint(&leader), replacement);
 }
 
 #[test]
-fn mass_renewal_meets_the_window_and_batches_writes() {
+fn mass_renewal_stays_within_the_window_and_batches_writes() {
     const COUNT: usize = 1_000;
     let mut leader = TestLeader::new();
     let start = leader.now + DAY * 58;
     let end = start + HOUR * 31;
     leader.world.window = Some(RenewalWindow { start, end });
     leader.apply(&many_certificates(COUNT));
-    // Jump ahead, and let the leader poll the window one last time.
+    // Jump to just before the window, and let the leader query the renewal information one last time.
     leader.now = start - MINUTE;
     leader.run_until_idle();
     (leader.log, leader.writes, leader.world.window) = (Vec::new(), 0, None);

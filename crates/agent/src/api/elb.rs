@@ -27,10 +27,11 @@ use crate::ports::Port;
 /// How long a write waits for the leader's new revision to reach this node.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(5);
 const EC2_TIMEOUT: Duration = Duration::from_secs(5);
-/// The maximum number of earlier specs that `was_registered` parses. It parses only those that mention the instance.
+/// The maximum number of earlier specs that `was_registered` parses.
 const MAX_EARLIER_SPECS: usize = 100;
 
-/// Serves the ELB listener until `stop` is cancelled. Without a listener it only waits, as a task must not exit early.
+/// Serves the ELB listener until `stop` is cancelled. If no listener is configured, just waits for `stop`, because
+/// the agent exits when a task returns early.
 pub(crate) async fn serve(
     configured_listener: Option<(Settings, Port)>,
     api: AdminApi,
@@ -56,7 +57,7 @@ pub(crate) async fn serve(
     let incoming = incoming.map_err(|error| with_causes(&error))?;
     tracing::info!(address = %settings.listen, tls = settings.has_tls(), "listening for ELB API requests");
     let ec2 = ec2_factory(Ec2Settings {
-        // Skip the lookups of Auto Scaling and Spot states.
+        // The gateway does not need the Auto Scaling and Spot states of instances.
         lifecycle: false,
         ..Ec2Settings::default()
     });
@@ -103,7 +104,7 @@ impl Elb for ElbAdapter {
             endpoints: api.fleet.endpoints.newest().readable.endpoints,
             certificates: secrets.iter().map(|(name, _)| name.to_string()).collect(),
             address: node.address.to_string(),
-            // The agents that cannot parse the spec fields that release 0.3.0 added.
+            // Agents older than 0.3.0 cannot parse the spec fields that 0.3.0 added.
             outdated_nodes: api.fleet.nodes_without(Capability::Spec03),
         })
     }
@@ -222,7 +223,7 @@ impl Elb for ElbAdapter {
     }
 }
 
-/// Returns whether the load balancer named `balancer` lists `instance`, as either a member or an exception.
+/// Returns whether the load balancer named `balancer` has `instance` in its `instances` or `except_instances`.
 fn lists_instance(spec: &Spec, balancer: &str, instance: &str) -> bool {
     spec.load_balancers.iter().any(|load_balancer| {
         let mut instances = load_balancer
@@ -255,7 +256,7 @@ impl ElbAdapter {
             let document = document.as_ref();
             document.is_some_and(|document| document.revision() >= revision)
         });
-        // A timeout is ignored: the write has succeeded, and this node merely lags behind.
+        // Ignore a timeout, because it only means that this node lags behind the leader.
         let _ = tokio::time::timeout(REPLICATION_TIMEOUT, replicated).await;
     }
 }

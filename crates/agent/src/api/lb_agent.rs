@@ -1,5 +1,5 @@
 //! Connects [`hafleet_gateways::lb_agent`], an emulation of the lb-agent tool, to this agent. A client posts a whole
-//! haproxy.cfg. Depending on the [`Scope`], it becomes the fleet's spec or only this node's configuration.
+//! haproxy.cfg. Depending on the [`Scope`], that file becomes the fleet's spec or only this node's configuration.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -69,7 +69,7 @@ pub(crate) async fn serve(
     Ok(())
 }
 
-/// Returns a lookup of the local user behind a connection, or `None` if loopback callers are not trusted.
+/// Returns a function that finds the Unix user who opened a connection, or `None` if loopback callers are not trusted.
 fn uid_lookup(auth: AuthConfig, api: &AdminApi) -> Option<UidLookup> {
     let inspector = api.local.renderer.inspector.clone();
     let users = auth.users;
@@ -151,7 +151,7 @@ impl LbAgentAdapter {
     }
 
     /// Writes `configuration` as the fleet's spec, retrying on conflicts, and waits until this node has applied it.
-    /// Fails if this node has a configuration of its own, or if no quorum stores the spec.
+    /// Fails if this node runs a node-local configuration, or if no quorum stores the spec.
     async fn configure_fleet(
         &self,
         configuration: &str,
@@ -186,8 +186,8 @@ impl LbAgentAdapter {
         self.wait_until_applied(revision).await.map(|()| revision)
     }
 
-    /// Writes `configuration` as the fleet's spec, keeping the current [`Spec::preserved_sections`], such as DNS
-    /// records. The change skips the staged rollout (`now`), because lb-agent clients wait for it to take effect.
+    /// Writes `configuration` as the fleet's spec, but keeps the current [`Spec::preserved_sections`], such as DNS
+    /// records. The request sets `now` to skip the rollout, because lb-agent clients wait for the change to apply.
     async fn write_spec(
         &self,
         configuration: &str,
@@ -227,7 +227,7 @@ impl LbAgentAdapter {
         Ok(written.into_inner())
     }
 
-    /// Waits until this node's HAProxy runs `revision` or a later one.
+    /// Waits until this node's HAProxy runs `revision` or a later revision.
     async fn wait_until_applied(&self, revision: Revision) -> Result<(), Failure> {
         let mut views = self.api.fleet.cluster.view();
         let outcome_reported = views.wait_for(|view| local_apply_outcome(view, revision).is_some());

@@ -1,7 +1,7 @@
 //! The agent's APIs.
 //!
-//! The table below routes each RPC of the administration API to its handler, which is defined with its feature. A call
-//! that the leader or a specific node must handle reaches the table only on that node ([`hafleet_api::relay`]).
+//! The table below routes each RPC of the administration API to its handler. Each handler is defined in the module of
+//! its feature. If a call is for the leader or another node, [`hafleet_api::relay`] forwards it before this routing.
 //!
 //! - [`query`]: queries across all load balancers.
 //! - [`lb_agent`] and [`elb`]: the agent's side of the two gateways.
@@ -44,7 +44,7 @@ use crate::trust;
 use crate::trust::rpc::TrustApi;
 use query::QueryApi;
 
-/// The handles that the table passes to RPC handlers. Clones share them.
+/// The dependencies that the routing table passes to RPC handlers. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct AdminApi {
     pub(crate) fleet: Fleet,
@@ -74,7 +74,7 @@ pub(crate) struct AdminApi {
 }
 
 impl AdminApi {
-    /// Returns a client of this API that acts for the current caller. Its calls are relayed like any others.
+    /// Returns an in-process client that calls this API as the current caller. Its calls are forwarded if necessary.
     pub(crate) fn client(&self) -> InProcessClient<Self> {
         hafleet_api::relay::client(self.clone(), Arc::new(self.fleet.clone()))
     }
@@ -83,8 +83,8 @@ impl AdminApi {
 /// Implements [`Admin`] from a table with one row per unary RPC. The four streaming RPCs are written out in the macro.
 ///
 /// The row `rpc(Request) -> Response: handler(field, method());` defines the method `rpc`, which calls
-/// `handler(&self.field, &self.method(), request)`. `$none` matches nothing; it exists only so that the macro can
-/// repeat the optional `()` after a handle.
+/// `handler(&self.field, &self.method(), request)`. `$none` is always empty. The macro needs a metavariable inside
+/// the optional `()` in order to reproduce those parentheses.
 macro_rules! rpc_table {
     ($($call:ident($request:ident) -> $response:ident: $($handler:ident)::+($($handle:ident $(($($none:tt)*))?),*);)*) => {
         #[tonic::async_trait]

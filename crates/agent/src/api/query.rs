@@ -34,7 +34,7 @@ use crate::trust::security::SecurityChecker;
 /// The output of `show stat` without any rows, used if a request needs no statistics.
 const EMPTY_STATS_CSV: &str = "# pxname,svname,type\n";
 
-/// The handler of query RPCs, which also provides rollouts with the statistics of each node.
+/// The handler of query RPCs. It also supplies each node's statistics to rollouts.
 #[derive(Clone)]
 pub(crate) struct QueryApi {
     pub(crate) fleet: Fleet,
@@ -117,7 +117,7 @@ impl QueryApi {
         options: QueryOptions,
     ) -> GatheredParts {
         let view = self.fleet.view();
-        // A witness (a node without HAProxy) has no statistics, so it is queried only for security problems.
+        // A witness is a node without HAProxy. It has no statistics, so query it only for security problems.
         let with_witnesses = request.problems;
         let members = || queried_members(&view, with_witnesses);
         let parts = members().map(|member| self.fetch_part(member, request, options.node_timeout));
@@ -167,7 +167,6 @@ impl QueryApi {
         gathered
     }
 
-    /// Computes the part locally if `member` is this node, and otherwise requests it from that peer.
     async fn fetch_part(
         &self,
         member: &Member,
@@ -307,8 +306,8 @@ impl QueryApi {
         });
         let mut expiries: Vec<_> = served.collect();
         let node_certificate = self.credentials.certificate_details();
-        // While renewals work, the node certificate effectively lasts as long as the intermediate CA, so report that
-        // CA's period. If a renewal is overdue or there is no such CA, report the node certificate's own period.
+        // The node certificate is renewed automatically until the intermediate CA expires, so report the CA's validity.
+        // If the renewal is overdue or there is no intermediate CA, report the validity of the node certificate.
         let is_renewal_on_schedule = Timestamp::now() < node_certificate.renewable_from();
         let (not_before, not_after) = match self.status.intermediate_ca() {
             Some(ca) if is_renewal_on_schedule => (ca.not_before, ca.not_after),
@@ -323,8 +322,7 @@ impl QueryApi {
     }
 }
 
-/// Returns the members to query, excluding dead nodes that the fleet has removed. Witnesses run no HAProxy, so they are
-/// included only with `with_witnesses`.
+/// Returns the members to query. Omits dead nodes that the fleet has removed.
 fn queried_members(view: &View, with_witnesses: bool) -> impl Iterator<Item = &Member> {
     let members = view.members.iter();
     let members = members.filter(move |member| with_witnesses || !member.report.is_witness);
@@ -342,8 +340,8 @@ fn missing_node(node: &NodeId, reason: String) -> Missing {
     }
 }
 
-/// Returns a result for the caller to add parts to. The result already has the newest revisions that any live node
-/// stores, and lists uncontacted seeds as missing.
+/// Returns an initial result, to which the caller adds the parts. It contains the newest revisions that any live node
+/// stores. Seed nodes that have not been contacted yet are listed as missing.
 fn result_without_parts(view: &View) -> GatheredParts {
     let newest_revision_of = |kind| {
         let live = view.live();
@@ -393,7 +391,7 @@ fn part_from_report(view: &View, member: &Member) -> v1::NodePart {
 
 fn apply_error(report: &NodeReport) -> String {
     if let Some(local_config) = &report.local_config {
-        // On a canary, `local_config` describes the candidate.
+        // A canary reports its candidate spec in `local_config`. Running the candidate is not an error.
         if report.canary.is_some() {
             return local_config.error.clone().unwrap_or_default();
         }

@@ -1,5 +1,5 @@
-//! The `GetTrace` handler. Each node records a *part*, the timed steps in which it processed a revision, and the
-//! handler combines the parts of all nodes into one trace.
+//! The `GetTrace` handler. Each node records the steps in which it processed a revision, with their timings.
+//! The steps of one node are called a *part*. The handler combines the parts of all nodes into one trace.
 
 use hafleet_api::call::{RpcResult, optional};
 use hafleet_api::v1;

@@ -34,8 +34,8 @@ pub(crate) async fn create(
 fn snapshot(trust: &TrustApi, spec: &Document, author: String) -> Result<Backup, Failure> {
     let fleet = &trust.fleet;
     let credentials = trust.revocations.credentials();
-    // The secrets are encrypted to the public keys in `backup.recipients`. These keys come from the committed spec and
-    // never from a canary's candidate, so the spec history shows who can decrypt a backup.
+    // The secrets are encrypted to the public keys in `backup.recipients`. Read that list from the committed spec and
+    // never from a rollout's candidate, so that the spec history always shows who can decrypt a backup.
     let loaded = fleet.specs.read(spec).map_err(Failure::InvalidSpec)?;
     let secrets = fleet.secrets.decrypt_newest()?;
     let overrides = fleet.overrides.newest();
@@ -82,7 +82,7 @@ fn snapshot(trust: &TrustApi, spec: &Document, author: String) -> Result<Backup,
     })
 }
 
-/// Returns how far this node's wall clock is ahead of the clock against which the entries of `document` expire.
+/// Returns how far this node's wall clock is ahead of `document.clock`, which the document's expiry times refer to.
 fn wall_clock_offset_ms<T>(document: &Timed<T>) -> i64 {
     now_ms().saturating_sub(document.clock.now_ms())
 }
@@ -99,7 +99,7 @@ fn encrypt(secrets: &Secrets, recipients: &[String]) -> Result<Option<String>, F
         .map_err(|error| Failure::invalid("backup.recipients", error.to_string()))
 }
 
-/// Describes what the backup lacks, or may lack.
+/// Returns a warning for each reason why the backup may be incomplete.
 fn warnings(fleet: &Fleet, backup: &Backup) -> Vec<String> {
     let mut warnings = Vec::new();
     let node = &fleet.node;
@@ -116,7 +116,7 @@ fn warnings(fleet: &Fleet, backup: &Backup) -> Vec<String> {
             "a rollout is in progress; the backup has spec {revision}, and not the canaries' candidate"
         ));
     }
-    // An *observed* document, the endpoints, may lag without a warning, because discovery recreates it.
+    // `is_observed` is true only for the endpoints. Stale endpoints need no warning, because discovery recreates them.
     let is_behind = |kind: DocumentKind| !kind.is_observed() && fleet.is_behind(kind);
     if !fleet.view().has_quorum() {
         warnings.push(format!(

@@ -1,5 +1,5 @@
-//! The *hold* of a restored fleet. While it is set in the overrides, the fleet does not manage its DNS records, VIPs,
-//! Elastic IPs or ACME certificates, because the original fleet may still be using them. `TakeOver` lifts it.
+//! The *hold* of a restored fleet, a flag in the overrides. A fleet on hold does not manage its DNS records, VIPs,
+//! Elastic IPs or ACME certificates, because the original fleet may still be using them. `TakeOver` lifts the hold.
 
 use std::collections::BTreeSet;
 
@@ -16,12 +16,12 @@ use tonic::{Request, Response};
 /// The maximum number of names in an error message.
 const MAX_LISTED: usize = 5;
 
-/// Returns whether restoring the spec `restored` must put the fleet on hold. `active` is the fleet's current spec,
-/// unless it has none or is already on hold.
+/// Returns whether restoring the spec `restored` must put the fleet on hold. `active` is the fleet's current spec. It
+/// is `None` if the fleet has no spec or is already on hold.
 ///
-/// A hold would release the addresses that a fleet is serving, so a fleet that already serves an address of the backup
-/// is never put on hold. If the backup also has other addresses or ACME certificates, that fleet would manage them
-/// immediately. The function then fails, unless the caller has agreed with `may_take_over`.
+/// A fleet that already serves one of the backup's addresses is never put on hold, because a hold would release that
+/// address. Without a hold, the fleet would immediately manage any other addresses and ACME certificates in the backup.
+/// If there are any, the function fails unless `may_take_over` is set.
 pub(super) fn is_needed(
     active: Option<&Spec>,
     restored: &Spec,
@@ -69,7 +69,7 @@ fn resources(spec: &Spec) -> BTreeSet<String> {
     addresses(spec).into_iter().chain(orders).collect()
 }
 
-/// Lifts the hold, and takes the spec's DNS names from any other fleet with this fleet's name. Idempotent.
+/// Lifts the hold, and claims the spec's DNS records even if another fleet of the same name owns them. Idempotent.
 pub(crate) async fn take_over(
     fleet: &Fleet,
     dns: &DnsHandle,
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn hold_protects_new_addresses_but_never_releases_served_ones() {
+    fn hold_is_needed_only_if_all_restored_addresses_are_new() {
         let is_needed = |active: &[u8], restored: &[u8], may_take_over| {
             is_needed(Some(&spec(active)), &spec(restored), may_take_over).ok()
         };
@@ -119,7 +119,7 @@ mod tests {
         assert_eq!(is_needed(&[], &[], false), Some(false));
         assert_eq!(is_needed(&[], &[1], false), Some(true));
         assert_eq!(is_needed(&[2], &[1], false), Some(true));
-        // With a common address there is no hold, and adding an address is an error (`None`) without a take-over.
+        // With a common address there is no hold. Adding an address then fails (`None`) unless `may_take_over` is set.
         assert_eq!(is_needed(&[1, 2], &[1], false), Some(false));
         assert_eq!(is_needed(&[1], &[1, 2], false), None);
         assert_eq!(is_needed(&[1], &[1, 2], true), Some(false));

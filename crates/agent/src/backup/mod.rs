@@ -2,7 +2,7 @@
 //!
 //! - [`create`]: builds a backup from this node's replicas.
 //! - [`restore`]: writes a backup's contents on the leader, in an order that is safe to interrupt.
-//! - [`hold`]: keeps a restored fleet away from the original fleet's addresses until a take-over.
+//! - [`hold`]: stops a restored fleet from using the original fleet's addresses until a user confirms the take-over.
 //! - [`revocations`]: carries revocations over to a fleet with the same root CA.
 
 pub(crate) mod create;
@@ -12,7 +12,7 @@ mod revocations;
 
 use hafleet_api::Failure;
 
-/// Fails unless a quorum has stored the write of `what`, on which the next step depends.
+/// Fails unless a quorum has stored a write. `what` names the written data in the error message.
 fn require_committed(is_committed: bool, what: &str) -> Result<(), Failure> {
     match is_committed {
         true => Ok(()),

@@ -52,18 +52,18 @@ pub(crate) async fn restore(
     let replaced_revision = optional("replaced_revision", &request.replaced_revision)?;
     check_target(fleet, &backup, replaced_revision)?;
     let loaded = changes.read_backup(&backup)?;
-    // The current spec counts as active only if the fleet is not on hold, and thus manages the spec's addresses.
+    // A fleet on hold does not manage the addresses in its spec, so that spec does not count as active.
     let active = fleet.specs.newest().filter(|_| !fleet.is_on_hold());
     let active_spec = active.as_ref().map(|active| &active.spec);
     let needs_hold = hold::is_needed(active_spec, &loaded.spec, request.take_over)?;
 
     revocations::restore(trust, &backup).await?;
     // The order of the next steps matters:
-    // 1. The certificates, because HAProxy needs them to validate the spec.
-    // 2. Validation, so that a rejected spec causes no hold, which would release the addresses of a running fleet.
-    // 3. The overrides with the hold, and the blocks.
-    // 4. The remaining secrets, because the ACME account must not be stored before the hold.
-    // 5. The spec.
+    // 1. Store the certificates, because HAProxy needs them to validate the spec.
+    // 2. Validate the spec. This must precede the hold, because a hold releases the addresses of a running fleet.
+    // 3. Store the overrides, including the hold, and the blocks.
+    // 4. Store the remaining secrets. They include the ACME account, which must not be stored before the hold.
+    // 5. Store the spec.
     store_secrets(trust, &secrets.certificates_only(), &intent).await?;
     let validated = Box::pin(changes.validate_backup(&backup, &intent)).await?;
     restore_overrides(trust, &backup, needs_hold, &intent).await?;
@@ -94,7 +94,7 @@ fn parse_secrets(body: &Confidential) -> Result<Secrets, Failure> {
     }
 }
 
-/// Checks that this fleet can take the place of the fleet in `backup`, and that the caller knows its current spec.
+/// Checks that this fleet can replace the fleet in `backup`, and that `replaced_revision` is the current spec revision.
 fn check_target(
     fleet: &Fleet,
     backup: &Backup,
@@ -127,8 +127,8 @@ async fn restore_overrides(
     let fleet = &trust.fleet;
     let now_ms = now_ms();
     let mut restored = backup.overrides.clone().without_expired(now_ms);
-    // A node's removal invalidates its certificate, so removals apply only if both fleets have the same root CA. A
-    // current member with the name of a removed node is a new machine, so that removal is dropped too.
+    // Removing a node invalidates its certificate, so removals matter only if both fleets have the same root CA.
+    // If a current member has the name of a removed node, it is a new machine and must not be removed.
     let shares_root_ca = revocations::shares_root_ca(trust, backup);
     restored
         .removed
@@ -159,7 +159,7 @@ async fn restore_overrides(
     )
 }
 
-/// Returns the entries of both maps. Those of `current` take precedence.
+/// Merges both maps. Entries in `current` take precedence.
 fn union<K: Ord + Clone, V: Clone>(
     restored: &BTreeMap<K, V>,
     current: BTreeMap<K, V>,
@@ -167,7 +167,7 @@ fn union<K: Ord + Clone, V: Clone>(
     restored.clone().into_iter().chain(current).collect()
 }
 
-/// Stores the `secrets` that the fleet lacks, and returns warnings about the skipped ones.
+/// Stores the `secrets` that the fleet lacks, and returns warnings about the secrets that were skipped.
 async fn restore_secrets(
     trust: &TrustApi,
     mut secrets: Secrets,
@@ -221,7 +221,7 @@ async fn store_secrets(
     require_committed(written.is_none_or(|written| written.committed), "secrets")
 }
 
-/// Names the overrides that have expired since the backup, because their nodes and servers return to service.
+/// Warns about overrides that have expired since the backup. The affected nodes and servers return to service.
 fn expiry_warning(backup: &Backup) -> Option<String> {
     let Overrides { nodes, servers, .. } = &backup.overrides;
     let now_ms = now_ms();
@@ -243,7 +243,7 @@ fn expiry_warning(backup: &Backup) -> Option<String> {
     })
 }
 
-/// Names the drained nodes and DNS failover primaries that are not members of this fleet.
+/// Warns about drained nodes and DNS failover primaries that are not members of this fleet.
 fn unknown_nodes_warning(fleet: &Fleet, spec: &Spec) -> Option<String> {
     let mut nodes: BTreeSet<_> = fleet.overrides.unexpired().nodes.into_keys().collect();
     for record in &spec.dns.records {

@@ -18,7 +18,8 @@ pub(super) fn shares_root_ca(trust: &TrustApi, backup: &Backup) -> bool {
         .any(|fingerprint| backup.root_cas.contains(fingerprint))
 }
 
-/// Publishes the CRLs in `backup` whose CA this fleet trusts, and reissues those of the original intermediate CA.
+/// Publishes the CRLs in `backup` that were signed by a CA that this fleet trusts. CRLs from the original fleet's
+/// intermediate CA are signed again with this fleet's intermediate CA.
 pub(super) async fn restore(trust: &TrustApi, backup: &Backup) -> Result<(), Failure> {
     if !shares_root_ca(trust, backup) {
         return Ok(());
@@ -37,7 +38,7 @@ pub(super) async fn restore(trust: &TrustApi, backup: &Backup) -> Result<(), Fai
     reissue(trust, &to_reissue).await
 }
 
-/// Signs the entries of `lists` with this fleet's intermediate CA, keeping their cutoff times.
+/// Signs the entries of `lists` with this fleet's intermediate CA. Each entry keeps its original revocation time.
 async fn reissue(trust: &TrustApi, lists: &[RevocationList]) -> Result<(), Failure> {
     let ca = trust.enrollment.ca_provider.wait_for_current().await.ok_or_else(|| {
         let reason = "the backup revokes users, and only an intermediate CA can revoke them in this fleet";
@@ -48,7 +49,7 @@ async fn reissue(trust: &TrustApi, lists: &[RevocationList]) -> Result<(), Failu
     let previous = own_lists.iter().map(AsRef::as_ref).chain(lists);
     let crl = ca.revoke(previous, &RevokeRequest::default(), SystemTime::now());
     let crl = crl.map_err(|error| Failure::Internal(with_causes(&error)))?;
-    // The certificate renewal loop may not have made this node trust the CA yet.
+    // This node must trust the intermediate CA to accept the CRL. The renewal loop may not have installed the CA yet.
     credentials.set_intermediate_ca(ca);
     publish_crl(trust, crl.as_bytes()).await.map(drop)
 }

@@ -71,7 +71,7 @@ fn fixtures_cover_every_key() {
     let sections = sections
         .into_iter()
         .filter(|name| !["dns_keys", "kubernetes"].contains(name));
-    // Get each section's valid keys from the error for an unknown key, and compare. "" stands for the top level.
+    // The error for an unknown key lists the section's valid keys. Each must be covered. "" stands for the top level.
     for section in sections.chain([""]) {
         let (header, prefix) = match section {
             "" => (String::new(), String::new()),

@@ -19,7 +19,6 @@ settle = "150ms"
 format = "json"
 "#;
 
-/// Loads `text` as an `agent.toml`.
 fn load(text: &str) -> Result<Config, String> {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("agent.toml");
@@ -168,7 +167,7 @@ fn published_addresses_default_to_haproxy_address() {
     );
     assert_eq!(config.weight, 100);
 
-    // Configured addresses replace the default, and the others keep it. "imds" is the EC2 instance metadata service.
+    // `private` is not configured, so it keeps its default. "imds" is the EC2 instance metadata service.
     let section = "weight = 0\n[addresses]\npublic = \"imds\"\nipv6 = \"2001:db8::5\"\n[haproxy]";
     let config = load(&VALID_CONFIG.replace("[haproxy]", section)).unwrap();
     let ipv6 = Given("2001:db8::5".parse().unwrap());
@@ -219,7 +218,7 @@ fn tsig_keys_are_loaded_redacted_and_hidden_from_haproxy() {
 }
 
 #[test]
-fn copy_and_paste_syntax_errors_name_their_cause() {
+fn syntax_errors_from_pasted_text_report_their_cause() {
     for (text, cause) in [
         (
             VALID_CONFIG.replacen(" = ", " =\u{a0}", 1),
@@ -237,7 +236,7 @@ fn copy_and_paste_syntax_errors_name_their_cause() {
 }
 
 #[test]
-fn audit_and_issuer_defaults_and_bounds() {
+fn audit_and_issuer_sections_have_defaults_and_bounds() {
     let load_with = |section: &str| load(&format!("{VALID_CONFIG}\n{section}"));
     let config = load_with("[audit]\nfile = \"/var/log/audit.jsonl\"").unwrap();
     let audit = config.audit;
@@ -275,7 +274,7 @@ fn audit_and_issuer_defaults_and_bounds() {
     }
 }
 
-/// The `[lb_agent]` listener accepts a whole haproxy.cfg. Its `scope` applies that file to the fleet or to this node.
+/// The `[lb_agent]` listener accepts a whole haproxy.cfg. `scope` selects whether the fleet or only this node runs it.
 #[test]
 fn lb_agent_callers_must_be_authenticated_or_local() {
     use hafleet_gateways::lb_agent::LoopbackIdentity;
@@ -294,14 +293,14 @@ fn lb_agent_callers_must_be_authenticated_or_local() {
         (Scope::ThisNode, LoopbackIdentity::Node)
     );
 
-    // With fleet scope, the default, they act as the user in `certificate`.
+    // With fleet scope (the default), loopback callers act as the user that `certificate` identifies.
     let fleet_scope = load_with("certificate = \"/ada.pem\"").unwrap();
     assert_eq!(
         fleet_scope.auth_config().loopback_identity,
         LoopbackIdentity::User("/ada.pem".into())
     );
 
-    // Root (UID 0) is allowed without being listed. Unknown names are returned separately.
+    // Root (UID 0) is allowed without being listed. Unknown user names are returned separately.
     let with_users = load_with("scope = \"node\"\nusers = [\"1001\", \"no-such-user\"]").unwrap();
     let (users, unknown) = with_users.local_users();
     assert!(users.contains(0) && users.contains(1001));
@@ -382,9 +381,9 @@ fn detects_plaintext_elb_listener_outside_loopback() {
 }
 
 #[test]
-fn ports_includes_every_listener() {
+fn port_list_includes_every_listener() {
     let sections = "[lb_agent]\nscope = \"node\"\ndefault_backend = \"app\"\n[elb]\n[http]\nlisten = \"127.0.0.1:9100\"\n";
     let config = load(&format!("{VALID_CONFIG}\n{sections}")).unwrap();
-    // The defaults of lb-agent, gRPC, the join listener and ELB, then the configured HTTP port.
+    // The first four are the default ports of lb-agent, gRPC, the join listener and the ELB API.
     assert_eq!(config.ports(), [6666, 7440, 7441, 7442, 9100].into());
 }

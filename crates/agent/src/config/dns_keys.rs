@@ -18,8 +18,8 @@ fn default_algorithm() -> String {
     "hmac-sha256".to_owned()
 }
 
-/// Reads each key's secret file and returns the keys by name. A name must match the key's name on the DNS server. Adds
-/// a message to `errors` for each unreadable or invalid key.
+/// Reads each key's secret file, and returns the keys by the names under which the DNS server knows them.
+/// Adds a message to `errors` for each unreadable or invalid key.
 pub(super) fn load(
     sections: &BTreeMap<String, DnsKeySection>,
     errors: &mut Vec<String>,

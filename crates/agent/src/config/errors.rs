@@ -60,7 +60,7 @@ fn unknown_key_hint(unknown_key: &str, valid_keys: &[&str]) -> String {
         .unwrap_or_default()
 }
 
-/// Adds the value of `key`, which a `message` from a `Deserialize` implementation does not always include.
+/// Adds the rejected value of `key` to `message`, because `Deserialize` implementations do not always include it.
 fn with_rejected_value(message: &str, figment: &Figment, key: &str) -> String {
     let value = figment.find_value(key).ok();
     match value.and_then(|value| format_scalar(&value)) {
@@ -97,14 +97,12 @@ fn syntax_error_cause(text: &str) -> Option<String> {
     })
 }
 
-/// Returns where the misplaced key `name` belongs, as text for the hint "move it to …", or `None` if it is valid
-/// nowhere.
+/// Returns the section in which the key `name` is valid, as text for the hint "move it to …".
 ///
 /// Serde cannot list the keys of `Config`. This function therefore deserializes small probe documents and inspects the
 /// resulting errors.
 fn find_section(name: &str) -> Option<String> {
-    // No field is called "?", so this probe fails with an error that lists all top-level keys, both sections and plain
-    // settings.
+    // No field is called "?", so this probe fails. Its error lists all top-level keys, including section names.
     let Kind::UnknownField(_, top_level_keys) = probe_error("\"?\" = 1")?.kind else {
         return None;
     };
@@ -126,10 +124,10 @@ fn accepts_key(section: &str, key: &str) -> bool {
     };
     match &error.kind {
         Kind::UnknownField(..) => false,
-        // The error concerns another key, so `key` was recognised.
+        // A different, required key is missing, so `key` itself was recognised.
         Kind::MissingField(_) => true,
-        // An error at the top level means that `section` is a plain setting, which rejects the table itself. An
-        // error at a deeper path concerns only the dummy value.
+        // A path of length 1 means that `section` is a plain setting, not a section. A longer path means that `key`
+        // is known, and only the dummy value was rejected.
         _ => error.path.len() != 1,
     }
 }

@@ -12,7 +12,7 @@ use serde::Deserialize;
 pub struct HaproxyConfig {
     /// The path of the binary. Defaults to a search of `PATH`.
     pub binary: Option<PathBuf>,
-    /// The address that clients connect to, and that `node` stands for in a bind. Defaults to the agent's address.
+    /// The address that clients connect to. It replaces the keyword `node` in a bind. Defaults to the agent's address.
     pub address: IpAddr,
     /// Whether other nodes run on this machine. If so, wildcard binds listen only on `address`.
     #[serde(default)]
@@ -20,8 +20,8 @@ pub struct HaproxyConfig {
     /// The directory of the certificate files that binds refer to.
     #[serde(default = "default_certificate_dir")]
     pub certificate_dir: PathBuf,
-    /// The parent of the directory that holds the fleet's certificates and private keys for HAProxy. Defaults to the
-    /// location of HAProxy's configuration.
+    /// The directory under which the agent writes the fleet's certificates and private keys for HAProxy. Defaults to
+    /// the directory of HAProxy's configuration.
     pub secrets_dir: Option<PathBuf>,
     /// The directory for HAProxy's configuration, maps and applied state. Defaults to `haproxy` in the data directory.
     pub files_dir: Option<PathBuf>,
@@ -40,13 +40,13 @@ pub struct HaproxyConfig {
     /// How listening sockets pass from the old HAProxy process to the new one during a reload.
     #[serde(default)]
     pub handover: HandoverChoice,
-    /// The firewall for handover methods that need one.
+    /// The firewall tool to use if the handover method needs firewall rules.
     #[serde(default)]
     pub firewall: FirewallChoice,
     /// The minimum interval between reloads, before jitter. Changes within the interval are batched.
     #[serde(default = "default_reload_min_interval")]
     pub reload_min_interval: TimeSpan,
-    /// How long pending handshakes may take before the old process is stopped, if the handover method needs a delay.
+    /// How long to wait for pending handshakes before stopping the old process. Only some handover methods wait.
     #[serde(default = "default_settle")]
     pub settle: TimeSpan,
 }
@@ -55,7 +55,7 @@ fn default_certificate_dir() -> PathBuf {
     PathBuf::from("/etc/hafleet/certificates")
 }
 
-/// Two seconds batch a burst of writes into one or two reloads, so that old processes do not accumulate.
+/// An interval of 2 s merges a burst of changes into one or two reloads, so that old processes do not accumulate.
 fn default_reload_min_interval() -> TimeSpan {
     TimeSpan::from_secs(2)
 }

@@ -31,7 +31,7 @@ impl Default for IssuerConfig {
 }
 
 impl IssuerConfig {
-    /// Returns the certificate and key paths of a per-node intermediate CA. Without one, the fleet's CA is used.
+    /// Returns the certificate and key paths of this node's own intermediate CA, or `None` to use the fleet's CA.
     pub fn local_ca_files(&self) -> Option<[&Path; 2]> {
         let files = self.certificate.as_deref().zip(self.key.as_deref())?;
         Some(files.into())

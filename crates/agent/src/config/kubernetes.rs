@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use hafleet_discovery::kubernetes::ClusterSettings;
 use hafleet_model::spec::is_kubernetes_name;
 
-/// Adds a message to `errors` for each invalid section. The files are not read, because a node without credentials can
-/// still serve traffic.
+/// Adds a message to `errors` for each invalid section. Does not read the kubeconfig files: a missing file must not
+/// stop the agent, because a node without credentials can still serve traffic.
 pub(super) fn check(clusters: &BTreeMap<String, ClusterSettings>, errors: &mut Vec<String>) {
     for (name, ClusterSettings { kubeconfig, .. }) in clusters {
         if !is_kubernetes_name(name) {

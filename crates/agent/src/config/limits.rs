@@ -7,7 +7,7 @@ use hafleet_identity::ConnectionLimits;
 use hafleet_model::spec::TimeSpan;
 use serde::Deserialize;
 
-/// The minimum of `streams_per_connection`. With fewer, two agents could not gossip and replicate at the same time.
+/// The minimum for `streams_per_connection`. With fewer streams, two agents could not gossip and replicate at once.
 const MIN_STREAMS: u32 = 8;
 
 /// The configured limits. An unset limit uses its default.
@@ -30,7 +30,7 @@ pub struct LimitsConfig {
 pub struct RequestLimits {
     /// The maximum number of concurrent RPCs per connection.
     pub streams_per_connection: u32,
-    /// The request rate per user, with bursts of twice as many. A node's limit is 20 times higher.
+    /// The request rate limit per user. A burst may be twice this size. The limit for a node is 20 times higher.
     pub requests_per_second: NonZeroU32,
     /// The time limit for receiving a request body.
     pub message_deadline: Duration,
@@ -50,7 +50,6 @@ impl Default for RequestLimits {
 }
 
 impl LimitsConfig {
-    /// Returns the connection and handshake limits, with defaults applied.
     pub fn connections(&self) -> ConnectionLimits {
         let default = ConnectionLimits::default();
         let or_default = |configured: Option<NonZeroUsize>, default| {

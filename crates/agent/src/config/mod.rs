@@ -74,7 +74,7 @@ pub struct Config {
     /// serves traffic.
     #[serde(default)]
     pub witness: bool,
-    /// How long a stopping agent waits for its node's removal from DNS. Set it if HAProxy stops with the agent.
+    /// How long shutdown waits for this node to be removed from DNS. Set this if HAProxy stops with the agent.
     pub drain_on_stop: Option<TimeSpan>,
     /// How long a dead node remains a member.
     member_retention: Option<TimeSpan>,
@@ -119,7 +119,7 @@ pub struct Config {
     pub issuer: IssuerConfig,
     /// The lb-agent compatibility listener.
     pub lb_agent: Option<lb_agent::Settings>,
-    /// The listener for the Elastic Load Balancing API.
+    /// The listener for the emulated AWS Elastic Load Balancing API.
     pub elb: Option<elb::Settings>,
     /// The HTTP listener for metrics and the dashboard.
     pub http: Option<HttpConfig>,
@@ -218,7 +218,7 @@ impl Config {
             .map_or(MEMBER_RETENTION, TimeSpan::duration)
     }
 
-    /// Returns the advertised address of the `[issuer]` listener.
+    /// Returns the advertised address of the listener that issues certificates to joining nodes.
     pub fn issuer_address(&self) -> SocketAddr {
         SocketAddr::new(self.address, self.issuer.port)
     }
@@ -227,8 +227,8 @@ impl Config {
         SocketAddr::new(self.listen, self.issuer.port)
     }
 
-    /// Returns the public, private and IPv6 addresses to publish in DNS, or none for a witness. An address that is not
-    /// configured defaults to HAProxy's address, if that has the right IP version (IPv4 for `public` and `private`).
+    /// Returns the public, private and IPv6 addresses to publish in DNS. A witness has no addresses.
+    /// HAProxy's address is the default for `public` and `private` if it is IPv4, and for `ipv6` if it is IPv6.
     pub fn addresses(&self) -> BTreeMap<NodeAddress, ValueSource<IpAddr>> {
         if self.witness {
             return BTreeMap::new();
@@ -274,12 +274,12 @@ impl Config {
         }
     }
 
-    /// Returns the directory for the renewed node certificate and key, and for a pending intermediate CA.
+    /// Returns the directory for the renewed node certificate and its key. The directory also holds a new intermediate
+    /// CA until that CA is stored in the fleet's secrets.
     pub fn identity_directory(&self) -> PathBuf {
         self.data_dir.join("identity")
     }
 
-    /// Validates all sections, loads the TSIG keys and returns the errors.
     fn validate_and_load_keys(&mut self) -> Vec<String> {
         let mut errors = Vec::new();
         if self.port == 0 {

@@ -6,7 +6,7 @@ use std::str::FromStr;
 use hafleet_model::report::InstanceName;
 use serde::Deserialize;
 
-/// Where a value, such as an address of the node, comes from.
+/// A setting that is either given literally in `agent.toml` or read from EC2 instance metadata.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(
     try_from = "String",

@@ -1,7 +1,7 @@
 //! Adoption: taking over an HAProxy that is already running on a machine without an agent.
 //!
 //! HAProxy's configuration becomes the node's *local configuration*, which replaces the fleet's spec on this node only.
-//! An agent that starts afterwards finds HAProxy as if a previous agent had managed it.
+//! Adoption leaves the same files as an agent would, so an agent that starts afterwards manages HAProxy as usual.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -93,8 +93,8 @@ pub async fn check_adoption(config: &Config, text: &str) -> Result<String, Adopt
 }
 
 /// Reloads the running HAProxy with the haproxy.cfg `text`, and saves `text` as the node's local configuration,
-/// attributed to `author`. Servers stay disabled or drained if they are in `out_of_service` or if HAProxy reports them
-/// as such. No agent may be running with `config`.
+/// attributed to `author`. Disabled and drained servers keep their state. These are the servers in `out_of_service`,
+/// plus any that HAProxy itself reports. The caller must ensure that no agent is running with `config`.
 ///
 /// # Errors
 /// Fails if the configuration cannot be applied, in which case HAProxy keeps serving with its previous file. Also fails
@@ -132,15 +132,15 @@ fn render_haproxy_cfg(
     Ok((spec, rendered))
 }
 
-/// Removes the local configuration and the record of the applied state, after HAProxy's original file has been
-/// restored. No agent may be running with `config`.
+/// Undoes an adoption by removing the local configuration and the record of the applied state. The caller must first
+/// restore HAProxy's original file, and ensure that no agent is running with `config`.
 ///
 /// # Errors
 /// Fails if a file cannot be removed.
 pub async fn clear_adoption(config: &Config) -> io::Result<()> {
     let store = open_local_config(config).map_err(io::Error::other)?;
     store.remove().await.map_err(io::Error::other)?;
-    // Remove the runtime sockets (`haproxy-NUMBER.sock`) of draining processes, which are no longer needed.
+    // The runtime sockets of draining processes (`haproxy-NUMBER.sock`) are no longer needed.
     let sockets = std::fs::read_dir(&config.haproxy.runtime_dir)?.flatten();
     for socket in sockets {
         let name = socket.file_name();

@@ -19,7 +19,7 @@ pub async fn check(config: &Config) -> Vec<String> {
     let mut add_problem = |problem: Option<String>| problems.extend(problem);
     add_problem(log::filter(&config.log).err());
 
-    // The node certificate, and the settings that can be checked only if it loads. Its own error is added below.
+    // Some settings can be checked only if the node certificate loads. A failure to load it is reported further down.
     let credentials = node_certificate::load(config);
     if let (Ok(credentials), Some(ca_files)) = (&credentials, config.issuer.local_ca_files()) {
         add_problem(joins::load_node_ca(&config.fleet, ca_files, credentials).err());
@@ -38,7 +38,6 @@ pub async fn check(config: &Config) -> Vec<String> {
         add_problem(bind_error(config, lb_agent.listen));
     }
 
-    // The other optional listeners.
     if let Some(elb) = &config.elb {
         add_problem(bind_error(config, elb.listen));
     }
@@ -49,7 +48,6 @@ pub async fn check(config: &Config) -> Vec<String> {
     }
     add_problem(credentials.err().map(|error| error.to_string()));
 
-    // The credentials for discovery sources.
     add_problem(config.etcd.check().err().map(|error| error.to_string()));
     for (name, cluster) in &config.kubernetes {
         let read_error = std::fs::read(&cluster.kubeconfig).err();
@@ -67,12 +65,12 @@ pub async fn check(config: &Config) -> Vec<String> {
         add_problem(read_error.map(|error| format!("docker: {}: {error}", file.display())));
     }
 
-    // The directories and HAProxy. A witness is a node without HAProxy.
     add_problem(
         create_directories(config)
             .err()
             .map(|error| error.to_string()),
     );
+    // A witness is a node without HAProxy.
     if !config.witness {
         let settings = haproxy_settings(config).validate();
         add_problem(settings.err().map(|error| with_causes(&error)));
@@ -80,7 +78,6 @@ pub async fn check(config: &Config) -> Vec<String> {
         add_problem(haproxy.err().map(|error| with_causes(&error)));
     }
 
-    // The gRPC port, and the peer addresses that the agent contacts at startup.
     add_problem(bind_error(config, config.listen()));
     for seed in &config.seeds {
         let unresolved = tokio::net::lookup_host(seed).await.err();

@@ -77,8 +77,8 @@ pub enum AgentError {
 }
 
 impl AgentError {
-    /// Returns whether the agent should retry joining the fleet, and manage its HAProxy in the meantime. The agent
-    /// exits instead if `agent.toml` is wrong or there is no HAProxy to manage.
+    /// Returns whether the agent should keep managing HAProxy and retry joining the fleet, instead of exiting.
+    /// The agent exits if `agent.toml` is wrong or there is no HAProxy to manage.
     pub(crate) fn is_retryable(&self) -> bool {
         match self {
             Self::Certificate(error) => matches!(

@@ -29,8 +29,8 @@ use super::tasks::Tasks;
 use crate::api::AdminApi;
 use crate::config::Config;
 
-/// Starts the leader's controllers, except the rollout controller, which starts later. Also starts the loops with which
-/// every node checks its *fitness*, its ability to do the leader's work.
+/// Starts the leader's controllers, except the rollout controller, which starts later. Also starts the *fitness*
+/// checks, which run on every node and test whether the node could do the leader's work.
 pub(super) fn spawn_leader_tasks(
     tasks: &mut Tasks,
     config: &Config,

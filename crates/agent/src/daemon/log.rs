@@ -18,8 +18,7 @@ pub(crate) fn filter(config: &LogConfig) -> Result<EnvFilter, String> {
     })
 }
 
-/// Installs the global subscriber, unless one exists. The returned guard flushes the log when dropped. Fails if
-/// [`filter`] does.
+/// Installs the global subscriber, unless one exists. Dropping the returned guard flushes the log.
 pub(crate) fn init(config: &LogConfig) -> Result<FlushGuard, String> {
     let filter = filter(config)?;
     let (writer, flush) = writer::spawn(std::io::stderr());
@@ -37,7 +36,8 @@ pub(crate) fn init(config: &LogConfig) -> Result<FlushGuard, String> {
     Ok(flush)
 }
 
-/// Repeats each `hafleet_agent` directive for the crates split off in 0.4.0, so that older filters still cover them.
+/// Copies each `hafleet_agent` directive to the four crates that were part of that crate before 0.4.0.
+/// A filter that was written for an older version thus keeps its effect.
 fn with_agent_crates(filter: &str) -> String {
     let directives = filter.split(',').map(str::trim);
     let suffixes = directives.filter_map(|directive| directive.strip_prefix("hafleet_agent"));
@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn agent_target_includes_split_crates() {
+    fn agent_directive_also_applies_to_crates_split_from_the_agent() {
         assert_eq!(debug_targets("info"), [false; 4]);
         assert_eq!(
             debug_targets("hafleet_agent=debug,info"),

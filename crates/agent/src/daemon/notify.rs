@@ -7,7 +7,7 @@ use hafleet_cluster::View;
 use sd_notify::NotifyState;
 use tokio::sync::watch;
 
-/// The startup timeout in microseconds. Large configurations and unresolvable host names make HAProxy slow to start.
+/// The startup timeout, 10 minutes. Large configurations and unresolvable host names make HAProxy slow to start.
 const START_TIMEOUT_MICROS: u32 = 600_000_000;
 
 pub(crate) fn extend_start_timeout() {
@@ -19,7 +19,7 @@ pub(crate) fn ready() {
     send(&[NotifyState::Ready]);
 }
 
-/// Reports readiness after `delay`, in case nothing has reported it by then. Repeated notifications are ignored.
+/// Reports readiness after `delay`, as a fallback. systemd ignores this if readiness has already been reported.
 pub(crate) fn ready_after(delay: Duration) {
     tokio::spawn(async move {
         tokio::time::sleep(delay).await;
@@ -63,8 +63,8 @@ pub(crate) async fn publish_status(mut view: watch::Receiver<Arc<View>>, fleet: 
     }
 }
 
-/// Formats the status text. The CLI's `systemd` module, including that of 0.3.0, treats the prefix "in fleet" as proof
-/// that the node has joined. The text therefore has another prefix while there is no leader.
+/// Formats the status text. The CLI parses this text (as does version 0.3.0), and takes the prefix "in fleet" to mean
+/// that the node has joined. While there is no leader, the text therefore starts with a different prefix.
 fn status_text(view: &View, fleet: &str) -> String {
     let Some(local) = view.local_member() else {
         return format!("in fleet {fleet}");

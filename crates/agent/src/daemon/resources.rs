@@ -1,5 +1,5 @@
 //! Opens the resources that an agent needs to join its fleet, such as certificates, ports and the store, and starts the
-//! cluster layer. Any of them may be temporarily unavailable.
+//! cluster layer. Any resource may be temporarily unavailable.
 
 use std::sync::Arc;
 
@@ -119,7 +119,7 @@ impl AgentResources {
     }
 }
 
-/// Loads the node certificate. If it has expired, renews it locally with a stored intermediate CA and its key.
+/// Loads the node certificate. If it has expired, renews it offline with an intermediate CA that this node stores.
 fn load_or_renew_credentials(config: &Config) -> Result<Credentials, AgentError> {
     let load_error = match node_certificate::load(config) {
         Err(error) if error.is_fixed_by_renewal() => error,
@@ -138,7 +138,7 @@ fn load_or_renew_credentials(config: &Config) -> Result<Credentials, AgentError>
     }
 }
 
-/// Renews the node certificate with each available intermediate CA in turn, until the new certificate loads.
+/// Tries each available intermediate CA in turn, until one issues a node certificate that loads successfully.
 fn renew_locally(config: &Config) -> Result<Credentials, String> {
     let path = node_certificate::current_files(config).certificate;
     let pem = std::fs::read_to_string(path).map_err(|error| error.to_string())?;
@@ -179,7 +179,7 @@ pub(crate) fn open_vault(config: &Config) -> Result<Vault, AgentError> {
     Ok(Vault::open(node, fleet, &config.secrets.key_file, keyring)?)
 }
 
-/// Checks the settings of the lb-agent emulation and returns them with its port, if the emulation is configured.
+/// Checks the files that the `[lb_agent]` section refers to. Returns the section and its port, if it is configured.
 fn open_lb_agent(
     config: &Config,
     credentials: &Credentials,
@@ -192,7 +192,7 @@ fn open_lb_agent(
     if !token_errors.is_empty() {
         return Err(AgentError::LbAgent(token_errors.join("; ")));
     }
-    // An invalid certificate does not prevent startup, because a certificate can also expire while the agent runs.
+    // Only warn: the agent must tolerate an invalid certificate anyway, because one can expire while the agent runs.
     for problem in certificate_errors {
         tracing::warn!(problem, "an lb_agent certificate is invalid");
     }
@@ -200,7 +200,7 @@ fn open_lb_agent(
     Ok(Some((lb_agent.clone(), port)))
 }
 
-/// Opens the store of the local configuration, which replaces the fleet's spec on this node.
+/// Opens the store for the node-local configuration. If such a configuration exists, it replaces the fleet's spec.
 pub(super) fn open_local_config(config: &Config) -> Result<LocalConfigStore, AgentError> {
     let path = config.data_dir.join("own-configuration.json");
     LocalConfigStore::open(path.clone()).map_err(|source| AgentError::LocalConfig {
@@ -226,9 +226,8 @@ fn open_revocations(
     })
 }
 
-/// Validates the intermediate CA in this node's own files, if any. Returns the join tokens and the join port.
-///
-/// In `agent.toml` and `AgentError`, `issuer` refers to both that CA and the join listener.
+/// Opens the join tokens and the port on which new nodes join. Also validates this node's own intermediate CA, if any.
+/// In `agent.toml` and `AgentError`, `issuer` refers to both the intermediate CA and the join listener.
 fn open_joins(
     config: &Config,
     credentials: &Credentials,

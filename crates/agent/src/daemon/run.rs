@@ -19,13 +19,13 @@ use crate::config::Config;
 
 /// The time limit for a graceful shutdown. It is long enough for a reload in progress to finish.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(90);
-/// How long HAProxy may drain its connections when it is stopped together with its node.
+/// How long HAProxy may drain its connections if it is stopped because the node has left the fleet.
 const HAPROXY_GRACE: Duration = Duration::from_secs(30);
 
 /// Runs an agent until it receives SIGTERM or SIGINT, or its node leaves the fleet. HAProxy keeps running afterwards,
-/// unless the request to leave also stops it.
+/// unless the leave request asked to stop HAProxy too.
 ///
-/// The agent needs a dedicated process, because any panic in the process stops it.
+/// Run the agent in a dedicated process, because a panic on any thread stops the agent.
 ///
 /// # Errors
 /// Fails if the agent cannot start or one of its components fails.
@@ -40,8 +40,8 @@ pub async fn run(config: Config, features: Features) -> Result<(), AgentError> {
     let stop = CancellationToken::new();
 
     notify::spawn_watchdog();
-    // Start HAProxy first, so that traffic never depends on the fleet. It runs standalone until the agent has opened
-    // the resources that it needs to join, such as the store. `resources` is `None` if a signal arrives first.
+    // Start HAProxy first, so that traffic never depends on the fleet. Then open the resources that the agent needs to
+    // join the fleet, such as the store. `resources` is `None` if a signal arrives before they are open.
     let mut standalone = Standalone::start(&config).await?;
     let resources = {
         let mut open_resources = std::pin::pin!(standalone.run_until_ready(&config, &stop));
@@ -64,7 +64,7 @@ pub async fn run(config: Config, features: Features) -> Result<(), AgentError> {
     let status_updates = notify::publish_status(cluster.view(), config.fleet.to_string());
     tasks.spawn("service manager", status_updates);
 
-    // Wait for a reason to stop. `Ok(None)` means a signal, and `Ok(Some(_))` that the node has left the fleet.
+    // The result is `Ok(None)` after a signal, and `Ok(Some(_))` if the node has left the fleet.
     let result = tokio::select! {
         _ = terminate.recv() => Ok(None),
         _ = interrupt.recv() => Ok(None),
@@ -75,7 +75,6 @@ pub async fn run(config: Config, features: Features) -> Result<(), AgentError> {
         failure = tasks.next_failure() => Err(AgentError::TaskFailed(failure)),
     };
 
-    // After a signal, first withdraw the node from DNS if `agent.toml` requests that.
     if let (Ok(None), Some(limit)) = (&result, config.drain_on_stop) {
         tracing::info!(%limit, "removing this node from DNS before the agent stops");
         // A second signal cuts the wait short.

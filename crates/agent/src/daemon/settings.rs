@@ -30,7 +30,6 @@ pub(crate) fn create_directories(config: &Config) -> Result<(), AgentError> {
     Ok(())
 }
 
-/// Creates a directory with mode 0750 and checks that the agent can write to it.
 fn create_writable_dir(path: &Path) -> std::io::Result<()> {
     file::create_dir_all_with_mode(path, 0o750)?;
     rustix::fs::access(
@@ -66,7 +65,7 @@ pub(crate) fn haproxy_settings(config: &Config) -> Settings {
     }
 }
 
-/// Lists the agent's key and secret files, which are hidden from HAProxy configurations. Some of them may not exist.
+/// Lists the agent's key and secret files, which an HAProxy configuration must not access. Some may not exist.
 fn secret_files(config: &Config) -> Vec<PathBuf> {
     let mut files = vec![
         config.tls.key.clone(),

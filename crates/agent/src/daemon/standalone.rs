@@ -1,6 +1,6 @@
 //! Standalone mode, in which the agent manages the local HAProxy without a fleet.
 //!
-//! At startup the agent first restores HAProxy's last configuration, which needs no node certificate, store or peers.
+//! At startup, the agent first restores HAProxy's last configuration. That needs no node certificate, store or peers.
 //! Until it can join its fleet, the agent keeps HAProxy running, reports the error and retries.
 
 use std::time::{Duration, Instant};
@@ -17,7 +17,7 @@ use super::settings::{create_directories, haproxy_settings};
 use super::standalone_marker::StandaloneMarker;
 use crate::config::Config;
 
-/// The delay after HAProxy's start at which the agent reports readiness to systemd, even if its own port is not open.
+/// The agent reports readiness to systemd at most this long after HAProxy starts, even if the gRPC port is not open.
 const READY_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum delay between attempts to join the fleet.
@@ -61,8 +61,8 @@ impl Standalone {
             last_error: None,
         };
         if config.haproxy.process().is_service() {
-            // HAProxy's unit may be ordered after the agent's, so starting it before reporting readiness could
-            // deadlock.
+            // Report readiness before starting HAProxy. If systemd orders HAProxy's unit after the agent's unit, the
+            // start would otherwise deadlock.
             notify::ready();
         }
         standalone.ensure_haproxy_running().await;
@@ -85,7 +85,7 @@ impl Standalone {
         while !stop.is_cancelled() {
             let attempt_start = Instant::now();
             let opened = AgentResources::open(config).await;
-            // The agent is either listening or about to report why not, so the service manager can stop waiting.
+            // Report readiness whatever the result. Either the agent is listening, or it reports the error below.
             notify::ready();
             let error = match opened {
                 Ok(resources) => {
@@ -101,7 +101,6 @@ impl Standalone {
                 Err(error) => with_causes(&error),
             };
 
-            // Report the error only if it differs from that of the previous attempt.
             if marker.as_ref().is_none_or(|marker| marker.reason != error) {
                 tracing::error!(
                     reason = error,
@@ -112,7 +111,6 @@ impl Standalone {
                 marker = Some(StandaloneMarker::write(config, error, since_ms));
             }
 
-            // Keep HAProxy running until the next attempt.
             let retry_at =
                 Instant::now() + MIN_RETRY_DELAY.max(attempt_start.elapsed() * RETRY_DELAY_FACTOR);
             while Instant::now() < retry_at && !stop.is_cancelled() {
@@ -134,8 +132,8 @@ impl Standalone {
         }
     }
 
-    /// Restarts HAProxy if it is down. If HAProxy could be started only by omitting some of its configuration, retries
-    /// the omitted pieces.
+    /// Restarts HAProxy if it is down. An earlier start may have left out parts of the configuration that did not work.
+    /// If so, tries to add those parts again.
     async fn ensure_haproxy_running(&mut self) {
         let Some(proxy) = &mut self.proxy else {
             return;
@@ -164,8 +162,8 @@ impl Standalone {
     }
 }
 
-/// Rewrites the fleet's certificate files from the local store, after the in-memory file system that held them was
-/// cleared. If this node cannot decrypt a certificate without its peers, HAProxy runs without that certificate.
+/// Rewrites the fleet's certificate files from the local store. The files are lost when their in-memory file system is
+/// cleared, for example by a reboot. HAProxy runs without any certificate that this node cannot decrypt on its own.
 fn restore_certificates(config: &Config, proxy: &Proxy) {
     let restore = || -> Result<(), String> {
         let store = open_store(config).map_err(|error| with_causes(&error))?;

@@ -29,7 +29,7 @@ impl StandaloneMarker {
         marker.process?.is_alive().then_some(marker)
     }
 
-    /// Writes the marker. `since_ms` defaults to now. A failed write is tolerated, because the log has the reason too.
+    /// Writes the marker. `since_ms` defaults to now. Write errors are ignored, because `reason` is also logged.
     pub(crate) fn write(config: &Config, reason: String, since_ms: Option<i64>) -> Self {
         let now = || jiff::Timestamp::now().as_millisecond();
         let marker = Self {
@@ -44,7 +44,6 @@ impl StandaloneMarker {
         marker
     }
 
-    /// Removes the marker when the agent joins its fleet or exits.
     pub(crate) fn clear(config: &Config) {
         let _ = file::remove(&marker_path(config));
     }

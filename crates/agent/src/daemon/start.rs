@@ -1,8 +1,8 @@
 //! Wires the agent's components together and starts them in order.
 //!
-//! The documents are set up first, because every other component reads them. Next come the API, which holds a handle to
-//! each component, and the control loops, starting with HAProxy's. The listeners start last, so that requests only
-//! reach running components.
+//! The documents are set up first, because every other component reads them. The API is next; it holds a handle to each
+//! component. Then the control loops start, HAProxy's first. The listeners start last, so that requests only reach
+//! running components.
 
 use std::sync::Arc;
 
@@ -96,7 +96,6 @@ pub(super) fn start(
     let http_listener = resources.http;
     tracing::info!(node = %config.node_id, fleet = %config.fleet, address = %config.address(), "agent started");
 
-    // Set up the documents (`Fleet`), then the component handles that make up the API.
     let mut tasks = Tasks::new(stop);
     let fleet = Fleet::new(
         config.fleet.clone(),
@@ -165,7 +164,7 @@ pub(super) fn start(
     let blocklist = BlocklistHandle {
         fleet: fleet.clone(),
         lists: renderer.lists.clone(),
-        // A *witness*, a node that only counts towards the quorum, has no HAProxy and therefore no clients to block.
+        // `proxy` is `None` on a *witness*, which is a node without HAProxy.
         blocker: proxy
             .as_ref()
             .map(|_| Blocker::new(renderer.inspector.clone())),
@@ -205,7 +204,6 @@ pub(super) fn start(
         watch_slots: WatchSlots::default(),
     };
 
-    // Start HAProxy's loops before all others, unless this node is a witness.
     if let Some(proxy) = proxy {
         spawn_haproxy_loops(&mut tasks, config, &api, proxy, stop);
     }
@@ -225,10 +223,9 @@ pub(super) fn start(
     let join_server = join_listener::serve(enrollment, fleet.specs.clone(), limits, stop.clone());
     tasks.spawn_fallible("issuer", join_server);
 
-    // Start the loops that are active only on the leader.
     spawn_leader_tasks(&mut tasks, config, features, &api, stop);
 
-    // Keep the handles that shutdown needs, before `api` is taken apart below.
+    // Clone the handles that shutdown needs, because the fields of `api` are moved below.
     let leave_signal = api.leaving.clone();
     let withdrawal = Withdrawal {
         fleet: fleet.clone(),
@@ -310,7 +307,6 @@ pub(super) fn start(
     Ok((cluster, leave_signal, withdrawal, tasks))
 }
 
-/// Starts the task that writes ELB access logs, if `elb.access_logs` is set.
 fn spawn_access_log_writer(
     tasks: &mut Tasks,
     config: &Config,
@@ -334,7 +330,7 @@ fn spawn_access_log_writer(
     tasks.spawn("access logs", log_writer);
 }
 
-/// Reloads HAProxy on each SIGHUP (`systemctl reload`), so that it rereads the files that its configuration refers to.
+/// Reloads HAProxy on each SIGHUP (`systemctl reload`), so that HAProxy rereads the files in its configuration.
 async fn reload_on_sighup(mut sighups: Signal, reloads: ReloadLog) {
     while sighups.recv().await.is_some() {
         tracing::info!(
@@ -430,7 +426,8 @@ fn spawn_node_loops(tasks: &mut Tasks, config: &Config, api: &AdminApi, ports: P
     tasks.spawn_loop(clock_loop, clocks::SCHEDULE);
 }
 
-/// Starts the loops that maintain the node certificate, admissions, revocation lists and encryption keys.
+/// Starts the loops that maintain the node certificate, the revocation lists, the encryption keys and the admissions
+/// (the records of issued certificates).
 fn spawn_trust_loops(tasks: &mut Tasks, trust: &TrustApi) {
     let cluster = trust.fleet.cluster.clone();
     tasks.spawn_loop(SealingLoop::new(trust.fleet.clone()), sealing::SCHEDULE);

@@ -1,5 +1,5 @@
-//! Task supervision. If a task exits unexpectedly or panics, the agent exits so that its service manager restarts it,
-//! instead of running with a component missing.
+//! Task supervision. The agent must not run with a component missing. If a task exits unexpectedly or panics, the whole
+//! agent therefore exits, and the service manager restarts it.
 //!
 //! [`Tasks`] holds the agent's own named tasks. Tasks that other crates spawn (connections, gossip, disk I/O) have no
 //! handle here, so [`PanicWatcher`] observes every panic in the process.
@@ -19,7 +19,7 @@ tokio::task_local! {
     static TASK_NAME: &'static str;
 }
 
-/// The environment variable with which supervision tests make a task panic at startup. Debug builds only.
+/// Tests set this environment variable to the name of a task, which then panics at startup. Debug builds only.
 #[cfg(debug_assertions)]
 const PANIC_VARIABLE: &str = "HAFLEET_TEST_PANIC";
 
@@ -63,7 +63,6 @@ impl Tasks {
         );
     }
 
-    /// Spawns a task that cannot return an error.
     pub(crate) fn spawn(
         &mut self,
         name: &'static str,
@@ -113,7 +112,7 @@ impl Tasks {
         }
     }
 
-    /// Waits for the task called `name` to exit, reaping other tasks that exit in the meantime.
+    /// Waits for the task called `name` to exit. Ignores the results of other tasks that exit in the meantime.
     pub(crate) async fn wait_for(&mut self, name: &'static str) {
         while self.names.values().any(|running| *running == name) {
             let Some(result) = self.running.join_next_with_id().await else {

@@ -52,7 +52,7 @@ impl ActivityHistory {
     pub(crate) fn record_timings(&self, statistics: &Statistics) {
         let timings = statistics.rows_of_kind(RowKind::Backend).map(|row| {
             let number = |name| row.number(name).unwrap_or_default();
-            // HAProxy's mean queue, connect and response times. `stot` is the total number of requests.
+            // `qtime`, `ctime` and `rtime` are the mean queue, connect and response times. `stot` counts all requests.
             let timing = BackendTiming {
                 recent_mean_ms: ["qtime", "ctime", "rtime"].map(number).iter().sum(),
                 total_requests: number("stot"),
@@ -62,7 +62,7 @@ impl ActivityHistory {
         self.0.lock().latest_timings = timings.collect();
     }
 
-    /// Appends a sample computed from the cumulative `counters` of all processes. The first call only stores them.
+    /// Appends a sample with the rates since the previous call. `counters` are the totals of all HAProxy processes.
     fn record_sample(&self, counters: TrafficTotals, now: Instant) {
         let mut state = self.0.lock();
         let last = state.last_counters.replace((now, counters));
@@ -90,14 +90,13 @@ impl ActivityHistory {
     }
 }
 
-/// Returns the mean response time of all backends, each weighted by its number of requests since `before`. Returns
-/// `None` if there were no requests.
+/// Returns the mean response time of all backends, weighted by their request counts since `before`.
 fn response_ms(timings: &BackendTimings, before: &BackendTimings) -> Option<f64> {
     let (mut requests, mut total_time_ms) = (0, 0.0);
     for (name, timing) in timings {
         let total = timing.total_requests;
         let earlier = before.get(name).map_or(0, |timing| timing.total_requests);
-        // A reload resets the counter, so the whole total is new.
+        // If the counter has decreased, a reload has reset it, and all its requests are new.
         let new_requests = total.checked_sub(earlier).unwrap_or(total);
         requests += new_requests;
         total_time_ms += saturating_f64(new_requests) * saturating_f64(timing.recent_mean_ms);
@@ -133,7 +132,7 @@ fn saturating_f64(number: u64) -> f64 {
 mod tests {
     use super::*;
 
-    /// Returns statistics with the request totals of two backends, whose response times are 10 ms and 100 ms.
+    /// Returns statistics for two backends with these request totals. Their response times are 10 ms and 100 ms.
     fn statistics(fast: u64, slow: u64) -> Statistics {
         let page = format!(
             "# pxname,svname,type,stot,qtime,ctime,rtime,\n\
@@ -151,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn samples_hold_rates_and_weighted_mean() {
+    fn samples_contain_rates_and_weighted_mean_response_time() {
         let (activity, start) = (ActivityHistory::default(), Instant::now());
         let polls = [
             (statistics(50, 50), counters(100, 3)),

@@ -1,7 +1,8 @@
 //! Polls the local HAProxy for *degraded* backends, in which some or all servers are down, and gossips them.
 //!
-//! Each poll reads the frontend and backend rows of the statistics, which also feed the traffic analysis. Dumping all
-//! servers delays client requests, so server rows are read only for backends with an unexpected number of servers up.
+//! Each poll reads the frontend and backend rows of the statistics, and also passes them to the traffic analysis.
+//! Dumping all server rows delays client requests. The monitor therefore reads server rows only for backends with an
+//! unexpected number of servers up.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,9 +27,8 @@ const FAST_POLL_DURATION: Duration = Duration::from_secs(20);
 const FAST_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// With more degraded backends than this, all servers are fetched in one query.
 const MAX_PER_BACKEND_QUERIES: usize = 8;
-/// The number of polls between refreshes of all degraded backends, if there are over [`MAX_PER_BACKEND_QUERIES`]. The
-/// polls in between refresh only backends whose [`backend_fingerprint`] has changed. They can therefore miss that one
-/// server has recovered while another has failed.
+/// If many backends are degraded, a poll refreshes only those whose [`backend_fingerprint`] has changed. The
+/// fingerprint can miss that one server recovered while another failed, so every third poll refreshes all of them.
 const POLLS_PER_FULL_REFRESH: u32 = 3;
 const MAX_REPORTED_BACKENDS: usize = 8;
 const NO_SERVERS_CAUSE: &str = "The backend has no servers";
@@ -50,7 +50,7 @@ pub(crate) struct BackendMonitor {
     traffic: TrafficTracker,
 }
 
-/// The last known state of a backend. `fingerprint` is the result of [`backend_fingerprint`].
+/// The last known state of a backend.
 struct BackendSnapshot {
     fingerprint: [String; 4],
     failure: Option<DegradedBackend>,
@@ -58,13 +58,12 @@ struct BackendSnapshot {
     full_capacity: Option<u64>,
 }
 
-/// The last failure of each backend, kept to preserve its start time across reloads, which reset HAProxy's counters.
+/// The last failure of each backend. It preserves the failure's start time when a reload resets HAProxy's counters.
 #[derive(Default)]
 struct FailureStarts(BTreeMap<String, DegradedBackend>);
 
 impl FailureStarts {
-    /// Records `failure`, and gives it the start time of the previous failure if it continues that one: either the
-    /// backend is still entirely down, or it is still partly down and one of the same servers is down.
+    /// Records `failure`. If it is a continuation of the backend's previous failure, it inherits that start time.
     fn record_and_backdate(&mut self, failure: &mut DegradedBackend) {
         if let Some(previous) = self.0.get(&failure.backend) {
             let is_still_entirely_down = previous.is_down && failure.is_down;
@@ -120,7 +119,6 @@ impl BackendMonitor {
         self.traffic.observe(&statistics, spec_revision, pid);
         self.poll_count = self.poll_count.wrapping_add(1);
 
-        // Update the snapshots. Only degraded backends need their server rows.
         let backends = || statistics.rows_of_kind(RowKind::Backend);
         let (healthy, degraded): (Vec<_>, Vec<_>) =
             backends().partition(|row| self.is_at_full_capacity(*row));
@@ -135,18 +133,17 @@ impl BackendMonitor {
             self.record_backend(row, backend_servers);
         }
 
-        // Forget the backends that have been removed.
         let existing: std::collections::BTreeSet<_> = backends().map(Row::proxy).collect();
         self.backends
             .retain(|name, _| existing.contains(name.as_str()));
-        // Shortly after a change, a backend may only seem recovered: a new process shows unchecked servers as UP.
+        // A new HAProxy process shows unchecked servers as UP, so do not trust a recovery shortly after a change.
         if Instant::now() >= self.fast_poll_until {
             self.forget_recovered_failures();
         }
         Some(())
     }
 
-    /// Returns the `degraded` backends that have changed, or all of them if they are few or a full refresh is due.
+    /// Returns the `degraded` backends whose server rows must be fetched in this poll.
     fn select_for_refresh<'a>(&self, degraded: Vec<Row<'a>>) -> Vec<Row<'a>> {
         let refreshes_all = degraded.len() <= MAX_PER_BACKEND_QUERIES
             || self.poll_count.is_multiple_of(POLLS_PER_FULL_REFRESH);
@@ -160,7 +157,7 @@ impl BackendMonitor {
             .collect()
     }
 
-    /// Fetches the server rows of `backends`, with one query per backend or, if there are many, one for all servers.
+    /// Fetches the server rows of `backends`. For many backends, the result contains all servers of the process.
     async fn fetch_server_stats(&self, backends: &[Row<'_>]) -> Option<Vec<Statistics>> {
         let mut server_stats = Vec::new();
         if backends.len() > MAX_PER_BACKEND_QUERIES {
@@ -195,7 +192,6 @@ impl BackendMonitor {
         self.backends.insert(backend.proxy().to_owned(), snapshot);
     }
 
-    /// Updates the snapshot of a backend from the rows of its `servers`.
     fn record_backend(&mut self, backend: Row<'_>, servers: &[Row<'_>]) {
         let needs_servers = self.inspector.needs_servers(backend.proxy());
         let last_resorts = self.inspector.last_resorts(backend.proxy());
@@ -213,8 +209,8 @@ impl BackendMonitor {
         self.backends.insert(backend.proxy().to_owned(), snapshot);
     }
 
-    /// Returns whether the expected number of servers are serving, so that the server rows need not be fetched. That
-    /// number comes from the spec if possible, and otherwise from the snapshot's `full_capacity`.
+    /// Returns whether the backend has its expected number of servers up, so that its server rows need not be fetched.
+    /// The expected number comes from the spec if possible, and otherwise from the snapshot's `full_capacity`.
     fn is_at_full_capacity(&self, backend: Row<'_>) -> bool {
         if let Some(expected) = self.inspector.expected_servers(backend.proxy())
             && expected > 0
@@ -278,7 +274,7 @@ fn count_if_all_serving(backend: Row<'_>, servers: &[Row<'_>]) -> Option<u64> {
     are_all_serving.then(|| serving_count(backend))
 }
 
-/// A server's statistics, with its state and role in terms of the spec.
+/// A server's statistics. `state` and `is_backup` follow the spec, and can differ from what HAProxy shows.
 struct ServerStatus<'a> {
     row: Row<'a>,
     state: ServerState,
@@ -287,8 +283,9 @@ struct ServerStatus<'a> {
 
 /// Interprets the rows of a backend's servers.
 ///
-/// If the backend has `prefer_own_zone`, HAProxy's roles differ from the spec's: servers in other zones appear as
-/// backups, and the spec's own backups have weight 0, as if draining. `last_resorts` then names the spec's backups.
+/// With `prefer_own_zone`, HAProxy's view of a backend differs from the spec. HAProxy treats the servers in other zones
+/// as backups. The spec's backup servers, the *last resorts*, have weight 0 and so appear to be draining.
+/// `last_resorts` lists their names, and is `None` for a backend without `prefer_own_zone`.
 fn server_statuses<'a>(
     servers: &[Row<'a>],
     last_resorts: Option<&[Arc<str>]>,
@@ -351,7 +348,7 @@ fn backend_failure(
 
     // `lastchg` is the number of seconds since the last state change.
     let state_age_s = |row: Row<'_>| row.number("lastchg").unwrap_or_default();
-    // The failure started when the whole backend went down, or else when its first server did.
+    // An outage starts when the whole backend goes down. A partial failure starts when the first server goes down.
     let failing_for_s = match serving {
         0 => state_age_s(backend),
         _ => down
@@ -411,7 +408,7 @@ fn reported_counts(servers: &[ServerStatus<'_>]) -> ServerCounts {
         return primaries;
     }
     let mut expected = primaries.expected;
-    // More backups can be serving than there are primaries. Then expect the backups too, to keep `up <= expected`.
+    // Keep `up <= expected`: if the serving backups outnumber the primaries, add the backups to `expected`.
     if backups.up > expected {
         expected += backups.expected;
     }
@@ -457,8 +454,8 @@ impl Reconcile for BackendMonitor {
             self.backends.clear();
         }
         self.publish_failures();
-        // Publish the traffic analysis last, so that a command that waits for its verdict on a new revision also sees
-        // the outages from the same poll.
+        // Publish the traffic analysis after the failures. A command that waits for the analysis of a new revision then
+        // also sees the outages from the same poll.
         if has_responded {
             self.traffic.publish_report();
         }
@@ -542,7 +539,7 @@ mod tests {
     }
 
     #[test]
-    fn full_count_requires_all_servers_serving() {
+    fn full_capacity_is_known_only_if_all_servers_are_serving() {
         let page = Statistics::parse(STATS_CSV).unwrap();
         let capacity_of =
             |name| count_if_all_serving(page.backend(name).unwrap(), &servers(&page, name));
@@ -566,7 +563,7 @@ mod tests {
     }
 
     #[test]
-    fn servers_in_other_zones_and_last_resorts_are_counted() {
+    fn server_counts_follow_the_spec_with_prefer_own_zone() {
         // Returns `(is_down, up, expected)`, given the states of one local server, three servers in other zones, and
         // the spec's backup `sorry`.
         let counts = |[local, remote, sorry]: [&str; 3], last_resorts: Option<&[Arc<str>]>| {
@@ -599,7 +596,7 @@ mod tests {
                 "{states:?}"
             );
         }
-        // A configuration template has no `last_resorts`: it writes the servers in other zones as ordinary backups.
+        // Without `last_resorts`, as with a configuration template, servers in other zones count as ordinary backups.
         assert_eq!(counts(["DOWN", "UP", "UP"], None), Some((false, 3, 4)));
     }
 

@@ -1,5 +1,5 @@
-//! Derives the problems of `hafleet status` for backends whose servers are down. Merges the gossiped failures of all
-//! load balancers into one problem per backend, and names the rollout or spec change that probably caused it.
+//! Reports backends whose servers are down, for `hafleet status`. The gossiped failures of all load balancers are
+//! merged into one problem per backend. The problem names the rollout or spec change that probably caused the failure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -59,13 +59,12 @@ pub(super) fn detect_problems(snapshot: &HealthSnapshot<'_>) -> Vec<Problem> {
 }
 
 impl BackendFailures<'_> {
-    /// Returns a critical problem if some node has no server up, and otherwise a warning about the failed servers.
     fn to_problem(&self, snapshot: &HealthSnapshot<'_>) -> Problem {
         self.outage_problem(snapshot)
             .unwrap_or_else(|| self.failed_servers_problem(snapshot))
     }
 
-    /// Reports the nodes on which the backend has no server up, if there are any.
+    /// Returns a critical problem if the backend has no server up on at least one node.
     fn outage_problem(&self, snapshot: &HealthSnapshot<'_>) -> Option<Problem> {
         let outages = self.reports.iter().filter(|(_, failure)| failure.is_down);
         let (nodes, failures): (Vec<&Member>, Vec<&DegradedBackend>) = outages.copied().unzip();
@@ -102,7 +101,7 @@ impl BackendFailures<'_> {
             .first()
             .map(|(_, failure)| format_names(&failure.down))
             .unwrap_or_default();
-        // If at most half of several nodes see the servers as down, report that those nodes differ from the rest.
+        // If at most half of the nodes see the servers as down, report those nodes as outliers.
         let is_minority = self.reports.len() * 2 <= self.balancer_count && self.balancer_count > 1;
         let (problem_id, location) = if is_everywhere {
             ("server-down", "all load balancers".to_owned())
@@ -132,8 +131,8 @@ impl BackendFailures<'_> {
         self.with_cause(snapshot, base, &failures().collect::<Vec<_>>())
     }
 
-    /// Adds the health check result and the start time. If a rollout or a spec change probably caused the failure, also
-    /// names it and, for a critical problem, suggests how to revert it.
+    /// Adds the health check result, the start time, and the rollout or spec change that probably caused the failure.
+    /// For a critical problem, the remedy then becomes the command that inspects that rollout or reverts that change.
     fn with_cause(
         &self,
         snapshot: &HealthSnapshot<'_>,
@@ -203,8 +202,8 @@ impl BackendFailures<'_> {
         })
     }
 
-    /// Returns whether all `nodes` were canaries at `since_ms`, in the current rollout or in the last rollout that was
-    /// rolled back. The latter counts because servers stay down after a rollback until their health checks pass.
+    /// Returns whether all `nodes` were canaries at `since_ms`. Checks the current rollout and the last rolled-back
+    /// rollout, because servers stay down after a rollback until their health checks pass again.
     fn began_on_canaries_only(
         &self,
         snapshot: &HealthSnapshot<'_>,
@@ -215,8 +214,8 @@ impl BackendFailures<'_> {
             let period = start_ms.saturating_sub(MAX_CLOCK_SKEW_MS)
                 ..=end_ms.saturating_add(MAX_CLOCK_SKEW_MS);
             let is_canary = |node: &String| canaries.iter().any(|id| id.as_str() == node);
-            // A rollout that is suspended before a retry does not list its canaries. Assume that `nodes` were its
-            // canaries if some load balancer is unaffected.
+            // While a rollout is suspended and waits for a retry, its list of canaries is empty. In that case, assume
+            // that `nodes` were the canaries, unless every load balancer is affected.
             let are_canaries = match canaries.is_empty() {
                 true => nodes.len() < self.balancer_count,
                 false => nodes.iter().all(is_canary),
@@ -240,15 +239,15 @@ impl BackendFailures<'_> {
     }
 }
 
-/// Returns whether `failure` is an outage that began when an override, set after `changed_at_ms`, took one of the
-/// backend's servers out of service.
+/// Returns whether the outage was caused by an override that took a server out of service, and not by the spec change.
+/// Only overrides that were set after the spec change at `changed_at_ms` count.
 fn is_caused_by_override(
     snapshot: &HealthSnapshot<'_>,
     failure: &DegradedBackend,
     changed_at_ms: i64,
 ) -> bool {
-    // A non-empty `cause` means that health checks have failed too. An override that was set after the outage began is
-    // then a reaction to the outage rather than its cause.
+    // If health checks have failed too (`cause` is not empty), ignore overrides that were set after the outage began.
+    // Such an override is a reaction to the outage, not its cause.
     let latest_override_ms = match failure.cause.is_empty() {
         true => i64::MAX,
         false => failure.since_ms.saturating_add(MAX_CLOCK_SKEW_MS),

@@ -14,7 +14,7 @@ use super::problems::{
     truncate_text,
 };
 
-/// A missing intermediate CA is reported once a node certificate expires within this time.
+/// A missing intermediate CA is reported when a node certificate has less than this time left.
 const MISSING_CA_NOTICE_MS: i64 = 90 * 24 * HOUR_MS;
 const MAX_LISTED_CERTIFICATES: usize = 50;
 
@@ -28,8 +28,8 @@ struct ExpiryWarning<'a> {
     expiry_ms: i64,
 }
 
-/// Rewrites the problems about failing ACME orders to list all affected certificates. The leader's gossip has room for
-/// only one name, but every node has the `progress` of all orders in its secrets.
+/// Extends the problems about failing ACME orders so that they list all affected certificates. The leader gossips only
+/// one certificate name. The other names come from `progress`, which every node has in its secrets.
 pub(super) fn name_failing_certificates(problems: &mut [Problem], progress: &AcmeProgress) {
     for problem in problems {
         let kind = match problem.id.as_str() {
@@ -42,8 +42,8 @@ pub(super) fn name_failing_certificates(problems: &mut [Problem], progress: &Acm
             .iter()
             .filter(|(_, order)| order.problem == Some(kind));
         let names = abridged(affected.map(|(name, _)| name), MAX_LISTED_CERTIFICATES);
-        // The symptom ends with the one gossiped name, `subject`. Replace that name with `names`. Leaders before 0.4.0
-        // store no progress, in which case `names` is empty and the symptom stays as it is.
+        // The symptom ends with the gossiped name, `subject`. Replace that name with the full list. The list is empty
+        // if the leader is older than 0.4.0, because such a leader stores no progress.
         if let Some(summary) = problem.symptom.strip_suffix(&problem.subject)
             && !names.is_empty()
         {
@@ -223,7 +223,7 @@ impl HealthSnapshot<'_> {
 
     /// Warns the caller, and no other user, that the caller's certificate expires soon.
     fn caller_certificate_problem(&self) -> Option<Problem> {
-        // The expiry of a temporary certificate is intended.
+        // A temporary certificate from a sign-in is meant to expire soon, so it needs no warning.
         let caller = self.caller.filter(|caller| !caller.is_temporary)?;
         let Principal::User { name, role } = &caller.identity.as_ref()?.principal else {
             return None;

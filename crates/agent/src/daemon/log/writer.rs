@@ -75,7 +75,7 @@ fn write_lines(mut output: impl Write, receiver: &Receiver<Message>, dropped: &A
             dropped.fetch_add(1, Ordering::Relaxed);
             continue;
         }
-        // The warning goes through the queue like any other line.
+        // Logging from this thread is safe, because the warning is queued like any other line.
         let count = dropped.load(Ordering::Relaxed);
         if count > reported_drops {
             reported_drops = count;
@@ -205,7 +205,7 @@ mod tests {
         for _ in 0..2 * MAX_QUEUED_LINES {
             write_entry(&mut writer, "x\n");
         }
-        // The blocked thread has taken at most one line off the queue, so about half of the lines are dropped.
+        // The blocked thread has taken at most one line off the queue, so about half of the lines did not fit.
         assert!(writer.dropped.load(Ordering::Relaxed) >= MAX_QUEUED_LINES as u64 - 2);
         // Shutdown does not hang on the blocked output either.
         let start = std::time::Instant::now();
