@@ -31,7 +31,7 @@ struct ReportedCondition {
 }
 
 impl ConditionReporter {
-    /// Creates a reporter for these `kinds` of conditions. It leaves other kinds in the report unchanged.
+    /// Creates a reporter that sets and clears only these `kinds` of conditions.
     pub(crate) fn new(cluster: &Cluster, kinds: &'static [NodeCondition]) -> Self {
         Self {
             cluster: cluster.clone(),
@@ -82,8 +82,8 @@ impl ConditionReporter {
     }
 }
 
-/// Builds one message per kind of condition, such as `a and 2 more: timed out`. Each kind comes with the name and
-/// reason of every affected item. Only the first reason is shown, and a kind without affected items gets no message.
+/// Builds one message per kind of condition from the `(name, reason)` pairs of the affected items. A message shows only
+/// the first pair: `web and 2 more: timed out`. A kind without affected items gets no message.
 pub(crate) fn condition_messages<T: AsRef<str>>(
     kinds: [(NodeCondition, &[(T, T)]); 2],
 ) -> BTreeMap<NodeCondition, String> {

@@ -2,7 +2,6 @@
 
 use hafleet_model::report::{InstanceName, NodeReport};
 
-/// The ID of an instance, and its region if known.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Ec2Instance {
     pub(crate) region: Option<String>,
@@ -10,7 +9,7 @@ pub(crate) struct Ec2Instance {
 }
 
 impl Ec2Instance {
-    /// Returns the instance that a node reports. Falls back to the node ID if that is an instance ID.
+    /// Returns the instance in a node's report. Falls back to the node ID if that looks like an EC2 instance ID.
     pub(crate) fn from_report(report: &NodeReport) -> Option<Self> {
         let id = report.id.as_str();
         match &report.instance {

@@ -29,15 +29,14 @@ impl<R, S> TaskHandle<R, S> {
         self.notify.notify_one();
     }
 
-    /// Queues the request that `build_request` makes from a reply channel, and waits for the reply. Returns `None` if
-    /// this node is not the leader or loses leadership.
+    /// Queues a request and waits for the reply. `build_request` must put the given reply channel into the request.
+    /// Returns `None` if this node is not the leader or loses leadership.
     pub async fn call<T>(&self, build_request: impl FnOnce(oneshot::Sender<T>) -> R) -> Option<T> {
         let (reply, response) = oneshot::channel();
         self.send(build_request(reply));
         response.await.ok()
     }
 
-    /// Returns the task's latest status, or `None` while this node is not the leader.
     pub fn status(&self) -> Option<S>
     where
         S: Clone,
@@ -45,8 +44,7 @@ impl<R, S> TaskHandle<R, S> {
         self.status.borrow().clone()
     }
 
-    /// Removes and returns all queued requests. Dropping a request signals to its caller that this node is not the
-    /// leader.
+    /// Drains the queue. If a request is dropped without a reply, its caller assumes that this node is not the leader.
     pub fn take_requests(&self) -> Vec<R> {
         std::mem::take(&mut *self.requests.lock())
     }

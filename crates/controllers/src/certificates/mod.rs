@@ -1,6 +1,6 @@
 //! TLS certificates and the other secrets of the fleet.
 //!
-//! [`writer`] changes them, [`acme`] orders and renews them, and [`served`] checks those that the local HAProxy presents.
+//! [`writer`] changes secrets, [`acme`] orders and renews certificates, and [`served`] checks what HAProxy presents.
 
 pub mod access_keys;
 pub mod acme;

@@ -1,7 +1,7 @@
 //! Merges the secrets of a backup into the fleet's secrets.
 //!
-//! A secret that the fleet already has is never replaced, because it may be the successor of a revoked or compromised
-//! one in the backup.
+//! A secret that the fleet already has is never replaced, because the backup's version may have been revoked or
+//! compromised since the backup was made.
 
 use hafleet_api::Failure;
 use hafleet_api::call::WriteIntent;
@@ -12,8 +12,8 @@ use hafleet_state::{KeyChoice, WriteResult};
 use super::writer::CertificateWriter;
 
 impl CertificateWriter {
-    /// Adds the `restored` secrets that the fleet lacks, except an intermediate CA. Returns `None` if `restored` is
-    /// empty.
+    /// Adds the `restored` secrets that the fleet lacks. The backup's intermediate CA is never restored. Returns `None`
+    /// if `restored` is empty.
     pub async fn restore(
         &self,
         restored: &Secrets,
@@ -44,7 +44,6 @@ fn merge(secrets: &mut Secrets, restored: &Secrets) -> Result<(), SecretsError> 
         }
     }
 
-    // Merge the ACME account. A fleet without an account takes the backup's account unchanged.
     let Some(restored_account) = restored.acme() else {
         return Ok(());
     };
@@ -64,9 +63,8 @@ fn merge(secrets: &mut Secrets, restored: &Secrets) -> Result<(), SecretsError> 
     secrets.put_acme(account).map(drop)
 }
 
-/// Restores the account key and its registrations, unless the fleet has already registered its own key with a CA. In
-/// that case, only the external account bindings (credentials for a customer account at a CA) are restored, because
-/// they do not depend on the key.
+/// Restores the account key and its registrations, unless the fleet has already registered its own key with a CA.
+/// External account bindings (EAB credentials) do not depend on the key, so they are restored in either case.
 fn merge_registrations(account: &mut AcmeAccount, restored: &AcmeAccount) {
     let mut registrations = account.registrations.values();
     let is_registered = registrations.any(|registration| registration.account.is_some());
@@ -96,7 +94,8 @@ mod tests {
         CertificateName::new(text).unwrap()
     }
 
-    /// Returns secrets with the ACME certificates `names`, in which every value is `marker`.
+    /// Returns secrets with an ACME account and the certificates `names`. `marker` stands in for each PEM text,
+    /// fingerprint and account identifier, so that a test can tell where a merged value came from.
     fn secrets_with(marker: &str, names: &[&str], is_registered: bool) -> Secrets {
         let (mut secrets, mut account) = (Secrets::default(), hafleet_acme::new_account().unwrap());
         marker.clone_into(&mut account.thumbprint);

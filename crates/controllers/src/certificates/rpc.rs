@@ -101,7 +101,7 @@ pub async fn rotate_key(
     Ok(written.into_response(&audit))
 }
 
-/// Finds where the spec uses each certificate. This renders the spec, so it is throttled like a preview of a spec.
+/// Finds where the spec uses each certificate. This renders the spec, so it needs a permit, as spec validation does.
 async fn certificate_usage<T>(
     writer: &CertificateWriter,
     permits: &Permits,
@@ -111,7 +111,7 @@ async fn certificate_usage<T>(
     Ok(CertificateUsage::new(&writer.renderer))
 }
 
-/// Returns the name and parsed bundle of each certificate in this node's copy of the secrets.
+/// Returns the certificates in this node's copy of the secrets.
 pub fn bundles(fleet: &Fleet) -> Result<Vec<(CertificateName, ParsedBundle)>, Failure> {
     let secrets = fleet.secrets.decrypt_newest().map_err(Failure::from)?;
     let certificates = secrets.iter();

@@ -1,6 +1,6 @@
 //! Tracks the certificates that the local HAProxy serves.
 //!
-//! This is the only source for the node's report, `hafleet check certificates`, metrics and the dashboard.
+//! The node's report, `hafleet check certificates`, metrics and the dashboard all get this information from here.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ const FOLLOW_UP_INTERVAL: Duration = Duration::from_secs(3);
 /// Limits the rate of checks. Each check queries HAProxy once per certificate, and hundreds of changes can arrive per
 /// second.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// The limit on each list in the node's report.
+/// The maximum length of each list of certificate warnings in the node's report.
 const MAX_REPORTED: usize = 6;
 /// Longer names are truncated in the node's report.
 const MAX_NAME_CHARS: usize = 120;
@@ -41,11 +41,10 @@ pub type LoadedCertificatesSender = watch::Sender<Arc<[LoadedCertificate]>>;
 /// A certificate that HAProxy has loaded and serves: the parsed form of the Runtime API's [`ServedCertificate`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LoadedCertificate {
-    /// The identifier of the certificate: the name by which the spec's binds refer to it, or its file path.
+    /// The name by which the spec's binds refer to the certificate, or else its file path.
     pub name: String,
     /// Whether the fleet stores the certificate. Otherwise it is a local file.
     pub is_managed: bool,
-    /// The host names that the certificate covers.
     pub hostnames: Vec<String>,
     /// The start of the validity period, if HAProxy reports it.
     pub not_before: Option<Timestamp>,
@@ -68,8 +67,8 @@ impl LoadedCertificate {
             .ok()
     }
 
-    /// Returns whether a bind that lists `listed_name` loads this certificate. A bind can list the certificate itself,
-    /// its directory, or the stem of a bundle with one file per key type, such as `site.pem` for `site.pem.rsa`.
+    /// Returns whether a bind that lists `listed_name` loads this certificate. A bind can list the certificate, its
+    /// directory, or the base name of a multi-cert bundle (`site.pem` loads `site.pem.rsa`).
     fn is_loaded_by(&self, listed_name: &str) -> bool {
         let suffix = self.name.strip_prefix(listed_name);
         suffix.is_some_and(|suffix| {
@@ -80,7 +79,7 @@ impl LoadedCertificate {
     }
 
     /// Returns whether the certificate is valid for a route's `host`. If `host` is a wildcard such as `*.example.com`,
-    /// any certificate name in that domain is enough.
+    /// the certificate only has to cover one host name in that domain.
     fn covers(&self, host: &str) -> bool {
         let host = host.to_ascii_lowercase();
         self.hostnames.iter().any(|name| {
@@ -97,7 +96,7 @@ impl LoadedCertificate {
     }
 }
 
-/// Queries HAProxy for its loaded certificates. Fails if it does not respond or the fleet's secrets cannot be read.
+/// Queries HAProxy for its loaded certificates. Fails if HAProxy does not respond or the secrets cannot be read.
 pub async fn query_certificates(renderer: &Renderer) -> Result<Vec<LoadedCertificate>, String> {
     let inspector = &renderer.inspector;
     let served = inspector.served_certificates().await;
@@ -168,8 +167,7 @@ fn find_warnings(
     now: Timestamp,
 ) -> CertificateWarnings {
     let truncate = |name: &str| name.chars().take(MAX_NAME_CHARS).collect::<String>();
-    // `None` is less than any `Some`, so a certificate without a known expiry passes this filter. `not_after?` drops
-    // it below.
+    // This filter also keeps certificates with an unknown expiry (`None < Some`). `not_after?` drops them below.
     let due_for_warning = served
         .iter()
         .filter(|certificate| certificate.expiry_warning_at() < Some(now));
@@ -204,7 +202,7 @@ fn find_warnings(
     }
 }
 
-/// Returns the frontends with a route whose host is not covered by the certificates of a TLS bind.
+/// Returns, for each frontend, the route hosts for which one of its TLS binds has no certificate.
 fn uncovered_frontends(served: &[LoadedCertificate], spec: &Spec) -> Vec<UncoveredHosts> {
     // A `template` generates haproxy.cfg itself, so HAProxy may not run the spec's binds and routes.
     if spec.template.is_some() {
@@ -232,7 +230,7 @@ fn uncovered_hosts(served: &[LoadedCertificate], frontend: &Frontend) -> Vec<Str
         };
         let routes = frontend.routes.iter();
         for host in routes.filter_map(|route| route.host.as_ref()) {
-            // HAProxy does not report a certificate's IP addresses.
+            // Skip IP addresses, because HAProxy does not report which IP addresses a certificate covers.
             let is_ip_address = host.parse::<IpAddr>().is_ok();
             if !is_ip_address && !certificates.iter().any(|loaded| loaded.covers(host)) {
                 hosts.push(host.clone());
@@ -267,7 +265,7 @@ pub struct CertificateMonitor {
     cluster: Cluster,
     view: watch::Receiver<Arc<View>>,
     secrets: watch::Receiver<Option<Arc<Document>>>,
-    /// What HAProxy ran at the last check. Its first field is the spec revision.
+    /// Identifies the configuration that HAProxy ran at the last check. The first field is the spec revision.
     running_state: RunningState,
     /// The number of [`FOLLOW_UP_CHECKS`] that remain after the last change.
     follow_ups_left: u32,
@@ -277,7 +275,6 @@ pub struct CertificateMonitor {
 }
 
 impl CertificateMonitor {
-    /// Creates the monitor, which publishes its results in `certificates`.
     pub fn new(renderer: Renderer, certificates: LoadedCertificatesSender) -> Self {
         let cluster = renderer.fleet.cluster.clone();
         Self {
@@ -292,8 +289,8 @@ impl CertificateMonitor {
         }
     }
 
-    /// Returns the warnings for the `served` certificates. If HAProxy does not run the newest spec, only expiry is
-    /// checked, because that spec's hosts and ACME orders may not apply to these certificates.
+    /// Returns the warnings for the `served` certificates. The newest spec's hosts and ACME orders are considered only
+    /// if HAProxy runs that spec. Otherwise only expiry is checked.
     fn warnings(&self, served: &[LoadedCertificate]) -> CertificateWarnings {
         let (running_revision, ..) = self.running_state;
         let newest = self.renderer.fleet.specs.document();

@@ -22,8 +22,7 @@ use jiff::Timestamp;
 /// The length limit of a generated revision comment, enough for about 100 node names.
 const MAX_COMMENT_CHARS: usize = 1_000;
 
-/// A change to one named secret: a TLS certificate, an access key for the ELB API, or the intermediate CA with which
-/// the fleet issues node and user certificates.
+/// A change to one named secret: a TLS certificate, an access key for the ELB API, or the fleet's intermediate CA.
 #[derive(Debug)]
 pub(crate) enum CertificateChange {
     Put {
@@ -62,8 +61,8 @@ impl CertificateWriter {
     ) -> Result<WriteResult, Failure> {
         self.fleet.require_leader()?;
         let bundle_to_put = self.validate(change).await?;
-        // An intermediate CA is replaced when it is compromised. The CA's key is one of the secrets, so assume that the
-        // attacker can decrypt all secrets, and switch to a new encryption key.
+        // Replacing the intermediate CA suggests that its key was stolen. That key is stored in the secrets, so the
+        // attacker may be able to decrypt all secrets. Switch to a new encryption key.
         let key_choice = match change {
             CertificateChange::PutIntermediateCa { replace: true, .. } => KeyChoice::New,
             _ => KeyChoice::Current,
@@ -106,7 +105,7 @@ impl CertificateWriter {
         };
         let replicated = &self.fleet.secrets.replicated;
         let _lock = replicated.lock().await;
-        // The revision that the last attempt read, which the result describes if nothing was written.
+        // The document that the last attempt read. If nothing is written, the result refers to this document.
         let mut last_read = None;
         let written = replicated.update(Author::from_intent(intent), |current| {
             last_read = current;
@@ -122,7 +121,7 @@ impl CertificateWriter {
                         .await,
                 )
             }
-            // There is no secrets document and the change created none, so there is no revision to respond with.
+            // The fleet has no secrets document and the change created none. The response needs a revision, so fail.
             (None, None) => Err(UpdateError::Contended(SealedSecrets::CONTENTION_MESSAGE).into()),
         }
     }
@@ -163,12 +162,12 @@ impl CertificateWriter {
         })
     }
 
-    /// Stores `intermediate_ca` for the fleet. An existing intermediate CA that `credentials` trust is kept unless
-    /// `replace` is set.
+    /// Stores `intermediate_ca` for the fleet. If the fleet already has a trusted intermediate CA, that CA is kept
+    /// unless `replace` is set.
     ///
     /// # Errors
-    /// Fails if the CA is untrusted, if it can certify only nodes, or if a live agent does not support intermediate
-    /// CAs.
+    /// Fails if `credentials` do not trust the new CA, if that CA can issue only node certificates, or if a live agent
+    /// does not support intermediate CAs.
     pub async fn put_intermediate_ca(
         &self,
         intermediate_ca: &IntermediateCa,
@@ -200,8 +199,7 @@ impl CertificateWriter {
         self.write(&name, &change, intent).await
     }
 
-    /// Checks a new certificate's bundle and validity period, and validates it with HAProxy. Returns `None` for other
-    /// changes.
+    /// Validates the certificate of a `Put` and returns its parsed bundle. Returns `None` for other changes.
     async fn validate(&self, change: &CertificateChange) -> Result<Option<Bundle>, Failure> {
         let CertificateChange::Put { pem, allow_expired } = change else {
             return Ok(None);
@@ -295,7 +293,7 @@ impl CertificateWriter {
         })
     }
 
-    /// Returns whether the spec orders the certificate `name` and an ACME CA has already issued it.
+    /// Returns whether the spec lists `name` under `certificates`, and an ACME CA has already issued that certificate.
     fn is_acme_managed(&self, secrets: &Secrets, name: &CertificateName) -> bool {
         let is_issued = secrets
             .acme()
@@ -317,8 +315,8 @@ impl CertificateWriter {
     }
 }
 
-/// Finds references to certificates in the current spec, a rollout's candidate and discovered services, as this node
-/// renders them.
+/// Finds out where certificates are used. Holds this node's renderings of the current spec and of a rollout's
+/// candidate, including discovered services.
 pub(crate) struct CertificateUsage(Vec<RenderedSpec>);
 
 impl CertificateUsage {
@@ -326,8 +324,8 @@ impl CertificateUsage {
         Self(renderer.all_current().collect())
     }
 
-    /// Returns the sections of the configuration that use the certificate: the frontends whose binds list it. If no
-    /// frontend does but the rendered configuration references the certificate, returns "template" or "raw text".
+    /// Returns the names of the frontends whose binds list the certificate. If only a template or a `raw` field refers
+    /// to the certificate, returns the placeholder "template" or "raw text" instead.
     pub(crate) fn users_of(&self, name: &CertificateName) -> Vec<String> {
         let mut users = Vec::new();
         for user in self.0.iter().flat_map(|rendered| users_in(rendered, name)) {
@@ -346,7 +344,7 @@ fn users_in(current: &RenderedSpec, name: &CertificateName) -> Vec<String> {
         tls.flat_map(|tls| &tls.certificates)
             .any(|certificate| certificate == name.as_str())
     };
-    // A `template` generates all of `haproxy.cfg` and may ignore the binds, so the frontends then do not count.
+    // A `template` generates all of `haproxy.cfg`, so HAProxy may not run the spec's frontends.
     let is_template = current.spec.template.is_some();
     let mut users = Vec::new();
     if !is_template {

@@ -16,7 +16,8 @@ use tokio_util::sync::CancellationToken;
 use crate::conditions::ConditionReporter;
 use crate::fitness::resources::{Probe, RequiredResources};
 
-/// Each round looks for new sources in the spec. Only some rounds contact the clusters.
+/// Each round looks for new sources in the spec. The clusters are contacted only if the sources have changed, or after
+/// `CHECK_INTERVAL` (`RETRY_INTERVAL` if the last check failed).
 pub const SCHEDULE: Schedule = Schedule::every_ms(2_000);
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);

@@ -18,7 +18,6 @@ pub struct InvalidContainerError {
     id: String,
 }
 
-/// Encodes the result of a node's Docker source for the leader.
 pub fn encode_report(result: Result<SourceResponse, SourceError>) -> Said {
     match result {
         Ok(response) => Said::Found(v1::FoundServers {

@@ -1,7 +1,7 @@
 //! The control loop that reports this node's Docker containers to the leader.
 //!
-//! It runs on every node with a Docker engine, even while there is no leader, so that a new leader receives a report
-//! immediately.
+//! The loop runs on every node with a Docker engine. It keeps watching Docker while there is no leader, so that a new
+//! leader receives a report immediately.
 
 use std::sync::Arc;
 
@@ -20,7 +20,6 @@ use super::requests::{DiscoveryHandle, DiscoveryRequest};
 /// Docker events wake the loop. A report that the leader did not accept is retried quickly.
 pub const SCHEDULE: Schedule = Schedule::every_ms(30_000).backoff_ms(200, 5_000);
 
-/// Watches the local Docker engine and sends each result to the leader.
 pub struct ContainersLoop {
     node: NodeId,
     cluster: Cluster,

@@ -1,4 +1,4 @@
-//! The leader task that polls the discovery sources, which run in an [`Engine`], and writes the endpoints document.
+//! The leader task that runs the discovery sources in an [`Engine`] and writes their results to the endpoints document.
 //!
 //! Only the leader runs sources. A new leader starts from the existing document, and keeps the servers of each source
 //! until that source responds. An implausible removal of servers is *deferred* until a user approves it.
@@ -43,7 +43,7 @@ const CONDITIONS: &[NodeCondition] = &[
 
 pub struct DiscoveryController {
     fleet: Fleet,
-    /// Receives the sources that this node cannot access, which may cause a transfer of leadership.
+    /// Tracks the sources that this node cannot access. Such a fault may cause a transfer of leadership.
     fitness: Fitness,
     certificate_writer: CertificateWriter,
     handle: DiscoveryHandle,
@@ -140,10 +140,10 @@ impl DiscoveryController {
         (approvals, approver)
     }
 
-    /// Stores the certificates that the sources found, then writes the endpoints. Returns the newest revision.
+    /// Stores the certificates that the sources found, then writes the endpoints. Returns the newest endpoints header.
     ///
-    /// `endpoints_author` may be a user who approved removals. That user did not choose the certificates, so their
-    /// author is always this controller.
+    /// `endpoints_author` may be a user who approved removals. The certificates are always written in this controller's
+    /// name, because that user did not approve them.
     async fn write_endpoints(&mut self, endpoints_author: &str) -> Result<Option<Header>, String> {
         let writer = &self.certificate_writer.clone();
         let certificates_author = &self.author();
@@ -170,7 +170,7 @@ impl DiscoveryController {
             }
         });
         let written = Box::pin(written).await?;
-        // A certificate that was not stored fails the round, although the endpoints were written.
+        // Report a failure to store a certificate, even though the endpoints were written.
         if let Some(error) = certificate_error.lock().take() {
             return Err(error);
         }
@@ -178,8 +178,7 @@ impl DiscoveryController {
         Ok(written.or_else(stored_header))
     }
 
-    /// Computes the next endpoints from `current`, and publishes the status of the sources. Returns `None` if this
-    /// node has no term state.
+    /// Computes the next endpoints from `current`, and publishes the status of the sources.
     fn evaluate_sources(&mut self, current: &Endpoints) -> Option<Evaluation> {
         let term_state = self.term_state.as_mut()?;
         if let Some(MembershipSnapshot { members, agents }) = &self.membership {
@@ -209,7 +208,7 @@ impl DiscoveryController {
         }));
     }
 
-    /// Returns the ELB instances whose addresses are unknown or not allowed for registered servers.
+    /// Returns the instances registered through the ELB API whose address is unknown or forbidden.
     fn invalid_elb_instances(&self) -> Vec<InvalidInstance> {
         let Some(spec) = self.fleet.specs.newest() else {
             return Vec::new();

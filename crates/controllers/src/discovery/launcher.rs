@@ -84,7 +84,6 @@ struct FleetCertificates {
     cached_names: Mutex<CachedNames>,
 }
 
-/// The certificate names in one revision of the secrets.
 #[derive(Default)]
 struct CachedNames {
     revision_id: Option<RevisionId>,

@@ -1,6 +1,7 @@
 //! Service discovery. `hafleet-discovery` implements the sources and decides which results to trust.
 //!
-//! The leader's [`controller`] polls the sources and writes the endpoints. Every node with a Docker engine reports its [`containers`].
+//! The leader's [`controller`] polls the sources and writes the endpoints. Every node with a Docker engine reports its
+//! [`containers`] to the leader.
 
 pub mod cluster_check;
 pub mod container_messages;

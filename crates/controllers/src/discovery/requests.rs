@@ -17,11 +17,9 @@ pub enum DiscoveryRequest {
     /// Reports the containers of a node's Docker engine.
     Publish {
         node: NodeId,
-        /// The containers, or the error from listing them.
         result: Result<SourceResponse, SourceError>,
     },
-    /// Approves the *held removals* of a backend: removals of servers that discovery defers because they look
-    /// implausible.
+    /// Approves a backend's *held removals*: server removals that discovery has deferred because they look implausible.
     Confirm {
         backend: String,
         /// The servers that the user expects to be removed. If the list is empty, all held removals are approved.
@@ -31,7 +29,6 @@ pub enum DiscoveryRequest {
     },
 }
 
-/// The result of approving held removals.
 #[derive(Debug, Clone, Default)]
 pub struct Approval {
     pub(crate) removed: Vec<String>,

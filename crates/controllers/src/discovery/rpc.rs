@@ -30,7 +30,7 @@ pub async fn list(
     }))
 }
 
-/// Handles `ConfirmEndpoints`: approves the removal of a backend's servers, which discovery held back as suspicious.
+/// Handles `ConfirmEndpoints`: approves the server removals that discovery deferred because they looked implausible.
 pub async fn confirm(
     fleet: &Fleet,
     discovery: &DiscoveryHandle,
@@ -64,7 +64,7 @@ pub async fn confirm(
     }))
 }
 
-/// Handles `PublishFound`: queues the calling node's Docker containers. `said` is the released name of that report.
+/// Handles `PublishFound`: passes the calling node's Docker containers (the field `said`) to the discovery controller.
 pub async fn publish(
     fleet: &Fleet,
     discovery: &DiscoveryHandle,

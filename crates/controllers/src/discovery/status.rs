@@ -1,8 +1,7 @@
 //! Converts the discovery engine's status to API messages and to *conditions*, the faults that a node reports.
 //!
-//! Discovery *defers* an implausible removal of servers until enough polls confirm it. The API's released names differ
-//! from the engine's: `HeldBack` is a deferred removal, `going` lists its servers, and `seen` and `needed` count its
-//! polls. `left_out` lists the items that a source skipped.
+//! Discovery *defers* an implausible removal of servers until enough polls confirm it. The API calls a deferred removal
+//! `HeldBack`, and uses `left_out` for the items that a source skipped.
 
 use std::collections::BTreeMap;
 
@@ -121,7 +120,6 @@ fn saturating_u32(number: usize) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
 }
 
-/// Returns the conditions for failing sources and deferred removals. Each names only the first source or backend.
 pub(crate) fn source_conditions(status: &Status) -> BTreeMap<NodeCondition, String> {
     let mut conditions = BTreeMap::new();
     if let Some(message) = describe_failing_sources(status) {
@@ -157,7 +155,7 @@ fn describe_deferred_removals(status: &Status) -> Option<String> {
     Some(format!("{names}: {removals} would be removed at once"))
 }
 
-/// Returns the conditions for discovered servers and ELB instances whose addresses are rejected or on loopback.
+/// Returns the conditions that report discovered servers and ELB instances with a rejected or loopback address.
 pub(crate) fn address_conditions(
     status: &Status,
     invalid_instances: &[InvalidInstance],

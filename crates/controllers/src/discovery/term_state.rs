@@ -25,7 +25,7 @@ pub(super) struct TermState {
     pub(super) spec: Option<RevisionId>,
     /// The digest of the rollout's candidate spec, whose sources the engine also polls.
     candidate: Option<Digest>,
-    /// The former members whose containers have been removed from the engine.
+    /// The former members whose containers have been removed from the discovery engine.
     forgotten: BTreeSet<NodeId>,
 }
 
@@ -62,14 +62,14 @@ impl TermState {
         Ok(())
     }
 
-    /// Passes the containers reported by `node` to the engine.
+    /// Passes the containers reported by `node` to the discovery engine.
     pub(super) fn publish(&mut self, node: NodeId, result: Result<SourceResponse, SourceError>) {
         self.forgotten.remove(&node);
         self.engine.publish(node, result);
     }
 
-    /// Approves the deferred server removals of `backend`, and returns the names of those servers. Discovery defers
-    /// removals that look like a faulty source. Fails if `expected` is not empty and lists different servers.
+    /// Approves the server removals that discovery deferred for `backend` because they looked implausible. Returns the
+    /// names of those servers. A non-empty `expected` must list exactly those servers, or the approval fails.
     pub(super) fn confirm(
         &mut self,
         backend: &str,
@@ -133,8 +133,8 @@ pub(super) fn inaccessible_sources(status: &Status) -> BTreeMap<String, JobFault
     inaccessible.collect()
 }
 
-/// Adds the sources of a rollout's `candidate` to `spec`, so that the canaries get their servers. A backend that
-/// already has sources in `spec` keeps them. Nodes that run `spec` ignore the additional servers.
+/// Adds the sources of a rollout's `candidate` to `spec`, so that servers are also discovered for the canaries. Other
+/// nodes ignore those servers. A backend that already has sources in `spec` is left unchanged.
 fn add_sources(spec: &mut Spec, candidate: &Spec) {
     let candidate_backends = candidate.backends.iter();
     for backend in candidate_backends.filter(|backend| !backend.sources.is_empty()) {

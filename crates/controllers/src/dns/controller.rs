@@ -1,11 +1,11 @@
 //! The leader task that keeps DNS records in sync with the nodes in service.
 //!
-//! Each round probes HAProxy on nodes whose agent is unreachable, because gossip alone does not show whether HAProxy
-//! still serves. In a steady state no probes are sent. The round then runs the `Publisher`, which compares and writes
-//! the records. A *rival* is another leader of this fleet whose writes the publisher has found in DNS.
+//! Each round first probes HAProxy on any node whose agent is unreachable, because that HAProxy may still be serving.
+//! The round then runs the `Publisher`, which reads the records and corrects them.
 //!
-//! Each DNS name has an *ownership record*, which leases the name to one leader. The *claimant* is the identity (fleet,
-//! node and term) under which this leader acquires those leases.
+//! Each DNS name has an *ownership record*, which leases the name to one leader. The *claimant* is this leader's
+//! identity in those records: its fleet, node and term. A *rival* is another leader of this fleet that has written to
+//! DNS.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -42,12 +42,11 @@ const RECHECK_DELAY: Duration = Duration::from_millis(500);
 /// How long the leader waits for a quorum to respond before it removes an unreachable node.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The problems that this task reports: DNS names without records, and records that differ from the spec.
 const CONDITIONS: &[NodeCondition] = &[NodeCondition::DnsUnpublished, NodeCondition::DnsDrift];
 
 pub struct DnsController {
     fleet: Fleet,
-    /// Receives the zones that this node cannot access, which may cause a transfer of leadership.
+    /// Tracks the zones that this node cannot access. Such a fault may cause a transfer of leadership.
     fitness: Fitness,
     renderer: Renderer,
     credentials: Arc<Credentials>,
@@ -68,13 +67,15 @@ pub struct DnsController {
 /// The state that lasts for one leadership term.
 struct TermState {
     term: Term,
-    /// Whether a quorum has confirmed the term. Never reset, because evidence of a newer leader ends the term.
+    /// Whether a quorum has confirmed the term. This is never reset: if a newer leader appears, the term ends and this
+    /// whole state is dropped.
     is_confirmed: bool,
     publisher: Publisher,
-    /// The spec revision that `publication` (its `dns` section) and `listeners` come from. `None` until loaded.
+    /// The spec revision from which `publication` and `listeners` were loaded.
     loaded_spec: Option<RevisionId>,
     /// Whether the fleet is on hold after a restore. `publication` then has no records.
     is_on_hold: bool,
+    /// The spec's `dns` section.
     publication: Publication,
     /// The HAProxy ports to probe.
     listeners: Listeners,
@@ -83,7 +84,7 @@ struct TermState {
 }
 
 impl DnsController {
-    /// Creates the controller. `budget` must be the request budget that the providers in `zones` use.
+    /// Creates the controller. `budget` is the rate limit for DNS API requests, and must be shared with `zones`.
     pub fn new(
         renderer: Renderer,
         handle: DnsHandle,
@@ -154,7 +155,6 @@ impl DnsController {
             publication.records.clear();
         }
         for record in &mut publication.records {
-            // A record that publishes the VIPs gets the spec's VIP addresses.
             if record.addresses.contains(&NodeAddress::Vip) {
                 let routers = loaded.spec.virtual_routers();
                 record.vips = routers.map(|(address, _)| address).collect();
@@ -173,8 +173,8 @@ impl DnsController {
 
     /// Probes the nodes whose agents are unreachable, and returns an observation of every node.
     ///
-    /// A leader that is cut off notices the loss of its peers one by one, so its view briefly shows a quorum and one
-    /// failed node. To keep that healthy node in DNS, a failed probe counts only if the quorum actually responds.
+    /// A partitioned leader notices the loss of its peers one by one. For a moment, its view wrongly shows that it has
+    /// a quorum and that one healthy node has failed. A failed probe therefore counts only if a quorum responds now.
     async fn observe_nodes(
         &self,
         term_state: &TermState,
@@ -202,7 +202,6 @@ impl DnsController {
         nodes
     }
 
-    /// Observes the nodes, and collects everything that the publisher needs for one round.
     async fn publication_input(
         &self,
         term_state: &TermState,
@@ -227,7 +226,7 @@ impl DnsController {
 
     /// Runs one round of the publisher, serves the queued requests, and updates the status.
     async fn publish(&mut self, state: &ServiceState) -> Outcome {
-        // Take the state out for the round, so that it can be borrowed beside `self`. It is put back below.
+        // Move the state out of `self` to avoid a borrow conflict. It is put back below.
         let Some(mut term_state) = self.term_state.take() else {
             return Outcome::Idle("this node is not the leader");
         };
@@ -325,8 +324,8 @@ impl DnsController {
         }
     }
 
-    /// Reports the term of a rival leader to the cluster, once per term. This node then either claims a higher term or
-    /// follows the other leader.
+    /// Reports a rival's term to this node's leader election, once per term. The election then either claims a higher
+    /// term or follows the rival.
     async fn report_rival(
         &self,
         term_state: &mut TermState,
@@ -335,8 +334,8 @@ impl DnsController {
         let Some(rival) = rival else {
             return Ok(());
         };
-        // A higher term is reported as it is. Any other is reported plus one, which breaks a tie: two leaders of the
-        // same term then both claim a new term, and the lowest node ID wins.
+        // If the rival's term is not higher than this node's, report the rival's term plus one. This breaks a tie
+        // between two leaders of the same term: both claim a new term, and the lowest node ID wins.
         let term = match rival.term > term_state.term {
             true => rival.term,
             false => rival.term.next(),
@@ -368,7 +367,7 @@ fn holds_all_leases(round: &RoundReport, claimant: &Claimant) -> bool {
     round.zone_errors.is_empty() && !has_other_holder
 }
 
-/// Returns the zones that deny this node or do not respond to it. Another node may have access to them.
+/// Returns the zones whose provider denies this node access or is unreachable. Another node may have access.
 fn inaccessible_zones(round: &RoundReport) -> BTreeMap<String, JobFault> {
     let zones = round.zone_errors.iter().filter_map(|(zone, error)| {
         let fault = match error {
@@ -416,8 +415,8 @@ fn respond_without_records(request: DnsRequest) {
         DnsRequest::Plan(reply) => drop(reply.send(Ok(Vec::new()))),
         DnsRequest::Adopt(_, reply) => drop(reply.send(Err(DnsRequestError::NothingPublished))),
         DnsRequest::Release(_, reply) => drop(reply.send(Err(DnsRequestError::NothingPublished))),
-        // A take-over lifts the hold, but this round started while the hold hid the records. `NotLeader` makes the
-        // caller retry.
+        // The caller has just lifted the hold of a restored fleet. This round started before that, and therefore still
+        // sees no records. `NotLeader` makes the caller retry.
         DnsRequest::TakeOver(reply) => drop(reply.send(Err(DnsRequestError::NotLeader))),
     }
 }

@@ -15,8 +15,8 @@ use hafleet_model::{Document, NodeId};
 use super::probe::probe;
 use super::service_state::NodeServiceState;
 
-/// The timeout of one probe. It is about 100 times the round trip within a region. Waiting slightly longer would not
-/// help, because TCP retransmits a lost packet only after 1 s.
+/// About 100 times the round-trip time within a region. A slightly longer timeout would not help, because TCP
+/// retransmits a lost SYN only after 1 s.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The maximum number of ports probed per node. More would add little, because a node's listeners fail together.
@@ -90,8 +90,7 @@ impl Listeners {
         nodes.collect()
     }
 
-    /// Concurrently probes all nodes whose HAProxy state is unknown. A node passes if any port responds. The result is
-    /// empty if there are no ports to probe.
+    /// Runs the probes concurrently. A node passes if any port responds. The result is empty if there are no ports.
     async fn probe_unknown_nodes(
         &self,
         nodes: &BTreeMap<NodeId, NodeServiceState>,

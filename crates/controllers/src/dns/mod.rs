@@ -1,6 +1,7 @@
-//! DNS records that list the nodes in service. `hafleet-dns` plans the changes and keeps replaced leaders from writing.
+//! DNS records that list the nodes in service.
 //!
-//! The leader's [`controller`] gives that crate the [`service_state`] of each node and the results of [`probe`]s.
+//! The leader's [`controller`] passes each node's [`service_state`] and [`probe`] result to the `hafleet-dns` crate.
+//! That crate plans the record changes, and prevents replaced leaders from writing.
 
 pub mod controller;
 pub(crate) mod listeners;

@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn tcp_connect_suffices_without_a_path() {
+    async fn tcp_probe_needs_only_a_connection() {
         let address = start_server("").await;
         assert_eq!(
             probe(address, None, TIME_LIMIT).await,

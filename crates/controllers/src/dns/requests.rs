@@ -19,11 +19,10 @@ pub enum DnsRequest {
     Adopt(String, Reply<()>),
     /// Gives up ownership of the listed names, or of all names if the list is empty.
     Release(Vec<String>, Reply<Vec<String>>),
-    /// Takes ownership of the spec's names from the fleet whose backup this fleet has restored.
+    /// After a restore, takes ownership of the spec's names from the original fleet that made the backup.
     TakeOver(Reply<Vec<String>>),
 }
 
-/// The channel on which the caller waits for the result.
 pub type Reply<T> = oneshot::Sender<Result<T, DnsRequestError>>;
 
 #[derive(Debug)]

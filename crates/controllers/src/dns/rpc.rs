@@ -12,7 +12,7 @@ use super::requests::{DnsHandle, DnsRequestError};
 use super::status::plan_response;
 use crate::task_handle::leader_not_ready;
 
-/// How long to wait for the DNS providers. It is shorter than the timeout of an agent that forwards the call.
+/// How long to wait for the DNS providers. This must expire before a forwarding agent gives up on the call.
 const PROVIDERS_TIMEOUT: Duration = Duration::from_secs(11);
 
 pub async fn list(
@@ -65,8 +65,7 @@ pub async fn release(
     Ok(Response::new(v1::ReleaseDnsResponse { names }))
 }
 
-/// After a restore, takes over the spec's DNS names from the original fleet, which has the same fleet name. Returns the
-/// DNS names that were taken.
+/// After a restore, takes over the spec's DNS names from the fleet that made the backup. Returns those DNS names.
 pub async fn take_over(fleet: &Fleet, dns: &DnsHandle) -> Result<Vec<String>, Failure> {
     let spec = fleet.specs.newest();
     if spec.is_none_or(|loaded| loaded.spec.dns.records.is_empty()) {
@@ -75,7 +74,6 @@ pub async fn take_over(fleet: &Fleet, dns: &DnsHandle) -> Result<Vec<String>, Fa
     await_request(dns.take_over()).await
 }
 
-/// Awaits a request to the DNS controller with a timeout, and converts its error.
 async fn await_request<T>(
     request: impl Future<Output = Result<T, DnsRequestError>>,
 ) -> Result<T, Failure> {

@@ -34,8 +34,8 @@ pub(crate) struct NodeServiceState {
 impl ServiceState {
     pub(crate) fn from_view(view: &View, drained: &BTreeSet<NodeId>) -> Self {
         let connected = view.members.iter().filter(|member| is_connected(member));
-        // A broken connection counts against a peer only while this node is connected to a quorum. Otherwise this node
-        // is probably the partitioned one, and relies on gossip instead.
+        // While this node has direct connections (links) to a quorum, a peer with a broken link counts as not live.
+        // Otherwise this node is probably the partitioned one, so it judges liveness by gossip alone.
         let connected = connected.map(|member| &member.report.id);
         let trusts_links = view.forms_quorum(connected);
         let members = view.members.iter();
@@ -68,7 +68,7 @@ impl ServiceState {
 
 /// Returns the nodes that must receive no clients: drained nodes, and removed nodes, whose HAProxy may still run.
 ///
-/// Removing a node also deletes its drain. The node stays in the view a little longer, and must not be published again.
+/// Removing a node deletes its drain, but the node stays in the view for a short time. It must not return to DNS then.
 pub(crate) fn drained_nodes(overrides: &OverridesCache) -> BTreeSet<NodeId> {
     let active = overrides.unexpired();
     let removed = active.removed.into_keys();
@@ -83,8 +83,8 @@ fn is_connected(member: &Member) -> bool {
 impl NodeServiceState {
     fn from_member(member: &Member, is_live: bool, is_drained: bool) -> Self {
         let report = &member.report;
-        // A restarted agent has applied nothing yet, although its HAProxy may be serving. A stored spec or a local
-        // configuration therefore also counts as having a spec.
+        // A restarted agent has applied nothing yet, although its HAProxy may be serving. `has_spec` is therefore also
+        // true if the node has stored a spec, or has a local configuration that replaces the spec.
         let has_spec = report.apply != ApplyState::Waiting
             || report.stored_revisions.contains_key(&DocumentKind::Spec)
             || report.local_config.is_some();
@@ -101,15 +101,16 @@ impl NodeServiceState {
                 is_serving: health == DataPlaneHealth::Up
                     && !report.conditions.contains_key(&NodeCondition::AddressLost),
                 has_spec,
-                // A stopping node counts as drained. It then stays unpublished until its agent is reachable again.
+                // A node whose agent is shutting down counts as drained, which removes it from DNS. After the agent has
+                // exited, the node stays out of DNS until the agent is reachable again.
                 is_drained: is_drained || (is_live && report.is_stopping),
                 probe: None,
             },
         }
     }
 
-    /// Combines the gossiped state with the result of a probe. `probe` is `None` if there is no listener to probe. The
-    /// node then counts as failed only if it is dead to a quorum.
+    /// Combines the gossiped state with the result of a probe. `probe` is `None` if there is no listener to probe. In
+    /// that case, the node counts as failed only if `is_dead_to_quorum` is set.
     pub(super) fn with_probe(&self, probe: Option<ProbeResult>) -> NodeObservation {
         let fallback = match self.is_dead_to_quorum {
             true => ProbeResult::Failed,

@@ -41,7 +41,7 @@ fn suspect(id: &str) -> Member {
     member(id, Liveness::Suspect { reason })
 }
 
-/// Returns the state as a leader with the peers `others` sees it. A peer with the ID `drained` is drained.
+/// Returns the `ServiceState` of a leader whose peers are `others`. A peer named "drained" counts as drained.
 fn leader_state(others: Vec<Member>) -> ServiceState {
     let leader = Member {
         is_self: true,
@@ -73,7 +73,7 @@ fn publication_state(
 }
 
 #[test]
-fn broken_link_counts_only_while_most_links_are_up() {
+fn broken_link_is_ignored_when_most_links_are_broken() {
     let most_links_up = leader_state(vec![suspect("a"), member("b", Liveness::Live)]);
     assert!(matches!(
         publication_state(&most_links_up, "a", ProbeResult::Failed),
@@ -102,7 +102,7 @@ fn broken_link_counts_only_while_most_links_are_up() {
 }
 
 #[test]
-fn quorum_decides_when_no_listener_can_be_probed() {
+fn dead_node_without_probe_is_removed_only_with_a_quorum() {
     let dead_node_a = || {
         let reason = "no response".to_owned();
         member("a", Liveness::Dead { reason })
@@ -125,7 +125,7 @@ fn quorum_decides_when_no_listener_can_be_probed() {
 }
 
 #[test]
-fn restarted_agent_is_uncertain_with_a_spec_and_out_of_service_without() {
+fn state_of_restarted_agent_depends_on_its_stored_spec() {
     // A restarted agent has applied nothing, and has not reported HAProxy's health yet.
     let mut without_spec = member("a", Liveness::Live);
     let report = Arc::make_mut(&mut without_spec.report);
@@ -154,7 +154,7 @@ fn restarted_agent_is_uncertain_with_a_spec_and_out_of_service_without() {
 }
 
 #[test]
-fn drained_node_is_draining() {
+fn drain_overrides_a_successful_probe() {
     let state = leader_state(vec![member("drained", Liveness::Live)]);
     assert_eq!(
         publication_state(&state, "drained", ProbeResult::Succeeded),

@@ -1,8 +1,7 @@
-//! Converts the DNS publisher's status to node conditions and to API messages, whose fields keep their released names.
+//! Converts the DNS publisher's status to node conditions and API messages.
 //!
-//! In those names, `wanted` is the desired records, `held_back` lists the reasons why a name's changes are deferred,
-//! and `standing` is a node's `PublicationState`. A name's `holder` is the leader that its ownership record in DNS
-//! names.
+//! In the API, `held_back` lists the reasons why the changes to a DNS name are deferred. `holder` is the leader that
+//! currently owns the DNS name, and `standing` is a node's `PublicationState`.
 
 use std::collections::BTreeMap;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -135,8 +134,8 @@ fn timestamp(at: SystemTime) -> pbjson_types::Timestamp {
     convert::timestamp(i64::try_from(since.as_millis()).unwrap_or(i64::MAX))
 }
 
-/// Returns the conditions for DNS names that are out of sync, or whose changes are deferred for the reasons in
-/// `held_back`. A name without any records causes `DnsUnpublished`, and a name with records causes `DnsDrift`.
+/// Returns the conditions for DNS names that are out of sync or have deferred changes. Such a name is reported as
+/// `DnsUnpublished` if it has no records at all, and otherwise as `DnsDrift`.
 pub(crate) fn name_conditions(round: &RoundReport) -> BTreeMap<NodeCondition, String> {
     let names = round.names.iter();
     let affected = names.filter(|name| !name.held_back.is_empty() || !name.is_in_sync());

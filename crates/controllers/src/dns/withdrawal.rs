@@ -8,10 +8,10 @@ use hafleet_state::{Fleet, Peer};
 use super::requests::DnsHandle;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// The delay after a failed poll. A leader before 0.4.0 denies every poll, and records it in its audit log.
+/// The delay after a failed poll. A leader older than version 0.4.0 denies every poll and writes an audit log entry for
+/// each one, so retry slowly.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The handles with which a stopping agent removes its node from DNS.
 pub struct Withdrawal {
     pub fleet: Fleet,
     pub dns: DnsHandle,

@@ -8,7 +8,8 @@ use super::resources::{Revisions, active_specs, revisions};
 pub struct FeatureCheck {
     features: Features,
     fleet: Fleet,
-    /// The last result of `check`, and the revisions that it applies to. Gossip changes far more often than documents.
+    /// The last result of `check`, and the document revisions that it applies to. The result is cached because
+    /// `unfit_reason` is called on every gossip update.
     cached: Option<(Revisions, Option<String>)>,
 }
 

@@ -4,9 +4,9 @@
 //! - Authenticating callers, which needs a correct clock (`Job::Identity`).
 //! - Accessing *resources*: discovery sources, DNS zones and Elastic IPs (`Job::Access`).
 //!
-//! If a job still fails after a grace period, the leader steps down, and stays unfit for a period called the *hold*
-//! (unrelated to the hold of a restored fleet). An impaired leader is better than none, so the leader stays if no other
-//! node can do better.
+//! If a job still fails after a grace period, the leader steps down. The node then stays unfit for a backoff period,
+//! called the *hold* (unrelated to the hold of a restored fleet). An impaired leader is better than none, so the leader
+//! does not step down if no other node can do better.
 //!
 //! Independently of these jobs, a node never leads if its binary lacks a feature that the spec needs.
 
@@ -33,7 +33,7 @@ use features::FeatureCheck;
 use resources::{RequiredResources, Resource, ResourceKind};
 use rule::{FitnessRule, Job, JobFault};
 
-/// Reports from leader tasks and view changes wake the loop. The timer repeats the checks of the machine.
+/// The loop wakes when a leader task reports a fault or the view changes. The timer repeats the disk and clock checks.
 pub const SCHEDULE: Schedule = Schedule::every_ms(3_000).backoff_ms(1_000, 5_000);
 
 /// The free disk space that an agent needs to validate a configuration and to grow the store.
@@ -71,7 +71,7 @@ impl Fitness {
         );
     }
 
-    /// Replaces the faults of the jobs that match `is_replaced` with `new`, and wakes the loop if that is a change.
+    /// Removes the faults of the jobs that match `is_replaced`, and adds `new`. Wakes the loop if anything has changed.
     fn replace(
         &self,
         is_replaced: impl Fn(&Job) -> bool,
@@ -121,8 +121,8 @@ impl FitnessLoop {
         }
     }
 
-    /// Records or clears the faults of `Job::Storage` and `Job::Identity`. Only the leader tests its disk and clock. A
-    /// follower uses the disk condition in its own report.
+    /// Records or clears the faults of `Job::Storage` and `Job::Identity`. Only the leader actively tests its disk and
+    /// clock. A follower only looks for a disk error that it has already reported.
     async fn record_host_faults(&mut self, is_leader: bool) {
         let storage_fault = match self.cluster.storage_error() {
             Some(error) => Some(JobFault::Denied(error)),
@@ -138,7 +138,6 @@ impl FitnessLoop {
     }
 }
 
-/// Returns whether this node is the leader, and whether another node could be.
 fn leadership_state(view: &View) -> rule::LeadershipState {
     let others = view.members.iter().filter(|member| !member.is_self);
     let mut fit = others
@@ -168,8 +167,8 @@ pub struct HostCheck {
 const DISK_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl HostCheck {
-    /// Checks that files can be written and opened. The check runs on a blocking thread, and a hung check is awaited
-    /// again instead of being repeated.
+    /// Checks on a blocking thread that files can be written and opened. If the previous check is still running, waits
+    /// for that check instead of starting another.
     async fn check_storage(&mut self) -> Option<JobFault> {
         let mut check = self.pending_check.take().unwrap_or_else(|| {
             let data_dir = self.data_dir.clone();
@@ -222,8 +221,8 @@ fn check_disk_space(data_dir: &Path) -> Option<JobFault> {
     )))
 }
 
-/// Checks for spare file descriptors by opening `data_dir` once and duplicating it. With only one or two left, a leader
-/// would pass the disk check but reject every spec, because it could not run HAProxy.
+/// Checks that `SPARE_DESCRIPTORS` file descriptors can be opened. A leader with only one or two spare descriptors
+/// would pass the disk check, but could not start HAProxy to validate a spec.
 fn check_descriptors(data_dir: &Path) -> Option<JobFault> {
     let opened = File::open(data_dir).and_then(|file| {
         let duplicates = (1..SPARE_DESCRIPTORS).map(|_| file.try_clone());

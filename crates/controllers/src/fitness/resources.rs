@@ -1,4 +1,5 @@
-//! The external resources that the spec requires the leader to access. A leader without access may hand over to a peer.
+//! The external resources that the leader must access for the current spec. A leader that cannot access a resource may
+//! transfer leadership to a peer.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -73,7 +74,7 @@ pub(crate) fn active_specs(fleet: &Fleet) -> impl Iterator<Item = Arc<LoadedSpec
     fleet.specs.newest().into_iter().chain(candidate)
 }
 
-/// The resources of the active specs, computed again only when the documents change.
+/// The resources that the active specs use, cached until the documents change.
 #[derive(Clone)]
 pub struct RequiredResources {
     fleet: Fleet,
@@ -139,8 +140,8 @@ fn probes(loaded: &LoadedSpec, fleet_name: &FleetName) -> Vec<(Resource, Probe)>
     probes
 }
 
-/// Returns whether a directly reachable peer that is fit to lead can access `resource`. An older agent does not probe
-/// resources, and is assumed to have access.
+/// Returns whether any peer can access `resource`. Only peers that are directly reachable and fit to lead count. A peer
+/// with an older agent version does not probe resources, and is assumed to have access.
 pub(crate) fn is_accessible_to_peer(view: &View, resource: &Resource) -> bool {
     let key = resource.key();
     let peers = view.live_peers();

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::resources::Resource;
 
-/// How long access must be denied before the leader steps down. This tolerates a renewal of credentials.
+/// How long access must be denied before the leader steps down. Access may fail briefly while credentials are renewed.
 const DENIED_GRACE_PERIOD: Duration = Duration::from_secs(3);
 /// How long a disk must keep hanging, after its check has timed out, before the leader steps down.
 const HUNG_GRACE_PERIOD: Duration = Duration::from_millis(500);
@@ -56,7 +56,6 @@ pub enum JobFault {
     Unreachable(String),
 }
 
-/// The part of the cluster view that affects the decision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct LeadershipState {
     pub(crate) is_leader: bool,
@@ -77,7 +76,6 @@ struct Hold {
 pub(crate) struct FitnessRule {
     failing_since: BTreeMap<Job, Instant>,
     hold: Option<Hold>,
-    /// The length of the next hold. It grows with each step-down, until the node leads without faults for a while.
     hold_backoff: Backoff,
     /// The time since which this node has led without faults.
     healthy_since: Option<Instant>,
@@ -97,8 +95,8 @@ impl Default for FitnessRule {
 }
 
 impl JobFault {
-    /// Converts an error that may depend on this node's credentials or network. Returns `None` for other errors, which
-    /// affect every node alike.
+    /// Converts an AWS or Kubernetes error that may be caused by this node's credentials or network. Returns `None` for
+    /// other errors, because they would also occur on any other node.
     pub(crate) fn from_aws(error: &SourceError) -> Option<Self> {
         match error {
             SourceError::Denied { .. } => Some(Self::Denied(error.to_string())),
@@ -147,8 +145,8 @@ impl FitnessRule {
         if !leadership.is_leader {
             self.failing_since.clear();
             self.healthy_since = None;
-            // A follower is unfit only if its store fails and another node can lead. If elected, it would have to
-            // step down immediately. Reporting the fault also shows why the follower is not replicating.
+            // A follower whose store fails is unfit, because it would have to step down as soon as it was elected. The
+            // reported reason also explains why it is not replicating. It stays fit if no other node can lead.
             if !leadership.is_another_fit {
                 return None;
             }
@@ -157,7 +155,7 @@ impl FitnessRule {
         self.decide_as_leader(now, leadership.is_another_fit, faults)
     }
 
-    /// Starts a hold and returns its reason if a fault has outlasted its grace period and another node is fit.
+    /// If a fault has outlasted its grace period and another node is fit, starts a hold and returns the reason.
     fn decide_as_leader(
         &mut self,
         now: Instant,
@@ -193,8 +191,8 @@ impl FitnessRule {
         Some(reason)
     }
 
-    /// Ends the hold early if `is_required` returns `false` for the resource whose fault caused it. This also resets
-    /// the hold's length and all grace periods.
+    /// Ends the hold early if it was caused by a resource that is no longer required. This also resets the hold's
+    /// length and all grace periods.
     pub(crate) fn release_hold_unless(&mut self, is_required: impl FnOnce(&Resource) -> bool) {
         let cause = self
             .hold

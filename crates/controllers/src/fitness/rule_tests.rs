@@ -67,7 +67,7 @@ fn denied_leader_steps_down_and_stays_unfit_during_hold() {
 }
 
 #[test]
-fn unreachable_has_longer_grace_period_than_denied() {
+fn unreachable_resource_gets_a_longer_grace_period() {
     let mut fixture = Fixture::denied_leader();
     let unreachable = JobFault::Unreachable("no response".into());
     fixture.faults = [(zone_job(), unreachable)].into();
@@ -80,7 +80,7 @@ fn unreachable_has_longer_grace_period_than_denied() {
 }
 
 #[test]
-fn transient_fault_restarts_grace_period() {
+fn grace_period_restarts_after_a_fault_clears() {
     let mut fixture = Fixture::denied_leader();
     let faults = fixture.faults.clone();
     fixture.unfit_reason_at(0);
@@ -107,7 +107,7 @@ fn leader_steps_down_only_when_another_node_is_fit() {
 }
 
 #[test]
-fn hold_ends_and_grace_period_restarts_without_fit_peers() {
+fn hold_ends_when_no_other_node_is_fit() {
     let mut fixture = Fixture::denied_leader();
     fixture.unfit_reason_at(0);
     assert!(fixture.unfit_reason_at(3).is_some());

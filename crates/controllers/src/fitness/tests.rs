@@ -27,7 +27,7 @@ fn host_check(data_dir: PathBuf) -> HostCheck {
 }
 
 #[test]
-fn disk_check_names_unwritable_directory() {
+fn disk_check_error_includes_the_directory_path() {
     let directory = tempfile::tempdir().unwrap();
     assert_eq!(check_disk_space(directory.path()), None);
     let missing = directory.path().join("missing");

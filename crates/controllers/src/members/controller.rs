@@ -1,12 +1,12 @@
 //! The leader task that maintains the membership: it readmits nodes that return, and removes those that are permanently
 //! gone.
 //!
-//! A removal needs a quorum, so that the two sides of a partition can never both shrink the fleet to themselves. There
-//! is one exception. If most machines were replaced by new nodes, the leader removes without a quorum the members that
-//! EC2 reports as terminated, because those cannot be on the other side of a partition.
-//!
 //! A node that joins is *new* until a leader with a quorum has confirmed it as an *established* member. New nodes alone
-//! cannot form a quorum. To *readmit* a node is a different step: it deletes the record of the node's removal.
+//! cannot form a quorum. *Readmitting* a removed node deletes the record of its removal from the overrides.
+//!
+//! A removal needs a quorum. Otherwise each side of a partition could remove the other side. There is one exception: if
+//! most machines were replaced by new nodes, no quorum can form. The leader then still removes the members that EC2
+//! reports as terminated, because a terminated instance cannot be running on the other side of a partition.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -129,8 +129,8 @@ impl LeaderTask for MembersController {
     }
 
     async fn lead(&mut self, _: Term, _: &View) -> Outcome {
-        // Ignore the view in the argument, which was read before `observe` marked all view changes as seen. A change
-        // between those two steps is missing from that view, and will not wake this task again.
+        // Read the view again instead of using the argument. The argument was read before `observe` marked the view as
+        // seen, so it could lack a change that will not wake this task again.
         let view = self.fleet.view();
         if view.lacks_established_quorum() {
             // Most members are live, but too many of them are new to form a quorum.
@@ -203,11 +203,11 @@ fn updated_overrides(
     Some(OverridesUpdate::new(overrides, revision_comment))
 }
 
-/// The difference between elapsed wall-clock and monotonic time above which the clock counts as having jumped, because
-/// it was set or the machine was suspended.
+/// The wall clock counts as having jumped if it drifts from the monotonic clock by more than this between two readings.
+/// That happens when the clock is set or the machine is suspended.
 const MAX_CLOCK_DRIFT_MS: u64 = 10_000;
 
-/// Detects jumps of the wall clock, after which last-seen times do not show how long a node has been dead.
+/// Detects jumps of the wall clock. After a jump, a node's last-seen time no longer shows how long it has been dead.
 #[derive(Debug, Default)]
 struct ClockJumpDetector {
     /// The monotonic time, and the wall-clock time in Unix milliseconds.
@@ -251,7 +251,7 @@ mod tests {
             detector.record_reading(now, wall_clock_secs * 1_000);
             detector.is_stable_for(day, now)
         };
-        // The arguments are the monotonic and wall-clock seconds. A drift of 8 s is tolerated.
+        // The third reading has drifted by 8 s, which is tolerated.
         assert!(is_stable(0, 0) && is_stable(5, 5) && is_stable(10, 18));
         assert!(!is_stable(15, 900_000), "forward jump");
         assert!(

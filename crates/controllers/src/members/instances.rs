@@ -1,6 +1,6 @@
 //! Queries EC2 to find out which dead nodes have been terminated.
 //!
-//! The leader removes a terminated node from the fleet without waiting for the retention period of dead nodes.
+//! The leader removes a terminated node from the fleet immediately. Other dead nodes are kept for a retention period.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,7 +14,6 @@ use crate::instance::Ec2Instance;
 
 /// The interval between queries while any node is dead. AWS rate-limits API calls.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
-/// The delay after a failed query.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The timeout for querying all regions.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(20);

@@ -112,8 +112,10 @@ pub async fn accept(
     write_override(local, write, None, &audit).await
 }
 
-/// Waits until `node` reports itself unfit to lead, as every leaving node does. This confirms that the node really is
-/// leaving: agents of version 0.2.0 forward a user's `AcceptLeave` call as if it were their own.
+/// Waits until `node` reports itself unfit to lead, as every leaving node does.
+///
+/// The call alone does not prove that `node` is leaving. If a user calls `AcceptLeave` on an agent of version 0.2.0,
+/// that agent forwards the call, and would be mistaken for a leaving node.
 async fn wait_until_unfit(fleet: &Fleet, node: &NodeId) -> Result<(), Failure> {
     let mut view = fleet.cluster.view();
     let unfit_reason = |view: &View| view.member(node)?.report.unfit_reason.clone();
@@ -127,7 +129,7 @@ async fn wait_until_unfit(fleet: &Fleet, node: &NodeId) -> Result<(), Failure> {
     })
 }
 
-/// Waits until this node is not the leader, then requests that the leader record its removal.
+/// Waits until this node has stepped down, then asks the leader to record this node's removal.
 async fn request_removal<A: Admin>(
     fleet: &Fleet,
     client: &InProcessClient<A>,

@@ -1,4 +1,5 @@
-//! Membership: the leader's [`controller`] removes and readmits nodes, a node can [`leave`], and [`departure`] tracks a drain.
+//! Fleet membership. The leader's [`controller`] removes and readmits nodes. [`leave`] lets a node remove itself, and
+//! [`departure`] reports when a drained node can be stopped.
 
 pub mod controller;
 pub mod departure;

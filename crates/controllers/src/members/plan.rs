@@ -9,13 +9,12 @@ use hafleet_model::overrides::{Removal, RemovalReason};
 
 use crate::instance::Ec2Instance;
 
-/// A single membership change. A quorum stores each change before the next one starts, so any two consecutive quorums
-/// have a node in common.
+/// A change of the membership by one node. A quorum stores each change before the next one starts, so that quorums of
+/// the old and the new membership always overlap.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum MembershipChange {
     /// Readmits a removed node that has returned.
     Readmit { node: NodeId },
-    /// Removes a dead node from the fleet.
     Remove {
         node: NodeId,
         /// The node's last known generation.
@@ -24,7 +23,8 @@ pub(crate) enum MembershipChange {
     },
 }
 
-/// Returns the next membership change at `now_ms` (Unix time in milliseconds), if any is due.
+/// Returns the next membership change. A dead node is removed once its EC2 instance is `terminated`, or once it has
+/// been dead for longer than `retention`.
 pub(crate) fn next_change(
     view: &View,
     removed: &BTreeMap<NodeId, Removal>,
@@ -58,7 +58,7 @@ pub(crate) fn next_change(
     })
 }
 
-/// Returns the removal of one terminated member, if the fleet has a quorum once all terminated members are removed.
+/// Returns the removal of one terminated member, but only if removing all terminated members would restore the quorum.
 pub(crate) fn removal_restoring_quorum(
     view: &View,
     terminated: &BTreeSet<NodeId>,
@@ -77,8 +77,8 @@ pub(crate) fn removal_restoring_quorum(
 
 /// Returns whether a removed node has returned: it is live, and has either restarted or is connected to this node.
 ///
-/// Being live is not enough, because gossip shows a crashed node as live for a few more seconds. For a node that left
-/// voluntarily only a restart counts, because it stays connected while it shuts down.
+/// Being live is not enough, because gossip shows a crashed node as live for a few more seconds. A node that left
+/// voluntarily must have restarted, because such a node is still connected while it shuts down.
 fn has_returned(member: &Member, removed: &BTreeMap<NodeId, Removal>) -> bool {
     let Some(removal) = removed.get(&member.report.id) else {
         return false;

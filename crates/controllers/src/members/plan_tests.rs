@@ -80,7 +80,7 @@ fn plan_change(
 }
 
 #[test]
-fn crashed_node_still_live_in_gossip_is_not_readmitted() {
+fn gossip_liveness_alone_does_not_readmit_a_crashed_node() {
     let removed = removals("b", RemovalReason::Forgotten, 5);
     let mut crashed = removed_member("b");
     crashed.link = Some(LinkState::Connecting);

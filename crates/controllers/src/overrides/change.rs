@@ -16,8 +16,8 @@ use super::targets::{KnownServers, OverrideTargets, suggest};
 
 /// The lifetime of a stored `ready` override.
 ///
-/// A `ready` request is stored only for a server that was disabled in HAProxy before the agent took over, because such
-/// a server has no override to clear. For any other server, the request just clears the state override.
+/// A request for the `ready` state normally just clears the server's state override. A server that was disabled in
+/// HAProxy before the agent took over has no override to clear, so a temporary `ready` override is stored instead.
 const READY_OVERRIDE_TTL: Duration = Duration::from_secs(600);
 
 /// Applies `write` to the overrides that are `active` at `now_ms`. Returns `None` if nothing changes. Fails if the node
@@ -103,7 +103,6 @@ impl ServerSetting {
     }
 }
 
-/// The author, comment and time of a request.
 struct WriteContext<'a> {
     intent: &'a WriteIntent,
     now_ms: i64,
@@ -132,8 +131,8 @@ impl WriteContext<'_> {
         }
     }
 
-    /// Dismisses all conflicts of `kind` with the number `revision`; several can share one number. Returns `false` if
-    /// all of them were already dismissed.
+    /// Marks the conflict `revision` of the document `kind` as dismissed. Several conflicts can have the same revision
+    /// number, and all of them are dismissed. Returns `false` if they were already dismissed.
     fn dismiss(
         &self,
         active: &mut Overrides,
@@ -177,8 +176,8 @@ impl WriteContext<'_> {
         let existing = active.servers.get(path);
         let has_state = existing.is_some_and(|existing| existing.state.is_some());
         let (new_state, ttl) = match state {
-            // There is no state override to clear, so `ready` is stored. If the server has a weight override, the
-            // expiry time of that override applies.
+            // There is no state override to clear, so store `ready`. If the server has a weight override, pass no TTL:
+            // `ready` then expires together with the weight.
             AdminState::Ready if is_disabled_externally && !has_state => (
                 Some(state),
                 existing.is_none().then_some(READY_OVERRIDE_TTL),
@@ -189,12 +188,11 @@ impl WriteContext<'_> {
         self.set_server(active, path, ServerSetting::State(new_state), ttl)
     }
 
-    /// Sets or clears one setting of a server and keeps the other. Returns whether `active` changed, which is always
-    /// the case unless the setting to clear was not set.
+    /// Sets or clears either the state or the weight of a server. Returns `false` only if there was nothing to clear.
     ///
-    /// The state and the weight share one expiry time, so a server that has the other setting keeps its expiry time,
-    /// and passing a `ttl` is an error. Otherwise a ten-minute weight would re-enable a permanently disabled server,
-    /// and a permanent weight would keep a temporarily disabled server disabled.
+    /// The state and the weight share one expiry time. If the other setting is already set, its expiry time is kept,
+    /// and passing a `ttl` is an error. Without this rule, setting a weight for ten minutes would also make a permanent
+    /// `maint` state expire, and setting a permanent weight would make a temporary `maint` state permanent.
     fn set_server(
         &self,
         active: &mut Overrides,
@@ -267,7 +265,7 @@ fn conflicting_expiry(path: &ServerPath, other: &str) -> Failure {
     )
 }
 
-/// Fails if `node` is neither a known node nor drained. The drain of a node that no longer exists can still be cleared.
+/// Fails if `node` is unknown. An unknown node with a drain is accepted, so that the leftover drain can be cleared.
 fn require_node(
     active: &Overrides,
     node: &NodeId,
@@ -309,7 +307,7 @@ fn unknown_conflict(kind: DocumentKind, revision: Revision, targets: &OverrideTa
     )
 }
 
-/// Fails if the server is unknown and has no override. The override of a removed server can still be cleared.
+/// Fails if the server is unknown. An unknown server with an override is accepted, so that the override can be cleared.
 fn require_server(
     active: &Overrides,
     path: &ServerPath,
@@ -338,7 +336,6 @@ fn require_managed_weight(
     ))
 }
 
-/// Returns the revision comment that describes `write` in the history.
 fn revision_comment(write: &OverrideWrite) -> String {
     let action = match &write.change {
         OverrideChange::Drain { node, .. } => format!("drain {node}"),

@@ -10,7 +10,6 @@ fn server(name: &str) -> ServerPath {
     name.parse().unwrap()
 }
 
-/// Returns a request by the user ada.
 fn request(change: OverrideChange, comment: &str) -> OverrideWrite {
     OverrideWrite {
         change,
@@ -42,7 +41,7 @@ fn weight_request(name: &str, weight: Option<u16>, ttl_secs: Option<u64>) -> Ove
     request(change, "")
 }
 
-/// Applies `write` to `active` in a fleet with the nodes n1 and n2, and no servers other than those with overrides.
+/// Applies `write` to `active` in a fleet that has the nodes n1 and n2, and no known servers.
 fn apply(active: &Overrides, write: &OverrideWrite) -> Result<Option<OverridesUpdate>, Failure> {
     rewrite(active.clone(), write, &targets(), NOW_MS)
 }
@@ -89,7 +88,6 @@ fn forget_requires_dead_node_and_is_idempotent() {
         (5, RemovalReason::Forgotten)
     );
     assert_eq!(removal.provenance.author, "ada");
-    // Forgetting the node again changes nothing.
     assert!(apply(&update.overrides, &forget("n2")).unwrap().is_none());
     // A live node and an unknown node are rejected.
     let live = apply(&Overrides::default(), &forget("n1")).unwrap_err();
@@ -197,7 +195,7 @@ fn unknown_target_is_rejected_unless_it_has_an_override() {
 fn state_and_weight_share_one_expiry() {
     let (path, until_ms) = (server("app/s1"), Some(NOW_MS + 5));
     let drained = draining("app/s1", until_ms);
-    // A weight cannot have its own TTL. Without one, it inherits the drain's expiry time and comment.
+    // A weight with its own TTL is rejected. A weight without a TTL inherits the drain's expiry time and comment.
     assert!(apply(&drained, &weight_request("app/s1", Some(3), Some(9))).is_err());
     let both = apply(&drained, &weight_request("app/s1", Some(3), None));
     let both = both.unwrap().unwrap().overrides;
@@ -220,7 +218,7 @@ fn state_and_weight_share_one_expiry() {
 }
 
 #[test]
-fn server_disabled_before_adoption_gets_explicit_ready_override() {
+fn enabling_an_externally_disabled_server_stores_a_ready_override() {
     let ready = state_request("app/s1", AdminState::Ready, None);
     let servers = KnownServers::from_names("app", &["s1"]);
     let targets_with = |disabled: Option<&str>| OverrideTargets {
@@ -246,14 +244,14 @@ fn server_disabled_before_adoption_gets_explicit_ready_override() {
 }
 
 #[test]
-fn new_state_replaces_expiry_and_clearing_unset_weight_is_noop() {
+fn new_state_replaces_the_expiry_time() {
     let drained = draining("app/s1", Some(NOW_MS + 5));
     let replaced = state_request("app/s1", AdminState::Maint, Some(60));
     let replaced = apply(&drained, &replaced).unwrap().unwrap().overrides;
     let entry = &replaced.servers[&server("app/s1")];
     assert_eq!(entry.state, Some(AdminState::Maint));
     assert_eq!(entry.provenance.until_ms, Some(NOW_MS + 60_000));
-    // The server has no weight override to clear.
+    // Clearing a weight that is not set changes nothing.
     assert!(
         apply(&replaced, &weight_request("app/s1", None, None))
             .unwrap()

@@ -16,8 +16,7 @@ use hafleet_state::{
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// The task normally wakes at the next expiry. This schedule is a fallback in case an entry expires earlier than
-/// computed.
+/// Only a fallback. The task normally computes when the next entry expires, and wakes at that time.
 pub const SCHEDULE: Schedule = Schedule::every_ms(30_000).backoff_ms(5_000, 60_000);
 
 /// How long an expired entry stays in the document. This exceeds the tolerated clock skew between nodes.
@@ -26,15 +25,14 @@ const REMOVAL_DELAY: Duration = Duration::from_secs(3);
 /// The maximum number of entries listed in the revision comment.
 const MAX_LISTED: usize = 10;
 
-/// The leader task that removes expired overrides. It also removes a rollout that is *stale*, which means that an
-/// unrelated write has replaced the spec that the rollout started from.
+/// Removes expired overrides and *stale* rollouts. A rollout is stale if an unrelated write has replaced the spec that
+/// the rollout started from.
 pub struct ExpiryController {
     node: NodeId,
     overrides_cache: OverridesCache,
     /// Only wakes the task. The content is read from `overrides_cache`.
     overrides_changes: watch::Receiver<Option<Arc<Document>>>,
     spec: watch::Receiver<Option<Arc<Document>>>,
-    /// The time of the next removal.
     removal_at: Option<Instant>,
     /// The time at which this node noticed that the rollout is stale.
     stale_since: Option<Instant>,
@@ -121,19 +119,19 @@ impl LeaderTask for ExpiryController {
     }
 }
 
-/// Returns why the rollout is stale, or `None` if there is no rollout or no spec. A rollout is not stale while `spec`
-/// is the spec that it started from, or its candidate after an automatic promotion.
+/// Returns why the rollout is stale, or `None` if it is not. A rollout is not stale if the current `spec` is the one
+/// that the rollout started from, or is the result of the rollout's automatic promotion.
 fn stale_rollout_reason(overrides: &Overrides, spec: Option<&Document>) -> Option<String> {
     let (rollout, spec) = (overrides.rollout.as_ref()?, spec?);
     let header = spec.header();
-    // The rollout has a patch for each spec text that it applies to.
+    // A rollout stores its candidate as a patch. If a patch applies to this spec, the spec is the rollout's base.
     let is_base = rollout.patch_for(header.id.digest).is_some();
     let is_current = is_base || rollout.is_promoted_to(header.id);
     let (revision, author) = (header.id.revision, &header.author);
     (!is_current).then(|| format!("{author} wrote spec {revision}"))
 }
 
-/// Removes expired entries, and a rollout that `spec` has made stale. Returns `None` if `stored` has neither.
+/// Removes expired entries, and the rollout if it has expired or is stale. Returns `None` if nothing is removed.
 fn remove_expired(stored: &Overrides, spec: Option<&Document>) -> Option<OverridesUpdate> {
     let now_ms = now_ms();
     let all_nodes = stored.nodes.iter();
@@ -199,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn unrelated_spec_or_deadline_rolls_back_but_promotion_does_not() {
+    fn stale_or_expired_rollout_is_rolled_back_unless_promoted() {
         let spec = |text: &str| {
             let header = hafleet_model::Header {
                 kind: DocumentKind::Spec,
@@ -232,8 +230,8 @@ mod tests {
             ..Overrides::default()
         };
         let later = now_ms() + HOUR_MS;
-        // The rollout changes the spec "a" to "b", and `text` is the current spec. Returns `None` if the rollout
-        // continues, and `Some(None)` if it ends without a rollback.
+        // The rollout's base spec is "a" and its candidate is "b". `text` is the fleet's current spec. Returns `None`
+        // if the rollout continues, `Some(None)` if it ends without a rollback, and otherwise the rollback's reason.
         let rollback_reason = |until_ms, text| {
             let update = remove_expired(&overrides_with_deadline(until_ms), Some(&spec(text)))?;
             assert_eq!(update.comment, "over: what ada (admin) tried");

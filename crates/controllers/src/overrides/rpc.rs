@@ -25,7 +25,7 @@ use super::targets::{KnownNode, KnownServers, OverrideTargets};
 /// How long to wait for a node to report its disabled servers.
 const GET_NODE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Lists the unexpired overrides. For an override whose node or server does not exist, `without_effect` says so.
+/// Lists the unexpired overrides. If an override's node or server does not exist, `without_effect` has a message.
 pub async fn list(
     local: &LocalNode,
     _: Request<v1::ListOverridesRequest>,
@@ -89,7 +89,7 @@ pub async fn undrain(
     .await
 }
 
-/// Sets the administrative state of a server. `client` serves to query the nodes for their disabled servers.
+/// Sets the administrative state of a server.
 pub async fn state<A: Admin>(
     local: &LocalNode,
     client: &InProcessClient<A>,
@@ -132,7 +132,6 @@ pub async fn weight(
     write_override(local, OverrideWrite::weight(author, request)?, None, &audit).await
 }
 
-/// The server that a request overrides.
 struct ServerTarget<'r> {
     backend: &'r str,
     server: &'r str,
@@ -141,10 +140,10 @@ struct ServerTarget<'r> {
 }
 
 impl ServerTarget<'_> {
-    /// Fails unless `caller` is an operator, or a member of the team that owns the backend in the leader's newest spec.
-    /// Team membership is not enough for a write without a quorum, or beyond the teams' quota of overrides.
+    /// Checks that `caller` may override this server, and that this node is the leader. Sets the subject of `audit`.
     ///
-    /// Also sets the subject of `audit`, and fails unless this node is the leader.
+    /// An operator may override any server. A team member may override only servers in the team's own backends. A team
+    /// member can neither force a write without a quorum nor exceed the quota in `is_within_team_quota`.
     fn authorize(
         &self,
         fleet: &Fleet,
@@ -167,8 +166,8 @@ impl ServerTarget<'_> {
         fleet.require_leader()
     }
 
-    /// Returns whether a team member may override the server: it already has an override, or fewer than half of
-    /// `MAX_OVERRIDES` are in use. The other half is reserved for operators, who need it in an emergency.
+    /// Returns whether the server already has an override, or fewer than half of `MAX_OVERRIDES` are in use. The other
+    /// half is reserved for operators, so that teams cannot prevent an override in an emergency.
     fn is_within_team_quota(&self, fleet: &Fleet) -> bool {
         let servers = &fleet.overrides.newest().value.servers;
         let is_target =
@@ -203,9 +202,9 @@ pub async fn dismiss(
 
 /// Applies `write` to the overrides document. Fails unless this node is the leader.
 ///
-/// `disabled_before_adoption` names the server that `write` enables, if that server was already disabled when the agent
-/// took over (*adopted*) a running HAProxy. Such a server has no override to clear, so a `ready` override is stored.
-/// All other requests pass `None`.
+/// `disabled_before_adoption` is `None` except in one case: `write` enables a server that was already disabled when the
+/// agent took over (*adopted*) a running HAProxy. That server has no override to clear, so a `ready` override is
+/// stored.
 pub(crate) async fn write_override(
     local: &LocalNode,
     write: OverrideWrite,
@@ -278,7 +277,6 @@ fn expiry_time(local: &LocalNode, change: &OverrideChange) -> Option<pbjson_type
     provenance?.until_ms.map(timestamp)
 }
 
-/// Returns the nodes, servers and conflicts that a request may refer to.
 fn override_targets(local: &LocalNode) -> OverrideTargets {
     let view = local.fleet.view();
     let to_known_node = |member: &Member| KnownNode {
@@ -300,7 +298,8 @@ fn override_targets(local: &LocalNode) -> OverrideTargets {
     }
 }
 
-/// Returns whether any live node lists `server` in `taken_out`: it was disabled in HAProxy before the agent took over.
+/// Returns whether `server` was already disabled in HAProxy when the agent took over, on any live node. Nodes list such
+/// servers in `taken_out`.
 async fn was_disabled_before_adoption<A: Admin>(
     fleet: &Fleet,
     client: &InProcessClient<A>,

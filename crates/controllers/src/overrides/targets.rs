@@ -10,7 +10,6 @@ use hafleet_model::{DocumentKind, NodeId, RevisionId};
 /// The maximum number of names suggested for an unknown name.
 const MAX_SUGGESTIONS: usize = 5;
 
-/// A snapshot of everything that an override can refer to.
 #[derive(Debug, Default)]
 pub(crate) struct OverrideTargets {
     /// All nodes, including removed nodes that are still live.
@@ -18,7 +17,7 @@ pub(crate) struct OverrideTargets {
     pub(crate) servers: KnownServers,
     /// The conflicting revisions, including dismissed ones.
     pub(crate) conflicts: Vec<(DocumentKind, RevisionId)>,
-    /// The server that the current RPC names, if it was already disabled when the agent took over a running HAProxy.
+    /// The server that the request enables, if that server was already disabled when the agent took over HAProxy.
     pub(crate) disabled_before_adoption: Option<ServerPath>,
 }
 
@@ -89,7 +88,6 @@ impl KnownServers {
         }
     }
 
-    /// Returns whether the server at `path` is defined in raw text or a template. Its weight cannot be overridden.
     pub(crate) fn is_raw(&self, path: &ServerPath) -> bool {
         self.raw.contains(path)
     }

@@ -1,8 +1,8 @@
 //! Synchronizes the counters of fleet-wide rate limits.
 //!
-//! Every second, each agent sends its HAProxy's per-client counts (`ClientRates`) to the leader, and gives HAProxy the
-//! sum of the other nodes' counts. HAProxy expires that sum within seconds, so without a leader or an agent each load
-//! balancer enforces the limit on its own traffic.
+//! Every second, each agent sends its HAProxy's per-client counts (`ClientRates`) to the leader. The leader responds
+//! with the sum of the other nodes' counts, and the agent writes that sum to HAProxy. The sum expires within seconds.
+//! If the leader or the agent is down, HAProxy therefore falls back to counting only its own traffic.
 
 use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
@@ -61,9 +61,7 @@ impl FleetCounts {
     }
 }
 
-/// Exchanges the counters of the local HAProxy with the leader.
 pub struct RateLimitController {
-    /// Provides access to the fleet and the local HAProxy.
     pub renderer: Renderer,
     /// The counters that this node collects while it leads.
     pub counts: FleetCounts,

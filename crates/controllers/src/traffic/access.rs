@@ -1,7 +1,7 @@
 //! Decides which captured HTTP requests a caller of `hafleet tail` or `hafleet top` may see.
 //!
-//! Operators and admins see all requests. Any other user needs a team with `view_traffic`, and sees only the requests
-//! that were routed to the backends of such teams.
+//! Operators and admins see all requests. Any other user must belong to a team that has `view_traffic`, and sees only
+//! the requests that were routed to that team's backends.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -11,7 +11,8 @@ use hafleet_identity::{Caller, Credentials, Principal, Role};
 use hafleet_state::Fleet;
 use tonic::Status;
 
-/// A caller's access to live traffic. A stream refreshes it regularly, so that revocations and changed grants apply.
+/// A caller's permission to see live traffic. A stream calls `refresh` regularly, so that a revoked certificate or a
+/// changed grant also affects open streams.
 pub(super) struct Access {
     fleet: Fleet,
     credentials: Arc<Credentials>,
@@ -57,7 +58,7 @@ impl Access {
             return Ok(());
         }
 
-        // Restrict the caller to the backends that the parts of the caller's teams define.
+        // Restrict the caller to the backends that the caller's teams own.
         let loaded = self.fleet.specs.newest().ok_or_else(denied)?;
         let spec = &loaded.spec;
         let teams = spec

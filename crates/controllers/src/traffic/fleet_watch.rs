@@ -1,10 +1,11 @@
 //! Serves `WatchTraffic` by merging the traffic streams of all nodes.
 //!
-//! One *reader* task per node drains that node's stream into a bounded queue, however slowly the caller reads. A
-//! stalled stream would otherwise exhaust the flow-control window of the peer connection, which gossip also uses.
+//! One *reader* task per node drains that node's stream into a bounded queue, even if the caller stops reading. An
+//! unread stream would exhaust the HTTP/2 flow-control window of the connection to that node, and gossip shares that
+//! connection.
 //!
-//! Captured requests are passed on as they arrive. A *report* is the periodic update that is sent even without
-//! requests, and that carries the ranking of the most frequent clients, paths or hosts.
+//! Captured requests are forwarded as they arrive. In addition, a *report* is sent every second. A report carries the
+//! ranking of the most frequent clients, paths or hosts.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -34,7 +35,7 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time without an update after which a node counts as missing.
 const NODE_TIMEOUT: Duration = Duration::from_secs(8);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// The delay after a node has rejected the call, which adds a record to its audit log.
+/// The delay after a node has rejected the call. It is long because each rejection adds to that node's audit log.
 const RETRY_DELAY_AFTER_REJECTION: Duration = Duration::from_secs(15);
 /// The `reason` in a node's status until its reader gets the first response or error.
 const CONNECTING: &str = "connecting";
@@ -49,7 +50,7 @@ pub(super) struct FleetWatch<A> {
     next_report: Option<Instant>,
 }
 
-/// The state that the nodes' reader tasks share.
+/// The state that the reader tasks share.
 struct Context {
     fleet: Fleet,
     caller: Caller,
@@ -67,7 +68,8 @@ struct Inbox {
 struct NodeState {
     /// The last status from the current connection, or the reason why there is no connection.
     reported: v1::CaptureStatus,
-    /// The losses that `reported` does not count: those of earlier connections, reconnects and the fleet-wide queue.
+    /// The losses that `reported` does not include: losses on earlier connections, the time spent reconnecting, and
+    /// requests that `Inbox::queue` dropped.
     other_losses: v1::CaptureStatus,
     /// The node's latest counts for the ranking.
     summary: Option<v1::TrafficSummary>,
@@ -294,7 +296,8 @@ impl NodeState {
     }
 }
 
-/// Adds up the requests that were `lost` to a full buffer or `skipped` by the rate limit, and the time without capture.
+/// Adds the losses of `other` to `sum`. `lost` counts requests that overflowed a buffer, `skipped` counts requests that
+/// exceeded the rate limit, and `gap_ms` is the time during which nothing was captured.
 fn add_losses(sum: &mut v1::CaptureStatus, other: &v1::CaptureStatus) {
     sum.lost = sum.lost.saturating_add(other.lost);
     sum.skipped = sum.skipped.saturating_add(other.skipped);

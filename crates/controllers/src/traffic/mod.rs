@@ -1,7 +1,8 @@
 //! Live traffic, for `hafleet tail` and `hafleet top clients|paths|hosts`.
 //!
 //! The agent that receives `WatchTraffic` calls `WatchNodeTraffic` on every node in the caller's name, and merges the
-//! streams (`fleet_watch`). Each node authorizes the caller itself, and filters and counts its own requests (`node_watch`).
+//! streams (`fleet_watch`). Each node authorizes the caller itself, and filters and counts its own requests
+//! (`node_watch`).
 
 mod access;
 mod fleet_watch;

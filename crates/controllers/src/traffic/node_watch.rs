@@ -1,8 +1,7 @@
 //! One node's part of a traffic stream: filters and counts the requests that its HAProxy captures.
 //!
-//! Matching requests are passed on as they arrive. A *report* is the periodic update that is sent even without
-//! requests, and that carries the counts for a ranking. A busy node samples its traffic, and captures one in `one_in`
-//! requests.
+//! Matching requests are forwarded as they arrive. In addition, a *report* is sent every second. A report carries the
+//! counts for a ranking. A busy node samples its traffic: if `one_in` is N, it captures one in N requests.
 
 use hafleet_api::traffic::{Filter, host_name};
 use hafleet_api::v1;
@@ -69,7 +68,8 @@ impl NodeWatch {
         loop {
             let batch = self.subscription.next().await;
             let now = Instant::now();
-            // An idle subscription also ticks once per interval, so tolerate a tick that is slightly early.
+            // Without traffic, batches arrive only about once per `REPORT_INTERVAL`. Accept a batch that is slightly
+            // early, or the report would have to wait for the next batch.
             let is_report_due = now + FLUSH_INTERVAL >= self.next_report;
             if is_report_due {
                 self.access.refresh()?;

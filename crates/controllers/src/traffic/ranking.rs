@@ -1,7 +1,8 @@
 //! Adds up request counts and latency histograms, and merges the nodes' summaries into a ranking.
 //!
-//! `hafleet top` ranks *keys*: clients, paths or hosts. A node's summary lists only its most frequent keys, and any
-//! other key had at most `max_unlisted` requests there. A count can therefore be too low, by at most `max_uncounted`.
+//! `hafleet top` ranks *keys*: clients, paths or hosts. A node's summary lists only that node's most frequent keys. An
+//! unlisted key had at most `max_unlisted` requests on that node. A merged count can therefore be too low, and its
+//! `max_uncounted` gives the maximum error.
 
 use std::collections::BTreeMap;
 
@@ -44,7 +45,7 @@ fn add_latency(counts: &mut v1::TrafficCounts, index: u32, requests: u64) {
     }
 }
 
-/// Returns the latency that `fraction` of the requests did not exceed, or zero if there are no requests.
+/// Returns a latency percentile, such as p95 for a `fraction` of 0.95. Returns zero if there are no requests.
 fn percentile_ms(counts: &v1::TrafficCounts, fraction: f64) -> f64 {
     let mut remaining = counts.requests as f64 * fraction;
     let bucket = counts.latency.iter().find(|bucket| {
@@ -90,7 +91,7 @@ pub(super) fn rank(summaries: &[&v1::TrafficSummary], max_rows: usize) -> v1::Tr
     }
 }
 
-/// Merges the counts that `select` picks from each summary into a row without a key or share.
+/// Merges the counts that `select` picks from each summary into one row. The caller fills in `key` and `share`.
 fn merge_row(
     summaries: &[&v1::TrafficSummary],
     select: impl Fn(&v1::TrafficSummary) -> Option<&v1::TrafficCounts>,

@@ -26,12 +26,12 @@ use super::node_watch::NodeWatch;
 const MAX_WATCHES: usize = 8;
 /// The part of [`MAX_WATCHES`] that team members may use. The rest is reserved for operators.
 const MAX_TEAM_WATCHES: usize = 5;
-/// The time after which the stream of a caller who does not read is ended, which also stops the capture.
+/// If the caller reads nothing for this long, the stream is closed. This also stops the capture.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub type UpdateStream<T> = BoxStream<'static, Result<T, Status>>;
 
-/// Limits the concurrent watches of this node's traffic, and so their memory.
+/// Limits the number of concurrent watches of this node's traffic, to bound their memory use.
 #[derive(Clone)]
 pub struct WatchSlots(Arc<Semaphore>);
 
@@ -45,7 +45,7 @@ impl WatchSlots {
     fn acquire(&self, access: &Access) -> Result<OwnedSemaphorePermit, Failure> {
         let used = MAX_WATCHES - self.0.available_permits();
         let permit = Arc::clone(&self.0).try_acquire_owned().ok();
-        // Only operators and admins are not restricted to teams.
+        // `teams` lists the teams to which the caller is restricted. It is empty only for operators and admins.
         let is_operator = access.teams.is_empty();
         let permit = permit.filter(|_| is_operator || used < MAX_TEAM_WATCHES);
         permit.ok_or_else(|| {
@@ -107,7 +107,7 @@ fn validate_and_authorize<T>(
     let access = Access::new(fleet, credentials, caller)?;
     let is_restricted_to_teams = !access.teams.is_empty();
     if options.unsampled && is_restricted_to_teams {
-        // Sampling protects the throughput of the whole node, not only of the team's backends.
+        // Disabling sampling would slow down the whole node, including other teams' traffic.
         return Err(Status::from(Failure::Denied {
             caller: caller.identity.principal.to_string(),
             method: "WatchTraffic without sampling",
@@ -132,7 +132,7 @@ fn audit_subject(options: &v1::WatchTrafficRequest, filter: &Filter) -> String {
     parts.join(" ")
 }
 
-/// Polls `updates` in a task, which drops the stream after an error or when the caller stops reading.
+/// Wraps `updates` so that it is dropped after its first error, or once the caller has not read for `STALL_TIMEOUT`.
 fn end_when_stalled<T: Send + 'static>(mut updates: UpdateStream<T>) -> UpdateStream<T> {
     let (sender, mut receiver) = mpsc::channel(1);
     let task = AbortOnDropHandle::new(tokio::spawn(async move {

@@ -1,10 +1,10 @@
 //! Counts one node's most frequent *keys* (clients, paths or hosts) over the last minute, in bounded memory.
 //!
-//! The minute consists of six slices. Each slice uses the Space-Saving algorithm (Metwally et al., 2005), but evicts half
-//! of its keys at a time. A key's count is too low by at most `2 / KEYS_PER_SLICE` of all requests.
+//! The minute consists of six slices. Each slice uses the Space-Saving algorithm (Metwally et al., 2005), but evicts
+//! half of its keys at a time. A key's count is too low by at most `2 / KEYS_PER_SLICE` of all requests.
 //!
-//! An evicted key loses its count. If the key returns, its `max_uncounted` records how many requests it may have had
-//! before, so its true count is between `requests` and `requests + max_uncounted`.
+//! An evicted key loses its count. If the key is added again, `max_uncounted` is an upper bound on the lost count. The
+//! true count is then between `requests` and `requests + max_uncounted`.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
@@ -28,7 +28,7 @@ struct Slice {
     started_at: Instant,
     total: v1::TrafficCounts,
     keys: HashMap<String, v1::TrafficCounts>,
-    /// The maximum number of requests of a key that is not in `keys`.
+    /// An upper bound on the request count of any key that is not in `keys`.
     max_unlisted: u64,
     is_sampled: bool,
 }
@@ -62,8 +62,7 @@ impl TopKeys {
 
         let mut ranked: Vec<_> = requests_by_key.into_iter().collect();
         ranked.sort_unstable_by_key(|(key, requests)| (std::cmp::Reverse(*requests), *key));
-        // The summary omits all keys after the first `MAX_ROWS`. None of them has a higher count than the first omitted
-        // key.
+        // Only the top `MAX_ROWS` keys are listed. The count of the next key is an upper bound for all omitted keys.
         summary.max_unlisted += ranked.get(MAX_ROWS).map_or(0, |(_, requests)| *requests);
         let listed = ranked.into_iter().take(MAX_ROWS);
         summary.keys = listed
@@ -73,7 +72,6 @@ impl TopKeys {
         summary
     }
 
-    /// Sums the counts of `key` over all slices.
     fn counts(&self, key: &str) -> v1::TrafficCounts {
         let mut sum = v1::TrafficCounts::default();
         for slice in &self.slices {
@@ -186,9 +184,9 @@ mod tests {
     }
 
     #[test]
-    fn nodes_are_merged_by_their_sampling_weights() {
+    fn ranking_weights_requests_by_their_sampling_rate() {
         let start = Instant::now();
-        // Each node captures one request. After sampling, these stand for 98 fast successes and 2 slow failures.
+        // Each node captures one sampled request. Together they represent 98 fast successes and 2 slow failures.
         let [busy, slow] = [request(200, 10.0, 98), request(503, 2000.0, 2)].map(|request| {
             let mut top = TopKeys::new(start);
             top.add("key".to_owned(), &request);

@@ -1,4 +1,4 @@
-//! Reports the scheduler's state in the `ListCertificateOrders` response, and as conditions of this node.
+//! Reports the ACME scheduler's state in the `ListCertificateOrders` response, and as `NodeCondition`s.
 
 use std::collections::BTreeMap;
 
@@ -100,7 +100,8 @@ impl<'a> Statuses<'a> {
         }
     }
 
-    /// Returns why a replaced certificate called `name` is not revoked yet, or `None` if no revocation is pending.
+    /// Returns the reason why the previous certificate of `name` is not revoked yet. Returns `None` if no revocation is
+    /// pending.
     fn revocation_status(&self, name: &str, account: Option<&AcmeAccount>) -> Option<String> {
         let (sha256, _) = account?
             .to_revoke

@@ -39,8 +39,8 @@ impl AcmeController {
         }
     }
 
-    /// Marks the certificates `names` for renewal, and with `revoke` for revocation, so that any leader acts on the
-    /// request. Returns the names of the certificates that cannot be revoked, because a user uploaded them.
+    /// Marks the certificates `names` for renewal, and also for revocation if `revoke` is set. The request is stored so
+    /// that it survives a leader change. Returns the names that cannot be revoked because a user uploaded them.
     pub(super) async fn store_renewal_request(
         &self,
         names: &[String],
@@ -73,7 +73,7 @@ impl AcmeController {
             return Ok(Vec::new());
         }
 
-        // A certificate was uploaded if its fingerprint differs from that of the last one issued under its name.
+        // A certificate counts as uploaded unless its fingerprint matches the ACME issuance record for its name.
         let secrets = read_secrets()?;
         let uploaded = secrets.iter().filter(|(name, pem)| {
             let issued = secrets.acme().and_then(|account| account.issued.get(name));
@@ -131,8 +131,8 @@ impl AcmeController {
 fn mark_for_renewal(account: &mut AcmeAccount, names: &[String], revoke: bool) {
     let issued = account.issued.iter_mut();
     for (_, issued) in issued.filter(|(name, _)| contains_name(names, name)) {
-        // `is_exposed` is the stored name for "key compromised".
         issued.is_renewal_requested = true;
+        // `is_exposed` means that the private key is compromised.
         issued.is_exposed |= revoke;
     }
     // An order in progress already has its key in the secrets, so that key counts as compromised too.
@@ -143,7 +143,6 @@ fn mark_for_renewal(account: &mut AcmeAccount, names: &[String], revoke: bool) {
     }
 }
 
-/// Returns the intent of a write that needs a quorum.
 fn unforced_intent(author: String, comment: String) -> WriteIntent {
     let force = false;
     WriteIntent::new(author, comment, force)

@@ -93,7 +93,6 @@ impl TermState {
         }
     }
 
-    /// Records the results of finished tasks.
     pub(super) fn collect_results(&mut self, now: Timestamp) {
         while let Some(Ok(finished)) = self.running.try_join_next() {
             self.finished.push(finished);
@@ -113,8 +112,8 @@ impl TermState {
                         .record(TaskResult::Connect { ca, result }, now);
                 }
                 Finished::Scheduled(result) => {
-                    // After an error that affects the whole account, the client blocks further orders. Unblock it,
-                    // because the scheduler now records the error, and its backoff delays those orders instead.
+                    // A `CaClient` blocks further orders after an error that affects the whole account. From here on,
+                    // the scheduler's backoff delays those orders, so the client can be unblocked.
                     if let TaskResult::Order {
                         ca,
                         result: Err(error),
@@ -213,8 +212,8 @@ impl TermState {
             OrderStep::Resume { .. } => None,
         };
         let mut staging_client = staging.and_then(|staging| self.client(staging).ok());
-        // An order may be tried at a staging CA first. Unblock that CA's client here: `collect_results` never does,
-        // because the scheduler ignores account errors of a staging CA.
+        // An order may be tried at a staging CA first. An earlier account error may have blocked the staging client.
+        // `collect_results` unblocks only the production client, so unblock the staging client here.
         if let Some(client) = &mut staging_client {
             client.resume_orders();
         }

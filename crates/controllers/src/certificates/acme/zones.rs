@@ -24,8 +24,8 @@ use tokio::time::{sleep, timeout};
 /// How long to wait for challenge records to reach all name servers.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(300);
 const PROPAGATION_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The limit on orders that write and poll concurrently, per zone. It applies to all Route 53 zones together, because
-/// they share a quota of five requests per second with DNS failover.
+/// The number of orders that may concurrently write to one zone and wait for propagation. All Route 53 zones share one
+/// such limit, because Route 53 allows only five requests per second in total, including those for DNS failover.
 const MAX_CONCURRENT_WRITERS: usize = 4;
 const MAX_CNAME_DEPTH: usize = 8;
 
@@ -48,8 +48,9 @@ pub(super) struct ChallengeZones {
     /// The open zones, keyed by the `Debug` text of their `WritableZone`. Each zone has its own cell, so that opening
     /// an unreachable zone does not delay the others.
     open: Mutex<HashMap<String, Arc<OnceCell<Arc<OpenZone>>>>>,
-    /// Whether each zone has been *swept* (cleared of earlier leaders' records). A second sweep would delete the
-    /// records of running orders. The key is the provider's zone ID, because a spec can give a zone by name or by ID.
+    /// Ensures that each zone is *swept* (cleared of earlier leaders' records) only once. A second sweep would delete
+    /// the records of running orders. Keyed by the provider's zone ID, because a spec can refer to one zone both by
+    /// name and by ID.
     swept: Mutex<HashMap<String, Arc<OnceCell<()>>>>,
     route53_writers: Arc<Semaphore>,
     /// The records of each certificate that [`Self::remove`] has yet to delete.
@@ -68,7 +69,7 @@ impl ChallengeZones {
         }
     }
 
-    /// Opens `zone`, which removes earlier leaders' challenge records. If that fails, the zone's first order retries.
+    /// Opens `zone` and removes earlier leaders' challenge records. After a failure, the zone's first order retries.
     pub(super) async fn sweep(&self, zone: &WritableZone) {
         if let Err(error) = self.get_or_open(zone).await {
             tracing::warn!(
@@ -79,7 +80,7 @@ impl ChallengeZones {
         }
     }
 
-    /// Checks that the challenge of each of `names` leads into one of the `writable` zones.
+    /// Checks that the challenge record for each of `names` belongs in a `writable` zone, directly or through CNAMEs.
     pub(super) async fn preflight(
         &self,
         names: &BTreeSet<String>,
@@ -101,23 +102,23 @@ impl ChallengeZones {
         if !failures.is_empty() {
             return PreflightOutcome::from_failures(&failures);
         }
-        // A missing delegation is inconclusive: a new zone may not be delegated yet, or this node's resolver may not
-        // see it.
+        // Check that each zone is delegated in public DNS. A missing delegation is only inconclusive: the zone may be
+        // new, or this node's resolver may not see the delegation.
         let resolver = Resolver::system();
         let lookups = resolver
             .iter()
             .flat_map(|resolver| apexes.iter().map(|apex| resolver.is_delegated(apex)));
         match join_all(lookups).await.contains(&false) {
             true => PreflightOutcome::Inconclusive {
-                // This digest only identifies the outcome, so that a change can be detected.
+                // Any constant works. The scheduler only compares digests, to detect that the outcome has changed.
                 digest: "undelegated".to_owned(),
             },
             false => PreflightOutcome::Confirmed,
         }
     }
 
-    /// Writes the `records` of `certificate`, and waits until all name servers serve them. They stay until
-    /// [`Self::remove`] is called, even after an error.
+    /// Writes the `records` of `certificate`, and waits until all name servers serve them. The records stay in DNS
+    /// until [`Self::remove`] is called, even if this method fails.
     pub(super) async fn publish(
         &self,
         certificate: &CertificateName,
@@ -182,8 +183,7 @@ impl ChallengeZones {
             })
     }
 
-    /// Moves each `pending` record to the end of its CNAME chain, which may pass through several zones, and groups the
-    /// records by the zone there.
+    /// Follows the CNAME chain of each `pending` record, and groups the records by the zone in which the chain ends.
     async fn group_by_zone(
         &self,
         mut pending: ChallengeDigests,
@@ -254,8 +254,8 @@ impl ChallengeZones {
         Err(format!("the CNAME records at {name} form a loop"))
     }
 
-    /// Returns the first of the `writable` zones that contains `name`, or `None` if it is certain that no zone does.
-    /// Fails if there is no match, but a zone that might contain the name could not be opened.
+    /// Returns the first of the `writable` zones that contains `name`. Returns an error instead of `None` if a zone
+    /// that might contain the name could not be opened.
     async fn zone_containing(
         &self,
         name: &str,

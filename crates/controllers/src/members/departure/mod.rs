@@ -54,8 +54,8 @@ struct DepartureWatcher<A> {
 }
 
 impl<A: Admin> DepartureWatcher<A> {
-    /// Waits for the next progress message, and returns it with the next state for `stream::unfold`. That state is
-    /// `None`, which ends the stream, once the node may be stopped or after a permanent error.
+    /// The step function for `stream::unfold`: waits until the progress changes, and returns the new message. The
+    /// stream ends once the node may be stopped, or after a permanent error.
     async fn next(watcher: Option<Self>) -> Option<(Result<v1::Departure, Status>, Option<Self>)> {
         let mut watcher = watcher?;
         loop {

@@ -11,8 +11,8 @@ use hafleet_api::v1;
 use hafleet_model::NodeId;
 use tokio::time::Instant;
 
-/// The assumed propagation time of a change that an earlier leader made. Route53 propagates changes within 60 s under
-/// normal conditions (Developer Guide, "Adding records").
+/// The time that a DNS change is assumed to need to reach all name servers, if the current leader cannot track the
+/// change. Route 53 normally propagates changes within 60 s (Developer Guide, "Adding records").
 const ASSUMED_PROPAGATION_TIME: Duration = Duration::from_secs(60);
 
 /// The drain progress of one node.
@@ -32,8 +32,8 @@ pub(super) struct Departure {
 struct NameHistory {
     /// The longest TTL observed on the name's address records.
     ttl: Duration,
-    /// The time from which no name server returns the node, or `None` while any still does. It can be an estimate that
-    /// lies in the future.
+    /// When the node's removal reached all name servers, or `None` if it has not yet. If an earlier leader removed the
+    /// node, this is an estimate and may be in the future.
     propagated_at: Option<Instant>,
 }
 
@@ -71,7 +71,6 @@ impl Departure {
         }
     }
 
-    /// Updates the DNS progress from the leader's status at `now`.
     pub(super) fn observe_dns(&mut self, dns_status: &v1::ListDnsResponse, now: Instant) {
         if dns_status.names.is_empty() {
             self.dns = DnsProgress::NothingPublished;
@@ -86,7 +85,7 @@ impl Departure {
             let name_progress = self.observe_name(name, now);
             progress = progress.slowest(name_progress);
         }
-        // The leader may publish the node again for as long as it counts the node as in service.
+        // While the leader considers the node to be in service, it could add the node back to DNS at any time.
         let is_in_service = dns_status.nodes.iter().any(|node| {
             node.id == self.node && node.standing() == v1::dns_node::Standing::InService
         });
@@ -105,7 +104,6 @@ impl Departure {
     fn observe_name(&mut self, name: &v1::DnsName, now: Instant) -> DnsProgress {
         let key = (name.zone.clone(), name.name.clone());
         let history = self.history.entry(key).or_default();
-        // `wanted` has the desired record sets, and `held_back` the reasons why they are not published yet.
         let sets = name.published.iter().chain(&name.wanted);
         let ttls = sets.filter(|set| is_address_record(set)).map(|set| set.ttl);
         let ttl = Duration::from_secs(ttls.max().unwrap_or(0).into());
@@ -141,7 +139,6 @@ impl Departure {
         self.dns = DnsProgress::Unknown(reason);
     }
 
-    /// Updates the connection count from the node's own report.
     pub(super) fn observe_node(&mut self, detail: &v1::NodeDetail) {
         self.connections = match detail.connections() {
             Some(connections) => ConnectionCount::Open(connections),
@@ -163,7 +160,7 @@ impl Departure {
     }
 
     /// Returns whether neither a DNS record nor a floating IP directs clients to the node.
-    fn attracts_no_clients(&self) -> bool {
+    fn gets_no_new_clients(&self) -> bool {
         matches!(
             self.dns,
             DnsProgress::Removed | DnsProgress::NothingPublished
@@ -172,15 +169,14 @@ impl Departure {
 
     /// Returns whether the node can be stopped without affecting clients.
     pub(super) fn may_stop(&self) -> bool {
-        self.attracts_no_clients() && self.connections == ConnectionCount::Open(0)
+        self.gets_no_new_clients() && self.connections == ConnectionCount::Open(0)
     }
 
-    /// Returns the progress as an API message.
     pub(super) fn message(&self) -> v1::Departure {
         v1::Departure {
             node_id: self.node.clone(),
             // Despite its name, this field also requires that the node holds no floating IP.
-            out_of_dns: self.attracts_no_clients(),
+            out_of_dns: self.gets_no_new_clients(),
             may_stop: self.may_stop(),
             remembered_for: match &self.dns {
                 DnsProgress::Cached(remaining) => Some(duration(round_up_to_10s(*remaining))),
@@ -235,7 +231,7 @@ impl Departure {
 }
 
 impl DnsProgress {
-    /// Returns the less advanced of two states.
+    /// Returns the state that is further from completion.
     fn slowest(self, other: Self) -> Self {
         let (distance, other_distance) = (self.distance_from_done(), other.distance_from_done());
         match (self, other) {
@@ -273,6 +269,7 @@ fn round_up_to_10s(remaining: Duration) -> Duration {
     Duration::from_secs(10).mul_f64(tens.ceil())
 }
 
+/// Appends the reasons why the leader is deferring its changes to a DNS name.
 fn with_held_back_reasons(message: &str, reasons: &[String]) -> String {
     match reasons {
         [] => message.to_owned(),
@@ -347,7 +344,7 @@ mod tests {
         assert!(!departure.may_stop(), "{departure:?}");
         departure.observe_dns(&dns_status(vec![dns_name(&[])]), start + TTL);
         assert!(departure.may_stop(), "{departure:?}");
-        // Publishing the node again does restart it.
+        // Publishing the node again does restart the TTL wait.
         departure.observe_dns(&dns_status(vec![dns_name(&["lb1"])]), start + TTL);
         departure.observe_dns(&dns_status(vec![dns_name(&[])]), start + TTL);
         assert!(!departure.may_stop(), "{departure:?}");
@@ -379,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn change_by_previous_leader_waits_for_assumed_propagation() {
+    fn removal_by_previous_leader_uses_assumed_propagation_time() {
         let (mut departure, start) = (departure(), Instant::now());
         let unchanged = || {
             dns_status(vec![v1::DnsName {
@@ -417,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn waits_while_zone_is_unread_or_node_is_in_service() {
+    fn waits_while_records_are_unknown_or_node_is_in_service() {
         let (mut departure, start) = (departure(), Instant::now());
         let unread = v1::DnsName {
             published: Vec::new(),
@@ -443,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn without_dns_waits_for_connections_of_all_processes() {
+    fn waits_for_connections_of_current_and_old_haproxy_processes() {
         let mut departure = departure();
         departure.observe_dns(&dns_status(Vec::new()), Instant::now());
         assert!(departure.may_stop(), "{departure:?}");

@@ -1,13 +1,14 @@
-//! The leader task that keeps Elastic IPs associated with nodes in service. It keeps a *snapshot* of their state in
-//! EC2, and refreshes it before every move and also periodically, because users can move addresses too.
+//! The leader task that keeps Elastic IPs (*addresses*) associated with nodes in service. [`super::plan`] decides the
+//! moves.
 //!
-//! [`super::plan`] decides the moves. A *target* is a private address that can hold an Elastic IP, and an Elastic IP
-//! is *working* while clients may be reaching it. Here, a *dry run* is an EC2 call with `DryRun` set, which tests
-//! the permission for a move without performing it.
-//!
-//! During a partition, two leaders may want to move the same address. The *fence* delays this leader's moves until no
-//! other leader can still be active. Without a quorum, it relies on the *DNS leases*: ownership records in DNS that
-//! only one leader can hold.
+//! - The *snapshot* is the state of the addresses in EC2. It is refreshed before every move. It is also refreshed
+//!   periodically, because users can move addresses too.
+//! - A *target* is a node's private IP, with which an address can be associated.
+//! - An address is *working* if clients may be reaching it, and *stranded* if it is on no node in service.
+//! - A *dry run* is an EC2 call with `DryRun` set, which only tests the permission for a move.
+//! - The *fence* delays a move while another leader may be moving the same address, for example during a partition.
+//! - The *DNS leases* are ownership records in DNS that only one leader can hold. A leader without a quorum must hold
+//!   them to pass the fence.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -40,7 +41,7 @@ use crate::fitness::Fitness;
 use crate::fitness::resources::ResourceKind;
 use crate::fitness::rule::JobFault;
 
-/// Fleet changes wake the loop immediately. The interval serves to detect listeners that stop responding.
+/// Fleet changes wake the loop immediately. The timer is needed to notice when a probed HAProxy stops responding.
 pub const SCHEDULE: Schedule = Schedule::every_ms(2_000).backoff_ms(1_000, 10_000);
 
 /// The interval between EC2 queries while nothing has to move. AWS rate-limits API calls.
@@ -79,7 +80,7 @@ struct TermState {
     /// The revision ID of the spec from which `allocation_ids`, `lease_ttl`, `listeners` and `rules` were derived.
     spec_revision: Option<RevisionId>,
     allocation_ids: BTreeSet<String>,
-    /// The TTL of the DNS leases, which the fence needs to outwait another leader.
+    /// The TTL of the DNS leases. The fence uses it to wait until another leader's leases have expired.
     lease_ttl: Duration,
     /// Probes the nodes' listeners, to find out which nodes are in service.
     listeners: Listeners,
@@ -87,12 +88,10 @@ struct TermState {
     snapshot: Ec2Snapshot,
     /// `None` forces a refresh of the snapshot in the next round.
     snapshot_read_at: Option<Instant>,
-    /// Delays moves while another leader may still be moving the same addresses.
     fence: Fence<Association>,
     last_move_error: Option<SourceError>,
     /// Why each unfinished move was started, by allocation ID. The address may currently be disassociated.
     pending_causes: BTreeMap<String, String>,
-    /// The results of earlier moves and dry runs for each target.
     history: TargetHistory,
     /// The last association that this leader made for each allocation ID, and its target.
     own_associations: BTreeMap<String, (Association, PrivateAddress)>,
@@ -105,19 +104,20 @@ impl TermState {
         Planner::new(&self.snapshot, nodes, &self.history, &self.rules)
     }
 
-    /// Drops the failures that have expired, that a later association disproves, or whose node is drained.
+    /// Forgets failed moves that are no longer relevant.
     fn update_history(&mut self, nodes: &Nodes) {
         self.history.expire(Instant::now());
         for address in self.snapshot.addresses.values() {
-            // An association normally proves that its network interface works. Ignore targets that the spec does not
-            // allow: the address may have been restored there after a failed move on the same interface.
+            // If the address is now on a network interface, earlier failures to move it there are obsolete. This does
+            // not apply if the spec forbids the current target. A move to an allowed target on the same interface may
+            // have failed and been reverted, and that failure must be remembered.
             if let Some(target) = self.snapshot.current_target(address)
                 && self.rules.allows(address, target)
             {
                 self.history.record_success(address, target);
             }
         }
-        // Draining and undraining a repaired node clears its backoff.
+        // Forget the failures of drained nodes, so that an operator can end a repaired node's backoff by draining it.
         let drained = nodes
             .values()
             .filter(|node| node.status == PublicationState::Draining);
@@ -126,7 +126,8 @@ impl TermState {
         }
     }
 
-    /// Records that this leader has associated the address of `planned` with a target, or left it with none.
+    /// Records that this leader has associated the address of `planned` with `to`. `None` means that the address was
+    /// left unassociated.
     fn record_association(&mut self, planned: &Move, to: Option<(Association, PrivateAddress)>) {
         let id = &planned.address.id;
         let previous = planned.address.association.clone();
@@ -211,7 +212,7 @@ impl ElasticIpController {
         }
     }
 
-    /// Takes or creates the state for `term`, and updates it for the newest spec.
+    /// Moves the state for `term` out of `self`, or creates it. Updates that state for the newest spec.
     fn take_term_state(&mut self, term: Term) -> Result<TermState, String> {
         let term_state = self
             .term_state
@@ -245,7 +246,6 @@ impl ElasticIpController {
         Ok(term_state)
     }
 
-    /// Observes the nodes, refreshes the snapshot if necessary, moves addresses and publishes the status.
     async fn run_round(
         &mut self,
         term_state: &mut TermState,
@@ -315,9 +315,10 @@ impl ElasticIpController {
         }
     }
 
-    /// Queries EC2 for the Elastic IPs and their possible targets, and passes each association to the fence.
+    /// Queries EC2 for the Elastic IPs and their possible targets.
     ///
-    /// EC2 is eventually consistent, so the fence corrects any association that predates this leader's last move.
+    /// EC2 is eventually consistent, and may still return the association from before this leader's last move.
+    /// `Fence::observe` replaces such a stale association with the current one.
     async fn fetch_snapshot(
         &self,
         term_state: &mut TermState,
@@ -333,8 +334,8 @@ impl ElasticIpController {
                 .fence
                 .observe(id, &mut address.association, view_has_quorum, now);
         }
-        // EC2's list of targets may be stale too. An association never changes its target, so correct the list from
-        // this leader's own associations that are still in place.
+        // EC2 may also return stale data about which target holds an address. The target of an association never
+        // changes. If an association that this leader made still exists, use the target that was recorded with it.
         term_state.own_associations.retain(|id, (association, _)| {
             let address = snapshot.addresses.get(id);
             address.is_some_and(|address| address.association.as_ref() == Some(&*association))
@@ -411,8 +412,8 @@ impl ElasticIpController {
         has_rejected_move || has_confirmation_failed || has_attempted_move
     }
 
-    /// Returns whether this leader may revert a failed move (I21). If a quorum confirmed the term before the move, it
-    /// must confirm the term again. Without a quorum, this node must still be the leader and hold the DNS leases.
+    /// Returns whether this leader may revert a failed move (I21). If the move was made with a quorum, the quorum must
+    /// confirm the term again. Otherwise this node must still be the leader and hold the DNS leases.
     async fn may_revert(&self, term: Term, had_quorum: bool) -> bool {
         if had_quorum {
             return self.cluster.confirm_term(term).await;
@@ -423,9 +424,9 @@ impl ElasticIpController {
 
     /// Tests `moves` with dry runs, and returns those that may proceed.
     ///
-    /// - A working address has clients to lose, so its move always needs a new, successful dry run.
-    /// - Any other move is a failover, which only an IAM denial stops. Its dry run is skipped if an earlier one
-    ///   succeeded or the address is unassociated.
+    /// - Moving a working address always needs a new, successful dry run, because a failed move would cut off clients.
+    /// - Any other move is a failover. A failover proceeds unless IAM denies its dry run. It needs no dry run if an
+    ///   earlier dry run succeeded, or if the address is unassociated.
     async fn verify_moves(&self, term_state: &mut TermState, moves: Vec<Move>) -> Vec<Move> {
         let history = &mut term_state.history;
         let (to_test, mut verified): (Vec<_>, Vec<_>) = moves.into_iter().partition(|planned| {
@@ -441,9 +442,9 @@ impl ElasticIpController {
             let now = Instant::now();
             history.record_dry_run(&planned.address, &planned.to, &result, now);
             match result {
-                // The move is dropped, and the history now has the denial.
+                // Skip the move. `record_dry_run` has already recorded the denial.
                 Err(SourceError::Denied { .. }) => {}
-                // EC2 rejects the request itself, so another target may work.
+                // EC2 rejects this move as invalid. Record a failure, so that the planner tries another target.
                 Err(error @ SourceError::Unconfigured { .. }) if planned.is_working => {
                     history.record_failure(&planned.address, &planned.to, error, now);
                 }
@@ -455,7 +456,7 @@ impl ElasticIpController {
         verified
     }
 
-    /// Runs the dry runs that are longest overdue, so that a missing permission is reported before a failover.
+    /// Runs the most overdue dry runs, so that a missing permission is reported before a failover needs it.
     async fn check_permissions(&self, term_state: &mut TermState, nodes: &Nodes) {
         let history = &term_state.history;
         let now = Instant::now();
@@ -494,8 +495,8 @@ impl ElasticIpController {
         let stranded: Vec<_> = addresses
             .filter(|address| planner.is_stranded(address))
             .collect();
-        // Report AWS failures to `fitness`, which may hand over leadership. A missing permission counts only if an
-        // address is *stranded*, which means that it is on no node in service.
+        // A failure that is reported to `fitness` may cause a transfer of leadership. A missing permission justifies
+        // that only while an address is stranded.
         let blocking_denial = if stranded.is_empty() {
             None
         } else {
@@ -510,7 +511,7 @@ impl ElasticIpController {
         self.fitness
             .set_inaccessible(ResourceKind::ElasticIps, inaccessible.into_iter().collect());
 
-        // Report the stranded addresses, and any obstacles that would prevent a failover.
+        // Report the stranded addresses, and the *obstacles*: problems that would prevent a future failover.
         let stranded = stranded.into_iter().map(|address| {
             let reason = planner
                 .unconfigured_holder_reason(address)
@@ -521,7 +522,7 @@ impl ElasticIpController {
         });
         let stranded: Vec<_> = stranded.collect();
         let mut obstacles = planner.obstacles(&term_state.allocation_ids);
-        // A failure to read the snapshot affects all addresses. So does another AWS failure that no obstacle explains.
+        // Report an AWS failure for every address if the snapshot is unreadable, or if no other obstacle is known.
         let affects_all_addresses = read_error.is_some() || obstacles.is_empty();
         if affects_all_addresses && let Some(error) = failure {
             let ids = term_state.allocation_ids.iter();
@@ -533,7 +534,6 @@ impl ElasticIpController {
         ]));
     }
 
-    /// Withdraws everything that [`Self::report_problems`] has reported.
     fn clear_problems(&mut self) {
         self.fitness
             .set_inaccessible(ResourceKind::ElasticIps, BTreeMap::new());
@@ -566,8 +566,8 @@ impl ElasticIpController {
     }
 }
 
-/// Returns when and why `address` moved to `node`, from this leader's records or an earlier leader's report. If neither
-/// has the move, its time is now and its cause is empty.
+/// Returns when and why `address` moved to `node`, according to this leader's records or an earlier leader's report. If
+/// the move is not recorded anywhere, returns the current time and an empty cause.
 fn find_placement(
     term_state: &TermState,
     view: &View,

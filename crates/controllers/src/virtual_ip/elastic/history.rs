@@ -1,7 +1,6 @@
-//! The leader's record of whether each network interface can take each Elastic IP. The module performs no I/O.
+//! Remembers failed moves and *dry runs* for each pair of Elastic IP and network interface. This module does no I/O.
 //!
-//! The record holds failed associations with their backoff, and the results of *dry runs*: EC2 calls that only test the
-//! permission for a move. A *target* is a private address on an interface.
+//! A dry run is an EC2 call that only tests the permission for a move. A *target* is a private address on an interface.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,10 +9,10 @@ use hafleet_aws::{ElasticIp, PrivateAddress, SourceError};
 use hafleet_kit::Backoff;
 use tokio::time::Instant;
 
-/// The delay before a failed move to an interface is retried. It applies while clients can reach the address, because
-/// every attempt then closes their connections.
+/// The delay before a failed move to an interface is retried. The delay applies only while clients can reach the
+/// address on its current node, because each attempt closes their connections.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(60), Duration::from_secs(1800));
-/// How long a failure is reported if no move is attempted again. It exceeds the longest backoff.
+/// How long a failure is remembered if the move is not retried. This must exceed the longest backoff.
 const FAILURE_TTL: Duration = Duration::from_secs(3600);
 /// The delay until the next dry run after the permission was granted.
 const GRANTED_RECHECK_INTERVAL: Duration = Duration::from_secs(600);
@@ -53,7 +52,8 @@ struct DryRun {
 enum Permission {
     Granted,
     Denied(SourceError),
-    /// The dry run failed for another reason, or had no association with which to test `DisassociateAddress`.
+    /// The dry run failed for another reason, or the address was unassociated. In the latter case, the permission for
+    /// `DisassociateAddress` cannot be tested.
     Unknown,
 }
 
@@ -88,7 +88,7 @@ impl TargetHistory {
         self.failures.insert(key(address, target), failure);
     }
 
-    /// Records that `address` is associated with the interface of `target`.
+    /// Forgets any failed move of `address` to the interface of `target`.
     pub(super) fn record_success(&mut self, address: &ElasticIp, target: &PrivateAddress) {
         self.failures.remove(&key(address, target));
     }

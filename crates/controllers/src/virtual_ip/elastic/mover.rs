@@ -1,5 +1,5 @@
-//! Moves one Elastic IP with two EC2 calls: it disassociates the address, then associates it with the new *target*, a
-//! private IP of a node. If the second call fails, the address is on no node, so the move may be reverted.
+//! Moves one Elastic IP with two EC2 calls. The first disassociates the address. The second associates it with the new
+//! *target*, a node's private IP. If the second call fails, the address is on no node, and the move may be reverted.
 
 use hafleet_aws::{Association, ElasticIpApi, PrivateAddress, SourceError};
 
@@ -17,10 +17,10 @@ pub(super) enum MoveOutcome {
     },
 }
 
-/// Moves an address. If the association fails and `may_revert` resolves to true, associates the address with
-/// `revert_to`, its previous target. `revert_to` is `None` if clients could not reach the address there.
+/// Moves an address. If another EC2 client associates the address between the two calls, that client keeps it.
 ///
-/// If another EC2 client, such as another leader, associates the address in between, that client keeps it.
+/// If the second call fails and `may_revert` resolves to true, moves the address back to `revert_to`. The caller passes
+/// `None` if the address was not reachable at its previous target, because reverting would then not help.
 pub(super) async fn move_address(
     ec2: &dyn ElasticIpApi,
     planned: &Move,

@@ -22,7 +22,7 @@ impl<'a> Planner<'a> {
             .then(|| format!("{id} holds it, but {}", missing_configuration(node, target)))
     }
 
-    /// Returns why no node in service takes `address`.
+    /// Returns why `address` cannot be moved to any node in service.
     pub(super) fn stranded_reason(&self, address: &ElasticIp) -> String {
         for (id, node) in self.nodes.iter().filter(|(_, node)| node.is_in_service()) {
             for target in self.free_targets(address, node) {
@@ -34,7 +34,7 @@ impl<'a> Planner<'a> {
         "no load balancer in service has a free secondary private IP for it".to_owned()
     }
 
-    /// Returns EC2's authorization error if it has denied a possible move and permitted none. In that case, the
+    /// Returns EC2's authorization error if at least one dry run was denied and none succeeded. In that case, the
     /// leader's IAM role probably lacks a permission.
     pub(super) fn general_denial(&self) -> Option<&'a SourceError> {
         let history = self.history;
@@ -48,11 +48,11 @@ impl<'a> Planner<'a> {
         moves.find_map(|(address, target)| history.denial(address, target))
     }
 
-    /// Returns the misconfigurations that would prevent a failover of `allocation_ids`, as pairs of an allocation or
-    /// node ID and a reason.
+    /// Returns the misconfigurations that would prevent a failover of `allocation_ids`, as `(subject, reason)` pairs.
+    /// The subject is an allocation ID or a node ID.
     pub(super) fn obstacles(&self, allocation_ids: &BTreeSet<String>) -> Vec<(String, String)> {
         let snapshot = self.snapshot;
-        // Without any private addresses, the snapshot is too incomplete to show that an Elastic IP does not exist.
+        // A snapshot without any private addresses is incomplete, so it cannot prove that an Elastic IP is missing.
         let is_populated = !snapshot.private_addresses.is_empty();
         let missing_addresses = allocation_ids
             .iter()
@@ -67,7 +67,8 @@ impl<'a> Planner<'a> {
             Some((id.to_string(), reason))
         });
         let mut obstacles: Vec<_> = missing_addresses.chain(node_obstacles).collect();
-        // `hafleet status` shows only the first reason, so report skipped checks only if there is no known fault.
+        // Also warn about checks that could not be performed, but only if there is no real fault. `hafleet status`
+        // shows only one reason.
         if obstacles.is_empty() {
             let skipped = live().filter_map(|(id, node)| Some((id, self.skipped_check(node)?)));
             obstacles.extend(skipped.map(|(id, reason)| (id.to_string(), reason)));
@@ -101,7 +102,7 @@ impl<'a> Planner<'a> {
             .or_else(|| self.lost_public_ip(node))
     }
 
-    /// Reports the first Elastic IP for which each of the node's `targets` is either not allowed or has an obstacle.
+    /// Reports the first Elastic IP that cannot use any of the node's `targets`.
     fn unplaceable_address(&self, node: &Node, targets: &[&PrivateAddress]) -> Option<String> {
         self.snapshot.addresses.values().find_map(|address| {
             let obstacles: Vec<_> = targets
@@ -119,7 +120,8 @@ impl<'a> Planner<'a> {
         })
     }
 
-    /// Reports that `node` has no public IP of its own although other nodes do, which suggests that it once had one.
+    /// Reports that `node` has no public IP of its own, but only if other nodes have one. That difference suggests that
+    /// `node` has lost its public IP.
     fn lost_public_ip(&self, node: &Node) -> Option<String> {
         let mut nodes = self.nodes.values();
         let has_lost_public_ip = self.has_public_ip(node) == Some(false)
@@ -130,14 +132,14 @@ impl<'a> Planner<'a> {
         })
     }
 
-    /// Reports Elastic IPs that compete for too few of a node's `targets`, because `private_ips` excludes the others.
+    /// Reports that the spec's `private_ips` restrict several Elastic IPs to too few of a node's `targets`.
     fn target_shortage(&self, targets: &[&PrivateAddress]) -> Option<String> {
         let addresses = || self.snapshot.addresses.values();
         let pools: Vec<_> = addresses()
             .map(|address| self.allowed_pool(address, targets))
             .collect();
         for (address, pool) in addresses().zip(&pools) {
-            // Every address that is limited to this pool needs one of its private IPs.
+            // A pool is the set of targets that one address may use. Count the addresses confined to this pool.
             let needed = pools.iter().filter(|other| other.is_subset(pool)).count();
             if needed > pool.len() {
                 return Some(format!(
@@ -176,7 +178,8 @@ impl<'a> Planner<'a> {
         let failure = self.history.failure(address, target);
         let denial = self.history.denial(address, target);
         let association = address.association.as_ref();
-        // If an AWS service owns the address, EC2 denies a move with the same error code as for invalid credentials.
+        // An association without an instance suggests that an AWS service owns the address. EC2 then denies the move
+        // with the same error code as for invalid credentials, so add a hint.
         if let Some(denial) = denial
             && association.is_some_and(|association| association.instance.is_none())
         {
@@ -188,7 +191,8 @@ impl<'a> Planner<'a> {
         Some(error.to_string())
     }
 
-    /// Returns why the listener check or the network border group check is skipped for `node`, if either is.
+    /// Returns a warning if the planner cannot check whether HAProxy listens on the node's targets, or whether the
+    /// targets are in the right network border group.
     fn skipped_check(&self, node: &'a Node) -> Option<String> {
         if !self.checks_listeners {
             // The check is skipped because no target has a listener, so report that.
@@ -202,7 +206,7 @@ impl<'a> Planner<'a> {
             .then(|| format!("network border group not checked: {denial}"))
     }
 
-    /// Returns whether a node's instance has a public IP of its own; `None` if EC2 did not report its primary address.
+    /// Returns whether the instance has its own public IP, or `None` if its primary private IP is not in the snapshot.
     fn has_public_ip(&self, node: &Node) -> Option<bool> {
         let instance = &node.instance.as_ref()?.id;
         let mut private_addresses = self.snapshot.private_addresses.iter();
@@ -219,7 +223,6 @@ fn missing_listener(target: &PrivateAddress) -> String {
     )
 }
 
-/// Describes the configuration that `node` lacks for `target`.
 fn missing_configuration(node: &Node, target: &PrivateAddress) -> String {
     if !node.lacks(target) {
         return missing_listener(target);

@@ -1,9 +1,9 @@
 //! Plans the moves of Elastic IPs. The module performs no I/O. EC2 attaches an Elastic IP to one private address of an
 //! instance, which is called the *target*. The node on that instance is the Elastic IP's *holder*.
 //!
-//! An address is *working* while clients may be reaching it. A working address moves only to a target that passes all
-//! checks. Any other address has nothing to lose, so it falls back to the best remaining target. No address moves to a
-//! target that the spec's [`TargetRules`] do not allow.
+//! An Elastic IP is *working* while clients may be reaching it. A working Elastic IP moves only to a target that passes
+//! all checks. If an Elastic IP is not working, a move cannot make things worse, so it may *fall back* to a target that
+//! fails some checks. The spec's [`TargetRules`] always apply.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -25,9 +25,8 @@ pub(super) struct Node {
     pub(super) status: PublicationState,
     /// Whether gossip considers the node's agent live.
     pub(super) is_live: bool,
-    /// Whether the agent last reported that HAProxy is serving, which a drained node's HAProxy still does.
+    /// Whether the agent last reported that HAProxy is serving. This can also be true for a drained node.
     is_serving: bool,
-    /// The node's EC2 instance, if its agent reports one.
     pub(super) instance: Option<Ec2Instance>,
     /// The addresses of the node's operating system. Empty if the agent is too old to report them.
     machine_addresses: BTreeSet<IpAddr>,
@@ -79,8 +78,8 @@ impl Node {
 
     /// Returns whether the node's operating system is known to lack `target`.
     ///
-    /// This is unknown if the agent is unreachable, because its report may be outdated. It is also unknown above the
-    /// highest address of a full report, because gossip carries only the lowest [`MAX_MACHINE_ADDRESSES`].
+    /// Returns `false` if the agent is unreachable, because its report may be outdated. A report lists only the lowest
+    /// [`MAX_MACHINE_ADDRESSES`] addresses. If the list is full, it says nothing about a higher address.
     pub(super) fn lacks(&self, target: &PrivateAddress) -> bool {
         let address = IpAddr::from(target.address);
         let reported = &self.machine_addresses;
@@ -99,8 +98,8 @@ pub(super) struct Ec2Snapshot {
     pub(super) addresses: BTreeMap<String, ElasticIp>,
     /// The private addresses of the nodes, and of other instances that hold one of the Elastic IPs.
     pub(super) private_addresses: Vec<PrivateAddress>,
-    /// The network border group of each edge zone, or the error if IAM denies reading them. `None` if no node is in an
-    /// edge zone. An Elastic IP can be used only within its own border group.
+    /// The network border group of each *edge zone* (an AWS Local or Wavelength Zone). An Elastic IP can be used only
+    /// within its own border group. `None` if no node is in an edge zone, and `Err` if IAM denies reading the groups.
     pub(super) border_groups: Option<Result<BTreeMap<String, String>, SourceError>>,
 }
 
@@ -164,13 +163,13 @@ pub(super) struct Move {
     pub(super) node: NodeId,
     pub(super) to: PrivateAddress,
     pub(super) cause: MoveReason,
-    /// Whether clients can reach the address before the move, so that a failed move must be reverted.
+    /// Whether clients can reach the address before the move. If so, a failed move must be reverted.
     pub(super) is_working: bool,
 }
 
 pub(super) type Nodes = BTreeMap<NodeId, Node>;
 
-/// The rank of a target for an address that has no target known to work, from best to worst.
+/// The quality of a fallback target, from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum FallbackRank {
     /// The node is in service, but an earlier association failed.
@@ -190,8 +189,8 @@ pub(super) struct Planner<'a> {
     pub(super) nodes: &'a Nodes,
     pub(super) history: &'a TargetHistory,
     pub(super) rules: &'a TargetRules,
-    /// Whether a target needs an HAProxy listener. It is `false` if no target on any node has one, because NAT rules
-    /// may then be forwarding the traffic.
+    /// Whether HAProxy must listen on a target for the target to be usable. The check is disabled if HAProxy listens on
+    /// no target of any node, because NAT rules may then be forwarding the traffic.
     pub(super) checks_listeners: bool,
 }
 
@@ -221,8 +220,8 @@ impl<'a> Planner<'a> {
         self.nodes.iter().find(|(_, node)| node.runs_on(instance))
     }
 
-    /// Returns the private addresses of `node` that hold or can hold one of the spec's Elastic IPs. The instance's own
-    /// public address and Elastic IPs outside the spec are never displaced, and a VIP is not a target.
+    /// Returns the private addresses of `node` that hold or can hold one of the spec's Elastic IPs. This excludes VIPs,
+    /// and private addresses that are in use for the instance's own public IP or for an Elastic IP outside the spec.
     pub(super) fn targets(
         &self,
         node: &'a Node,
@@ -236,8 +235,8 @@ impl<'a> Planner<'a> {
         })
     }
 
-    /// Returns the free targets of `node` that are allowed for `address`. Targets that more addresses could use come
-    /// later, so that they stay available for those addresses.
+    /// Returns the free targets of `node` that are allowed for `address`. The targets that the fewest Elastic IPs may
+    /// use come first, so that the others stay available.
     pub(super) fn free_targets(
         &self,
         address: &ElasticIp,
@@ -261,7 +260,6 @@ impl<'a> Planner<'a> {
         !node.lacks(target) && (has_listener || !self.checks_listeners)
     }
 
-    /// Returns whether the holder of `address` is not configured for the associated private address.
     fn is_holder_unconfigured(&self, address: &ElasticIp) -> bool {
         let Some((_, node)) = self.holder(address) else {
             return false;
@@ -293,8 +291,8 @@ impl<'a> Planner<'a> {
 
     /// Returns the free targets of `node` that pass all checks for `address`.
     fn usable_targets(&self, address: &ElasticIp, node: &'a Node) -> Vec<&'a PrivateAddress> {
-        // A stranded address avoids only the interfaces on which it has failed itself. Any other move is optional, so
-        // it avoids the interfaces on which any address has failed.
+        // A stranded address must move, so it skips only the interfaces to which its own moves have recently failed.
+        // Any other move is optional, and also skips the interfaces to which other addresses have failed to move.
         let is_optional = !self.is_stranded(address);
         let is_backing_off = |target| {
             let addresses = self.snapshot.addresses.values();
@@ -330,7 +328,7 @@ impl<'a> Planner<'a> {
         new_holders
     }
 
-    /// Returns the current holders by allocation ID. A stranded or misplaced address is planned as if it had no holder.
+    /// Returns the current holders by allocation ID. Omits stranded and misplaced addresses, which need a new holder.
     fn valid_holders(&self) -> BTreeMap<String, NodeId> {
         let mut holders = BTreeMap::new();
         for address in self.snapshot.addresses.values() {
@@ -344,7 +342,7 @@ impl<'a> Planner<'a> {
         holders
     }
 
-    /// Describes a node for the planner that VIPs also use: which addresses it can hold, and how many.
+    /// Describes `node` for `floating_ip::plan`: which addresses the node can hold, and how many.
     fn failover_host(
         &self,
         id: &NodeId,
@@ -379,11 +377,11 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Returns the targets that rank above the current target of an `address` that is not working, best first.
-    /// Targets that failed are ordered by the time of the failure, so that retries rotate among them.
+    /// Returns the fallback targets that are better than the current target of `address`, best first. Within a rank,
+    /// the target that failed longest ago comes first, so that retries rotate among the targets.
     fn fallback_targets(&self, address: &ElasticIp) -> Vec<(&'a NodeId, &'a PrivateAddress)> {
         let current_rank = match self.holder(address).map(|(_, node)| node.eligibility()) {
-            // If the holder is in service and the address still does not work, the holder is not configured for it.
+            // `address` is not working. If its holder is in service, the cause must be the holder's configuration.
             Some(Eligibility::InService) => FallbackRank::Unconfigured,
             Some(Eligibility::Failing) => FallbackRank::Failing,
             _ => FallbackRank::Unavailable,
@@ -432,7 +430,7 @@ impl<'a> Planner<'a> {
     pub(super) fn moves(&self) -> Vec<Move> {
         let new_holders = self.new_holders();
         let mut addresses: Vec<_> = self.snapshot.addresses.values().collect();
-        // Addresses with a new holder choose their targets first, so that a fallback cannot take those targets.
+        // Handle the addresses in `new_holders` first, so that no address falls back to a target that they need.
         addresses.sort_by_key(|address| !new_holders.contains_key(&address.id));
         let mut moves: Vec<Move> = Vec::new();
         for address in addresses {

@@ -15,7 +15,7 @@ fn id(node: &str) -> NodeId {
     NodeId::new(node).unwrap()
 }
 
-/// Returns a node, whose agent is not live if `status` is `Uncertain` or `OutOfService("unreachable")`.
+/// Returns a node with `status`. Its agent is live unless `status` is `Uncertain` or `OutOfService("unreachable")`.
 fn node(name: &str, status: PublicationState) -> (NodeId, Node) {
     let instance = Ec2Instance {
         region: None,
@@ -36,7 +36,8 @@ fn node(name: &str, status: PublicationState) -> (NodeId, Node) {
     (id(name), node)
 }
 
-/// Returns a node's primary private address and `secondary_count` secondary ones, the *targets* for Elastic IPs.
+/// Returns a node's primary private address and `secondary_count` secondary addresses. The secondary addresses are the
+/// *targets* with which Elastic IPs can be associated.
 fn private_addresses(name: &str, secondary_count: u8) -> Vec<PrivateAddress> {
     let addresses = (0..=secondary_count).map(|number| PrivateAddress {
         region: "eu-west-1".into(),
@@ -50,8 +51,8 @@ fn private_addresses(name: &str, secondary_count: u8) -> Vec<PrivateAddress> {
     addresses.collect()
 }
 
-/// Builds a snapshot of `lb1` to `lb3`. `holders` lists the node, if any, that holds Elastic IP `a`, `b` and so on.
-/// Each node has the primary address 10.0.0.0, and `secondary_count` targets from 10.0.0.1 upwards.
+/// Builds a snapshot of `lb1` to `lb3`. `holders[0]` is the node that holds Elastic IP `a`, `holders[1]` holds `b`,
+/// etc. Each node has the primary address 10.0.0.0, and `secondary_count` targets from 10.0.0.1 upwards.
 fn snapshot_with(holders: &[Option<&str>], secondary_count: u8) -> Ec2Snapshot {
     let mut targets: Vec<_> = ["lb1", "lb2", "lb3"]
         .into_iter()
@@ -94,7 +95,7 @@ fn planner<'a>(
     Planner::new(snapshot, nodes, history, &UNRESTRICTED)
 }
 
-/// Returns the allocation IDs of the *stranded* Elastic IPs, which are not on a working node in service.
+/// Returns the IDs of the *stranded* Elastic IPs: those that are not on a correctly configured node in service.
 fn stranded(snapshot: &Ec2Snapshot, nodes: &Nodes) -> Vec<String> {
     let history = TargetHistory::default();
     let addresses = snapshot.addresses.values();
@@ -131,8 +132,7 @@ fn set_machine_addresses(nodes: &mut Nodes, name: &str, hosts: impl IntoIterator
     nodes.get_mut(&id(name)).unwrap().machine_addresses = addresses.collect();
 }
 
-/// Returns the allocation ID, new holder and cause of each planned move. Asserts that each move has a free secondary
-/// address of the new holder as its target.
+/// Returns the allocation ID, new holder and cause of each planned move. Asserts that each move goes to a free target.
 fn describe_moves(snapshot: &Ec2Snapshot, nodes: &Nodes) -> Vec<(String, String, String)> {
     let moves = planner(snapshot, nodes, &TargetHistory::default())
         .moves()
@@ -264,7 +264,7 @@ fn failover_obstacles_are_reported_in_advance() {
 }
 
 #[test]
-fn rebalancing_retries_a_failed_node_with_a_bounded_backoff() {
+fn failed_rebalancing_move_is_retried_with_a_bounded_backoff() {
     let snapshot = snapshot_with(&[Some("lb1"), Some("lb1")], 2);
     let mut nodes = all_in_service();
     nodes.remove(&id("lb3"));
@@ -292,7 +292,7 @@ fn rebalancing_retries_a_failed_node_with_a_bounded_backoff() {
 }
 
 #[test]
-fn failover_rotates_among_failed_nodes_without_a_backoff() {
+fn failed_failover_immediately_tries_the_next_node() {
     let snapshot = snapshot_with(&[Some("lb1")], 1);
     let mut nodes = all_in_service();
     nodes.extend([node("lb1", PublicationState::OutOfService("unreachable"))]);
@@ -322,25 +322,25 @@ fn only_an_unreachable_address_falls_back_to_an_unconfigured_target() {
         "{reason}"
     );
 
-    // Once lb1 is unreachable, the address has nothing to lose.
+    // Once lb1 is unreachable, the address no longer works, so it moves to lb3 anyway.
     nodes.extend([node("lb1", PublicationState::OutOfService("unreachable"))]);
     assert_eq!(destinations(&snapshot, &nodes, &history), ["lb3"]);
     // On lb3 it is still stranded, but has no better target.
     let moved = snapshot_with(&[Some("lb3")], 2);
     assert!(destinations(&moved, &nodes, &history).is_empty());
     assert_eq!(stranded(&moved, &nodes), ["a"]);
-    // Another private address of the same node works.
+    // Once lb3's operating system has 10.0.0.2, the address moves to that target.
     set_machine_addresses(&mut nodes, "lb3", [0, 2]);
     let moves = planner(&moved, &nodes, &history).moves();
     assert_eq!(moves[0].to.address, Ipv4Addr::new(10, 0, 0, 2));
 }
 
 #[test]
-fn missing_or_truncated_machine_addresses_are_unknown() {
+fn incomplete_address_report_does_not_prove_a_target_is_missing() {
     let target = private_addresses("lb1", 50).remove(50);
     let mut nodes = all_in_service();
-    // The target is 10.0.0.50. A report carries only the lowest 20 addresses, so a full report says nothing about
-    // higher addresses.
+    // The target is 10.0.0.50. A node reports only its lowest 20 addresses. A list of exactly 20 may therefore be
+    // truncated, and says nothing about higher addresses.
     for (hosts, is_lacking) in [
         (0..0, false),
         (0..19, true),
@@ -355,7 +355,7 @@ fn missing_or_truncated_machine_addresses_are_unknown() {
 
 #[test]
 fn address_stays_in_its_network_border_group() {
-    // Only lb3 is in this edge zone. It gets the address only if the zone is in the address's border group.
+    // Only lb3 is in this AWS Local Zone. lb3 gets the address only if the zone is in the address's border group.
     const ZONE: &str = "eu-west-1-dub-1a";
     let (mut snapshot, history) = (snapshot_with(&[None], 1), TargetHistory::default());
     let nodes = all_in_service();
@@ -377,9 +377,9 @@ fn address_stays_in_its_network_border_group() {
     );
 }
 
-/// Returns the target rules for a spec with the given `addresses` and one `bind` line, which comes from the spec path
-/// `origin`. In `addresses`, `A` and `B` stand for the allocation IDs `a` and `b`. The leader's data address is
-/// 10.0.0.100.
+/// Returns the target rules for a spec with the YAML list `addresses` and one `bind` line. In `addresses`, `A` and `B`
+/// stand for the Elastic IPs `a` and `b`. `origin` is the spec field that generated the `bind` line. The leader's own
+/// address is 10.0.0.100.
 fn rules(addresses: &str, bind: &str, origin: &str) -> TargetRules {
     let addresses = addresses
         .replace('A', "eipalloc-0000000a")
@@ -429,7 +429,7 @@ fn targets_exclude_vips_and_respect_private_ips() {
         // The same happens if `private_ips` excludes 10.0.0.1.
         (&[None], restricted, &["a lb1 10.0.0.2"]),
         (&[Some("lb1")], restricted, &["a lb1 10.0.0.2"]),
-        // Without an allowed target, the address stays where it works.
+        // If no target is allowed, the address does not move, and an obstacle is reported.
         (
             &[Some("lb1")],
             "{elastic_ip: A, private_ips: [10.0.1.0/24]}",
@@ -461,17 +461,17 @@ fn targets_exclude_vips_and_respect_private_ips() {
 }
 
 #[test]
-fn targets_need_a_listener_unless_none_is_known_to_have_one() {
+fn address_moves_to_a_target_on_which_haproxy_listens() {
     let mut nodes: Nodes = [node("lb1", PublicationState::InService)].into();
     nodes.get_mut(&id("lb1")).unwrap().data_address = Some([10, 0, 0, 3].into());
     for (bind, origin, expected) in [
         (":80", "frontends[0]", &["a lb1 10.0.0.1"][..]),
         ("10.0.0.2:80", "frontends[0]", &["a lb1 10.0.0.2"]),
-        // This is how the leader renders `address: node`.
+        // A bind with `address: node` renders as the leader's own address. On lb1, that bind listens on 10.0.0.3.
         ("10.0.0.100:80", "frontends[0]", &["a lb1 10.0.0.3"]),
         // A bind in a template does not restrict the targets.
         ("10.0.0.2:80", "template", &["a lb1 10.0.0.1"]),
-        // No target has a listener, so the address moves anyway and the skipped check is reported.
+        // No target has a listener. The planner then ignores listeners, moves the address, and reports a warning.
         (
             "127.0.0.1:80",
             "frontends[0]",
@@ -490,7 +490,7 @@ fn targets_need_a_listener_unless_none_is_known_to_have_one() {
 }
 
 #[test]
-fn address_of_a_nat_gateway_is_left_alone_and_explained() {
+fn nat_gateway_address_is_reported_and_not_moved() {
     let (mut snapshot, mut history) = (snapshot_with(&[None], 1), TargetHistory::default());
     let nodes: Nodes = [node("lb1", PublicationState::InService)].into();
     snapshot.addresses.get_mut("a").unwrap().association = Some(Association {

@@ -31,8 +31,8 @@ pub(super) async fn read_snapshot(
             ec2.private_addresses(region, instances),
         )
         .await?;
-        // An Elastic IP works only within its network border group, which differs from the region only in an edge zone
-        // (a Local or Wavelength Zone). If IAM denies reading the groups, the planner skips that check.
+        // An Elastic IP works only within its network border group. That group is the region, except in an edge zone (a
+        // Local or Wavelength Zone). If IAM denies reading the groups, the planner does not check them.
         if private_addresses
             .iter()
             .any(PrivateAddress::is_in_edge_zone)
@@ -50,7 +50,7 @@ pub(super) async fn read_snapshot(
             }
         }
 
-        // Reverting a move needs the previous private address, even that of an instance outside the fleet.
+        // To revert a move, the address's current private IP must be known, even if its instance is not in the fleet.
         let holders = addresses
             .iter()
             .filter_map(|address| address.association.as_ref()?.instance.clone());
@@ -84,7 +84,7 @@ pub(crate) async fn check_access(
         .iter()
         .filter_map(|member| Ec2Instance::from_report(&member.report));
     let snapshot = read_snapshot(ec2, instances.collect(), ids).await?;
-    // Prefer an associated address, because only that also tests the permission to disassociate.
+    // Prefer an associated address, so that the dry run also tests the permission to disassociate.
     let addresses = snapshot.addresses.values();
     let Some(address) = addresses.max_by_key(|address| address.association.is_some()) else {
         return Ok(());

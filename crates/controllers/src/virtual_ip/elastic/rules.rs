@@ -12,11 +12,11 @@ use hafleet_haproxy::text::Bind;
 use hafleet_model::Spec;
 use hafleet_model::spec::Network;
 
-/// The restrictions on the private addresses that may hold an Elastic IP. The default imposes none.
+/// The default value allows every target.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct TargetRules {
     vips: BTreeSet<IpAddr>,
-    /// The `private_ips` of the Elastic IPs that have any, by allocation ID.
+    /// The networks to which the spec restricts each Elastic IP's target, by allocation ID. No entry means no limit.
     private_ips: BTreeMap<String, Vec<Network>>,
     /// The addresses on which HAProxy listens. Empty if it listens on all IPv4 addresses, or if they are unknown.
     bind_addresses: BTreeSet<IpAddr>,
@@ -25,7 +25,8 @@ pub(super) struct TargetRules {
 }
 
 impl TargetRules {
-    /// Derives the rules from `spec` and its configuration for the node with the data address `local_address`.
+    /// Derives the rules from `spec`. `config` is `spec` as rendered for the node with the data address
+    /// `local_address`.
     pub(super) fn new(spec: &Spec, config: &RenderedConfig, local_address: IpAddr) -> Self {
         // A bind from a template or a raw line can differ between nodes, or use a host name or a variable. The
         // bind addresses then count as unknown.
@@ -60,7 +61,7 @@ impl TargetRules {
         self.vips.contains(&target.address.into())
     }
 
-    /// Returns whether `address` may be associated with `target`, which must be in its `private_ips` and not be a VIP.
+    /// Returns whether the spec allows `address` to be associated with `target`.
     pub(super) fn allows(&self, address: &ElasticIp, target: &PrivateAddress) -> bool {
         let is_listed = self.private_ips.get(&address.id).is_none_or(|networks| {
             let mut networks = networks.iter();

@@ -33,21 +33,21 @@ use crate::virtual_ip::status::holders_of;
 
 /// The loop's polling interval bounds the delay before a VIP move is reported.
 pub const SCHEDULE: Schedule = Schedule::every_ms(500).backoff_ms(1_000, 10_000);
-/// How long the supervisor must run without a crash before VIPs are rebalanced here.
+/// How long the supervisor must run without a crash before rebalancing may move VIPs to this node.
 const MIN_UPTIME_FOR_REBALANCE: Duration = Duration::from_secs(10);
-/// For this long after a VIP has moved, newer gossip may still correct the recorded cause.
+/// For this long after a VIP has moved here, the reported cause of the move is updated as more gossip arrives.
 const CAUSE_CORRECTION_WINDOW_MS: i64 = 10_000;
-/// How long a joining node waits before it starts unicast VRRP. Until the holder of a VIP has added the node to its
-/// peers, the node would receive no advertisements and claim the VIP.
+/// How long a joining node waits before it starts unicast VRRP. The VIP's holder must first add the new node to its
+/// peers. Otherwise the new node would receive no advertisements, and would claim the VIP.
 const UNICAST_JOIN_DELAY: Duration = Duration::from_secs(4);
-/// How long the plan ignores the holder of an added VIP. The node whose keepalived reloads first wins the election, and
-/// holds the VIP until the planned holder preempts it.
+/// How long the failover planner ignores the holder of a newly added VIP. The first holder is arbitrary: it is the node
+/// whose keepalived reloads first. The node with the best rank then preempts that holder.
 const ADDED_VIP_SETTLE_TIME: Duration = Duration::from_secs(5);
 
 /// The polling interval while there are no VIPs to manage.
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The VIPs that this node cannot take over because no supervisor runs, comma-separated for the node's conditions.
+/// The VIPs that this node cannot hold because its supervisor is not running, as comma-separated text for a warning.
 pub type UnsupervisedVips = Arc<Mutex<Option<String>>>;
 
 /// The last known state of a VIP on another node, kept to explain a later move to this node.
@@ -71,16 +71,14 @@ pub struct VrrpController {
     first_spec_at: Option<Instant>,
     /// Whether the spec has no VIPs and the configuration for earlier VIPs has been removed.
     is_idle: bool,
-    /// The time since which the supervisor has been seen running.
     supervised_since: Option<Instant>,
     remote_vips: BTreeMap<IpAddr, RemoteVip>,
-    /// The VIPs that this node holds, with the time and cause of each move.
     held: BTreeMap<IpAddr, VipOwnership>,
     /// For each unicast VIP, the VRRP source addresses of the participating nodes, including this node.
     unicast_peers: BTreeMap<IpAddr, Peers>,
-    /// The VIPs that were just added to an existing configuration, and when each last had no holder. Until its first
-    /// VRRP election has settled, such a VIP is planned as unassigned. Its temporary holder could otherwise cause other
-    /// VIPs to be rebalanced.
+    /// The VIPs that were just added to a running keepalived, with the last time at which each had no holder. These
+    /// VIPs are planned as unassigned for `ADDED_VIP_SETTLE_TIME`. Otherwise their temporary holder would look
+    /// overloaded, and other VIPs would be moved away from it.
     added_vips: BTreeMap<IpAddr, Instant>,
 }
 
@@ -119,7 +117,7 @@ impl VrrpController {
         let instances = spec.addresses.iter().filter_map(|vip| {
             let (address, id) = vip.virtual_router()?;
             let interface = networks.interface_for(vip)?;
-            // Skip an address that belongs to a node's machine, because keepalived would remove it from the interface.
+            // Skip a VIP that is also a node's own IP address, because keepalived would remove it from the interface.
             if address_owner(view, address).is_some() {
                 return None;
             }
@@ -127,7 +125,7 @@ impl VrrpController {
             if vip.unicast {
                 let mut peers = selector.peers(address, interface);
                 self.unicast_peers.insert(address, peers.clone());
-                // Skip the VIP if this node has no source address. Without other peers, multicast is used.
+                // Skip the VIP if this node has no source address. If there are no other peers, fall back to multicast.
                 let source = peers.remove(&self.fleet.node)?;
                 unicast = (!peers.is_empty()).then(|| Unicast {
                     source,
@@ -148,7 +146,6 @@ impl VrrpController {
         instances.collect()
     }
 
-    /// Configures keepalived for the VIPs of `spec`, then updates the report and the ranks.
     fn sync_vips(&mut self, spec: &Spec) -> Result<(), String> {
         let view = Arc::clone(&self.view.borrow_and_update());
         let vips = self.select_instances(spec, &view);
@@ -162,8 +159,8 @@ impl VrrpController {
         let drained = self.fleet.overrides.unexpired().nodes;
         let drained: BTreeSet<_> = drained.into_keys().collect();
         let mut hosts = failover_hosts(&view, &drained);
-        // The VRRP election starts before the other nodes report whether they can hold an added VIP. Assume that a node
-        // can if it can hold any other VIP.
+        // An added VIP needs ranks before the other nodes have reported whether they can hold it. Assume that every
+        // node that can hold some other VIP can also hold the added VIP.
         for host in hosts
             .values_mut()
             .filter(|host| !host.assignable.is_empty())
@@ -191,11 +188,11 @@ impl VrrpController {
         *self.unsupervised.lock() = unsupervised;
     }
 
-    /// Updates `added_vips`. It must run before [`Self::write_configuration`] creates the rank files of new VIPs.
+    /// Must run before [`Self::write_configuration`], because it recognises an added VIP by its missing rank file.
     fn update_added_vips(&mut self, vips: &[VrrpInstance], view: &View) {
         let addresses = vips.iter().map(|vip| vip.address);
         let now = Instant::now();
-        // Without a running supervisor, this is the first configuration and not an addition to an existing one.
+        // If no supervisor is running, keepalived is being configured for the first time, so no VIP counts as added.
         if self.supervised_since.is_some() {
             let added = addresses
                 .clone()
@@ -259,7 +256,7 @@ impl VrrpController {
             let since_ms = acquired_ms.get(&vip.address).copied();
             let since_ms = since_ms.or(recorded.map(|recorded| recorded.since_ms));
             let since_ms = since_ms.unwrap_or(now_ms);
-            // The cause from an earlier round applies only if it has the same time, and so describes the same move.
+            // Discard the record from an earlier round if its time differs, because it then describes an earlier move.
             let recorded = recorded.filter(|recorded| recorded.since_ms == since_ms);
             let is_cause_final = now_ms.saturating_sub(since_ms) > CAUSE_CORRECTION_WINDOW_MS;
             let cause = if is_cause_final && let Some(recorded) = recorded {
@@ -280,8 +277,8 @@ impl VrrpController {
         held.collect()
     }
 
-    /// Gossips the VIPs that this node holds or can hold, and saves the causes of moves.
-    /// A node can hold a VIP once its supervisor has run for [`MIN_UPTIME_FOR_REBALANCE`].
+    /// Gossips the VIPs that this node holds or can hold, and saves the causes of moves. The node offers to hold
+    /// further VIPs only once its supervisor has run for [`MIN_UPTIME_FOR_REBALANCE`].
     fn update_report(&self, vips: &[VrrpInstance]) {
         let is_stable = self
             .supervised_since
@@ -328,8 +325,8 @@ impl VrrpController {
         holders
     }
 
-    /// Writes this node's rank for each VIP that has exactly one holder or is in `added_vips`. For any other VIP, VRRP
-    /// decides by the existing ranks. Also remembers remote holders in `remote_vips`.
+    /// Writes this node's rank for each VIP, and updates `remote_vips`. While a VIP has no holder or several, its rank
+    /// is left unchanged so that VRRP can settle. The VIPs in `added_vips` are exempt from that rule.
     fn update_ranks(
         &mut self,
         vips: &[VrrpInstance],
@@ -357,7 +354,7 @@ impl VrrpController {
                 Some(order) if may_change_rank && !is_postponed => {
                     order.nodes.iter().position(|node| *node == self.fleet.node)
                 }
-                // Without an applicable plan the existing rank stays, but a drain takes effect immediately.
+                // Otherwise keep the existing rank, unless this node is drained. A drain takes effect immediately.
                 _ if is_drained => None,
                 _ => continue,
             };
@@ -397,8 +394,8 @@ impl Reconcile for VrrpController {
         let Some(loaded) = self.fleet.specs.newest() else {
             return Outcome::Idle("there is no spec");
         };
-        // A restored fleet is *on hold*, and must not claim VIPs. Overrides that this node has not received yet may
-        // contain such a hold.
+        // A restored fleet is *on hold*, and must not claim VIPs. The hold is stored in the overrides, so this node may
+        // be unaware of a hold while its overrides are out of date.
         let may_miss_hold = self.fleet.is_behind(DocumentKind::Overrides);
         let first_spec_at = *self.first_spec_at.get_or_insert_with(Instant::now);
         // On hold, an empty spec takes the place of the real one.
@@ -429,7 +426,7 @@ impl Reconcile for VrrpController {
     }
 }
 
-/// Explains why a VIP moved here from `previous`. `recorded` holds the cause that was already reported, if any.
+/// Explains why a VIP moved here from `previous.holder`. `recorded` has the cause that was already reported, if any.
 fn move_cause(
     previous: &RemoteVip,
     hosts: &BTreeMap<NodeId, FailoverHost<IpAddr>>,

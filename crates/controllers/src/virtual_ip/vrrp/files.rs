@@ -1,4 +1,5 @@
-//! The files shared by the agent and keepalived's *supervisor* (`hafleet agent vrrp`), so that each can run alone.
+//! The files through which the agent communicates with the *supervisor* (`hafleet agent vrrp`), the process that runs
+//! keepalived. Either process keeps working while the other is down.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -23,19 +24,18 @@ impl VrrpFiles {
         &self.0
     }
 
-    /// Returns the path of keepalived's configuration, which the agent writes. It is absent if the node can hold no
-    /// VIP.
+    /// Returns the path of keepalived's configuration. The agent removes the file if the node cannot hold any VIP.
     pub(super) fn configuration(&self) -> PathBuf {
         self.0.join("keepalived.conf")
     }
 
-    /// Returns the file in which the supervisor writes how much HAProxy's health adds to the node's VRRP priority.
+    /// Returns the file with the VRRP priority adjustment for HAProxy's health. The supervisor writes it.
     pub(super) fn health_file(&self) -> PathBuf {
         self.0.join("serves")
     }
 
-    /// Returns the file in which the agent writes how much the node's *rank* (its position in the failover order of
-    /// `address`) adds to its VRRP priority.
+    /// Returns the file with the VRRP priority adjustment for this node's *rank*: its position in the failover order of
+    /// `address`. The agent writes it.
     pub(super) fn rank_file(&self, address: IpAddr) -> PathBuf {
         self.0.join(format!("{RANK_FILE_PREFIX}{address}"))
     }
@@ -64,13 +64,13 @@ impl VrrpFiles {
         self.0.join("peers.json")
     }
 
-    /// Returns the path at which the supervisor records, for each VIP, another router that uses the same ID.
+    /// Returns the path at which the supervisor records foreign routers that use the virtual router ID of a VIP.
     pub(super) fn id_conflicts_file(&self) -> PathBuf {
         self.0.join("id-conflicts.json")
     }
 
-    /// Takes the supervisor's lock, which [`hafleet_haproxy::is_in_use`] detects, until the returned file is dropped.
-    /// Fails with [`io::ErrorKind::WouldBlock`] if another supervisor holds the lock.
+    /// Takes the supervisor's lock, and holds it until the returned file is dropped. The agent detects the lock with
+    /// [`hafleet_haproxy::is_in_use`]. Fails with [`io::ErrorKind::WouldBlock`] if another supervisor holds the lock.
     pub(super) fn lock(&self) -> io::Result<fs::File> {
         file::create_dir_all(&self.0)?;
         let lock = file::create(&self.0.join("lock"), file::PUBLIC)?;

@@ -1,8 +1,8 @@
 //! Detects other routers that use the virtual router ID (VRID) of a VIP.
 //!
-//! Before 2.3.3, keepalived ignores the advertisements of such a router. Later versions yield to the router, so that no
-//! node holds the VIP. keepalived's log differs between versions and does not show when a conflict ends, so the
-//! process that supervises keepalived (`hafleet agent vrrp`) reads the advertisements itself.
+//! Before 2.3.3, keepalived ignores the advertisements of such a router. Later versions yield to the router, and no
+//! node then holds the VIP. `hafleet agent vrrp` reads the advertisements itself instead of relying on keepalived's
+//! log, because that log differs between versions and does not show when a conflict ends.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,7 +21,8 @@ const VRRP_PROTOCOL: NonZeroU32 = NonZeroU32::new(112).unwrap();
 const V2_ADVERTISEMENT: u8 = 0x21;
 const V3_ADVERTISEMENT: u8 = 0x31;
 
-/// Shorter conflicts are ignored, because the fleet's own nodes disagree briefly when the spec replaces a VIP.
+/// Shorter conflicts are ignored. When the spec replaces a VIP, the fleet's own nodes briefly advertise different
+/// addresses under the same ID.
 const MIN_CONFLICT_DURATION: Duration = Duration::from_secs(2);
 /// Bounds the work that a flood of packets can cause.
 const MAX_PACKETS_PER_POLL: usize = 1_000;
@@ -43,7 +44,7 @@ struct Conflict {
 }
 
 impl IdConflictDetector {
-    /// Opens a detector for each of `routers`. Those that fail, for example without `CAP_NET_RAW`, are logged and omitted.
+    /// Opens a detector for each of `routers`. Failures, such as a missing `CAP_NET_RAW`, are logged and skipped.
     pub(super) fn for_routers(routers: &[VirtualRouter]) -> Vec<Self> {
         let detectors = routers.iter().filter_map(|router| {
             let log = |error: &io::Error| {
@@ -111,11 +112,11 @@ pub(super) fn poll_all(detectors: &mut [IdConflictDetector]) -> BTreeMap<IpAddr,
     conflicts.collect()
 }
 
-/// Returns the advertisement interval in `packet` if it has `router`'s ID but another version or other addresses
-/// (RFC 9568, section 5.2; RFC 3768, section 5.1).
+/// If `packet` conflicts with `router`, returns the sender's advertisement interval. A packet conflicts if it has the
+/// same VRID, but a different VRRP version or different addresses (RFC 9568, section 5.2; RFC 3768, section 5.1).
 fn conflicting_interval(router: &VirtualRouter, packet: &[u8]) -> Option<Duration> {
     let (message, vip) = match router.address {
-        // Only raw IPv4 sockets include the IP header, whose first byte has its length in 32-bit words.
+        // A raw IPv4 socket also returns the IP header, so skip it. The low four bits give its length in 32-bit words.
         IpAddr::V4(vip) => (
             packet.get(usize::from(packet.first()? & 0x0f) * 4..)?,
             vip.octets().to_vec(),

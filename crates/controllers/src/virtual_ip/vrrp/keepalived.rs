@@ -1,9 +1,10 @@
 //! Renders keepalived's configuration.
 //!
-//! The configuration depends on the spec, the machine's interfaces and the unicast peers, but not on any node's health,
-//! so a failover needs no reload. Priorities change through files whose values keepalived adds to the base priority
-//! (keepalived.conf(5), `track_file`): `serves` for HAProxy's health, and `place-*` for the node's *rank*, which is its
-//! position in a VIP's failover order.
+//! The configuration does not depend on any node's health, so a failover needs no reload. Instead, keepalived reads
+//! priority adjustments from files and adds them to the base priority (keepalived.conf(5), `track_file`):
+//!
+//! - `serves` has the adjustment for HAProxy's health.
+//! - `place-*` has the adjustment for the node's *rank*, which is its position in a VIP's failover order.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -14,7 +15,7 @@ use super::files::VrrpFiles;
 pub(super) const HEALTHY_ADJUSTMENT: &str = "128\n";
 /// The priority adjustment for a node that has no rank for a VIP.
 pub(super) const UNRANKED_ADJUSTMENT: &str = "0\n";
-/// The priority of an unranked node without a healthy HAProxy. With any adjustments, it stays between 1 and 254.
+/// The priority before adjustments. It is chosen so that every adjusted priority is in VRRP's range of 1 to 254.
 const BASE_PRIORITY: u8 = 60;
 
 /// A VIP that this machine can hold.
@@ -44,8 +45,8 @@ pub(super) struct VirtualRouter {
     pub(super) interface: String,
 }
 
-/// Returns the virtual routers in the output of [`render_configuration`]. The supervisor reads them from keepalived's
-/// configuration, because agents of all versions write that file.
+/// Parses the virtual routers from the output of [`render_configuration`]. `hafleet agent vrrp` gets them this way
+/// because it may run beside an agent of any version, and every version writes `keepalived.conf`.
 pub(super) fn virtual_routers_in(configuration: &str) -> Vec<VirtualRouter> {
     let instances = configuration.split("\nvrrp_instance ").skip(1);
     let routers = instances.filter_map(|instance| {
@@ -138,7 +139,6 @@ pub(super) fn render_configuration(
     Ok(text)
 }
 
-/// Renders the lines of a `vrrp_instance` that make it send advertisements by unicast.
 fn render_unicast(Unicast { source, peers }: &Unicast) -> String {
     let peers: String = peers
         .iter()
@@ -172,7 +172,7 @@ mod tests {
     /// keepalived ignores advertisements with another VRRP version or ID. If either differed from what released agents
     /// configure, two nodes would hold the VIP during an upgrade.
     #[test]
-    fn advertisements_have_the_released_format_and_the_given_interval() {
+    fn advertisements_stay_compatible_with_released_agents() {
         let default = FloatingIp::DEFAULT_ADVERT_INTERVAL.duration();
         for (advert_interval, seconds) in [(default, "0.30"), (Duration::from_secs(2), "2.00")] {
             let vip = VrrpInstance {

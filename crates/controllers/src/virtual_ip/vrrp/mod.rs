@@ -1,7 +1,7 @@
 //! VIPs that keepalived moves by VRRP.
 //!
-//! The [`supervisor`] is the process `hafleet agent vrrp`, which runs independently of the agent. It and the agent's
-//! [`controller`] communicate through [`files`]. The [`monitor`] reports VIPs that do not work.
+//! The [`supervisor`] (`hafleet agent vrrp`) runs keepalived independently of the agent. The agent's [`controller`]
+//! communicates with the supervisor through [`files`]. The [`monitor`] reports VIPs that do not work.
 
 pub mod controller;
 mod files;

@@ -22,7 +22,7 @@ use crate::virtual_ip::status::holders_of;
 
 pub const SCHEDULE: Schedule = Schedule::every_ms(1_500);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Fewer consecutive failures are not reported, because a failover or a lost packet can cause them.
+/// The number of consecutive failed probes before a fault is reported. A failover or a lost packet can cause a few.
 const MIN_FAILURES: u32 = 3;
 const MAX_PROBED_PORTS: usize = 4;
 
@@ -47,8 +47,8 @@ impl VipMonitor {
         }
     }
 
-    /// Returns the VIPs whose virtual router ID another router also uses, as recorded by a running
-    /// `hafleet agent vrrp`. Each of `routers` is a VIP and its virtual router ID.
+    /// Returns the conflicts of virtual router IDs that `hafleet agent vrrp` has recorded, if that process is running.
+    /// Each of `routers` is a VIP and its virtual router ID.
     fn id_conflicts(&self, routers: &[(IpAddr, u8)]) -> Vec<(IpAddr, VipFault)> {
         if routers.is_empty() || !is_in_use(self.files.directory()) {
             return Vec::new();
@@ -111,10 +111,10 @@ impl Reconcile for VipMonitor {
     }
 }
 
-/// Returns the holder of `vip` if a probe would be informative: this node is on the VIP's network, and no other problem
-/// already explains a failure.
+/// Returns the holder of `vip`, or `None` if the VIP should not be probed. A probe is useful only if this node is on
+/// the VIP's network, and no known problem would make the probe fail.
 fn holder_to_probe(view: &View, vip: IpAddr) -> Option<NodeId> {
-    // A node's report lists every VIP that the node can hold.
+    // A node's report lists every VIP that the node can hold, which requires being on the VIP's network.
     let is_on_network = view.local_member()?.report.vips.contains_key(&vip);
     let mut holders = holders_of(view, vip);
     let holder = &holders.next()?.report;
@@ -123,7 +123,7 @@ fn holder_to_probe(view: &View, vip: IpAddr) -> Option<NodeId> {
     (is_on_network && is_serving && holders.next().is_none()).then(|| holder.id.clone())
 }
 
-/// Returns the ports on which clients may expect `vip` to respond, given the `listening` addresses of the local HAProxy.
+/// Returns the ports on which clients may expect `vip` to respond. `listening` has the local HAProxy's bind addresses.
 ///
 /// If HAProxy listens neither on the VIP nor on a wildcard address, the spec probably binds the wrong address. The
 /// ports of the other listeners are then probed, so that the mistake is reported.
@@ -167,8 +167,8 @@ async fn probe_port(vip: IpAddr, port: u16) -> Option<VipFault> {
     }
 }
 
-/// Starts a TCP handshake with `address`, and resets it instead of sending the final ACK. HAProxy therefore never accepts
-/// the connection, so the probe is not logged, counted or forwarded to a server.
+/// Starts a TCP handshake with `address`, and resets it instead of sending the final ACK. HAProxy therefore never
+/// accepts the connection, so the probe is not logged, counted or forwarded to a server.
 async fn half_open(address: SocketAddr) -> io::Result<()> {
     let socket = match address {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,
@@ -185,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ports_that_cover_the_vip_are_preferred() {
+    fn listeners_on_the_vip_or_a_wildcard_are_preferred() {
         let ports = |listening: &[&str]| {
             let listening: Vec<_> = listening.iter().map(|text| text.parse().unwrap()).collect();
             ports_to_probe(&listening, [192, 0, 2, 20].into())
