@@ -66,8 +66,9 @@ impl Failure {
 /// The prefixes of hyper and tonic errors for a connection that broke after the request was sent.
 const CONNECTION_ERRORS: [&str; 3] = ["http2 error", "h2 protocol error", "transport error"];
 
-/// The gRPC request fields that have another name on the command line, each with the prefix that replaces it in errors.
-/// The prefix is empty if the argument is positional, or differs between commands.
+/// Pairs of a gRPC request field and an error prefix. Users know these fields by their command-line names, so errors
+/// show the prefix instead of the field name. The prefix is empty if the argument is positional, or if its name differs
+/// between commands.
 const FIELD_PREFIXES: [(&str, &str); 10] = [
     ("account_key_pem", "--account-key: "),
     ("certificate_pem", ""),
@@ -82,13 +83,13 @@ const FIELD_PREFIXES: [(&str, &str); 10] = [
 ];
 
 impl Failure {
-    /// Converts an error about one of the [`FIELD_PREFIXES`]. Returns `None` for any other error.
+    /// Rewrites an error about a field in [`FIELD_PREFIXES`] with that field's prefix. Returns `None` for other errors.
     pub(crate) fn for_renamed_field(status: &Status) -> Option<Self> {
         let [diagnostic] = <[_; 1]>::try_from(diagnostics(status)).ok()?;
         let (_, prefix) = FIELD_PREFIXES
             .iter()
             .find(|(field, _)| *field == diagnostic.path)?;
-        // An error with a line number is about a spec's field of the same name.
+        // A spec can have a field of the same name. Only errors in a spec have a line number.
         let is_request_field = diagnostic.line.is_none();
         is_request_field.then(|| Self::invalid(format_args!("{prefix}{}", diagnostic.message)))
     }
@@ -118,7 +119,7 @@ impl From<&Status> for Failure {
             );
         }
         for diagnostic in diagnostics(status).iter().map(ToString::to_string) {
-            // If there is only one diagnostic, the status message may already consist of it. Do not print it twice.
+            // The status message may be identical to the only diagnostic. Do not print it twice.
             if diagnostic != message {
                 message = format!("{message}\n{diagnostic}");
             }
@@ -150,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn request_fields_are_named_by_their_flags() {
+    fn errors_show_flag_names_instead_of_request_fields() {
         for (field, expected) in [
             ("lasting", "--for: too long"),
             ("rolling_restart.at_a_time", "--at-a-time: too long"),

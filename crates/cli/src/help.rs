@@ -61,7 +61,7 @@ const TOP_LEVEL_EXAMPLES: &[&str] = &[
     "hafleet rollback",
 ];
 
-/// Example command lines, keyed by command path.
+/// Example command lines, keyed by command path, such as `server add`.
 const EXAMPLES: &[(&str, &[&str])] = &[
     (
         "init",
@@ -254,14 +254,13 @@ const EXAMPLES: &[(&str, &[&str])] = &[
     ),
 ];
 
-/// Returns the examples for the command at `path`, such as `server add`.
 pub(crate) fn examples(path: &str) -> &'static [&'static str] {
     let entry = EXAMPLES.iter().find(|(command, _)| *command == path);
     entry.map_or(&[], |(_, examples)| examples)
 }
 
-/// Builds the clap command with customised help. All subcommands accept a global option, but only the command that
-/// defines it lists it.
+/// Builds the clap command with customised help. A global option appears only in the help of the command that defines
+/// it, although all subcommands accept the option.
 pub(crate) fn command() -> Command {
     // Hide the arguments of `block NETWORK`, the older form of `block add NETWORK`.
     let command = Cli::command().mut_subcommand("block", |block| {
@@ -300,8 +299,8 @@ struct GlobalOption {
     option: Arg,
 }
 
-/// Adds examples to the help of `command` and its subcommands, and hides the global options that they inherit. `path`
-/// is the command's path, such as `["server", "add"]`.
+/// Recursively adds examples to the help, and hides inherited global options. `path` lists the subcommand names that
+/// lead to `command`, such as `["server", "add"]`.
 fn customize_help(command: Command, path: &mut Vec<String>, inherited: &[GlobalOption]) -> Command {
     let is_redefined = |id: &clap::Id| {
         command
@@ -337,7 +336,7 @@ fn customize_help(command: Command, path: &mut Vec<String>, inherited: &[GlobalO
         })
 }
 
-/// Returns the text below a command's options: examples, its own closing text, and where to find inherited options.
+/// Returns the text below the options: examples, the command's `after_help`, and a pointer to the inherited options.
 fn help_footer(command: &Command, path: &[String], inherited: &[GlobalOption]) -> String {
     let header_style = *command.get_styles().get_header();
     let mut sections = Vec::new();
@@ -354,7 +353,7 @@ fn help_footer(command: &Command, path: &[String], inherited: &[GlobalOption]) -
     }
     sections.extend(command.get_after_help().map(ToString::to_string));
     if path.is_empty() {
-        // The top-level help ends with its examples.
+        // In the top-level help, put the examples last.
         sections.reverse();
     }
     let mut ancestors: Vec<_> = inherited
@@ -375,7 +374,7 @@ fn help_footer(command: &Command, path: &[String], inherited: &[GlobalOption]) -
     sections.join("\n\n")
 }
 
-/// Returns a global option as the command at `path` shows it: hidden, unless it has a different meaning there.
+/// Hides an inherited option. If the option has a special meaning for the command at `path`, rewords its help instead.
 fn inherited_option(option: Arg, path: &[String]) -> Arg {
     match (path.join(" ").as_str(), option.get_id().as_str()) {
         ("compat update" | "update", "output") => option
@@ -398,7 +397,6 @@ fn overview_template(command: &Command) -> String {
     let width = names.map(|name| name.len()).max().unwrap_or_default();
     let mut text = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
     for (group, names) in GROUPS {
-        // Writing to a `String` cannot fail.
         let _ = writeln!(text, "\n{header_style}{group}:{header_style:#}");
         for name in names {
             let about = command.find_subcommand(name).and_then(Command::get_about);
@@ -416,7 +414,7 @@ fn overview_template(command: &Command) -> String {
     text
 }
 
-/// Adds suggestions of nested commands to an unknown-command error, such as `hafleet node drain` for `hafleet drain`.
+/// Adds suggestions to an unknown-command error. For example, `hafleet drain` suggests `hafleet node drain`.
 pub(crate) fn suggest_nested_commands(error: &mut clap::Error) {
     let Some(ContextValue::String(name)) = error.get(ContextKind::InvalidSubcommand) else {
         return;
@@ -490,7 +488,7 @@ mod tests {
     }
 
     #[test]
-    fn overview_fits_80_columns_and_ends_with_examples() {
+    fn top_level_help_fits_80_columns_and_ends_with_examples() {
         let help = command().render_help().to_string();
         let command_list = help.split("Options for all").next().unwrap();
         let too_long = command_list.lines().find(|line| line.chars().count() > 80);

@@ -1,5 +1,6 @@
-//! Renews the user's client certificate, and provides fallbacks and hints for users who have none. Any agent renews a
-//! certificate during the last third of its lifetime.
+//! Renews the user's client certificate, and helps users who have no valid certificate.
+//!
+//! A certificate can be renewed through any agent during the last third of its lifetime.
 
 use std::fs::File;
 use std::path::Path;
@@ -65,7 +66,7 @@ pub(crate) async fn connect_as_admin(target: &Target) -> Result<Client, Failure>
     Client::connect_as(&credentials, &local_target).await
 }
 
-/// Returns the invoking user's login name for use in a certificate, or `root` if it is not a valid name.
+/// Returns the invoking user's login name. Falls back to `root` if a certificate cannot contain that name.
 pub(crate) fn current_user_name() -> String {
     let names = ["SUDO_USER", "USER"].into_iter();
     let mut names = names.filter_map(|name| std::env::var(name).ok());
@@ -73,10 +74,8 @@ pub(crate) fn current_user_name() -> String {
     name.unwrap_or_else(|| "root".to_owned())
 }
 
-/// Returns a hint that shows how to issue a client certificate into `directory`. There is a hint in two cases:
-///
-/// - `directory` holds an earlier user certificate.
-/// - `directory` holds no certificate, and the caller is root on a node.
+/// Returns a hint with the command that issues a client certificate into `directory`. The command reuses the name and
+/// role of the user certificate in `directory`. If there is no certificate, only root on a node gets a hint.
 pub(crate) fn issue_hint(directory: &Path) -> Option<String> {
     let pem = std::fs::read_to_string(IdentityFiles::from_directory(directory).certificate);
     let old_certificate = pem.ok().and_then(|pem| certificate::parse_pem(&pem).ok());

@@ -8,8 +8,8 @@ use crate::print::Tone;
 /// The text of a table cell, and its severity.
 pub(crate) type TonedCell = (String, Tone);
 
-/// Formats a borderless table in the style of `kubectl get`. Cells wrap to fit `width`; if that is not enough, each row
-/// becomes a key-value list.
+/// Formats a borderless table in the style of `kubectl get`. Cells wrap to fit `width`. If the table is still too wide,
+/// each row is formatted as a key-value list instead.
 pub(crate) fn table(
     header: &[&str],
     rows: &[Vec<TonedCell>],
@@ -36,7 +36,7 @@ pub(crate) fn table(
     let Some(width) = width else {
         return render_trimmed(&table);
     };
-    // The space that pads the last column is trimmed, so the table may be one character wider than `width`.
+    // Allow one extra character, because `render_trimmed` removes the space that pads the last column.
     let available = usize::from(width) + 1;
     let default_padding = 2 * header.len();
     let content_width: usize = column_widths(header, rows, char_count).iter().sum();
@@ -124,7 +124,7 @@ pub(crate) fn wrap(line: &str, indent: usize, width: Option<u16>) -> String {
     for word in words {
         let length = char_count(&word);
         let overflows = column + 1 + length > width;
-        // At or before the indentation, a new line would gain no room.
+        // A new line starts at column `indent`, so it only helps if the current line is already past that column.
         let gains_room = column > indent;
         if overflows && gains_room {
             text.push('\n');
@@ -140,7 +140,7 @@ pub(crate) fn wrap(line: &str, indent: usize, width: Option<u16>) -> String {
     text
 }
 
-/// Splits `line` at spaces, except inside backticks.
+/// Splits `line` at spaces that are not inside backticks.
 fn split_words(line: &str) -> Vec<String> {
     let mut words = Vec::<String>::new();
     let mut in_backticks = false;

@@ -4,10 +4,12 @@
 //! [`client::Client`], writes its result through a [`print::Printer`], and reports errors as a [`failure::Failure`],
 //! which carries the exit status.
 //!
-//! This crate contains no fleet logic. Commands use the gRPC API, except for `pki` (local files), `init`, `adopt` and
-//! some of `support` (the local machine), `agent` (the daemon) and `demo` (a local fleet).
+//! This crate contains no fleet logic. Commands use the gRPC API, with these exceptions:
+//! - `pki` works on local files.
+//! - `init`, `adopt` and parts of `support` work on the local machine.
+//! - `agent` runs the daemon, and `demo` runs a local fleet.
 //!
-//! The binary also runs as its own sandboxed child to process untrusted input. That mode is not a command; see
+//! To process untrusted input, the binary starts a sandboxed copy of itself. That mode has no subcommand; see
 //! [`hafleet_haproxy::sandbox`].
 
 #![cfg_attr(
@@ -67,10 +69,10 @@ const FEATURES: Features = Features {
 /// Runs the command line and returns its exit status.
 ///
 /// The binary re-executes itself in two cases:
-/// - As a sandboxed child, it processes untrusted input without the parent's privileges and secrets. The child returns
-///   before any other initialisation.
-/// - `hafleet agent` calls `exec` on itself, because the allocator's limit on unused memory can only be set in the
-///   environment before the process starts ([`hafleet_kit::memory`]).
+/// - A sandboxed child processes untrusted input without the parent's privileges and secrets. In that child, this
+///   function returns before it initialises anything.
+/// - `hafleet agent` calls `exec` to limit how much unused memory the allocator keeps. That limit is an environment
+///   variable, which must be set before the process starts ([`hafleet_kit::memory`]).
 pub fn main() -> ExitCode {
     if let Some(exit_code) = hafleet_haproxy::sandbox::serve() {
         return exit_code;
@@ -104,8 +106,8 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Prints a clap error and returns its exit status. The monitoring commands follow the Nagios plugin convention, in
-/// which the usual status 2 would mean CRITICAL, so they exit with UNKNOWN instead.
+/// Prints a clap error and returns its exit status. A usage error normally has status 2, but Nagios reads 2 as
+/// CRITICAL. The monitoring commands therefore exit with the Nagios status UNKNOWN instead.
 fn report_usage_error(mut error: clap::Error) -> ExitCode {
     help::suggest_nested_commands(&mut error);
     let arguments = std::env::args_os().map(|argument| argument.to_string_lossy().into_owned());
@@ -186,7 +188,7 @@ async fn run(cli: Cli, printer: Printer) -> Result<(), Failure> {
             write,
             wait,
         }) => {
-            // Both `lasting` fields stand for `--for`, the time after which the drain expires.
+            // `lasting` is the `--for` option: the time after which the drain expires.
             let drain = commands::node_drain::NodeDrainOptions {
                 node,
                 expires_in: lasting.lasting.0,

@@ -1,4 +1,5 @@
-//! The `hafleet` binary. Its code is a library, so that Cargo can start compiling it before the agent's code generation has finished.
+//! The `hafleet` binary. The code lives in a library crate to speed up builds: Cargo can start compiling a library
+//! while it is still generating code for the `agent` crate.
 
 use std::process::ExitCode;
 

@@ -13,7 +13,7 @@ use crate::prompt::ConfirmArgs;
 
 pub(crate) const AGENT_CONFIG_PATH: &str = "/etc/hafleet/agent.toml";
 
-/// The time limit of `--wait` without a value, after a change to the spec. It must be long enough for a whole rollout.
+/// The default value of `--wait` for commands that change the spec. It must be long enough for a whole rollout.
 pub(crate) const DEFAULT_WRITE_WAIT: &str = "15m";
 
 /// Connection options: the agents to contact and the identity to use.
@@ -49,12 +49,11 @@ impl Target {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Output {
     Format(Format),
-    /// A pull request comment. Only `plan` accepts it, so it is not among the possible values of the global option.
+    /// Markdown for a pull request comment. Only `plan` accepts this format, so the general help does not list it.
     Markdown,
     File(PathBuf),
 }
 
-/// Parses `--output`, whose meaning depends on the command; see [`Output`].
 #[derive(Debug, Clone)]
 pub(crate) struct OutputParser;
 
@@ -227,13 +226,13 @@ pub(crate) fn canary_expiry(text: &str) -> Result<Duration, String> {
 
 /// Parses `--for` where an expiry is required. `forever` fails with `no_expiry_error`.
 fn required_expiry(text: &str, no_expiry_error: &str) -> Result<Duration, String> {
-    // Replace the syntax error, which would suggest `forever`.
+    // Use a different syntax error, because the one from `expiry` suggests `forever`.
     let Expiry(duration) = expiry(text).map_err(|_| FOR_SYNTAX.to_owned())?;
     duration.ok_or_else(|| no_expiry_error.to_owned())
 }
 
-/// Moves a `--wait` that has no value behind the positional arguments that follow it, so that `apply --wait shop.yaml`
-/// does not parse the file name as a duration. Arguments after `--` are left alone.
+/// Rewrites `apply --wait shop.yaml` as `apply shop.yaml --wait`, so that clap does not parse the file name as a
+/// duration. Does nothing if `--wait` has a value. Arguments after `--` never move.
 pub(crate) fn move_bare_wait(arguments: &mut [OsString]) {
     let end = arguments.iter().position(|argument| argument == "--");
     let end = end.unwrap_or(arguments.len());
@@ -260,7 +259,8 @@ pub(crate) fn move_bare_wait(arguments: &mut [OsString]) {
 }
 
 /// Returns whether `argument` is a duration or a likely typo of one, such as `30`, `1.5` or an empty shell variable.
-/// Such a typo must be a usage error: as a positional argument, it could be taken for a weight or a revision.
+/// Such a typo must stay the value of `--wait` and cause a usage error. As a positional argument, it could be mistaken
+/// for a weight or a revision.
 fn resembles_duration(argument: &OsStr) -> bool {
     let bytes = argument.as_encoded_bytes();
     bytes.first().is_none_or(u8::is_ascii_digit)

@@ -1,4 +1,5 @@
-//! Prints backtrace offsets on panic, to be resolved later with `addr2line`: debug symbols ship in a separate package.
+//! Prints a backtrace as raw offsets on panic, because the debug symbols ship in a separate package. `addr2line` can
+//! resolve the offsets later.
 
 use std::{fs, panic};
 
@@ -21,7 +22,7 @@ pub(crate) fn install() {
     }));
 }
 
-/// Returns the return addresses on the stack, innermost first. They are not symbolised, which would be slow.
+/// Collects the return addresses on the stack, innermost first. Does not resolve symbols, because that would be slow.
 fn return_addresses() -> Vec<usize> {
     let mut frames = Vec::new();
     backtrace::trace(|frame| {
@@ -31,8 +32,8 @@ fn return_addresses() -> Vec<usize> {
     frames
 }
 
-/// Converts the `frames` that lie within the executable to offsets from its load address. `maps` is the content of
-/// `/proc/PID/maps`, which lists the executable first.
+/// Converts `frames` to offsets from the executable's load address, and drops frames outside the executable. `maps` is
+/// the content of `/proc/PID/maps`, which lists the executable first.
 fn executable_offsets(frames: &[usize], maps: &str) -> Vec<String> {
     // Parse each line into its start address, end address and file path.
     let mappings = maps.lines().filter_map(|line| {

@@ -1,7 +1,7 @@
 //! Prints results as tables, JSON or YAML.
 //!
-//! All output goes through this module, which escapes control characters, because much of the text is untrusted and
-//! could otherwise control the terminal. A test checks that no other module writes to stdout or stderr.
+//! This module escapes control characters, because much of the text is untrusted and could otherwise control the
+//! terminal. All output must go through this module; a test checks that no other module writes to stdout or stderr.
 
 use std::hash::{BuildHasher as _, Hasher as _, RandomState};
 use std::io::{self, IsTerminal as _, Write as _};
@@ -19,8 +19,8 @@ const MAX_LIST_ITEMS: usize = 10;
 
 const ESCAPE: &str = "\u{1b}";
 
-/// A random stand-in for [`ESCAPE`] in the escape sequences that this module generates. [`sanitize`] neutralises every
-/// real escape character, and then turns the stand-in back into one. Untrusted text cannot guess the stand-in.
+/// A random placeholder for [`ESCAPE`], used in the escape sequences that this module generates. [`sanitize`] replaces
+/// the placeholder with `ESCAPE`, and neutralises every other `ESCAPE`. Untrusted text cannot guess the placeholder.
 static TRUSTED_ESCAPE: LazyLock<String> = LazyLock::new(|| {
     format!(
         "{ESCAPE}{:016x}",
@@ -51,7 +51,6 @@ impl Printer {
         self.format
     }
 
-    /// Returns whether the output is text instead of JSON or YAML.
     pub(crate) fn is_human_readable(self) -> bool {
         self.format == Format::Table
     }
@@ -123,7 +122,7 @@ pub(crate) fn sanitize_line(text: &str) -> String {
     escape_control(text, &[]).into_owned()
 }
 
-/// Joins the first [`MAX_LIST_ITEMS`] items with commas, and counts the rest.
+/// Joins the first [`MAX_LIST_ITEMS`] items with commas, and appends the number of omitted items.
 pub(crate) fn truncated_list(items: &[String]) -> String {
     hafleet_kit::abridged(items.iter().map(|item| sanitize_line(item)), MAX_LIST_ITEMS)
 }
@@ -133,7 +132,7 @@ pub(crate) fn line(text: &str) -> Result<(), Failure> {
     line_if_open(text).map(drop)
 }
 
-/// Like [`line`], but returns whether stdout is still open, so that a streaming command exits with its reader.
+/// Like [`line`], but returns whether stdout is still open. A streaming command should exit once stdout is closed.
 pub(crate) fn line_if_open(text: &str) -> Result<bool, Failure> {
     write_raw_line(&sanitize(text))
 }
@@ -153,11 +152,11 @@ pub(crate) fn file_if_open(text: &str) -> Result<bool, Failure> {
 
 pub(crate) fn clear_screen() -> Result<(), Failure> {
     // Move the cursor home, erase the screen, and move the cursor home again.
-    // `join` puts an escape before each code, including the first, which follows an empty string.
+    // The leading empty string makes `join` put an escape before the first code too.
     line(&["", "[H", "[2J", "[H"].join(&TRUSTED_ESCAPE))
 }
 
-/// Writes `text`, unsanitised, and exactly one final newline to stdout. Returns `false` if the reader has closed it.
+/// Writes unsanitised `text` to stdout, ending with exactly one newline. Returns `false` if stdout is closed.
 fn write_raw_line(text: &str) -> Result<bool, Failure> {
     let text = text.trim_end_matches('\n');
     match writeln!(io::stdout().lock(), "{text}") {

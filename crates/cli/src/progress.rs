@@ -1,4 +1,4 @@
-//! Progress reporting on stderr: a spinner on a terminal, plain lines elsewhere.
+//! Progress reporting on stderr. A terminal gets a spinner. Without a terminal, each message is a *plain line*.
 
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
@@ -10,20 +10,19 @@ use crate::print::{is_dumb_terminal, note, sanitize_line, stderr_is_terminal};
 /// The minimum interval between two plain lines that differ only in counters or other details.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(30);
 
-/// A record of the lines printed without a spinner, used to keep repetitions out of CI logs.
+/// The plain lines printed so far. This record keeps repeated lines out of CI logs.
 #[derive(Debug, Default)]
 struct Log {
-    /// Every line that was printed.
     lines: HashSet<String>,
-    /// The time at which each line was last printed, keyed by its text without counters.
+    /// The time at which each line was last printed. The key is the line without its numbers.
     printed_at: HashMap<String, Instant>,
     /// The most recently printed line.
     last: String,
 }
 
 impl Log {
-    /// Returns whether to print `line`, and records it if so. A line is suppressed if it was printed before, or if it
-    /// differs only in its numbers from a line that was printed within [`UPDATE_INTERVAL`].
+    /// Returns whether to print `line`, and records it if so. An identical line is never printed twice. Lines that
+    /// differ only in their numbers are printed at most once per [`UPDATE_INTERVAL`].
     fn should_print(&mut self, line: &str, now: Instant) -> bool {
         let without_numbers = strip_numbers(line);
         let previous = self.printed_at.get(&without_numbers);
@@ -53,7 +52,6 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    /// Starts the indicator. On a terminal each message replaces the previous one; elsewhere each gets its own line.
     pub(crate) fn start(message: impl Into<String>) -> Self {
         let bar = (stderr_is_terminal() && !is_dumb_terminal()).then(|| {
             let bar = ProgressBar::new_spinner();
@@ -83,7 +81,8 @@ impl Progress {
         }
     }
 
-    /// Updates a detail of the message, such as the remaining nodes. Skipped if a plain line was printed recently.
+    /// Like [`Self::set_message`], but for minor changes, such as a shorter list of pending nodes. Does nothing if any
+    /// plain line was printed within [`UPDATE_INTERVAL`].
     pub(crate) fn update(&mut self, detail: String) {
         let mut times = self.log.printed_at.values();
         if times.all(|printed_at| printed_at.elapsed() >= UPDATE_INTERVAL) {

@@ -1,7 +1,7 @@
 //! Interactive confirmation prompts.
 //!
-//! All commands follow one rule: a change needs confirmation if it affects clients or is irreversible. The exception
-//! is a change that the command reverts before clients are affected.
+//! A command must request confirmation if its change affects HAProxy's clients or is irreversible. No confirmation is
+//! needed if the command would revert a bad change before it affects clients.
 
 use std::io::{self, IsTerminal as _};
 
@@ -65,7 +65,6 @@ pub(crate) fn is_confirmed(question: &str) -> bool {
 
 /// Prompts for one line of input. Returns `None` at the end of stdin.
 pub(crate) fn read_line(question: &str) -> Option<String> {
-    // The answer is read even if the prompt could not be written.
     print::write_stderr(question);
     let mut answer = String::new();
     let length = io::stdin().read_line(&mut answer).ok()?;

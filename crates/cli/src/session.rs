@@ -1,7 +1,8 @@
 //! Saves the result of `hafleet login`, called a *session*, in the user's identity directory.
 //!
 //! Every identity directory has a certificate, its key and the root CA as PEM files. A session also has `login.json`,
-//! which lets later commands find the fleet. A sign-in may replace an earlier session, but no other identity.
+//! which lets later commands find the fleet. A sign-in may overwrite an earlier session, but never an identity that was
+//! created in another way.
 
 use std::fs::File;
 use std::path::Path;
@@ -26,7 +27,7 @@ pub(crate) struct LoginSettings {
     /// The default for `--endpoint`.
     pub endpoints: Vec<String>,
     pub provider: String,
-    /// The arguments that selected the source of the token, such as `--device`.
+    /// The `login` arguments that selected how to obtain the ID token, such as `--device`.
     pub arguments: Vec<String>,
 }
 
@@ -47,7 +48,6 @@ pub(crate) struct Session<'a> {
 }
 
 impl Session<'_> {
-    /// Saves the session in `directory`, replacing an earlier session but no other identity.
     pub(crate) fn save(&self, directory: &Path) -> Result<(), Failure> {
         let context = || directory.display().to_string();
         file::create_dir_all(directory).with_context(context)?;
@@ -69,13 +69,15 @@ impl Session<'_> {
     }
 }
 
-/// Fails if `directory` holds an identity that `hafleet login` did not create, even an expired or damaged one.
+/// Fails if `directory` holds an identity that `hafleet login` did not create. Even an expired or damaged identity is
+/// protected.
 pub(crate) fn ensure_replaceable(directory: &Path) -> Result<(), Failure> {
     let files = IdentityFiles::from_directory(directory);
     let exists = |path: &Path| path.symlink_metadata().is_ok();
     let is_replaceable = match exists(&files.certificate) {
         true => is_signed_in(directory),
-        // An interrupted first sign-in can leave a key without a certificate, but it writes the settings before the key.
+        // A key without a certificate may be left over from an interrupted sign-in. In that case the settings file
+        // exists too, because `save` writes it before the key.
         false => !exists(&files.key) || exists(&directory.join(SETTINGS_FILE)),
     };
     if is_replaceable {
@@ -131,17 +133,17 @@ mod tests {
         // The root CA alone is not an identity.
         write("ca.pem", "");
         ensure_replaceable(directory).unwrap();
-        // A key may belong to another identity, unless the settings show that an interrupted sign-in wrote it.
+        // A key alone may belong to another identity. A settings file shows that an interrupted sign-in wrote the key.
         write("key.pem", "");
         ensure_replaceable(directory).unwrap_err();
         write(SETTINGS_FILE, "{}");
         ensure_replaceable(directory).unwrap();
-        // A damaged certificate cannot be recognised as a session's.
+        // A damaged certificate may belong to another identity.
         write("cert.pem", "damaged");
         ensure_replaceable(directory).unwrap_err();
 
-        // `pki issue` can replace an expired session with an ordinary certificate while a sign-in waits for the browser.
-        // `save` must therefore check the directory again.
+        // `save` must check the directory again: while a sign-in waits for the browser, `pki issue` can replace the old
+        // session with an ordinary certificate.
         let root_ca = RootCa::create(FleetName::new("shop").unwrap()).unwrap();
         let request = IssueRequest::new(Principal::User {
             name: UserName::new("ada").unwrap(),

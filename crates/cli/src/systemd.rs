@@ -69,8 +69,8 @@ pub(crate) fn systemctl(arguments: &[&str]) -> Result<(), Failure> {
     Err(Failure::new(Exit::Failed, message))
 }
 
-/// Returns the path of this binary, for the `ExecStart` of a new agent unit. Returns `None` if no unit is to be
-/// installed, because it exists or the machine has no systemd.
+/// Returns the path of this binary, for the `ExecStart` of a new agent unit. Returns `None` if the unit already exists
+/// or the machine has no systemd.
 ///
 /// # Errors
 /// Fails if non-root users can replace the binary, or if its path would need escaping in a unit file.
@@ -151,7 +151,7 @@ pub(crate) fn agent_user() -> Option<(u32, u32)> {
         .map(|user| (user.uid, user.gid))
 }
 
-/// Makes the agent unit's user the owner of `directory` and its files, so that the agent can read and renew them.
+/// Gives the agent's user ownership of `directory` and its files, so that the agent can read and replace the files.
 /// Does nothing if the agent runs as root, or if `directory` cannot be listed.
 pub(crate) fn chown_to_agent(directory: &Path) -> Result<(), Failure> {
     let Some((uid, gid)) = agent_user() else {
@@ -196,7 +196,7 @@ pub(crate) async fn start_agent() -> Result<(), Failure> {
     let progress = Progress::start("waiting for the agent to join the fleet");
     let deadline = tokio::time::Instant::now() + JOIN_TIMEOUT;
     loop {
-        // The agent sets this text with sd_notify; it must match the agent's `daemon::notify`.
+        // The agent sets this text with sd_notify. The strings below must match those in the agent's `daemon::notify`.
         let status = property(AGENT_UNIT, "StatusText");
         // Older agents report "nobody leads".
         let is_leaderless = status.contains("no leader") || status.contains("nobody leads");

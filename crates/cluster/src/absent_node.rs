@@ -9,7 +9,7 @@ pub struct AbsentNode {
     /// The node ID, or the configured address of a seed that has never been reached.
     pub name: String,
     pub reason: String,
-    /// The time since the node was last seen, if it ever was.
+    /// `None` if the node was never seen.
     pub last_seen_ago: Option<Duration>,
 }
 
@@ -46,7 +46,6 @@ pub(crate) fn format_list(absent: &[AbsentNode]) -> String {
     }
 }
 
-/// Formats a duration in whole seconds, minutes or hours.
 fn format_duration(duration: Duration) -> String {
     let seconds = duration.as_secs();
     match seconds {

@@ -11,9 +11,9 @@ use crate::view::{PeerObservation, SeedShortfall};
 
 #[derive(Debug, Default)]
 pub(crate) struct SeedStatus {
-    /// The seeds that have never been reached. Each of them may be a node, so each counts as a dead member.
+    /// The seeds that have never been reached. Each counts as a dead member, because a node may exist at that address.
     pub(crate) unreached_seeds: Vec<String>,
-    /// Set if too few seeds are live for any quorum.
+    /// Set unless a majority of the seeds is live. While it is set, this node has no quorum.
     pub(crate) seed_shortfall: Option<SeedShortfall>,
 }
 
@@ -23,7 +23,7 @@ impl SeedStatus {
         observations: &BTreeMap<NodeId, PeerObservation>,
         inputs: &MembershipInputs,
     ) -> Self {
-        // Identify a seed by the node that responded there, because that node may advertise a different address.
+        // Prefer the node that responded at the seed's address, because that node may advertise a different address.
         let observation_at = |address: SocketAddr| {
             let link = inputs.links.get(&address);
             let peer = link.and_then(|link| link.peer.as_ref());
@@ -41,7 +41,7 @@ impl SeedStatus {
         let seed_count = inputs.seeds.len();
         let is_local_node_a_seed = inputs.seeds.unmatched(is_local).len() < seed_count;
         let unreachable = inputs.seeds.unmatched(is_live);
-        // The list of seeds may omit this node, in which case this node is added to the total.
+        // This node counts towards the total even if it is not listed as a seed.
         let total = seed_count + usize::from(!is_local_node_a_seed);
         let lacks_majority = unreachable.len() * 2 >= total;
         Self {
@@ -64,7 +64,7 @@ mod tests {
         SocketAddr::from(([192, 0, 2, number], 7400))
     }
 
-    /// Evaluates the `seeds` of node 1, which has reached the nodes in `reached`, of which those in `live` are up.
+    /// Evaluates the `seeds` of node 1. Node 1 knows the nodes in `reached`, and the nodes in `live` are up.
     fn evaluate_seeds(seeds: &[u8], reached: &[u8], live: &[u8]) -> SeedStatus {
         let id = |number: u8| NodeId::new(format!("n{number}")).unwrap();
         let observation = |number: u8| PeerObservation {
@@ -107,7 +107,7 @@ mod tests {
         };
         assert_eq!(shortfall(evaluate_seeds(&[1, 2, 3], &[2], &[2])), None);
         assert_eq!(shortfall(evaluate_seeds(&[1, 2, 3], &[2, 3], &[])), Some(2));
-        // Only live seeds count, because the other side of a partition may have the remaining seeds.
+        // Live nodes that are not seeds do not count, because most seeds may be on the other side of a partition.
         let live_nodes = [2, 4, 5, 6, 7];
         assert_eq!(
             shortfall(evaluate_seeds(&[2, 3, 8], &live_nodes, &live_nodes)),

@@ -1,4 +1,4 @@
-//! Time sources. Only displayed timestamps and the generation number use the wall clock; both tolerate a wrong clock.
+//! Time sources. The wall clock may be wrong, so it is used only for displayed timestamps and the generation number.
 
 use std::fmt;
 use std::sync::Arc;

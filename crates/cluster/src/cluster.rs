@@ -1,4 +1,7 @@
 //! [`Cluster`], the handle through which the rest of the agent uses this crate, and its errors.
+//!
+//! The *driver* is the cluster's main loop. A revision consists of a *header* (its metadata) and a *body* (its text).
+//! A revision is *committed* once a quorum has accepted it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -32,7 +35,6 @@ use crate::write::{
     ConfirmedRevision, Expect, ReplicationStatus, WriteError, WriteReceipt, WriteRequest, Writer,
 };
 
-/// The timeout for requesting an encryption key from one member.
 const KEY_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a stopping leader waits for its successor to take over.
@@ -66,18 +68,17 @@ pub enum ClusterError {
     Store(#[from] StoreError),
     #[error("gossip stopped: {reason}")]
     Gossip { reason: String },
-    /// The driver task (the cluster's main loop) exited or panicked.
+    /// The driver task exited or panicked.
     #[error("the cluster task stopped: {reason}")]
     Driver { reason: String },
-    /// Peers know a higher generation (`found`) of this node than that of the running agent (`own`), and therefore
-    /// ignore the agent.
+    /// Peers ignore this agent, because they have seen a higher generation (`found`) than its own (`own`).
     #[error(
         "the fleet knows a newer generation of this node ({found}; this run is {own}) and ignores \
          this run: a restart selects a higher generation. If this recurs, two agents share this node \
          ID"
     )]
     NewerGeneration { found: u64, own: u64 },
-    /// Another node forged gossip state in the name of this agent's current generation.
+    /// Another node forged gossip state with this agent's node ID and generation.
     #[error(
         "another node forged gossip about this node, so the fleet ignores this run until the agent \
          restarts. The preceding warnings name the peer that relayed it; find the node that forged \
@@ -102,13 +103,13 @@ pub struct EraseSummary {
 
 /// A handle to this node's membership in the fleet.
 ///
-/// Cloning is cheap. Dropping the last clone stops the tasks without notice, which looks like a crash to the peers.
+/// Cloning is cheap. Dropping the last clone stops the background tasks without notifying the peers, as in a crash.
 #[derive(Clone, Debug)]
 pub struct Cluster {
     shared: Arc<Shared>,
 }
 
-/// The state behind a [`Cluster`]. Dropping it stops the tasks, which hold their own references to the components.
+/// The state behind a [`Cluster`]. The background tasks do not keep it alive, so dropping it can cancel them.
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) documents: Arc<Documents>,
@@ -121,7 +122,7 @@ pub(crate) struct Shared {
     pub(crate) network: Arc<dyn Network>,
     pub(crate) view: watch::Receiver<Arc<View>>,
     pub(crate) failure: watch::Receiver<Option<Arc<ClusterError>>>,
-    /// The task that supervises the *driver*, the cluster's main loop. [`Cluster::shutdown`] takes and awaits it.
+    /// The task that supervises the driver. [`Cluster::shutdown`] takes and awaits it.
     pub(crate) supervisor_task: Mutex<Option<JoinHandle<()>>>,
     pub(crate) stop: CancellationToken,
 }
@@ -172,7 +173,7 @@ impl Cluster {
         self.shared.view.clone()
     }
 
-    /// Returns the check that keeps a starting node from accepting documents until it has the revocation lists.
+    /// Returns the startup check for revocation lists. The node accepts no documents until this check has finished.
     pub fn revocation_check(&self) -> &StartupRevocationCheck {
         self.shared.documents.revocation_check()
     }
@@ -208,7 +209,7 @@ impl Cluster {
         });
     }
 
-    /// Makes this node ineligible to lead for `reason`, typically before it leaves. `None` makes it eligible again.
+    /// Makes this node ineligible to lead, typically before it leaves. A `reason` of `None` makes it eligible again.
     pub fn resign(&self, reason: Option<&str>) {
         self.shared.local_report.resign(reason.map(str::to_owned));
     }
@@ -225,7 +226,8 @@ impl Cluster {
 
     /// Records a term that was found outside the cluster, such as in a DNS ownership record.
     ///
-    /// If this node leads a lower term, it then claims a term above `term`. An implausibly high term is ignored.
+    /// If this node is the leader of a lower term, it claims a new term above `term`. An implausibly high `term` is
+    /// ignored.
     ///
     /// # Errors
     /// Fails if the term cannot be persisted, in which case it has no effect.
@@ -240,7 +242,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Returns whether a quorum confirms, now, that this node leads `term` (invariant I21).
+    /// Polls the peers, and returns whether a quorum confirms that this node is the leader of `term` (invariant I21).
     ///
     /// Call this before changing an external system. [`View::has_quorum`] is not sufficient, because it keeps counting
     /// unreachable peers for several seconds after a partition. A peer that has promised a later term to another node
@@ -249,11 +251,11 @@ impl Cluster {
         self.shared.writer.confirm_term(term).await
     }
 
-    /// Fetches the committed revisions that this node missed before it became the leader. Call this before reading
-    /// documents in order to handle a request as the leader.
+    /// Fetches the committed revisions that this node missed before it became the leader. The leader should call this
+    /// before it reads documents to handle a request. Does nothing on a follower or without a quorum.
     ///
-    /// Makes one attempt per term, which takes at most [`Timing::push_timeout`](crate::Timing::push_timeout), and does
-    /// nothing on a follower or without a quorum. Failures are only logged: a write never builds on a stale revision.
+    /// Makes one attempt per term, limited to [`Timing::push_timeout`](crate::Timing::push_timeout). A failure is only
+    /// logged. This is safe, because [`Cluster::write`] does its own check for newer revisions.
     pub async fn catch_up(&self) {
         self.shared.writer.catch_up().await;
     }
@@ -269,7 +271,7 @@ impl Cluster {
 
     /// Returns the nodes that have stored a revision, according to their acknowledgements and gossip.
     ///
-    /// Waits up to `max_wait` for the revision to be *committed* (accepted by a quorum), because gossip may lag.
+    /// Gossip may lag, so this waits up to `max_wait` for the revision to appear committed.
     pub async fn replication_status(
         &self,
         kind: DocumentKind,
@@ -294,9 +296,9 @@ impl Cluster {
 
     /// Tries to commit `newest`. Returns the resulting revision and its replication status, which may be uncommitted.
     ///
-    /// Unless all members have stored it, a revision from an earlier term counts as committed only after a descendant
-    /// from the current term is committed. If `newest` is not known to be committed, the leader therefore writes the
-    /// same body as a new revision by `author`.
+    /// A quorum is not enough to commit a revision from an earlier term. Either all members must store that revision,
+    /// or the leader must commit a descendant in the current term. If `newest` is not known to be committed, this
+    /// method writes such a descendant, with the same body and the given `author`.
     pub async fn ensure_committed(
         &self,
         newest: &Document,
@@ -338,8 +340,9 @@ impl Cluster {
         }
     }
 
-    /// Assigns the random ID that distinguishes this fleet's documents (invariant I14), by rewriting the newest spec as
-    /// `author`. Does nothing unless there is a spec, this node leads and [`View::can_generate_fleet_id`] holds.
+    /// Assigns the random fleet ID (invariant I14) by rewriting the newest spec as `author`.
+    ///
+    /// Does nothing unless a spec exists, this node is the leader, and [`View::can_generate_fleet_id`] returns `true`.
     ///
     /// # Errors
     /// See [`Cluster::write`]. The caller should retry.
@@ -353,7 +356,6 @@ impl Cluster {
             return Ok(());
         };
         if let Some(fleet_id) = spec.header().fleet_id {
-            // The spec already carries a fleet ID, so it needs no rewrite.
             return self.record_fleet_id_if_committed(&spec, fleet_id).await;
         }
         // The writer generates a fleet ID and adds it to the new revision.
@@ -369,7 +371,7 @@ impl Cluster {
         self.write(rewrite).await.map(drop)
     }
 
-    /// Persists `fleet_id` as this node's fleet ID, if the node has none and `spec`, which carries it, is committed.
+    /// Persists the `fleet_id` from `spec` once `spec` is committed. Never replaces an existing fleet ID.
     async fn record_fleet_id_if_committed(
         &self,
         spec: &Document,
@@ -401,7 +403,7 @@ impl Cluster {
         self.shared.documents.revision(kind, revision)
     }
 
-    /// Returns the revisions that lost a conflict anywhere in the fleet, lowest first. They replicate to every node.
+    /// Returns a document's conflicts, lowest revision first. Conflicts are replicated, so they can come from any node.
     pub fn conflicts(&self, kind: DocumentKind) -> Arc<[Conflict]> {
         self.shared.documents.conflicts(kind)
     }
@@ -455,8 +457,8 @@ impl Cluster {
         false
     }
 
-    /// Erases the bodies of `kind` that match `should_erase`, except the newest revision's, and removes all traces of
-    /// them from the store file. Their headers remain in the history and the conflicts.
+    /// Erases the bodies of `kind` that match `should_erase`, and removes all traces of them from the store file. The
+    /// newest revision is never erased. All headers remain in the history and the conflicts.
     ///
     /// # Errors
     /// Fails if the store cannot be read or written. Bodies that were already erased stay erased.
@@ -467,8 +469,8 @@ impl Cluster {
     ) -> Result<EraseSummary, StoreError> {
         let documents = Arc::clone(&self.shared.documents);
         let erase = move || {
-            // Look for missing bodies first. Otherwise a body that arrives just after the erasure would be neither
-            // erased nor reported.
+            // Check for missing bodies before erasing. In the opposite order, a body could arrive between the two
+            // steps. That body would not be erased, and `is_backfill_pending` would be false.
             let is_backfill_pending = !documents.missing(kind)?.is_empty();
             let bodies = documents.erase_bodies(kind, should_erase)?;
             Ok(EraseSummary {
@@ -505,14 +507,14 @@ impl Cluster {
         self.shared.inbox.rejected_frames()
     }
 
-    /// Names a successor and waits for it to take over, or resigns after [`HANDOVER_TIMEOUT`]. Concurrent writes block
-    /// until this node has stepped down.
+    /// Names a successor and waits for it to take over. After [`HANDOVER_TIMEOUT`], resigns instead. Concurrent writes
+    /// block until this node has stepped down.
     async fn hand_over(&self) {
         let _write_guards = self.shared.writer.block_writes().await;
         self.shared.local_report.hand_over();
         let mut view = self.view();
         let has_stepped_down = |view: &Arc<View>| !view.leadership.is_leader();
-        // A closed view channel means that the cluster has stopped, so it also ends the wait.
+        // `wait_for` also returns if the cluster has stopped. No handover is needed in that case.
         if timeout(HANDOVER_TIMEOUT, view.wait_for(has_stepped_down))
             .await
             .is_ok()
@@ -522,17 +524,16 @@ impl Cluster {
         tracing::info!(
             "no successor has taken over yet; the other nodes will elect a leader after this node stops"
         );
-        // Step down anyway: if a successor takes over late, a write in the old term would stay on this node alone.
+        // Step down anyway. The successor may still take over, and a later write on this node would not be replicated.
         self.resign(Some("its agent is stopping"));
         let _ = view.wait_for(has_stepped_down).await;
     }
 
-    /// Hands over leadership, announces the shutdown so that peers notice immediately, and stops all tasks and
-    /// services.
+    /// Hands over leadership, announces the shutdown to the peers, and stops all tasks and services.
     pub async fn shutdown(&self) {
         let is_leader = self.shared.view.borrow().leadership.is_leader();
         if is_leader {
-            // Bound the handover: it waits for pending writes and a membership refresh, which a hung disk would block.
+            // The handover needs a timeout, because a hung disk would block the writes and view updates that it awaits.
             let _ = timeout(2 * HANDOVER_TIMEOUT, self.hand_over()).await;
         }
         self.shared.local_report.update(|facts| {
@@ -543,7 +544,7 @@ impl Cluster {
         tokio::time::sleep(LEAVE_ANNOUNCEMENT_DELAY).await;
         self.shared.stop.cancel();
         if let Some(supervisor_task) = self.shared.supervisor_task.lock().await.take() {
-            // The cancellation stops the task. Its only error is a panic, which has already been reported.
+            // The only possible error is a panic, which has already been reported.
             let _ = supervisor_task.await;
         }
     }

@@ -17,7 +17,6 @@ pub const HISTORY_LIMIT: usize = 1000;
 /// The default for [`ClusterConfig::history_bytes`]: two document bodies of the maximum size.
 pub const HISTORY_BYTES: usize = 2 * MAX_BODY_LEN;
 
-/// A function that extracts the set of removed nodes from the overrides document.
 pub type RemovedNodesParser = fn(&Document) -> Option<BTreeSet<NodeId>>;
 
 /// This node's document encryption keys. The cluster transfers them between nodes as opaque strings.
@@ -37,13 +36,13 @@ pub struct ClusterConfig {
     pub address: SocketAddr,
     /// The address at which clients reach this node's HAProxy.
     pub data_address: IpAddr,
-    /// The addresses that may be published in DNS, as far as they are known at startup.
+    /// This node's addresses that may be published in DNS. Includes only those that are known at startup.
     pub addresses: BTreeMap<NodeAddress, IpAddr>,
     /// All ports on which the agent listens.
     pub ports: BTreeSet<u16>,
     /// This node's weight in weighted DNS records.
     pub weight: u8,
-    /// Whether this node is a witness, which runs no HAProxy.
+    /// Whether this node is a witness, which counts towards the quorum but runs no HAProxy.
     pub is_witness: bool,
     /// The EC2 instance that this node runs on, if known.
     pub instance: Option<InstanceName>,
@@ -51,29 +50,29 @@ pub struct ClusterConfig {
     pub version: String,
     /// The public key with which peers encrypt (*seal*) secrets for this node.
     pub sealing_key: Option<String>,
-    /// The source of the keys that peers may request. Without it, this node responds that it has none.
+    /// The source of the encryption keys that peers may request. If `None`, this node shares no keys.
     pub key_provider: Option<Arc<dyn KeyProvider>>,
     /// The `host:port` addresses used to discover the fleet. They are re-resolved periodically.
     pub seeds: Vec<String>,
     pub timing: Timing,
-    /// How long a removed node is remembered. If a starting node has seen none of the other members for this long, it
-    /// treats its stored list of members as outdated.
+    /// How long a removed node is remembered. This is also the maximum age of the stored member list: a starting node
+    /// treats that list as outdated if it has not seen any other member for this long.
     pub member_retention: Duration,
-    /// Extracts from the overrides the nodes that have left, been forgotten or been terminated. If it returns `None`
-    /// for an unreadable document, the previous set remains in effect.
+    /// The parser that reads the set of removed nodes from the overrides. It returns `None` for an unreadable document,
+    /// and the previous set then remains in effect.
     pub parse_removed: RemovedNodesParser,
     /// The number of revisions retained per document, at least 1.
     pub history_limit: usize,
     /// Whether the node rejects documents from peers until
     /// [`Cluster::revocation_check`](crate::Cluster::revocation_check) has finished.
     pub requires_revocation_check: bool,
-    /// The size limit for each document's history, and separately for its conflicts. The newest revision is retained
-    /// regardless of its size, and older revisions keep at least their headers.
+    /// The size limit for each document's history. The same limit applies separately to the document's conflicts. Old
+    /// revisions over the limit lose their text but keep their metadata. The newest revision is always kept whole.
     pub history_bytes: usize,
 }
 
 impl ClusterConfig {
-    /// Creates a configuration with no seeds, the default timing and limits, and HAProxy on the IP of `address`.
+    /// Creates a configuration with default values and no seeds. `data_address` defaults to the IP of `address`.
     pub fn new(fleet: FleetName, node_id: NodeId, address: SocketAddr) -> Self {
         Self {
             fleet,
@@ -105,21 +104,22 @@ impl ClusterConfig {
 /// The defaults are based on measurements; see the sections on gossip and election in `docs/contributing/design.md`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timing {
-    /// The interval between gossip rounds. From missing heartbeats alone, the phi accrual failure detector (threshold 8)
-    /// needs about five intervals to declare a node dead.
+    /// The interval between gossip rounds. The *failure detection time* is about five intervals: the phi accrual
+    /// detector (threshold 8) needs that long to declare a node dead when its heartbeats stop.
     pub gossip_interval: Duration,
-    /// How long leadership must be vacant before a node claims it, after startup or after the leader went silent. Must
-    /// be at least the failure detection time.
+    /// How long the fleet must be leaderless before a node claims leadership. Applies after startup and after the
+    /// leader's heartbeats stop. Must be at least the failure detection time.
     pub election_delay: Duration,
-    /// The election delay if the connection to the leader is lost, its heartbeats have stopped, and a majority is still
-    /// connected. It counts from the loss of the connection, and must be at least the failure detection time.
+    /// A shorter election delay for a leader that is both disconnected and missing heartbeats. Applies only while this
+    /// node is connected to a majority. Starts at the disconnection. Must be at least the failure detection time.
     pub unreachable_election_delay: Duration,
     /// The election delay if the leader is known to be gone, because its port refuses connections or it announced its
     /// shutdown.
     pub fast_election_delay: Duration,
-    /// The delay before this node tries to replace an unreachable leader, per node that precedes it in election order.
+    /// The gap between the nodes' attempts to replace an unreachable leader. A node waits this long for each node that
+    /// precedes it in election order.
     pub succession_stagger: Duration,
-    /// The longest that this node's main loop may be paused before its earlier observations of peers count as stale.
+    /// The longest tolerated pause of this node's main loop. After a longer pause, its observations of peers are stale.
     pub stall_threshold: Duration,
     /// How long a write waits for each peer to store it.
     pub push_timeout: Duration,

@@ -1,9 +1,9 @@
-//! The cluster's main loop. It collects gossip and connection state, *refreshes* (recomputes) [`Membership`] from them,
-//! and publishes the resulting [`View`] to this agent and this node's [`Facts`] (its gossip state) to its peers.
+//! The cluster's main loop. Each *refresh* recomputes [`Membership`] from gossip and connection state. The refresh then
+//! publishes a [`View`] to the rest of this agent, and gossips this node's state ([`Facts`]) to its peers.
 //!
 //! Chitchat is the gossip library, and a *link* is a persistent connection to a peer. A *large* fleet has more than
 //! [`MAX_FULL_MESH_NODES`] nodes. In such a fleet, only the *hubs* (the leader and its likely successors) have links to
-//! all nodes.
+//! all nodes. A hub advertises an unreachable node as *gone*, so that the other nodes learn of the failure.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::SocketAddr;
@@ -35,8 +35,8 @@ use crate::view::{LinkState, Member, View};
 const COALESCE_WINDOW: Duration = Duration::from_millis(2);
 /// The amount that each member adds to [`COALESCE_WINDOW`], because a refresh costs more in a larger fleet.
 const COALESCE_WINDOW_PER_NODE: Duration = Duration::from_micros(100);
-/// The minimum delay, per member, between the last refresh and a refresh caused by gossip. This batches the updates
-/// that all nodes send at the same time, such as after a write.
+/// After a refresh, gossip triggers no new refresh for this duration times the number of members. This batches the
+/// updates that all nodes send at the same time, such as after a write.
 const GOSSIP_DEBOUNCE_PER_NODE: Duration = Duration::from_millis(2);
 
 /// How long an unreachable node stays listed in [`Facts::gone`], so that every node has time to try reaching it.
@@ -56,7 +56,8 @@ pub(crate) struct Driver {
     pub(crate) local_id: NodeId,
     pub(crate) gossip_interval: Duration,
     pub(crate) chitchat: Arc<ChitchatHandle>,
-    /// The validator of incoming gossip. It records forged state and newer generations, which force this agent to exit.
+    /// The validator of incoming gossip. It also detects forged state or a newer generation of this node. In either
+    /// case, this agent must exit.
     pub(crate) frame_rules: FrameRules,
     pub(crate) links: Arc<Links>,
     pub(crate) seeds: Arc<Seeds>,
@@ -80,9 +81,9 @@ pub(crate) struct Driver {
 }
 
 impl Driver {
-    /// Runs until the cluster is stopped. Fails if peers ignore this run of the agent, which must then restart.
+    /// Runs until the cluster is stopped. Fails if peers ignore this agent's generation; the agent must then restart.
     pub(crate) async fn run(mut self) -> Result<(), ClusterError> {
-        // The election must run several times per gossip interval, or it concludes that this node has stalled.
+        // Tick several times per gossip interval. The election would interpret a long gap as a stall of this node.
         let mut ticks = tokio::time::interval(self.gossip_interval / 4);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -93,7 +94,6 @@ impl Driver {
                 () = self.gossip_processed.notified() => Event::GossipProcessed,
                 Some((_, address)) = self.opened_streams.recv() => Event::StreamOpened(address),
             };
-            // Each arm either skips the refresh with `continue`, or falls through to it.
             match event {
                 Event::Stop => return Ok(()),
                 Event::Tick => {
@@ -127,10 +127,10 @@ impl Driver {
         }
     }
 
-    /// Handles peers that know a newer generation of this node. They ignore this run, so the agent must exit with the
-    /// returned error. That generation is persisted first, so that the next start exceeds it.
+    /// Persists `newer_generation`, so that the next start exceeds it. Returns the error with which the agent exits.
     ///
-    /// This happens if another agent uses the same node ID, or if the store was lost and the clock was set back.
+    /// Peers ignore this agent once they know a newer generation of this node. That happens if another agent uses the
+    /// same node ID, or if the store was lost and the clock was set back.
     async fn handle_newer_generation(&self, newer_generation: u64) -> ClusterError {
         let store = Arc::clone(&self.store);
         let local_generation = self
@@ -147,7 +147,7 @@ impl Driver {
         }
     }
 
-    /// Returns whether gossip changed beyond heartbeats, or revealed that this run must exit.
+    /// Returns whether gossip brought anything other than heartbeats, including a reason for this agent to exit.
     async fn has_gossip_changes(&self) -> bool {
         let reader = &self.gossip_reader;
         self.frame_rules.newer_generation().is_some()
@@ -173,12 +173,11 @@ impl Driver {
         let view = self.view.borrow();
         view.members.len() <= MAX_FULL_MESH_NODES
             || view.leadership.leader.is_none()
-            // Ticks are a quarter of the interval apart. 5/8 of it is 2.5 ticks, so every third tick refreshes.
+            // There are four ticks per interval, so 5/8 of an interval is 2.5 ticks: every third tick refreshes.
             || self.refreshed_at.elapsed() > self.gossip_interval * 5 / 8
     }
 
-    /// Delays the refresh so that it covers related changes too. Waits for the coalescing window, or for the rest of
-    /// the debounce period since the last refresh if that is longer. Both grow with the number of members.
+    /// Delays the refresh so that it covers related changes too. The delay grows with the number of members.
     async fn coalesce(&self, debounce_per_member: Duration) {
         let member_count = u32::try_from(self.view.borrow().members.len()).unwrap_or(u32::MAX);
         let debounce = debounce_per_member
@@ -189,7 +188,6 @@ impl Driver {
         tokio::time::sleep(window.max(remaining_debounce)).await;
     }
 
-    /// Recomputes the membership, adjusts the links to it, and publishes the new view and facts.
     async fn refresh(&mut self) {
         self.refreshed_at = Instant::now();
         let local_id = self.local_id.clone();
@@ -231,7 +229,7 @@ impl Driver {
     }
 
     /// Runs [`Membership::refresh`] on the blocking thread pool. Returns `None` if it panicked or the runtime is
-    /// shutting down. A panic also stops the agent, so the inconsistent membership is never read.
+    /// shutting down. A panic may leave the membership inconsistent, but it also stops the agent.
     async fn refresh_membership(&mut self, inputs: MembershipInputs) -> Option<MembershipUpdate> {
         let membership = Arc::clone(&self.membership);
         let refresh = move || {
@@ -264,8 +262,8 @@ impl Driver {
 
     /// Withdraws this node's leadership claim while a refresh is blocked on an unresponsive disk.
     ///
-    /// Gossip keeps running, so peers would otherwise wait for a leader that cannot write. This node then follows the
-    /// leader that they elect.
+    /// Gossip does not need the disk, so peers would otherwise keep following a leader that cannot write. After the
+    /// withdrawal, the peers elect a new leader, and this node follows that leader.
     async fn handle_hung_disk(&mut self) {
         let Some(last_facts) = &self.published_facts else {
             return;
@@ -323,8 +321,8 @@ impl Driver {
         }
         self.links.set_peers(peers.clone(), peer_addresses);
 
-        // Link to the selected peers and to unreached seeds. Also link to nodes that a hub reports as *gone* (unreachable),
-        // so that this node can confirm the failure itself.
+        // Link to the selected peers and to seeds that are not yet members. Also link to nodes that a hub reports as
+        // gone, so that this node can confirm the failure itself.
         let member_addresses: HashSet<_> = others.iter().map(|node| node.address).collect();
         let desired: HashSet<_> = update
             .addresses
@@ -336,7 +334,7 @@ impl Driver {
             .copied()
             .collect();
 
-        // Also connect to the peers that gossip with this node but have no link. `retain` keeps links that are in use.
+        // Also link to peers that gossip with this node. `retain` does not close these links while they are in use.
         for address in desired.iter().chain(&self.links.take_unlinked_peers()) {
             self.links.ensure(*address);
         }
@@ -388,7 +386,8 @@ impl Driver {
                 for (key, value) in &values {
                     local_state.set(key, value);
                 }
-                // Peers cannot see the change before chitchat's lock is released.
+                // Tell the validator the new version while chitchat is locked. Otherwise a peer could echo that version
+                // first, and the validator would treat it as forged.
                 rules.set_local_version(local_state.max_version());
             })
             .await;
@@ -398,7 +397,7 @@ impl Driver {
     }
 
     /// Gossips immediately with all connected peers. In a large fleet, a change that is not urgent goes only to the
-    /// leader: all nodes may make such a change at the same time, and would flood each other.
+    /// leader. Otherwise the nodes would flood each other when they all make a change at the same time.
     fn push(&self, is_urgent: bool) {
         let view = Arc::clone(&self.view.borrow());
         let live = view.live_peers().map(|peer| peer.report.address);

@@ -1,8 +1,8 @@
 //! Detects two machines that run as the same node.
 //!
-//! A cloned machine has the original's certificate, data and node ID. Each time one of the two agents starts, its newer
-//! generation would force the other to exit and restart, indefinitely. A starting agent therefore first checks whether
-//! the node is already running elsewhere, and if so does not displace that agent.
+//! A cloned machine has the original's certificate, data and node ID. An agent exits when it learns of a newer
+//! generation of its node, so the two agents would force each other to restart forever. To prevent this, a starting
+//! agent first checks whether its node is already running elsewhere.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -44,8 +44,8 @@ impl DuplicateTracker {
 
 /// Returns the address at which this node is already running, if any, and notifies the agent there.
 ///
-/// Probes the `seeds` and the node's previous addresses, which `address_file` stores. If there is no duplicate, adds
-/// `local_address` to that file.
+/// Probes the `seeds` (the configured peer addresses) and this node's previous addresses from `address_file`. If there
+/// is no duplicate, adds `local_address` to that file.
 pub async fn find_duplicate_node(
     credentials: &Arc<Credentials>,
     local_address: SocketAddr,

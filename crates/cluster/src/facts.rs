@@ -18,19 +18,19 @@ use serde::de::DeserializeOwned;
 
 /// The maximum length of a value, in bytes. A larger value could crowd the node's other keys out of gossip messages.
 pub(crate) const MAX_VALUE_LEN: usize = 1024;
-/// The highest valid term. A higher term must be forged, and could leave no room for its successors.
+/// The highest valid term. Only a forged term can be higher, and accepting it could make later terms overflow.
 pub(crate) const MAX_TERM: Term = Term(1 << 53);
 /// The maximum length of a string within a value.
 const MAX_TEXT_LEN: usize = 480;
-/// The maximum length of a node condition's message.
+/// The maximum length of the message of a *condition*: a fault that a node reports about itself.
 const MAX_CONDITION_LEN: usize = 240;
 /// The maximum length of an HAProxy version or exit status.
 const MAX_SHORT_TEXT_LEN: usize = 40;
 const MAX_KEY_CHARS_IN_ERROR: usize = 64;
-/// The bytes reserved per node condition for its name, quotes and JSON escapes.
+/// The bytes reserved for each condition's name, quotes and JSON escapes.
 const CONDITION_OVERHEAD: usize = 40;
 
-// Gossip keys keep their released names, such as `paces`. The constant's name gives the meaning.
+// The gossip keys. Released keys cannot be renamed, so the constant's name is often clearer than the key.
 const DATA_ADDRESS: &str = "data_address";
 const ADDRESSES: &str = "addresses";
 const WEIGHT: &str = "weight";
@@ -41,7 +41,7 @@ const INSTANCE: &str = "instance";
 const SEALING_KEY: &str = "sealing_key";
 const UNFIT_REASON: &str = "unfit";
 const AWS_ACCESS: &str = "access";
-/// Set while a node that has recently started or stalled would not replace a failed leader.
+/// Set shortly after a node starts or stalls. During that time, the node does not try to replace a failed leader.
 const SETTLING: &str = "settling";
 const NEW: &str = "new";
 const STOPPING: &str = "stopping";
@@ -78,8 +78,9 @@ const OTLP_ERROR: &str = "unsent_traces";
 const CONDITIONS: &str = "troubles";
 /// The key prefix for each document's newest revision.
 const NEWEST_REVISION_PREFIX: &str = "held.";
-/// The comma-separated documents of which the node has no revision. This overrides the `held.` keys that remain after a
-/// fleet switch. Those keys cannot be emptied, because older agents would reject the whole report.
+/// The comma-separated documents for which the node has no revision. When a node switches fleets, it drops its
+/// documents, but its `held.` keys remain. This key overrides them. The `held.` keys cannot be set to an empty value,
+/// because older agents would then reject the whole report.
 const MISSING_DOCUMENTS: &str = "missing_documents";
 /// The key prefix for the digest of each document's conflicts.
 const CONFLICTS_PREFIX: &str = "lost.";
@@ -93,11 +94,11 @@ const SUCCESSOR: &str = "successor";
 const URGENT_KEYS: [&str; 5] = [CLAIM, UNFIT_REASON, LEFT, GONE, SUCCESSOR];
 /// The maximum number of nodes in [`Facts::gone`].
 pub(crate) const MAX_GONE: usize = 8;
-/// The maximum number of new nodes admitted at one time.
+/// The maximum number of nodes in [`Facts::admitted`].
 pub(crate) const MAX_ADMITTED: usize = 8;
 /// An upper bound on the number of ports that an agent listens on.
 const MAX_PORTS: usize = 16;
-/// The maximum number of advertised machine addresses. This many IPv6 addresses fit in one value.
+/// The maximum number of its machine's IP addresses that a node advertises. This many IPv6 addresses fit in one value.
 pub const MAX_MACHINE_ADDRESSES: usize = 20;
 
 /// A node's complete gossip state: its report and the cluster's own metadata.
@@ -108,11 +109,11 @@ pub struct Facts {
     pub has_left: bool,
     /// A digest of the conflict IDs for each document that has conflicts.
     pub conflict_digests: BTreeMap<DocumentKind, Digest>,
-    /// The nodes that recently became unreachable from this node, with their generations. Peers treat this only as a
-    /// hint to check for themselves.
+    /// The nodes that recently became unreachable from this node, with their generations. This is only a hint: each
+    /// peer tests the connection itself.
     pub gone: BTreeMap<NodeId, u64>,
-    /// The joining nodes that this node *admits* as members. Only a leader that is itself an established member and has
-    /// a quorum admits nodes. A joining node becomes established when it sees its ID here.
+    /// The joining nodes that this node confirms as members. A joining node learns that it is a member when it sees its
+    /// ID here. Only a leader sets this field, and only if it has a quorum and is a confirmed member itself.
     pub admitted: BTreeSet<NodeId>,
     /// The node that should take over, if this node is a leader that is shutting down.
     pub successor: Option<NodeId>,
@@ -185,8 +186,8 @@ pub fn blank_report(id: NodeId, generation: u64, address: SocketAddr) -> NodeRep
 
 /// Encodes `facts` as key-value pairs, truncating long strings.
 ///
-/// No key is ever deleted: in chitchat, the gossip library, a deletion needs a grace period, and resets the peers that
-/// missed it. Most absent fields therefore get an empty value. An omitted key keeps its last published value.
+/// Most absent fields get an empty value, because an omitted key would keep its last published value. Keys are never
+/// deleted: the gossip library, chitchat, needs a grace period for a deletion, and resets peers that miss it.
 pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
     let report = &facts.report;
     let certificate = report.certificate.as_ref().map(truncate_certificate);
@@ -274,7 +275,7 @@ pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
     values
 }
 
-/// Adds the keys that are omitted, rather than empty, if `report` has no value for them.
+/// Adds the optional keys. If `report` has no value for such a key, the key is omitted instead of being empty.
 fn insert_conditional_values(report: &NodeReport, values: &mut BTreeMap<String, String>) {
     // The mere presence of the next two keys tells peers that this agent supports fleet IDs and rollouts.
     if report.supports_fleet_ids {
@@ -319,7 +320,7 @@ fn insert_document_values(facts: &Facts, values: &mut BTreeMap<String, String>) 
     }
 }
 
-/// Decodes a node's key-value pairs. The ID, generation and address come from chitchat's own node ID.
+/// Decodes a node's key-value pairs. `id`, `generation` and `address` come from the node's `ChitchatId`.
 pub(crate) fn from_gossip<'a>(
     id: &str,
     generation: u64,
@@ -435,7 +436,7 @@ pub(crate) fn is_urgent(
         .any(|key| before.get(*key) != after.get(*key))
 }
 
-/// Encodes as many backends as fit in one value, and counts the rest.
+/// Encodes as many backends as fit in one value, and adds the rest to `omitted_count`.
 fn encode_degraded_backends(backends: &DegradedBackends) -> String {
     json_to_fit(backends, |backends| {
         let is_shorter = backends.worst.pop().is_some();
@@ -455,18 +456,18 @@ fn json_to_fit<T: Clone + Serialize>(value: &T, shorten: impl Fn(&mut T) -> bool
     }
 }
 
-/// Encodes a flag. Only a set flag has a value, and readers treat any non-empty value as set.
+/// Encodes a flag. Readers treat any non-empty value as set.
 fn encode_flag(is_set: bool) -> Option<String> {
     is_set.then(|| "yes".to_owned())
 }
 
-/// Drops the last entry, starting with the server errors. Returns `false` if no entry was left.
+/// Drops one entry, from `server_errors` if possible. Returns `false` if there was nothing to drop.
 fn shorten_traffic_failures(failures: &mut TrafficFailures) -> bool {
     failures.server_errors.pop().is_some() || failures.no_response.pop().is_some()
 }
 
-/// Drops the last alarm, or the last character of the longest text if at most one alarm is left. The first alarm is
-/// never dropped, because the rollout's verdict may depend on it.
+/// Drops the last alarm. The first alarm is always kept, because the outcome of a rollout may depend on it. Once no
+/// more alarms can be dropped, removes one character from the longest text instead.
 fn shorten_analysis(analysis: &mut ChangeReport) -> bool {
     if analysis.alarms.len() > 1 {
         return analysis.alarms.pop().is_some();
@@ -481,13 +482,13 @@ fn shorten_analysis(analysis: &mut ChangeReport) -> bool {
     longest.is_some_and(|text| text.pop().is_some())
 }
 
-/// Clears the longest failover cause of a VIP. Returns `false` if all causes were already empty.
+/// Clears the longest `cause` (the text that explains a VIP's failover). Returns `false` if all were already empty.
 fn shorten_vips(vips: &mut BTreeMap<IpAddr, Option<VipOwnership>>) -> bool {
     let ownerships = vips.values_mut().flatten();
     clear_longest(ownerships.map(|ownership| &mut ownership.cause))
 }
 
-/// Clears the longest cause of an Elastic IP move, or drops an address once all causes are empty.
+/// Clears the longest `cause` (the text that explains a move). Once all are empty, drops an Elastic IP instead.
 fn shorten_elastic_ips(elastic_ips: &mut BTreeMap<Ipv4Addr, ElasticIpPlacement>) -> bool {
     let placements = elastic_ips.values_mut();
     let has_cleared_cause = clear_longest(placements.map(|placement| &mut placement.cause));
@@ -634,12 +635,12 @@ fn json(value: &impl Serialize) -> String {
     serde_json::to_string(value).unwrap_or_default()
 }
 
-/// Truncates `text` at a character boundary so that it fits in [`MAX_TEXT_LEN`] even after escaping.
+/// Truncates `text` so that it fits in [`MAX_TEXT_LEN`] bytes even after escaping.
 pub(crate) fn truncate(text: &str) -> String {
     truncate_to(text, MAX_TEXT_LEN)
 }
 
-/// Returns the longest prefix of `text` that takes at most `limit` bytes, both as it is and after escaping.
+/// Returns the longest prefix of `text` that fits in `limit` bytes both before and after escaping.
 fn truncate_to(text: &str, limit: usize) -> String {
     let mut end = 0;
     let mut escaped_len = 0;
@@ -692,7 +693,7 @@ fn truncate_certificate(certificate: &CertificateState) -> CertificateState {
     }
 }
 
-/// Truncates the reload handover message, both HAProxy versions and the last exit status to fit one value.
+/// Truncates the four strings so that together they fit in one value.
 fn truncate_data_plane(data_plane: &DataPlane) -> DataPlane {
     let shorten = |text: &String| truncate_to(text, MAX_SHORT_TEXT_LEN);
     DataPlane {

@@ -1,4 +1,4 @@
-//! Tests how [`Facts`] (a node's report and more) are gossiped.
+//! Tests of encoding [`Facts`] (a node's report and cluster metadata) as gossip key-value pairs, and of decoding them.
 
 use hafleet_model::report::{
     ApplyMethod, BackendPerformance, CanaryState, ClockOffset, DegradedBackend,
@@ -16,7 +16,6 @@ fn address() -> SocketAddr {
     "10.0.0.1:4433".parse().unwrap()
 }
 
-/// Decodes `values` as the gossip state of the node `lb1`.
 fn decode(values: &BTreeMap<String, String>) -> Result<Facts, FactsError> {
     from_gossip(
         "lb1",
@@ -312,10 +311,10 @@ fn out_of_range_term_is_rejected() {
 }
 
 #[test]
-fn revisions_dropped_by_a_fleet_switch_are_not_reported() {
+fn stale_revision_keys_are_ignored_after_a_fleet_switch() {
     let mut switched = full_facts();
     Arc::make_mut(&mut switched.report).stored_revisions.clear();
-    // Publishing overwrites keys, but never deletes them.
+    // A node drops its documents when it joins another fleet. Their gossip keys remain, because keys are never deleted.
     let mut values = to_gossip(&full_facts());
     values.extend(to_gossip(&switched));
     assert_eq!(decode(&values).unwrap(), switched);

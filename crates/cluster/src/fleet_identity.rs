@@ -1,13 +1,11 @@
 //! Decides which fleet's documents a node keeps when nodes from several fleets meet.
 //!
-//! A fleet gets its ID from the first spec that a quorum stores, which *commits* the ID. A node adopts that ID once it
-//! holds the same documents.
+//! A fleet's ID is stored in its spec. The ID is *committed* once a quorum has stored that spec. Each node records the
+//! committed ID as soon as it has that fleet's documents.
 //!
-//! Fleets meet if, for example, a node first ran standalone and then joined other nodes.
-//! A node whose documents belong to a different fleet than the majority's turns them into conflicts and fetches the
-//! majority's. If all nodes are live and no ID has a majority, the highest ID wins as an arbitrary tie-break.
-//!
-//! This module performs no I/O.
+//! Fleets meet if, for example, a node first runs standalone and then joins other nodes. The fleet with a majority of
+//! the nodes wins. The other nodes *switch*: they turn their own documents into conflicts and fetch the winner's. If
+//! all nodes are live and no fleet has a majority, the highest ID wins as an arbitrary tie-break.
 
 use hafleet_model::{FleetId, RevisionId};
 
@@ -36,10 +34,10 @@ pub(crate) struct FleetIdInputs<'s, F> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FleetIdDecision {
     Keep,
-    /// Record this fleet ID, because the local documents belong to it.
+    /// Record this fleet ID and keep the local documents, which belong to that fleet.
     Adopt(FleetId),
-    /// Switch to this fleet's documents, if the decision stays the same for a while. `None` is a fleet that has no
-    /// committed ID.
+    /// Switch to the fleet with this ID. `None` stands for a fleet that has no committed ID yet. The caller switches
+    /// only after the decision has been stable for a while.
     Switch(Option<FleetId>),
 }
 
@@ -59,7 +57,7 @@ impl<F: Fn(RevisionId) -> bool> FleetIdInputs<'_, F> {
         self.peers.len() + 1 == self.member_count
     }
 
-    /// Returns the fleet ID that enough peers hold to form a majority without this node.
+    /// Returns the committed ID of the majority, if the peers alone form a majority. This node is not counted.
     fn majority_fleet_id(&self) -> Option<FleetId> {
         let mut fleet_ids = self.peers.iter().filter_map(|peer| peer.committed_id);
         fleet_ids.find(|fleet_id| {
@@ -84,7 +82,7 @@ impl<F: Fn(RevisionId) -> bool> FleetIdInputs<'_, F> {
             return FleetIdDecision::Keep;
         }
 
-        // The majority may be a fleet that has no committed ID yet and whose documents are unrelated to the local ones.
+        // The majority may be another fleet that has no committed ID yet. Its specs are then not in the local history.
         let is_unrelated = |peer: &&NodeFleetState| {
             let has_unknown_spec = peer.spec.is_some_and(|spec| !(self.is_in_history)(spec));
             peer.committed_id.is_none() && has_unknown_spec
@@ -117,7 +115,7 @@ impl<F: Fn(RevisionId) -> bool> FleetIdInputs<'_, F> {
             }
         }
 
-        // A node without a spec has nothing to give up, but adopts an ID only from a majority.
+        // A node without a spec has no documents to lose, so it adopts the majority's ID instead of switching.
         let Some(local_spec) = self.local.spec else {
             return match self.majority_fleet_id() {
                 Some(fleet_id) => FleetIdDecision::Adopt(fleet_id),
@@ -130,9 +128,9 @@ impl<F: Fn(RevisionId) -> bool> FleetIdInputs<'_, F> {
             return FleetIdDecision::Keep;
         };
 
-        // If that fleet has a newer spec, this node may only be lagging. Keep the documents until `Repairer` has
-        // fetched that spec, whose ancestry shows whether it descends from the local spec. Waiting is pointless if the
-        // local spec carries a different ID that was never committed.
+        // If that fleet has a newer spec, this node may be a lagging member of it. Keep the documents until `Repairer`
+        // has fetched that spec and can tell whether it descends from the local spec. Do not wait if the local spec
+        // carries a different, uncommitted ID, because that ID already shows that the fleets differ.
         let holders = self
             .peers
             .iter()
@@ -147,10 +145,10 @@ impl<F: Fn(RevisionId) -> bool> FleetIdInputs<'_, F> {
         }
     }
 
-    /// Returns the winner of the tie-break for a node without a committed ID: the highest ID among the peers.
+    /// Returns the highest ID among the peers. Only a node without a committed ID uses this tie-break.
     ///
-    /// Returns `None` if a node is down, or if this node's fleet is a majority. That fleet consists of this node and
-    /// the peers that have no committed ID and share its history.
+    /// Returns `None` if a node is down, or if this node's fleet is a majority. A peer belongs to this node's fleet if
+    /// it has no committed ID and its spec is in the local history.
     fn tie_break_winner(&self) -> Option<FleetId> {
         let peers_sharing_history = self.peers.iter().filter(|peer| {
             let spec = peer.spec;
@@ -190,8 +188,8 @@ mod tests {
         NodeFleetState { committed_id, spec }
     }
 
-    /// Returns the decision of the node `local`, whose past specs are `history`. Peers that are in `member_count` but
-    /// not in `peers` are down.
+    /// Returns the decision of the node `local`, whose past specs are `history`. `peers` lists only the live peers, but
+    /// `member_count` also includes `local` and the dead nodes.
     fn decide(
         local: NodeFleetState,
         history: &[Option<RevisionId>],
@@ -209,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn standalone_node_yields_only_to_a_majority() {
+    fn standalone_node_switches_only_to_a_majority_fleet() {
         let (fleet_id, standalone_id) = two_fleet_ids();
         let member = node(Some(fleet_id), spec(1, 5));
         let standalone = node(Some(standalone_id), spec(3, 3));
@@ -247,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn node_without_an_id_adopts_waits_or_switches_depending_on_its_spec() {
+    fn node_without_an_id_decides_by_comparing_specs() {
         let (fleet_id, _) = two_fleet_ids();
         let with_fleet_id = node(Some(fleet_id), spec(1, 5));
         let up_to_date = node(None, spec(1, 5));
@@ -255,7 +253,7 @@ mod tests {
             decide(up_to_date, &[], &[with_fleet_id], 3),
             FleetIdDecision::Adopt(fleet_id)
         );
-        // An older spec may be an ancestor of the fleet's, so the node waits for the repair.
+        // An older spec may be an ancestor of the fleet's spec, so the node waits until it has fetched the newer one.
         let behind = node(None, spec(1, 4));
         assert_eq!(
             decide(behind, &[], &[with_fleet_id, with_fleet_id], 3),
@@ -272,7 +270,7 @@ mod tests {
             decide(empty, &[], &[with_fleet_id, with_fleet_id], 3),
             FleetIdDecision::Adopt(fleet_id)
         );
-        // A higher spec cannot be an ancestor of the fleet's.
+        // A spec with a higher revision cannot be an ancestor of the fleet's spec, so the node switches.
         let diverged = node(None, spec(3, 3));
         assert_eq!(
             decide(diverged, &[], &[with_fleet_id, with_fleet_id], 3),
@@ -296,7 +294,7 @@ mod tests {
             decide(local, &history, &[unrelated, unrelated], 3),
             FleetIdDecision::Switch(None)
         );
-        // Peers without a spec are no fleet at all.
+        // Peers without a spec do not count as another fleet.
         assert_eq!(
             decide(local, &history, &[node(None, None); 2], 3),
             FleetIdDecision::Keep
@@ -304,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn uncommitted_fleet_id_yields_to_the_committed_one() {
+    fn committed_fleet_id_wins_over_an_uncommitted_id() {
         let (uncommitted_id, committed_id) = two_fleet_ids();
         let decide_for = |spec_fleet_id, local_spec, peers: &[NodeFleetState], member_count| {
             let inputs = FleetIdInputs {
@@ -316,7 +314,7 @@ mod tests {
             };
             inputs.decide()
         };
-        // No other node stored the first leader's only write, and the next leader generated a new ID.
+        // As the first leader, this node wrote `uncommitted_id`, but no peer stored it. The next leader chose a new ID.
         let committed_peer = node(Some(committed_id), spec(2, 1));
         let decision = decide_for(
             Some(uncommitted_id),

@@ -1,8 +1,10 @@
 //! Waits for the *verdict* on a change, and turns it into an exit status. The verdict is the result of analysing the
 //! traffic after the change: passed, failed or inconclusive.
 //!
-//! *Legacy* agents (release 0.3.0) produce no verdict. They only report *unanswered* requests, to which no server
-//! responded, and such a report can also fail the change. A *proxy* is a frontend or a backend.
+//! *Legacy* agents (release 0.3.0) produce no verdict. They only report *unanswered* requests, which are requests that
+//! got no response from a server. Such a report can also fail the change.
+//!
+//! As in HAProxy, a *proxy* is a frontend or a backend.
 
 use std::time::Duration;
 
@@ -45,7 +47,7 @@ pub(super) fn describe(analysis: &v1::TrafficAnalysis) -> String {
     }
 }
 
-/// Prints the verdict. Fails if the analysis failed, or if it did not pass and `write` requires a pass.
+/// Prints the verdict, or returns it as an error. An inconclusive verdict is an error only with `--require-pass`.
 pub(super) fn report(analysis: &v1::TrafficAnalysis, write: &WriteArgs) -> Result<(), Failure> {
     let text = describe(analysis);
     match analysis.verdict() {
@@ -57,8 +59,9 @@ pub(super) fn report(analysis: &v1::TrafficAnalysis, write: &WriteArgs) -> Resul
     Ok(())
 }
 
-/// Waits until `deadline` for the verdict on `revision`, which all nodes already run. The analysis ignores
-/// `excluded_proxies` (`--accept`), and with a `part`, everything except that part's backends.
+/// Waits until `deadline` for the verdict on `revision`. All nodes must already run that revision.
+///
+/// The analysis ignores `excluded_proxies` (`--accept`). If `part` is set, it covers only that part's backends.
 pub(super) async fn wait(
     client: &mut Client,
     revision: Revision,
@@ -79,7 +82,7 @@ pub(super) async fn wait(
         let leader_verdict = match client.admin.get_rollout(request).await {
             Ok(response) => match response.into_inner().analysis {
                 Some(analysis) if analysis.verdict() == Verdict::Unspecified => None,
-                // A failure is final. So is any verdict on a part, because a fleet with parts has no legacy agents.
+                // Legacy agents cannot overturn a failure, and a fleet with parts has no legacy agents.
                 Some(analysis) if analysis.verdict() == Verdict::Failed || part.is_some() => {
                     return Ok(analysis);
                 }
@@ -91,7 +94,7 @@ pub(super) async fn wait(
             Err(_) => None,
         };
 
-        // Even if the leader found no failure, a legacy agent may have.
+        // A legacy agent may report a failure that the leader did not find.
         if let Some(leader_verdict) = leader_verdict {
             match legacy_analysis(client, revision, excluded_proxies).await {
                 LegacyAnalysis::Failed(reason) => {
@@ -112,7 +115,7 @@ pub(super) async fn wait(
 
 /// The result of checking the reports of legacy agents.
 enum LegacyAnalysis {
-    /// The revision caused the critical problem with this description.
+    /// The revision caused a critical problem. The string describes the problem.
     Failed(String),
     /// Some node has not analysed the revision yet, or the fleet's status is unavailable.
     Pending,
@@ -120,7 +123,8 @@ enum LegacyAnalysis {
     Done,
 }
 
-/// Checks whether legacy agents report a critical problem about unanswered requests that started with `revision`.
+/// Checks the reports of legacy agents. `revision` has failed if a proxy's requests have been unanswered since that
+/// revision, and the fleet's status has a critical problem for that proxy.
 async fn legacy_analysis(
     client: &mut Client,
     revision: Revision,
@@ -131,12 +135,12 @@ async fn legacy_analysis(
         return LegacyAnalysis::Pending;
     };
 
-    // Witnesses run no HAProxy, and nodes with a local configuration do not run `revision`.
+    // Skip witnesses (vote-only nodes) and nodes with a local configuration, because they do not run `revision`.
     let nodes = status.nodes.iter().filter(|node| {
         let is_live = node.liveness() == v1::node_status::Liveness::Live;
         is_live && !node.witness && node.own_configuration.is_none()
     });
-    // In the protobuf, `answers` has a node's request outcomes, and `began_with` the revision at which failures began.
+    // `answers` holds a node's request outcomes. `began_with` is the revision at which a proxy started to fail.
     let mut request_outcomes = nodes.filter_map(|node| node.answers.as_ref());
     let unanswered = request_outcomes
         .clone()

@@ -1,7 +1,9 @@
 //! Implements `--wait` for writes that reach all nodes at once, without a rollout.
 //!
-//! [`WriteWatcher::watch`] waits for the nodes to apply the write, then watches the health checks for an *outage* (a
-//! backend without an available server), and finally waits for the *verdict* of the traffic analysis.
+//! [`WriteWatcher::watch`] has three steps:
+//! 1. It waits for every live node to apply the write.
+//! 2. It watches the health checks for an *outage*: a backend without an available server.
+//! 3. It waits for the *verdict*: the result of analysing the traffic after the write.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,19 +26,19 @@ use crate::progress::Progress;
 
 /// The time allowed, beyond the check interval, for a health check to time out and for the agents to report the result.
 const REPORT_DELAY: Duration = Duration::from_secs(2);
-/// The time to watch servers whose health check settings are unknown, such as those in a complete haproxy.cfg or a
-/// template. HAProxy's defaults take six seconds to mark a server down.
+/// The time to watch the health checks if their settings are unknown, as in a complete haproxy.cfg or a template.
+/// This is `REPORT_DELAY` plus the six seconds that HAProxy needs by default to mark a server down.
 const DEFAULT_WATCH_TIME: Duration = Duration::from_secs(8);
 
 /// The time that `--explain` waits for all nodes if `--wait` is not given.
 const EXPLAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The configuration that a write replaces, and that its rollback restores.
+/// The configuration that a write replaces. A rollback of the write restores the same scope.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum WriteScope {
     Spec,
     SpecWithParts,
-    /// A single part. Only its own backends can fail the write.
+    /// A single part. Failures of backends outside this part are ignored.
     Part(PartId),
 }
 
@@ -88,10 +90,10 @@ impl WriteWatcher {
         }))
     }
 
-    /// Waits until every live node has applied the write, and then watches the health checks of the changed backends.
+    /// Runs the three steps in the module documentation.
     ///
-    /// Finally waits for the traffic analysis, if `write` requests a verdict or the leader *guards* the revision. The
-    /// leader analyses a guarded revision on its own, and rolls it back on failure.
+    /// The last step runs only if `write` requests a verdict, or if the leader *guards* the revision. To guard a
+    /// revision means to analyse it automatically and to roll it back on failure.
     pub(crate) async fn watch(
         &self,
         client: &mut Client,
@@ -125,8 +127,8 @@ impl WriteWatcher {
             None => return Ok(()),
         };
 
-        // A stalled agent may report an outage only after `watch_health_checks` has returned. If there is no traffic,
-        // the analysis misses that outage too and is inconclusive, so check for outages once more.
+        // Check for outages again, because a stalled agent may have reported one after `watch_health_checks` returned.
+        // The traffic analysis cannot detect an outage without traffic; its verdict is then inconclusive.
         if analysis.verdict() == Verdict::Inconclusive && !changes.watch_time.is_zero() {
             let request = client.request(v1::GetStatusRequest {});
             let status = into_message(client.admin.get_status(request).await)?;
@@ -140,7 +142,7 @@ impl WriteWatcher {
         verdict::report(&analysis, write)
     }
 
-    /// Returns the outages in `status` of watched backends that were not already down before the write.
+    /// Returns the outages of watched backends, except for backends that were already down before the write.
     fn new_outages<'s>(
         &self,
         status: &'s v1::FleetStatus,
@@ -148,8 +150,8 @@ impl WriteWatcher {
     ) -> Vec<&'s v1::Problem> {
         let mut outages: Vec<_> = backend_outages(status).collect();
         outages.retain(|problem| {
-            // An added backend cannot have been down before. If `down_before` lists it, the status was still
-            // reporting a backend that a recent rollback had removed.
+            // `down_before` can list a backend that this write added. That entry is stale: a recent rollback removed
+            // a backend of the same name, and the status still reported it.
             let was_down = self.down_before.contains(&problem.subject)
                 && !changes.added.contains(&problem.subject);
             !was_down && changes.is_watched(&problem.subject)
@@ -157,7 +159,7 @@ impl WriteWatcher {
         outages
     }
 
-    /// Returns the first outage in `status` that fails the write of `revision`.
+    /// Returns the first outage in `status` that is attributed to `revision`.
     async fn first_outage<'s>(
         &self,
         client: &mut Client,
@@ -166,7 +168,7 @@ impl WriteWatcher {
         revision: Revision,
     ) -> Result<Option<&'s v1::Problem>, Failure> {
         let mut outages = self.new_outages(status, changes);
-        // A team's later change must not fail, and thereby roll back, a change of the fleet's spec.
+        // Ignore backends that a team has changed since. A team's mistake must not roll back the fleet's spec.
         if !outages.is_empty() && !status.teams.is_empty() && self.scope.part().is_none() {
             let changed_later = part::backends_changed_after(client, revision).await?;
             outages.retain(|problem| !changed_later.contains(&problem.subject));
@@ -174,7 +176,7 @@ impl WriteWatcher {
         Ok(outages.first().copied())
     }
 
-    /// Watches the health checks, and fails if a watched backend that was not down before the write is down at the end.
+    /// Watches the health checks for `changes.watch_time`. Fails if a new outage persists at the end.
     async fn watch_health_checks(
         &self,
         client: &mut Client,
@@ -201,9 +203,8 @@ impl WriteWatcher {
             let current_outage = self
                 .first_outage(client, &status, changes, revision)
                 .await?;
-            // After the first report of an outage, watch only for another `REPORT_DELAY`, in which the other load balancers
-            // usually report it too. An added backend is the exception: it may be down until its first health checks
-            // pass, so it gets the whole watch time.
+            // After the first report of an outage, wait only `REPORT_DELAY` for the other nodes to report it too.
+            // An added backend gets the whole watch time, because it may be down until its first health checks pass.
             let existed_before = |problem: &v1::Problem| !changes.added.contains(&problem.subject);
             if current_outage.is_some_and(existed_before) && outage.is_none() {
                 watch_end = Instant::now() + REPORT_DELAY;
@@ -249,10 +250,10 @@ fn backend_outages(status: &v1::FleetStatus) -> impl Iterator<Item = &v1::Proble
 struct BackendChanges {
     /// The longest time that the health checks of a changed backend need to mark a server down.
     watch_time: Duration,
-    /// The added backends. They served nothing before, so they are watched only if `part_backends` lists them.
+    /// The backends that the write added. They had no traffic before, so they are watched only if `part_backends`
+    /// lists them.
     added: BTreeSet<String>,
-    /// For a change of one part: the backends, existing or added, whose outage fails the change. If `None`, an outage
-    /// of any backend that is not in `added` fails the change.
+    /// The backends to watch if the write changes a single part. `None` watches every backend that is not in `added`.
     part_backends: Option<BTreeSet<String>>,
 }
 
@@ -264,8 +265,8 @@ impl BackendChanges {
         }
     }
 
-    /// Limits the watch to a part's `backends`. With `watch_added`, a new backend must come up if it has static servers,
-    /// because the part's routes already send clients to it.
+    /// Limits the watch to a part's `backends`. If `watch_added` is set, added backends with static servers are watched
+    /// too, because the part's routes already send clients to them.
     fn restrict_to_part(&mut self, backends: &[Backend], watch_added: bool) {
         let mut watched = BTreeSet::new();
         for backend in backends {
@@ -315,8 +316,8 @@ async fn fetch_backend_changes(
     Ok(changes)
 }
 
-/// Fetches the spec of `revision` with the backends that a write to `scope` can change. Returns `None` if this CLI
-/// cannot parse it.
+/// Fetches the spec of `revision`. The result has only the backends that belong to `scope`. Returns `None` if this CLI
+/// cannot parse the spec or its parts.
 async fn fetch_scoped_spec(
     client: &mut Client,
     revision: &str,
@@ -328,7 +329,7 @@ async fn fetch_scoped_spec(
     if *scope == WriteScope::Spec || loaded.spec.teams.is_empty() {
         return Ok(Some(loaded.spec));
     }
-    // A part can be merged only together with its team's other parts, whose backends it may use.
+    // Fetch all of the team's parts, because a part may use the backends of the others.
     // An empty team name selects the parts of all teams.
     let team = scope.part().map_or("", PartId::team);
     let stored_parts = part::fetch_with_text(client, revision, team).await?;
@@ -348,7 +349,7 @@ async fn fetch_scoped_spec(
     Ok(Some(merged.spec))
 }
 
-/// Fetches the spec text of `revision`, or of the latest revision if it is empty.
+/// Fetches the spec text of `revision`. An empty string selects the latest revision.
 pub(crate) async fn fetch_spec_text(
     client: &mut Client,
     revision: &str,
@@ -387,7 +388,6 @@ fn diff_backends(before: Option<&Spec>, after: &Spec) -> BackendChanges {
     changes
 }
 
-/// Returns whether the servers of a backend, or the way in which they are checked, have changed.
 fn affects_health_checks(old: &Backend, new: &Backend) -> bool {
     (&old.servers, &old.sources, &old.health_check, &old.mode)
         != (&new.servers, &new.sources, &new.health_check, &new.mode)
@@ -397,7 +397,7 @@ fn affects_health_checks(old: &Backend, new: &Backend) -> bool {
 fn time_to_mark_down(backend: &Backend) -> Duration {
     match &backend.health_check {
         Some(check) => check.interval.duration() * u32::from(check.fall) + REPORT_DELAY,
-        // Without health checks, a backend is down only if it has no servers, which needs no time to detect.
+        // Without health checks, a backend is down only if it has no servers. The agents see that immediately.
         None if backend.servers.is_empty() => REPORT_DELAY,
         None => Duration::ZERO,
     }
@@ -459,7 +459,6 @@ impl ApplyProgress {
     }
 }
 
-/// Waits until every live node runs the latest revision.
 pub(super) async fn wait_for_latest_revision(
     client: &mut Client,
     timeout: Duration,
@@ -471,7 +470,7 @@ pub(super) async fn wait_for_latest_revision(
     wait_for_revision(client, revision, timeout.max(REPORT_DELAY)).await
 }
 
-/// Waits until no live node has yet to apply `revision`. Fails if a node rejects it, or after `timeout`.
+/// Waits until the live nodes have applied `revision`. Fails if a node rejects it, or after `timeout`.
 pub(super) async fn wait_for_revision(
     client: &mut Client,
     revision: Revision,
@@ -507,7 +506,6 @@ pub(super) async fn wait_for_revision(
     }
 }
 
-/// Reports the outcome once no node is pending. Fails if any node rejected the revision.
 fn report_applied(
     progress: Progress,
     nodes: &ApplyProgress,

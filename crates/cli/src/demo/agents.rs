@@ -23,10 +23,9 @@ const AGENT_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time allowed for HAProxy to finish its open connections.
 const HAPROXY_STOP_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// The amount of an agent's log to show if it exits during startup.
+/// The number of log bytes to show if an agent exits during startup.
 const LOG_TAIL_BYTES: u64 = 2_000;
 
-/// Fails with an installation hint if HAProxy is missing or too old.
 pub(super) async fn ensure_haproxy_is_installed() -> Result<(), Failure> {
     match hafleet_haproxy::Binary::find(None).await {
         Ok(binary) => {
@@ -103,7 +102,6 @@ impl AgentProcesses {
         }
     }
 
-    /// Stops the agents, then their HAProxy processes.
     pub(super) async fn stop(mut self, layout: &Layout) {
         for agent in &self.agents {
             let pid = agent

@@ -17,9 +17,9 @@ const SERVERS: [(&str, u8); 4] = [("site1", 21), ("site2", 22), ("api1", 23), ("
 const PORT: u16 = 9000;
 pub(super) const SLOW_SERVER: &str = "api2";
 const SLOW_RESPONSE_TIME: Duration = Duration::from_millis(800);
-/// The path that rejects every password.
+/// The path that always responds with 401, like a login with a wrong password.
 pub(super) const LOGIN_PATH: &str = "/login";
-/// The path that always fails.
+/// The path that always responds with 500.
 pub(super) const BROKEN_PATH: &str = "/api/export";
 
 /// Starts the servers, which run until the returned set is dropped.

@@ -11,7 +11,7 @@ use jiff::Timestamp;
 use super::with_path;
 use crate::failure::{Exit, Failure};
 
-/// The file that marks a directory as a demo's. The running demo locks it, and records its PID and addresses in it.
+/// The file that identifies a demo directory. The running demo locks this file and writes its PID and addresses to it.
 const MARKER_FILE: &str = ".hafleet-demo";
 
 /// An exclusive lock on a demo directory, released on drop or when the process exits.
@@ -21,8 +21,7 @@ pub(super) struct DirectoryLock {
 }
 
 impl DirectoryLock {
-    /// Locks `directory` for a demo on `addresses`, without removing anything. The directory must be new, empty, or
-    /// left by an earlier demo.
+    /// Locks `directory` and records the load balancers' `addresses` in the marker file. Removes no files.
     ///
     /// # Errors
     /// Fails if another demo is running there, or if the directory contains unrelated files.

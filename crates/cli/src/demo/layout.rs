@@ -25,15 +25,15 @@ use crate::options::Target;
 pub(super) const TRAFFIC_PORT: u16 = 8080;
 /// The last octet of the first node's address.
 const FIRST_NODE_OCTET: u8 = 11;
-/// The number of nodes at 127.0.0.11 to 127.0.0.20. The next addresses are skipped, because the backend servers use
-/// 127.0.0.21 to 127.0.0.24.
+/// The number of nodes with consecutive addresses: 127.0.0.11 to 127.0.0.20. A gap follows, because the backend servers
+/// use 127.0.0.21 to 127.0.0.24.
 const NODES_BEFORE_GAP: u8 = 10;
-/// The number of skipped addresses. Further nodes start at 127.0.0.35.
+/// The number of addresses in the gap. The eleventh node gets 127.0.0.35.
 const GAP_SIZE: u8 = 14;
 
 pub(super) struct DemoNode {
     pub(super) id: NodeId,
-    /// The address of both its HAProxy and its agent.
+    /// The address on which the node's HAProxy and agent listen.
     pub(super) address: IpAddr,
     pub(super) dir: PathBuf,
 }
@@ -126,7 +126,6 @@ impl Layout {
             .ok()
     }
 
-    /// Fails if a node's agent port or frontend port is in use.
     pub(super) async fn check_ports_are_free(&self) -> Result<(), Failure> {
         for node in &self.nodes {
             for port in [DEFAULT_PORT, TRAFFIC_PORT] {
@@ -186,7 +185,6 @@ impl Layout {
     }
 }
 
-/// Returns the address of the node with the zero-based `index`.
 fn node_address(index: u8) -> IpAddr {
     let gap = if index >= NODES_BEFORE_GAP {
         GAP_SIZE
@@ -206,7 +204,7 @@ fn demo_node(root: &Path, index: usize, address: IpAddr) -> anyhow::Result<DemoN
     })
 }
 
-/// Issues a certificate, records it in the list of issued certificates in `pki`, and saves it with its key in `dir`.
+/// Issues a certificate and saves it with its key in `dir`. Also records the certificate in the CA directory `pki`.
 fn issue_identity(
     root_ca: &RootCa,
     pki: &Path,

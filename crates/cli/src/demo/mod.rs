@@ -135,7 +135,6 @@ async fn wait_for_leader(
     }
 }
 
-/// Waits until every HAProxy runs `revision`.
 async fn wait_for_revision(
     client: &mut Client,
     revision: &str,
@@ -176,7 +175,6 @@ async fn wait_for_revision(
     }
 }
 
-/// Fails with `problem` and the location of the agents' logs if `deadline` has passed.
 fn check_deadline(deadline: Instant, problem: &str, layout: &Layout) -> Result<(), Failure> {
     if Instant::now() < deadline {
         return Ok(());
@@ -242,7 +240,7 @@ fn ready_text(
     )
 }
 
-/// Returns the shell line that adds the binary's directory to `PATH`, or nothing if it is already there.
+/// Returns the shell command that adds this binary's directory to `PATH`. Returns an empty string if `PATH` has it.
 fn path_export() -> String {
     let binary = std::env::current_exe().unwrap_or_default();
     let directory = binary.parent().unwrap_or(Path::new("."));

@@ -1,8 +1,9 @@
 //! The demo's simulated clients, which give `tail`, `top` and the dashboard something to show.
 //!
-//! All requests come from one loopback address, which the default spec trusts as a proxy. `X-Forwarded-For` gives each
-//! client its own address from the ranges reserved for documentation. Users can block such an address, but not a
-//! loopback address. One *noisy* client floods the login page, and the *ordinary* clients browse the site.
+//! One *noisy* client floods the login page, and the *ordinary* clients browse the site.
+//!
+//! Users cannot block a loopback address, so each client needs an address of its own. All requests come from
+//! `PROXY_ADDRESS`, which the default spec trusts as a proxy. Their `X-Forwarded-For` header sets the client's address.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -20,7 +21,7 @@ const PROXY_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 const NOISY_CLIENT: &str = "203.0.113.66";
 const ORDINARY_CLIENTS: usize = 23;
 const PATHS: [&str; 5] = ["/", "/api/products", "/cart", "/api/orders", "/search"];
-/// One in this many requests is for the path that fails.
+/// Every Nth request goes to `BROKEN_PATH`.
 const FAILURE_PERIOD: usize = 100;
 const REQUEST_INTERVAL: Duration = Duration::from_millis(50);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -58,7 +59,7 @@ pub(super) fn hints() -> String {
     )
 }
 
-/// Returns the request with the sequence number `number`. Every second one comes from the noisy client.
+/// Builds the request with the given sequence number. Odd-numbered requests come from the noisy client.
 fn request(number: usize) -> String {
     let ordinary_client = format!("198.51.100.{}", 1 + number % ORDINARY_CLIENTS);
     let (client, method, path) = match number {

@@ -1,5 +1,5 @@
-//! The layout of a *spec directory*, which `hafleet spec get --into` writes and `hafleet apply` reads: `spec.yaml`, the
-//! spec's files next to it, and one file for each team's part below `parts`.
+//! The layout of a *spec directory*, which `hafleet spec get --into` writes and `hafleet apply` reads. It contains
+//! `spec.yaml`, the files that the spec refers to, and a `parts` directory with one file per part.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -11,7 +11,7 @@ use super::{SourceFile, starts_with_section};
 use crate::failure::Failure;
 use crate::print;
 
-/// The names of the spec in a directory. The first is the default.
+/// The accepted file names of the spec. The first is the default.
 const SPEC_NAMES: [&str; 2] = ["spec.yaml", "spec.yml"];
 const PARTS_DIRECTORY: &str = "parts";
 const PART_EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
@@ -39,10 +39,11 @@ pub(crate) fn default_part_path(directory: &Path, id: &PartId) -> PathBuf {
     team_directory.join(format!("{}.yaml", id.name()))
 }
 
-/// Returns the spec of `directory`, or `None` if it has none or holds a haproxy.cfg.
+/// Returns the path of the spec in `directory`, or `None` if there is no spec.
 ///
-/// A haproxy.cfg takes precedence, because users often save the output of `hafleet spec import` next to the haproxy.cfg.
-/// A `.cfg` file does not count if it does not start with an HAProxy section, or is one of the spec's own `files`.
+/// Also returns `None` if the directory holds an HAProxy configuration. That configuration takes precedence, because
+/// users often save the output of `hafleet spec import` next to their haproxy.cfg. A `.cfg` file counts as an HAProxy
+/// configuration if it starts with an HAProxy section and is not listed in the spec's `files`.
 pub(super) fn find_spec(directory: &Path) -> Result<Option<PathBuf>, Failure> {
     let Some(name) = SPEC_NAMES.iter().find(|name| exists(&directory.join(name))) else {
         return Ok(None);
@@ -64,7 +65,7 @@ pub(super) fn find_spec(directory: &Path) -> Result<Option<PathBuf>, Failure> {
     spec_path(directory).map(Some)
 }
 
-/// Returns the paths from which the spec at `path` may read its `files`. An invalid spec has none.
+/// Returns the possible local paths of the `files` that the spec at `path` lists. The set is empty for an invalid spec.
 fn referenced_paths(directory: &Path, path: &Path) -> BTreeSet<PathBuf> {
     let Ok(source) = SourceFile::read(path) else {
         return BTreeSet::new();
@@ -85,7 +86,7 @@ fn referenced_paths(directory: &Path, path: &Path) -> BTreeSet<PathBuf> {
     paths
 }
 
-/// Returns the files that HAProxy would load from `directory` (Management Guide, section 3, `-f`).
+/// Returns the files that `haproxy -f` would load from `directory` (HAProxy Management Guide, section 3).
 pub(super) fn cfg_files(directory: &Path) -> Result<Vec<PathBuf>, Failure> {
     let mut paths = visible_entries(directory)?;
     paths.retain(|path| path.extension().is_some_and(|end| end == "cfg") && path.is_file());
@@ -95,7 +96,7 @@ pub(super) fn cfg_files(directory: &Path) -> Result<Vec<PathBuf>, Failure> {
 /// Returns the YAML and JSON files below the `parts` directory, if it exists. Follows symlinks.
 ///
 /// # Errors
-/// Fails on anything unreadable that may hold a part, such as a dangling symlink. If such an entry were skipped,
+/// Fails if an entry that may hold a part is unreadable, such as a dangling symlink. If that entry were skipped,
 /// `apply --with-parts` would remove its part from the fleet.
 pub(crate) fn part_paths(directory: &Path) -> Result<Vec<PathBuf>, Failure> {
     let parts_directory = parts_path(directory);

@@ -35,7 +35,7 @@ pub(super) fn decode(bytes: Vec<u8>) -> Result<String, DecodeError> {
     let text = match *bytes.as_slice() {
         [0xff, 0xfe, ..] => decode_utf16(&bytes[2..], u16::from_le_bytes)?,
         [0xfe, 0xff, ..] => decode_utf16(&bytes[2..], u16::from_be_bytes)?,
-        // Without a byte order mark, recognise UTF-16 by the zero byte of a first character that is ASCII.
+        // UTF-16 without a byte order mark: the first character is assumed to be ASCII, so one of its bytes is zero.
         [1..=0x7f, 0, ..] => decode_utf16(&bytes, u16::from_le_bytes)?,
         [0, 1..=0x7f, ..] => decode_utf16(&bytes, u16::from_be_bytes)?,
         _ => decode_utf8(bytes)?,
@@ -60,7 +60,8 @@ fn decode_utf8(bytes: Vec<u8>) -> Result<String, DecodeError> {
         .split_inclusive(|byte| *byte == b'\n')
         .enumerate()
     {
-        // `without_comment` needs a string. In Latin-1 each byte is one character, so the count is a byte offset.
+        // Decode as Latin-1, because `without_comment` needs a string. Latin-1 has one byte per character, so a
+        // character count is also an offset into `line`.
         let as_latin1: String = line.iter().map(|byte| char::from(*byte)).collect();
         let comment_start = without_comment(&as_latin1).chars().count();
         let (content, comment) = line.split_at(comment_start);

@@ -1,7 +1,10 @@
-//! Reads the spec named on the command line: a YAML or JSON file, a spec directory, a single part, or a haproxy.cfg in
-//! one or more files or a directory.
+//! Reads the spec named on the command line. The input is one of these:
+//! - a YAML or JSON file with a spec or a single part;
+//! - a *spec directory*, which contains `spec.yaml`, the spec's files and a `parts` directory;
+//! - a haproxy.cfg, given as one or more files or as a directory of `.cfg` files.
 //!
-//! A haproxy.cfg is wrapped in a spec's `haproxy_cfg` field. Its diagnostics are mapped back to the original files.
+//! The files of a haproxy.cfg are joined and stored in the `haproxy_cfg` field of a generated spec. Line numbers in
+//! diagnostics are mapped back to the original files.
 
 pub(crate) mod directory;
 mod encoding;
@@ -33,22 +36,23 @@ const HAPROXY_CFG_FIELD: &str = "haproxy_cfg";
 /// The maximum number of characters of a source line that an error quotes.
 const MAX_EXCERPT_CHARS: usize = 120;
 
-/// A spec and the files that it was read from. Unrelated to [`spec::SpecFile`], an entry of a spec's `files`.
+/// A spec and the files that it was read from. Not to be confused with [`spec::SpecFile`], which is an entry in a
+/// spec's `files` section.
 #[derive(Debug, Default)]
 pub(crate) struct SpecFile {
     /// The spec text to send to the fleet.
     pub(crate) text: String,
     /// The display name of the first file.
     pub(crate) name: String,
-    /// The directory against which the `from` paths of the spec's `files` entries are resolved.
+    /// The base directory for the relative `from` paths in the spec's `files` section.
     directory: PathBuf,
     /// The files of a haproxy.cfg. Empty for a YAML or JSON spec.
     cfg_files: Vec<SourceFile>,
     /// Whether the user named the spec's directory instead of its file.
     is_directory: bool,
-    /// The part files that have been read. Diagnostics use their names. They are sent only if `with_parts` is set.
+    /// The part files that have been read. Unless `with_parts` is set, they are not sent to the fleet.
     pub(crate) parts: part_file::PartFiles,
-    /// Whether `parts` are *included*: merged into the spec, and sent with it to replace all the fleet's parts.
+    /// Whether `parts` are *included*. Included parts are merged into the spec, and replace all of the fleet's parts.
     pub(crate) with_parts: bool,
     /// The part's name, if `text` is a part instead of a spec.
     part_id: Option<PartId>,
@@ -100,7 +104,7 @@ impl SpecFile {
         Ok(file)
     }
 
-    /// Like [`Self::read`]. With `with_parts`, `paths` must be a spec directory, whose parts replace the fleet's.
+    /// Like [`Self::read`], but includes the parts if `with_parts` is set. `paths` must then be a spec directory.
     pub(crate) fn read_with(paths: &[PathBuf], with_parts: bool) -> Result<Self, Failure> {
         let mut file = Self::read(paths)?;
         if with_parts && !file.is_directory {
@@ -115,7 +119,7 @@ impl SpecFile {
         Ok(file)
     }
 
-    /// Like [`Self::read`], but includes the parts of a spec directory if it has any. For commands that write nothing.
+    /// Like [`Self::read`], but always includes the parts of a spec directory. Intended for read-only commands.
     pub(crate) fn read_complete(paths: &[PathBuf]) -> Result<Self, Failure> {
         let mut file = Self::read(paths)?;
         if file.has_parts_directory() {
@@ -145,7 +149,6 @@ impl SpecFile {
         file
     }
 
-    /// Returns the name of the part, if the file is a single part instead of a spec.
     pub(crate) fn part_name(&self) -> Option<&PartId> {
         self.part_id.as_ref()
     }
@@ -154,7 +157,7 @@ impl SpecFile {
         self.is_directory && directory::exists(&directory::parts_path(&self.directory))
     }
 
-    /// Reads the part files of a spec directory into `parts`, without including them.
+    /// Reads the part files of a spec directory into `parts`. Does not set `with_parts`.
     pub(crate) fn read_parts(&mut self) -> Result<(), Failure> {
         self.parts = part_file::read_all(&self.directory)?;
         Ok(())
@@ -165,7 +168,7 @@ impl SpecFile {
         self.read_parts()
     }
 
-    /// Warns that the directory's parts, if included, are ignored. Call this before an RPC that cannot carry parts.
+    /// Warns that included parts will be ignored. Call this before an RPC that cannot carry parts.
     pub(crate) fn warn_if_parts_are_ignored(&self) {
         if self.with_parts {
             crate::print::note(
@@ -174,7 +177,7 @@ impl SpecFile {
         }
     }
 
-    /// Returns the text of each part to send with the spec, by name.
+    /// Returns the text of each included part, keyed by part name.
     pub(crate) fn part_texts(&self) -> HashMap<String, String> {
         if !self.with_parts {
             return HashMap::new();
@@ -184,17 +187,16 @@ impl SpecFile {
         texts.collect()
     }
 
-    /// Returns whether the files were a haproxy.cfg rather than a spec.
     pub(crate) fn is_haproxy_cfg(&self) -> bool {
         !self.cfg_files.is_empty()
     }
 
-    /// Sets `text` to a spec with the joined haproxy.cfg files, and the HAProxy-independent settings of `current`.
+    /// Joins the haproxy.cfg files and wraps them in a spec, which becomes `text`. Settings that a haproxy.cfg cannot
+    /// express are copied from `current`.
     fn wrap_in_spec(&mut self, current: &Spec) {
         let mut joined = String::new();
         for file in &self.cfg_files {
             joined.push_str(&file.text);
-            // The file may lack a final newline.
             if !file.text.is_empty() && !file.text.ends_with('\n') {
                 joined.push('\n');
             }
@@ -202,11 +204,11 @@ impl SpecFile {
         self.text = spec::wrap_haproxy_cfg(&joined, current);
     }
 
-    /// Copies the settings that a haproxy.cfg cannot express, such as DNS records, ACME certificates and the rollout
-    /// policy, from the fleet's spec.
+    /// Completes a haproxy.cfg with settings from the fleet's spec: DNS records, ACME certificates, the rollout policy
+    /// and others that a haproxy.cfg cannot express.
     ///
-    /// Returns the revision that they came from, which the write must expect to be current. Returns `None` if this is
-    /// not a haproxy.cfg or the fleet has no spec.
+    /// Returns the revision of the fleet's spec. The caller must make its write conditional on that revision. Returns
+    /// `None` if the input is not a haproxy.cfg or the fleet has no spec.
     pub(crate) async fn inherit_fleet_settings(
         &mut self,
         client: &mut Client,
@@ -248,7 +250,7 @@ impl SpecFile {
         validated.map_err(|diagnostics| self.failure(&diagnostics))
     }
 
-    /// Reads the locally available files that `loaded` references, keyed by entry name.
+    /// Returns the local content of the entries in the spec's `files` section, keyed by entry name.
     pub(crate) fn read_referenced_files(
         &self,
         loaded: &LoadedSpec,
@@ -256,8 +258,8 @@ impl SpecFile {
         referenced_files::read_all(&self.directory, loaded)
     }
 
-    /// Inlines the referenced files into `loaded`, and normalises the files that serve as allow or deny lists. An agent
-    /// normally does both, so this is for commands that work without a fleet.
+    /// Inlines the referenced files into `loaded`, and converts allow and deny lists to HAProxy's format. Only commands
+    /// that work without a fleet need this, because an agent normally does both.
     pub(crate) fn inline_files(&self, loaded: &mut LoadedSpec) -> Result<(), Failure> {
         for (name, content) in self.read_referenced_files(loaded)? {
             let content = spec::SpecFile::Text(content.into());
@@ -289,7 +291,7 @@ impl SpecFile {
         Failure::invalid(lines.join("\n"))
     }
 
-    /// Converts the error of an RPC that carried this spec, adding file names to its diagnostics.
+    /// Converts the error from an RPC that sent this spec, and adds file names to the error's diagnostics.
     pub(crate) fn rpc_failure(&self, status: &Status) -> Failure {
         if let Some(failure) = Failure::for_renamed_field(status) {
             return failure;
@@ -320,8 +322,8 @@ impl SpecFile {
         }
     }
 
-    /// Returns the file, line and remaining message of a diagnostic about a haproxy.cfg. Its message starts with
-    /// "line N: ", where N counts lines in the joined text.
+    /// Maps a diagnostic about a haproxy.cfg to `(file name, line in that file, message)`. The diagnostic's message
+    /// must start with "line N: ", where N is a line of the joined files. That prefix is removed.
     pub(crate) fn locate_in_haproxy_cfg<'a>(
         &'a self,
         diagnostic: &'a Diagnostic,
@@ -334,7 +336,7 @@ impl SpecFile {
         Some((name, line, message))
     }
 
-    /// Replaces each "line N of haproxy_cfg (…)" in the message of a routing test with a file name and line.
+    /// Replaces each "line N of haproxy_cfg (…)" with a file name and line. Errors from routing tests use that form.
     fn with_source_locations(&self, message: &str) -> String {
         let mut translated = String::new();
         let mut rest = message;
@@ -345,6 +347,7 @@ impl SpecFile {
         translated + rest
     }
 
+    /// Returns the translated text up to and including the first location, and the rest of `message`.
     fn translate_first_location<'a>(&self, message: &'a str) -> Option<(String, &'a str)> {
         let (before, after) = message.split_once(&format!(" of {HAPROXY_CFG_FIELD} ("))?;
         let (before, joined_line) = before.rsplit_once("line ")?;
@@ -382,7 +385,7 @@ impl SourceFile {
     }
 }
 
-/// Returns `spec` with the `contents` of its referenced files, from [`SpecFile::read_referenced_files`], inlined.
+/// Inlines file `contents` into `spec`. The contents come from [`SpecFile::read_referenced_files`].
 pub(crate) fn with_file_contents(mut spec: Spec, contents: &HashMap<String, String>) -> Spec {
     for (name, content) in contents {
         let file = spec::SpecFile::Text(content.as_str().into());
@@ -391,7 +394,7 @@ pub(crate) fn with_file_contents(mut spec: Spec, contents: &HashMap<String, Stri
     spec
 }
 
-/// Returns `path`, or for a directory the files that HAProxy would load from it (Management Guide, section 3, `-f`).
+/// Expands a directory to the files that `haproxy -f` would load from it (HAProxy Management Guide, section 3).
 fn expand_path(path: &Path) -> Result<Vec<PathBuf>, Failure> {
     if !path.is_dir() {
         return Ok(vec![path.to_owned()]);
@@ -406,7 +409,7 @@ fn expand_path(path: &Path) -> Result<Vec<PathBuf>, Failure> {
     Ok(files)
 }
 
-/// For a syntax error in `text`, quotes the offending line and the line before it, which often holds the cause.
+/// Quotes the line of a syntax error in `text`. Also quotes the previous line, which often holds the cause.
 fn excerpt(text: &str, diagnostic: &Diagnostic) -> String {
     // Only a syntax error has a position but no field path.
     let is_syntax_error = diagnostic.path.is_empty() && diagnostic.column.is_some();
@@ -434,8 +437,7 @@ fn starts_with_section(text: &str) -> bool {
     first_word(text).is_some_and(is_section_keyword)
 }
 
-/// Returns whether `text` is a haproxy.cfg: it starts with a section keyword, or has a `.cfg` extension and does not
-/// start like a YAML or JSON mapping.
+/// Returns whether `text` is a haproxy.cfg. A `.cfg` extension counts unless the text starts like YAML or JSON.
 fn is_haproxy_cfg(path: &Path, text: &str) -> bool {
     let Some(word) = first_word(text) else {
         return false;

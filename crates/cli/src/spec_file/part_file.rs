@@ -1,4 +1,4 @@
-//! Reads and parses the local files of teams' parts: a single file, or all files in the `parts` directory beside a spec.
+//! Reads and parses part files: either a single file, or all files in the `parts` directory next to a spec.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -46,7 +46,7 @@ impl PartFile {
     }
 }
 
-/// Reads the parts of the spec directory `directory`. Reports the errors of all files together.
+/// Reads all parts in `directory/parts`. Reports the errors of all files together.
 pub(super) fn read_all(directory: &Path) -> Result<PartFiles, Failure> {
     let mut files = PartFiles::new();
     let mut errors = Vec::new();

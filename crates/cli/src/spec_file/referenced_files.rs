@@ -13,9 +13,9 @@ use crate::failure::Failure;
 
 /// Reads the files that `loaded` references, keyed by entry name. Paths are relative to the spec's `directory`.
 ///
-/// If an entry has a digest (`sha256`), its `from` file may be unset or missing. The content is then read from the file
-/// that is named after the entry, which `hafleet spec get --into` writes. If that file is absent or has another digest,
-/// the entry is skipped, because the fleet may already have the content.
+/// An entry with a digest (`sha256`) does not need its `from` file. The fallback is `directory/ENTRY_NAME`, which
+/// `hafleet spec get --into` writes. If no file with the right digest exists there, the entry is skipped, because the
+/// fleet may already have the content.
 ///
 /// # Errors
 /// Fails if a file is unreadable, is not a regular file, or has content that a spec does not allow.
@@ -26,7 +26,7 @@ pub(super) fn read_all(
     let mut contents = HashMap::new();
     let mut total_bytes = 0;
     for (name, file) in &loaded.spec.files {
-        // An attached file is stored separately from the spec text. Inline content needs no reading.
+        // Skip entries whose content is inline in the spec.
         let SpecFile::Attached(AttachedFile { from, sha256 }) = file else {
             continue;
         };
@@ -57,7 +57,7 @@ pub(super) fn read_all(
 fn read_source(directory: &Path, name: &str, from: &str) -> Result<String, Failure> {
     let path = directory.join(from);
     let invalid = |problem: &str| Failure::invalid(format_args!("files.{name}: {from}: {problem}"));
-    // The placeholder file name "spec" makes `parent_directory` show an empty `directory` as ".".
+    // `parent_directory` shows an empty `directory` as ".". It needs a file name, so "spec" serves as a dummy.
     let metadata = path.metadata().map_err(|error| {
         invalid(&format!(
             "{error} (relative to {}, the directory of the spec file)",
@@ -83,8 +83,8 @@ fn read_exported(path: &Path, sha256: Option<Digest>) -> Option<String> {
     (Some(Digest::of(content.as_bytes())) == sha256).then_some(content)
 }
 
-/// Reads `path`, or stdin for `-`, as UTF-8 with `\n` line endings. A raw HTTP response is left unchanged, because its
-/// headers state its length.
+/// Reads `path` (`-` for stdin) and normalises the text to UTF-8 with `\n` line endings. A raw HTTP response is not
+/// normalised, because its `Content-Length` must stay correct.
 ///
 /// # Errors
 /// Fails if the file is unreadable or too large, or has content that a spec does not allow.
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_files_are_rejected_by_name() {
+    fn error_names_the_invalid_file() {
         let directory = tempfile::tempdir().unwrap();
         fs::create_dir(directory.path().join("lists")).unwrap();
         fs::write(directory.path().join("latin"), b"stra\xdfe x\n").unwrap();
@@ -176,7 +176,7 @@ mod tests {
             "the fleet may have the content"
         );
 
-        // The file that is named after the entry is used instead, but only if it has that digest.
+        // The fallback is the file with the entry's name, `a.map`. It is used only if it has that digest.
         let saved = directory.path().join("a.map");
         fs::write(&saved, "content with another digest").unwrap();
         assert_eq!(read_with_digest(), Ok(HashMap::new()));

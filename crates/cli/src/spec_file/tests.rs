@@ -78,7 +78,7 @@ fn spec_cannot_be_combined_with_other_files() {
 }
 
 #[test]
-fn haproxy_cfg_takes_precedence_unless_it_is_one_of_the_specs_files() {
+fn haproxy_cfg_takes_precedence_unless_the_spec_references_it() {
     let is_haproxy_cfg = |spec: &str| {
         let (dir, _) = write_files(&[("spec.yaml", spec), ("lb.cfg", "global\n")]);
         let file = SpecFile::read(&[dir.path().to_owned()]).unwrap();
@@ -97,13 +97,12 @@ fn ambiguous_or_incomplete_directories_are_rejected() {
     let read = || SpecFile::read_with(&[dir.path().to_owned()], with_parts);
     assert!(read().is_ok());
 
-    // A dangling symlink may stand for a part.
+    // A dangling symlink is an error, because its missing target may be a part.
     fs::create_dir(dir.path().join("parts")).unwrap();
     std::os::unix::fs::symlink("../missing", dir.path().join("parts/shop")).unwrap();
     let error = read().unwrap_err().to_string();
     assert!(error.contains("parts/shop: "), "{error}");
 
-    // The directory has both spec.yaml and spec.yml.
     fs::write(dir.path().join("spec.yaml"), "version: 1\n").unwrap();
     let error = read().unwrap_err().to_string();
     assert!(error.contains("spec.yml exist"), "{error}");

@@ -1,8 +1,9 @@
 //! Adopts revisions from peers. Each revision either enters the local history or becomes a conflict.
 //!
-//! A revision arrives with its *ancestry*: the IDs of its ancestors, newest first. A *foreign* revision belongs to
-//! another fleet. The *head* is the newest local revision. An *observed* document (the endpoints) comes from
-//! discovery instead of users, so its conflicts are not kept.
+//! - A revision's *body* is its text, and its *ancestry* is the list of its ancestors' IDs, newest first.
+//! - The *head* is the newest local revision.
+//! - A *foreign* revision belongs to another fleet.
+//! - An *observed* document (the endpoints) is written by discovery, not by users, so its conflicts are not kept.
 
 use hafleet_model::{Document, DocumentKind, Header, RevisionId};
 
@@ -12,7 +13,6 @@ use crate::history::{Adoption, Classification, History, check_ancestry};
 use crate::store::{ConflictReason, StoreChange, StoreError};
 use crate::terms::is_far_above;
 
-/// Logs that the history holds a different body under the same revision number.
 fn log_divergence(kind: DocumentKind, revision_id: RevisionId) {
     if kind.is_observed() {
         // Two partitioned leaders of the same term both ran discovery. No user write is affected.
@@ -22,7 +22,7 @@ fn log_divergence(kind: DocumentKind, revision_id: RevisionId) {
     }
 }
 
-/// Returns the reason why a revision that is not in `history` is a conflict.
+/// Returns `Divergent` if `history` has a different body under the same revision number, and `Fork` otherwise.
 fn conflict_reason(history: &History, revision_id: RevisionId) -> ConflictReason {
     if history.diverges(revision_id) {
         ConflictReason::Divergent
@@ -31,8 +31,7 @@ fn conflict_reason(history: &History, revision_id: RevisionId) -> ConflictReason
     }
 }
 
-/// Checks the header's parent. Every revision but the first has a parent, which must be the first entry of `ancestry`
-/// unless `ancestry` is empty.
+/// Checks that every revision except the first has a parent, and that a non-empty `ancestry` starts with that parent.
 fn check_parent(header: &Header, ancestry: &[RevisionId]) -> Result<(), AdoptError> {
     let first_ancestor = ancestry.first().copied();
     let is_first_revision = header.id.revision.sequence == 1;
@@ -48,9 +47,10 @@ fn check_parent(header: &Header, ancestry: &[RevisionId]) -> Result<(), AdoptErr
 }
 
 impl Documents {
-    /// Stores a peer's conflict locally, so that every node can list and restore it. A revision of this fleet that is
-    /// above the local head is not stored, because it may still enter the history. Observed documents keep no
-    /// conflicts, so their revisions are reported as `Known`.
+    /// Stores a peer's conflict locally, so that every node can list and restore it.
+    ///
+    /// Returns `Ahead` and stores nothing if the revision is newer than the head and is not foreign. Such a revision
+    /// may still enter the history.
     pub fn adopt_conflict(&self, document: Document) -> Result<AdoptConflictOutcome, StoreError> {
         let (kind, revision_id) = (document.kind(), document.revision_id());
         let history = self.lock_for_update(kind)?;
@@ -78,7 +78,7 @@ impl Documents {
     }
 
     /// Adopts a revision from a peer. `is_ancestry_final` means that the peer cannot supply a longer ancestry. In that
-    /// case, local revisions that `ancestry` does not prove to be ancestors become conflicts.
+    /// case, a local revision becomes a conflict unless `ancestry` proves that it is an ancestor.
     pub fn adopt(
         &self,
         document: Document,
@@ -102,7 +102,6 @@ impl Documents {
             });
         }
 
-        // The revision is valid. Compare it with the local history.
         let mut history = self.lock_for_update(kind)?;
         if self.is_foreign(&history, document.header(), ancestry) {
             return self.store_foreign(document);
@@ -134,8 +133,8 @@ impl Documents {
         }
     }
 
-    /// Makes `document` the head. `adoption.between` lists its ancestors that the history lacks, and `adoption.lost`
-    /// the local revisions that it does not descend from.
+    /// Makes `document` the head. `adoption.between` lists the ancestors of `document` that the history lacks.
+    /// `adoption.lost` lists the local revisions that are not its ancestors.
     fn apply_adoption(
         &self,
         history: &mut History,
@@ -196,7 +195,6 @@ impl Documents {
         Ok(())
     }
 
-    /// Stores a losing revision as a conflict. Skips known conflicts and observed documents.
     fn store_conflict(&self, document: Document, reason: ConflictReason) -> Result<(), StoreError> {
         let (kind, revision_id) = (document.kind(), document.revision_id());
         if kind.is_observed() {

@@ -19,19 +19,18 @@ pub(super) struct DocumentCache {
     pub(super) history: Mutex<History>,
     pub(super) newest: watch::Sender<Option<Arc<Document>>>,
     pub(super) conflicts: watch::Sender<ConflictSet>,
-    /// The size of each revision whose body is stored.
+    /// The size of each revision whose body (text) is stored.
     pub(super) sizes: Mutex<BTreeMap<RevisionId, RevisionSize>>,
-    /// The revisions in the history of which only the ID is known. `None` means that the list must be read from the
-    /// store. The repairer, which fetches these revisions, needs the list after every change. It is cached because the
-    /// history may be long.
+    /// The revisions in the history that have not been fetched yet. `None` means that the list must be read from the
+    /// store. The list is cached because `Repairer` needs it after every change, and a history can be long.
     pub(super) missing: Mutex<Option<Vec<RevisionId>>>,
-    /// Whether a store write has failed since loading, so that the history on disk may differ.
+    /// Whether a store write has failed since the cache was loaded. If so, the cache may not match the disk.
     pub(super) needs_reload: AtomicBool,
 }
 
 impl DocumentCache {
-    /// Removes from [`Self::missing`] the revisions that `change` stored (`put`) or deleted (`trimmed`). `None` stands
-    /// for a failed change, which may have reached the disk.
+    /// Updates [`Self::missing`] after `change`. A revision is no longer missing once it is stored (`put`) or deleted
+    /// (`trimmed`). Pass `None` after a failed change, because that change may still have reached the disk.
     pub(super) fn update_missing(&self, change: Option<&StoreChange>) {
         let mut missing = self.missing.lock();
         let simple_change =
@@ -41,7 +40,8 @@ impl DocumentCache {
                 let stored_id = change.put.as_ref().map(Document::revision_id);
                 stored_id != Some(*revision_id) && !change.trimmed.contains(revision_id)
             }),
-            // The change failed, added a gap (`between`) or resolved a fork (`lost`), so the list must be read again.
+            // The list must be read again if the change failed, added unfetched ancestors (`between`), or moved
+            // revisions to the conflicts (`lost`).
             (_, missing) => *missing = None,
         }
     }
@@ -70,7 +70,7 @@ impl DocumentCache {
     }
 }
 
-/// A document's conflicts, lowest first, and a digest of their IDs.
+/// A document's conflicts, lowest revision first, and a digest of their IDs.
 #[derive(Debug, Clone)]
 pub(super) struct ConflictSet {
     pub(super) conflicts: Arc<[Conflict]>,
@@ -92,14 +92,14 @@ impl ConflictSet {
     }
 }
 
-/// Adds the attached files that `document` lacks and `store` has.
+/// Loads the missing attachments of `document` from `store`, where available.
 pub(super) fn add_stored_attachments(
     store: &dyn Storage,
     document: Document,
 ) -> Result<Document, StoreError> {
     let mut attachments = Attachments::default();
     for digest in document.missing_attachments() {
-        // A corrupt file has a different digest, so it remains missing.
+        // `add` computes the digest from the content. A corrupt file gets a different digest, so it remains missing.
         if let Some(content) = store.attachment(digest)? {
             attachments.add(content);
         }

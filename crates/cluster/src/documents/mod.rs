@@ -4,8 +4,7 @@
 //! writes use [`Documents::append`]. Methods may block on an fsync.
 //!
 //! A document's *head* is its newest revision, and a revision's *ancestry* lists the IDs of its predecessors.
-//! An *observed* document (the endpoints) can be rediscovered, so its losing revisions are dropped instead of being
-//! kept as conflicts.
+//! An *observed* document (the endpoints) keeps no conflicts, because discovery can recreate its content.
 //!
 //! A revision consists of a *header* (its ID, parent and author) and a *body* (its text). The history can list a revision
 //! without its body, if the body was evicted or has not been fetched yet.
@@ -56,9 +55,9 @@ pub enum AdoptOutcome {
     /// The revision is older than the head and not in the history. It is kept as a conflict unless it predates the
     /// retained history.
     Superseded,
-    /// The history has a different body under the same revision number. The revision is kept as a conflict.
+    /// The history has a different body under the same revision number. The peer's revision is kept as a conflict.
     Divergent,
-    /// The ancestry is too short to decide.
+    /// The ancestry is too short to show how the revision relates to the local history.
     NeedsAncestry,
     /// The revision belongs to another fleet and is kept as a conflict.
     OtherFleet,
@@ -73,12 +72,11 @@ pub enum AdoptError {
         header: Option<RevisionId>,
         ancestry: Option<RevisionId>,
     },
-    /// This node has just started and does not have the revocation lists yet.
     #[error(
         "this node is starting and accepts no documents until it has the list of revoked certificates"
     )]
     RevocationCheckPending,
-    /// The revision with the ID `stamp` has a term far above `known`, the highest term that this node has seen.
+    /// `stamp` is the ID of the rejected revision.
     #[error("{stamp} has an implausibly high term; the highest term known to this node is {known}")]
     ImplausibleTerm { stamp: RevisionId, known: Term },
     #[error("{0} is incomplete: attached files are missing")]
@@ -92,11 +90,11 @@ pub enum AdoptError {
 pub struct Documents {
     store: Arc<dyn Storage>,
     clock: Clock,
-    /// The maximum number of revisions in each document's history, and separately in its conflicts.
+    /// The maximum number of revisions in each document's history. The conflicts have a separate, equal limit.
     history_limit: usize,
-    /// The size limit for the bodies in each document's history, and separately in its conflicts.
+    /// The maximum total size of the bodies in each document's history. The conflicts have a separate, equal limit.
     history_bytes: usize,
-    /// Held from making a promise until the operation that depends on it has finished.
+    /// The lock that makes [`Documents::with_promise`] atomic.
     promise_lock: Mutex<()>,
     caches: [DocumentCache; DocumentKind::ALL.len()],
     /// Notified whenever a head, the conflicts or the fleet ID change.
@@ -112,9 +110,9 @@ pub struct Documents {
 pub enum AdoptConflictOutcome {
     /// The revision is now a conflict on this node too.
     Stored,
-    /// The revision was already a conflict or in the history, or its document is observed and keeps no conflicts.
+    /// Nothing was stored, because this node already has the revision or the document is an observed document.
     Known,
-    /// The revision is ahead of the local history, so it cannot be classified yet.
+    /// The revision is newer than the local head, so it may still enter the history. Nothing was stored.
     Ahead,
 }
 
@@ -147,7 +145,6 @@ impl Documents {
         &self.revocation_check
     }
 
-    /// Subscribes to the newest revision of a document.
     pub fn watch(&self, kind: DocumentKind) -> watch::Receiver<Option<Arc<Document>>> {
         self.cache(kind).newest.subscribe()
     }
@@ -164,7 +161,8 @@ impl Documents {
         DocumentKind::ALL.into_iter().filter_map(newest).collect()
     }
 
-    /// Adds the locally available attached files to `document`. Files of the newest revision are shared, not copied.
+    /// Adds the missing attachments that this node has to `document`. Attachments of the newest revision are already
+    /// in memory, so they are shared instead of being read from the store.
     pub fn add_attachments(&self, document: Document) -> Result<Document, StoreError> {
         if document.missing_attachments().is_empty() {
             return Ok(document);
@@ -186,7 +184,7 @@ impl Documents {
         {
             return Ok(Some(Arc::clone(text)));
         }
-        // `Attachments` indexes by the actual digest, so a corrupt file is not returned.
+        // `Attachments::add` computes the digest from the content, so `get` does not find a corrupt file.
         let mut verified = Attachments::default();
         if let Some(text) = self.store.attachment(digest)? {
             verified.add(text);
@@ -255,7 +253,6 @@ impl Documents {
         self.lock_history(kind).contains(revision_id)
     }
 
-    /// Returns whether the revision is in the history or is a conflict.
     pub fn is_known(&self, kind: DocumentKind, revision_id: RevisionId) -> bool {
         self.lock_history(kind).contains(revision_id) || self.is_conflict(kind, revision_id)
     }
@@ -267,7 +264,7 @@ impl Documents {
             .any(|conflict| conflict.header.id == revision_id)
     }
 
-    /// Erases the bodies that match `should_erase`, except the newest revision's, and returns their number.
+    /// Erases the bodies that match `should_erase`, and returns how many were erased. Never erases the head.
     pub(crate) fn erase_bodies(
         &self,
         kind: DocumentKind,
@@ -294,11 +291,11 @@ impl Documents {
         Ok(cached.insert(revision_ids).clone())
     }
 
-    /// Promises to accept writes only from `leader` in `term`, and then runs `action`. If an earlier promise conflicts,
-    /// `action` does not run, and the inner error is the term that `leader` must exceed.
+    /// Promises to accept writes only from `leader` in `term`, and then runs `action`. If an earlier promise forbids
+    /// this, `action` does not run. The inner error is then the term that `leader` must exceed.
     ///
-    /// The promise and the action are atomic. Otherwise a new leader could read this node's heads just before the
-    /// previous leader stores a revision here and counts it as committed.
+    /// The promise and the action are atomic. Otherwise a new leader could miss a committed revision: it could read
+    /// this node's heads after the promise to the old leader, but before the old leader's revision is stored.
     ///
     /// # Errors
     /// Fails if the promise cannot be persisted.
@@ -317,7 +314,7 @@ impl Documents {
         })
     }
 
-    /// Appends the leader's own write. `build` receives the ID of the newest revision and returns its successor.
+    /// Appends the leader's own write. `build` receives the ID of the head, and returns the new revision.
     pub fn append<E: From<StoreError>>(
         &self,
         kind: DocumentKind,
@@ -347,7 +344,7 @@ impl Documents {
         }
     }
 
-    /// Returns the reason why documents cannot be persisted, if a write is hung or the last write failed recently.
+    /// Returns an error message if a write is hung, or if the last write failed within `STORAGE_ERROR_TTL`.
     pub fn storage_error(&self) -> Option<String> {
         self.disk_health.current_error(self.clock.now())
     }
@@ -376,7 +373,7 @@ impl Documents {
         let cache = self.cache(kind);
         if let Err(error) = result {
             cache.needs_reload.store(true, Ordering::Relaxed);
-            // `None` invalidates the cached list, because a failed change may still have reached the disk.
+            // Invalidate the list of missing revisions, because a failed change may still have reached the disk.
             cache.update_missing(None);
             return Err(error);
         }
@@ -384,7 +381,7 @@ impl Documents {
         cache.update_missing(Some(change));
         self.update_sizes(kind, change);
         let adds_conflicts = !change.lost.is_empty() || change.conflict.is_some();
-        // Any change can also remove existing conflicts, so reload them unless there are none.
+        // If conflicts exist, they must be reloaded after every change, because any change can remove a conflict.
         if !adds_conflicts && cache.conflicts.borrow().conflicts.is_empty() {
             return Ok(());
         }
@@ -415,7 +412,6 @@ impl Documents {
         Ok(conflicts)
     }
 
-    /// Makes `document` the cached newest revision, and notifies its watchers.
     fn publish(&self, kind: DocumentKind, document: Document) -> Arc<Document> {
         let document = Arc::new(document);
         self.cache(kind)
@@ -456,8 +452,8 @@ impl Documents {
         cache.history.lock()
     }
 
-    /// Locks the history for modification. If an earlier write failed, first reloads the cache from the store, because
-    /// that write may still have reached the disk, and the cache must match the state after a restart.
+    /// Locks the history for modification. If an earlier write failed, first reloads the cache from the store. That
+    /// write may still have reached the disk, and the cache must match what a restart would load.
     fn lock_for_update(&self, kind: DocumentKind) -> Result<MutexGuard<'_, History>, StoreError> {
         let mut history = self.lock_history(kind);
         let cache = self.cache(kind);
@@ -495,7 +491,8 @@ impl Documents {
     }
 }
 
-/// How long a write error is reported if no further write is attempted. Longer than the maximum repair backoff.
+/// How long a write error is reported if no further write is attempted. This exceeds the maximum backoff of `Repairer`,
+/// so that a persistent error does not disappear between retries.
 const STORAGE_ERROR_TTL: Duration = Duration::from_secs(60);
 
 /// How long a write may exceed its [`write_allowance`] before the disk is considered unresponsive.
@@ -538,7 +535,6 @@ impl DiskHealth {
         *self.last_error.lock() = failure.map(|error| (now, error.to_string()));
     }
 
-    /// Returns the reason why writes currently fail, if any.
     fn current_error(&self, now: Instant) -> Option<String> {
         let in_flight = self.in_flight.lock();
         let is_hung =

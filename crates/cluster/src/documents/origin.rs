@@ -1,5 +1,5 @@
-//! Tracks the fleet ID of the local documents. A *foreign* revision, one from another fleet, never enters a history;
-//! it is kept as a conflict.
+//! Tracks the fleet ID of the local documents. A revision from another fleet is *foreign*. A foreign revision never
+//! enters a history, but is kept as a conflict.
 
 use hafleet_model::{Document, DocumentKind, FleetId, Header, RevisionId};
 
@@ -13,7 +13,7 @@ pub(crate) fn fleet_ids_differ(left: Option<FleetId>, right: Option<FleetId>) ->
 }
 
 impl Documents {
-    /// Returns the fleet ID, once a quorum is known to have stored it.
+    /// Returns the *committed* fleet ID. It is `None` until a quorum is known to have stored the ID.
     pub fn fleet_id(&self) -> Option<FleetId> {
         *self.fleet_id.lock()
     }
@@ -44,8 +44,8 @@ impl Documents {
 
     /// Returns whether a revision belongs to another fleet.
     ///
-    /// A revision that an older agent wrote or relayed has no fleet ID. Such a revision is foreign if its ancestry
-    /// reaches back to the first revision (sequence number 1) and shares nothing with the local history.
+    /// A revision has no fleet ID if an older agent wrote or relayed it. Such a revision is foreign if `ancestry` (the
+    /// list of its ancestors) is complete and shares no revision with the local history.
     pub(super) fn is_foreign(
         &self,
         history: &History,
@@ -69,7 +69,7 @@ impl Documents {
         history.head().is_some() && is_ancestry_complete && !has_common_ancestor
     }
 
-    /// Stores a foreign revision as a conflict, unless it already is one. Foreign endpoints are simply dropped.
+    /// Stores a foreign revision as a conflict. Foreign endpoints are dropped, because endpoints keep no conflicts.
     pub(crate) fn store_foreign(&self, document: Document) -> Result<AdoptOutcome, AdoptError> {
         let (kind, revision_id) = (document.kind(), document.revision_id());
         let fleet_id = document.header().fleet_id.unwrap_or(FleetId::NONE);
@@ -84,7 +84,8 @@ impl Documents {
         Ok(AdoptOutcome::OtherFleet)
     }
 
-    /// Turns all local documents into foreign conflicts and adopts `fleet_id`. If interrupted, the next call resumes.
+    /// Moves this node to the fleet `fleet_id`, and turns all local revisions into foreign conflicts. If the switch is
+    /// interrupted, another call completes it.
     pub fn switch_fleet(&self, fleet_id: Option<FleetId>) -> Result<(), StoreError> {
         let old_fleet_id = self.effective_fleet_id().unwrap_or(FleetId::NONE);
         for kind in DocumentKind::ALL {

@@ -1,11 +1,11 @@
 //! Size limits for stored revisions.
 //!
-//! A body may be several megabytes, and the agent reads the whole store at startup, so the history is limited in bytes
-//! as well as in length. A revision beyond the limit loses its body but keeps its header.
+//! A revision's *body* (its text) may be several megabytes, and the agent reads the whole store at startup. The history
+//! therefore has a limit in bytes. A revision beyond that limit loses its body, but keeps its *header* (its metadata).
 //!
-//! `hafleet rollback` undoes the newest *ordinary* revision. It skips feed updates (regular replacements of a file) and
-//! changes to a team's part. These can be frequent, and would soon displace the revisions that the rollback needs, so
-//! those revisions are evicted last.
+//! A revision is *ordinary* unless it changes a team's part or is a *feed update* (a periodic replacement of a file).
+//! `hafleet rollback` undoes the newest ordinary revision, so it needs that revision and its parent. These two are
+//! evicted last, because frequent feed updates and part changes would otherwise displace them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +16,7 @@ use crate::history::History;
 use crate::storage::Storage;
 use crate::store::{Conflict, StoreError};
 
-/// The space that a stored revision takes, and its priority for eviction.
+/// The size of a stored revision, and its priority for eviction.
 #[derive(Debug, Clone, Default)]
 pub(super) struct RevisionSize {
     body_bytes: usize,
@@ -59,7 +59,7 @@ impl RevisionSize {
             )
         };
         let mut sizes: BTreeMap<_, _> = body_lengths.map(with_size).collect();
-        // Only the headers with attachments add anything: feeds and parts are attachments too.
+        // Headers without attachments can be skipped. Feed updates and part changes always have attachments.
         let mut headers = headers
             .filter(|header| !header.attachments.is_empty())
             .peekable();
@@ -80,11 +80,10 @@ impl RevisionSize {
     }
 }
 
-/// Returns the revisions to evict so that the rest fit in `limit` bytes. `revision_ids` is in the order of eviction,
-/// and ends with the newest revision. `size_of` returns `None` for a revision whose body is not stored.
+/// Returns the revisions to evict so that the rest fit in `limit` bytes. `revision_ids` must be in eviction order, with
+/// the newest revision last. `size_of` returns `None` for a revision whose body is not stored.
 ///
-/// The newest revision always fits. A file attached to several revisions counts once, and not at all if the newest
-/// revision needs it.
+/// The newest revision is never evicted, and its attachments do not count. Any other attachment counts only once.
 fn over_limit<'s>(
     revision_ids: &[RevisionId],
     size_of: impl Fn(RevisionId) -> Option<&'s RevisionSize>,
@@ -112,8 +111,8 @@ fn over_limit<'s>(
     evicted
 }
 
-/// Returns `revision_ids` in the order of eviction, which is oldest first with one exception. The newest ordinary
-/// revision, which a default rollback undoes, and its parent are moved to just before the newest revision.
+/// Returns `revision_ids` in eviction order, oldest first. As an exception, the newest ordinary revision and its parent
+/// move to just before the newest revision, because a rollback needs them.
 fn eviction_order<'s>(
     revision_ids: &[RevisionId],
     size_of: impl Fn(RevisionId) -> Option<&'s RevisionSize>,
@@ -127,21 +126,21 @@ fn eviction_order<'s>(
     let parent_index = undone_index.saturating_sub(1);
     let newest_index = order.len() - 1;
     if let Some(from_parent) = order.get_mut(parent_index..newest_index) {
-        // Move the first two, the parent and the undone revision, to the end.
+        // The slice starts with the parent and the ordinary revision. Move both to the end of the slice.
         from_parent.rotate_left(from_parent.len().min(2));
     }
     order
 }
 
 impl Documents {
-    /// Sets the size limit for each document's history, and separately for its conflicts.
+    /// Sets the size limit for each document's history. The same limit applies separately to the document's conflicts.
     #[must_use]
     pub fn with_history_bytes(mut self, bytes: usize) -> Self {
         self.history_bytes = bytes;
         self
     }
 
-    /// Evicts revisions over the size limits, which older agents did not enforce, and compacts the store.
+    /// Evicts revisions over the size limits and compacts the store. Older agent versions did not enforce these limits.
     pub(crate) fn enforce_size_limits(&self) -> Result<(), StoreError> {
         let mut has_evicted = false;
         for kind in DocumentKind::ALL {
@@ -200,7 +199,6 @@ impl Documents {
         )
     }
 
-    /// Updates the cached sizes after `change` was persisted.
     pub(super) fn update_sizes(&self, kind: DocumentKind, change: &StoreChange) {
         let mut sizes = self.cache(kind).sizes.lock();
         let added = change.put.iter();
@@ -230,7 +228,7 @@ mod tests {
             body_bytes: 10,
             ..RevisionSize::default()
         };
-        // The bodies of revisions 1, 2, 4 and 5 are stored, and take 10 bytes each.
+        // Revision 3 has no stored body. The other four bodies have 10 bytes each.
         let size_of =
             |revision_id: RevisionId| (revision_id.revision.sequence != 3).then_some(&size);
         assert_eq!(

@@ -1,5 +1,7 @@
-//! Tests of appending local revisions, *adopting* those of peers, and evicting old ones.
-//! `Adopted { lost }` counts the local revisions that became conflicts.
+//! Tests of appending local revisions, *adopting* (storing) revisions from peers, and evicting old revisions.
+//!
+//! A revision's *body* is its text, and the *head* is the newest revision. Two revisions are *divergent* if they have
+//! the same number but different bodies. `Adopted { lost }` counts the local revisions that became conflicts.
 
 use std::collections::BTreeMap;
 
@@ -156,7 +158,7 @@ fn losing_fork_of_endpoints_is_dropped() {
     assert!(documents.conflicts(kind).is_empty() && documents.conflict_digests().is_empty());
     assert!(documents.revision_by_id(kind, local).unwrap().is_none());
 
-    // Neither a conflict retained by an older peer nor a late revision becomes a conflict here.
+    // The losing revision is dropped again if a peer sends it, whether as a conflict or as a normal revision.
     let late = child_of_kind(kind, Some(common), 1, "mine");
     assert_eq!(
         documents.adopt_conflict(late.clone()).unwrap(),
@@ -169,7 +171,7 @@ fn losing_fork_of_endpoints_is_dropped() {
 }
 
 #[test]
-fn gap_is_adopted_immediately_and_backfilled_later() {
+fn revision_is_adopted_before_its_missing_parent_is_fetched() {
     let directory = tempfile::tempdir().unwrap();
     let documents = open(&directory, HISTORY_LIMIT);
     let one = append(&documents, 1, "one");
@@ -196,12 +198,12 @@ fn gap_is_adopted_immediately_and_backfilled_later() {
 }
 
 #[test]
-fn lesser_digest_is_a_conflict_until_a_descendant_wins() {
+fn losing_divergent_revision_is_restored_by_its_descendant() {
     let directory = tempfile::tempdir().unwrap();
     let documents = open(&directory, HISTORY_LIMIT);
     let local = append(&documents, 1, "ours");
     let remote = child_of(None, 1, "theirs");
-    // Of two bodies with the same revision number, the greater digest wins. "ours" has a greater digest than "theirs".
+    // Of two divergent revisions, the one with the greater digest wins. Here that is "ours".
     assert!(remote.revision_id() < local.revision_id());
     assert_eq!(
         documents
@@ -218,7 +220,7 @@ fn lesser_digest_is_a_conflict_until_a_descendant_wins() {
     );
     assert_eq!(documents.newest(KIND).unwrap().body(), "ours");
     assert_eq!(documents.conflicts(KIND).len(), 1);
-    // A later revision that descends from the losing body puts that body in the history. "ours" becomes the conflict.
+    // A descendant of "theirs" moves "theirs" into the history, and "ours" becomes the conflict.
     let next = child_of(Some(remote.revision_id()), 2, "next");
     assert_eq!(
         documents
@@ -240,7 +242,7 @@ fn lesser_digest_is_a_conflict_until_a_descendant_wins() {
 }
 
 #[test]
-fn greater_digest_wins_a_divergent_revision() {
+fn divergent_revision_with_greater_digest_wins() {
     let directory = tempfile::tempdir().unwrap();
     let documents = open(&directory, HISTORY_LIMIT);
     let local = append(&documents, 1, "mine");
@@ -287,7 +289,7 @@ fn peer_conflicts_are_adopted_and_bounded() {
         AdoptConflictOutcome::Known
     );
     assert!(documents.conflict_digests().is_empty());
-    // Now that the head is above them, all five are stored, each only once.
+    // The head is now higher than all five revisions, so they are stored as conflicts. A repeat changes nothing.
     for document in &lost {
         assert_eq!(
             documents.adopt_conflict(document.clone()).unwrap(),
@@ -308,7 +310,7 @@ fn peer_conflicts_are_adopted_and_bounded() {
         .iter()
         .map(|conflict| (conflict.header.id, conflict.reason))
         .collect();
-    // Only the three highest conflicts are kept. `lost[4]` is divergent, because the local revision has its number.
+    // Only the three highest conflicts are kept. `lost[4]` is divergent, because it has the same number as `local`.
     let expected = [
         (lost[2].revision_id(), ConflictReason::Fork),
         (lost[3].revision_id(), ConflictReason::Fork),
@@ -390,7 +392,7 @@ proptest! {
 }
 
 #[test]
-fn foreign_revision_becomes_a_conflict_even_if_higher() {
+fn higher_revision_from_another_fleet_becomes_a_conflict() {
     let directory = tempfile::tempdir().unwrap();
     let documents = open(&directory, HISTORY_LIMIT);
     let (local_fleet_id, foreign_fleet_id) = (FleetId::generate(3, 0), FleetId::generate(1, 0));
@@ -402,7 +404,7 @@ fn foreign_revision_becomes_a_conflict_even_if_higher() {
         let outcome = documents.adopt(higher.clone(), &[common.revision_id()], is_final);
         assert_eq!(outcome.unwrap(), AdoptOutcome::OtherFleet);
     }
-    // An older agent sends no fleet ID, so the ancestry decides.
+    // An older agent sends no fleet ID. Its revision is foreign if it shares no ancestor with the local history.
     let without_fleet_id = child_of(None, 8, "from an old agent");
     let outcome = documents
         .adopt(without_fleet_id.clone(), &[], EXTENDABLE_ANCESTRY)
@@ -460,7 +462,7 @@ fn switching_fleets_keeps_old_documents_as_conflicts() {
     );
     assert_eq!(conflicts[0].header.id, standalone.revision_id());
     assert_eq!(conflicts[0].header.fleet_id, Some(old_fleet_id));
-    // Other nodes adopt the conflict although it is higher than their head.
+    // Other nodes store the foreign conflict even though its revision is higher than their head.
     let other_directory = tempfile::tempdir().unwrap();
     let other_node = open(&other_directory, HISTORY_LIMIT);
     other_node.adopt(first, &[], FINAL_ANCESTRY).unwrap();
@@ -483,7 +485,7 @@ fn feed_updates_do_not_evict_the_rollback_target() {
     for letter in ["a", "b", "c"] {
         append(&documents, 1, &long_body(letter));
     }
-    // Three ordinary revisions are followed by four feed updates, which a label in the comment identifies.
+    // Add four feed updates: automatic file replacements that a rollback skips. A label in the comment marks them.
     for letter in ["d", "e", "f", "g"] {
         let appended = documents.append(KIND, |newest| {
             let mut header = child_of(newest, 1, &long_body(letter)).header().clone();
@@ -498,7 +500,7 @@ fn feed_updates_do_not_evict_the_rollback_target() {
     let letters: String = stored
         .filter_map(|document| document.body().chars().next())
         .collect();
-    // Only four bodies fit. Old feed updates are evicted before the two newest ordinary revisions.
+    // Only four bodies fit. A rollback would undo "c" and restore "b", so these two outlast the older feed updates.
     assert_eq!(letters, "bcfg");
 }
 
@@ -531,7 +533,7 @@ fn size_limit_evicts_old_bodies_but_never_the_newest() {
     // The newest body is kept even if it alone exceeds the limit.
     let huge = append(&documents, 1, &"d".repeat(1000));
     assert!(is_stored(&documents, huge.revision_id()));
-    // An unrelated revision turns the whole history into conflicts, of which only the highest keeps its body.
+    // An unrelated revision turns the whole history into conflicts. Only the highest conflict keeps its body.
     let remote = child_of(None, 2, "theirs");
     documents.adopt(remote, &[], FINAL_ANCESTRY).unwrap();
     let conflicts = documents.conflicts(KIND);

@@ -1,5 +1,7 @@
-//! The client side of the peer protocol. In its messages, `stamp` is a revision ID, `origin` a fleet ID, `text` an
-//! attachment (a file that the spec refers to), and `lacking` lists the attachments that the peer is missing.
+//! The client side of the peer protocol.
+//!
+//! In the protocol's messages, `stamp` is a revision ID and `origin` is a fleet ID. `text` is an attachment (a file
+//! that the spec refers to), and `lacking` lists the attachments that the peer is missing.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +24,8 @@ pub enum PeerCallError {
     /// The RPC timed out, but the peer may have executed it.
     #[error("no response within {0:?}")]
     TimedOut(Duration),
-    /// The peer has seen a later term, or promised the caller's term to another leader. Claim a term above this value.
+    /// The peer has seen a later term, or has promised the caller's term to another leader. The caller must claim a
+    /// term above this one.
     #[error("the peer has already seen term {0}")]
     LaterTerm(Term),
     #[error("not found on the peer")]
@@ -74,7 +77,7 @@ pub enum PushOutcome {
     Stored,
     /// The push must be repeated with a longer *ancestry*, the list of IDs of the revision's predecessors.
     NeedsAncestry,
-    /// The revision did not enter the peer's history, usually because the peer holds a different history and keeps the
+    /// The revision did not enter the peer's history. Usually the histories have forked, and the peer keeps the
     /// revision as a conflict.
     Rejected,
 }
@@ -169,7 +172,7 @@ impl PeerHandle {
         })
     }
 
-    /// Streams `request` followed by `attachments`. Their transfer time is added to `document_timeout`.
+    /// Streams `request` and then `attachments`. The timeout is `document_timeout` plus their transfer time.
     async fn store_with_attachments(
         &mut self,
         request: proto::StoreDocumentRequest,
@@ -189,7 +192,6 @@ impl PeerHandle {
         call_with_timeout(document_timeout + transfer_time(bytes), call).await
     }
 
-    /// Returns the IDs of the revisions of `kind` that the peer keeps as conflicts.
     pub(crate) async fn conflicts(
         &mut self,
         kind: DocumentKind,
@@ -201,7 +203,7 @@ impl PeerHandle {
         Ok(wire::revision_ids(&reply.stamps)?)
     }
 
-    /// Fetches the revision `revision_id`, or the newest revision if it is `None`, with its full known ancestry.
+    /// Fetches a revision and the IDs of its known ancestors. A `revision_id` of `None` selects the newest revision.
     pub(crate) async fn fetch(
         &mut self,
         kind: DocumentKind,
@@ -225,7 +227,6 @@ impl PeerHandle {
         Ok((document, wire::revision_ids(&reply.ancestry)?))
     }
 
-    /// Fetches attached files and verifies their digests.
     pub(crate) async fn fetch_attachments(
         &mut self,
         digests: &[Digest],

@@ -13,14 +13,14 @@ use crate::terms::is_far_above;
 /// The reason why a node rejects a peer's request.
 #[derive(Debug, thiserror::Error)]
 pub enum HandlerError {
-    /// This node has made a conflicting promise. The caller must claim a term above the given one.
+    /// This node has already promised the term, or a later term, to another leader. The caller must claim a term above
+    /// the one in this error.
     #[error("this node has already seen term {0}")]
     LaterTerm(Term),
     #[error("revision not found on this node")]
     NotFound,
     #[error("{}", AdoptError::RevocationCheckPending)]
     RevocationCheckPending,
-    /// This node's view may be outdated after a stall.
     #[error("this agent stalled and is refreshing its view of the fleet")]
     Stalled,
     /// The request is malformed or implausible.
@@ -38,7 +38,7 @@ fn require_revocation_check(documents: &Documents) -> Result<(), HandlerError> {
     }
 }
 
-/// Promises `leader` to reject leaders before `term`. Returns the *heads*: the ID of each document's newest revision.
+/// Promises `leader` that this node will reject terms below `term`. Returns the ID of each document's newest revision.
 ///
 /// # Errors
 /// Fails if this term or a later one was promised to another leader, or if the promise cannot be persisted.
@@ -80,7 +80,8 @@ pub fn store(
     }
     check_term(documents, term)?;
     let (kind, revision_id) = (document.kind(), document.revision_id());
-    // The leader may know more ancestors than it sent, so a revision missing from `ancestry` is not yet a conflict.
+    // The leader may have sent only some of the revision's ancestors. If they are inconclusive, `adopt` asks for more
+    // instead of turning local revisions into conflicts.
     let is_longest_available_ancestry = false;
     let adopted = documents.with_promise((id, term), || {
         match fleet_ids_differ(documents.effective_fleet_id(), fleet_id) {
@@ -109,10 +110,11 @@ fn check_term(documents: &Documents, term: Term) -> Result<(), HandlerError> {
     }
 }
 
-/// Returns the revision `revision_id` (the newest if `None`), which may be a conflict, and the IDs of its ancestors.
+/// Returns a revision from the history or the conflicts, and the IDs of its ancestors. A `revision_id` of `None`
+/// selects the newest revision.
 ///
-/// A revision in the history is labelled with this fleet's ID, even if this node accepted it from another fleet before
-/// its own fleet had an ID. A conflict keeps the ID in its header.
+/// A revision from the history is returned with this node's fleet ID. Its stored fleet ID can differ, because a node
+/// accepts revisions from any fleet until its own fleet has an ID. A conflict is returned with its stored fleet ID.
 ///
 /// # Errors
 /// Fails if the revision is not stored, or if the store fails.
@@ -121,8 +123,8 @@ pub fn fetch(
     kind: DocumentKind,
     revision_id: Option<RevisionId>,
 ) -> Result<(Document, Vec<RevisionId>), HandlerError> {
-    // Joining another fleet clears the history and then changes the ID. Read the ID first, so that a revision of the
-    // old fleet never gets the new ID.
+    // Read the fleet ID before the revision. Switching fleets first clears the history and then changes the fleet ID,
+    // so this order ensures that a revision of the old fleet never gets the new fleet ID.
     let local_fleet_id = documents.fleet_id();
     let stored = match revision_id {
         Some(revision_id) => documents.revision_by_id(kind, revision_id)?,

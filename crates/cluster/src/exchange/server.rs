@@ -1,7 +1,7 @@
 //! The server side of the peer protocol, with which agents gossip and replicate documents.
 //!
-//! In the protocol's messages, `stamp` is a revision ID, `origin` a fleet ID, and `text` an attachment. `lacking` lists
-//! the attachments that this node is missing.
+//! In the protocol's messages, `stamp` is a revision ID and `origin` is a fleet ID. `text` is an attachment (a file
+//! that the spec refers to), and `lacking` lists the attachments that this node is missing.
 //!
 //! Even an authenticated peer may be faulty. Every message is validated before use, and no message
 //! may cause a panic (invariant I6).
@@ -34,7 +34,6 @@ const MAX_KEY_FIELD_LEN: usize = 256;
 /// How long `who_leads` waits for a membership refresh to release the lock.
 const MEMBERSHIP_LOCK_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The result of handling a pushed revision.
 enum StoreResult {
     Handled(AdoptOutcome),
     /// The leader must resend the revision with these attachments.
@@ -81,7 +80,7 @@ impl Peer for PeerService {
             let result = receiver.run(&mut frames).await;
             links.close_reverse_stream(address, &sender);
             if let Err(error) = result {
-                // Sending fails if the peer has disconnected, and then the error is not needed.
+                // Sending fails if the peer has disconnected. The peer then no longer needs the error.
                 let _ = sender.try_send(Err(stream_error_status(error)));
             }
         });
@@ -121,7 +120,7 @@ impl Peer for PeerService {
         require_node_caller(&request)?;
         let membership = Arc::clone(&self.membership);
         let lookup = self.run_handler(move |_| {
-            // The periodic membership refresh holds this lock. If the disk blocks it, report this node as stalled.
+            // A membership refresh holds this lock. If a hung disk blocks that refresh, report this node as stalled.
             let membership = membership
                 .try_lock_for(MEMBERSHIP_LOCK_TIMEOUT)
                 .ok_or(HandlerError::Stalled)?;
@@ -197,7 +196,6 @@ impl Peer for PeerService {
         }))
     }
 
-    /// Returns the content of an attachment.
     async fn fetch_text(
         &self,
         request: Request<proto::FetchTextRequest>,
@@ -209,7 +207,6 @@ impl Peer for PeerService {
         Ok(Response::new(proto::FetchTextReply { text }))
     }
 
-    /// Returns the IDs of the revisions that this node keeps as conflicts.
     async fn conflicts(
         &self,
         request: Request<proto::ConflictsRequest>,
@@ -222,7 +219,8 @@ impl Peer for PeerService {
         }))
     }
 
-    /// Returns the secrets' encryption key with the ID `key`, encrypted (*sealed*) for the public key `recipient`.
+    /// Returns a key that encrypts the secrets document. The request's `key` field is the key's ID. The returned key is
+    /// *sealed* (encrypted) for the public key `recipient`.
     async fn share_key(
         &self,
         request: Request<proto::ShareKeyRequest>,
@@ -242,8 +240,7 @@ impl Peer for PeerService {
     }
 }
 
-/// Converts an outcome to its wire form. The protocol has no outcome for another fleet's revision, so it is reported as
-/// superseded.
+/// Converts an outcome to its wire form. `OtherFleet` becomes `Superseded`, because the protocol has no value for it.
 fn outcome_message(outcome: AdoptOutcome) -> proto::Outcome {
     match outcome {
         AdoptOutcome::Adopted { .. } | AdoptOutcome::Known => proto::Outcome::Stored,
@@ -262,7 +259,6 @@ fn stream_error_status(stream_error: GossipStreamError) -> Status {
 }
 
 impl PeerService {
-    /// Stores a revision pushed by `leader_id`, with the `attachments` that were sent with it.
     async fn store(
         &self,
         leader_id: NodeId,
@@ -301,8 +297,8 @@ impl PeerService {
         }))
     }
 
-    /// Validates a gossip stream's first frame, the *opening*, which advertises the caller's address. Returns the
-    /// remaining frames, their receiver and that address.
+    /// Validates the first frame of a gossip stream, in which the caller advertises its address. Returns the remaining
+    /// frames, the `FrameReceiver` that will process them, and the caller's address.
     async fn accept_gossip(
         &self,
         request: Request<Streaming<proto::Frame>>,

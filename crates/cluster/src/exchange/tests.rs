@@ -77,7 +77,7 @@ impl TestNode {
         Self::start(ca, "me", Vec::new()).await
     }
 
-    /// Starts the node `name` in the same fleet, with this node as its seed.
+    /// Starts another node called `name`, which joins the fleet through this node.
     async fn join(&self, name: &str) -> Self {
         Self::start(Arc::clone(&self.ca), name, vec![self.address.to_string()]).await
     }
@@ -182,7 +182,7 @@ fn malformed_gossip() -> proto::Frame {
 }
 
 /// Returns `opening`, then 8 copies of `frame`. A node closes the stream after 8 consecutive rejected frames.
-fn opening_then_eight(opening: proto::Frame, frame: proto::Frame) -> Vec<proto::Frame> {
+fn opening_and_eight_frames(opening: proto::Frame, frame: proto::Frame) -> Vec<proto::Frame> {
     let mut frames = vec![frame; 9];
     frames[0] = opening;
     frames
@@ -214,22 +214,22 @@ async fn malformed_gossip_is_rejected_without_harming_the_node() {
             "not in the certificate",
         ),
         (
-            opening_then_eight(opening(peer_address), opening(peer_address)),
+            opening_and_eight_frames(opening(peer_address), opening(peer_address)),
             Code::InvalidArgument,
             "duplicate opening frame",
         ),
         (
-            opening_then_eight(opening(peer_address), proto::Frame { content: None }),
+            opening_and_eight_frames(opening(peer_address), proto::Frame { content: None }),
             Code::InvalidArgument,
             "empty frame",
         ),
         (
-            opening_then_eight(opening(peer_address), malformed_gossip()),
+            opening_and_eight_frames(opening(peer_address), malformed_gossip()),
             Code::InvalidArgument,
             "malformed gossip message",
         ),
         (
-            opening_then_eight(opening(peer_address), gossip(vec![0; MAX_FRAME_LEN + 1])),
+            opening_and_eight_frames(opening(peer_address), gossip(vec![0; MAX_FRAME_LEN + 1])),
             Code::InvalidArgument,
             "65508 bytes",
         ),
@@ -242,7 +242,7 @@ async fn malformed_gossip_is_rejected_without_harming_the_node() {
             "{status:?} does not contain {expected_message:?}"
         );
     }
-    // The last four cases each had 8 frames rejected. The others failed before any frame was counted.
+    // Each of the last four cases sends 8 invalid frames. A missing or invalid opening frame is not counted.
     assert_eq!(server.cluster.rejected_frames(), 4 * 8);
     server.assert_healthy().await;
 }
@@ -256,16 +256,16 @@ async fn single_rejected_frame_keeps_the_stream_open() {
     assert_eq!(server.cluster.rejected_frames(), 1);
 }
 
-/// Peers may know a higher generation of this node if its store was lost and its clock was set back. They then ignore
-/// the running agent, which must therefore exit and restart with a higher generation.
+/// If a node loses its store and its clock is set back, it can start with a lower generation than before. Peers then
+/// ignore the agent, so it must exit and restart with a higher generation.
 #[tokio::test]
-async fn newer_generation_is_fatal_and_raises_the_next_generation() {
+async fn newer_generation_in_gossip_is_fatal_and_is_persisted() {
     let server = TestNode::new().await;
     let generation = server.cluster.view().borrow().members[0].report.generation;
     let newer_generation = generation + 1_000_000;
     let frames = vec![
         opening("10.9.9.9:4433"),
-        gossip(syn_listing("me", newer_generation)),
+        gossip(syn_message("me", newer_generation)),
     ];
     let result = server.peer().await.gossip(tokio_stream::iter(frames)).await;
     result.unwrap();
@@ -275,14 +275,14 @@ async fn newer_generation_is_fatal_and_raises_the_next_generation() {
         matches!(*error, ClusterError::NewerGeneration { found, .. } if found == newer_generation),
         "{error}"
     );
-    // With the clock at 0, only the persisted generation can determine the next one.
+    // A generation is normally derived from the clock. Set the clock to 0, so that the persisted generation decides.
     let now_ms = 0;
     let next_generation = server.store.begin_generation(&node("me"), now_ms).unwrap();
     assert_eq!(next_generation, newer_generation + 1);
 }
 
-/// Encodes a chitchat `Syn` message whose digest lists one node.
-fn syn_listing(name: &str, generation: u64) -> Vec<u8> {
+/// Encodes a `Syn` message of the gossip library chitchat. The message lists one node and its generation.
+fn syn_message(name: &str, generation: u64) -> Vec<u8> {
     // The magic number, then protocol version 0 and message type 0 (`Syn`).
     let mut bytes = 45_139_u16.to_le_bytes().to_vec();
     bytes.extend([0, 0]);
@@ -299,7 +299,7 @@ fn syn_listing(name: &str, generation: u64) -> Vec<u8> {
     bytes
 }
 
-/// A peer that closes every gossip stream but still responds to `heads`.
+/// A peer that closes every gossip stream but still responds to the `heads` RPC.
 struct GossipRejectingPeer;
 
 #[tonic::async_trait]
@@ -395,7 +395,6 @@ impl GossipRejectingPeer {
     }
 }
 
-/// RPCs to a peer must work between the end of a gossip stream and the reconnection.
 #[tokio::test]
 async fn rpcs_work_after_the_gossip_stream_closes() {
     let ca = RootCa::create(FleetName::new("shop").unwrap()).unwrap();
@@ -410,7 +409,7 @@ async fn rpcs_work_after_the_gossip_stream_closes() {
         CancellationToken::new(),
     );
     links.ensure(address);
-    // The link connects, and counts as unreachable once the peer has closed the gossip stream.
+    // Wait until the peer has closed the gossip stream. The link (the connection) is then marked as unreachable.
     let disconnected = tokio::time::timeout(Duration::from_secs(20), async {
         let is_unreachable = |state: &LinkState| matches!(state, LinkState::Unreachable { .. });
         while !is_unreachable(&links.statuses()[&address].state) {

@@ -1,7 +1,7 @@
 //! Conversions between protobuf messages and domain types. This is the only place that parses documents from peers.
 //!
-//! A function named after a type, such as `document`, parses and validates it. Its `_message` counterpart encodes it.
-//! On the wire, `stamp` is a revision ID, `origin` a fleet ID, and `kept` the digests of the attachments.
+//! Functions come in pairs: `document` parses and validates a document, and `document_message` encodes one.
+//! On the wire, `stamp` is a revision ID, `origin` is a fleet ID, and `kept` lists the digests of the attached files.
 
 use std::net::SocketAddr;
 
@@ -171,7 +171,7 @@ pub(crate) fn document(message: Option<proto::Document>) -> Result<Document, Wir
             ),
         ));
     }
-    // This checks the body against the digest in the header.
+    // `Document::new` checks the body against the digest in the header.
     Document::new(header, message.body).map_err(|error| invalid_field("body", error))
 }
 

@@ -1,9 +1,8 @@
 //! Conflict replication, or *gathering*. Every node eventually stores every conflict, so any node can list and restore
 //! a conflict, even after the loss of the node that found it (invariant I4).
 //!
-//! Each node gossips a digest of its conflicts. If a peer's digest differs from the local one, this node lists the
-//! peer's conflicts and fetches those that it lacks. [`rules`] contains the logic, and [`ConflictGatherer`] performs
-//! the I/O.
+//! Each node gossips a digest of its conflicts. If a peer's digest differs from the local digest, this node fetches the
+//! peer's conflicts that it lacks. [`rules`] contains the logic, and [`ConflictGatherer`] performs the I/O.
 
 pub mod rules;
 
@@ -25,12 +24,11 @@ use rules::{ConflictSync, GatherAction, GatherState};
 /// The timeout per RPC, long enough for the largest document on a slow network.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// An error that interrupts the replication of a peer's conflicts.
 #[derive(Debug, thiserror::Error)]
 pub enum GatherError {
     #[error("the peer is not connected")]
     NotConnected,
-    /// The conflict is ahead of the local history, so it cannot be classified yet.
+    /// The peer's conflict is newer than every local revision, so it may still enter the local history.
     #[error("the local history has not caught up yet")]
     Behind,
     #[error(transparent)]
@@ -45,7 +43,7 @@ pub(crate) struct ConflictGatherer {
     pub(crate) documents: Arc<Documents>,
     pub(crate) links: Arc<Links>,
     pub(crate) view: watch::Receiver<Arc<View>>,
-    /// The delay before a failed peer is retried.
+    /// The delay before a failed sync with a peer is retried.
     pub(crate) retry_delay: Duration,
     pub(crate) stop: CancellationToken,
 }
@@ -93,7 +91,7 @@ impl ConflictGatherer {
                 }
                 Err(error) => Err(RepairError::Call(error)),
             };
-            // Only RPC errors go to `on_fetched`, which skips a conflict that the peer no longer has.
+            // Pass RPC errors on to `on_fetched`, because it tolerates `NotFound`. Other errors end the sync.
             let rpc_result = match with_attachments {
                 Err(RepairError::Call(error)) => Err(error),
                 Err(RepairError::Store(error)) => return Err(GatherError::Store(error)),

@@ -76,7 +76,7 @@ impl ConflictSync {
                 tracing::warn!(%kind, stamp = %revision_id, found_by = %self.peer, "revision lost to a later revision; keeping it as a conflict");
             }
             AdoptConflictOutcome::Known => {}
-            // The revision is ahead of the local history, so this node must catch up first.
+            // The revision is newer than every local revision, so this node must catch up first.
             AdoptConflictOutcome::Ahead => return Err(GatherError::Behind),
         }
         Ok(())
@@ -121,7 +121,8 @@ impl GatherState {
         GatherAction::Wait(wait)
     }
 
-    /// Returns the peers' conflict digests that differ from the local ones and have not been synced yet.
+    /// Returns `(peer, document, the peer's conflict digest)` for each sync that is needed. A sync is needed if the
+    /// peer's digest differs from the local digest and has changed since the last sync.
     fn unsynced(&self, view: &View, documents: &Documents) -> Vec<(NodeId, DocumentKind, Digest)> {
         let local_digests = documents.conflict_digests();
         let peer_digests = view.live_peers().flat_map(|member| {

@@ -3,19 +3,21 @@
 //! A *digest* lists the known nodes and their latest versions. A *delta* carries the values that the receiver lacks.
 //! One exchange has three messages: `Syn` (a digest), `SynAck` (a digest and a delta) and `Ack` (a delta).
 //!
-//! Chitchat trusts its peers. Some messages that it accepts later fail an assertion, which would stop this node's
-//! failure detection. Each message is therefore parsed here first, following chitchat's wire format (`message.rs`,
-//! `digest.rs`, `delta.rs` and `serialize.rs` in version 0.11.2). The following are rejected:
+//! Chitchat trusts its peers, and some messages make it panic. A panic would stop this node's failure detection. This
+//! module therefore parses each message first, following chitchat's wire format (`message.rs`, `digest.rs`, `delta.rs`
+//! and `serialize.rs` in version 0.11.2). It rejects a message that contains any of the following:
 //!
-//! - A delta whose maximum version is lower than that of one of its values, or whose versions are close to overflowing.
+//! - A delta that declares a maximum version below the version of one of its values.
+//! - A version that is close to overflowing.
 //! - More nodes than fit in a digest. Every node must be able to send its digest in one message.
-//! - A version of this node's own state that is higher than any it has published. Peers that accepted such a version
-//!   ignore this node's real updates until it restarts, so [`FrameRules::saw_forged_state`] reports the rejection.
-//!   Versions that this node did publish are accepted: peers harmlessly echo them in reply to an outdated digest.
-//! - A newer generation of this node. Peers that know it ignore the current generation, so
-//!   [`FrameRules::newer_generation`] reports the rejection.
+//! - *Forged state*: a version of this node's own state that this node has not published. Published versions are
+//!   accepted, because peers harmlessly send them back in reply to an outdated digest.
+//! - A newer generation of this node.
 //!
-//! State that one peer relays about another cannot be verified here, so its readers must treat it as untrusted.
+//! In the last two cases, peers ignore this agent until it restarts. [`FrameRules::saw_forged_state`] and
+//! [`FrameRules::newer_generation`] report these cases.
+//!
+//! A peer also relays the state of other nodes. That state cannot be verified here, so readers must not trust it.
 
 use std::collections::HashSet;
 use std::io;
@@ -34,10 +36,10 @@ use crate::limits::MAX_FRAME_LEN;
 const MAX_KEY_LEN: usize = 64;
 /// The upper bound for versions and heartbeats. At one increment per microsecond, reaching it takes 146,000 years.
 const MAX_COUNTER: u64 = 1 << 62;
-/// The upper bound for generations, which are close to the Unix time in milliseconds. A higher value must be forged,
-/// and would leave the node no room for its next generation.
+/// The upper bound for generations, which are normally close to the Unix time in milliseconds. Only a forged generation
+/// can be higher, and accepting it could make the node's next generation overflow.
 const MAX_GENERATION: u64 = 1 << 52;
-/// The maximum total size of a digest's entries, out of a message's 65,507 bytes.
+/// The maximum total size of a digest's entries. This leaves room for a delta in a message of 65,507 bytes.
 const MAX_DIGEST_LEN: usize = 48_000;
 /// The maximum decompressed size of a message's values.
 const MAX_DECOMPRESSED_LEN: usize = 1024 * 1024;
@@ -103,7 +105,7 @@ pub(crate) struct FrameRules {
     known_nodes: Arc<Mutex<HashSet<Box<[u8]>>>>,
     /// The version of this node's latest change to its own keys.
     local_version: Arc<AtomicU64>,
-    /// The highest generation of this node that a peer has reported, or 0 if none was above the current generation.
+    /// The highest of this node's newer generations that a peer has reported, or 0 if there was none.
     newer_generation: Arc<AtomicU64>,
     saw_forged_state: Arc<AtomicBool>,
 }
@@ -132,13 +134,12 @@ impl FrameRules {
             .filter(|generation| *generation > self.local_generation)
     }
 
-    /// Returns whether a peer has sent a version of this node's current generation that this node never published.
-    /// Nodes that accepted that version ignore this node's real updates until it restarts.
+    /// Returns whether a peer has sent forged state for this node, as defined in the module documentation.
     pub(crate) fn saw_forged_state(&self) -> bool {
         self.saw_forged_state.load(Ordering::SeqCst)
     }
 
-    /// Replaces the known nodes with chitchat's current set, so that forgotten nodes free their space in the digest.
+    /// Replaces `known_nodes` with `ids`, so that nodes that chitchat has forgotten no longer count towards the limit.
     pub(crate) fn set_known_nodes<'a>(
         &self,
         ids: impl ExactSizeIterator<Item = &'a ChitchatId> + Clone,
@@ -156,7 +157,6 @@ impl FrameRules {
         }
     }
 
-    /// Validates and decodes a frame, and records forged local state for [`Self::saw_forged_state`].
     pub(crate) fn check(&self, bytes: &[u8]) -> Result<ChitchatMessage, FrameError> {
         let result = self.decode(bytes);
         if result == Err(FrameError::ForgedLocalState) {
@@ -173,7 +173,7 @@ impl FrameRules {
             .get(PREAMBLE_LEN - 1)
             .ok_or_else(|| malformed("too short"))?;
         let mut input = bytes.get(PREAMBLE_LEN..).unwrap_or_default();
-        // Chitchat itself checks the magic number and version, and the message types that have no digest or delta.
+        // `ChitchatMessage::deserialize` checks the magic number, the protocol version and all other message types.
         match message_type {
             MESSAGE_SYN => {
                 self.check_digest(&mut input)?;
@@ -273,8 +273,8 @@ impl FrameRules {
         Ok(())
     }
 
-    /// Validates `id` and returns the highest version that a peer may send for it. For this node's current
-    /// generation, that is the latest published version.
+    /// Validates `id`, and returns the highest version that a peer may send for that node. If `id` is this agent, the
+    /// limit is the latest version that this agent has published.
     fn check_delta_node(&self, id: &ChitchatId) -> Result<u64, FrameError> {
         check_node(id)?;
         self.reject_newer_generation(id)?;
@@ -299,8 +299,8 @@ impl FrameRules {
     }
 }
 
-/// Returns `version` unless it exceeds `limit`, which comes from [`FrameRules::check_delta_node`]. Only this node's
-/// own state has a limit below [`MAX_COUNTER`], so a higher version means that the local state was forged.
+/// Reports forged state if `version` exceeds `limit`, which comes from [`FrameRules::check_delta_node`]. This can fail
+/// only for this node's own state: for other nodes the limit is [`MAX_COUNTER`], which has already been checked.
 fn reject_unpublished_version(version: u64, limit: u64) -> Result<u64, FrameError> {
     if version <= limit {
         Ok(version)
@@ -346,7 +346,7 @@ fn check_address(address: SocketAddr) -> Result<(), FrameError> {
     }
 }
 
-/// Returns `counter` unless it is close to overflowing. `field` names it in the error.
+/// Fails if `counter` is close to overflowing. `field` is the counter's name in the error.
 fn check_counter(counter: u64, field: &'static str) -> Result<u64, FrameError> {
     if counter < MAX_COUNTER {
         Ok(counter)

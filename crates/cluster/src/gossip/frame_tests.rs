@@ -14,7 +14,7 @@ const BAD_CLUSTER: u8 = 3;
 const UNKNOWN_MESSAGE_TYPE: u8 = 9;
 const LOCAL_GENERATION: u64 = 5;
 const STATUS_SET: u8 = 0;
-/// The digest counters of a node that has sent one heartbeat and no values.
+/// The counters in a digest (see [`Message::digest`]) for a node that has sent one heartbeat and no values.
 const HEARTBEAT_ONLY: [u64; 3] = [1, 0, 0];
 
 /// Returns the validator of [`local_node`], in the fleet `shop`.
@@ -79,7 +79,7 @@ impl Message {
 
 #[derive(Debug)]
 enum Operation<'a> {
-    /// Starts the values of the node `id`.
+    /// Selects the node to which the following operations apply.
     Node {
         id: ChitchatId,
         last_gc_version: u64,
@@ -92,7 +92,7 @@ enum Operation<'a> {
 }
 
 impl<'a> Operation<'a> {
-    /// Starts the values of the node `id`, from its first version.
+    /// Selects the node `id`, for a delta that starts at version 0.
     fn node(id: ChitchatId) -> Self {
         Self::Node {
             id,
@@ -160,7 +160,7 @@ fn valid_messages_are_accepted() {
 }
 
 #[test]
-fn max_version_below_a_value_is_rejected() {
+fn delta_with_too_low_max_version_is_rejected() {
     let operations = [
         Operation::node(node("a", 1)),
         Operation::set("k", "v", 10),
@@ -176,7 +176,7 @@ fn max_version_below_a_value_is_rejected() {
 
 /// If this test fails, chitchat has been fixed, and `FrameRules` no longer needs to reject such a delta.
 #[test]
-fn max_version_below_a_value_panics_chitchat() {
+fn delta_with_too_low_max_version_panics_chitchat() {
     let syn = Message::new(SYN)
         .digest(&[(node("a", 1), HEARTBEAT_ONLY)])
         .put(&"shop".to_owned());
@@ -231,7 +231,7 @@ fn counters_near_overflow_are_rejected() {
 }
 
 #[test]
-fn unpublished_local_state_is_rejected_only_in_the_current_generation() {
+fn forged_state_is_rejected_only_for_the_current_generation() {
     let operations = [
         Operation::node(local_node()),
         Operation::set("claim", "9", 99),
@@ -240,7 +240,7 @@ fn unpublished_local_state_is_rejected_only_in_the_current_generation() {
         expect_rejection(Message::new(ACK).delta(&operations)),
         FrameError::ForgedLocalState
     );
-    // Peers may still hold this node's older generations.
+    // The state of an older generation is accepted, because peers may still hold it.
     let operations = [
         Operation::node(node("me", LOCAL_GENERATION - 1)),
         Operation::SetMaxVersion(3),
@@ -342,7 +342,7 @@ fn newer_local_generation_is_recorded() {
         FrameError::NewerGeneration { generation: 9 }
     );
     assert_eq!(rules.newer_generation(), Some(9));
-    // A generation that leaves no room for a successor is treated as forged.
+    // An implausibly high generation is rejected and is not recorded.
     assert!(matches!(
         rules.check(&syn_with_generation(1 << 61).0).unwrap_err(),
         FrameError::OutOfBounds { .. }
@@ -351,10 +351,10 @@ fn newer_local_generation_is_recorded() {
 }
 
 #[test]
-fn digest_overflow_is_rejected_until_nodes_are_forgotten() {
+fn full_digest_accepts_no_new_nodes_until_some_are_forgotten() {
     let rules = rules();
     let mut first_error = None;
-    // Each generation takes its own digest entry, so every round adds 100 entries.
+    // Each generation of a node has its own digest entry, so every round adds 100 entries.
     for round in 0..100_u64 {
         let nodes: Vec<_> = (0..100)
             .map(|number| (node("x", round * 100 + number), HEARTBEAT_ONLY))
@@ -443,7 +443,6 @@ proptest! {
         let _ = rules().check(&message);
     }
 
-    /// A real chitchat instance processes any sequence of accepted messages without panicking.
     #[test]
     fn accepted_messages_never_panic_chitchat(deltas in prop::collection::vec(delta_operations(), 1..6)) {
         let rules = rules();
@@ -512,14 +511,13 @@ fn chitchat_survives(messages: Vec<ChitchatMessage>) -> bool {
                 return false;
             }
         }
-        // Closing the inbox stops chitchat with a known error. A panic would produce a different one.
+        // Closing the channel stops chitchat with a known error. After a panic, the error would be different.
         drop(sender);
         let exit_error = handle.termination_watcher().await.unwrap_err();
         exit_error.to_string().contains("the inbox is closed")
     })
 }
 
-/// A sender that drops chitchat's replies.
 struct DiscardingSender;
 
 impl super::super::FrameSender for DiscardingSender {

@@ -13,15 +13,14 @@ use tonic::Streaming;
 use super::{FrameError, FrameRules};
 use crate::proto;
 
-/// The number of frames that may be queued for chitchat. When the queue is full, backpressure makes the peer drop
-/// frames.
+/// The capacity of each queue. While the frame queue is full, this node stops reading, and peers drop their frames.
 const CAPACITY: usize = 256;
 
 /// The number of consecutive rejected frames that closes a peer's stream. A single rejection may be transient, but a
 /// series indicates an incompatible peer.
 const MAX_CONSECUTIVE_REJECTIONS: u32 = 8;
 
-/// The reason why a gossip stream ended without the peer closing it.
+/// The reason why a gossip stream ended abnormally.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum GossipStreamError {
     #[error("rejected a gossip frame: {0}")]
@@ -85,7 +84,7 @@ impl Inbox {
         if self.stop.is_cancelled() {
             return None;
         }
-        // If the channel is full, the membership task (`driver`) discovers the peer later, through its gossip.
+        // Losing the announcement is harmless: the cluster's main loop later discovers the peer through its gossip.
         let _ = self.openings.try_send((peer.clone(), address));
         Some(self.receiver_for(peer, address))
     }
@@ -155,7 +154,7 @@ impl FrameReceiver {
             .map_err(|_| GossipStreamError::Stopping)
     }
 
-    /// Drops a frame, which gossip tolerates. Fails after too many consecutive rejections.
+    /// Counts and drops an invalid frame. Gossip tolerates lost frames, so only a series of rejections is an error.
     fn reject(&mut self, error: FrameError) -> Result<(), GossipStreamError> {
         self.record_rejection(&error);
         self.consecutive_rejections += 1;
@@ -173,7 +172,7 @@ impl FrameReceiver {
         GossipStreamError::Broken(Box::new(status))
     }
 
-    /// Counts a rejection. Logs only at powers of two and multiples of 1,000, because a peer can cause many.
+    /// Counts a rejection. To limit logging, logs only when the count is a power of two or a multiple of 1,000.
     fn record_rejection(&self, error: &dyn std::fmt::Display) {
         let count = self.inbox.rejected.fetch_add(1, Ordering::Relaxed) + 1;
         if count.is_power_of_two() || count.is_multiple_of(1000) {

@@ -1,7 +1,7 @@
 //! Runs chitchat, the gossip library, over the fleet's mutual TLS connections.
 //!
-//! Chitchat expects datagrams and addresses. Here each message is a frame of the streaming RPC `Peer.Gossip` on the
-//! connection to the peer, so every sender is authenticated by its certificate.
+//! Chitchat is designed for UDP. This module instead sends each message as one *frame* of a streaming RPC
+//! (`Peer.Gossip`), so every sender is authenticated by its certificate.
 //!
 //! - [`frame`] validates messages, because some would make chitchat panic.
 //! - [`socket`] implements chitchat's `Transport` and `Socket`.

@@ -15,7 +15,7 @@ use crate::limits::MAX_FRAME_LEN;
 /// Sends frames to peers without blocking. A frame is dropped if the queue is full, as a datagram would be.
 pub(crate) trait FrameSender: Send + Sync + 'static {
     /// Queues a frame for `to`. `is_syn` marks the first message of a gossip exchange. Any peer can respond to that
-    /// message, so the sender may redirect it.
+    /// message, so an implementation may send it to a different peer.
     fn send_frame(&self, to: SocketAddr, frame: Bytes, is_syn: bool);
 }
 

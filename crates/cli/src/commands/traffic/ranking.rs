@@ -1,4 +1,5 @@
-//! `hafleet top clients|paths|hosts`: a ranking that refreshes every second, or one ranking over a fixed time.
+//! `hafleet top clients|paths|hosts`: ranks live requests by client, path or host. The ranking refreshes every second.
+//! With `--for`, the command instead counts requests for that duration and prints one ranking.
 //!
 //! The *coverage* line below the table shows how complete the data is: the sampling rate, lost records and missing nodes.
 
@@ -14,9 +15,9 @@ use crate::failure::Failure;
 use crate::options::Target;
 use crate::print::{self, Printer, Tone, plain, sanitize_line};
 
-/// The default of `--for` if the table cannot be redrawn.
+/// The default of `--for` when stdout is not a terminal that can redraw the table.
 const DEFAULT_DURATION: Duration = Duration::from_secs(5);
-/// The number of characters after which the table truncates a key.
+/// The maximum number of characters that the table shows of a client, path or host.
 const MAX_KEY_WIDTH: usize = 100;
 
 pub(crate) async fn run(
@@ -48,7 +49,6 @@ pub(crate) async fn run(
         ),
     };
 
-    // With a `duration`, print only the final ranking. Without one, print every update.
     let mut watch = Watch::start(target, request, duration).await?;
     if let Some(duration) = duration {
         if is_table {
@@ -107,7 +107,7 @@ fn format_row(row: &v1::TrafficRow, is_sampled: bool) -> Vec<(String, Tone)> {
     if key.len() < row.key.len() {
         key.push('…');
     }
-    // `max_uncounted` bounds the requests that nodes may have missed, because they track only their most frequent keys.
+    // Nodes count only their most frequent keys, so the true count may be higher by up to `max_uncounted`.
     let estimate_mark = if is_sampled || row.max_uncounted > 0 {
         "~"
     } else {

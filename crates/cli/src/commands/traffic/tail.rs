@@ -81,18 +81,18 @@ impl StatusLine {
     }
 }
 
-/// The widths of all columns but the last. They grow with the values, which are not known in advance.
+/// The width of each column in `HEADER`. A column widens when a longer value arrives.
 struct Columns([usize; HEADER.len()]);
 
 impl Default for Columns {
     fn default() -> Self {
-        // The initial widths, in the order of `HEADER`.
         Self([12, 4, 15, 6, 6, 12])
     }
 }
 
 impl Columns {
-    /// Formats one line. Only `request` is client-controlled; it comes last, so it cannot imitate another column.
+    /// Formats one line. `request` comes last because the client controls its text, and could otherwise imitate the
+    /// columns after it.
     fn format(&mut self, cells: [&str; HEADER.len()], request: &str) -> String {
         let mut line = String::new();
         for (cell, width) in cells.iter().zip(&mut self.0) {

@@ -15,7 +15,7 @@ use crate::{WriteRequest, proto};
 
 const VALID_BODY: &str = "one";
 
-/// Builds a spec revision whose header always has the digest of `VALID_BODY`, so that any other `body` is invalid.
+/// Builds a spec revision. Its header always has the digest of `VALID_BODY`, so any other `body` makes it invalid.
 fn document(term: u64, sequence: u64, body: &str) -> proto::Document {
     let revision_id = |sequence| proto::Stamp {
         term,
@@ -38,7 +38,7 @@ fn document(term: u64, sequence: u64, body: &str) -> proto::Document {
     }
 }
 
-/// Builds a push by the leader of `leader_term`, without a fleet ID (`origin`) or an ancestry.
+/// Builds a push from the leader of `leader_term`. The push has no fleet ID (`origin`) and lists no ancestors.
 fn push_request(leader_term: u64, document: proto::Document) -> proto::StoreDocumentRequest {
     proto::StoreDocumentRequest {
         origin: String::new(),
@@ -71,8 +71,8 @@ async fn invalid_pushes_and_out_of_range_terms_are_rejected() {
         let status = peer.store_document(request).await.unwrap_err();
         assert_eq!(status.code(), Code::InvalidArgument, "{case}: {status:?}");
     }
-    // A revision cannot be its own ancestor. The node checks the term before the ancestry, and on a busy machine it may
-    // already have claimed a later term, so retry with higher terms until the ancestry is checked.
+    // A revision that lists itself as an ancestor is rejected. On a busy machine, the node may already have claimed a
+    // later term, and then rejects the term instead. Retry with higher terms until it checks the ancestry.
     let mut term = 5;
     let status = loop {
         let revision = document(term, 2, VALID_BODY);
@@ -93,7 +93,7 @@ async fn invalid_pushes_and_out_of_range_terms_are_rejected() {
 }
 
 #[tokio::test]
-async fn promise_rejects_earlier_terms_but_accepts_its_own() {
+async fn node_accepts_the_promised_term_and_rejects_earlier_terms() {
     let server = TestNode::new().await;
     let mut peer = server.peer().await;
     // After a promise for term 9, the node rejects both a push and a promise for term 8.
@@ -105,8 +105,8 @@ async fn promise_rejects_earlier_terms_but_accepts_its_own() {
     assert_eq!(status.code(), Code::FailedPrecondition);
     let status = peer.heads(heads_request(8)).await.unwrap_err();
     assert_eq!(status.code(), Code::FailedPrecondition);
-    // The promised term itself is accepted. On a busy machine, however, the node's election delay may pass first and
-    // the node claims the next term. In that case, retry above the term in the rejection.
+    // A push in the promised term is accepted. On a busy machine, the node may already have elected itself in a later
+    // term. In that case, retry with a term above the one in the error.
     let mut term = 9;
     let heads = loop {
         let stored = peer.store_document(push_request(term, document(term, 1, VALID_BODY)));
@@ -127,13 +127,13 @@ async fn promise_rejects_earlier_terms_but_accepts_its_own() {
     };
     let fetched = peer.fetch_document(request).await.unwrap().into_inner();
     assert_eq!(fetched.document.unwrap().body, VALID_BODY);
-    // The peer never claims leadership through gossip, so the node elects itself in a term above its last promise.
+    // The peer never claims leadership through gossip. The node therefore elects itself, in a term above its promise.
     server
         .wait_for_view(|view| view.leadership.is_leader() && view.leadership.term.0 > term + 100)
         .await;
 }
 
-/// An older agent could not parse a response that lists an unknown document kind, and would be unable to write.
+/// An older leader cannot parse a response with an unknown document kind, and would then be unable to write.
 #[tokio::test]
 async fn heads_lists_only_kinds_known_to_the_caller() {
     let server = TestNode::new().await;
@@ -148,7 +148,7 @@ async fn heads_lists_only_kinds_known_to_the_caller() {
         server.cluster.write(request).await.unwrap();
     }
     let mut peer = server.peer().await;
-    // The terms are far apart because, after each promise, the node soon claims the next term itself.
+    // The terms are far apart, because the node claims a new term for itself soon after each promise.
     for (term, caller_kinds, expected) in [
         // An older agent lists no kinds, and does not know the blocklist.
         (1_000, vec![], vec!["spec"]),
@@ -185,7 +185,7 @@ async fn promises_and_pushes_require_the_revocation_check() {
     // The rejected requests did not raise the node's term.
     assert!(server.store.highest_term().unwrap().0 < 900);
 
-    // Only a retry succeeds. The first requests were not queued, because their caller could turn out to be revoked.
+    // The caller must retry. The node does not queue early requests, because their caller may turn out to be revoked.
     server.cluster.revocation_check().finish();
     let stored = peer
         .store_document(push_request(900, document(900, 1, VALID_BODY)))
@@ -222,14 +222,14 @@ async fn leader_learns_a_higher_term_from_a_follower() {
         .await
         .unwrap();
 
-    // No other node leads, so the write waits for the leader to claim a higher term.
+    // The follower rejects the leader's old term. The write waits until the leader has claimed a term above 50.
     let receipt = leader.cluster.write(forced_write("x")).await.unwrap();
     assert!(receipt.header.id.revision.term.0 > 50, "{receipt:?}");
     assert_eq!(receipt.stored_by.len(), 2);
 }
 
 #[tokio::test]
-async fn write_waits_for_a_starting_node_needed_for_quorum() {
+async fn write_waits_if_the_quorum_needs_a_starting_node() {
     let leader = TestNode::new().await;
     leader
         .wait_for_view(|view| view.leadership.is_leader())
