@@ -1,9 +1,8 @@
 //! Browser authentication and protection against cross-site requests.
 //!
 //! Any website can make a browser send requests here, and any local program can connect on loopback. A browser must
-//! therefore present a client certificate or use a login link. A cookie alone is not enough, because browsers share
-//! cookies with every port on the host. A login link therefore grants both a secret path prefix and a cookie, and each
-//! request needs both.
+//! therefore present a client certificate or use a login link. A login link grants a secret path prefix and a cookie,
+//! and each request needs both. A cookie alone could leak, because browsers send it to every port on the host.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -33,7 +32,7 @@ const MAX_BROWSERS: usize = 1_000;
 
 /// The path prefix of login links, which is followed by the link's secret.
 const LOGIN_PREFIX: &str = "/enter/";
-/// The path prefix of signed-in browsers, which is followed by the browser's path secret and the page.
+/// The path prefix of signed-in browsers, as in `/in/{path_secret}/{page}`.
 const SESSION_PREFIX: &str = "/in/";
 const ACCESS_DENIED: &str = "Access denied";
 /// The assets of the sign-in and error pages, which need no authentication.
@@ -51,7 +50,7 @@ pub fn login_path(secret: &str) -> String {
     format!("{LOGIN_PREFIX}{secret}")
 }
 
-/// Maps credentials to a user's [`Session`], which several [`BrowserSession`]s may share. The server implements it.
+/// Maps credentials to a user's [`Session`]. The program that hosts the dashboard implements this trait.
 pub trait SessionProvider: Send + Sync + 'static {
     /// Consumes the single-use login link with this `secret_digest`, and returns its session.
     fn redeem_link(&self, secret_digest: Digest, peer: &HttpPeer) -> Option<Arc<Session>>;
@@ -118,7 +117,7 @@ impl Authenticator {
         })
     }
 
-    /// Returns a browser session for this request alone, if `peer` presented a client certificate.
+    /// Returns a browser session that lasts for one request, if `peer` presented a client certificate.
     fn certificate_browser(&self, peer: Option<&HttpPeer>) -> Option<Arc<BrowserSession>> {
         let session = self.provider.certificate_session(peer?)?;
         let expires_at = None;
@@ -126,7 +125,7 @@ impl Authenticator {
         Some(Arc::new(browser))
     }
 
-    /// Starts a browser session, and redirects to its path prefix with a new cookie.
+    /// Starts a browser session. The response sets the session's cookie and redirects to its secret path prefix.
     fn sign_in(&self, session: Arc<Session>) -> Response {
         // The separate digests are not needed, because `session_key` hashes both secrets together.
         let (path_secret, _) = new_secret();
@@ -143,7 +142,7 @@ impl Authenticator {
         }
         drop(browsers);
         let secure = if self.is_tls { "; Secure" } else { "" };
-        // `SameSite=Lax` lets links from other sites work. Changes are protected by the `Origin` check.
+        // `SameSite=Lax` lets links from other sites work. `is_same_origin` guards the requests that change the fleet.
         let cookie = format!(
             "{}={cookie_secret}; Path={SESSION_PREFIX}{path_secret}/; HttpOnly; SameSite=Lax{secure}",
             self.cookie_name()
@@ -254,7 +253,6 @@ impl Authenticator {
         )
     }
 
-    /// Returns whether the request's `Origin` matches its `Host`.
     fn is_same_origin(&self, headers: &HeaderMap) -> bool {
         let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
         let scheme = if self.is_tls { "https://" } else { "http://" };
@@ -263,7 +261,7 @@ impl Authenticator {
     }
 }
 
-/// Returns the digest that identifies a browser session. It covers both secrets.
+/// Returns the digest that identifies a browser session.
 fn session_key(path_secret: &str, cookie: &str) -> Digest {
     Digest::of(format!("{path_secret}/{cookie}").as_bytes())
 }
@@ -295,7 +293,7 @@ pub(crate) async fn guard(
     for (name, value) in [
         (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
-        // Browsers send `Origin` with a form only if the referrer policy allows it.
+        // With `no-referrer`, browsers would submit forms with `Origin: null`, which `is_same_origin` rejects.
         (header::REFERRER_POLICY, "same-origin"),
     ] {
         headers.insert(name, HeaderValue::from_static(value));

@@ -13,7 +13,7 @@ use super::*;
 use crate::router;
 use crate::session::{Connection, Connector, DashboardUser};
 
-/// A connector that never reaches an agent, for a user whose certificate can be revoked.
+/// A connector that never reaches an agent. Setting `is_revoked` simulates a revoked user certificate.
 #[derive(Default)]
 struct OfflineConnector {
     is_revoked: AtomicBool,
@@ -58,7 +58,7 @@ impl SessionProvider for SingleLink {
     }
 }
 
-/// A simulated browser for the dashboard of the user ada.
+/// A simulated browser, together with the dashboard that it talks to.
 struct Browser {
     router: Router,
     connector: Arc<OfflineConnector>,

@@ -7,10 +7,10 @@ use tokio::time::Instant;
 
 use crate::session::Session;
 
-/// One browser's login to a user's [`Session`]. It expires after a fixed time, unless it is based on a client certificate.
+/// One browser's login. Several browsers may share a user's [`Session`].
 pub(crate) struct BrowserSession {
     pub(crate) session: Arc<Session>,
-    /// The expiry time, or `None` for a login by client certificate.
+    /// `None` for a login by client certificate, which does not expire.
     expires_at: Option<Instant>,
     is_closed: AtomicBool,
     /// The message to show when the dashboard's server stops responding.
@@ -38,12 +38,12 @@ impl BrowserSession {
         is_expired || self.is_closed.load(Ordering::Relaxed)
     }
 
-    /// Returns whether open pages may keep updating, which also requires a valid user certificate.
+    /// Returns whether open pages may keep updating: the login has not ended, and the user still has access.
     pub(crate) fn is_active(&self) -> bool {
         !self.has_ended() && self.session.fleet.denial_reason().is_none()
     }
 
-    /// Returns `false` for a login by client certificate, which the browser presents on every request.
+    /// Returns `false` for a login by client certificate, because the browser presents the certificate automatically.
     pub(crate) fn can_sign_out(&self) -> bool {
         self.expires_at.is_some()
     }

@@ -57,7 +57,7 @@ pub(crate) async fn handle_action(
     Redirect::to(&format!("../{page}done={id}")).into_response()
 }
 
-/// Returns the override's duration from the field `for`, which is in seconds.
+/// Returns how long the override should last. The form field `for` holds that duration in seconds.
 fn requested_duration(fields: &Fields) -> Option<pbjson_types::Duration> {
     let seconds = fields.text("for").parse().ok()?;
     Some(Duration::from_secs(seconds).into())
@@ -91,7 +91,6 @@ enum ServerChange {
 }
 
 impl ServerChange {
-    /// Parses the form fields `do` and `weight`.
     fn from_form(fields: &Fields) -> Result<Self, RequestError> {
         match fields.text("do") {
             "drain" => Ok(Self::State(ServerState::Drain)),
@@ -107,7 +106,6 @@ impl ServerChange {
         }
     }
 
-    /// Describes the state of `servers` after this change.
     fn success_message(self, servers: &[&str]) -> String {
         let names = formatting::names(servers.iter().copied());
         let verb = if servers.len() == 1 { "is" } else { "are" };
@@ -144,7 +142,7 @@ impl Session {
         let message = format!(
             "{node} is drained: it is removed from DNS, and its health endpoint reports the drain."
         );
-        // The drain has succeeded, so a failed lookup is not an error. It only makes the undo report a conflict.
+        // The drain has succeeded, so ignore a failed lookup. `since` is then empty, and an undo will be rejected.
         let since = self
             .drain_version(node, min_revision)
             .await
@@ -215,8 +213,7 @@ impl Session {
         )))
     }
 
-    /// Lists the overrides. `min_revision` is a revision that the leader has just written. If it is given, first waits
-    /// briefly until the connected agent has it.
+    /// Lists the overrides. If `min_revision` is given, first waits briefly for the connected agent to receive it.
     async fn overrides(
         &self,
         min_revision: Option<Revision>,
@@ -255,11 +252,10 @@ impl Session {
         Ok(versions.collect())
     }
 
-    /// Changes the selected servers one at a time. If one change is rejected, the earlier ones remain. The notice of a
-    /// drain or maintenance offers an undo.
+    /// Changes the selected servers one at a time. If one change is rejected, the earlier changes remain.
     async fn change_servers(&self, fields: &Fields) -> Result<Notice, RequestError> {
         let backend = fields.text("backend");
-        // The checkbox of a table row with several servers lists them with commas.
+        // A table row can represent several servers. Its checkbox then submits their names, separated by commas.
         let servers: Vec<_> = fields
             .all("server")
             .flat_map(|names| names.split(','))
@@ -299,7 +295,7 @@ impl Session {
         }
 
         let message = change.success_message(&servers);
-        // An undo sets the servers to ready, which would not restore earlier overrides.
+        // An undo sets the servers to ready and cannot restore earlier overrides. Offer no undo if there were any.
         let had_overrides = previous_versions.iter().any(|version| !version.is_empty());
         if !change.takes_servers_out_of_service() || had_overrides {
             return Ok(Notice::success(message));
@@ -396,7 +392,7 @@ impl Session {
     }
 }
 
-/// Builds the notice for a spec write. Shows `message` unless the write started a rollout or changed nothing.
+/// Builds the notice for a spec write. `message` is not used if the write started a rollout or changed nothing.
 pub(crate) fn spec_notice(response: v1::WriteSpecResponse, message: &str) -> Notice {
     let warnings = format_warnings(&response.warnings);
     if let Some(rollout) = &response.rollout {

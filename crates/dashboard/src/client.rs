@@ -23,8 +23,8 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The minimum time for which a snapshot is cached, regardless of the number of open pages.
 const SNAPSHOT_TTL: Duration = Duration::from_secs(3);
-/// Extra cache time for each server on each node, because large fleets are expensive to query. For 50 nodes of 200
-/// servers, it adds 7.5 s.
+/// Added to [`SNAPSHOT_TTL`] per server and node, because large fleets are expensive to query. With 50 nodes and 200
+/// servers, the total addition is 7.5 s.
 const SNAPSHOT_TTL_PER_SERVER: Duration = Duration::from_micros(750);
 
 /// The time for which the nodes' traffic samples ([`Activities`]) are cached.
@@ -97,8 +97,8 @@ pub struct Cache {
 #[derive(Debug, Default)]
 pub(crate) struct Routing {
     pub(crate) frontends: Vec<Frontend>,
-    /// The first of the spec fields `haproxy_cfg`, `template` and `raw` that is set. They can add routes in HAProxy
-    /// syntax, which `frontends` does not show.
+    /// The name of a spec field that contains HAProxy syntax: `haproxy_cfg`, `template` or `raw`. Such a field can add
+    /// routes that `frontends` does not show.
     pub(crate) custom_field: Option<&'static str>,
 }
 
@@ -132,7 +132,6 @@ impl FleetClient {
         self.connector.denial_reason()
     }
 
-    /// Returns the cached snapshot if it is fresh, and otherwise fetches a new one.
     pub(crate) async fn snapshot(&self) -> Result<Arc<Snapshot>, RequestError> {
         if let Some(reason) = self.denial_reason() {
             return Err(reason.into());
@@ -209,7 +208,7 @@ impl FleetClient {
         Ok(overview)
     }
 
-    /// Returns the routing of `spec`, and awaits `load` only if it is not cached.
+    /// Returns the routing of `spec`. Awaits `load` only on a cache miss.
     pub(crate) async fn routing(
         &self,
         spec: &v1::RevisionInfo,
@@ -224,7 +223,7 @@ impl FleetClient {
         Ok(routing)
     }
 
-    /// Lists the blocks that the connected agent has. First waits briefly for `min_revision`, unless it is empty.
+    /// Lists the connected agent's blocklist. If `min_revision` is not empty, first waits briefly for that revision.
     pub(crate) async fn blocks(
         &self,
         min_revision: &str,
@@ -237,7 +236,6 @@ impl FleetClient {
         Ok(response.await?.networks)
     }
 
-    /// Evaluates `expression` across all load balancers.
     pub(crate) async fn evaluate(
         &self,
         expression: &Expression,
@@ -282,7 +280,6 @@ impl FleetClient {
         Ok(result?.into_inner())
     }
 
-    /// Returns the current connection, or connects. Fails if the user has lost access.
     async fn connection(&self) -> Result<Connection, RequestError> {
         if let Some(reason) = self.denial_reason() {
             return Err(reason.into());

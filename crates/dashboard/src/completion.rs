@@ -21,7 +21,7 @@ use crate::session::Session;
 const MAX_SUGGESTIONS: usize = 40;
 /// Maximum size of a text that is parsed on each keystroke.
 const MAX_TEXT_BYTES: usize = 200_000;
-/// Maximum number of values in such a text, after YAML aliases are expanded.
+/// Maximum number of YAML values in the parsed text, after aliases are expanded.
 const MAX_VALUES: usize = 50_000;
 /// The marker that stands for the cursor in the parsed text.
 const CURSOR_MARKER: char = '\u{2038}';
@@ -51,8 +51,8 @@ struct Suggestion {
     help: String,
 }
 
-/// Handles `POST /spec/fits`. The form field `before` has the text before the cursor. The JSON response pairs the
-/// element ID of the suggestions panel, `fits`, with the panel's new HTML.
+/// Handles `POST /spec/fits`, which returns suggestions. The form field `before` has the text before the cursor. The
+/// response is the JSON `[["fits", HTML]]`, where `fits` is the element ID of the suggestions panel.
 pub(crate) async fn list(Extension(session): Extension<Arc<Session>>, body: Bytes) -> Response {
     let fields = Fields::parse(&body);
     let get_schema = |mut admin: v1::admin_client::AdminClient<_>| async move {
@@ -71,7 +71,7 @@ pub(crate) fn empty_panel() -> Markup {
     render_panel("", &[])
 }
 
-/// Renders the suggestions panel. `data-begun` tells the script which typed prefix a suggestion replaces.
+/// Renders the suggestions panel. The browser replaces the typed prefix in `data-begun` with the chosen suggestion.
 fn render_panel(prefix: &str, suggestions: &[Suggestion]) -> Markup {
     html! {
         section.panel #fits aria-labelledby="fits-title" hidden[suggestions.is_empty()] {
@@ -126,7 +126,7 @@ fn closing_delimiters(line: &str) -> String {
     closers.iter().rev().flat_map(|end| [' ', *end]).collect()
 }
 
-/// Searches `node`, which is at `path`, for the cursor marker.
+/// Searches `node` for the cursor marker. `path` is the location of `node` in the document.
 fn find_cursor(node: &Value, path: &mut Vec<PathSegment>) -> Option<CursorContext> {
     let strip_marker = |text: &str| text.strip_suffix(CURSOR_MARKER).map(str::to_owned);
     match node {
@@ -311,7 +311,7 @@ mod tests {
 
     #[test]
     fn no_suggestions_for_unparsable_or_oversized_text() {
-        // The cursor is in a comment, after invalid YAML, in a block scalar, and in an unclosed string.
+        // The texts end in a comment, after invalid YAML, in a block scalar, and in an unclosed string, respectively.
         for text in [
             "version: 1\n# back",
             "a: [b\nc: ",

@@ -17,7 +17,7 @@ pub(crate) fn count(number: u64) -> String {
     text
 }
 
-/// Formats a number with at most one decimal place below 10, and none otherwise: `0`, `2.5`, `1,204`.
+/// Formats a number: `0`, `2.5`, `1,204`. Numbers below 10 keep one decimal place, and larger numbers are rounded.
 pub(crate) fn decimal(number: f64) -> String {
     match number {
         number if number < 10.0 => format!("{number:.1}").trim_end_matches(".0").to_owned(),
@@ -40,7 +40,7 @@ pub(crate) fn plural_with_verb(number: usize, noun: &str) -> String {
     format!("{} {verb}", plural(number, noun))
 }
 
-/// Formats a list, abbreviating it if that omits at least two items: `lb1, lb2, lb3, lb4 and 6 more`.
+/// Formats a list, and abbreviates it if it has six or more items: `lb1, lb2, lb3, lb4 and 6 more`.
 pub(crate) fn names<'n>(items: impl Iterator<Item = &'n str>) -> String {
     const MAX_NAMES: usize = 4;
     let items: Vec<_> = items.collect();

@@ -1,14 +1,14 @@
-//! The web dashboard: server-rendered pages that show and change the fleet through the same gRPC calls as the CLI, with
-//! the signed-in user's permissions.
+//! The web dashboard. Its server-rendered pages show and change the fleet. They make the same gRPC calls as the CLI,
+//! with the signed-in user's permissions.
 //!
-//! Both `hafleet dashboard` and the agent's HTTP listener serve [`router`]. Each implements [`SessionProvider`], which maps login
-//! links and client certificates to a [`Session`], and [`Connector`], which connects a session to an agent.
+//! Both `hafleet dashboard` and the agent's HTTP listener serve [`router`], and each implements two traits.
+//! [`SessionProvider`] maps login links and client certificates to a [`Session`]. [`Connector`] connects to an agent.
 //!
 //! - `auth` and `browser_session` sign browsers in and reject cross-site requests.
 //! - `client` calls the agents and caches the fleet's state.
 //! - `pages` renders each tab, using the layout in `page` and the helpers in `formatting`.
 //! - `change` handles forms, and `notice` shows their results.
-//! - `live` streams page updates as server-sent events, and `traffic_watch` receives the requests for the Traffic page.
+//! - `live` streams page updates as server-sent events. `traffic_watch` collects live traffic for the Traffic page.
 //! - `completion` suggests fields and values in the spec editor.
 
 mod auth;

@@ -1,6 +1,6 @@
-//! Live updates, which send the changed *fragments* (HTML elements with an ID) of an open page as server-sent events.
+//! Keeps an open page up to date by sending its changed *fragments* (HTML elements with an ID) as server-sent events.
 //!
-//! `live.js` handles the three events below. Their names stay unchanged, because scripts may use them.
+//! `live.js` handles the three events below. Do not rename the events, because users' scripts may rely on them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
@@ -89,7 +89,7 @@ impl PageStream {
         self.pending.pop_front()
     }
 
-    /// Waits until the next poll is due. On the Traffic page, it spends that time reading live traffic from the agent.
+    /// Waits until the next poll is due. For the Traffic page, reads live traffic from the agent in the meantime.
     async fn wait_for_next_poll(&mut self) {
         let session = &self.browser.session;
         let may_watch = |snapshot: &Arc<Snapshot>| traffic::is_available_to(session, snapshot);
@@ -126,8 +126,8 @@ impl PageStream {
             .is_some_and(|last| Arc::ptr_eq(last, &snapshot));
         self.last_snapshot = Some(snapshot);
 
-        // The Traffic page changes even if the snapshot does not. The Audit page is never refreshed, because each read of
-        // the audit log adds an entry to it.
+        // The Traffic page changes even if the snapshot does not. The Audit page is never refreshed, because reading
+        // the audit log is itself audited.
         let has_new_data = !is_unchanged || self.tab == Tab::Traffic;
         if !has_new_data || self.tab == Tab::Audit {
             self.pending.push_back(event(HEARTBEAT_EVENT, json!(true)));

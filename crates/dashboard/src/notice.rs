@@ -14,7 +14,7 @@ const MAX_NOTICES: usize = 100;
 pub(crate) struct Notice {
     pub(crate) is_error: bool,
     pub(crate) message: String,
-    /// The new spec revision, whose progress across the nodes is shown.
+    /// The spec revision that the form wrote, if any. The notice shows how many nodes run that revision.
     pub(crate) revision: Option<String>,
     pub(crate) undo: Option<UndoForm>,
 }
@@ -87,7 +87,7 @@ impl Notices {
     }
 }
 
-/// Renders a notice. For a new spec, counts the nodes that run it, excluding *witnesses* (nodes without HAProxy).
+/// Renders a notice. The count of nodes that run a new spec excludes *witnesses*, which have no HAProxy.
 pub(crate) fn render(notice: &Notice, snapshot: &Snapshot) -> Markup {
     let progress = notice.revision.as_ref().map(|revision| {
         let nodes = snapshot.status.nodes.iter().filter(|node| !node.witness);

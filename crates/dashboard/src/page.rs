@@ -56,7 +56,7 @@ impl Tab {
 pub(crate) struct LiveFragments(pub(crate) BTreeMap<String, String>);
 
 impl LiveFragments {
-    /// Registers `fragment`, whose element ID must be `id`, for live updates, and returns it.
+    /// Registers `fragment` for live updates, and returns it unchanged. `id` must be the fragment's element ID.
     pub(crate) fn live(&mut self, id: &str, fragment: Markup) -> Markup {
         self.0
             .insert(id.to_owned(), escape_control_chars(&fragment.0));
@@ -79,7 +79,7 @@ pub(crate) struct PageContext<'a> {
 }
 
 impl PageContext<'_> {
-    /// Returns whether the user has at least `role`, which determines the controls to show.
+    /// Returns whether the user has at least `role`. Pages use this to decide which controls to show.
     pub(crate) fn has_role(&self, role: Role) -> bool {
         self.session.user.role >= role
     }
@@ -163,7 +163,6 @@ fn report_timestamp(snapshot: &Snapshot) -> Markup {
     }
 }
 
-/// Counts the critical problems, which are those that affect clients.
 fn critical_count(snapshot: &Snapshot) -> usize {
     let problems = snapshot.status.problems.iter();
     problems
@@ -176,7 +175,7 @@ pub(crate) fn unavailable_message(error: &RequestError) -> String {
     format!("Unavailable: {}", error.message)
 }
 
-/// Renders the complete document for `page`, or an error banner if it failed.
+/// Renders the complete HTML document. If `page` is an error, an error banner replaces the content.
 pub(crate) fn layout(
     browser: &BrowserSession,
     tab: Tab,
@@ -250,8 +249,8 @@ pub(crate) fn document(title: &str, asset_prefix: &str, script: &str, body: &Mar
     escape_control_chars(&page.0)
 }
 
-/// Escapes the control characters that maud lets through. They are harmless in a browser, but not in a terminal to
-/// which `curl` prints a page.
+/// Escapes the control characters that maud leaves unescaped. They are harmless in a browser, but a terminal would
+/// interpret them if a user fetched the page with `curl`.
 fn escape_control_chars(html: &str) -> String {
     hafleet_kit::display::escape_control(html, &['\n', '\r', '\t']).into_owned()
 }

@@ -17,7 +17,6 @@ use crate::notice::Notices;
 /// A gRPC channel to an agent, either remote or in-process.
 pub type Connection = BoxCloneSyncService<Request<Body>, Response<Body>, Status>;
 
-/// Wraps a gRPC service or channel as a [`Connection`].
 pub fn connection<S>(services: S) -> Connection
 where
     S: Service<Request<Body>, Response = Response<Body>, Error: Into<StdError>>,
@@ -79,7 +78,7 @@ pub struct Session {
 }
 
 impl Session {
-    /// Creates a session. Sessions that share `cache` also share the queries for data that every role may read.
+    /// Creates a session. Several sessions may share `cache`, because it holds only data that every role may read.
     pub fn new(user: DashboardUser, connector: Arc<dyn Connector>, cache: Arc<Cache>) -> Arc<Self> {
         Arc::new(Self {
             user,

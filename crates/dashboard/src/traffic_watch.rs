@@ -1,7 +1,7 @@
 //! Receives live requests for an open Traffic page, through the agent's `WatchTraffic` stream.
 //!
-//! Each open page has its own [`TrafficWatch`], which the page's stream of server-sent events owns ([`crate::live`]). When
-//! the browser closes that stream, the watch is dropped, which ends its capture of requests.
+//! Each open page has a stream of server-sent events ([`crate::live`]), and that stream owns a [`TrafficWatch`].
+//! Closing the page therefore drops the watch, which stops the capture.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::fields::Fields;
 const MAX_REQUESTS: usize = 50;
 const MAX_REQUESTS_PER_SECOND: u32 = 25;
 const MAX_RANKED: u32 = 10;
-/// The delay before a failed stream is opened again. It is long because each attempt is audited.
+/// The delay before a failed stream is reopened. The delay is long because each attempt adds an audit log entry.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Agents send an update every second, so a stream that is silent for this long is broken.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -28,8 +28,8 @@ pub(crate) struct LiveTraffic {
     pub(crate) requests: VecDeque<v1::CapturedRequest>,
     /// The clients, paths or hosts with the most requests.
     pub(crate) ranking: v1::TrafficRanking,
-    /// The latest update without its requests and ranking, which shows how complete the data is, such as which nodes are
-    /// capturing. `None` until the first update arrives.
+    /// Shows how complete the data is, such as which nodes are capturing. This is the latest update, stripped of its
+    /// requests and ranking. `None` until the first update arrives.
     pub(crate) coverage: Option<v1::TrafficUpdate>,
     /// The reason why no stream is open.
     pub(crate) error: Option<String>,
@@ -43,7 +43,7 @@ enum State {
         stream: Box<Streaming<v1::TrafficUpdate>>,
         last_update: Instant,
     },
-    /// The request is invalid or denied, so retrying is pointless.
+    /// The `WatchTraffic` call was invalid or denied, so retrying is pointless.
     Rejected,
 }
 
@@ -62,7 +62,7 @@ impl TrafficWatch {
         }
     }
 
-    /// Receives the traffic that the page's `query` selects until `deadline`, opening the stream first if necessary.
+    /// Receives traffic until `deadline`. If the stream is closed, first opens it with the filters in `query`.
     pub(crate) async fn receive_until(
         &mut self,
         fleet: &FleetClient,
@@ -131,7 +131,6 @@ impl LiveTraffic {
     }
 }
 
-/// Returns the ranking key that the query parameter `by` selects.
 pub(crate) fn ranking_key(query: &Fields) -> TrafficKey {
     match query.text("by") {
         "path" => TrafficKey::Path,

@@ -1,14 +1,15 @@
 //! Protects HAProxy from broken updates of allow and deny lists that the spec references by a local path. Such a list
 //! is usually written by a program that downloads a feed.
 //!
-//! HAProxy reads a copy that is converted to one network per line and survives restarts. A broken update is *held
-//! back*, which means that the previous copy stays in effect:
+//! The agent converts each list to one network per line, and HAProxy reads that copy. The copy survives restarts. A
+//! broken update is *held back*, which means that the previous copy stays in effect:
 //!
 //! - A deny list is held back if it is missing, empty or has lost most of its networks, because a failed download must
 //!   not admit every client. An operator accepts a shrunken list by reloading the node.
 //! - An allow list may shrink, but is held back if a line is invalid.
 //!
-//! Lists in the spec's `files` are guarded by `hafleet-changes` instead, which reports its rejections here.
+//! A list can also be embedded in the spec's `files`. `hafleet-changes` checks the updates of embedded lists, and calls
+//! [`ListsCache::record_rejection`] when it rejects one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -28,13 +29,13 @@ use crate::lockout::LockoutGuard;
 
 /// A file that was modified more recently than this may still be being written.
 const MIN_FILE_AGE: Duration = Duration::from_secs(2);
-/// How long a rejected update is reported unless it is retried. Feeds are polled at least daily.
+/// How long a rejected update is reported. Feeds are polled at least daily, so a feed that is still broken is rejected
+/// again before this time elapses.
 const REJECTION_TTL: Duration = Duration::from_secs(25 * 3_600);
 
 /// The converted content of each list that a spec references by a local path.
 pub(crate) type Lists = BTreeMap<ListFile, Arc<str>>;
 
-/// The path of a local list, and whether it denies or allows clients.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ListFile {
     path: String,
@@ -42,7 +43,6 @@ pub(crate) struct ListFile {
 }
 
 impl ListFile {
-    /// Returns the file name of the converted copy.
     fn copy_name(&self) -> String {
         let prefix = if self.is_deny_list {
             "denied"
@@ -53,7 +53,7 @@ impl ListFile {
     }
 }
 
-/// Builds a [`LockoutGuard`], which finds *dangerous* entries: they lock out all clients, a node or a trusted proxy.
+/// Builds a [`LockoutGuard`]. The guard finds list entries that would lock out all clients, a node or a trusted proxy.
 type MakeGuard = dyn Fn() -> LockoutGuard + Send + Sync;
 
 /// The last accepted version of each address list. Clones share the same state.
@@ -83,20 +83,19 @@ struct RejectedUpdate {
 struct TrackedList {
     /// The converted content for HAProxy, or `None` until a version has been accepted.
     text: Option<Arc<str>>,
-    /// The digest of the file from which an agent before 0.4.0 converted `text`, ignoring ranges and netmasks. `None`
-    /// once a newer conversion is in effect.
-    read_by_old_agent: Option<Digest>,
+    /// The list file's digest, if an agent older than 0.4.0 produced `text`. See [`Self::detect_legacy_conversion`].
+    legacy_source_digest: Option<Digest>,
     /// The file's fingerprint at the last read, or the error from that attempt.
     last_read: Option<Result<FileFingerprint, String>>,
-    /// Whether `text` has been saved for the next start. A failed attempt also counts, so it is logged only once.
+    /// Whether `text` has been saved to disk. Also set after a failed save, so that the failure is logged only once.
     is_persisted: bool,
     /// Whether an operator has approved the file even though it has shrunk.
     is_approved: bool,
-    /// Whether an operator has also approved entries that could cause a lockout, with `node reload --force-lists`.
+    /// Whether an operator has run `node reload --force-lists`, which also approves entries that could cause a lockout.
     is_forced: bool,
     /// The reason why the latest update is held back, if it is.
     hold_reason: Option<String>,
-    /// A description of the invalid, skipped or dangerous lines.
+    /// A description of the lines that are invalid, were skipped, or could cause a lockout.
     line_errors: Option<String>,
 }
 
@@ -125,8 +124,8 @@ impl ListsCache {
         (self.make_guard)()
     }
 
-    /// Returns the lists of `spec`, rereading changed files. A list that was never readable is omitted, so that HAProxy
-    /// reads the original path and reports the error.
+    /// Returns the lists of `spec`, after rereading any changed files. Omits a list that has never been readable.
+    /// HAProxy then reads the original path, and reports the error.
     pub(crate) fn current(&self, spec: &Spec) -> Lists {
         let mut state = self.state.lock();
         let lists = referenced_lists(spec).into_iter().filter_map(|list| {
@@ -138,7 +137,7 @@ impl ListsCache {
         lists.collect()
     }
 
-    /// Replaces the paths of lists in `spec` with converted copies in its `files`.
+    /// Adds the converted copy of each local list to `spec.files`, and points the access rules at those copies.
     pub(crate) fn embed_in(&self, spec: &mut Spec) {
         for (list, text) in self.current(spec) {
             let name = list.copy_name();
@@ -192,7 +191,7 @@ impl ListsCache {
         }
     }
 
-    /// Accepts the deny lists that are held back for having shrunk. With `force`, also accepts the dangerous entries.
+    /// Approves the deny lists that are held back because they shrank. `force` also approves lockout entries.
     pub(crate) fn approve(&self, force: bool) {
         let mut state = self.state.lock();
         for tracked in state
@@ -221,9 +220,8 @@ impl ListsCache {
             .insert(name.to_owned(), rejection);
     }
 
-    /// Rereads changed files, and returns the state of two conditions: a list is held back (`DenyListShrank`, which
-    /// despite its name covers every reason), and a list has invalid lines (`InvalidListLines`). The message is
-    /// `FILE: reason` for the first affected list, or `None` if there is none.
+    /// Rereads changed files, and returns two node conditions. Each comes with a message about the first affected list,
+    /// or with `None` if no list is affected. Despite its name, `DenyListShrank` covers any list that is held back.
     pub fn conditions(&self, spec: Option<&Spec>) -> [(NodeCondition, Option<String>); 2] {
         let mut state = self.state.lock();
         for (list, tracked) in &mut state.tracked {
@@ -321,7 +319,7 @@ impl TrackedList {
     /// Converts the `content` of a deny list, or returns the reason for keeping the previous version.
     fn convert_deny_list(&mut self, content: &str, guard: &LockoutGuard) -> Result<String, String> {
         let Some(previous) = self.text.clone() else {
-            // A list that was just added to the spec is applied in full, as the spec's own lists are.
+            // This list is new, so lockout entries only cause a warning. Lists embedded in the spec work the same way.
             let parsed = NetworkList::parse(content);
             self.line_errors = guard.warning(&parsed.text).or_else(|| parsed.problems());
             return Ok(parsed.text);
@@ -330,8 +328,8 @@ impl TrackedList {
             true => NetworkList::parse(content),
             false => guard.parse_deny_list(content, &previous),
         };
-        self.update_read_by_old_agent(content, &previous, &parsed);
-        if self.read_by_old_agent.is_some() {
+        self.detect_legacy_conversion(content, &previous, &parsed);
+        if self.legacy_source_digest.is_some() {
             self.line_errors = Some(
                 "its ranges and netmasks are ignored as before 0.4.0, until the file changes or you reload with --force-lists".to_owned(),
             );
@@ -347,24 +345,24 @@ impl TrackedList {
         Ok(parsed.text)
     }
 
-    /// Records whether to keep `previous`, the conversion in effect, instead of `parsed`, the new one of `content`.
+    /// Sets `legacy_source_digest` if an old agent converted `content` to `previous`, and that differs from `parsed`.
     ///
     /// Agents before 0.4.0 ignored ranges and netmasks, so they may have converted the same content differently. An
-    /// upgrade must not change which clients are denied. Such a conversion therefore stays until the file changes or an
-    /// operator uses `--force-lists`.
-    fn update_read_by_old_agent(&mut self, content: &str, previous: &str, parsed: &NetworkList) {
+    /// upgrade must not change which clients are denied. The old conversion therefore stays in effect until the file
+    /// changes or an operator uses `--force-lists`.
+    fn detect_legacy_conversion(&mut self, content: &str, previous: &str, parsed: &NetworkList) {
         let digest = Digest::of(content.as_bytes());
         let matches_previous =
             |text| NetworkList::leading_networks(text).eq(NetworkList::leading_networks(previous));
-        // Only the first read after a start can find such a copy. Older agents read just the network at the start of
-        // each line, so their copy equals the `leading_networks` of `content`.
+        // An old conversion can only be found at the first read after the agent starts. Old agents read just the
+        // network at the start of each line, so their conversion equals the `leading_networks` of `content`.
         if self.last_read.is_none() && matches_previous(content) && !matches_previous(&parsed.text)
         {
-            self.read_by_old_agent = Some(digest);
+            self.legacy_source_digest = Some(digest);
         }
-        let has_file_changed = self.read_by_old_agent != Some(digest);
+        let has_file_changed = self.legacy_source_digest != Some(digest);
         if has_file_changed || self.is_forced {
-            self.read_by_old_agent = None;
+            self.legacy_source_digest = None;
         }
     }
 }

@@ -3,11 +3,11 @@ use hafleet_model::spec;
 
 use super::*;
 
-/// The argument of `approve`. Only a forced approval accepts a *lockout* entry, such as one that denies all clients.
+/// The argument of `approve`. `FORCE` also accepts *lockout* entries, such as an entry that denies all clients.
 const FORCE: bool = true;
 const NO_FORCE: bool = false;
 
-/// Writes a list of `count` addresses. Its mtime differs for each count, and is old enough for the file to be read.
+/// Writes a list of `count` addresses, backdated past `MIN_FILE_AGE`. Each `count` gets a different mtime.
 fn write(path: &Path, count: u8) {
     let lines = (0..count).map(|last| format!("192.0.2.{last}\n"));
     fs::write(path, lines.collect::<String>()).unwrap();
@@ -17,7 +17,7 @@ fn write(path: &Path, count: u8) {
 }
 
 #[test]
-fn broken_file_keeps_the_old_list_across_restarts_until_approved() {
+fn broken_deny_list_update_is_held_back() {
     let home = tempfile::tempdir().unwrap();
     let path = home.path().join("feed.txt");
     let text = format!(
@@ -99,7 +99,7 @@ struct Node {
 }
 
 impl Node {
-    /// Creates a node whose access rule has the list in `field`: `deny_file` or `allow_file`.
+    /// `field` is the access rule's field that references the list: `deny_file` or `allow_file`.
     fn new(field: &str) -> Self {
         let home = tempfile::tempdir().unwrap();
         let text = format!(
@@ -114,7 +114,7 @@ impl Node {
         }
     }
 
-    /// Writes the list, backdated past `MIN_FILE_AGE` but later than the previous write.
+    /// Writes the list, backdated past `MIN_FILE_AGE`. Each write gets a later mtime than the previous write.
     fn write(&mut self, content: &str) {
         let path = self.home.path().join("list");
         fs::write(&path, content).unwrap();
@@ -164,9 +164,9 @@ fn new_lockout_entry_is_skipped_until_forced() {
 }
 
 #[test]
-fn upgrade_keeps_the_denied_addresses() {
+fn agent_upgrade_does_not_change_which_addresses_are_denied() {
     let mut node = Node::new("deny_file");
-    // Agent 0.3.0 read only the first address of a range. Persist the copy that it would have made of `file` below.
+    // Agent 0.3.0 read only the first address of a range. Persist the copy that 0.3.0 would make of `file` below.
     let old_conversion = "192.0.2.8\n0.0.0.0/0\n";
     node.write(old_conversion);
     node.apply();

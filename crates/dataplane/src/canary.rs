@@ -14,8 +14,8 @@ use crate::local_config::LocalConfig;
 use crate::renderer::Renderer;
 
 impl Renderer {
-    /// Returns the candidate that this node must run instead of `spec`, as a synthetic document that is never stored or
-    /// replicated. Reuses `cached`, the previous result, if the candidate has not changed.
+    /// Returns the candidate that this node must run instead of `spec`, if any. The returned document is never stored
+    /// or replicated. `cached` is the previous result, and is reused if the candidate has not changed.
     pub(crate) fn candidate(
         &self,
         spec: &Document,
@@ -25,7 +25,7 @@ impl Renderer {
         let node = &self.inspector.node().id;
         let now_ms = newest_overrides.clock.now_ms();
         let digest = spec.revision_id().digest;
-        // A local configuration would take precedence, but the caller has ruled that out.
+        // The caller has already checked that this node has no local configuration.
         let has_local_config = false;
         let DesiredConfig::Candidate(patch) = desired_config(
             has_local_config,
@@ -81,10 +81,10 @@ pub(crate) enum SpecSubstitute {
 }
 
 impl SpecSubstitute {
-    /// Builds the gossip report for an apply that ended with `outcome`. `running_candidate` is the candidate that HAProxy runs.
+    /// Builds the gossip report for an apply. `running_candidate` is the digest of the candidate that HAProxy runs.
     ///
-    /// A canary is also reported as having a local configuration. Older agents do not know [`CanaryState`], and this is
-    /// how they learn that the node does not run the fleet's spec.
+    /// A canary also reports a local configuration, because older agents do not know [`CanaryState`]. Without that,
+    /// they would assume that the node runs the fleet's spec.
     pub(crate) fn report(
         &self,
         outcome: &Outcome,

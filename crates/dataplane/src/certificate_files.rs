@@ -60,13 +60,13 @@ impl CertificateFiles {
         }
     }
 
-    /// Syncs the files with the latest secrets, and restores any that were modified externally. Returns the revision ID
-    /// of those secrets, or `None` if the fleet has none yet.
+    /// Syncs the files with the latest secrets, which also repairs files that were modified externally. Returns the
+    /// revision ID of the secrets, or `None` if the fleet has no secrets yet.
     ///
     /// # Errors
     /// Fails if the secrets cannot be read or the files cannot be written. The previous certificates remain in place.
     pub(crate) fn sync(&self) -> Result<Option<RevisionId>, CertificateSyncError> {
-        // Read the latest document under the lock, so that a concurrent call cannot overwrite it with an older one.
+        // Take the lock before reading the document. Otherwise a slow call could write older certificates last.
         let mut cache = self.cache.lock();
         let Some(document) = self.secrets.document() else {
             return Ok(None);
@@ -129,8 +129,8 @@ fn parse_certificates(secrets: &Secrets, previous: &[FleetCertificate]) -> Vec<F
 
 /// Parses a certificate and computes the SHA-1 fingerprint by which HAProxy identifies it.
 ///
-/// Certificates are validated before they are stored, so parsing fails only if another agent version accepted this one. It
-/// is then skipped, so that the other certificates can still be used.
+/// Certificates are validated before they are stored. Parsing can therefore fail only if a different agent version did
+/// the validation. Such a certificate is skipped, so that the other certificates can still be used.
 fn parse_certificate(name: &CertificateName, pem: &Confidential) -> Option<FleetCertificate> {
     match Bundle::read([pem.expose()]) {
         Ok(bundle) => Some(FleetCertificate {

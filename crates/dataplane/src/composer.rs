@@ -23,11 +23,10 @@ use crate::renderer::Renderer;
 use crate::resolver::HostAddresses;
 use crate::server_overrides::{ActiveOverrides, ServerOverrides};
 
-/// The number of rejected endpoints revisions above which the node stops falling back to earlier ones, and keeps its
-/// running configuration.
+/// Limits the fallback to earlier endpoints. If more revisions are rejected, the node keeps its running configuration.
 const MAX_REJECTED_REVISIONS: usize = 4;
 
-/// A rendered configuration with all of its inputs, which are compared to avoid rendering it again.
+/// A rendered configuration and all of its inputs. The composer compares the inputs to avoid rendering again.
 pub(crate) struct ComposedConfig {
     spec_id: RevisionId,
     secrets: Option<RevisionId>,
@@ -80,7 +79,7 @@ pub(crate) struct Composer {
     applied_endpoints: Option<EndpointsRevision>,
     /// The revisions at the last call of [`Composer::compose`].
     last_inputs: Option<InputRevisions>,
-    /// The endpoints revisions that HAProxy cannot use, each with the reason. Cleared when `last_inputs` changes.
+    /// The revisions of the endpoints that HAProxy cannot use, with the reasons. Cleared when `last_inputs` changes.
     rejected: BTreeMap<RevisionId, String>,
     /// The reason why the latest endpoints cannot be parsed.
     endpoints_parse_error: Option<String>,
@@ -144,8 +143,8 @@ impl Composer {
 
     /// Renders the configuration for the spec in `document`, unless no input has changed.
     pub(crate) fn compose(&mut self, document: &Document) -> Result<(), ComposeError> {
-        // Refresh the overrides before any step can fail. Otherwise `next_expiry` could stay in the past, and wake the
-        // control loop constantly.
+        // Refresh the overrides before any step that can fail. Otherwise `next_expiry` could stay in the past, and
+        // would wake the control loop constantly.
         self.active_overrides = ActiveOverrides::from(self.renderer.fleet.overrides.newest());
         // If a server has both a state override and a manual state, the override wins, so discard the manual state.
         self.active_overrides
@@ -218,7 +217,8 @@ impl Composer {
         }
     }
 
-    /// Rejects `endpoints` if the spec renders without them. Otherwise the spec is at fault, and `reason` is the error.
+    /// Handles a render failure. If the spec renders without `endpoints`, marks them as rejected. Otherwise the spec is
+    /// at fault, and `reason` is returned as the error.
     fn reject_unrenderable_endpoints(
         &mut self,
         endpoints: &EndpointsRevision,
@@ -233,7 +233,7 @@ impl Composer {
         Err(ComposeError::Rejected(reason))
     }
 
-    /// Records that HAProxy runs the [`Composer::desired`] configuration, whose endpoints become the fallback.
+    /// Records that HAProxy runs the [`Composer::desired`] configuration. Its endpoints become the fallback.
     pub(crate) fn mark_applied(&mut self) {
         self.applied_endpoints = self
             .desired
@@ -283,7 +283,7 @@ impl Composer {
         is_caused_by_endpoints
     }
 
-    /// Returns the applied endpoints, and the reason if newer endpoints were unreadable or rejected.
+    /// Returns the applied endpoints, and an error message if newer endpoints were unreadable or rejected.
     pub(crate) fn endpoints(&self) -> (Option<&EndpointsRevision>, Option<String>) {
         let newest_rejected = self.rejected.last_key_value();
         let rejection = newest_rejected
@@ -300,8 +300,8 @@ impl Composer {
         self.rejected.insert(revision_id, reason);
     }
 
-    /// Returns `endpoints` unless they were rejected. Otherwise falls back to the applied endpoints if they are older,
-    /// and else to earlier revisions. Fails if too many revisions were rejected or the earlier revision is unknown.
+    /// Returns the newest endpoints that were not rejected. Tries `endpoints`, the applied endpoints, and then earlier
+    /// revisions. Fails if too many revisions were rejected, or if this node does not have the revision it needs.
     fn newest_usable_endpoints(
         &self,
         mut endpoints: EndpointsRevision,
@@ -333,7 +333,6 @@ impl Composer {
         ComposeError::Rejected(format!("endpoints {}", reason.unwrap_or_default()))
     }
 
-    /// Parses `document` into `self.spec`, which is `None` after a failure.
     fn load_spec(&mut self, document: &Document) -> Result<(), ComposeError> {
         self.spec = None;
         let loaded = self.renderer.fleet.specs.read(document);

@@ -23,8 +23,8 @@ impl Node {
         ))
     }
 
-    /// Writes endpoints with `server` in the backend `app`. With `balance`, adds a discovered service that uses that
-    /// algorithm.
+    /// Writes endpoints with `server` in the backend `app`. If `balance` is given, also adds a discovered service with
+    /// that load-balancing algorithm.
     async fn write_endpoints(&self, server: &str, balance: Option<&str>) -> Document {
         let service = |balance| serde_json::json!([{"name": "shop", "port": 80, "kind": "http", "domain": "shop.test", "balance": balance}]);
         let body = serde_json::json!({
@@ -80,7 +80,6 @@ async fn overrides_are_rendered_until_they_expire() {
     assert_eq!(composer.next_expiry(), None);
 }
 
-/// Returns the server names in the desired configuration.
 fn servers(composer: &Composer) -> Vec<String> {
     let desired = composer.desired().unwrap();
     let servers = desired.rendered.servers();
@@ -187,8 +186,7 @@ async fn invalid_spec_is_not_blamed_on_endpoints() {
     assert_eq!(endpoints_error(&composer), "");
 }
 
-/// A stored spec keeps working if HAProxy accepts it, even if it breaks a newer validation rule (here, a port in a
-/// route's host).
+/// The spec has a port in a route's host. Current validation rejects that, but HAProxy accepts it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stored_spec_is_exempt_from_newer_validation_rules() {
     let node = Node::start().await;

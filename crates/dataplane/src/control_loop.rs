@@ -1,8 +1,8 @@
 //! The control loop that applies the spec, endpoints and overrides to the local HAProxy, and reports the result.
 //!
-//! Each round selects the spec (`desired_document`), renders it, plans the change and executes the plan. Most timer
-//! rounds only check HAProxy's health. A *substitute* may run instead of the fleet's spec: either a rollout's
-//! candidate, or a *local configuration*, which an operator has set for this node only.
+//! A change or a timer starts a *round* of the loop. A round selects and renders the spec, makes a plan and executes
+//! the plan. Most timer rounds only check HAProxy's health. A *substitute* may run instead of the fleet's spec. It is
+//! either a rollout's candidate or a *local configuration*, a spec that an operator has set for this node only.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -59,7 +59,7 @@ pub struct DataPlaneLoop {
     overrides: watch::Receiver<Option<Arc<Document>>>,
     local_config: LocalConfigStore,
     local_config_changes: watch::Receiver<Option<Arc<LocalConfig>>>,
-    /// The most recently built rollout candidate, cached between rounds.
+    /// The last rollout candidate that was built, cached between rounds.
     candidate: Option<Arc<Document>>,
     /// The digest of the candidate that HAProxy runs, if any.
     running_candidate: Option<Digest>,
@@ -69,7 +69,7 @@ pub struct DataPlaneLoop {
     host_addresses: watch::Receiver<HostAddresses>,
     /// Signals changes in the number of load balancers that share fleet-wide limits.
     shared_limits: SharedLimits,
-    /// When the key that decrypts the secrets was first found missing, if it still is.
+    /// Since when the key that decrypts the secrets has been missing.
     key_missing_since: Option<Instant>,
     composer: Composer,
     /// The result of the last apply, as reported through gossip.
@@ -94,12 +94,12 @@ pub struct DataPlaneLoop {
     observed_process: Option<ProcessId>,
     /// Whether `observed_process` was serving at the last health check.
     was_serving: bool,
-    /// Whether the next round starts because `observed_process` has exited, hung or recovered.
+    /// Set by `changed` if it wakes the loop because `observed_process` has exited, hung or recovered.
     has_health_changed: bool,
 }
 
 impl DataPlaneLoop {
-    /// Creates the loop, and reports what `proxy` already runs.
+    /// Creates the loop, and gossips the revision that HAProxy already runs.
     pub fn new(
         proxy: Proxy,
         local: LocalNode,
@@ -164,8 +164,8 @@ impl DataPlaneLoop {
         }
     }
 
-    /// Applies `document` with the latest usable endpoints. With `skip_drift_check`, plans from the applied
-    /// configuration where possible, instead of querying HAProxy.
+    /// Applies `document` with the latest usable endpoints. If `skip_drift_check` is set, the planner assumes that
+    /// HAProxy still runs the last applied configuration, and avoids querying HAProxy where possible.
     async fn apply_document(&mut self, document: &Document, skip_drift_check: bool) -> Outcome {
         if !skip_drift_check {
             self.last_drift_check = Some(Instant::now());
@@ -185,15 +185,14 @@ impl DataPlaneLoop {
         }
     }
 
-    /// Restarts HAProxy with its last configuration if it is not running.
     async fn restart_if_stopped(&mut self) {
         let at_ms = jiff::Timestamp::now().as_millisecond();
         let restored = self.proxy.restore_last().await;
         self.record_restart(at_ms, restored, "HAProxy was not running");
     }
 
-    /// Runs the whole last configuration again, if a restart omitted resources that were missing and are now available.
-    /// Needed only when the latest spec cannot be applied.
+    /// Restores the complete last configuration after a partial restart. A restart omits resources that are missing,
+    /// such as files, but they may have become available since. Needed only if the latest spec cannot be applied.
     async fn restore_omitted_resources(&mut self) {
         let at_ms = jiff::Timestamp::now().as_millisecond();
         let completed = self.proxy.restore_omitted().await;
@@ -204,7 +203,7 @@ impl DataPlaneLoop {
         );
     }
 
-    /// Logs the result of a restart and adds it to the `ReloadLog`. `Ok(None)` means that none was needed.
+    /// Logs the result of a restart and adds it to the `ReloadLog`. `Ok(None)` means that no restart was needed.
     fn record_restart(
         &self,
         at_ms: i64,
@@ -300,7 +299,6 @@ impl DataPlaneLoop {
         }
     }
 
-    /// Executes `plan`, and records its metrics, trace and reload.
     async fn execute_plan(&mut self, revision: Revision, plan: Plan) -> ApplyAttempt {
         let Some(desired) = self.composer.desired() else {
             return ApplyAttempt::RetryWithEarlierEndpoints;
@@ -310,7 +308,7 @@ impl DataPlaneLoop {
         let reason = plan.reason.clone();
         let planned_change = plan.change;
         self.handled_reload_requests = *self.reload_requests.borrow();
-        // Discard the step timings that the proxy recorded before this plan.
+        // Discard the step timings that `self.proxy` recorded before this plan.
         self.proxy.take_steps();
         let mut steps = self.stopwatch.take();
         let result = self.proxy.execute(plan, &desired.rendered, revision).await;
@@ -354,7 +352,8 @@ impl DataPlaneLoop {
 
         match result {
             Ok(applied) => {
-                // Check the health first, so that the report never shows the new revision with the old process's state.
+                // Check the new process's health first. Otherwise the report would briefly combine the new revision
+                // with the old process's health.
                 if applied.change >= ApplyMethod::Reload {
                     self.check_health().await;
                 }
@@ -371,7 +370,7 @@ impl DataPlaneLoop {
         }
     }
 
-    /// Defers the apply until `KEY_TIMEOUT` has passed, because a node that has just joined is still receiving the key.
+    /// Defers the apply for up to `KEY_TIMEOUT`, and then fails it. A newly joined node may not have the key yet.
     fn wait_for_key(&mut self, revision: Revision, reason: &str) -> Outcome {
         let since = *self.key_missing_since.get_or_insert_with(Instant::now);
         if since.elapsed() > KEY_TIMEOUT {
@@ -384,7 +383,7 @@ impl DataPlaneLoop {
         }
     }
 
-    /// Records a successful apply. A fallback to older endpoints counts as a failure, so that the latest are retried.
+    /// Records a successful apply. Returns `Failed` if older endpoints were used, so that the loop retries the latest.
     fn record_success(&mut self, revision: Revision, applied: &ApplyOutcome) -> Outcome {
         self.composer.mark_applied();
         self.report_applied(revision, applied);
@@ -456,7 +455,7 @@ impl DataPlaneLoop {
         }
         let reported =
             substitute.map(|substitute| substitute.report(outcome, self.running_candidate));
-        // A canary also fills `local_config` in its report.
+        // A canary reports both fields, because older agents only know `local_config`.
         let (local_config, canary) = reported.unzip();
         self.cluster.update_report(|report| {
             report.local_config = local_config;
@@ -464,7 +463,7 @@ impl DataPlaneLoop {
         });
     }
 
-    /// Passes the final outcome of applying `document`, a local configuration, to the caller that waits for it.
+    /// Passes the result of applying a local configuration to the waiting `LocalConfigStore::apply` call.
     fn record_local_config_outcome(&self, document: &Document, outcome: &Outcome) {
         let digest = document.revision_id().digest;
         match outcome {
@@ -476,7 +475,7 @@ impl DataPlaneLoop {
         }
     }
 
-    /// Returns the spec that this node should run, and which substitute it is if it is not the fleet's spec. A local
+    /// Returns the spec that this node should run. The second value is set if that spec is a substitute. A local
     /// configuration takes precedence over a candidate.
     fn desired_document(&mut self) -> (Option<Arc<Document>>, Option<SpecSubstitute>) {
         let spec = self.spec.borrow_and_update().clone();
@@ -506,7 +505,7 @@ impl DataPlaneLoop {
         )
     }
 
-    /// Reports the applied endpoints. Returns the reason if they are not the latest.
+    /// Gossips the applied endpoints. If newer endpoints could not be applied, returns the reason.
     fn publish_endpoints(&mut self) -> Option<String> {
         let (applied, error) = self.composer.endpoints();
         let state = EndpointsState {
@@ -521,7 +520,7 @@ impl DataPlaneLoop {
         error
     }
 
-    /// Updates the certificates of the running process, which must stay current even when the spec cannot be applied.
+    /// Updates the running HAProxy's certificates. They must stay current even when the spec cannot be applied.
     async fn refresh_certificates(&mut self) {
         match self.proxy.refresh_certificates().await {
             Ok(names) if names.is_empty() => {}
@@ -536,7 +535,6 @@ impl DataPlaneLoop {
         }
     }
 
-    /// Checks HAProxy's health, and reports the result.
     async fn check_health(&mut self) -> DataPlane {
         let data_plane = self.proxy.observe().await;
         self.last_health_check = Some(Instant::now());
@@ -594,8 +592,8 @@ impl Reconcile for DataPlaneLoop {
         if activation == Activation::Timer || has_health_changed {
             let is_up = self.check_health().await.health == DataPlaneHealth::Up;
             if is_up && is_recent(self.last_drift_check, DRIFT_CHECK_INTERVAL) {
-                // Return before marking any change as seen, so that a change that coincided with the timer starts the
-                // next round.
+                // Return without marking any watch channel as seen. A change that arrived together with the timer
+                // then still starts the next round.
                 return Outcome::Done;
             }
         }
@@ -647,8 +645,10 @@ impl Reconcile for DataPlaneLoop {
     }
 }
 
-/// Waits until HAProxy stops or resumes serving. No timer rounds run while a failed apply backs off, which can take
-/// minutes. At other times, the next round starts before the first probe.
+/// Waits until HAProxy stops or resumes serving.
+///
+/// This matters during the backoff after a failed apply, when no timer round checks HAProxy's health for minutes.
+/// At other times this function never probes HAProxy, because the timer fires before the sleep ends.
 async fn serving_changed(haproxy: Inspector, was_serving: bool) {
     loop {
         tokio::time::sleep(2 * SCHEDULE.interval).await;
@@ -662,7 +662,7 @@ fn is_recent(instant: Option<Instant>, max_age: Duration) -> bool {
     instant.is_some_and(|instant| instant.elapsed() < max_age)
 }
 
-/// Returns whether HAProxy was started or a start was attempted. A configuration that failed validation does not count.
+/// Returns whether the apply tried to start a new HAProxy process, even if that process then failed.
 fn was_reload(result: &Result<ApplyOutcome, ApplyError>) -> bool {
     match result {
         Ok(applied) => applied.change >= ApplyMethod::Reload,

@@ -1,7 +1,7 @@
 //! Tests the data plane's control loop with a real HAProxy.
 //!
 //! The agent runs a *round* (`reconcile`) when `changed` completes or a timer fires. A timer round usually only checks
-//! HAProxy's health, so it must not consume the notification of a change that it does not apply.
+//! HAProxy's health.
 
 use futures_util::FutureExt as _;
 use hafleet_model::NodeId;
@@ -70,7 +70,7 @@ async fn change_coinciding_with_timer_is_not_lost() {
     // Drain the notifications caused by the first round.
     while control_loop.changed().now_or_never().is_some() {}
 
-    // The timer round must either handle this change, which updates `last_drift_check`, or leave it pending.
+    // The timer round must either apply this change or leave it pending. An apply updates `last_drift_check`.
     control_loop.overrides.mark_changed();
     let previous_drift_check = control_loop.last_drift_check;
     control_loop.reconcile(Activation::Timer).await;

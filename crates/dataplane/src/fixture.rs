@@ -10,7 +10,6 @@ use hafleet_model::{Document, DocumentKind, FleetName, NodeId};
 use hafleet_state::{Fleet, Vault};
 use tempfile::TempDir;
 
-/// The only node of a fleet, and therefore its leader.
 pub(crate) struct Node {
     cluster: Cluster,
     pub(crate) proxy: Proxy,

@@ -1,7 +1,7 @@
 //! The agent's data plane, which applies the fleet's documents to the local HAProxy.
 //!
 //! - [`Renderer`] combines a spec with endpoints, overrides, certificates and address lists. Plans, validation and the
-//!   control loop all use it, so they cannot disagree. [`RenderedSpec`] is its result for a proposed spec.
+//!   control loop all use the renderer, so they cannot disagree. It renders a proposed spec as a [`RenderedSpec`].
 //! - [`control_loop`] renders, plans, applies and reports. It runs the fleet's spec, a rollout's candidate or a
 //!   [`LocalConfig`].
 //! - [`LocalNode`] holds the state that the loop shares with [`rpc`], status and metrics.

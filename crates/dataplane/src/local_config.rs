@@ -1,4 +1,4 @@
-//! A node's local configuration: a spec that replaces the fleet's on this node until an operator removes it.
+//! A node's *local configuration*: a spec that the node runs instead of the fleet's spec, until an operator removes it.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, watch};
 use tokio::time::timeout;
 
-/// The time allowed for applying a local configuration: two reloads and the interval between them.
+/// The time allowed for applying a local configuration. It covers two reloads and the minimum interval between them.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(25);
 const FORMAT_VERSION: u32 = 1;
 
@@ -73,7 +73,6 @@ impl LocalConfig {
         &self.spec
     }
 
-    /// Returns a description for users.
     pub fn describe(&self) -> String {
         let since = jiff::Timestamp::from_millisecond(self.since_ms).unwrap_or_default();
         let since = since.strftime("%Y-%m-%dT%H:%M:%SZ");
@@ -84,7 +83,6 @@ impl LocalConfig {
     }
 }
 
-/// A failure to store or apply a local configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum LocalConfigError {
     #[error("{path}: {source}")]
@@ -113,8 +111,8 @@ impl LocalConfigStore {
     /// Opens the store at `path`. A missing file means that the node has no local configuration.
     ///
     /// # Errors
-    /// Fails if the file cannot be read or parsed. Falling back to the fleet's spec would silently change how traffic
-    /// is handled.
+    /// Fails if the file cannot be read or parsed. Ignoring a broken file would silently switch the node to the fleet's
+    /// spec, which may handle traffic differently.
     pub fn open(path: PathBuf) -> io::Result<Self> {
         let config = match std::fs::read(&path) {
             Ok(bytes) => {
@@ -189,7 +187,7 @@ impl LocalConfigStore {
         self.persist_and_publish(Some(Arc::new(config)))
     }
 
-    /// Removes and returns the local configuration, so that the node follows the fleet again.
+    /// Removes and returns the local configuration. The node then runs the fleet's spec again.
     ///
     /// # Errors
     /// Fails if the file cannot be removed.
@@ -207,7 +205,6 @@ impl LocalConfigStore {
         self.outcome.send_replace(Some((digest, outcome)));
     }
 
-    /// Writes `config` to disk, or removes the file if it is `None`, and then notifies the control loop.
     fn persist_and_publish(
         &self,
         config: Option<Arc<LocalConfig>>,

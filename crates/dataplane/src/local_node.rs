@@ -25,7 +25,6 @@ pub struct LocalNode {
 }
 
 impl LocalNode {
-    /// Creates the handles, and opens the reload log in `data_dir`.
     pub fn new(renderer: Renderer, local_config: LocalConfigStore, data_dir: &Path) -> Self {
         Self {
             fleet: renderer.fleet.clone(),
@@ -48,7 +47,7 @@ impl LocalNode {
     }
 }
 
-/// The last observed details of HAProxy that are too large or change too often for gossip.
+/// Details from the last inspection of HAProxy. They are not gossiped, because they are large or change often.
 #[derive(Debug, Clone, Default)]
 pub struct ProxyObservation {
     /// Old processes that are still draining connections, oldest first.

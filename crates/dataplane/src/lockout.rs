@@ -16,15 +16,15 @@ struct MinPrefixLen {
 
 /// The shortest IPv4 and IPv6 prefixes that `hafleet block add` accepts. A wider network is probably a typo.
 const WIDEST_BLOCK: MinPrefixLen = MinPrefixLen { v4: 8, v6: 32 };
-/// The shortest IPv4 and IPv6 prefixes that a deny list may contain. These limits are looser, because published lists
-/// of countries and hijacked networks legitimately contain entire address allocations that exceed [`WIDEST_BLOCK`].
+/// The shortest IPv4 and IPv6 prefixes that a deny list may contain. These limits are looser than [`WIDEST_BLOCK`],
+/// because published lists of countries or hijacked networks contain whole address allocations.
 const WIDEST_LIST_ENTRY: MinPrefixLen = MinPrefixLen { v4: 4, v6: 12 };
 
 /// The addresses that must not be denied by accident.
 #[derive(Debug, Default)]
 pub struct LockoutGuard {
     nodes: Vec<(NodeId, IpAddr)>,
-    /// The networks of `forwarded.trusted`, each with the name of its frontend.
+    /// The trusted proxies' networks from each frontend's `forwarded.trusted`, paired with that frontend's name.
     trusted: Vec<(String, Network)>,
 }
 
@@ -60,9 +60,10 @@ impl LockoutGuard {
             .or_else(|| self.lockout_reason(network))
     }
 
-    /// Parses the deny list `text`, and skips dangerous entries unless the `previous` version of the list has them too.
+    /// Parses the deny list `text`, and skips entries that could cause a lockout. Such an entry is kept if the
+    /// `previous` version of the list already had it.
     pub fn parse_deny_list(&self, text: &str, previous: &str) -> NetworkList {
-        // The previous list is parsed only if an entry is dangerous. Each line starts with an address or CIDR.
+        // Parse `previous` only if needed. It has already been converted, so each line starts with a network.
         let previous: LazyCell<BTreeSet<_>, _> =
             LazyCell::new(|| NetworkList::leading_networks(previous).collect());
         NetworkList::parse_guarded(text, |network| {
@@ -71,8 +72,7 @@ impl LockoutGuard {
         })
     }
 
-    /// Returns a warning about the first entry of the deny list `text` that could cause a lockout. Unlike
-    /// [`Self::parse_deny_list`], this only reports the entry, which stays in effect.
+    /// Returns a warning about the first entry of the deny list `text` that could cause a lockout.
     ///
     /// `text` must have one address or CIDR at the start of each line, as the output of [`NetworkList::parse`] does.
     /// Other notations, such as address ranges, are not checked.

@@ -7,8 +7,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use hafleet_model::report::ReservedAddress;
 use hafleet_model::spec::FloatingIp;
 
-/// Returns this machine's addresses, except loopback and link-local ones. Link-local addresses change with every
-/// container.
+/// Returns this machine's addresses, except loopback and link-local addresses. The set of link-local addresses changes
+/// whenever a container starts or stops.
 pub fn machine_addresses() -> BTreeSet<IpAddr> {
     let read = |file| fs::read_to_string(file).unwrap_or_default();
     let ipv4 = parse_fib_trie(&read("/proc/net/fib_trie"))
@@ -37,7 +37,7 @@ struct ConnectedNetwork {
 }
 
 impl ConnectedNetwork {
-    /// Returns the first and last address.
+    /// Returns the network's first and last address.
     fn bounds(&self) -> (IpAddr, IpAddr) {
         let prefix_len = u32::from(self.prefix_len);
         match self.address {
@@ -57,7 +57,7 @@ impl ConnectedNetwork {
         address_bits.saturating_sub(self.prefix_len)
     }
 
-    /// Returns whether `address` is in the network. A single-address network (/32 or /128) contains nothing.
+    /// Returns whether `address` is in the network. Always `false` for a single-address network (/32 or /128).
     fn contains(&self, address: IpAddr) -> bool {
         let (first, last) = self.bounds();
         self.host_bits() > 0 && (first..=last).contains(&address)
@@ -69,7 +69,7 @@ impl Networks {
         Self::parse(|file| fs::read_to_string(format!("/proc/net/{file}")).unwrap_or_default())
     }
 
-    /// Parses the files in `/proc/net`, which `read` returns by name.
+    /// Parses the files in `/proc/net`. `read` takes a file name and returns the content.
     fn parse(read: impl Fn(&str) -> String) -> Self {
         let (mut connected, mut gateways) = (Vec::new(), Vec::new());
         for (network, gateway) in read("route").lines().filter_map(parse_ipv4_route) {
@@ -102,8 +102,8 @@ impl Networks {
         best_match.map(|network| network.interface.as_str())
     }
 
-    /// Returns the interface on which this machine can hold `vip`: the one that `vip` names or, if it names none, the
-    /// one whose network contains the address. Returns `None` if the machine has no such interface.
+    /// Returns the interface on which this machine can hold `vip`, or `None` if the machine has no such interface.
+    /// Unless `vip` names an interface, this is the interface whose network contains the address.
     pub fn interface_for(&self, vip: &FloatingIp) -> Option<&str> {
         match &vip.interface {
             Some(name) => self
@@ -173,7 +173,7 @@ fn parse_ipv6_network(line: &str) -> Option<ConnectedNetwork> {
     })
 }
 
-/// Returns the next hop, which is the fifth column, of a line of `/proc/net/ipv6_route`.
+/// Parses the next hop from a line of `/proc/net/ipv6_route`, where it is the fifth column.
 fn parse_ipv6_gateway(line: &str) -> Option<IpAddr> {
     let next_hop = u128::from_str_radix(line.split_whitespace().nth(4)?, 16).ok()?;
     (next_hop != 0).then(|| Ipv6Addr::from(next_hop).into())
@@ -193,15 +193,17 @@ fn parse_fib_trie(tree: &str) -> Vec<Ipv4Addr> {
     local
 }
 
-/// Extracts the IPv6 addresses from `/proc/net/if_inet6`, where each line starts with one in hexadecimal.
+/// Extracts the IPv6 addresses from `/proc/net/if_inet6`. Each line starts with an address in hexadecimal.
 fn parse_if_inet6(table: &str) -> Vec<Ipv6Addr> {
     let fields = table.lines().filter_map(|line| line.split(' ').next());
     let addresses = fields.filter_map(|field| u128::from_str_radix(field, 16).ok());
     addresses.map(Ipv6Addr::from_bits).collect()
 }
 
-/// Returns whether `address` is assigned to this machine. A successful bind proves nothing with `ip_nonlocal_bind`, so
-/// this checks that the kernel uses `address` as the source of packets sent to it.
+/// Returns whether `address` is assigned to this machine.
+///
+/// Binding to the address is no test, because `ip_nonlocal_bind` lets any bind succeed. Instead, this function relies
+/// on routing: the kernel sends packets for a local address from that same address.
 pub fn has_address(address: IpAddr) -> bool {
     // Port 9 is the discard service, but any port would do.
     source_for(SocketAddr::new(address, 9)) == Some(address)

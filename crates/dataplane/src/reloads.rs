@@ -62,7 +62,7 @@ struct ReloadLogFile {
     reloads: VecDeque<Reload>,
 }
 
-/// Recent reloads, shared between the control loop, which performs them, and the API, which lists and requests them.
+/// The log of recent reloads. The control loop adds to the log, and the API lists reloads and requests new ones.
 #[derive(Debug, Clone)]
 pub struct ReloadLog {
     file: PathBuf,
@@ -153,7 +153,7 @@ pub struct ReloadLimiter {
     interval: Duration,
     /// The earliest time for the next reload, or `None` before the first reload.
     not_before: Option<Instant>,
-    /// The time by which the last reload's old process will have transferred its stick tables to the new process.
+    /// The deadline for the last reload's transfer of stick tables from the old process to the new process.
     tables_synced_at: Option<Instant>,
 }
 
@@ -171,8 +171,7 @@ impl ReloadLimiter {
         self.not_before.filter(|not_before| *not_before > now)
     }
 
-    /// Like [`Self::deferred_until`], but waits only for the stick table transfer, so that a bad canary spec is
-    /// rolled back quickly.
+    /// Like [`Self::deferred_until`], but waits only for the stick table transfer. This speeds up a canary's rollback.
     pub(crate) fn rollback_deferred_until(&self, now: Instant) -> Option<Instant> {
         self.tables_synced_at.filter(|synced_at| *synced_at > now)
     }
@@ -197,7 +196,7 @@ mod tests {
     use super::*;
     use hafleet_model::Term;
 
-    /// Returns a reload of the revision `1.{sequence}`, which has succeeded if `sequence` is even.
+    /// Returns a reload of the revision `1.{sequence}`. The reload is successful if `sequence` is even.
     fn reload(sequence: u64) -> Reload {
         Reload {
             id: 0,

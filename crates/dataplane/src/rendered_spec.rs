@@ -26,19 +26,19 @@ use crate::{sign_in_checks, vip_checks};
 /// The source of a spec, which determines the checks that apply to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SpecOrigin {
-    /// A spec from the fleet's history. The checks for proposals are skipped.
+    /// A spec from the fleet's history. Checks that apply only to new specs are skipped.
     Stored,
-    /// A proposal from a caller with this permission.
+    /// A new spec from a caller. The permission states whether the caller may apply the spec, or only preview it.
     Proposed(SpecPermission),
-    /// A proposal from a caller who may apply it and has chosen to skip its routing tests.
+    /// A new spec from a caller who may apply it and has chosen to skip its routing tests.
     Untested,
-    /// A change to a part. Team members are not admins, so it is rendered with [`SpecPermission::Preview`] even when it
-    /// is applied. The tests of the fleet's spec always apply.
+    /// A change to a part. Team members are not admins, so the change always gets [`SpecPermission::Preview`], even
+    /// when it is applied. `skip_team_tests` skips only the team's routing tests, never those of the fleet's spec.
     Part { skip_team_tests: bool },
 }
 
 impl SpecOrigin {
-    /// Returns the origin for a caller who may apply the spec, with or without routing tests.
+    /// Returns the origin for a caller who may apply the spec.
     pub fn to_apply(skip_tests: bool) -> Self {
         match skip_tests {
             true => Self::Untested,
@@ -55,7 +55,6 @@ impl SpecOrigin {
         }
     }
 
-    /// Returns whether the tests of the fleet's spec apply, but not those of teams.
     pub fn skips_team_tests(self) -> bool {
         matches!(
             self,
@@ -150,7 +149,7 @@ impl Renderer {
         })
     }
 
-    /// Rejects the parts among `changed` whose servers point at a node.
+    /// Fails if a `changed` part has a server that points at one of the fleet's nodes.
     fn check_part_addresses(&self, loaded: &LoadedSpec, changed: &[PartId]) -> Result<(), Failure> {
         let agents = &self.resolver.known().agents;
         let mut present = changed.iter().filter(|id| loaded.part(id).is_some());
@@ -171,7 +170,8 @@ impl Renderer {
         self.current().into_iter().chain(candidate)
     }
 
-    /// Renders `loaded` with the discovered endpoints if possible. The caller sets the result's fields about tests.
+    /// Renders `loaded`, with the discovered endpoints if possible. The caller must set `enforces_tests` and
+    /// `tested_parts` in the result.
     fn render_loaded(
         &self,
         loaded: Arc<LoadedSpec>,
@@ -240,8 +240,8 @@ fn changed_parts(spec: &Spec, current: Option<&Spec>) -> Vec<PartId> {
     changed.cloned().collect()
 }
 
-/// Returns the parts whose tests must run: those of every team that owns a `changed` part. A team's tests gate only its
-/// own changes.
+/// Returns the parts whose tests must run. If a team changes one of its parts, the tests of all its parts run. A team's
+/// tests never block another team's change.
 fn parts_to_test(loaded: &LoadedSpec, changed: &[PartId]) -> Vec<Arc<LoadedPart>> {
     let teams: BTreeSet<_> = changed.iter().map(PartId::team).collect();
     let parts = loaded.parts().filter(|part| !part.part.tests.is_empty());
@@ -259,7 +259,6 @@ fn backup_recipients_error(spec: &Spec) -> Option<Diagnostic> {
     Some(Diagnostic::new("backup.recipients", error.to_string()))
 }
 
-/// Warns if `spec` uses `prefer_own_zone` and some load balancers have no zone.
 fn missing_zone_warning(spec: &Spec, view: &View) -> Option<Diagnostic> {
     let index = spec.backends.iter().position(Backend::prefers_own_zone)?;
     let members = view.members.iter().filter(|member| member.is_counted);
@@ -298,8 +297,8 @@ impl RenderedSpec {
         &self.rendered
     }
 
-    /// Rejects a preview that changes a file which HAProxy evaluates as code or configuration, because the caller may
-    /// not apply specs. Data files, such as maps and lists, may change.
+    /// Fails if the spec changes a file that HAProxy evaluates as code or configuration. Callers who may only preview a
+    /// spec must not change such files. They may change data files, such as maps and lists.
     fn check_evaluated_files(&self, current: Option<&Spec>) -> Result<(), Failure> {
         let renderings = [&self.rendered].into_iter().chain(&self.without_endpoints);
         let files = renderings.flat_map(RenderedConfig::spec_files);
@@ -344,7 +343,6 @@ impl RenderedSpec {
         }
     }
 
-    /// Traces the route of each of `requests`, in order.
     pub async fn trace_routes(
         &self,
         inspector: &Inspector,
@@ -360,8 +358,7 @@ impl RenderedSpec {
         })
     }
 
-    /// Returns whether the routing tests must run. Enforced tests are skipped only if the parts' tests are unchanged
-    /// and the spec differs from `current` in nothing but its servers.
+    /// Returns whether the routing tests must run. They need not run if a change affects only servers.
     pub fn needs_tests(&self, current: Option<&LoadedSpec>) -> bool {
         let spec = &self.loaded.spec;
         let has_tests = !spec.tests.is_empty() || !self.tested_parts.is_empty();
@@ -378,7 +375,7 @@ impl RenderedSpec {
         have_part_tests_changed || !spec.eq_ignoring_servers(&current.spec)
     }
 
-    /// Runs the spec's routing tests and those of the teams whose parts it changes, even if they are not enforced.
+    /// Runs the routing tests of the spec and of `tested_parts`, regardless of `enforces_tests`.
     pub async fn run_tests(&self, inspector: &Inspector) -> Result<TestReport, Failure> {
         self.run_tests_with(inspector, &self.tested_parts).await
     }
@@ -398,7 +395,7 @@ impl RenderedSpec {
             return Ok(TestReport::default());
         }
         let mut traces = self.trace_routes(inspector, &tests, state).await?;
-        // The traces are in the order of `tests`. After the split, `traces` has only those of the spec's tests.
+        // The traces are in the order of `tests`: first the spec's tests, then the parts' tests.
         let part_traces = traces.split_off(spec_tests.len().min(traces.len()));
         let mut report = match spec_tests.is_empty() {
             true => TestReport::default(),
@@ -460,7 +457,7 @@ impl RenderedSpec {
     }
 }
 
-/// Warns about the new and changed deny lists of `spec` that lock out all clients, a node or a trusted proxy.
+/// Warns about deny lists that lock out all clients, a node or a trusted proxy. Unchanged lists are not checked.
 fn lockout_warnings(spec: &Spec, current: Option<&Spec>, view: &View) -> Vec<Diagnostic> {
     let guard = LockoutGuard::new(view, Some(spec));
     let current_lists = current.map(Spec::deny_lists).unwrap_or_default();
@@ -481,7 +478,6 @@ fn lockout_warnings(spec: &Spec, current: Option<&Spec>, view: &View) -> Vec<Dia
         .collect()
 }
 
-/// Builds the warning for discovered endpoints that conflict with the spec. The spec itself remains valid.
 fn endpoints_conflict_warning(diagnostics: &Diagnostics) -> Diagnostic {
     let message = format!(
         "the discovered endpoints conflict with this spec, so nodes would keep their current endpoints: {diagnostics}"

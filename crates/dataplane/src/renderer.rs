@@ -57,8 +57,8 @@ impl Renderer {
         }
     }
 
-    /// Returns the spec of `loaded` with the discovered servers and services of `endpoints` added. Servers that point
-    /// at an agent port, according to `addresses`, are left out.
+    /// Returns `loaded.spec` merged with the discovered servers and services in `endpoints`. Omits servers that point
+    /// at one of the agent ports in `addresses`.
     pub(crate) fn with_endpoints(
         &self,
         loaded: &LoadedSpec,

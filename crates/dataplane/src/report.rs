@@ -7,8 +7,10 @@ use hafleet_model::report::{ApplyState, CanaryState};
 /// The maximum length of an error in gossip.
 const MAX_REASON_BYTES: usize = 800;
 
-/// Returns `state` as it is gossiped. A local configuration or a rollout's candidate is applied under the placeholder
-/// `Revision::LOCAL`, which is not a revision of the fleet's spec and is therefore never reported.
+/// Returns the form of `state` that is gossiped, which never contains `Revision::LOCAL`.
+///
+/// `Revision::LOCAL` is a placeholder for specs outside the fleet's history. It is used for a rollout's candidate, and
+/// for a *local configuration*: a spec that an operator has set for this node only.
 pub(crate) fn reported_apply_state(state: &ApplyState) -> ApplyState {
     let is_fleet_revision = |revision: &Revision| *revision != Revision::LOCAL;
     match state {
@@ -32,7 +34,6 @@ pub(crate) fn reported_apply_state(state: &ApplyState) -> ApplyState {
     }
 }
 
-/// Joins the lines of `reason` and truncates the result to `MAX_REASON_BYTES`.
 pub(crate) fn shorten(reason: &str) -> String {
     let line = reason
         .lines()

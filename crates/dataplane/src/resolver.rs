@@ -1,8 +1,8 @@
 //! Resolves the host names of instances that are registered through the ELB API, and tracks the addresses on which
 //! the fleet's agents listen.
 //!
-//! HAProxy receives resolved addresses instead of names, so that DNS cannot direct traffic to a forbidden destination
-//! such as an agent's port.
+//! HAProxy receives resolved addresses instead of names. The agent can therefore check each address, and a DNS record
+//! cannot direct traffic to a forbidden destination such as an agent's port.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -21,7 +21,7 @@ use tokio::sync::watch;
 /// The interval and backoff for resolving host names again.
 pub const SCHEDULE: Schedule = Schedule::every_ms(30_000).backoff_ms(5_000, 30_000);
 
-/// The time limit of one lookup. A spec change with a new host name waits for at most this long.
+/// The timeout of one lookup. It bounds the delay when a spec change adds a host name.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The address of each host name, or `None` if the name has never resolved.
@@ -63,7 +63,6 @@ impl HostResolver {
         self.refresh(names).await;
     }
 
-    /// Resolves `names` and updates the cache.
     async fn refresh(&self, names: BTreeSet<String>) {
         if names.is_empty() {
             return;
@@ -95,8 +94,8 @@ impl HostResolver {
     }
 }
 
-/// Stores the `results` of lookups. A name that failed to resolve keeps its previous address. After an agent restart
-/// the cache is empty, so the previous address is taken from `running_addresses`, the servers of the running HAProxy.
+/// Stores the `results` of lookups. A name that failed to resolve keeps its previous address. If the cache has no such
+/// address, as after an agent restart, the address that HAProxy uses is taken from `running_addresses`.
 async fn update_cache(
     cache: &watch::Sender<HostAddresses>,
     results: Vec<(String, Vec<IpAddr>)>,
@@ -126,12 +125,11 @@ async fn update_cache(
     });
 }
 
-/// Returns the addresses on which the agents in `view` listen.
 pub fn agent_ports(view: &View) -> AgentPorts {
     AgentPorts::from_reports(view.members.iter().map(|member| &*member.report))
 }
 
-/// Resolves `name` and sorts its addresses with IPv4 first, as HAProxy prefers. Returns no addresses on failure.
+/// Returns `name` and its addresses, or no addresses on failure. IPv4 comes first, because HAProxy prefers it.
 async fn resolve(name: String) -> (String, Vec<IpAddr>) {
     let unused_port = 0;
     let result = tokio::time::timeout(
@@ -162,7 +160,7 @@ impl ResolverLoop {
 }
 
 impl Reconcile for ResolverLoop {
-    // `places` is the released name of this loop, so it cannot change.
+    // Earlier releases exposed this loop under the name `places`, so the name cannot change.
     const NAME: &'static str = "places";
 
     async fn reconcile(&mut self, _: Activation) -> Outcome {
@@ -197,7 +195,7 @@ mod tests {
         };
         let reports = [
             report("new", "192.0.2.1:7440", Some(&[7440, 7000])),
-            // An old agent reports no ports, so its own port and the default ports, such as 7443, are assumed.
+            // An old agent reports no ports. It is assumed to listen on 7450 and on the default ports, such as 7443.
             report("old", "192.0.2.2:7450", None),
         ];
         let ports = AgentPorts::from_reports(&reports);
@@ -225,7 +223,7 @@ mod tests {
         }
     }
 
-    /// The system resolver accepts these spellings of 127.0.0.1, so only the resolved address can be checked safely.
+    /// These names all resolve to 127.0.0.1. Checks for forbidden destinations must therefore use the resolved address.
     #[tokio::test]
     async fn numeric_host_names_resolve_to_ip_addresses() {
         for name in ["127.1", "2130706433", "0x7f.1"] {
@@ -238,7 +236,7 @@ mod tests {
     async fn concurrently_resolved_name_stays_cached() {
         let cache = watch::Sender::default();
         let [first, second] = [1, 2].map(|host| IpAddr::from([192, 0, 2, host]));
-        // Another lookup finishes while HAProxy is queried for the name that did not resolve.
+        // `a.example` fails to resolve, so HAProxy is queried for its address. Meanwhile, `b.example` is resolved.
         let running_addresses = async {
             let results = vec![("b.example".to_owned(), vec![second])];
             update_cache(&cache, results, std::future::pending()).await;

@@ -13,19 +13,19 @@ use tonic::{Request, Response};
 
 use crate::local_node::LocalNode;
 
-/// The time allowed for a reload, including the wait after the previous one. Clients wait for 30 s.
+/// The time allowed for a reload, including the minimum interval between reloads. Clients time out after 30 s.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(24);
 
 /// Forces a reload of HAProxy.
 ///
-/// The reload also approves suspicious updates of this node's deny list files. The agent normally ignores an update that
-/// loses most of a list's networks, and now accepts it. With `force_lists`, the agent also accepts entries that would lock
+/// The request also approves suspicious updates of this node's deny list files. Without approval, the agent ignores an
+/// update that removes most of a list's networks. With `force_lists`, the request also approves entries that would lock
 /// out all clients, a node or a trusted proxy.
 pub async fn reload(
     local: &LocalNode,
     request: Request<v1::ReloadNodeRequest>,
 ) -> RpcResult<v1::ReloadNodeResponse> {
-    // The ID needs no comparison with this node's, because requests for other nodes have already been forwarded.
+    // Requests for other nodes have already been forwarded, so `node_id` need not be compared with this node's ID.
     validate_node_id(&request.get_ref().node_id)?;
     let node = &local.fleet.node;
     audit_context(&request).set_subject(node.as_str());
@@ -94,7 +94,7 @@ pub async fn own_configuration(
     }))
 }
 
-/// Reads the files that the spec's `haproxy_cfg` references, limited to the kinds that a spec can embed.
+/// Reads the files that the spec's `haproxy_cfg` references. Skips the kinds of file that a spec cannot embed.
 fn referenced_files(local: &LocalNode, spec: &str) -> Vec<v1::OwnFile> {
     let text = spec::load(spec)
         .ok()

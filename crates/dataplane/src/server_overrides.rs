@@ -58,8 +58,8 @@ impl From<&Overrides> for ServerOverrides {
 }
 
 impl ServerOverrides {
-    /// Applies the weight overrides to `spec`. If the spec generates `haproxy.cfg` from its own `template`, it is left
-    /// unchanged, because that template writes the server lines.
+    /// Applies the weight overrides to `spec`. Does nothing if the spec has its own `template` for `haproxy.cfg`,
+    /// because that template writes the server lines.
     pub(crate) fn apply_weights(&self, spec: &mut Spec) {
         if spec.template.is_some() {
             return;
@@ -69,9 +69,9 @@ impl ServerOverrides {
             let Some(backend) = backends.find(|backend| backend.name == path.backend) else {
                 continue;
             };
-            // With `prefer_own_zone`, each server that the spec marks as `backup` (an *explicit* backup) is selected by a
-            // `use-server` rule. Such a rule ignores a drain, so the server would still get requests. Give it weight 0
-            // instead, for which no rule is rendered.
+            // With `prefer_own_zone`, a server that has `backup` set in the spec gets a `use-server` rule. That rule
+            // ignores a drain, so a drained backup server would still get requests. Setting the server's weight to 0
+            // makes the renderer omit the rule.
             let may_need_rule_removed =
                 backend.prefers_own_zone() && values.state == Some(AdminState::Drain);
             if values.weight.is_none() && !may_need_rule_removed {
@@ -89,8 +89,8 @@ impl ServerOverrides {
         }
     }
 
-    /// Discards the *manual state* of each server that now has a state override. A manual state is one that an operator
-    /// set directly in HAProxy, before the agent took it over.
+    /// Discards the manual state of each server that now has a state override. A *manual state* is a drain or
+    /// maintenance that an operator set directly in HAProxy, before the agent started to manage that HAProxy.
     pub(crate) fn release_manual_states(&self, manual_states: &ManualStates) {
         for (path, values) in &self.by_server {
             if values.state.is_some() {
@@ -99,8 +99,7 @@ impl ServerOverrides {
         }
     }
 
-    /// Applies the state overrides to `rendered`. An override of a server that `rendered` lacks has no effect, but is not
-    /// discarded, because the server may return.
+    /// Applies the state overrides to `rendered`. Ignores overrides of unknown servers, which may be added again later.
     pub(crate) fn apply_states(&self, rendered: &mut RenderedConfig) {
         for (path, values) in &self.by_server {
             if let Some(state) = values.state {

@@ -11,7 +11,7 @@ use hafleet_model::{NodeId, Spec};
 use hafleet_state::{OverridesCache, watch_for};
 use tokio::sync::watch;
 
-/// Stands for a count of load balancers that has not been taken yet. A real count is at least 1.
+/// A sentinel for "the load balancers have not been counted yet". A real count is at least 1.
 const NO_COUNT: u32 = 0;
 
 /// Tracks the number of load balancers that share the limits. Cheap to clone.
@@ -19,7 +19,7 @@ const NO_COUNT: u32 = 0;
 pub struct SharedLimits {
     view: watch::Receiver<Arc<View>>,
     overrides: OverridesCache,
-    /// The last count taken while the fleet had a leader, or `NO_COUNT` if it has not had one yet.
+    /// The last count taken while the fleet had a leader, or `NO_COUNT` if this agent has not seen a leader yet.
     count_with_leader: Arc<AtomicU32>,
     /// The count when [`Self::changed`] last returned.
     notified_count: u32,
@@ -35,13 +35,13 @@ impl SharedLimits {
         }
     }
 
-    /// Returns the number of load balancers in service, by which limits are divided. It always includes this one.
+    /// Returns the number of load balancers among which limits are divided. This node is always included.
     pub fn share_count(&self) -> u32 {
         let view = Arc::clone(&self.view.borrow());
         count_and_remember(&view, &self.overrides, &self.count_with_leader)
     }
 
-    /// Waits until the count differs from its value when this method last returned. Cancel-safe.
+    /// Waits until [`Self::share_count`] differs from `notified_count`. Cancel-safe.
     pub async fn changed(&mut self) {
         let overrides = &self.overrides;
         let count_with_leader = &self.count_with_leader;
@@ -87,7 +87,7 @@ impl SharedLimits {
     }
 }
 
-/// Counts the load balancers in service, and remembers the result while the fleet has a leader.
+/// Counts the load balancers in service. If the fleet has a leader, also stores the result in `count_with_leader`.
 fn count_and_remember(
     view: &View,
     overrides: &OverridesCache,
@@ -102,12 +102,11 @@ fn count_and_remember(
     current
 }
 
-/// Counts this node and the other members that are in service: live, not drained, and with an HAProxy that is not down.
-/// Witnesses, which run no HAProxy, and removed nodes (`is_counted` is false) are skipped.
+/// Counts this node and the other load balancers in service. Witnesses are skipped, because they run no HAProxy.
 ///
 /// Without a leader, the view is unreliable, so the `previous` count is returned. An agent that has just started has no
-/// previous count. It counts all load balancers, plus the *seeds* (peer addresses in `agent.toml`) that it has not reached
-/// yet, so that it does not claim the whole limit.
+/// previous count, and must not claim the whole limit. That agent counts every load balancer it knows, plus the *seeds*
+/// (peer addresses in `agent.toml`) that it has not reached yet.
 fn count_in_service(view: &View, is_drained: impl Fn(&NodeId) -> bool, previous: u32) -> u32 {
     let load_balancers = view
         .members
@@ -156,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn counts_serving_load_balancers_and_keeps_the_count_without_a_leader() {
+    fn limits_are_shared_by_load_balancers_in_service() {
         let view = |leader: Option<&str>, adjust: &dyn Fn(u8, &mut Member)| View {
             members: (1..=4).map(|number| member(number, adjust)).collect(),
             unreached_seeds: vec!["n5".to_owned()],
@@ -186,7 +185,7 @@ mod tests {
             count_in_service(&view(with_leader, &others_dead), none_drained, 4),
             1
         );
-        // Without a leader, the previous count applies, or else the four members plus the unreached seed.
+        // Without a leader, the previous count applies. If there is none, the four members and the seed all count.
         assert_eq!(
             count_in_service(&view(None, &others_dead), none_drained, 4),
             4

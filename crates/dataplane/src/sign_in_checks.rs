@@ -1,6 +1,6 @@
 //! Validates the `sign_in` section of a proposed spec, which lists the OIDC providers.
 //!
-//! Only the checks that need the fleet's secrets or the content of the spec's files are here. None contacts a provider.
+//! This module has only the checks that need the fleet's secrets or the spec's files. No check contacts a provider.
 
 use hafleet_identity::ExternalTrust;
 use hafleet_identity::oidc::KeySet;
@@ -8,7 +8,7 @@ use hafleet_model::Spec;
 use hafleet_model::spec::Diagnostic;
 use hafleet_state::Fleet;
 
-/// Returns the reasons why nobody could sign in under `spec`, which would replace `current`.
+/// Returns the errors in `spec` that would prevent users from signing in. `current` is the spec that it would replace.
 pub(crate) fn errors(spec: &Spec, current: Option<&Spec>, fleet: &Fleet) -> Vec<Diagnostic> {
     let mut errors = Vec::new();
     let enables_sign_in =

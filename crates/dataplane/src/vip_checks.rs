@@ -9,7 +9,7 @@ use hafleet_model::{NodeId, Spec};
 
 use crate::network::Networks;
 
-/// Returns the node that uses `address` as its agent's address or as its *data address*, on which it serves clients.
+/// Returns the node that uses `address` for its agent or for client traffic (its `data_address`).
 pub fn address_owner(view: &View, address: IpAddr) -> Option<&NodeId> {
     let mut members = view.members.iter();
     let owner = members.find(|member| {
@@ -19,8 +19,10 @@ pub fn address_owner(view: &View, address: IpAddr) -> Option<&NodeId> {
     owner.map(|member| &member.report.id)
 }
 
-/// Returns an error for each VIP in `spec` that is already in use. A VIP of the `current` spec is only checked against
-/// the nodes' agent and data addresses, so that a change in the network does not block unrelated changes.
+/// Returns an error for each VIP in `spec` whose address is already in use.
+///
+/// Only new VIPs are checked against the nodes' network configuration. Otherwise a later change to the network could
+/// block unrelated edits of the spec.
 pub(crate) fn errors(spec: &Spec, current: Option<&Spec>, view: &View) -> Vec<Diagnostic> {
     let addresses = spec.addresses.iter().enumerate();
     let errors = addresses.filter_map(|(index, address)| {
@@ -40,11 +42,11 @@ pub(crate) fn errors(spec: &Spec, current: Option<&Spec>, view: &View) -> Vec<Di
     errors.collect()
 }
 
-/// Explains why the network configuration of the reporting node rules out `ip` as a VIP.
+/// Returns an error message if the network configuration in a node's `report` rules out `ip` as a VIP.
 fn conflict_on_node(report: &NodeReport, ip: IpAddr) -> Option<String> {
     let node = &report.id;
-    // An address that the node itself reports as a VIP is no conflict. If the node is unreachable, its last report may
-    // still list a VIP that was removed from the spec and is now being added again.
+    // There is no conflict if the node reports `ip` as a VIP. This happens if a VIP is removed from the spec and added
+    // again while the node is unreachable: the node's last report still lists that VIP.
     if report.machine_addresses.contains(&ip) && !report.vips.contains_key(&ip) {
         return Some(format!(
             "{ip} is already configured on {node}; use an unused address, or remove it from {node} and retry \
@@ -62,7 +64,7 @@ fn conflict_on_node(report: &NodeReport, ip: IpAddr) -> Option<String> {
     ))
 }
 
-/// Warns about each new or changed VIP in `spec` for which this node has no interface, which usually indicates a typo.
+/// Warns if this node has no interface for a new or changed VIP in `spec`. That usually indicates a typo.
 pub(crate) fn warnings(spec: &Spec, current: Option<&Spec>, view: &View) -> Vec<Diagnostic> {
     let addresses = spec.addresses.iter().enumerate();
     let changed = addresses

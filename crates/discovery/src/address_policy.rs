@@ -17,8 +17,8 @@ pub(crate) struct AddressPolicy<'a> {
     agents: &'a AgentPorts,
     /// The grant, if the backend belongs to a team.
     team: Option<ServerPolicy>,
-    /// The backend's current loopback servers. They stay allowed even without `loopback: true`, because older releases accepted
-    /// them without that setting.
+    /// The backend's current loopback servers. They stay allowed even without `loopback: true`, because older releases
+    /// did not require that setting.
     existing_loopback: BTreeSet<SocketAddr>,
 }
 
@@ -58,8 +58,8 @@ impl<'a> AddressPolicy<'a> {
         rejected
     }
 
-    /// Returns the `stored` servers that the team's grant still covers. A server outside the grant must be removed immediately, so
-    /// it must not reach the [removal guard](crate::guard), which could defer its removal.
+    /// Returns the `stored` servers that the team's grant still covers. Servers outside the grant must be removed
+    /// immediately. Filtering them here keeps them away from [`crate::guard`], which defers suspicious removals.
     pub(crate) fn granted(&self, stored: &[Endpoint]) -> Vec<Endpoint> {
         let is_granted = |server: &&Endpoint| self.grant_violation(server.socket_addr()).is_none();
         stored.iter().filter(is_granted).cloned().collect()
@@ -91,7 +91,7 @@ pub(crate) fn loopback_message(socket_addr: SocketAddr) -> String {
     )
 }
 
-/// Returns `endpoints` without servers at always-forbidden addresses, which an earlier leader may have accepted.
+/// Removes the servers whose addresses are always forbidden. An earlier leader may have accepted such servers.
 pub(crate) fn without_forbidden<'e>(
     endpoints: &'e Endpoints,
     agents: &AgentPorts,

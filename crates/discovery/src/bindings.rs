@@ -1,5 +1,5 @@
-//! Determines which queries a spec needs, and which backend uses each query. Backends come from the spec or from
-//! [services](crate::services), which are defined in etcd. A service's *upstreams* are the servers that it lists there.
+//! Determines which discovery queries a spec needs, and which backend uses each query. A backend is defined either in
+//! the spec or as a [service](crate::services) in etcd.
 
 use std::collections::BTreeSet;
 
@@ -44,7 +44,6 @@ pub(crate) fn source_bindings(
     from_spec.chain(from_services).collect()
 }
 
-/// Returns the distinct queries that the spec and the services need.
 pub(crate) fn queries(spec: &Spec, services: &[Service], fleet: &str) -> BTreeSet<Query> {
     let bindings = source_bindings(spec, services, fleet).into_iter();
     bindings
@@ -53,7 +52,7 @@ pub(crate) fn queries(spec: &Spec, services: &[Service], fleet: &str) -> BTreeSe
         .collect()
 }
 
-/// Returns the services that become backends. Others are skipped, for example if the spec has a backend of that name.
+/// Returns the services that can become backends. A service cannot, for example, if the spec has a backend of its name.
 pub(crate) fn usable_services<'s>(spec: &Spec, services: &'s [Service]) -> Vec<&'s Service> {
     let skipped = skipped_services(spec, services);
     let is_usable = |name: &str| {
@@ -67,7 +66,7 @@ pub(crate) fn usable_services<'s>(spec: &Spec, services: &'s [Service]) -> Vec<&
         .collect()
 }
 
-/// Returns the DNS source that resolves a service's servers, or `None` if the service lists its upstreams.
+/// Returns the DNS source for a service's servers, or `None` if the service lists its servers in `upstreams`.
 fn dns_source(source: &ServicesSource, service: &Service) -> Option<DnsSource> {
     service.upstreams.is_empty().then(|| DnsSource {
         name: format!(

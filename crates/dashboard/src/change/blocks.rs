@@ -1,7 +1,7 @@
 //! Handlers for blocking a client from the dashboard's Traffic page, and for undoing that block.
 //!
-//! Each handler returns a [`Notice`], the message that the next page shows. The undo form in that notice has a hidden
-//! field `since` with the block's version, so that it cannot remove a block that another user has changed since then.
+//! Each handler returns a [`Notice`], the message that the next page shows. The notice's undo form has a hidden field
+//! `since` with the block's version. The undo is rejected if another user has changed the block in the meantime.
 
 use hafleet_api::v1;
 
@@ -11,7 +11,7 @@ use crate::client::RequestError;
 use crate::fields::Fields;
 use crate::notice::Notice;
 
-/// A `min_revision` with which the blocklist is read immediately, whatever its revision.
+/// The `min_revision` that reads the blocklist without waiting for a particular revision.
 const ANY_REVISION: &str = "";
 
 impl Session {
@@ -69,8 +69,8 @@ impl Session {
         Ok(Notice::success(format!("{network} is no longer blocked.")))
     }
 
-    /// Returns the [`override_version`] of the block of `network`, or an empty string if `network` is not blocked. First
-    /// waits briefly for the blocklist to reach `min_revision`, unless that is [`ANY_REVISION`].
+    /// Returns the creation time of the block of `network`, which serves as its version. Returns an empty string if
+    /// `network` is not blocked. First waits briefly for the blocklist to reach `min_revision`.
     async fn block_version(
         &self,
         network: &str,

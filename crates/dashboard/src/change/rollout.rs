@@ -11,8 +11,8 @@ use crate::notice::Notice;
 type Admin = v1::admin_client::AdminClient<crate::Connection>;
 
 impl Session {
-    /// Performs the action in the field `do`: `next` starts the next wave, and `all` promotes the candidate to all nodes. The field
-    /// `digest` identifies the displayed rollout, so that a newer rollout is not affected.
+    /// Performs the action in the form field `do`. `next` starts the next wave, and `all` promotes the candidate to all
+    /// nodes. The field `digest` identifies the rollout that the user saw, so the form cannot affect a newer rollout.
     pub(super) async fn control_rollout(&self, fields: &Fields) -> Result<Notice, RequestError> {
         let expected_digest = fields.text("digest").to_owned();
         let comment = fields.text("comment").to_owned();

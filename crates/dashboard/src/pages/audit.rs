@@ -1,5 +1,4 @@
-//! The Audit page, which lists changes and denied calls. In the URL, `find` is the search text, and `outcome` selects
-//! the calls with one outcome.
+//! The Audit page, which lists changes and denied calls. The query parameters `find` and `outcome` filter the list.
 
 use hafleet_api::v1::{self, audit_record::Outcome};
 use hafleet_identity::Role;
@@ -10,7 +9,7 @@ use crate::formatting;
 use crate::page::{LiveFragments, PageContext};
 
 const MAX_ROWS: usize = 200;
-/// The number of records that a filter searches.
+/// How many of the most recent records are fetched when a filter is set.
 const MAX_SEARCHED: usize = 5_000;
 const OUTCOMES: [&str; 3] = ["succeeded", "denied", "failed"];
 
@@ -73,7 +72,7 @@ pub(crate) async fn page(
             (super::truncation_row(records.len(), MAX_ROWS, "call"))
         }
     };
-    // Each column is a heading and a CSS class. Narrow screens hide the classes `less` and `minor`.
+    // Each pair is a heading and a CSS class. Narrow screens hide columns with the class `less` or `minor`.
     let columns = [
         ("Time", ""),
         ("Caller", ""),
@@ -100,7 +99,7 @@ fn outcome_label(record: &v1::AuditRecord) -> &'static str {
     }
 }
 
-/// Returns whether `record` contains every word of `find`, ignoring case, and has `outcome` unless that is empty.
+/// Returns whether `record` has `outcome` and contains every word of `find`, ignoring case. Empty filters always match.
 fn is_match(record: &v1::AuditRecord, find: &str, outcome: &str) -> bool {
     let revision = record.labelled_revision();
     let texts = [

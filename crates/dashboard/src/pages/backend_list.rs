@@ -12,7 +12,8 @@ use crate::formatting;
 use crate::page::{LiveFragments, PageContext};
 
 const MAX_ROWS: usize = 100;
-/// Each column's value of `sort`, heading and CSS classes. `num` marks numbers, and `less` is hidden on narrow screens.
+/// The columns, as `(sort key, heading, CSS classes)`. The class `num` marks numbers, and `less` hides the column on
+/// narrow screens.
 const COLUMNS: [(&str, &str, &str); 6] = [
     ("name", "Backend", ""),
     ("health", "Servers up", "num"),
@@ -25,7 +26,7 @@ const COLUMNS: [(&str, &str, &str); 6] = [
 /// A backend's servers and traffic on all load balancers.
 #[derive(Clone, Copy, Default)]
 pub(super) struct BackendSummary {
-    /// Load balancers may disagree on how many servers are up, so that number is a range.
+    /// The fewest servers that any load balancer reports as up. `max_up` is the most.
     pub(super) min_up: usize,
     pub(super) max_up: usize,
     pub(super) total: usize,
@@ -42,7 +43,7 @@ impl BackendSummary {
         html! { (self.min_up) @if self.min_up < self.max_up { " to " (self.max_up) } " of " (self.total) }
     }
 
-    /// Returns whether some load balancer has none of the backend's servers up.
+    /// Returns whether all of the backend's servers are down on at least one load balancer.
     pub(super) fn is_down(&self) -> bool {
         self.min_up == 0 && self.total > 0
     }
@@ -51,7 +52,7 @@ impl BackendSummary {
         self.min_up > 0 && self.min_up < self.total
     }
 
-    /// Renders the cells of the columns Servers up, Requests, Errors and Response time.
+    /// Renders the "Servers up", "Requests", "Errors" and "Response time" cells.
     pub(super) fn cells(&self) -> Markup {
         let is_slow = false;
         html! {
@@ -85,7 +86,7 @@ impl BackendSummary {
 pub(super) fn summarize(overview: &Overview) -> BackendSummaries {
     let mut summaries = BackendSummaries::new();
     for node in &overview.nodes {
-        // For each backend on this node: the number of servers that are up, and of all servers.
+        // Maps each backend on this node to `(servers up, total servers)`.
         let mut counts: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
         for server in &node.servers {
             let (up, total) = counts.entry(&server.backend).or_default();
@@ -115,7 +116,7 @@ pub(super) fn summarize(overview: &Overview) -> BackendSummaries {
     summaries
 }
 
-/// Returns the backends whose names contain `substring`, sorted by the column `sort`, or else least healthy first.
+/// Returns the backends whose names contain `substring`, sorted by the column `sort`. The default is to sort by health.
 pub(super) fn search<'b>(
     backends: &'b BackendSummaries,
     substring: &str,
@@ -185,7 +186,6 @@ pub(super) fn page(context: &PageContext<'_>, fragments: &mut LiveFragments) -> 
     ("Backends".to_owned(), body)
 }
 
-/// Renders a link to the page of the backend `name`.
 pub(super) fn link(name: &str) -> Markup {
     html! { a href={ "backends?name=" (url_encode(name)) } { (name) } }
 }
@@ -207,7 +207,7 @@ fn summary(context: &PageContext<'_>, backends: &BackendSummaries) -> Markup {
     let missing: BTreeSet<_> = missing.map(|node| node.node_id.as_str()).collect();
     let facts = [
         html! { @if !missing.is_empty() { "no data from " b { (formatting::names(missing.into_iter())) } } },
-        // Requests that match no route fail without reaching a backend.
+        // Link to all failing requests, because a request that matches no route fails without appearing in any backend.
         html! { @if traffic::may_watch(context) { a href="traffic?status=5xx" { "All failing requests" } } },
     ];
     super::title(&headline, &facts)

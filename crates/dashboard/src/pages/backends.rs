@@ -1,8 +1,8 @@
 //! The Backends page, which shows one backend's servers on every load balancer, with a form to change them. If the
 //! URL names no backend, the page shows [`backend_list`] instead.
 //!
-//! The table is a [`Matrix`]. A large table is *folded*: servers with identical states share a row. In the URL, `name`
-//! selects the backend, `find` is the search text, and `done` selects the notice with the result of a form.
+//! The table is a [`Matrix`]. A large table is *folded*: servers with identical states share a row. The query parameter
+//! `name` selects the backend, and `find` searches the *picker*, the list of links to other backends.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -19,10 +19,10 @@ use crate::fields::{Fields, url_encode};
 use crate::formatting;
 use crate::page::{LiveFragments, PageContext, duration_select};
 
-/// Maximum number of table rows. Only a folded table can reach it.
+/// Maximum number of table rows. A table is folded before it grows this large, so only folded tables are truncated.
 const MAX_ROWS: usize = 60;
-/// Maximum number of links in the *picker*, the list of backends. If there are more backends, the picker lists only the
-/// selected and the unhealthy ones, and a search field is added.
+/// Maximum number of links in the picker. With more backends, the page adds a search field, and the picker lists only
+/// the selected backend and the unhealthy backends.
 const MAX_PICKER_BACKENDS: usize = 12;
 
 /// Returns the page's title and HTML. `fragments.live` marks the elements that keep updating in the browser.
@@ -37,7 +37,7 @@ pub(crate) async fn page(
     }
 
     let backends = backend_list::summarize(&snapshot.overview);
-    // A witness runs no HAProxy, so it gets no column.
+    // A witness node only votes and runs no HAProxy, so it gets no column.
     let nodes = snapshot.status.nodes.iter().filter(|node| !node.witness);
     let matrix = Matrix::new(
         &name,
@@ -70,7 +70,7 @@ pub(crate) async fn page(
         ));
     }
 
-    // An empty search differs from none: it makes the picker list all backends.
+    // An empty `find` makes the picker list all backends, so it must be distinguished from a missing `find`.
     let find = context.query.all("find").next();
     let body = html! {
         div.finder {
@@ -92,8 +92,8 @@ pub(crate) async fn page(
     Ok((name, body))
 }
 
-/// Returns facts for the page's title: the team that owns `backend`, the part that defines it, and that part's last
-/// change. Empty if no team owns the backend.
+/// Returns details to show under the page's headline: the backend's team, its part, and the last change to that part.
+/// Returns an empty list if no team owns the backend.
 async fn ownership_facts(
     context: &PageContext<'_>,
     backend: &str,
@@ -128,7 +128,6 @@ async fn ownership_facts(
 /// Descriptions of overrides, keyed by server name.
 type OverrideDescriptions = BTreeMap<String, String>;
 
-/// Describes an override with its author, expiry and comment.
 fn describe_override(item: &v1::ServerOverride) -> Option<String> {
     let provenance = item.provenance.as_ref()?;
     let state = match (item.state(), item.weight) {
@@ -156,7 +155,7 @@ fn row_detail<'r>(row: &'r Row, overrides: &'r OverrideDescriptions) -> &'r str 
     description.unwrap_or(&row.check_detail)
 }
 
-/// Returns the URL of the only backend that matches the query's search text, if there is exactly one.
+/// Returns a backend's URL if the search text matches exactly one backend.
 pub(crate) fn redirect_target(snapshot: &Snapshot, query: &Fields) -> Option<String> {
     let find = query.text("find");
     let backends = backend_list::summarize(&snapshot.overview);
@@ -178,7 +177,6 @@ fn search_form(name: &str, find: Option<&str>, total: usize) -> Markup {
     }
 }
 
-/// Renders the backend picker. With too many backends and no `find`, it lists only `selected` and the unhealthy ones.
 fn picker(backends: &BackendSummaries, selected: &str, find: Option<&str>) -> Markup {
     let sort_by = "health";
     let mut listed = backend_list::search(backends, find.unwrap_or_default(), sort_by);
@@ -206,7 +204,8 @@ fn picker(backends: &BackendSummaries, selected: &str, find: Option<&str>) -> Ma
     }
 }
 
-/// Summarizes the backend's health. *Outliers* (servers that are DOWN on at most half of the nodes) take priority.
+/// Returns the page's headline, which describes the backend's *outliers* if there are any. An outlier is a server that
+/// some nodes report as DOWN, but no more than half of them.
 fn health_summary(name: &str, matrix: &Matrix) -> String {
     let outliers_by_column = count_outliers_by_column(matrix);
     let up = matrix
@@ -247,7 +246,7 @@ fn health_summary(name: &str, matrix: &Matrix) -> String {
     }
 }
 
-/// Returns, for each column that has outliers, the number of servers that are outliers there.
+/// Returns the number of outliers per column index, omitting columns without outliers. Each column is a node.
 fn count_outliers_by_column(matrix: &Matrix) -> BTreeMap<usize, usize> {
     let outliers = matrix.rows.iter().filter(|row| row.has_outlier());
     let mut outliers_by_column: BTreeMap<usize, usize> = BTreeMap::new();
@@ -313,8 +312,9 @@ fn table_body(matrix: &Matrix, overrides: &OverrideDescriptions, may_change: boo
 
 /// Renders a row's server names and checkbox.
 ///
-/// CSS counters use the checkbox's classes to count the servers that would remain up. The class `up` marks a server
-/// that is up, and `least` one that is also up on `weakest_column`, the load balancer with the fewest servers up.
+/// CSS counters use the checkbox's classes to count the servers that would remain up after a change. The class `up`
+/// marks a server that is up. The class `least` is added if the server is up in `weakest_column`, which is the load
+/// balancer with the fewest servers up.
 fn row_label(row: &Row, weakest_column: Option<usize>, may_change: bool) -> Markup {
     let names = formatting::names(row.servers.iter().map(String::as_str));
     let is_up = row.is_up();
@@ -330,7 +330,6 @@ fn row_label(row: &Row, weakest_column: Option<usize>, may_change: bool) -> Mark
     }
 }
 
-/// Renders a server's state. The CSS classes `going`, `odd` and `hand` mean transitioning, outlier and overridden.
 fn render_cell(cell: &Cell) -> Markup {
     match cell.state {
         CellState::Up => html! { td.cell { small { (cell.status) } (cell.sessions) } },
@@ -361,9 +360,8 @@ fn state_strip(row: &Row) -> Markup {
         }
         path
     };
-    // Each state's CSS class and SVG path. A column is a unit square; a segment is 0.88 wide and centred in it.
-    // Up is a line near the bottom, and down is a full block. A transition fills the lower half, and an override is a bar
-    // in the middle.
+    // Each state's CSS class and SVG path. A column is a unit square, and a segment is 0.88 wide and centred in it.
+    // Shapes: a low line for up, a full block for down, a half block for a transition, a middle bar for an override.
     let states = [
         ("up", segments(CellState::Up, ".9h.88")),
         ("odd", segments(CellState::Outlier, "0h.88V1h-.88z")),
@@ -400,8 +398,8 @@ fn state_summary(matrix: &Matrix, row: &Row) -> Markup {
     }
 }
 
-/// Renders the form that changes the selected servers, without a further confirmation. A CSS counter fills `b.left`;
-/// see [`row_label`].
+/// Renders the form that changes the selected servers. The form has no confirmation dialog. Instead, a CSS counter
+/// writes the number of servers that would remain up into `b.left` (see [`row_label`]).
 fn change_form(matrix: &Matrix) -> Markup {
     html! {
         fieldset.change {

@@ -9,7 +9,7 @@ use crate::client::RequestError;
 use crate::formatting;
 use crate::page::{LiveFragments, PageContext};
 
-/// The ID prefix of problems that concern these certificates.
+/// The ID prefix of the fleet's health problems that concern TLS certificates.
 const PROBLEM_ID_PREFIX: &str = "certificate-";
 const FINGERPRINT_CHARS: usize = 16;
 

@@ -19,7 +19,7 @@ struct Point {
     errors: f64,
     /// The sum of each response time multiplied by its request rate. Dividing by `timed_requests` gives the mean.
     weighted_response_ms: f64,
-    /// The request rate of the samples that have a response time.
+    /// The total request rate of those samples that report a response time.
     timed_requests: f64,
 }
 
@@ -86,7 +86,7 @@ pub(super) fn render<'a>(
     if points.len() > 1 {
         points.pop_last();
     }
-    // Pairs each value with its x coordinate: the seconds since the start of the window.
+    // Returns one metric as `(x, value)` pairs, where x is the number of seconds since the start of the window.
     let series = |metric: fn(&Point) -> Option<f64>| {
         let points = points.iter();
         points
@@ -130,7 +130,7 @@ pub(super) fn render<'a>(
     }
 }
 
-/// Rounds a rate to the precision of the node table, so that the totals match it.
+/// Rounds a rate as the Fleet page's table of nodes does, so that a caption equals the sum of that table's rows.
 fn round_for_display(rate: f64) -> f64 {
     match rate {
         rate if rate < 10.0 => (rate * 10.0).round() / 10.0,
@@ -156,7 +156,7 @@ enum Highlight {
     IfNonZero,
 }
 
-/// Renders one chart. Each point is the seconds since the start of the window, and the value at that time.
+/// Renders one chart. Each point is `(seconds since the start of the window, value)`.
 fn chart(
     name: &str,
     unit: &str,
@@ -200,7 +200,7 @@ fn svg_path(points: &[(i64, Option<f64>)], axis_max: f64) -> String {
     path
 }
 
-/// Rounds `max` up to the series 1, 2, 5, 10, 20 and so on.
+/// Rounds `max` up to the next number in the series 1, 2, 5, 10, 20 and so on.
 fn round_up_axis_max(max: f64) -> f64 {
     let mut unit = 1.0;
     loop {
@@ -240,9 +240,8 @@ mod tests {
         // The sample at 100 is outside the window.
         let second = vec![sample(1003, 30.0, Some(30.0)), sample(100, 999.0, None)];
         let text = render([&first, &second].into_iter(), 1080).into_string();
-        // The newest point is dropped.
-        // The points are 40, 20, a gap and 30. The axis ends at 50, and y is the percentage below its top,
-        // which gives 20, 60 and 40.
+        // `render` drops the newest point, which leaves the values 40, 20, a gap, and 30. The axis maximum is 50, and
+        // y runs from 0 at the top to 100 at the bottom. The y coordinates are therefore 20, 60 and 40.
         assert!(text.contains("M520 20.0L530 60.0M580 40.0"), "{text}");
         // The mean is weighted by requests: (10 × 10 ms + 30 × 30 ms) / 40.
         assert!(text.contains("<b>25<small> ms"), "{text}");

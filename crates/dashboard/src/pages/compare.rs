@@ -11,7 +11,7 @@ use crate::client::RequestError;
 use crate::formatting;
 use crate::page::{LiveFragments, PageContext};
 
-/// Renders the diff between the query's `from` revision and `latest`, with a rollback form for admins.
+/// Renders the diff from the revision in the query parameter `from` to `latest`, with a rollback form for admins.
 pub(super) async fn panel(
     context: &PageContext<'_>,
     fragments: &mut LiveFragments,
@@ -90,7 +90,8 @@ async fn fetch_spec(
     session.fleet.call(get).await
 }
 
-/// Returns the ports, backends and DNS records that clients would lose if the spec text `after` replaced `latest`. Ignores errors.
+/// Returns the ports, backends and DNS records that clients would lose if the spec text `after` replaced `latest`.
+/// If a lookup fails, the list may be incomplete.
 async fn find_losses(session: &Session, latest: &v1::RevisionInfo, after: String) -> Vec<String> {
     let Ok(before) = fetch_spec(session, &latest.revision).await else {
         return Vec::new();
@@ -99,7 +100,7 @@ async fn find_losses(session: &Session, latest: &v1::RevisionInfo, after: String
         return Vec::new();
     };
     let mut lost = spec::service_losses(&before, &after);
-    // Also report the backends whose last serving server would be removed, which depends on the live server states.
+    // Also report backends that would have no server left in service. This requires the current server states.
     let removed_servers = spec::removed_servers(&before, &after);
     if let Some(expression) = losses::serving_servers_query(&removed_servers)
         && let Ok(evaluation) = session.fleet.evaluate(&expression).await

@@ -1,4 +1,5 @@
-//! The DNS page, which lists the records that the fleet publishes. A name is *held back* while a change to its records is deferred.
+//! The DNS page, which lists the records that the fleet publishes. A DNS name is *held back* if its records need a
+//! change that the leader has deferred.
 
 use hafleet_api::v1::{self, dns_node::Standing};
 use maud::{Markup, html};

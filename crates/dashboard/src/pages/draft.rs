@@ -68,7 +68,7 @@ impl Draft {
             spec: self.text.clone(),
             expected_revision: self.base_revision.clone(),
             comment: self.comment.clone(),
-            // Tells the leader that this client accepts a rollout as the response.
+            // Allows the leader to start a rollout instead of applying the spec immediately.
             can_follow: true,
             ..Default::default()
         };

@@ -1,7 +1,7 @@
 //! The Fleet page: problems and their remedies, recent changes, traffic and nodes.
 //!
-//! The CSS class `less` hides a column on narrow screens, `skip` is text for screen readers, and `is-hand` marks an
-//! override, such as a drain.
+//! The CSS class `less` hides a column on narrow screens. `skip` marks text that is only for screen readers, and
+//! `is-hand` marks a temporary state, such as a drain.
 
 use std::collections::BTreeMap;
 
@@ -157,7 +157,7 @@ fn problems(snapshot: &Snapshot, may_roll_back: bool) -> Markup {
     }
 }
 
-/// Renders a problem's remedy as a link to the relevant page if there is one, or else as a command or text.
+/// Renders a problem's remedy. If the remedy is a command that has an equivalent page, links to that page instead.
 fn render_remedy(problem: &v1::Problem, may_roll_back: bool) -> Markup {
     let remedy = problem.next_step.as_str();
     let command = remedy.strip_prefix("hafleet ");
@@ -169,7 +169,7 @@ fn render_remedy(problem: &v1::Problem, may_roll_back: bool) -> Markup {
     }
 }
 
-/// Returns the URL and link text of the page that corresponds to `command`, which lacks the leading `hafleet`.
+/// Returns the URL and link text of the page that is equivalent to `hafleet {command}`.
 fn page_for_command(command: &str, may_roll_back: bool) -> Option<(String, String)> {
     // Agents suggest `hafleet server list` or its alias `hafleet servers`, depending on their version.
     let (subcommand, rest) = match command.strip_prefix("server list ") {
@@ -273,7 +273,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn remedy_is_a_link_if_its_command_or_alias_has_a_page() {
+    fn remedy_command_links_to_its_equivalent_page() {
         for (command, expected) in [
             ("hafleet servers web", "href=\"backends?name=web\""),
             ("hafleet server list web", "href=\"backends?name=web\""),

@@ -1,4 +1,4 @@
-//! Computes the table of one backend's servers (rows) by load balancer (columns), which `backends` renders.
+//! Computes the table on the Backends page. It has a row per server of one backend, and a column per load balancer.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,16 +8,16 @@ use hafleet_query::{Overview, Performance, ServerState};
 
 use crate::formatting;
 
-/// Above either limit the table is folded: servers with identical states share a row.
+/// A table with more than `MAX_COLUMNS` or `MAX_ROWS` is *folded*: servers with identical states share a row.
 const MAX_COLUMNS: usize = 12;
 const MAX_ROWS: usize = 40;
 
 /// One server's state on one load balancer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum CellState {
-    /// Down on this load balancer, and on at most half of the load balancers that have the server.
+    /// Down on this load balancer, but at least half of the load balancers that have the server disagree.
     Outlier,
-    /// Down on this load balancer, and on more than half of the load balancers that have the server.
+    /// Down on this load balancer, and most of the load balancers that have the server agree.
     Down,
     /// Changing between up and down, or not checked yet.
     Transitioning,
@@ -50,7 +50,7 @@ impl CellState {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Cell {
     pub(super) state: CellState,
-    /// See [`ServerView::is_up`]. A transitioning server can be up or down.
+    /// Whether HAProxy treats the server as up. A `Transitioning` server can be either up or down.
     pub(super) is_up: bool,
     pub(super) status: String,
     pub(super) sessions: u64,
@@ -60,7 +60,7 @@ pub(super) struct Cell {
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Row {
     pub(super) servers: Vec<String>,
-    /// The server's address, or all of them if the load balancers disagree. Empty in a row of several servers.
+    /// The server's address, or a list if the load balancers disagree. Empty if the row has several servers.
     pub(super) address: String,
     pub(super) performance: Performance,
     /// Whether the response time is much higher than that of the backend's other servers.
@@ -73,9 +73,10 @@ pub(super) struct Row {
     pub(super) check_detail: String,
 }
 
-/// The overall state of a row, in the sort order of folded rows. `Unsettled` rows have an outlier or a transition.
+/// The overall state of a row. A folded table sorts its rows in this order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum RowHealth {
+    /// At least one cell is `Outlier` or `Transitioning`.
     Unsettled,
     Down,
     Overridden,
@@ -124,7 +125,7 @@ pub(super) struct Matrix {
 }
 
 impl Matrix {
-    /// Builds the table of `backend` for `node_ids`, which may include nodes that are missing from `overview`.
+    /// Builds the table of `backend`, with one column per node ID. Nodes missing from `overview` are unreachable.
     pub(super) fn new(backend: &str, node_ids: Vec<String>, overview: &Overview) -> Self {
         // Each node's view of each server, by server name and then by node ID.
         let mut servers: BTreeMap<&str, BTreeMap<&str, &ServerView>> = BTreeMap::new();
@@ -166,7 +167,6 @@ impl Matrix {
         }
     }
 
-    /// Returns the number of servers that are up on the load balancer in `column`.
     pub(super) fn up_count(&self, column: usize) -> usize {
         let is_up = |row: &&Row| row.cells.get(column).is_some_and(|cell| cell.is_up);
         self.rows
@@ -189,7 +189,7 @@ impl Matrix {
         })
     }
 
-    /// Returns the column with the fewest servers up, or `None` if all have the same number.
+    /// Returns the reachable column with the fewest servers up, or `None` if all reachable columns are tied.
     pub(super) fn weakest_column(&self) -> Option<usize> {
         let weakest = self
             .reachable_columns()
@@ -202,7 +202,7 @@ impl Matrix {
     }
 }
 
-/// Builds one server's row. Each of `columns` is a node ID and whether that node responded.
+/// Builds one server's row. `columns` holds `(node ID, is reachable)` pairs.
 fn build_row(
     server_name: &str,
     by_node: &BTreeMap<&str, &ServerView>,
@@ -259,8 +259,8 @@ fn build_row(
     }
 }
 
-/// Returns a server's last check result, preferably from a node on which it is not up. If `is_disputed`, which means
-/// that only some nodes report the server as down, the result names that node.
+/// Returns a server's last check result, preferably from a node on which the server is not up. `is_disputed` means
+/// that only some nodes report the server as down. In that case, the result is prefixed with its node's ID.
 fn check_detail(by_node: &BTreeMap<&str, &ServerView>, is_disputed: bool) -> String {
     let not_up = by_node
         .iter()
@@ -285,8 +285,7 @@ struct FoldKey {
     states: Vec<(CellState, bool)>,
 }
 
-/// Merges rows that have the same state on every load balancer, and sorts the worst first. Slow or failing servers
-/// are not merged with the others.
+/// Merges the rows that have the same [`FoldKey`], and sorts the worst rows first.
 fn fold_rows(rows: Vec<Row>) -> Vec<Row> {
     let mut merged: BTreeMap<FoldKey, Row> = BTreeMap::new();
     for row in rows {
@@ -323,8 +322,8 @@ mod tests {
 
     use super::*;
 
-    /// Builds the nodes `lb0`, `lb1`, … from one slice of server states each. The returned IDs also include an
-    /// unreachable node.
+    /// Builds the nodes `lb0`, `lb1`, …, each from one slice of server states. Returns their IDs and statistics.
+    /// The IDs include one extra node, which is unreachable.
     fn fleet(states: &[&[&str]]) -> (Vec<String>, Overview) {
         let server = |index: usize, status: &&str| ServerView {
             backend: "app".to_owned(),
@@ -424,8 +423,8 @@ mod tests {
     }
 
     #[test]
-    fn matrix_and_list_count_going_down_servers_as_up() {
-        // The larger table is folded.
+    fn server_that_is_going_down_still_counts_as_up() {
+        // `UP 1/3` means up but going down. With `MAX_ROWS` copies, the table is folded.
         for copies in [1, MAX_ROWS] {
             let statuses = ["UP", "no check", "UP 1/3", "DOWN 1/2", "DRAIN"].repeat(copies);
             let (node_ids, mut overview) = fleet(&[statuses.as_slice()]);

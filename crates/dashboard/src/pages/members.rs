@@ -125,13 +125,13 @@ fn node_confirmations<'a>(
         .collect()
 }
 
-/// Returns a description of each drained node's progress, keyed by node ID.
+/// Returns the progress of each node's drain as text, keyed by node ID.
 async fn drain_progress<'a>(context: &PageContext<'a>) -> BTreeMap<&'a str, String> {
     let nodes = context.snapshot.status.nodes.iter();
     let drained = nodes.filter(|node| node.drained.is_some() && is_live(node));
     let requests = drained.map(|node| async move {
         let node_id = node.id.clone();
-        // `WatchDeparture` streams the progress of a drain. Only its first message is needed, where `words` is a summary.
+        // `WatchDeparture` streams a drain's progress. Read only the first message, whose `words` field is a summary.
         let watch = |mut admin: v1::admin_client::AdminClient<_>| async move {
             let request = v1::WatchDepartureRequest { node_id };
             let mut watch = admin.watch_departure(request).await?.into_inner();

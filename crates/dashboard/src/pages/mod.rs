@@ -29,7 +29,7 @@ use crate::client::Snapshot;
 use crate::formatting;
 use crate::page::Confirmation;
 
-/// Renders a page's status headline, followed by the non-empty `facts`.
+/// Renders a page's headline. `facts` are short details shown below it; empty facts are skipped.
 fn title(headline: &str, facts: &[Markup]) -> Markup {
     html! {
         div.title #summary {
@@ -39,8 +39,8 @@ fn title(headline: &str, facts: &[Markup]) -> Markup {
     }
 }
 
-/// Renders a table whose scroll position survives live updates of `rows`. Each column is a heading (empty for actions)
-/// and a CSS class: `num` for numbers, or `less` and `minor` for columns that narrow screens hide.
+/// Renders a table whose scroll position survives live updates of `rows`. `columns` holds `(heading, CSS class)` pairs.
+/// An empty heading marks a column of buttons. The class `num` marks numbers. Narrow screens hide `less` and `minor`.
 fn table(name: &str, columns: &[(&str, &str)], rows: &Markup) -> Markup {
     let headings = html! {
         @for (heading, class) in columns {
@@ -62,7 +62,7 @@ fn table_with_headings(name: &str, headings: &Markup, rows: &Markup) -> Markup {
     }
 }
 
-/// Renders the last row of a searchable table, if there are no `matches` or more than `limit`.
+/// Renders a final table row that reports an empty or truncated search result. Otherwise renders nothing.
 fn truncation_row(matches: usize, limit: usize, noun: &str) -> Markup {
     let message = match matches {
         0 => format!("No matching {noun}s."),

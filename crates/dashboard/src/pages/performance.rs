@@ -8,7 +8,7 @@ use maud::{Markup, html};
 
 use crate::formatting;
 
-/// Renders the cells of the columns Requests, Errors and Response time. `is_slow` highlights the response time.
+/// Renders the "Requests", "Errors" and "Response time" cells. `is_slow` highlights the response time.
 pub(super) fn cells(performance: &Performance, is_slow: bool) -> Markup {
     html! {
         td.num.less { (requests(performance)) }
@@ -17,7 +17,7 @@ pub(super) fn cells(performance: &Performance, is_slow: bool) -> Markup {
     }
 }
 
-/// Returns the same metrics as facts for a page's title.
+/// Renders the same three metrics as short labelled values, which a page shows below its headline.
 pub(super) fn facts(performance: &Performance) -> [Markup; 3] {
     let is_slow = false;
     [

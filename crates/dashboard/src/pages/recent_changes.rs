@@ -12,14 +12,13 @@ use crate::formatting;
 use crate::page::PageContext;
 
 const MAX_CHANGES: usize = 8;
-/// The number of revisions to fetch. It exceeds [`MAX_CHANGES`], because a rollback is recognised by finding the earlier
-/// revision that it restored.
+/// The number of revisions to fetch. This exceeds [`MAX_CHANGES`], because recognising a rollback requires the earlier
+/// revision that the rollback restored.
 const HISTORY_DEPTH: u32 = 50;
 
 /// The time and description of a change.
 type Change = (Timestamp, String);
 
-/// Fetches all kinds of change, and renders the newest ones as a single list.
 pub(super) async fn list(context: &PageContext<'_>) -> Result<Markup, RequestError> {
     let fleet = &context.session.fleet;
     let request = v1::ListSpecHistoryRequest {
@@ -57,7 +56,6 @@ pub(super) async fn list(context: &PageContext<'_>) -> Result<Markup, RequestErr
     })
 }
 
-/// Describes a change to `subject` with the author, comment and time in `provenance`.
 fn change(subject: &str, provenance: &v1::Provenance) -> Option<Change> {
     let description = describe(subject, &provenance.author, &provenance.comment);
     Some((provenance.since?, description))
@@ -70,14 +68,15 @@ fn describe(subject: &str, author: &str, comment: &str) -> String {
     }
 }
 
-/// Describes each revision of `history`, which is newest first. A revision with the text of an earlier one is a rollback.
+/// Describes each revision of `history`, which must be sorted newest first. A revision counts as a rollback if it
+/// restores the text of an earlier revision.
 fn revisions(history: &[v1::RevisionInfo]) -> impl Iterator<Item = Change> {
     history.iter().enumerate().filter_map(|(index, info)| {
         let has_new_text = info.digest != info.parent_digest;
         let mut earlier = history.iter().skip(index + 1);
         let restored = earlier.find(|earlier| has_new_text && earlier.digest == info.digest);
         let subject = match restored {
-            // Label the rollback, unless its comment already starts with "roll back", as the default comment does.
+            // The default comment of a rollback starts with "roll back", which would make this label redundant.
             Some(restored) if !info.comment.starts_with("roll back") => {
                 format!("Spec {} (rollback to {})", info.revision, restored.revision)
             }
@@ -107,7 +106,7 @@ fn server_override(item: &v1::ServerOverride) -> Option<Change> {
     change(&subject, item.provenance.as_ref()?)
 }
 
-/// Describes the blocks of each author as one change, so that a program that blocks often does not fill the list.
+/// Combines each author's blocks into one change. Otherwise a script that blocks many networks would fill the list.
 fn block_batches(blocks: &[v1::BlockedNetwork]) -> Vec<Change> {
     let mut by_author: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for block in blocks {
@@ -119,7 +118,6 @@ fn block_batches(blocks: &[v1::BlockedNetwork]) -> Vec<Change> {
         }
     }
 
-    // Name the author's newest block, and count the others.
     let describe = |blocks: Vec<(&String, &v1::Provenance)>| {
         let (network, provenance) = blocks
             .iter()

@@ -1,5 +1,5 @@
-//! The panel on the Fleet and Spec pages that compares a rollout's canaries with the baseline and offers its controls.
-//! The *baseline* is the traffic of the nodes that are not canaries.
+//! The rollout panel on the Fleet and Spec pages. It has buttons to control the rollout, and compares the canaries'
+//! traffic with the *baseline*: the traffic of all other nodes.
 
 use std::time::Duration;
 
@@ -54,7 +54,6 @@ impl RolloutPanel {
         }
     }
 
-    /// Renders the canaries' and the baseline's metrics side by side. The panel is hidden if there is no rollout.
     pub(super) fn render(&self) -> Markup {
         let rollout = self.response.rollout.clone().unwrap_or_default();
         let provenance = rollout.provenance.clone().unwrap_or_default();
@@ -97,7 +96,6 @@ struct Action {
     effect: &'static str,
 }
 
-/// Returns the actions that apply to `rollout` and that the user's role permits.
 fn allowed_actions(rollout: &v1::Rollout, context: &PageContext<'_>) -> Vec<Confirmation> {
     let has_waves = !rollout.waves.is_empty();
     let actions = [
@@ -154,7 +152,7 @@ fn allowed_actions(rollout: &v1::Rollout, context: &PageContext<'_>) -> Vec<Conf
     confirmations.collect()
 }
 
-/// Describes the current wave. Empty for a manual canary, which has no waves.
+/// Describes the current wave. Returns an empty string for a manual rollout, which has no waves.
 fn wave_progress(rollout: &v1::Rollout) -> String {
     let total = rollout.waves.len();
     if total == 0 {
@@ -223,8 +221,8 @@ fn verdict(
     let elapsed = comparison.lasted.as_ref();
     let elapsed =
         formatting::format_seconds(elapsed.map_or(0, |elapsed| elapsed.seconds.unsigned_abs()));
-    // `suspicion` describes a possible regression. The canaries return to the fleet's spec, and later run the candidate
-    // again to confirm the regression.
+    // `suspicion` is set if the leader suspects a regression. The canaries are then rolled back temporarily, and later
+    // run the candidate again to confirm the regression.
     if !comparison.suspicion.is_empty() {
         let alarm = &comparison.suspicion;
         return format!("Rolled back until a retry confirms this alarm: {alarm}.");

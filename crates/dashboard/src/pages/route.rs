@@ -6,7 +6,7 @@ use maud::{Markup, html};
 
 use crate::page::PageContext;
 
-/// Renders the URL form, and the traced route if the query has a `url`.
+/// Renders the form for entering a URL. If the query parameter `url` is set, also renders that URL's route.
 pub(super) async fn panel(context: &PageContext<'_>) -> Markup {
     let url = context.query.text("url");
     let request = v1::GetRouteRequest {

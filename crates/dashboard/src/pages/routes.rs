@@ -1,4 +1,4 @@
-//! The Routes page, which shows the backend to which each frontend sends each host and path. `find` is the search text.
+//! The Routes page, which lists each frontend's routes and redirects. The query parameter `find` filters the list.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -74,7 +74,7 @@ pub(crate) async fn page(
     Ok(("Routes".to_owned(), body))
 }
 
-/// Returns the frontends of the spec `revision`, with the teams' routes and the listeners of ELB load balancers.
+/// Returns the frontends of the spec `revision`, including the teams' routes and the listeners of emulated ELBs.
 async fn load_routing(context: &PageContext<'_>, revision: &str) -> Result<Routing, RequestError> {
     let fleet = &context.session.fleet;
     let request = v1::GetSpecRequest {
@@ -111,7 +111,6 @@ async fn load_routing(context: &PageContext<'_>, revision: &str) -> Result<Routi
     let loaded = task.await.map_err(|error| error.to_string())?;
     let loaded = loaded.map_err(|errors| format!("cannot read spec {revision}: {errors}"))?;
 
-    // `expanded` adds the frontends and backends that implement the spec's ELB load balancers.
     let spec = hafleet_haproxy_config::elb::expanded(&loaded.spec);
     let raw_frontend_lines = spec.frontends.iter().flat_map(|frontend| &frontend.raw);
     let custom_fields = [

@@ -87,8 +87,8 @@ fn source_row(source: &v1::SourceStatus) -> Markup {
     }
 }
 
-/// A removal of servers that discovery defers, because the backend would shrink implausibly. It takes effect when
-/// enough consecutive polls, or an operator, confirm it.
+/// A server removal that discovery has deferred, because the backend would shrink suspiciously. The removal takes
+/// effect once `required_polls` consecutive polls agree, or once an operator confirms it.
 struct PendingRemoval<'a> {
     backend: &'a str,
     /// The number of servers that the backend has now.

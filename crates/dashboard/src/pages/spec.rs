@@ -28,7 +28,7 @@ use crate::page::{LiveFragments, PageContext, Tab, dialogs, layout};
 
 const MAX_REVISIONS: u32 = 30;
 const MAX_LISTED_STEPS: usize = 50;
-/// The number of blank rows below the text, which leave room to type if JavaScript does not resize the editor.
+/// The number of blank rows below the editor's text. They leave room to type if JavaScript is disabled.
 const SPARE_ROWS: usize = 8;
 
 /// Renders the page with the fleet's current spec in the editor.
@@ -52,7 +52,7 @@ pub(crate) async fn page(
     render(context, fragments, &draft).await
 }
 
-/// Renders the page with `draft`, the editor's text and the result of checking it.
+/// Renders the page. `draft` holds the editor's text and the result of checking that text.
 async fn render(
     context: &PageContext<'_>,
     fragments: &mut LiveFragments,
@@ -87,7 +87,7 @@ async fn render(
                 (error_list(draft))
                 div.editor { div {
                     (line_overlay(draft))
-                    // Browsers drop the first newline in a text area, so add one to preserve the draft's own.
+                    // Browsers drop a leading newline in a text area. Add one, in case the draft starts with a newline.
                     textarea name="spec" rows=(draft.text.lines().count() + SPARE_ROWS) cols=(editor_width(&draft.text)) spellcheck="false" autocapitalize="off"
                         aria-label="Spec editor" aria-describedby="findings" readonly[!may_write] { "\n" (draft.text) }
                 } }
@@ -117,7 +117,7 @@ async fn render(
     Ok((title, body))
 }
 
-/// Renders a link to the rollback confirmation for `revision`, which shows the diff.
+/// Renders a link to the panel that shows the diff since `revision` and confirms the rollback.
 fn rollback_link(revision: &str) -> Markup {
     html! { a.button href={ "spec?from=" (url_encode(revision)) } { "Roll back to " (revision) "…" } }
 }
@@ -153,7 +153,7 @@ fn error_list(draft: &Draft) -> Markup {
     }
 }
 
-/// Returns the editor's width in columns, with a margin of two. A non-ASCII character may be two columns wide.
+/// Returns the editor's width in columns: the longest line plus two. Non-ASCII characters count as two columns.
 fn editor_width(text: &str) -> usize {
     let width = |c| match c {
         '\t' => 8,
@@ -165,7 +165,7 @@ fn editor_width(text: &str) -> usize {
     widths.max().unwrap_or_default() + 2
 }
 
-/// Renders the layer behind the text area, which has one element per line for line numbers and inline errors.
+/// Renders the layer behind the text area that shows line numbers and inline errors. It has one element per line.
 fn line_overlay(draft: &Draft) -> Markup {
     let by_line: BTreeMap<u64, &Diagnostic> = draft
         .diagnostics
@@ -330,7 +330,7 @@ pub(crate) async fn submit(
             },
         }
     }
-    // The draft was only checked, or was rejected: show it again.
+    // Nothing was written, so show the draft again.
     session.fleet.invalidate_snapshot().await;
     // The page displays the stored notice whose ID is in the query parameter `done`.
     let query = match conflict_notice {
@@ -369,7 +369,6 @@ async fn write_draft(
     }
 }
 
-/// Renders the page with the user's `draft` in the editor, instead of the fleet's spec.
 async fn draft_page(
     session: &Session,
     query: &Fields,
@@ -386,7 +385,7 @@ async fn draft_page(
     Ok(session.assemble(&context, fragments, &title, &content))
 }
 
-/// Handles `POST /spec/check` while the user types. Returns the errors, diff and plan as pairs of element ID and HTML.
+/// Handles `POST /spec/check` while the user types. Returns the updated panels as `(element ID, HTML)` pairs.
 pub(crate) async fn check(Extension(session): Extension<Arc<Session>>, body: Bytes) -> Response {
     let draft = Draft::plan_from_form(&Fields::parse(&body), &session).await;
     let mut fragments = vec![

@@ -1,5 +1,5 @@
-//! The Traffic page: live requests, and the clients, paths or hosts with the most requests. The data comes from the
-//! [`TrafficWatch`](crate::traffic_watch::TrafficWatch) of the page's event stream, so the initial HTML has none.
+//! The Traffic page: live requests, and the clients, paths or hosts with the most requests. The initial HTML has no
+//! data. Server-sent events deliver the data from a [`TrafficWatch`](crate::traffic_watch::TrafficWatch).
 
 use hafleet_api::v1::{self, TrafficKey};
 use hafleet_identity::Role;
@@ -34,18 +34,16 @@ const REQUEST_COLUMNS: [(&str, &str); 7] = [
     ("Node", "minor"),
 ];
 
-/// Returns whether live traffic is available to the user. Operators and admins may always watch it. A viewer
-/// may watch only a team's traffic, so it is available if the fleet has teams, and the agent then checks the grants.
+/// Returns whether to offer live traffic to the user. Operators and admins may always watch. Viewers may watch only
+/// their own team's traffic. The agent enforces that, so this function only checks whether the fleet has teams.
 pub(crate) fn is_available_to(session: &Session, snapshot: &Snapshot) -> bool {
     session.user.role >= Role::Operator || !snapshot.status.teams.is_empty()
 }
 
-/// Like [`is_available_to`], for the user of a page.
 pub(super) fn may_watch(context: &PageContext<'_>) -> bool {
     is_available_to(context.session, context.snapshot)
 }
 
-/// Renders a link to the live requests of `backend`, or only to its failing ones.
 pub(super) fn backend_link(context: &PageContext<'_>, backend: &str, only_failing: bool) -> Markup {
     let (status, label) = match only_failing {
         true => ("&status=5xx", "Failing requests"),
@@ -54,13 +52,13 @@ pub(super) fn backend_link(context: &PageContext<'_>, backend: &str, only_failin
     html! { @if may_watch(context) { a href={ "traffic?backend=" (url_encode(backend)) (status) } { (label) } } }
 }
 
-/// Returns the page's relative URL with the options in `fields`, ending in `?` or `&`.
+/// Returns this page's relative URL, with the [`options`] from `fields`. It ends in `?` or `&`, so callers can append.
 pub(crate) fn url(fields: &Fields) -> String {
     let options = options(fields).map(|(name, value)| format!("{name}={}&", url_encode(value)));
     format!("traffic?{}", options.collect::<String>())
 }
 
-/// Returns the page's *options* that are set in `fields`: the filters, and `by`, which selects what to rank.
+/// Returns this page's query parameters that are set in `fields`: the [`FILTERS`], and `by`, which selects the ranking.
 fn options(fields: &Fields) -> impl Iterator<Item = (&'static str, &str)> {
     let names = FILTERS.map(|(name, ..)| name).into_iter().chain(["by"]);
     names
@@ -85,7 +83,7 @@ pub(crate) fn page(
     let block_dialog = |row: &v1::TrafficRow| {
         (may_block && !row.key.is_empty()).then(|| block_confirmation(row, context.query))
     };
-    // One entry per ranking row, which is `None` if the row cannot be blocked.
+    // Each ranking row gets one entry. The entry is `None` if the row cannot be blocked.
     let confirmations: Vec<_> = traffic.ranking.rows.iter().map(block_dialog).collect();
     let ranking = html! {
         tbody #ranking { @for (row, block) in traffic.ranking.rows.iter().zip(&confirmations) { (ranking_row(row, block.as_ref())) } }
@@ -211,7 +209,8 @@ fn request_row(request: &v1::CapturedRequest) -> Markup {
     }
 }
 
-/// Returns the dialog that blocks the client in `row`. The form also carries the page's options, to return to the same view.
+/// Returns the dialog that blocks the client in `row`. The form also posts the page's [`options`], so that the user
+/// returns to the same view afterwards.
 fn block_confirmation(row: &v1::TrafficRow, query: &Fields) -> Confirmation {
     let options = options(query).map(|(name, value)| (name, value.to_owned()));
     Confirmation {

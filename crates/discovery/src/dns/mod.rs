@@ -1,8 +1,7 @@
 //! Discovers servers from DNS records. Nothing is cached, and `/etc/hosts` is ignored.
 //!
-//! The next poll is due when the TTL expires or the poll interval ends, whichever is first. A TTL counts as at least
-//! one second. NXDOMAIN and NODATA (RFC 2308) are valid responses without servers. Any other reply without records is
-//! an error.
+//! The next poll is due when the TTL expires or the poll interval ends, whichever is first. NXDOMAIN and NODATA
+//! (RFC 2308) are valid replies that mean "no servers". Any other reply without records is an error.
 
 mod reply;
 mod resolver;
@@ -27,7 +26,7 @@ use crate::response::{
 use crate::schedule::PollSchedule;
 use crate::source::{ResponseSender, Source, SourceSettings};
 
-/// The minimum delay between polls, regardless of the TTL. A shorter poll interval takes precedence.
+/// Shorter TTLs are raised to this value. A shorter poll interval still applies.
 const MIN_TTL: Duration = Duration::from_secs(1);
 
 const MAX_CONCURRENT_LOOKUPS: usize = 8;
@@ -56,7 +55,7 @@ impl DnsSource {
         Self { query, settings }
     }
 
-    /// Resolves the query once. Creates the resolver in `name_servers` if there is none, for reuse by later polls.
+    /// Resolves the query once. If `name_servers` is `None`, initializes it, so that later polls can reuse it.
     async fn poll(
         &self,
         name_servers: &mut Option<NameServers>,
@@ -177,8 +176,8 @@ struct TargetAddresses {
     ttl: Option<Duration>,
 }
 
-/// Returns the IPv4 addresses of `target`, or its IPv6 addresses if it has none. The TTL is the shortest of all
-/// replies, including an empty one.
+/// Returns the IPv4 addresses of `target`, or its IPv6 addresses if it has no IPv4 address. The TTL is the shortest of
+/// all replies, including replies without records.
 async fn resolve_target(
     name_servers: &NameServers,
     target: &Name,
@@ -199,8 +198,8 @@ async fn resolve_target(
     })
 }
 
-/// Adds a server for each address of an SRV target. If the target has a single address, the server's ID omits the
-/// address, so that the server keeps its name when the address changes.
+/// Adds a server for each address of an SRV target. If the target has only one address, the server's ID omits that
+/// address. The server then keeps its ID when the address changes.
 fn add_target(response: &mut SourceResponse, srv_target: &SrvTarget, ips: &BTreeSet<IpAddr>) {
     let target = srv_target.target.to_utf8();
     let id = format!("{}:{}", target.trim_end_matches('.'), srv_target.port);

@@ -27,10 +27,10 @@ pub(super) enum Reply {
     Alias(Name, Duration),
 }
 
-/// Interprets the reply of `server` to a query for `name` and `record_type`.
+/// Interprets the reply to a query for `name` and `record_type`. `server` names the name server in error messages.
 ///
 /// # Errors
-/// Fails unless the reply contains records, contains a CNAME, or states that the name has no records.
+/// Fails if the reply is unusable. A usable reply has records, has a CNAME, or states that the name has no records.
 pub(super) fn interpret(
     reply: Result<Message, NetError>,
     server: &str,
@@ -121,7 +121,7 @@ fn interpret_message(
     ))
 }
 
-/// Handles a reply whose CNAME chain, if any, ends at `name` without records.
+/// Handles a reply that has no records for `name`. `name` is the last CNAME target, or `queried_name` if there is none.
 fn interpret_chain_end(
     name: &Name,
     queried_name: &Name,

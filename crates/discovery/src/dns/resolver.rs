@@ -27,7 +27,7 @@ const MAX_SERVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// A list of name servers with failover. Queries use UDP, and fall back to TCP if the reply is truncated.
 pub(super) struct NameServers {
     servers: Vec<NameServer>,
-    /// The index of the server that replied most recently, which is queried first.
+    /// The index of the server that gave the last usable reply. That server is queried first.
     preferred: AtomicUsize,
 }
 
@@ -39,7 +39,7 @@ struct NameServer {
 }
 
 impl NameServers {
-    /// Creates a resolver for `resolvers`, or for the system's name servers if the set is empty. The timeouts of all
+    /// Uses the name servers in `resolvers`, or the system's name servers if the set is empty. The timeouts of all
     /// servers add up to at most half of `time_limit`.
     ///
     /// # Errors
@@ -105,7 +105,6 @@ impl NameServers {
         })
     }
 
-    /// Queries the name servers in turn, starting with the preferred one, and returns the first usable reply.
     async fn query_any(&self, name: &Name, record_type: RecordType) -> Result<Reply, SourceError> {
         let preferred = self.preferred.load(Ordering::Relaxed);
         let mut last_error = SourceError::Unconfigured {

@@ -15,12 +15,12 @@ pub(super) struct SrvTarget {
     pub(super) weight: Option<u16>,
 }
 
-/// Returns the records with the lowest priority value, sorted by target and port. Duplicates get their highest weight.
+/// Returns the records with the lowest priority value, sorted by target and port. Duplicate records are merged, and
+/// keep the highest weight. The target `.` is ignored, because it means that the service is unavailable.
 ///
-/// DNS weights range from 0 to 65535, and the resulting weights from 1 to 256. If any weight exceeds 256, all are
-/// scaled proportionally so that the largest becomes 256. Weight 0 becomes 1, "a very small chance of being selected"
-/// (RFC 2782). If all weights are 0, the spec's weight applies. The target `.` means that the service is unavailable,
-/// and is ignored.
+/// DNS weights range from 0 to 65535, and the resulting weights from 1 to 256. If any weight exceeds 256, all weights
+/// are scaled so that the largest becomes 256. Weight 0 becomes 1, because RFC 2782 gives it "a very small chance of
+/// being selected". If all weights are 0, the weight in the spec applies instead.
 pub(super) fn select_targets<'r>(records: impl Iterator<Item = &'r SRV> + Clone) -> Vec<SrvTarget> {
     let available = records.filter(|srv| !srv.target.is_root());
     let lowest_priority = available.clone().map(|srv| srv.priority).min();

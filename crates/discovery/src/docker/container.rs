@@ -19,7 +19,7 @@ const WEIGHT_LABEL: &str = "hafleet.weight";
 /// Only labels with this prefix are reported, because images often have long, unrelated labels.
 const LABEL_PREFIX: &str = "hafleet.";
 
-/// Returns the container as a server, or the reason why it is unusable. Returns `None` if it is not running.
+/// Converts a container to a server. Returns `None` if the container is not running, and `Err` if it is unusable.
 pub(super) fn to_server(
     container: ContainerInspectResponse,
 ) -> Option<Result<DiscoveredServer, SkippedItem>> {
@@ -74,7 +74,8 @@ fn parse_container(
     })
 }
 
-/// Returns one address per network, preferring IPv4, sorted by network name.
+/// Returns one address per network, preferring IPv4, sorted by network name. Fails if the container has no address or
+/// is not attached to `selected_network`.
 fn addresses(
     networks: HashMap<String, EndpointSettings>,
     selected_network: Option<&String>,
@@ -104,7 +105,7 @@ fn addresses(
     Ok(addresses)
 }
 
-/// Parses an address. Docker reports a missing one as an empty string, and an invalid one as placeholder text.
+/// Returns `None` for Docker's placeholders: an empty string for a missing address, or other text for an invalid one.
 fn parse_ip(text: Option<String>) -> Option<IpAddr> {
     text?.parse().ok()
 }

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 use crate::response::SourceError;
 
-/// The endpoint of a Docker engine. Access is equivalent to root on its host, so remote endpoints require TLS.
+/// The endpoint of a Docker engine. Remote endpoints require TLS, because API access amounts to root on the host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DockerEngine {
     /// A local Unix socket, usually `/var/run/docker.sock`.
@@ -32,7 +32,7 @@ pub enum DockerEngine {
 impl DockerEngine {
     /// Connects to the engine and negotiates the API version. No connection is kept open between calls.
     pub(super) async fn connect(&self, time_limit: Duration) -> Result<Docker, SourceError> {
-        // The client accepts only whole seconds. Shorter limits are enforced with `timeout`.
+        // The Docker client accepts timeouts only in whole seconds. `timeout` below enforces the exact limit.
         let seconds = time_limit.as_secs().max(1);
         let docker = match self {
             Self::Socket(path) => {

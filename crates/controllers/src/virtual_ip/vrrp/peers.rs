@@ -10,8 +10,8 @@ use hafleet_cluster::{Member, View};
 use hafleet_dataplane::{Networks, has_address};
 use hafleet_model::{NodeId, Spec};
 
-/// The address of each load balancer, including this one, for one VIP. keepalived receives unicast advertisements only at
-/// its source address, so all nodes select addresses by the same rule.
+/// The address that each load balancer, including this node, uses for the advertisements of one VIP. All nodes must
+/// select the same addresses, because keepalived listens only on the address from which it sends.
 pub(super) type Peers = BTreeMap<NodeId, IpAddr>;
 
 /// The inputs from which the peers of every VIP are selected.
@@ -26,7 +26,8 @@ pub(super) struct PeerSelector<'a> {
 impl PeerSelector<'_> {
     /// Returns the peers of `vip`, whose advertisements leave through `interface`.
     pub(super) fn peers(&self, vip: IpAddr, interface: &str) -> Peers {
-        // Witnesses run no HAProxy. A removed node (one that is not counted) stays a peer only while it is live.
+        // Witnesses only vote and run no HAProxy. A node that was removed from the fleet has `is_counted == false`, and
+        // stays a peer only while it is live.
         let members = self.view.members.iter().filter(|member| {
             !member.report.is_witness && (member.is_counted || member.liveness.is_live())
         });
@@ -37,7 +38,7 @@ impl PeerSelector<'_> {
         peers.collect()
     }
 
-    /// Returns the node's address on `interface`'s network, or else any address of the same family as `vip`.
+    /// Returns `member`'s address on `interface`'s network, or else any of its addresses in the same family as `vip`.
     fn address_of(&self, member: &Member, vip: IpAddr, interface: &str) -> Option<IpAddr> {
         let report = &member.report;
         let previous = self
@@ -46,8 +47,8 @@ impl PeerSelector<'_> {
             .and_then(|peers| peers.get(&report.id));
         // An agent that has just started has not reported its machine's addresses yet, so keep its previous address.
         let is_unreported = report.machine_addresses.is_empty();
-        // If this node has lost the address on which its agent listens, it cannot gossip a new source address to its
-        // peers. It therefore keeps the old source, and its keepalived stays in the fault state.
+        // If this node has lost its agent's listen address, it cannot gossip a new source address to its peers. The
+        // node therefore keeps the lost address as its source, which leaves its keepalived in the VRRP fault state.
         let is_own_lost_address = |address: IpAddr| {
             member.is_self && address == report.address.ip() && !has_address(address)
         };
@@ -65,7 +66,6 @@ impl PeerSelector<'_> {
             .into_iter()
             .chain(report.machine_addresses.iter().copied())
             .filter(|address| address.is_ipv4() == vip.is_ipv4() && !is_vip(*address));
-        // Prefer an address on the interface's network, then an address that the machine itself has.
         candidates.min_by_key(|address| {
             let is_on_other_network = self.networks.interface(*address) != Some(interface);
             let is_behind_nat = !report.machine_addresses.contains(address);

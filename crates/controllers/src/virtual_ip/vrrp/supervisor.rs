@@ -85,8 +85,8 @@ pub async fn supervise(data_dir: &Path, haproxy_dir: &Path) -> Result<(), VrrpEr
     result
 }
 
-/// Resets the node's rank (its position in the failover order) for each VIP, unless the node is drained. A rank from
-/// before keepalived stopped may be stale, and must not take a VIP away from its current holder.
+/// Resets the node's rank for each VIP, unless the node is drained. The rank is the node's position in the failover
+/// order. A rank left over from an earlier run may be stale, and could take the VIP away from its current holder.
 fn reset_ranks(files: &VrrpFiles) -> io::Result<()> {
     for address in files.ranked_addresses() {
         let path = files.rank_file(address);
@@ -106,7 +106,7 @@ async fn watch_haproxy(files: &VrrpFiles, mut haproxy: LivenessProbe) {
         if matches!(liveness, Liveness::Serving) {
             last_healthy = Some(Instant::now());
         }
-        // HAProxy counts as healthy for a grace period after it last served. The length depends on its current state.
+        // HAProxy counts as healthy for a grace period after the last successful probe.
         let grace_period = match liveness {
             Liveness::Unresponsive => UNRESPONSIVE_GRACE_PERIOD,
             Liveness::Serving | Liveness::Gone => ABSENT_GRACE_PERIOD,
@@ -137,7 +137,7 @@ struct Keepalived {
     interface_indexes: BTreeMap<String, u32>,
     /// The configured unicast source addresses that the machine did not have at the last poll.
     missing_sources: BTreeSet<IpAddr>,
-    /// Listen for advertisements of other routers that use the VRRP ID of one of the VIPs.
+    /// Listeners that detect unrelated routers which use the same VRRP ID as one of the VIPs.
     id_conflict_detectors: Vec<IdConflictDetector>,
 }
 
@@ -156,8 +156,7 @@ impl Keepalived {
         }
     }
 
-    /// Starts, reloads and stops keepalived to match its configuration file, and restarts keepalived if it exits.
-    /// Returns only if keepalived cannot be started.
+    /// Supervises keepalived. Returns only if keepalived cannot be started.
     async fn run(&mut self) -> Result<(), VrrpError> {
         loop {
             self.apply_configuration().await?;
@@ -232,8 +231,9 @@ impl Keepalived {
 
     /// Updates `missing_sources`, and returns whether the set changed, in which case keepalived must be reloaded.
     ///
-    /// Without its source address, keepalived receives no advertisements and claims the VIP. `track_src_ip` should
-    /// prevent that. But if the interface has another address, keepalived 2.2 notices the loss only at a reload.
+    /// Without its source address, keepalived receives no advertisements and claims the VIP. The `track_src_ip`
+    /// option should prevent that. However, if the interface has a second address, keepalived 2.2 notices the missing
+    /// source address only when it reloads.
     fn update_missing_sources(&mut self, configuration: &str) -> bool {
         let missing = unicast_sources_in(configuration).filter(|source| !has_address(*source));
         let previous = std::mem::replace(&mut self.missing_sources, missing.collect());
@@ -273,8 +273,8 @@ impl Keepalived {
         ["keepalived.pid", "vrrp.pid"].map(|name| self.files.directory().join(name))
     }
 
-    /// Validates the configuration and reloads keepalived. With an invalid file, keepalived would exit and leave its
-    /// VIPs on the interface.
+    /// Reloads keepalived if the configuration is valid. An invalid file would make keepalived exit and leave its VIPs
+    /// on the interface.
     async fn reload(&self) {
         let mut config_test = self.command();
         let result = config_test.arg("--config-test").status().await;
@@ -349,7 +349,7 @@ impl Keepalived {
 }
 
 fn interface_index(name: &str) -> Option<u32> {
-    // The query works on any socket.
+    // The ioctl behind `name_to_index` needs a socket, but any socket works.
     let socket = UnixDatagram::unbound().ok()?;
     rustix::net::netdevice::name_to_index(&socket, name).ok()
 }
