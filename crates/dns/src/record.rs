@@ -51,7 +51,7 @@ pub enum RoutingPolicy {
     /// The only set with its name and type.
     #[default]
     Simple,
-    /// Route 53 responds with this set and up to seven others.
+    /// Multivalue answer routing: each response contains up to eight of the name's sets.
     Multivalue,
     /// Route 53 responds with this set in proportion to its weight, from 0 to 255.
     Weighted(u8),

@@ -19,7 +19,7 @@ pub struct NodeObservation {
     pub is_serving: bool,
     pub has_spec: bool,
     pub is_drained: bool,
-    /// The result of the leader's probe, which is only made if the agent provides no current HAProxy status.
+    /// The leader probes a node only if the node's agent reports no current HAProxy status. Otherwise this is `None`.
     pub probe: Option<ProbeResult>,
 }
 
@@ -27,7 +27,7 @@ pub struct NodeObservation {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ProbeResult {
     Succeeded,
-    /// HAProxy did not respond, or it has no port to probe and a quorum finds the node unreachable.
+    /// HAProxy did not respond. If HAProxy has no port to probe, this means that a quorum cannot reach the node.
     Failed,
     /// HAProxy has no port to probe, and the node may still be reachable from other nodes.
     Inconclusive,
@@ -37,17 +37,17 @@ pub enum ProbeResult {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PublicationState {
     InService,
-    /// The node is drained. It has weight 0 with weighted routing, and is otherwise not published.
+    /// The node is drained. Weighted routing publishes it with weight 0, and other routing policies omit it.
     Draining,
     /// The node is not published, for the given reason.
     OutOfService(&'static str),
-    /// The evidence is inconclusive, for the given reason. The node remains published or unpublished, as it was.
+    /// The node's health is unknown, for the given reason. The node is neither added to DNS nor removed from it.
     Uncertain(&'static str),
 }
 
 impl NodeObservation {
-    /// Classifies the node. An unreachable agent alone does not take a node out of service: either the agent must
-    /// report a failure, or the leader's probe must fail too.
+    /// Classifies the node. If the agent is unreachable, the node goes out of service only if the leader's probe of
+    /// HAProxy also fails.
     pub fn publication_state(&self) -> PublicationState {
         if self.is_drained {
             return PublicationState::Draining;
@@ -83,11 +83,10 @@ pub struct NodeSelection {
     pub held_back: Option<String>,
 }
 
-/// Selects the nodes to publish, given the `previous` published nodes.
+/// Selects the nodes to publish. `previous` contains the nodes that are currently published.
 ///
-/// The selection fails open (invariant I8): if a removal would leave no nodes, or fewer than `min_published`, all
-/// previous nodes that are still members stay published. Sending clients to a node that may be down is better than
-/// sending them nowhere.
+/// The selection fails open (invariant I8). If removing nodes would leave fewer than `min_published` (at least 1), no
+/// member of the fleet is removed. Sending clients to a node that may be down is better than sending them nowhere.
 pub fn select_nodes(
     nodes: &BTreeMap<NodeId, NodeObservation>,
     previous: &BTreeSet<NodeId>,
@@ -131,7 +130,7 @@ pub fn select_nodes(
         published.len(),
         retained.join(", ")
     );
-    // A drained node that stays published must keep its weight.
+    // A drained node that stays published must not be in `draining`, which would set its weight to 0.
     let draining = draining.difference(&previous_members).cloned().collect();
     published.extend(previous_members);
     NodeSelection {

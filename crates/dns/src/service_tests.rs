@@ -3,7 +3,6 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// Returns a healthy node. The leader probes a node only if its agent reports no current HAProxy status.
 fn healthy() -> NodeObservation {
     NodeObservation {
         addresses: BTreeMap::new(),
@@ -73,7 +72,7 @@ fn unreachable_agent_and_failed_probe_remove_a_node() {
 }
 
 #[test]
-fn non_serving_node_is_removed_unless_a_probe_leaves_doubt() {
+fn non_serving_node_is_removed_only_if_probe_failed_or_did_not_run() {
     let down = NodeObservation {
         is_serving: false,
         ..healthy()
@@ -91,7 +90,7 @@ fn non_serving_node_is_removed_unless_a_probe_leaves_doubt() {
 }
 
 #[test]
-fn last_nodes_stay_published_when_all_are_down() {
+fn published_nodes_are_kept_when_all_nodes_are_down() {
     let nodes = fleet(&[("a", dead()), ("b", dead()), ("c", dead())]);
     let selection = select_nodes(&nodes, &ids("a b"), 1);
     assert_eq!(selection.published, ids("a b"));
@@ -166,9 +165,8 @@ fn any_node() -> impl Strategy<Value = NodeObservation> {
 }
 
 proptest! {
-    /// Removals never leave a name without nodes, or with fewer than `min_published`.
     #[test]
-    fn published_nodes_are_never_emptied(nodes in prop::collection::vec(any_node(), 1..6), previous_mask in any::<u8>(), min_published in 0u32..4) {
+    fn removals_never_leave_zero_nodes_or_fewer_than_min_published(nodes in prop::collection::vec(any_node(), 1..6), previous_mask in any::<u8>(), min_published in 0u32..4) {
         let name = |index: usize| NodeId::new(format!("n{index}")).unwrap();
         let previous: BTreeSet<_> = (0..nodes.len()).filter(|index| previous_mask >> index & 1 == 1).map(name).collect();
         let nodes = nodes.into_iter().enumerate().map(|(index, node)| (name(index), node)).collect();

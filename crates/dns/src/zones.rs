@@ -10,7 +10,7 @@ use crate::provider::{Provider, ProviderError, ZoneLookup};
 use crate::rfc2136::{NameServer, UpdateKey};
 use crate::route53::Route53;
 
-/// Opens zones in Route 53, and on RFC 2136 name servers with the TSIG keys from the agent configuration.
+/// Opens zones in Route 53 and on RFC 2136 name servers.
 #[derive(Debug, Clone)]
 pub struct Providers {
     route53: Route53,
@@ -18,7 +18,7 @@ pub struct Providers {
 }
 
 impl Providers {
-    /// Creates the lookup. `keys` are the agent's TSIG keys, by name.
+    /// Creates the lookup. `keys` are the TSIG keys from `agent.toml`, by name. They sign RFC 2136 requests.
     pub fn new(route53: Route53, keys: BTreeMap<String, UpdateKey>) -> Self {
         Self { route53, keys }
     }

@@ -1,5 +1,5 @@
-//! Batches and caches lookups by instance ID. Each load balancer of the ELB emulation polls its own instances, and the
-//! batcher combines these lookups into one AWS query.
+//! Batches and caches lookups by instance ID. hafleet emulates the AWS ELB API, and each emulated load balancer polls
+//! its own instances. The batcher combines these lookups into one AWS query.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,7 +14,7 @@ const ERROR_TTL: Duration = Duration::from_secs(1);
 /// How long a lookup waits for others to join its batch.
 const BATCH_DELAY: Duration = Duration::from_millis(2);
 
-/// The batcher for one combination of regions and roles.
+/// Batches the lookups that use the same AWS regions and IAM roles.
 #[derive(Debug, Default)]
 pub(crate) struct InstanceBatcher {
     /// The time at which each ID was last requested.
@@ -31,8 +31,8 @@ struct CachedBatch {
 }
 
 impl InstanceBatcher {
-    /// Returns the existing instances among `ids`, from a result at most `max_age` old. On a cache miss, calls `fetch`
-    /// with all recently requested IDs.
+    /// Looks up `ids`, and omits instances that do not exist. Uses the cached result if it is at most `max_age` old. On
+    /// a cache miss, calls `fetch` with every ID that any caller has requested recently.
     ///
     /// This method is cancel safe: if a caller is cancelled during `fetch`, the next waiting caller makes the query.
     pub(crate) async fn get<F>(
@@ -57,11 +57,12 @@ impl InstanceBatcher {
         if !cache.as_ref().is_some_and(is_usable) {
             // Let concurrent callers register their IDs.
             tokio::time::sleep(BATCH_DELAY).await;
-            // Add this caller's IDs again, because they may have been forgotten while it waited for the lock.
+            // Add `ids` explicitly. After a long wait for the lock, `recent_ids` may no longer include them.
             let batch_ids = &self.recent_ids(max_age) | ids;
             let started_at = Instant::now();
             let result = fetch(batch_ids.clone()).await;
-            // An error ages from the end of the query. Otherwise, each waiting caller would repeat a slow failure.
+            // Measure an error's age from the end of the query. Otherwise the error from a slow query would expire
+            // immediately, and each waiting caller would repeat that query.
             let fetched_at = if result.is_ok() {
                 started_at
             } else {
@@ -96,8 +97,8 @@ impl InstanceBatcher {
         requested.extend(ids.iter().map(|id| (id.clone(), now)));
     }
 
-    /// Returns the IDs that are probably still polled, because they were requested within the last `4 * max_age`.
-    /// Forgets all other IDs.
+    /// Returns the IDs that were requested within the last `4 * max_age`. Other IDs are probably no longer being
+    /// polled, and are removed from `requested`.
     fn recent_ids(&self, max_age: Duration) -> BTreeSet<String> {
         let mut requested = self.requested.lock();
         requested.retain(|_, requested_at| requested_at.elapsed() <= max_age * 4);
@@ -158,7 +159,6 @@ mod tests {
         }
     }
 
-    /// Returns 100 lookups of two distinct IDs each.
     fn lookups() -> impl Iterator<Item = BTreeSet<String>> {
         (0..100).map(|number| [format!("i-a{number}"), format!("i-b{number}")].into())
     }
@@ -210,9 +210,9 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn caller_that_waits_behind_a_slow_query_gets_its_instances() {
+    async fn lookup_succeeds_after_waiting_for_a_slow_query() {
         let batcher = InstanceBatcher::default();
-        // The first query takes so long that the batcher forgets the ID of the second caller, who waits for the lock.
+        // The second caller waits for the lock. The first query is so slow that the second ID stops counting as recent.
         let slow_fetch = |ids: BTreeSet<String>| async move {
             tokio::time::sleep(MAX_AGE * 10).await;
             Ok(ids.iter().map(|id| instance(id)).collect())

@@ -19,7 +19,6 @@ use crate::{lifecycle, pagination, spot};
 #[derive(Debug)]
 pub(crate) struct Ec2Client {
     settings: Ec2Settings,
-    /// The clients per role and region. Responses are cached in `batchers`.
     cache: Mutex<ClientCache>,
     batchers: Mutex<BTreeMap<RegionsAndRoles, Arc<InstanceBatcher>>>,
 }
@@ -28,13 +27,13 @@ type RegionsAndRoles = (BTreeSet<String>, BTreeSet<String>);
 
 #[derive(Debug, Default)]
 struct ClientCache {
-    /// The region from the environment, the profile or the instance metadata, once it has been found.
+    /// The region that was detected from the environment, the AWS profile or the instance metadata.
     default_region: Option<String>,
     clients: BTreeMap<RoleAndRegion, Arc<RegionClient>>,
 }
 
-/// Creates a client without making any requests. Credentials and the default region are resolved on the first call, and
-/// again on each call until they are found.
+/// Creates a client without making any requests. The first API call resolves the credentials and the default region.
+/// If that fails, each later call tries again.
 pub fn connect(settings: Ec2Settings) -> Arc<dyn Ec2Api> {
     Arc::new(Ec2Client {
         settings,
@@ -59,7 +58,7 @@ impl Ec2Api for Ec2Client {
                 all: mut by_id,
                 spot: spot_instances,
             } = instances;
-            // An instance can be running but out of service, according to Auto Scaling or to a Spot interruption notice.
+            // A running instance may be out of service because of its Auto Scaling state or a Spot interruption notice.
             if self.settings.lifecycle {
                 lifecycle::set_lifecycles(client, &mut by_id).await?;
                 spot::mark_interrupted(client, &spot_instances, &mut by_id).await?;
@@ -129,7 +128,7 @@ impl Ec2Api for Ec2Client {
 }
 
 impl Ec2Client {
-    /// Returns the client for the agent's own account in `region`, or in the default region.
+    /// Returns the client for the agent's own AWS account. If `region` is `None`, uses the default region.
     pub(crate) async fn region_client(
         &self,
         region: Option<&str>,
@@ -170,13 +169,12 @@ impl Ec2Client {
 }
 
 impl ClientCache {
-    /// Returns the client for `target`, creating it on first use.
     async fn client(&mut self, target: RoleAndRegion, settings: &Ec2Settings) -> Arc<RegionClient> {
         if let Some(client) = self.clients.get(&target) {
             return Arc::clone(client);
         }
-        // Credential providers call the Security Token Service in `home_region`: the agent's own region if known, and
-        // otherwise the target's. A static key needs no provider, so the lookup is skipped.
+        // Credential providers call the AWS Security Token Service in `home_region`, preferably the agent's own region.
+        // A static key needs no credential provider, so there is no need to detect the agent's region.
         let home_region = match &settings.key {
             Some(_) => None,
             None => self.default_region(settings).await.ok(),

@@ -8,8 +8,9 @@ use aws_sdk_ec2::types::{
 };
 use hafleet_aws::{Instance, SecurityGroup};
 
-/// Converts an instance. Returns `None` if it is not running, or has no ID (which never happens). Despite the state
-/// filter, EC2 can return instances that are not running (its documentation calls this "Eventual consistency").
+/// Converts an instance. Returns `None` if the instance is not running or has no ID.
+///
+/// Queries ask only for running instances, but EC2 can still return others (see "Eventual consistency" in its docs).
 pub(crate) fn instance(described: &SdkInstance, region: &str) -> Option<Instance> {
     let state = described.state().and_then(|state| state.name());
     if state.is_some_and(|state| *state != InstanceStateName::Running) {
@@ -44,8 +45,8 @@ fn parse_address<T: FromStr>(text: Option<&str>) -> Option<T> {
     text?.parse().ok()
 }
 
-/// Returns all IPv6 addresses without duplicates, sorted by the interface's device index and with each interface's
-/// primary address first. EC2 returns them in arbitrary order.
+/// Returns all IPv6 addresses without duplicates. EC2 returns them in arbitrary order, so they are sorted by the
+/// interface's device index. Within an interface, the primary address comes first.
 fn ipv6_addresses(described: &SdkInstance) -> Vec<Ipv6Addr> {
     let mut interfaces: Vec<_> = described.network_interfaces().iter().collect();
     interfaces.sort_by_key(|interface| {

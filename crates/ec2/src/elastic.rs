@@ -23,8 +23,8 @@ const DISASSOCIATE: &str = "DisassociateAddress";
 /// The error code of a successful dry run (Amazon EC2 API Reference, "Error codes").
 const DRY_RUN_SUCCEEDED: &str = "DryRunOperation";
 const ALREADY_ASSOCIATED: &str = "Resource.AlreadyAssociated";
-/// The error code for an association that no longer exists. EC2 may return it although the API Reference describes
-/// `DisassociateAddress` as idempotent.
+/// The error code for an association that no longer exists. The API Reference describes `DisassociateAddress` as
+/// idempotent, but the call may still return this code.
 const ASSOCIATION_NOT_FOUND: &str = "InvalidAssociationID.NotFound";
 
 #[async_trait]
@@ -36,7 +36,7 @@ impl ElasticIpApi for Ec2Client {
     ) -> Result<Vec<ElasticIp>, SourceError> {
         let client = self.region_client(region).await?;
         let mut elastic_ips = Vec::new();
-        // With a filter, IDs that do not exist in this region cause no error.
+        // Pass the IDs as a filter, so that EC2 ignores unknown IDs instead of failing the request.
         for filter in filters("allocation-id", ids) {
             let sdk = client.acquire().await;
             let request = sdk.ec2.describe_addresses().filters(filter);
@@ -121,7 +121,7 @@ impl ElasticIpApi for Ec2Client {
         {
             return Err(convert_error(&client, ASSOCIATE, &error));
         }
-        // If the address is in use, the move must also be allowed to disassociate it.
+        // Moving an address that is in use also needs the permission to disassociate it.
         let Some(association) = &address.association else {
             return Ok(());
         };
@@ -172,7 +172,7 @@ impl ElasticIpApi for Ec2Client {
                 id,
                 instance: Some(to.instance.clone()),
             })),
-            // Another client associated the address first, and `allow_reassociation(false)` leaves it there.
+            // Another client associated the address first. `allow_reassociation(false)` preserves that association.
             Err(error) if error_code(&error) == Some(ALREADY_ASSOCIATED) => Ok(None),
             Err(error) => Err(convert_error(&client, ASSOCIATE, &error)),
         }
@@ -184,7 +184,7 @@ fn no_retries() -> aws_sdk_ec2::config::Builder {
     aws_sdk_ec2::Config::builder().retry_config(RetryConfig::disabled())
 }
 
-/// Splits `values` into as many filters called `name` as EC2's limit requires.
+/// Builds filters on the field `name`. Splits `values` across several filters if they exceed `MAX_FILTER_VALUES`.
 fn filters(name: &str, values: &BTreeSet<String>) -> Vec<Filter> {
     let values: Vec<_> = values.iter().cloned().collect();
     let chunks = values.chunks(MAX_FILTER_VALUES);
@@ -200,7 +200,7 @@ fn error_code<E: ProvideErrorMetadata>(error: &SdkError<E>) -> Option<&str> {
     error.as_service_error()?.code()
 }
 
-/// Converts the error of `action`. An authorization error names the missing permission.
+/// Converts the error of `action`. If authorization failed, adds the missing IAM permission to the message.
 fn convert_error<E>(client: &RegionClient, action: &str, error: &SdkError<E>) -> SourceError
 where
     E: ProvideErrorMetadata + Error + 'static,
@@ -237,7 +237,7 @@ fn convert_address(address: &Address, region: &str) -> Option<ElasticIp> {
     })
 }
 
-/// Converts the private addresses of an SDK interface. Returns none if it is not attached to an instance.
+/// Returns the private addresses of a network interface. The list is empty unless it is attached to an instance.
 fn interface_addresses(network_interface: &NetworkInterface, region: &str) -> Vec<PrivateAddress> {
     let attachment = network_interface.attachment();
     let Some(instance) = attachment.and_then(|attachment| attachment.instance_id()) else {

@@ -1,4 +1,5 @@
-//! Looks up Auto Scaling lifecycle states by group, because one response covers all of a group's instances.
+//! Looks up the Auto Scaling lifecycle states of instances. It queries by group rather than by instance, because one
+//! response covers all of a group's instances.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,17 +11,18 @@ use crate::region_client::RegionClient;
 /// The maximum number of group names per call (Amazon EC2 Auto Scaling API Reference, `DescribeAutoScalingGroups`).
 const MAX_GROUPS: usize = 50;
 
-/// The names of the groups that exist, and the lifecycle states of their instances by instance ID.
 #[derive(Debug, Default)]
 struct GroupStates {
+    /// The names of the groups that exist.
     groups: BTreeSet<String>,
+    /// The lifecycle state of each instance, by instance ID.
     states: BTreeMap<String, Lifecycle>,
 }
 
 /// Sets the lifecycle of the instances that have an Auto Scaling group tag.
 ///
-/// If a group does not list an instance that has its tag, the instance is in the group's warm pool, which
-/// `DescribeAutoScalingGroups` omits. It cannot be a detached instance, because detaching removes the tag.
+/// An instance may have a group's tag but be missing from the group's instance list. It is then in the group's warm
+/// pool, which `DescribeAutoScalingGroups` omits. It cannot have been detached, because detaching removes the tag.
 pub(crate) async fn set_lifecycles(
     client: &RegionClient,
     instances: &mut BTreeMap<String, Instance>,

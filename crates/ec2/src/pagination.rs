@@ -12,11 +12,10 @@ use crate::region_client::RegionClient;
 #[derive(Debug, Default)]
 pub(crate) struct Instances {
     pub(crate) all: BTreeMap<String, Instance>,
-    /// The IDs of the Spot Instances among them.
+    /// The IDs of the Spot Instances.
     pub(crate) spot: BTreeSet<String>,
 }
 
-/// Adds the instances that match all `filters` to `results`.
 pub(crate) async fn collect_instances(
     client: &RegionClient,
     filters: &Filters,
@@ -87,7 +86,7 @@ async fn for_each_instance(
     }
 }
 
-/// The state of a paginated call. Only a missing token marks the last page, because any page may be empty.
+/// The state of a paginated call. A page without a next token is the last page. An empty page may not be the last.
 #[derive(Debug, Default)]
 pub(crate) struct Paginator {
     token: Option<String>,

@@ -14,7 +14,7 @@ use hafleet_aws::{CallRateLimit, Ec2Settings, Reloadable, ResponseInterceptor, S
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-/// A region, and the role to assume there. Without a role, the agent's own account is used.
+/// A region, and the IAM role to assume there. If `role` is `None`, requests use the agent's own AWS account.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct RoleAndRegion {
     pub(crate) role: Option<String>,
@@ -24,7 +24,7 @@ pub(crate) struct RoleAndRegion {
 #[derive(Debug)]
 pub(crate) struct RegionClient {
     pub(crate) target: RoleAndRegion,
-    /// The region to which credential providers send their requests: the agent's own region, if it is known.
+    /// The region to which credential providers send their requests. It is the agent's own region, if that is known.
     home_region: String,
     settings: Ec2Settings,
     clients: Reloadable<SdkClients>,
@@ -63,7 +63,7 @@ impl RegionClient {
             loader =
                 loader.retry_config(RetryConfig::standard().with_max_attempts(attempts.max(1)));
         }
-        // `base` has the agent's own credentials and region. `config` is derived from it for the target.
+        // `base` has the agent's own credentials and region. `config` replaces them with the target's role and region.
         let base = Box::pin(loader.load()).await;
         let region = Region::new(self.target.region.clone());
         let mut config = base.to_builder().region(region.clone());
@@ -86,7 +86,7 @@ impl RegionClient {
         }
     }
 
-    /// Converts the error of `operation`. If AWS rejected the caller, a later call reloads the credentials.
+    /// Converts the error of `operation`. If AWS denied access, also arranges for the credentials to be reloaded.
     pub(crate) fn convert_error<E>(&self, operation: &str, error: &SdkError<E>) -> SourceError
     where
         E: ProvideErrorMetadata + Error + 'static,
@@ -158,7 +158,7 @@ impl RateLimiter {
 
     /// Waits until a call is allowed. Cancelling the wait consumes no token.
     pub(crate) async fn acquire(&self) {
-        // Holding the lock during the wait queues the callers. The token counts as taken only after the wait.
+        // Hold the lock while sleeping, so that callers queue up. Update `full_at` only afterwards, for cancel safety.
         let mut full_at = self.full_at.lock().await;
         let (next_full_at, wait) = self.rate.reserve(*full_at, Instant::now());
         tokio::time::sleep(wait).await;
@@ -170,7 +170,7 @@ impl RateLimiter {
 mod tests {
     use super::*;
 
-    /// Makes `calls` calls in a row, and returns the seconds that they took.
+    /// Returns the seconds that it takes to acquire `calls` tokens.
     async fn time_calls(limiter: &RateLimiter, calls: u32) -> f64 {
         let start = Instant::now();
         for _ in 0..calls {
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn burst_is_immediate_then_rate_applies() {
+    async fn calls_are_delayed_only_after_the_burst() {
         let limiter = limiter();
         assert!(time_calls(&limiter, 5).await < 0.01);
         let elapsed = time_calls(&limiter, 4).await;
@@ -220,7 +220,7 @@ mod tests {
         time_calls(&limiter, 5).await;
         let cancelled = tokio::time::timeout(Duration::from_millis(100), limiter.acquire()).await;
         assert!(cancelled.is_err());
-        // 0.4 s of the interval remain. A consumed token would add 0.5 s.
+        // The next token is due in 0.4 s. If the cancelled wait had consumed a token, the delay would be 0.9 s.
         let next = time_calls(&limiter, 1).await;
         assert!(next < 0.45, "{next}");
     }

@@ -1,4 +1,5 @@
-//! Detects Spot Instances that EC2 is about to interrupt. Their Spot requests show this two minutes in advance.
+//! Detects Spot Instances that EC2 is about to interrupt. EC2 announces an interruption two minutes in advance, in the
+//! status of the instance's Spot request.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -62,7 +63,7 @@ async fn interruption_notices(client: &RegionClient) -> Result<Vec<(String, Stri
             .filters(filter.clone())
             .set_next_token(pages.token());
         let page = Box::pin(page.send()).await;
-        // Unlike `client.convert_error`, this does not reload the credentials if the optional permission is missing.
+        // Avoid `client.convert_error`. It would reload the credentials whenever this optional permission is missing.
         let page = page.map_err(|error| SourceError::from_sdk_error(&operation, &error))?;
         for request in page.spot_instance_requests() {
             let code = request.status().and_then(|status| status.code());

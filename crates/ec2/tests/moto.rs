@@ -97,7 +97,6 @@ async fn instances_match_every_kind_of_filter() {
     };
     assert_eq!(query_instance_ids(&ec2, &tagged).await, only_front);
 
-    // The result has the details of the instance.
     let instances = ec2.instances(&in_groups(&["web"])).await.unwrap();
     let Instance { vpc, tags, .. } = &instances[0];
     assert_eq!(instances[0].zone.as_deref(), Some("eu-west-1a"));
@@ -158,7 +157,7 @@ async fn reads_all_pages_and_fails_if_any_page_fails() {
 async fn five_thousand_instances_take_five_calls() {
     let cloud = MockAws::start();
     cloud.launch_instance(&cloud.add_security_group("web"), &[("port", "81")]);
-    // Instead of launching 5,000 instances in moto, a separate server replicates its response for one instance.
+    // Do not launch 5,000 instances in moto. A separate server repeats moto's response for a single instance instead.
     let describe = [("Action", "DescribeInstances")];
     let response_template = cloud.moto().call(REGION, "ec2", &describe);
     let bulk_server = BulkInstanceServer::start(5000, &response_template);
@@ -295,7 +294,7 @@ async fn expired_credentials_are_refreshed() {
     let cloud = MockAws::start();
     let ec2 = connect(settings(&cloud));
     let blue = cloud.add_auto_scaling_group("blue", 1);
-    // This is moto's default account, which owns the group.
+    // 123456789012 is moto's default account, which owns the Auto Scaling group.
     let (role, _) = cloud.add_account("123456789012");
     let query = InstanceQuery {
         auto_scaling_groups: ["blue".to_owned()].into(),
@@ -320,7 +319,7 @@ async fn clock_skew_is_corrected() {
         ..settings(&cloud)
     });
     let instance_id = cloud.launch_instance(&cloud.add_security_group("web"), &[]);
-    // The first attempt is rejected. The retry is signed with the server's time.
+    // The proxy rejects the first attempt for clock skew. The client then signs the retry with the server's time.
     cloud.proxy().set_fault(AwsFault::ClockSkew);
     assert_eq!(
         query_instance_ids(&ec2, &in_groups(&["web"])).await,
@@ -336,7 +335,7 @@ async fn clock_skew_is_corrected() {
 }
 
 #[tokio::test]
-async fn lifecycle_comes_from_auto_scaling() {
+async fn lifecycle_state_is_read_from_auto_scaling() {
     let cloud = MockAws::start();
     let ec2 = connect(settings(&cloud));
     let blue = cloud.add_auto_scaling_group("blue", 3);
@@ -380,7 +379,7 @@ async fn lifecycle_comes_from_auto_scaling() {
 }
 
 #[tokio::test]
-async fn warm_pool_and_interrupted_spot_are_not_in_service() {
+async fn warm_pool_and_interrupted_spot_instances_are_not_in_service() {
     let cloud = MockAws::start();
     let ec2 = connect(settings(&cloud));
     let blue = cloud.add_auto_scaling_group("blue", 3);
@@ -398,7 +397,6 @@ async fn warm_pool_and_interrupted_spot_are_not_in_service() {
     let spot_calls = cloud.proxy().call_count("DescribeSpotInstanceRequests");
     assert_eq!(spot_calls, 0, "there are no Spot Instances");
 
-    // A Spot Instance leaves service when it is interrupted.
     let (surviving, interrupted) = (cloud.launch_spot_instance(), cloud.launch_spot_instance());
     let query = in_groups(&["default"]);
     assert_eq!(in_service_ids(&query).await.len(), 2);
@@ -435,7 +433,7 @@ async fn cancelled_query_leaves_client_usable() {
 }
 
 #[tokio::test]
-async fn operation_timeout_bounds_retries_and_names_the_call() {
+async fn timeout_stops_retries_and_the_error_names_the_call() {
     let cloud = MockAws::start();
     let ec2 = connect(Ec2Settings {
         timeout: Duration::from_millis(400),

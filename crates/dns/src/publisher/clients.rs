@@ -1,5 +1,5 @@
-//! The clients of one zone. Names in the same zone can specify different TSIG keys (the shared secrets that sign RFC
-//! 2136 updates), and each key needs its own client.
+//! The DNS provider clients of one zone. Each name in a zone can specify its own TSIG key, and each key needs its own
+//! client. A TSIG key is a shared secret that signs RFC 2136 updates.
 
 use std::sync::Arc;
 
@@ -22,8 +22,8 @@ pub(super) struct ZoneClient {
     pub(super) provider: Arc<dyn Provider>,
     /// The spec's references to this zone (by name or by ID) that use this client's key.
     spec_zones: Vec<SpecZone>,
-    /// The backoff after the provider denied this client access. A zone with one client uses the zone's backoff
-    /// instead.
+    /// The backoff after an "access denied" error. Unused if the zone has only one client, because the whole zone then
+    /// backs off.
     pub(super) retry: RetryState,
 }
 
@@ -68,7 +68,7 @@ impl ZoneClients {
         &self.reader
     }
 
-    /// Registers `provider` as the client for `spec_zone`. Returns whether its identity is new.
+    /// Registers `provider` as the client for `spec_zone`. Returns `true` if no existing client had the same identity.
     pub(super) fn register(&mut self, spec_zone: SpecZone, provider: Arc<dyn Provider>) -> bool {
         let existing = self
             .iter_mut()
@@ -110,7 +110,7 @@ impl ZoneClients {
         backing_off.find_map(|client| client.retry.last_failure().map(|(_, error)| error.clone()))
     }
 
-    /// Returns the client for `spec_zone`, or the first client if there is none.
+    /// Returns the client that is registered for `spec_zone`. Falls back to the first client.
     pub(super) fn for_zone(&self, spec_zone: &SpecZone) -> &ZoneClient {
         let mut clients = self.iter();
         let client = clients.find(|client| client.spec_zones.contains(spec_zone));
@@ -122,7 +122,7 @@ impl ZoneClients {
         clients.find(|client| client.provider.identity() == identity)
     }
 
-    /// Reads the zone, falling back to the other clients if the current reader is denied.
+    /// Reads the zone. If `reader` is denied access, tries the other clients.
     pub(super) async fn records(&mut self) -> Result<Vec<RecordSet>, ProviderError> {
         let denial = match self.reader.records().await {
             Err(error @ ProviderError::Denied { .. }) => error,

@@ -1,7 +1,7 @@
 //! Derives a DNS name's published nodes and health checks from its current record sets. Performs no I/O.
 //!
-//! A set belongs to a node if it contains one of the node's addresses, or if its Route 53 *set identifier* names the
-//! node. A set with weight 0 belongs to a drained node, and receives no clients.
+//! A record set belongs to a node if it contains one of the node's addresses, or if its Route 53 set identifier names
+//! the node. A record set with weight 0 belongs to a drained node, and receives no traffic.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ use crate::desired::{HealthCheckIds, record_set_identifier};
 use crate::record::{RecordData, RecordSet, RoutingPolicy};
 use crate::service::NodeObservation;
 
-/// Returns the nodes that `sets` direct clients to, matched by address or by set identifier.
+/// Returns the nodes that receive traffic through `sets`.
 pub(super) fn published_nodes(
     sets: &[RecordSet],
     fleet: &FleetName,

@@ -1,8 +1,10 @@
 //! Decides what to do with each name in a DNS zone. Performs no I/O and takes the time as an input.
 //!
-//! A name's *ownership record* is a TXT record that identifies the last leader to write the name. That leader holds a
-//! *lease* on the name, and renews it by rewriting the record. The *claimant* is this leader. To *release* a name is to
-//! delete its records and its ownership record. *Drift* is a change made outside hafleet.
+//! - A name's *ownership record* is a TXT record that identifies the last leader to write the name.
+//! - That leader holds a *lease* on the name, and renews the lease by rewriting the ownership record.
+//! - To *release* a name is to delete its records and its ownership record.
+//! - *Drift* is a change to the records that was made outside hafleet.
+//! - `claimant` describes the local node in its role as the leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -28,21 +30,20 @@ use crate::provider::Change;
 use crate::record::{RecordData, RecordSet};
 use crate::service::{NodeObservation, NodeSelection, select_nodes};
 
-/// The input for the decisions about one zone.
 pub(super) struct DecisionContext<'a> {
     pub(super) input: &'a PublicationInput,
     /// The spec's names in this zone. Each entry has a *main name*, and may have aliases that point to it.
     pub(super) spec_names: &'a [PublishedName],
-    /// Whether the ID of every zone in the spec is known. Until then no name is released, because `spec_names` may be
-    /// incomplete.
+    /// Whether the ID of every zone in the spec is known. While an ID is unknown, `spec_names` may be incomplete, so no
+    /// name is released.
     pub(super) all_zones_resolved: bool,
     pub(super) zone_id: &'a str,
     pub(super) capacity: NameCapacity,
     /// All record sets of the zone.
     pub(super) records: &'a [RecordSet],
-    /// The fleet's ownership record with the highest term in the zone.
+    /// Of this fleet's ownership records in the zone, the record with the highest term.
     pub(super) highest_ownership: Option<&'a Ownership>,
-    /// The remaining time of another leader's lease on any name of the fleet. Set only if this leader has no quorum.
+    /// The longest remaining lease that another leader holds in any zone. Set only if this leader has no quorum.
     pub(super) rival_lease: Option<Duration>,
     pub(super) name_states: &'a BTreeMap<String, NameState>,
     /// The names that an operator has released. They are not published, even if they are in the spec.
@@ -100,8 +101,8 @@ impl Decision {
         matches!(self.action, Action::Write { is_removal, .. } if is_removal)
     }
 
-    /// Returns the name's record sets after the action. Returns `None` if the action changes no sets although they
-    /// differ from `desired`.
+    /// Returns the name's record sets after the action. Returns `None` if the current sets differ from `desired` and
+    /// the action leaves them unchanged.
     pub(super) fn resulting_sets(&self) -> Option<Vec<RecordSet>> {
         if self.action == Action::Release {
             return Some(Vec::new());
@@ -111,7 +112,6 @@ impl Decision {
     }
 }
 
-/// The decisions about all names in one zone.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Decisions {
     pub(super) names: Vec<Decision>,
@@ -165,7 +165,6 @@ impl DecisionContext<'_> {
         let main_name = crate::record::normalize_name(&spec_name.name);
         let allowed = allowed_addresses(spec_name, &selection, nodes);
 
-        // Decide the action for the main name and for each alias.
         for (name, mut sets) in desired_records(spec_name, fleet, nodes, &selection, &checks) {
             if self.released.contains(&name) {
                 continue;
@@ -177,7 +176,7 @@ impl DecisionContext<'_> {
                 }
             }
             let is_main = name == main_name;
-            // An alias has to wait only while its target, the main name, has no records.
+            // `wait_reason` applies to an alias only if the alias's target, the main name, has no records yet.
             let must_wait = is_main || current.sets.is_empty();
             let wait_reason = if must_wait { wait_reason.clone() } else { None };
             let spec_zone = SpecZone::of(spec_name);
@@ -200,8 +199,8 @@ impl DecisionContext<'_> {
         }
     }
 
-    /// Returns the nodes in the `current` records of `name`. If there are none, because the records were deleted
-    /// externally, returns the nodes that this leader last wrote.
+    /// Returns the nodes in the `current` records of `name`. If those records contain no node, for example after an
+    /// external deletion, returns the nodes that this leader last wrote.
     fn previously_published_nodes(&self, name: &str, current: &CurrentRecords) -> BTreeSet<NodeId> {
         let (fleet, nodes) = (&self.input.claimant.fleet, &self.input.nodes);
         let current_nodes = published_nodes(&current.sets, fleet, nodes);
@@ -231,8 +230,8 @@ impl DecisionContext<'_> {
         checks
     }
 
-    /// Returns a message if a failover name has to wait, because Route 53 rejects a primary set without a health check
-    /// (Amazon Route 53 API Reference, `ResourceRecordSet`, `Failover`).
+    /// Returns a message if a failover name must wait for the health check of its primary nodes. Route 53 rejects a
+    /// primary record set without a health check (Amazon Route 53 API Reference, `ResourceRecordSet`, `Failover`).
     fn primary_check_wait_reason(
         &self,
         spec_name: &PublishedName,
@@ -301,7 +300,7 @@ impl DecisionContext<'_> {
         let lease = self.lease(&current, state);
         let mut held_back: Vec<_> = describe_lease_conflict(&lease).into_iter().collect();
         held_back.extend(plan::delegation(&name, self.records).map(describe_delegation));
-        // This leader wrote an ownership record that is now missing. A newer leader may have released the name.
+        // If the ownership record that this leader wrote is missing, a newer leader may have released the name.
         let is_ownership_deleted = current.ownership_record.is_none() && state.has_written();
         let mut may_write = lease.may_write();
         if may_write && is_ownership_deleted && !self.input.claimant.has_quorum {
@@ -312,7 +311,6 @@ impl DecisionContext<'_> {
             );
         }
 
-        // Compute the changes, and drop them if they have to wait or were recently rejected.
         let fleet = &self.input.claimant.fleet;
         let mut changes = self.required_changes(&name, &current, &desired, &mut held_back);
         if !changes.is_empty() {
@@ -342,14 +340,13 @@ impl DecisionContext<'_> {
                 .map(describe_repeated_drift),
         );
 
-        // Decide whether to write. Even without record changes, the lease may need a write.
         let is_write_due = match lease {
             Lease::Held => !changes.is_empty() || self.is_renewal_due(state),
             // Taking the name over from an earlier leader requires a write, even if no record changes.
             Lease::Acquirable => true,
             _ => !changes.is_empty(),
         };
-        // Writes without record changes, such as renewals, pause after the provider has rejected such a write.
+        // A write without record changes, such as a lease renewal, has its own backoff after a rejection.
         let is_suspended = changes.is_empty() && state.are_ownership_writes_suspended(self.now);
         let action = match may_write && is_write_due && !is_suspended {
             true => Action::Write {
@@ -370,8 +367,8 @@ impl DecisionContext<'_> {
         }
     }
 
-    /// Returns the changes that turn `current` into `desired`. If they would empty the name or cannot be planned,
-    /// returns no changes and adds the reason to `held_back`.
+    /// Returns the changes that turn `current` into `desired`. If `desired` is empty or planning fails, returns no
+    /// changes and adds the reason to `held_back`.
     fn required_changes(
         &self,
         name: &str,
@@ -399,9 +396,6 @@ impl DecisionContext<'_> {
     }
 
     /// Returns whether to send `removals`, which only remove addresses, instead of the full `changes`.
-    ///
-    /// The removals are chosen if `changes` is empty or equals them, or if the provider recently rejected a change.
-    /// They are never chosen if they are empty, or if the provider has rejected them too.
     fn should_send_only_removals(
         &self,
         state: &NameState,
@@ -417,7 +411,8 @@ impl DecisionContext<'_> {
         prefers_removals && !were_removals_rejected && !removals.is_empty()
     }
 
-    /// Decides the action for a name that the fleet owns, but that was removed from the spec or released.
+    /// Decides the action for a name that the fleet still owns but no longer publishes. Either the name was removed
+    /// from the spec, or an operator released it.
     fn decide_obsolete_name(&self, name: String) -> Decision {
         let current = plan::current_records(&name, self.records);
         let lease = self.lease(&current, self.name_state(&name));
@@ -430,7 +425,7 @@ impl DecisionContext<'_> {
                 false
             }
         };
-        // A rejected release is recorded as a rejection of the empty list of record sets.
+        // A release leaves no record sets, so a rejected release is stored as a rejection of `[]`.
         let rejection = self.name_state(&name).rejection(&[], self.now);
         held_back.extend(rejection.map(describe_rejection));
         let action = match is_releasable && rejection.is_none() && lease.may_write() {
@@ -473,8 +468,8 @@ impl DecisionContext<'_> {
             .is_none_or(|written| self.now.saturating_duration_since(written) >= renewal)
     }
 
-    /// Evaluates the lease on a name. A leader that is superseded at one name is superseded in the entire zone,
-    /// including names that its successor has released or not yet written.
+    /// Evaluates the lease on a name. If any ownership record in the zone has a higher term, this leader may write no
+    /// name in the zone. That includes names that the newer leader has released or has not written yet.
     fn lease(&self, current: &CurrentRecords, state: &NameState) -> Lease {
         let claimant = &self.input.claimant;
         let lease = evaluate_lease(
@@ -492,7 +487,7 @@ impl DecisionContext<'_> {
                 leader: highest.leader.clone(),
             };
         }
-        // A leader without a quorum acquires no name while another leader is active at any name (invariant I21).
+        // Without a quorum, this leader must wait until all leases of other leaders have expired (invariant I21).
         if matches!(lease, Lease::Free | Lease::Acquirable)
             && let Some(remaining) = self.rival_lease
         {
@@ -508,7 +503,7 @@ impl DecisionContext<'_> {
     }
 }
 
-/// Returns the addresses that may remain in the records of `spec_name`: its VIPs, and those of the selected nodes.
+/// Returns the addresses that may remain in the records of `spec_name`: its VIPs and the selected nodes' addresses.
 fn allowed_addresses(
     spec_name: &PublishedName,
     selection: &NodeSelection,

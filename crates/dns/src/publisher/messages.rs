@@ -38,7 +38,7 @@ pub(super) fn describe_rejection(reason: &str) -> String {
     format!("the provider rejected the change: {reason}")
 }
 
-/// Explains why `lease` does not allow a write, or returns `None` if it does.
+/// Explains why `lease` forbids a write. Returns `None` if writing is allowed.
 pub(super) fn describe_lease_conflict(lease: &Lease) -> Option<String> {
     match lease {
         Lease::Held | Lease::Free | Lease::Acquirable => None,

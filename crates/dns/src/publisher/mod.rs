@@ -1,8 +1,8 @@
 //! The [`Publisher`], which reconciles all zones of a spec in rounds.
 //!
-//! A round reads each zone if necessary, decides what to change (see `decide`), writes the changes in compare-and-swap
-//! batches (see `fence`) and records the results. The caller runs a round whenever the state of a node changes, and at
-//! the latest after [`RoundReport::next_round_in`]. Rounds are cancel-safe: the next round reads the zone to learn the
+//! A round reads each zone if necessary, decides what to change (see `decide`), and writes the changes in
+//! compare-and-swap batches (see `fence`). The caller runs a round whenever the state of a node changes, and at the
+//! latest after [`RoundReport::next_round_in`]. Rounds are cancel-safe: the next round reads the zone to learn the
 //! outcome of an interrupted write. A zone is *resolved* once the lookup of its ID has succeeded.
 
 mod checks;
@@ -38,12 +38,12 @@ use retry::RetryState;
 pub use operations::OperationError;
 pub use status::{LastChange, NamePlan, NameStatus, Rival, RoundReport};
 
-/// The input of one round. Build it just before the round, because `claimant` can become outdated.
+/// The input of one round. Build it just before the round, so that the quorum status in `claimant` is current.
 #[derive(Debug, Clone)]
 pub struct PublicationInput {
     /// This node's identity and quorum status as the leader.
     pub claimant: Claimant,
-    /// All members of the fleet, including dead ones. A node that is missing here is not kept in DNS.
+    /// All members of the fleet, including dead ones. A node that is missing from this map is removed from DNS.
     pub nodes: BTreeMap<NodeId, NodeObservation>,
     /// The `dns` section of the spec.
     pub publication: Publication,
@@ -69,8 +69,7 @@ impl SpecZone {
 
 /// Keeps the spec's DNS records in sync with the nodes in service.
 ///
-/// The state is valid for one term: create a publisher when the node becomes leader, and drop it when the node loses
-/// leadership.
+/// A publisher is valid for one term. Create it when the node becomes leader, and drop it when leadership is lost.
 pub struct Publisher {
     zone_lookup: Arc<dyn ZoneLookup>,
     budget: Budget,
@@ -89,14 +88,14 @@ struct ZoneEntry {
 }
 
 impl Publisher {
-    /// Creates a publisher. `budget` must be the budget that the providers from `zones` use; each round sets its rate
-    /// from the spec.
+    /// Creates a publisher. `budget` limits the rate of API requests, and must be shared with the providers that
+    /// `zones` opens. Each round sets the budget's rate from the spec.
     pub fn new(zones: Arc<dyn ZoneLookup>, budget: Budget) -> Self {
         Self::seeded(zones, budget, rand::random())
     }
 
-    /// Creates a deterministic publisher for simulations. Each writer needs a different `seed`, because the random
-    /// nonces distinguish their writes.
+    /// Creates a deterministic publisher for simulations. Each publisher needs a different `seed`, because a publisher
+    /// recognises its own writes by a random nonce.
     pub fn seeded(zones: Arc<dyn ZoneLookup>, budget: Budget, seed: u64) -> Self {
         Self {
             zone_lookup: zones,
@@ -107,15 +106,14 @@ impl Publisher {
         }
     }
 
-    /// Reconciles all zones once. Errors are reported for the affected names and zones, so the round itself never
-    /// fails.
+    /// Reconciles all zones once. The returned report includes the errors of each name and zone.
     pub async fn run_round(&mut self, input: &PublicationInput) -> RoundReport {
         let names_by_zone = self.sync_zones_with_spec(input).await;
         let all_zones_resolved = self.are_all_zones_resolved();
         let no_names = Vec::new();
         let mut rival_lease = None;
-        // A leader holds a lease on each name that it last wrote. Without a quorum, another leader's lease in any zone
-        // stops this node from taking over names in all zones (invariant I21).
+        // A leader holds a lease on each name that it last wrote. If this node has no quorum, it may take over no name
+        // while another leader holds a lease in any zone (invariant I21).
         if !input.claimant.has_quorum {
             let leases = self.reconcilers.iter_mut().map(|(zone_id, reconciler)| {
                 reconciler.refresh_longest_rival_lease(
@@ -160,7 +158,7 @@ impl Publisher {
         for index in 0..self.spec_zones.len() {
             self.resolve_zone(index).await;
         }
-        // A zone that was removed from the spec is kept only until the fleet's names in it are released.
+        // Keep a zone that was removed from the spec until the fleet's records in that zone have been deleted.
         self.reconcilers.retain(|zone_id, reconciler| {
             let mut entries = self.spec_zones.iter();
             let is_used = entries.any(|entry| entry.zone_id.as_ref() == Some(zone_id));
@@ -202,8 +200,7 @@ impl Publisher {
             return;
         };
         let now = Instant::now();
-        // A hosted zone that was deleted and created again has a new ID. A deleted zone's name is therefore looked up
-        // again before each retry.
+        // A deleted zone may have been recreated with a new ID, so repeat the lookup before each retry.
         let reconciler = entry
             .zone_id
             .as_ref()

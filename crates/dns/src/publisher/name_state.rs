@@ -1,5 +1,5 @@
-//! A leader's state for each DNS name: the observed ownership record (the TXT record that identifies the last writer),
-//! the leader's own writes, and the provider's rejections.
+//! A leader's state for each DNS name: the observed ownership record, the leader's own writes, and the provider's
+//! rejections. The *ownership record* is a TXT record that identifies the name's last writer.
 
 use std::time::{Duration, SystemTime};
 
@@ -13,11 +13,12 @@ use crate::record::RecordSet;
 const MAX_REJECTIONS_PER_NAME: usize = 8;
 
 const REPAIR_WINDOW: Duration = Duration::from_secs(3600);
-/// This many *repairs* (reverts of external changes) in `REPAIR_WINDOW` mean that another program manages the records.
+/// A *repair* reverts an external change. This many repairs within `REPAIR_WINDOW` suggest that another program also
+/// manages the records.
 const CONTESTED_REPAIR_COUNT: usize = 3;
 
-/// Which changes to a name may share a batch with other names. One invalid change fails a whole batch, so each
-/// rejection isolates the batch's names further.
+/// Controls which changes to a name may share a batch with other names. One invalid change fails the whole batch, so
+/// every name in a rejected batch moves to the next stricter level.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Isolation {
     #[default]
@@ -56,9 +57,9 @@ pub(super) struct NameState {
     observed: Option<Ownership>,
     /// The time at which this leader first saw the current value of `observed`.
     observed_since: Option<Instant>,
-    /// The start of the last read or write that showed `observed` to be current.
+    /// The start time of the latest read or write that confirmed `observed`.
     observed_until: Option<Instant>,
-    /// The ownership from this leader's last applied write, and the time at which it was sent.
+    /// The ownership record of this leader's last successful write, and the time at which that write was sent.
     last_write: Option<(Ownership, Instant)>,
     unconfirmed_writes: Vec<UnconfirmedWrite>,
     /// The record sets after this leader's last write.
@@ -66,7 +67,7 @@ pub(super) struct NameState {
     rejections: Vec<Rejection>,
     /// The times at which external modifications were reverted.
     repairs: Vec<Instant>,
-    /// The earliest time to retry a rejected write that changed only the ownership record.
+    /// The end of the backoff for writes that change only the ownership record. Set when such a write is rejected.
     ownership_writes_suspended_until: Option<Instant>,
     pub(super) isolation: Isolation,
     /// This leader's last change to the records. The ID is `Some` only while the change's propagation is being polled.
@@ -106,7 +107,7 @@ impl NameState {
             .iter()
             .find(|write| Some(&write.next) == ownership)
             .map(|write| write.next.clone());
-        // A write can never be applied once the ownership that it expects has been replaced.
+        // Writes are compare-and-swap. If a write expects a different ownership record, it can no longer succeed.
         self.unconfirmed_writes
             .retain(|write| write.expected.as_ref() == ownership);
         if let Some(next) = &applied {
@@ -121,9 +122,10 @@ impl NameState {
             .push(UnconfirmedWrite { expected, next });
     }
 
-    /// Records an applied write. `next` is `None` if the write *released* the name by deleting its ownership record.
-    /// `sets` are the resulting record sets. They are `None` if the write changed only the ownership record, although
-    /// the existing sets are not the desired ones.
+    /// Records a successful write.
+    ///
+    /// - `next` is the new ownership record, or `None` if the write deleted that record.
+    /// - `sets` are the resulting record sets, or `None` if the write left outdated record sets unchanged.
     pub(super) fn record_write(
         &mut self,
         next: Option<Ownership>,
@@ -157,8 +159,8 @@ impl NameState {
         Some(recent.count()).filter(|count| *count >= CONTESTED_REPAIR_COUNT)
     }
 
-    /// Records a change of the record sets. `id` is `None` if the provider's response was lost, so that the change's
-    /// propagation cannot be polled.
+    /// Records a change of the record sets. `id` is needed to poll the change's propagation, and is `None` if the
+    /// provider's response was lost.
     pub(super) fn record_change(&mut self, id: Option<ChangeId>) {
         let change = LastChange {
             at: SystemTime::now(),
@@ -183,7 +185,6 @@ impl NameState {
         matches!(&self.last_change, Some((Some(polled_id), _)) if polled_id == id)
     }
 
-    /// Records that the provider rejected `sets`, which are not retried before `retry_at`.
     pub(super) fn record_rejection(
         &mut self,
         sets: Vec<RecordSet>,
@@ -197,7 +198,7 @@ impl NameState {
             reason,
             retry_at,
         });
-        // Drop the oldest entries, which are no longer desired.
+        // Drop the oldest rejections. Their record sets are no longer desired.
         let surplus = self
             .rejections
             .len()
@@ -205,7 +206,6 @@ impl NameState {
         self.rejections.drain(..surplus);
     }
 
-    /// Suspends writes that change only the ownership record, after the provider rejected one.
     pub(super) fn suspend_ownership_writes(&mut self, until: Instant) {
         self.ownership_writes_suspended_until = Some(until);
     }
@@ -228,15 +228,14 @@ impl NameState {
         self.isolation != Isolation::ShareAll || self.has_rejection(now)
     }
 
-    /// Returns whether the retry delay of any rejected record sets is still running.
+    /// Returns whether any rejection has not reached its `retry_at` yet.
     pub(super) fn has_rejection(&self, now: Instant) -> bool {
         self.rejections
             .iter()
             .any(|rejection| now < rejection.retry_at)
     }
 
-    /// Returns how long the ownership is known to have been unchanged, measured up to the last read rather than up to
-    /// now.
+    /// Returns how long the ownership record is known to have been unchanged. Time since the last read does not count.
     pub(super) fn unchanged_for(&self) -> Duration {
         match (self.observed_since, self.observed_until) {
             (Some(since), Some(until)) => until.saturating_duration_since(since),
@@ -244,8 +243,8 @@ impl NameState {
         }
     }
 
-    /// Returns when a read can first show that the last writer has lost its *lease* on the name. The lease expires once
-    /// the ownership record has been unchanged for `lease_ttl`.
+    /// Returns when the last writer's *lease* on the name expires, which is after the ownership record has been
+    /// unchanged for `lease_ttl`. The caller must confirm the expiry by reading the zone.
     pub(super) fn lease_expiry(&self, lease_ttl: Duration) -> Option<Instant> {
         self.observed_since.map(|since| since + lease_ttl)
     }
@@ -255,7 +254,7 @@ impl NameState {
         matches!((&self.last_write, ownership), (Some((written, _)), Some(observed)) if written == observed)
     }
 
-    /// Returns whether this leader has written the name and not released it since.
+    /// Returns whether this leader has written the name, and has not deleted its ownership record since.
     pub(super) fn has_written(&self) -> bool {
         self.last_write.is_some()
     }
@@ -301,7 +300,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn unchanged_time_runs_from_end_of_first_read_to_start_of_last() {
+    async fn unchanged_for_counts_only_time_between_reads() {
         let mut state = NameState::default();
         let started = Instant::now();
         tokio::time::advance(Duration::from_secs(5)).await;

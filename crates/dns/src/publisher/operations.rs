@@ -3,10 +3,10 @@
 //! - `hafleet dns plan` previews the changes.
 //! - `hafleet dns adopt` takes over a name that already has records.
 //! - `hafleet dns release` deletes a name's records and gives up its ownership.
-//! - `hafleet restore --take-over` takes over the names of the fleet that a restored fleet replaces.
+//! - `hafleet restore --take-over` transfers the names from the original fleet to a fleet restored from its backup.
 //!
-//! The fleet owns a name if the name's TXT *ownership record* identifies the fleet. A *round* is one pass of the
-//! publisher's control loop.
+//! Each managed name has an *ownership record*: a TXT record that identifies the owning fleet and its leader. A *round*
+//! is one pass of the publisher's control loop.
 
 use std::collections::BTreeSet;
 
@@ -75,8 +75,8 @@ impl Publisher {
         Ok(plans)
     }
 
-    /// Takes over a name with existing records by creating its ownership record, in every zone where the spec has the
-    /// name. The next round replaces the records.
+    /// Takes over a name that already has records, by creating its ownership record. Applies to every zone in which the
+    /// spec publishes the name. The next round replaces the existing records.
     ///
     /// # Errors
     /// Fails if the name is not in the spec, belongs to another fleet, or has records that hafleet never modifies.
@@ -107,11 +107,12 @@ impl Publisher {
         }
     }
 
-    /// Takes ownership of the spec's names that belong to a *predecessor*: a fleet with the same name but another root
-    /// CA. Returns these names. The next round replaces their records, and the predecessor can no longer write them.
+    /// Takes over the spec's names from a *predecessor*, which is a fleet with the same fleet name but another root CA.
+    /// Returns the DNS names that were taken over. The next round replaces their records, and the predecessor can no
+    /// longer write them.
     ///
     /// # Errors
-    /// Fails if a zone is inaccessible, after taking over the names in the other zones.
+    /// Fails if a zone is inaccessible. The names in the other zones are still taken over.
     pub async fn take_over(
         &mut self,
         input: &PublicationInput,
@@ -139,11 +140,11 @@ impl Publisher {
         }
     }
 
-    /// Deletes the records and ownership records of `names`, or of all the fleet's names in the spec's zones if `names`
-    /// is empty. Returns the released names.
+    /// Deletes the records and ownership records of `names`, and returns the released names. If `names` is empty,
+    /// releases every name that the fleet owns in the spec's zones.
     ///
-    /// This publisher skips the released names until they are adopted. Only this publisher remembers the release, so
-    /// the next leader publishes the names again if they are still in the spec.
+    /// This publisher skips the released names until they are adopted. The release is not replicated, so the next
+    /// leader publishes the names again if they are still in the spec.
     ///
     /// # Errors
     /// Stops at the first name that cannot be released. Earlier names remain released.
@@ -165,7 +166,6 @@ impl Publisher {
     }
 }
 
-/// Returns whether `name` is the main name or an alias of `spec_name`.
 fn is_name_or_alias(spec_name: &PublishedName, name: &str) -> bool {
     let mut aliases = spec_name.aliases.iter();
     normalize_name(&spec_name.name) == name
@@ -192,7 +192,7 @@ fn check_adoptable(
 }
 
 impl ZoneReconciler {
-    /// Returns the spec's zone settings for `name`, as of the last decision. They determine the provider client to use.
+    /// Returns the spec's zone for `name`, as of the last decision. Callers use it to select the provider client.
     fn spec_zone_of(&self, name: &str) -> Option<SpecZone> {
         let mut decisions = self.decisions.names.iter();
         decisions
@@ -271,7 +271,7 @@ impl ZoneReconciler {
                 continue;
             };
             let current = plan::current_records(&name, &records);
-            // The predecessor's ownership is not continued, so the sequence restarts at 1.
+            // Pass `None` as the previous ownership record, so that the new record's sequence number restarts at 1.
             let ownership = self.next_ownership(None, claimant);
             let batch = plan::with_fence(&name, &current, Vec::new(), &ownership).changes;
             let client = self.clients.for_zone(&SpecZone::of(spec_name));
@@ -281,8 +281,7 @@ impl ZoneReconciler {
         Ok(())
     }
 
-    /// Releases the fleet's names in this zone that are in `requested`, or all of them if `requested` is empty. Returns
-    /// the released names.
+    /// Like [`Publisher::release`], but for this zone only.
     async fn release(
         &mut self,
         input: &PublicationInput,

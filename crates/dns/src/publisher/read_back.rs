@@ -1,10 +1,9 @@
 //! Schedules and performs *read-backs*, which read the fleet's DNS names from the provider again.
 //!
-//! A read-back follows each change, and repeats while a member is unreachable. Status output shows the result of that
-//! read, rather than what the leader believes it wrote.
+//! A read-back follows each change, so that status output shows the provider's actual records.
 //!
-//! An unreachable member may be a second leader across a partition, so the repeated reads detect its writes early. The
-//! fleet is called *degraded* during that time.
+//! Read-backs also repeat while the fleet is *degraded*, which means that a member is unreachable. That member may be a
+//! second leader on the other side of a partition, and the repeated reads detect its writes early.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
@@ -17,7 +16,7 @@ use crate::fence::Ownership;
 use crate::provider::ProviderError;
 use crate::record::RecordSet;
 
-/// How often the fleet's names are read while a member is unreachable, and may therefore act as a second leader.
+/// The minimum interval between periodic read-backs.
 const DEGRADED_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The number of record sets that Route 53 returns per request.
@@ -37,7 +36,7 @@ impl ZoneReconciler {
     /// Returns the time of the next read-back, or `None` if the periodic read of the whole zone is sufficient.
     pub(super) fn next_read_back_at(&self, input: &PublicationInput) -> Option<Instant> {
         let last_read = self.last_read.as_ref()?;
-        // After a write, read back immediately, unless further writes are pending: those are more urgent.
+        // After a write, read back immediately. If more writes are pending, wait, because writes are more urgent.
         if last_read.is_outdated {
             return Some(if self.is_unfinished {
                 last_read.at + DEGRADED_INTERVAL
@@ -46,11 +45,10 @@ impl ZoneReconciler {
             });
         }
 
-        // `degraded_since` is set while a member is unreachable. Even the first read waits a full interval, so that it
-        // does not delay removing that member from DNS.
+        // When a member becomes unreachable, wait a full interval before the first read-back. An immediate read would
+        // delay that member's removal from DNS.
         let interval_start = self.degraded_since?.max(last_read.at);
-        // Wait twice as long as the rate limit requires, so that read-backs of all zones use at most half of the
-        // budget.
+        // The read-backs of all zones may use at most half of the API rate limit, hence the factor of 2 below.
         let records = input.publication.records.iter();
         let zones: BTreeSet<_> = records.map(|record| &record.zone).collect();
         let requests_per_zone = self
@@ -77,11 +75,10 @@ impl ZoneReconciler {
         let started = Instant::now();
         let mut fresh = self.provider().records_at(&names).await?.sets;
         fresh.retain(|set| names.contains(&set.key.name));
-        // Pages may overlap.
+        // The provider's result pages may overlap, so remove duplicates.
         fresh.sort();
         fresh.dedup_by(|left, right| left.key == right.key);
 
-        // Replace the cached sets of these names, and keep the rest of the cached zone.
         records.retain(|set| !names.contains(&set.key.name));
         records.extend(fresh);
         self.record_read(records, started);
@@ -92,7 +89,7 @@ impl ZoneReconciler {
         self.records.as_ref().map_or(0, Vec::len) / PAGE_SIZE + 1
     }
 
-    /// Returns the cost of reading only the fleet's names: each name, its ownership record, and the zone apex.
+    /// Counts two requests per name (its records and its ownership record), plus one for the zone apex.
     fn requests_to_read_names(&self) -> usize {
         self.name_states.len() * 2 + 1
     }

@@ -1,5 +1,7 @@
-//! The control loop of one DNS zone. Each *round* reads the zone, decides and writes. A name's *ownership record*
-//! identifies the leader that last wrote the name. Renewing that record extends the leader's *lease* on the name.
+//! The control loop of one DNS zone. Each *round* reads the zone, decides what to change, and writes the changes.
+//!
+//! A name's *ownership record* is a TXT record that identifies the leader that last wrote the name. That leader holds a
+//! *lease* on the name, and renews the lease by rewriting the ownership record.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,17 +25,16 @@ use crate::plan;
 use crate::provider::{ChangeId, ChangeStatus, Provider, ProviderError};
 use crate::record::RecordSet;
 
-/// The interval between full reads of a zone, chosen so that drift is detected within a minute.
+/// The interval between full reads of a zone, chosen so that external changes are detected within a minute.
 const FULL_READ_INTERVAL: Duration = Duration::from_secs(55);
 
-/// The minimum delay until a zone's next round, which is also the delay after an unfinished round.
+/// The minimum delay between two rounds of a zone. A round that leaves changes pending is repeated after this delay.
 const MIN_ROUND_DELAY: Duration = Duration::from_millis(500);
 
 /// The maximum number of decide-and-write passes per round. After a rejected batch, removals and other changes need
 /// separate passes.
 const MAX_PASSES: usize = 4;
 
-/// Reconciles the fleet's records and health checks in one zone.
 pub(super) struct ZoneReconciler {
     pub(super) clients: ZoneClients,
     /// The record sets from the last read, with this leader's later writes applied. `None` while the zone's state is
@@ -45,7 +46,7 @@ pub(super) struct ZoneReconciler {
     pub(super) last_read: Option<LastRead>,
     /// The time since which at least one member has been unreachable, or `None` if all members are reachable.
     pub(super) degraded_since: Option<Instant>,
-    /// The time left on another leader's longest lease in any of the fleet's zones. Set only without a quorum.
+    /// The longest remaining lease that another leader holds in any zone. Set only if this leader has no quorum.
     pub(super) rival_lease: Option<Duration>,
     pub(super) name_states: BTreeMap<String, NameState>,
     /// Names whose records an operator has deleted (*released*). They are not published again until they are adopted.
@@ -55,7 +56,7 @@ pub(super) struct ZoneReconciler {
     pub(super) decisions: Decisions,
     /// The provider identities (credentials) whose writes succeeded in this round.
     pub(super) authorized_identities: BTreeSet<String>,
-    /// Whether changes remain because of a concurrent writer, a rejected batch or the time limit.
+    /// Whether the round left changes pending, because of a concurrent writer, a rejected batch or a time limit.
     pub(super) is_unfinished: bool,
     pub(super) checks: CheckReconciler,
     rng: StdRng,
@@ -84,8 +85,8 @@ impl ZoneReconciler {
 
     /// Runs one round unless the zone is backing off. An error starts a backoff and is stored in `retry`.
     ///
-    /// `spec_names` are the names that the spec publishes in this zone. The list may be incomplete until
-    /// the IDs of all zones are known (`all_zones_resolved`), so unlisted names are not deleted before then.
+    /// `spec_names` are the names that the spec publishes in this zone. Names that are missing from the list are
+    /// deleted only if `all_zones_resolved` is true, because the list may be incomplete while a zone's ID is unknown.
     pub(super) async fn run_round(
         &mut self,
         input: &PublicationInput,
@@ -127,7 +128,7 @@ impl ZoneReconciler {
             .iter()
             .filter_map(|decision| match decision.lease {
                 Lease::Wait(remaining) => Some(remaining),
-                // A leader of the same or a higher term wrote last, so assume that its whole lease remains.
+                // The last writer has the same or a higher term. Assume that its full lease remains.
                 Lease::Tied { .. } | Lease::Superseded { .. } => {
                     Some(input.publication.lease_ttl.duration())
                 }
@@ -165,7 +166,6 @@ impl ZoneReconciler {
         self.retry.record_failure(error, jitter);
     }
 
-    /// Returns a random number from 0 to 1.
     pub(super) fn jitter(&mut self) -> f64 {
         self.rng.random_range(0.0..1.0)
     }
@@ -174,7 +174,6 @@ impl ZoneReconciler {
         self.rng.next_u64()
     }
 
-    /// Reads the zone if necessary, writes the pending changes, and starts syncing the health checks.
     async fn reconcile(
         &mut self,
         input: &PublicationInput,
@@ -191,7 +190,7 @@ impl ZoneReconciler {
             self.read().await?;
         }
         self.decide(input, spec_names, all_zones_resolved);
-        // The cached ownership record of another writer may be stale, so read the zone before replacing that record.
+        // Before replacing another writer's ownership record, read the zone, because the cached copy may be stale.
         if !is_read_due && self.depends_on_other_writer() {
             self.read().await?;
             self.decide(input, spec_names, all_zones_resolved);
@@ -203,7 +202,6 @@ impl ZoneReconciler {
         }
         self.checks.detect_inherited_checks(&self.decisions);
 
-        // Write until no name has a pending action.
         for _ in 0..MAX_PASSES {
             let mut pending = self.decisions.names.clone();
             pending.retain(|decision| decision.action != Action::Skip);
@@ -215,7 +213,7 @@ impl ZoneReconciler {
             self.decide(input, spec_names, all_zones_resolved);
         }
 
-        // Re-read the names for the status output (the *read-back*) last, because writes are more urgent.
+        // The *read-back* reads the names again for the status output. It runs last, because writes are more urgent.
         if self
             .next_read_back_at(input)
             .is_some_and(|at| at <= Instant::now())
@@ -232,7 +230,7 @@ impl ZoneReconciler {
         Ok(())
     }
 
-    /// Reads the entire zone, which also resolves writes whose responses were lost.
+    /// Reads the entire zone. If the response to a write was lost, this read shows whether the write was applied.
     pub(super) async fn read(&mut self) -> Result<(), ProviderError> {
         let started = Instant::now();
         let records = self.clients.records().await;
@@ -245,7 +243,7 @@ impl ZoneReconciler {
         Ok(())
     }
 
-    /// Caches the `records` of a read that began at `started`, and confirms the writes that they show as applied.
+    /// Caches the result of a read that began at `started`. Confirms any unacknowledged writes that `records` contain.
     pub(super) fn record_read(&mut self, records: Vec<RecordSet>, started: Instant) {
         for (name, state) in &mut self.name_states {
             let current = plan::current_records(name, &records);
@@ -296,7 +294,6 @@ impl ZoneReconciler {
         .decide();
 
         self.update_name_states(&decisions);
-        // If the provider has denied a name's credentials, show that in the status.
         for decision in &mut decisions.names {
             if let Some(spec_zone) = &decision.spec_zone {
                 let client = self.clients.for_zone(spec_zone);
@@ -320,7 +317,7 @@ impl ZoneReconciler {
             let is_new = !self.name_states.contains_key(&decision.name);
             let state = self.name_states.entry(decision.name.clone()).or_default();
             if is_new {
-                // Start timing the lease. A new state has no writes to confirm, so the result is ignored.
+                // Start timing the lease. The return value is irrelevant, because a new state has no writes to confirm.
                 state.observe_and_confirm_write(decision.current.ownership.as_ref(), read_at);
             }
             // Nothing is left to write or retry, so the name may share a batch with other names again.
@@ -330,7 +327,6 @@ impl ZoneReconciler {
         }
     }
 
-    /// Returns whether the cached records are missing or stale, or another leader's lease may have expired.
     fn is_read_due(&self, input: &PublicationInput) -> bool {
         self.records.is_none()
             || self
@@ -353,19 +349,19 @@ impl ZoneReconciler {
         });
         let read_at = self.full_read_at?;
         let mut expiries = expiries.peekable();
-        // Read more often while waiting for a lease. The lease is timed from the read that first shows the holder's
-        // last write, so a late read prolongs the wait.
+        // Read more often while waiting for another leader's lease to expire. The lease timer starts only when a read
+        // shows that leader's last write, so infrequent reads would prolong the wait.
         let is_waiting_for_lease = expiries.peek().is_some();
         let interval = match is_waiting_for_lease {
             true => FULL_READ_INTERVAL.min(lease_ttl / 4),
             false => FULL_READ_INTERVAL,
         };
-        // Ignore expiries before the last read: that read has already checked them, so reading again would not help.
+        // An expiry before the last read needs no further read, because the last read has already checked that lease.
         let expiries = expiries.filter(|at| *at > read_at);
         expiries.chain([read_at + interval]).min()
     }
 
-    /// Returns whether a pending write would replace an ownership record other than this leader's last write.
+    /// Returns whether a pending write affects a name whose ownership record is not from this leader's last write.
     fn depends_on_other_writer(&self) -> bool {
         self.decisions.names.iter().any(|decision| {
             let state = self.name_states.get(&decision.name);
@@ -375,7 +371,6 @@ impl ZoneReconciler {
         })
     }
 
-    /// Returns the time at which this zone needs its next round.
     pub(super) fn next_round_at(&self, input: &PublicationInput) -> Instant {
         let now = Instant::now();
         if let Some((retry_at, _)) = self.retry.last_failure().filter(|(at, _)| *at > now) {
@@ -385,7 +380,6 @@ impl ZoneReconciler {
             return now + MIN_ROUND_DELAY;
         }
 
-        // Otherwise, wake for the earliest lease renewal, read or poll.
         let renew_after = renewal_interval(input.publication.lease_ttl.duration());
         let held_names = self
             .decisions

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use crate::provider::ProviderError;
 
-/// The delay after the first error. It is short even after a denial, because reloaded credentials may succeed.
+/// The delay after the first error. It is short even for "access denied", because a retry may use new credentials.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
@@ -30,8 +30,8 @@ impl Default for RetryState {
 }
 
 impl RetryState {
-    /// Schedules the next retry. `jitter`, from 0 to 1, scales the delay to between 50% and 100% of the backoff, so
-    /// that leaders and zones do not retry simultaneously.
+    /// Schedules the next retry. `jitter` is a random number from 0 to 1, and scales the delay to 50-100% of the
+    /// backoff. This stops different leaders and zones from retrying simultaneously.
     pub(super) fn record_failure(&mut self, error: &ProviderError, jitter: f64) {
         let delay = with_jitter(self.backoff.next_delay(), jitter);
         self.pending = Some((Instant::now() + delay, error.clone()));

@@ -22,7 +22,7 @@ use crate::record::{RecordSet, normalize_name};
 pub struct RoundReport {
     /// The status of the spec's names and aliases, and of names that are being released (deleted from the zone).
     pub names: Vec<NameStatus>,
-    /// The competing leader with the highest term, if any. This node must then step down or claim a higher term.
+    /// The competing leader with the highest term. If there is one, this node must step down or claim a higher term.
     pub rival: Option<Rival>,
     /// Errors that affect an entire zone, keyed by the zone's name in the spec. If every zone reports
     /// [`ProviderError::Denied`], this leader cannot publish, but another node might.
@@ -31,7 +31,7 @@ pub struct RoundReport {
     pub next_round_in: Duration,
 }
 
-/// Another leader whose ownership record blocks this leader's writes.
+/// Another leader that has written one of the fleet's names, and thereby blocks this leader's writes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rival {
     /// The rival's term, which may equal this leader's.
@@ -48,20 +48,19 @@ pub struct NameStatus {
     pub desired: Vec<RecordSet>,
     /// The record sets that were last read from the provider.
     pub published: Vec<RecordSet>,
-    /// The time of that read, or `None` if the zone has not been read yet.
+    /// The time at which `published` was read, or `None` if the zone has not been read yet.
     pub read_at: Option<SystemTime>,
     /// The nodes that are published with a non-zero weight. Empty for aliases.
     pub nodes: BTreeSet<NodeId>,
     /// This leader's last change to the records.
     pub last_change: Option<LastChange>,
-    /// The name's ownership record: a TXT record with the ID and term of the leader that holds the lease on the name.
+    /// The name's *ownership record*: a TXT record with the ID and term of the last leader to write the name.
     pub holder: Option<Ownership>,
-    /// The reasons why changes are held back. If empty, the records are as desired or will be after the next write.
+    /// The reasons why changes are blocked. If empty, the records are up to date or the next write will update them.
     pub held_back: Vec<String>,
 }
 
 impl NameStatus {
-    /// Returns whether the records that were last read are the desired ones.
     pub fn is_in_sync(&self) -> bool {
         are_same_sets(&self.desired, &self.published)
     }
@@ -72,11 +71,11 @@ impl NameStatus {
 pub struct LastChange {
     /// The time at which the provider accepted the change.
     pub at: SystemTime,
-    /// The time at which the change was found to have reached all name servers.
+    /// The time at which a poll showed that the change had reached all name servers.
     pub in_sync_at: Option<SystemTime>,
 }
 
-/// The changes that a round would make at a name.
+/// The changes that a round would make to one name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NamePlan {
     /// The provider's ID of the zone.
@@ -84,7 +83,7 @@ pub struct NamePlan {
     pub name: String,
     /// The record changes, excluding the ownership record.
     pub changes: Vec<Change>,
-    /// The reasons why other changes are held back.
+    /// The reasons why further changes are blocked.
     pub held_back: Vec<String>,
 }
 
@@ -122,7 +121,7 @@ impl Publisher {
                 .collect();
             statuses.extend(placeholders);
             for mut status in statuses {
-                // A failure of the zone holds back all of its names, unlike a failure of one client.
+                // A zone failure blocks every name in the zone. A client failure does not, so it is not added here.
                 status
                     .held_back
                     .extend(zone_failure.map(ToString::to_string));
@@ -177,7 +176,6 @@ impl Publisher {
     }
 }
 
-/// Returns the status of a name whose zone has not been read yet.
 fn unread_status(zone: &str, published: &PublishedName) -> NameStatus {
     NameStatus {
         zone: zone.to_owned(),
@@ -215,7 +213,7 @@ impl ZoneReconciler {
         self.decisions.names.iter().map(to_status).collect()
     }
 
-    /// Returns the leader with the highest term among those that block this leader.
+    /// Returns the rival with the highest term in this zone.
     fn rival(&self) -> Option<Rival> {
         let rivals = self.decisions.names.iter().filter_map(|decision| {
             let (term, leader) = match (&decision.lease, &decision.current.ownership) {

@@ -1,11 +1,11 @@
 //! Sends batches of DNS changes, and finds the DNS name that causes a batch to be rejected.
 //!
-//! Every change is *fenced*: its batch also replaces the name's *ownership record*, which identifies the last writer,
-//! and fails if another leader wrote first.
+//! Each name has an *ownership record*, a TXT record that identifies the name's last writer. Every change is *fenced*:
+//! its batch also does a compare-and-swap on the ownership record, so the batch fails if another leader wrote first.
 //!
-//! Names share batches until the provider rejects a batch. The names in that batch are then *isolated*. Their
-//! *removals*, the changes that only unpublish nodes, are sent first in one batch. Each other change is sent in a batch
-//! of its own. A rejected batch is not stored for a retry: the reconciler plans again from the current records.
+//! A *removal* is a change that only unpublishes nodes. Normally, many names share a batch. If the provider rejects a
+//! batch, its names are *isolated*: their removals are sent first in one shared batch, and their other changes are sent
+//! one name at a time. A rejected batch is never resent as it is. The reconciler plans again from the current records.
 
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
@@ -30,15 +30,15 @@ const REJECTED_RETRY_DELAY: Duration = Duration::from_secs(300);
 /// The delay before a rejected removal is retried. It is shorter, because a removal cannot contain an invalid value.
 const REJECTED_REMOVAL_RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// The time limit for sending names one by one. The remaining names wait for the next round, whose input may show that
-/// another node has failed meanwhile.
+/// The time limit for sending one batch per name. The remaining names are postponed, so that they cannot hold up the
+/// removal of a node that fails in the meantime.
 const ISOLATED_WRITES_TIME_LIMIT: Duration = Duration::from_secs(1);
 
 /// The fenced changes for one name, with a nonce that is unique to this attempt.
 struct Attempt {
     decision: Decision,
     fenced: NameChanges,
-    /// The ownership after the write, or `None` if the write *releases* the name by deleting its records.
+    /// The new ownership record, or `None` if the write *releases* the name by deleting its records.
     next_ownership: Option<Ownership>,
 }
 
@@ -55,8 +55,8 @@ enum NextStep {
 }
 
 impl ZoneReconciler {
-    /// Executes `decisions`, each through the client that the spec configures for its name. Clients are told apart by
-    /// their *identity*, the key that authorises their changes.
+    /// Executes `decisions`, using the client that the spec configures for each name. A client's *identity* is the name
+    /// of the key that authorises its changes.
     pub(super) async fn write(
         &mut self,
         input: &PublicationInput,
@@ -99,7 +99,7 @@ impl ZoneReconciler {
         Ok(())
     }
 
-    /// Sends `decisions` through one client. Stops early and sets `is_unfinished` if the rest must be planned again.
+    /// Sends `decisions` through one client. Sets `is_unfinished` if it stops before sending all of them.
     async fn write_with(
         &mut self,
         provider: &dyn Provider,
@@ -130,7 +130,7 @@ impl ZoneReconciler {
                     denied.push((attempt.decision.clone(), error));
                     NextStep::SendNextBatch
                 }
-                // It is unknown which of the batch's names was denied, so isolate them all.
+                // The error does not show which name was denied, so isolate every name in the batch.
                 (Err(ProviderError::Denied { .. }), _) => {
                     self.isolate(&batch);
                     NextStep::Replan
@@ -144,7 +144,7 @@ impl ZoneReconciler {
         }
 
         for (decision, error) in denied {
-            // If the client wrote nothing in this round, the denial concerns the whole zone rather than one name.
+            // If none of this client's writes succeeded in this round, assume that the whole zone is denied.
             if !self.authorized_identities.contains(provider.identity()) {
                 return Err(error);
             }
@@ -269,8 +269,8 @@ impl ZoneReconciler {
         applied.len()
     }
 
-    /// Records a successful write to one name. Returns whether it changed more than the ownership record. `id` is
-    /// `None` if the provider's response was lost.
+    /// Records a successful write to one name. Returns whether the write changed more than the ownership record.
+    /// `id` is `None` if the provider's response was lost.
     fn record_applied(
         &mut self,
         attempt: &Attempt,
@@ -325,8 +325,8 @@ impl ZoneReconciler {
         if is_ownership_only {
             state.suspend_ownership_writes(until);
         }
-        // A removal or ownership-only write is retried unchanged and may fail again, so keep it in a separate batch.
-        // Other rejected changes are omitted from the name's writes until the retry, so the name can share batches.
+        // The name's next removal or ownership-only write may fail like this one, so it gets a separate batch.
+        // Any other rejected change is left out of the name's writes until the retry. Those writes can share a batch.
         state.isolation = if is_ownership_only || decision.is_removal() {
             Isolation::SeparateBatch
         } else {
@@ -335,8 +335,7 @@ impl ZoneReconciler {
         state.record_rejection(rejected_sets, reason, until);
     }
 
-    /// Returns the batches to send, in order, using as few as the provider's limits and the names' isolation levels
-    /// allow.
+    /// Packs `decisions` into as few batches as possible, and returns the batches in the order to send them.
     fn build_batches(
         &mut self,
         provider: &dyn Provider,
@@ -346,7 +345,7 @@ impl ZoneReconciler {
         let (max_changes, max_characters) = (provider.max_changes(), provider.max_characters());
         let mut attempts = Vec::new();
         for mut decision in decisions {
-            // Removals are independent of each other, so those that do not fit in one batch can wait.
+            // Removals are independent of each other. If they do not all fit in one batch, the rest can be sent later.
             if let Action::Write {
                 changes,
                 is_removal: true,
@@ -363,7 +362,6 @@ impl ZoneReconciler {
             changes.any(|change| matches!(change.record().data, RecordData::Alias { .. }))
         });
 
-        // Group the names by which other names they may share a batch with.
         let (mut removals, mut shared, mut isolated) = (Vec::new(), Vec::new(), Vec::new());
         for attempt in attempts {
             let state = self.name_states.get(&attempt.decision.name);
@@ -391,8 +389,8 @@ impl ZoneReconciler {
         ordered
     }
 
-    /// Adds the swap of the ownership record to a decision's changes. Returns `None` if there is nothing to do, or if
-    /// records that the fleet does not own prevent the release of the name.
+    /// Adds the compare-and-swap of the ownership record to a decision's changes. Returns `None` for `Action::Skip`,
+    /// and for a release that is blocked by records that the fleet does not own.
     fn prepare_attempt(&mut self, decision: Decision, claimant: &Claimant) -> Option<Attempt> {
         let Decision { name, current, .. } = &decision;
         let (fenced, next) = match &decision.action {
@@ -414,7 +412,7 @@ impl ZoneReconciler {
         })
     }
 
-    /// Returns the ownership that replaces `current`, with a fresh nonce and the fingerprint of the first root CA.
+    /// Returns the ownership record that replaces `current`.
     pub(super) fn next_ownership(
         &mut self,
         current: Option<&Ownership>,

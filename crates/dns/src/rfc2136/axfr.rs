@@ -82,8 +82,8 @@ impl Transfer {
     }
 }
 
-/// Converts record data to a type and a value, or `None` for SOA. Types that hafleet never writes get an empty value,
-/// because only their existence matters.
+/// Converts record data to a type and a value. Returns `None` for SOA records. For a type that hafleet never writes,
+/// the value is empty, because hafleet only needs to know that the record exists.
 pub(super) fn convert_rdata(data: &RData) -> Option<(RecordType, String)> {
     Some(match data {
         RData::A(address) => (RecordType::A, address.to_string()),

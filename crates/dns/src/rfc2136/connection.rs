@@ -69,8 +69,8 @@ impl Connection {
         if response.id != self.id {
             return Err(ConnectionError::IdMismatch);
         }
-        // A server that rejects the signature cannot always sign its error response (RFC 8945 section 5.3.2). Accepting
-        // the response unverified is safe, because it only fails this request.
+        // A server that rejects the request's signature cannot always sign its `NOTAUTH` response (RFC 8945 section
+        // 5.3.2). Skipping verification is safe here, because a forged `NOTAUTH` can only make this request fail.
         if let Some(verifier) = &mut self.verifier
             && response.response_code != ResponseCode::NotAuth
         {
@@ -104,14 +104,14 @@ pub enum KeyError {
     Name(String),
     #[error("unsupported algorithm {0:?}; use hmac-sha256, hmac-sha384 or hmac-sha512")]
     Algorithm(String),
-    /// The secret is not valid base64. The error contains the key name, never the secret.
+    /// Contains the key name, never the secret.
     #[error("the secret of the key {0} is not valid base64")]
     Secret(String),
 }
 
 impl UpdateKey {
-    /// Creates a key from its name on the server, its algorithm (`hmac-sha256`, `hmac-sha384` or `hmac-sha512`) and its
-    /// base64 secret, as written by `tsig-keygen` and `keymgr -t`.
+    /// Creates a key from the values that `tsig-keygen` and `keymgr -t` print. `algorithm` is `hmac-sha256`,
+    /// `hmac-sha384` or `hmac-sha512`, and `secret` is in base64.
     ///
     /// # Errors
     /// Fails if any argument is invalid.

@@ -1,9 +1,9 @@
 //! The provider for name servers that support dynamic updates (RFC 2136) and zone transfers (RFC 5936), with TSIG
 //! authentication (RFC 8945).
 //!
-//! The zone is read with a transfer, which also finds names that are no longer in the spec. Each update is a
-//! compare-and-swap, which stops a replaced leader from writing (see `fence`): the server checks the update's
-//! prerequisites and applies it atomically (RFC 2136 section 3.7). All messages use TCP.
+//! The provider reads the whole zone with a zone transfer, so it also finds names that are no longer in the spec. The
+//! server checks an update's prerequisites and applies the update atomically (RFC 2136 section 3.7). Each update is
+//! therefore a compare-and-swap, which stops a replaced leader from writing (see `fence`). All messages use TCP.
 
 mod axfr;
 mod connection;
@@ -28,14 +28,14 @@ pub use connection::{KeyError, UpdateKey};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The maximum number of changes per update. With typical names and values, this fills half of a 64 KiB message (RFC
-/// 1035 section 4.2.2).
+/// The maximum number of changes per update. With typical names and values, this many changes fill half of the largest
+/// DNS message, which is 64 KiB (RFC 1035 section 4.2.2).
 const MAX_CHANGES: usize = 800;
 
 /// The maximum total length of an update's values.
 const MAX_CHARACTERS: usize = 24_000;
 
-/// The maximum number of addresses per family, chosen so that one update can replace all of them.
+/// The maximum number of addresses in one A or AAAA set, chosen so that one update can replace all of them.
 const MAX_ADDRESSES: usize = 250;
 
 const NO_KEY_HINT: &str = "the server requires a TSIG key; set `key` in `provider`";
@@ -96,13 +96,12 @@ impl NameServer {
         }
     }
 
-    /// Converts an error response code (RFC 2136 section 2.2). After `SERVFAIL` or an unexpected code, the update may
-    /// have been applied. After any other code, it has not.
+    /// Converts the response code to an error (RFC 2136 section 2.2). After `SERVFAIL` or an unexpected code, the
+    /// update may have been applied. All other codes mean that it was not applied.
     fn response_error(&self, response: &Message) -> ProviderError {
         use ResponseCode as C;
         let what = self.id.clone();
         let code = response.response_code;
-        // The reason is the bare response code, unless `with_code` puts a likely cause before it.
         let reason = format!("{code} ({})", u16::from(code));
         let with_code = |cause: String| format!("{cause} ({reason})");
         match code {
@@ -148,7 +147,7 @@ impl NameServer {
                 ),
             },
             C::ServFail => ProviderError::ServerError { what, reason },
-            // `Unreachable` stands for any response that leaves the outcome unknown.
+            // The server did respond, but `Unreachable` is the general error for an unknown outcome.
             _ => ProviderError::Unreachable { what, reason },
         }
     }
@@ -220,7 +219,7 @@ impl Provider for NameServer {
             let response = connection.receive().await;
             let response = response.map_err(|error| self.unreachable_error(error.to_string()))?;
             match response.response_code {
-                // DNS has no change IDs, and `status` ignores this one, so the message ID suffices.
+                // DNS has no change IDs. The message ID serves as a placeholder, which `status` ignores.
                 ResponseCode::NoError => Ok(ChangeId(response.id.to_string())),
                 _ => Err(self.response_error(&response)),
             }
@@ -228,7 +227,7 @@ impl Provider for NameServer {
         .await
     }
 
-    /// Always reports `InSync`: the primary applies a change before it responds, and secondaries are not awaited.
+    /// Always reports `InSync`. The primary applies a change before it responds, and secondary servers are not checked.
     async fn status(&self, _: &ChangeId) -> Result<ChangeStatus, ProviderError> {
         Ok(ChangeStatus::InSync)
     }

@@ -1,7 +1,7 @@
 //! Encodes a batch of changes as one dynamic update.
 //!
-//! The preconditions of each change become prerequisites (RFC 2136 section 2.4), because a server silently ignores
-//! conflicting updates, such as a CNAME at a name that has other records (section 3.4.2.2).
+//! A server silently ignores a conflicting update, such as a CNAME at a name that has other records (RFC 2136 section
+//! 3.4.2.2). To get an error instead, each change states the records that it expects as *prerequisites* (section 2.4).
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -17,7 +17,7 @@ use crate::record::{RecordData, RecordSet, RecordType};
 /// The maximum length of one string in a TXT record, in bytes (RFC 1035 section 3.3.14).
 const MAX_TXT_STRING_LEN: usize = 255;
 
-/// Builds the update message, or describes the change that cannot be encoded.
+/// Builds the update message. An error describes the first change that cannot be encoded.
 pub(super) fn build_update(zone: &Name, batch: &[Change]) -> Result<Message, String> {
     // An update names its zone in the form of an SOA query (RFC 2136 section 2.3).
     let mut query = Query::new();
@@ -40,8 +40,8 @@ pub(super) fn build_update(zone: &Name, batch: &[Change]) -> Result<Message, Str
         let records = wire_records(&name, set)?;
         match change {
             Change::Delete(_) => {
-                // As prerequisites with a TTL of 0, the records require that the set exists with exactly these values
-                // (RFC 2136 section 2.4.2).
+                // Require that the set exists with exactly these values. Such a prerequisite lists the set's records
+                // with a TTL of 0 (RFC 2136 section 2.4.2).
                 message.add_pre_requisites(records.into_iter().map(|mut record| {
                     record.ttl = 0;
                     record
@@ -50,7 +50,7 @@ pub(super) fn build_update(zone: &Name, batch: &[Change]) -> Result<Message, Str
             }
             Change::Create(_) => {
                 for (absent_type, record_type) in conflicting_types(set, wire_type) {
-                    // Prerequisites are checked before any update, so exempt the sets that this batch deletes.
+                    // The server checks prerequisites first, when the sets that this batch deletes still exist.
                     if !deleted.contains(&(&set.key.name, &record_type)) {
                         message.add_pre_requisite(require_absent(&name, absent_type));
                     }
@@ -66,8 +66,8 @@ pub(super) fn build_update(zone: &Name, batch: &[Change]) -> Result<Message, Str
     Ok(message)
 }
 
-/// Returns the types that must be absent before `set` is created: its own type, and those that cannot coexist with it
-/// (RFC 1034 section 3.6.2). Each pair is one type, in hickory's representation and in this crate's.
+/// Returns the record types that must be absent before `set` is created: the set's own type, and the types that cannot
+/// coexist with it (RFC 1034 section 3.6.2). Each type is returned both as hickory's enum and as this crate's enum.
 fn conflicting_types(set: &RecordSet, own_type: WireType) -> Vec<(WireType, RecordType)> {
     let mut types = vec![(own_type, set.key.record_type.clone())];
     types.extend(match set.key.record_type {
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn swap_requires_the_old_record() {
+    fn replacing_a_set_has_the_old_value_as_a_prerequisite() {
         let txt = |value: &str| {
             RecordSet::simple("x.test", RecordType::Txt, 60, [format!("\"{value}\"")])
         };

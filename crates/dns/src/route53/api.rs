@@ -14,10 +14,11 @@ use super::Route53Settings;
 use crate::budget::Budget;
 use crate::provider::ProviderError;
 
-/// The default region. Its endpoint serves the whole `aws` partition (AWS General Reference, "Amazon Route 53 endpoints").
+/// The Route 53 endpoint in this region serves the entire `aws` partition (AWS General Reference, "Amazon Route 53
+/// endpoints").
 const DEFAULT_REGION: &str = "us-east-1";
 
-/// The API client for one zone, with its request budget.
+/// The API client for one zone. `budget` limits its request rate.
 #[derive(Debug, Clone)]
 pub(super) struct ApiClient {
     pub(super) settings: Route53Settings,
@@ -28,12 +29,12 @@ pub(super) struct ApiClient {
 }
 
 impl ApiClient {
-    /// Returns the SDK client, which is rebuilt after Route 53 has rejected its credentials.
+    /// Returns the SDK client. Rebuilds the client if Route 53 has rejected its credentials.
     pub(super) async fn client(&self) -> Client {
         self.client.get(connect(&self.settings)).await
     }
 
-    /// Sends `request` when the budget allows it. `action` names the request in errors.
+    /// Waits for the rate limiter, then sends `request`. `action` names the request in error messages.
     pub(super) async fn send<T, E>(
         &self,
         action: &str,
@@ -86,7 +87,7 @@ where
 }
 
 /// Refines a generic AWS error with Route 53's error `code` (Amazon Route 53 API Reference, `ChangeResourceRecordSets`,
-/// "Errors"). The generic classification reports every code that it does not know as `Unconfigured`.
+/// "Errors"). `SourceError` knows only generic AWS codes, so errors specific to Route 53 arrive as `Unconfigured`.
 fn classify_error(code: &str, error: SourceError) -> ProviderError {
     match error {
         SourceError::Unconfigured { what, reason } => match code {

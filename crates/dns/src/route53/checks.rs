@@ -1,10 +1,11 @@
 //! Manages Route 53 health checks.
 //!
-//! Each check has a *caller reference*, a unique string that its creator chooses. hafleet encodes the fleet, zone and
-//! check key in the reference, so it recognises its checks without requesting their tags.
+//! Each check has a *caller reference*, a unique string that its creator chooses. hafleet encodes the fleet, the zone
+//! and the `CheckKey` in the reference. It can therefore recognise its own checks without requesting their tags.
 //!
-//! A *calculated* check probes nothing, and is healthy if any of its child checks is. A *sync* is one call of
-//! `ensure_checks`.
+//! A *calculated* check combines other checks, its children. It is healthy if at least one child is healthy.
+//!
+//! A *sync* is one call of `ensure_checks`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,10 +25,9 @@ const PAGE_SIZE: i32 = 1000;
 
 const MAX_TAG_VALUE_CHARS: usize = 256;
 
-/// The approximate number of checks that each sync creates while the rate limit applies.
+/// After a sync reaches the rate limit for creating checks, the next sync waits until it can create about this many.
 ///
-/// A sync that reaches the limit returns the checks that exist, so that records can use them without waiting for the
-/// rest. The next sync is delayed until the limit allows this many creations.
+/// The first sync returns without waiting, so that records can start to use the checks that already exist.
 const CREATIONS_PER_SYNC: u32 = 10;
 
 #[derive(Debug, Clone)]
@@ -38,8 +38,8 @@ pub(super) struct HealthCheckClient {
 }
 
 impl Route53Zone {
-    /// Updates existing checks, creates missing checks as far as the rate limit allows, and returns the IDs of those
-    /// that exist. A rejected check does not block the others.
+    /// Updates outdated checks, and creates missing checks until it reaches the rate limit. Returns the IDs of the
+    /// checks that now exist. If Route 53 rejects one check, the other checks are still processed.
     pub(super) async fn ensure_checks(
         &self,
         fleet: &FleetName,
@@ -57,7 +57,7 @@ impl Route53Zone {
                 }
                 Ok(None) => {}
                 Err(error) => {
-                    // Only one error is reported. A rejection affects a single check, so it replaces no earlier error.
+                    // Only one error can be reported. Prefer an error that affects all checks.
                     if affects_all_checks(&error) || result.error.is_none() {
                         result.error = Some(error);
                     }
@@ -67,8 +67,8 @@ impl Route53Zone {
         Ok(result)
     }
 
-    /// Finds, updates or creates one check and returns its ID, or `None` if the check has to wait for a later sync.
-    /// `result` is the progress of this sync so far. Its `retry_after` is set when the creation limit is reached.
+    /// Finds, updates or creates one check. Returns its ID, or `None` if the check must wait for a later sync.
+    /// `result` holds the progress of the current sync. Sets `result.retry_after` on reaching the creation rate limit.
     async fn ensure_check(
         &self,
         fleet: &FleetName,
@@ -106,7 +106,6 @@ impl Route53Zone {
         {
             return self.update_check(outdated_check, &config).await.map(Some);
         }
-        // Once the creation limit is reached, this sync creates no more checks.
         if result.retry_after.is_some() {
             return Ok(None);
         }
@@ -180,7 +179,7 @@ impl Route53Zone {
         reference_prefix: &str,
         config: HealthCheckConfig,
     ) -> Result<String, ProviderError> {
-        // Route 53 permanently rejects the reference of a deleted check, so add a random suffix.
+        // Route 53 never allows the reference of a deleted check to be reused, so add a random suffix.
         let reference = format!("{reference_prefix}{:016x}", rand::random::<u64>());
         let request = self
             .checks
@@ -257,7 +256,7 @@ impl Route53Zone {
         Ok(existing.id().to_owned())
     }
 
-    /// Builds the Route 53 configuration of `check`. A calculated check gets only those children that are in `ids`.
+    /// Builds the Route 53 configuration of `check`. A calculated check omits children that have no entry in `ids`.
     fn check_config(
         &self,
         check: &DesiredCheck,
@@ -317,7 +316,7 @@ impl Route53Zone {
     }
 }
 
-/// Returns whether `error` would also fail the requests for other checks. Only a rejection concerns a single check.
+/// Returns whether the requests for other checks would fail with the same error.
 fn affects_all_checks(error: &ProviderError) -> bool {
     !matches!(error, ProviderError::Rejected { .. })
 }

@@ -9,8 +9,8 @@ use aws_sdk_route53::types::{
 use crate::provider::Change;
 use crate::record::{RecordData, RecordKey, RecordSet, RecordType, RoutingPolicy, normalize_name};
 
-/// Converts a record set from the API. An alias that points to another zone or ignores its target's health gets
-/// [`RoutingPolicy::Other`], because hafleet never creates such aliases.
+/// Converts a record set from the API. hafleet only creates aliases that point into the same zone and evaluate their
+/// target's health. Any other alias gets [`RoutingPolicy::Other`], so that hafleet never modifies it.
 pub(super) fn from_api_set(set: &ResourceRecordSet, zone: &str) -> RecordSet {
     let record_type = RecordType::from_mnemonic(set.r#type().as_str());
     let (data, is_supported) = match set.alias_target() {
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn unsupported_sets_get_policy_other() {
+    fn unsupported_sets_convert_to_routing_policy_other() {
         let builder = || {
             ResourceRecordSet::builder()
                 .name("\\052.w.test.")

@@ -27,14 +27,14 @@ use checks::HealthCheckClient;
 use zone::Route53Zone;
 
 /// An account can create one health check every two seconds, with a burst of 50 (Amazon Route 53 Developer Guide, "API
-/// request throttling"). Half of the burst is left for other clients.
+/// request throttling"). hafleet uses half of that burst, and leaves the rest for other programs in the account.
 const CHECK_CREATION_INTERVAL: Duration = Duration::from_secs(2);
 const CHECK_CREATION_BURST: u32 = 25;
 
 /// The rate limit for health check requests, which is separate from the budget for record requests.
 const CHECK_REQUESTS_PER_SECOND: u16 = 2;
 
-/// Settings of the Route 53 client. By default the SDK finds its own configuration, as for EC2.
+/// Settings of the Route 53 client. For each `None` field, the AWS SDK uses its standard configuration sources.
 #[derive(Debug, Clone)]
 pub struct Route53Settings {
     pub timeout: Duration,
@@ -43,7 +43,7 @@ pub struct Route53Settings {
     /// The region that selects the AWS partition and the credential endpoints. Overrides the environment, the profile
     /// and the instance metadata.
     pub region: Option<String>,
-    /// An access key that overrides the SDK's credential chain.
+    /// An access key to use instead of the SDK's credential chain.
     pub key: Option<StaticKey>,
     /// The number of record sets per page, from 1 to 300 (Amazon Route 53 API Reference, `ListResourceRecordSets`,
     /// `MaxItems`).

@@ -20,13 +20,12 @@ const MAX_CHARACTERS_PER_BATCH: usize = 32_000;
 #[derive(Debug, Clone)]
 pub struct Route53Zone {
     api: ApiClient,
-    /// The client for Route 53 health checks.
     pub(super) checks: HealthCheckClient,
     pub(super) id: String,
     page_size: u16,
 }
 
-/// The position at which a page of record sets starts. The default is the start of the zone, which is its apex.
+/// The position at which a page of record sets starts. The default selects the first page, which starts at the apex.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct PageCursor {
     name: Option<String>,
@@ -119,8 +118,9 @@ impl Provider for Route53Zone {
         Ok(records.into_values().collect())
     }
 
-    /// Reads the first page and, unless that is the whole zone, the pages that start at each of `names`. Route 53 lists
-    /// subdomains directly after their parent (Amazon Route 53 API Reference, `ListResourceRecordSets`, "Sort order").
+    /// Reads the zone's first page. If the zone has more pages, also reads the pages that start at each of `names`.
+    /// Those pages reveal subdomains too, because Route 53 lists subdomains directly after their parent (Amazon Route
+    /// 53 API Reference, `ListResourceRecordSets`, "Sort order").
     async fn records_at(&self, names: &BTreeSet<String>) -> Result<ZoneExcerpt, ProviderError> {
         let (mut sets, second_page) = self.list_page(&PageCursor::default()).await?;
         let is_complete = second_page.is_none();

@@ -1,4 +1,4 @@
-//! DNS-01 challenge records on an RFC 2136 name server.
+//! Tests of ACME DNS-01 challenge records on an RFC 2136 name server (Knot DNS).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -59,7 +59,7 @@ fn digest(number: usize) -> String {
     format!("{number:_>43}")
 }
 
-/// Builds the challenges of one order. Each entry is a domain and the numbers of its digests.
+/// Builds the challenges of one ACME order. Each entry is a domain and a list of numbers that `digest` converts.
 fn challenges(entries: &[(&str, &[usize])]) -> ChallengeDigests {
     let entries = entries.iter().map(|(name, digests)| {
         let digests = digests.iter().copied().map(digest);
@@ -83,7 +83,7 @@ async fn txt_values(server: &SharedServer) -> BTreeMap<String, BTreeSet<String>>
 }
 
 #[tokio::test]
-async fn challenge_records_preserve_foreign_values() {
+async fn put_and_remove_preserve_txt_values_of_other_programs() {
     let (_knot, server) = start(&[
         (
             "_acme-challenge.example.com",
@@ -111,7 +111,7 @@ async fn challenge_records_preserve_foreign_values() {
     assert!(expected.iter().all(|text| apex.contains(text)), "{apex:?}");
     assert!(values["www.acme.example.com"].contains(&digest(3)));
 
-    // A write is no longer ready once one of its values has been removed.
+    // `is_ready` must return false once any of the written values has been removed.
     let www = challenges(&[("www.example.com", &[3])]);
     zone.remove(&www).await.unwrap();
     assert!(!zone.is_ready(&written).await);
@@ -166,7 +166,7 @@ async fn sweep_removes_only_stale_values_of_own_fleet() {
     let values = txt_values(&server).await;
     assert_eq!(values.len(), 1, "{values:?}");
     let values = &values["_acme-challenge.example.com"];
-    // The longer values are the markers that say which fleet wrote each digest.
+    // Keep only the digests. The longer values are markers that record which fleet wrote each digest.
     let digests = values.iter().filter(|text| text.len() == 43);
     assert_eq!(digests.collect::<Vec<_>>(), [&digest(3), &digest(4)]);
     assert_eq!(new_leader.sweep(&[digest(4)].into()).await, Ok(0));
@@ -176,7 +176,7 @@ async fn sweep_removes_only_stale_values_of_own_fleet() {
 async fn wildcard_shadowing_and_invalid_digests_are_rejected() {
     let (_knot, server) = start(&[("*.example.com", RecordType::A, "192.0.2.1")]).await;
     let zone = challenge_zone(&server, "shop").await;
-    // A record below `www` would make that name exist, so the wildcard would stop matching it.
+    // Creating `_acme-challenge.www` would make the name `www` exist, so the wildcard would stop matching `www`.
     let error = zone.put(&challenges(&[("www.example.com", &[1])])).await;
     let error = error.unwrap_err();
     assert!(
@@ -185,7 +185,7 @@ async fn wildcard_shadowing_and_invalid_digests_are_rejected() {
     );
     assert!(error.to_string().contains("certificate for *.example.com"));
 
-    // The challenge for the wildcard itself is directly below the apex, and hides nothing.
+    // The challenge for `*.example.com` is at `_acme-challenge.example.com`, which does not shadow the wildcard.
     let wildcard_order = challenges(&[("example.com", &[1])]);
     zone.put(&wildcard_order).await.unwrap();
 

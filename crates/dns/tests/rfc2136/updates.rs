@@ -1,5 +1,7 @@
-//! Tests of the `Provider` methods and the publisher with dynamic updates, against a real Knot DNS server. In a
-//! publisher's round, `held_back` has the reasons why a name was not updated, and `rival` is a competing leader.
+//! Tests of the RFC 2136 provider and the publisher, against a real Knot DNS server.
+//!
+//! Each *round* of the publisher returns a report. In the report, `held_back` lists the reasons why a name was not
+//! updated, and `rival` identifies a competing leader.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,13 +37,13 @@ pub(crate) fn record_set(name: &str, record_type: RecordType, values: &[&str]) -
     RecordSet::simple(name, record_type, 30, values)
 }
 
-/// Returns a stand-in for the ownership record of `www.example.com`, which identifies the name's last writer.
+/// Returns a fake *ownership record* for `www.example.com`. That TXT record identifies the name's last writer.
 fn ownership_txt(value: &str) -> RecordSet {
     let quoted = format!("\"{value}\"");
     record_set("_hafleet.www.example.com", RecordType::Txt, &[&quoted])
 }
 
-/// Counts the record sets that the test wrote, by excluding those that Knot's zone file contains.
+/// Counts the record sets that the test wrote. Ignores the initial sets from Knot's zone file.
 async fn count_written_sets(server: &NameServer) -> usize {
     let records = server.records().await.unwrap();
     let is_initial = |set: &RecordSet| {
@@ -102,7 +104,7 @@ async fn updates_are_atomic_compare_and_swap() {
             Change::Upsert(www(address)),
         ]
     };
-    // Of two swaps from the same ownership record, only the first succeeds.
+    // Both swaps expect the ownership record "1", so only the first swap succeeds.
     server.change(&swap("1", "2", "192.0.2.2")).await.unwrap();
     assert!(is_rejected(
         &server.change(&swap("1", "3", "192.0.2.3")).await
@@ -129,7 +131,7 @@ async fn updates_are_atomic_compare_and_swap() {
 }
 
 #[tokio::test]
-async fn denial_wrong_zone_and_outage_are_distinguished() {
+async fn bad_key_unknown_zone_and_outage_give_different_errors() {
     let mut knot = Knot::start();
     let wrong_secret = UpdateKey::new("fleet", "hmac-sha256", "d3Jvbmc=").unwrap();
     let unknown_key = UpdateKey::new("other", "hmac-sha256", TSIG_SECRET).unwrap();
@@ -152,7 +154,6 @@ async fn denial_wrong_zone_and_outage_are_distinguished() {
             assert!(error.to_string().contains(expected), "{error}");
         }
     }
-    // The server does not have this zone.
     let wrong_zone = NameServer::new(knot.address(), "example.org", Some(key())).unwrap();
     let error = wrong_zone.records().await.unwrap_err();
     assert!(
@@ -161,7 +162,6 @@ async fn denial_wrong_zone_and_outage_are_distinguished() {
     );
     let error = error.to_string();
     assert!(error.contains("not the primary for this zone"), "{error}");
-    // The server is down.
     let server = name_server(&knot);
     knot.stop();
     let error = server.records().await.unwrap_err();
@@ -171,8 +171,8 @@ async fn denial_wrong_zone_and_outage_are_distinguished() {
     );
 }
 
-/// Returns the input for a round of `leader`, with the name `www.example.com` and its alias `shop.example.com`. `up`
-/// specifies which of the nodes n1 to n3 (192.0.2.1 to .3) are up.
+/// Returns the input for a round of `leader`. The spec publishes `www.example.com` and its alias `shop.example.com`.
+/// `up` specifies which of the nodes n1 to n3 (192.0.2.1 to 192.0.2.3) are up.
 fn publication_input(knot: &Knot, leader: &str, term: u64, up: [bool; 3]) -> PublicationInput {
     let node = |last_octet: u8, is_up: bool| NodeObservation {
         addresses: [(NodeAddress::Public, [192, 0, 2, last_octet].into())].into(),
@@ -230,7 +230,7 @@ fn publication_input(knot: &Knot, leader: &str, term: u64, up: [bool; 3]) -> Pub
 fn publisher() -> Publisher {
     let budget = Budget::new(1000);
     let route53 = Route53::new(Route53Settings::default(), budget.clone());
-    // The key `updater` may update the zone but not transfer (read) it, so it works only if another key reads the zone.
+    // The key `updater` may update the zone, but may not read it. A publisher needs another key for the reads.
     let updater = UpdateKey::new("updater", "hmac-sha256", TSIG_SECRET).unwrap();
     let keys = BTreeMap::from([("fleet".to_owned(), key()), ("updater".to_owned(), updater)]);
     Publisher::new(Arc::new(Providers::new(route53, keys)), budget)
@@ -247,7 +247,7 @@ async fn www_addresses(knot: &Knot) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn records_are_published_fenced_and_released() {
+async fn publisher_handles_stale_leader_outage_and_release() {
     let mut knot = Knot::start();
     let (mut old_leader, mut new_leader) = (publisher(), publisher());
     let round = old_leader
@@ -258,7 +258,7 @@ async fn records_are_published_fenced_and_released() {
         "{round:?}"
     );
     assert_eq!(www_addresses(&knot).await.len(), 3);
-    // The new leader removes n1. The old leader's attempt to remove n2 instead is then fenced off.
+    // The new leader removes n1. The old leader then tries to remove n2, but its compare-and-swap is rejected.
     let two_up = publication_input(&knot, "n2", 2, [false, true, true]);
     new_leader.run_round(&two_up).await;
     let round = old_leader
@@ -339,7 +339,7 @@ async fn each_name_is_written_with_its_own_key() {
     );
     assert_eq!(www_addresses(&knot).await.len(), 3);
 
-    // A key that the server does not know blocks only the name that uses it. Here it replaces the key `updater`.
+    // Bind the name `updater` to a key that the server does not know. This must block only `api.example.com`.
     let unknown = UpdateKey::new("unknown", "hmac-sha256", TSIG_SECRET).unwrap();
     let budget = Budget::new(1000);
     let route53 = Route53::new(Route53Settings::default(), budget.clone());

@@ -13,7 +13,8 @@ use hafleet_model::spec::DnsProvider;
 
 use crate::harness::{Harness, a_record, wait_for};
 
-/// Returns the challenges for `name`. Each digest is one of `fill_chars`, repeated to the digest length of 43.
+/// Returns challenges for `name`, with one fake digest per character. A digest repeats its character 43 times, which is
+/// the length of a real digest.
 fn challenges(name: &str, fill_chars: &[char]) -> ChallengeDigests {
     let digests = fill_chars.iter().map(|fill| fill.to_string().repeat(43));
     [(record_name(name), digests.collect())].into()
@@ -48,7 +49,7 @@ async fn challenges_are_written_and_removed_in_a_paginated_zone() {
     let zone = ChallengeZone::open(&zones, &DnsProvider::Route53, "example.com", owner).await;
     let zone = zone.unwrap();
 
-    // Two concurrent writes succeed despite the throttling, and keep the other program's TXT value.
+    // Two concurrent writes succeed despite the throttling. They keep the existing TXT value "of another".
     let www = challenges("www.example.com", &['a', 'b']);
     let shop = challenges("shop.example.com", &['c']);
     let (www_written, shop_written) = tokio::join!(zone.put(&www), zone.put(&shop));
@@ -62,7 +63,7 @@ async fn challenges_are_written_and_removed_in_a_paginated_zone() {
     let mut formatted = records.iter().map(|set| format!("{set:?}"));
     assert!(formatted.any(|set| set.contains("of another") && set.contains(&"b".repeat(43))));
 
-    // A record below `x.shop` would make that name exist, so `*.shop` would stop matching it.
+    // Creating `_acme-challenge.x.shop` would make the name `x.shop` exist, so `*.shop` would stop matching `x.shop`.
     let under_wildcard = zone.put(&challenges("x.shop.example.com", &['d'])).await;
     assert!(matches!(
         under_wildcard,
@@ -70,7 +71,7 @@ async fn challenges_are_written_and_removed_in_a_paginated_zone() {
     ));
 
     zone.remove(&www).await.unwrap();
-    // The sweep cleans the one name that still has a challenge, `shop.example.com`.
+    // `sweep` returns the number of names that it cleaned. Only `shop.example.com` still has a challenge.
     assert_eq!(zone.sweep(&Default::default()).await, Ok(1));
     assert_eq!(provider.records().await.unwrap(), before);
 }

@@ -1,7 +1,7 @@
 //! Route 53 health checks are created, updated and deleted along with the published nodes.
 //!
-//! `publication_input(leader, term, names)` has the healthy nodes n1 to n3. `node(3, false)` is n3 after it has failed.
-//! `held_back` lists the reasons why the publisher deferred a name's changes.
+//! `publication_input(leader, term, names)` describes a fleet with the healthy nodes n1 to n3. `node(3, false)` returns
+//! n3 as a failed node. `held_back` lists the reasons why the publisher deferred a name's changes.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ async fn list_checks(harness: &Harness) -> Vec<HealthCheck> {
     response.health_checks().to_vec()
 }
 
-/// Returns the record sets that have a set identifier. Only those can have a health check.
+/// Returns the record sets that have a set identifier. hafleet attaches health checks only to such sets.
 async fn sets_with_identifier(harness: &Harness) -> Vec<RecordSet> {
     let zone = harness.route53().zone("example.com").await.unwrap();
     let mut records = zone.records().await.unwrap();
@@ -31,7 +31,7 @@ async fn sets_with_identifier(harness: &Harness) -> Vec<RecordSet> {
     records
 }
 
-/// Runs the publisher until no health check work is pending. Pending work schedules its next round within a second.
+/// Runs the publisher until no health check work is pending. While work is pending, `next_round_in` is below 1 s.
 async fn run_until_settled(publisher: &mut Publisher, input: &PublicationInput) -> RoundReport {
     wait_for("health checks to settle", async || {
         let round = publisher.run_round(input).await;
@@ -52,7 +52,7 @@ fn health_check(port: u16, path: Option<&str>) -> Option<DnsHealthCheck> {
 }
 
 #[tokio::test]
-async fn health_checks_follow_published_nodes_and_spec() {
+async fn health_checks_are_created_updated_and_deleted() {
     let harness = Harness::start(&[]);
     harness.create_zone("example.com", false).await;
     let mut multivalue = published_name("each.example.com", Routing::Multivalue);
@@ -90,7 +90,7 @@ async fn health_checks_follow_published_nodes_and_spec() {
             .any(|tag| tag.key() == Some("hafleet:fleet") && tag.value() == Some("shop"))
     );
 
-    // A new leader reuses the existing checks, and deletes the check of the failed node n3. No change is held back.
+    // A new leader reuses the existing checks, and deletes the check of the failed node n3.
     let mut successor = crate::publishing::publisher(&harness);
     input.claimant.term = hafleet_model::Term(2);
     input.nodes.insert(id("n3"), node(3, false));
@@ -104,7 +104,7 @@ async fn health_checks_follow_published_nodes_and_spec() {
             .all(|check| created.iter().any(|old| old.id() == check.id()))
     );
 
-    // Changing the port updates the checks in place. Adding a path changes their type to HTTP, which replaces them.
+    // Changing the port updates the checks in place. Adding a path needs new checks, because the type becomes HTTP.
     input.publication.records[0].health_check = health_check(8443, None);
     run_until_settled(&mut successor, &input).await;
     let mut changed: Vec<_> = list_checks(&harness).await;
@@ -149,7 +149,6 @@ async fn health_checks_follow_published_nodes_and_spec() {
         assert_eq!(config.fully_qualified_domain_name(), host);
     }
 
-    // Removing the health check from the spec deletes all checks.
     input.publication.records[0].health_check = None;
     run_until_settled(&mut successor, &input).await;
     assert_eq!(list_checks(&harness).await.len(), 0);

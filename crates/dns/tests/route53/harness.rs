@@ -22,7 +22,7 @@ pub(crate) struct Harness {
 }
 
 impl Harness {
-    /// Starts moto with `settings`, the `STRICT_R53_*` environment variables that simulate Route 53's limits.
+    /// Starts moto, the AWS mock. `settings` are `STRICT_R53_*` environment variables that simulate Route 53's limits.
     pub(crate) fn start(settings: &[(&str, &str)]) -> Self {
         let moto = Moto::start(settings);
         let proxy = FaultProxy::start(moto.address());
@@ -82,7 +82,6 @@ pub(crate) fn a_record(name: &str, value: &str) -> RecordSet {
     RecordSet::simple(name, RecordType::A, 30, [value.to_owned()])
 }
 
-/// Polls `condition` until it returns a value, and panics on timeout.
 pub(crate) async fn wait_for<T>(
     description: &str,
     mut condition: impl AsyncFnMut() -> Option<T>,

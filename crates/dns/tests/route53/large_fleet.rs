@@ -1,4 +1,5 @@
-//! With 120 nodes, one *round* (a pass of the publisher) removes a dead node even while Route 53 rejects other changes.
+//! Tests a fleet of 120 nodes. A single *round* (one pass of the publisher) must remove a dead node from DNS, even
+//! while Route 53 rejects other changes.
 
 use std::time::{Duration, Instant};
 
@@ -32,7 +33,7 @@ async fn published_addresses(harness: &Harness) -> Vec<String> {
     values.flatten().collect()
 }
 
-/// Marks the published node `n{last_octet}` as failed in `input`, runs one round, and asserts that it removes the node.
+/// Marks the node `n{last_octet}` as failed in `input`, and asserts that one round removes the node from DNS.
 /// Returns the number of addresses that remain published, and the reasons why changes were held back.
 async fn fail_node_and_assert_removal(
     harness: &Harness,
@@ -67,14 +68,14 @@ async fn fail_node_and_assert_removal(
 
 #[tokio::test]
 async fn dead_node_is_removed_while_additions_are_rejected() {
-    // Route 53 rejects all weighted sets (which contain the word `Weight`) and all new health checks.
+    // The mock rejects all new health checks. It also rejects weighted sets, because they contain the word `Weight`.
     let harness = Harness::start(&[("STRICT_R53_REFUSE", "Weight"), ("STRICT_R53_CHECKS", "0")]);
     harness.create_zone("example.com", false).await;
     let mut input = large_fleet_input(Routing::Multivalue);
     let mut publisher = publisher(&harness);
     publisher.run_round(&input).await;
 
-    // The fleet has more nodes than the 100 that multivalue routing can publish.
+    // Multivalue routing can publish only 100 of the 120 nodes.
     let (count, held_back) =
         fail_node_and_assert_removal(&harness, &mut publisher, &mut input, 7).await;
     assert_eq!(count, 100, "an excluded node must take the free slot");
@@ -105,7 +106,7 @@ async fn dead_node_is_removed_while_additions_are_rejected() {
         "{held_back}"
     );
 
-    // The fleet has more addresses than the 400 that simple routing can publish.
+    // Simple routing can publish only 400 addresses. Add enough nodes to exceed that limit.
     input.publication.records[0].health_check = None;
     input.publication.records[0].routing = Routing::Simple;
     let kinds = [NodeAddress::Public, NodeAddress::Private];

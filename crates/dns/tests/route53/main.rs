@@ -1,4 +1,5 @@
-//! Tests of the Route 53 provider and the publisher against moto, an AWS mock that `tests/src/aws` makes stricter.
+//! Tests of the Route 53 provider and the publisher against moto, an AWS mock. `tests/src/aws` patches moto to enforce
+//! more of Route 53's rules.
 
 #![cfg(test)]
 

@@ -1,4 +1,5 @@
-//! Tests of the `Provider` methods against moto, a mock Route 53. An *ownership record* names the last writer.
+//! Tests of the `Provider` methods against moto, a mock Route 53. A name's *ownership record* is a TXT record that
+//! identifies the name's last writer.
 
 use hafleet_aws::StaticKey;
 use hafleet_dns::provider::{Change, ChangeStatus};
@@ -13,7 +14,6 @@ use crate::harness::{Harness, a_record, wait_for};
 const PUBLIC: bool = false;
 const PRIVATE: bool = true;
 
-/// Returns the ownership record of `www.example.com` with this sequence number.
 fn ownership(sequence: u64) -> RecordSet {
     Ownership {
         fleet: FleetName::new("shop").unwrap(),
@@ -26,7 +26,7 @@ fn ownership(sequence: u64) -> RecordSet {
     .record("www.example.com")
 }
 
-/// Returns a batch that sets `address`, and that succeeds only if the ownership record has the sequence number `from`.
+/// Returns a batch that points `www` at `address`. It succeeds only if the ownership record's `sequence` is `from`.
 fn fenced_write(from: u64, address: &str) -> Vec<Change> {
     vec![
         Change::Delete(ownership(from)),
@@ -41,7 +41,7 @@ async fn zone_lookup_accepts_name_or_id_and_rejects_ambiguity() {
     let route53 = harness.route53();
     let public = harness.create_zone("example.com", PUBLIC).await;
     harness.create_zone("sub.example.com", PUBLIC).await;
-    // A bare ID is recognised by its leading `Z`. moto's IDs have none, so they need the `/hostedzone/` prefix.
+    // hafleet recognises a zone ID by its leading `Z`. moto's IDs lack the `Z`, so they need the `/hostedzone/` prefix.
     for name in [
         "example.com",
         "Example.com.",
@@ -77,7 +77,6 @@ async fn all_pages_are_read_and_changes_reach_insync() {
     let address_sets: Vec<_> = (0..10)
         .map(|number| a_record(&format!("w{number}.example.com"), "192.0.2.1"))
         .collect();
-    // The alias takes only its key and policy from `a_record`, so the address is unused.
     let alias = RecordSet {
         data: hafleet_dns::RecordData::Alias {
             zone: zone.zone().to_owned(),
@@ -100,7 +99,7 @@ async fn all_pages_are_read_and_changes_reach_insync() {
     for set in &sets {
         assert!(records.contains(set), "{set:?} is not in {records:?}");
     }
-    // A deletion succeeds only if its set matches exactly, so this shows that each set converts back unchanged.
+    // Route 53 deletes a set only on an exact match, so a successful deletion shows that the conversion is lossless.
     let batch: Vec<_> = sets.into_iter().map(Change::Delete).collect();
     zone.change(&batch).await.unwrap();
 }
@@ -136,7 +135,8 @@ async fn stale_ownership_rejects_the_whole_batch() {
     assert!(records.contains(&ownership(2)));
 }
 
-/// Sends four changes concurrently to a moto whose environment variable `setting` admits only one. Returns the errors.
+/// Sends four changes concurrently, and returns the errors. `setting` is an environment variable (name and value) that
+/// makes moto throttle changes.
 async fn concurrent_change_errors(setting: (&str, &str)) -> Vec<ProviderError> {
     let harness = Harness::start(&[setting]);
     harness.create_zone("example.com", PUBLIC).await;
@@ -204,15 +204,15 @@ async fn outage_is_reported_as_unreachable_until_recovery() {
     );
 }
 
-/// Starts an endpoint that responds to every request with `body`. It delimits the response by closing the connection,
-/// so HTTP cannot detect truncation.
+/// Starts a server that responds to every request with `body`, and returns its URL. The response has no
+/// `Content-Length`, so the HTTP client cannot detect a truncated body.
 async fn start_fixed_response_server(body: &'static str) -> String {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
             let (mut request, mut buffer) = (Vec::new(), [0; 4096]);
-            // The test's two requests end with the headers or with the closing tag of the batch.
+            // Read the whole request. A list request has no body, and a change request ends with its closing tag.
             while !request.ends_with(b"\r\n\r\n")
                 && !request.ends_with(b"</ChangeResourceRecordSetsRequest>")
             {

@@ -30,7 +30,6 @@ pub(crate) fn id(text: &str) -> NodeId {
     NodeId::new(text).unwrap()
 }
 
-/// Returns a node with the public address `192.0.2.{last_octet}`.
 pub(crate) fn node(last_octet: u8, is_up: bool) -> NodeObservation {
     NodeObservation {
         addresses: [(NodeAddress::Public, [192, 0, 2, last_octet].into())].into(),
@@ -107,7 +106,7 @@ fn held_back(round: &RoundReport) -> String {
 const ALL_ADDRESSES: [&str; 3] = ["192.0.2.1", "192.0.2.2", "192.0.2.3"];
 
 #[tokio::test]
-async fn records_and_aliases_follow_nodes_for_each_routing() {
+async fn records_and_aliases_are_maintained_for_each_routing_policy() {
     let harness = Harness::start(&[]);
     harness.create_zone("example.com", PUBLIC_ZONE).await;
     let mut www = published_name("www.example.com", Routing::Simple);
@@ -150,7 +149,7 @@ async fn records_and_aliases_follow_nodes_for_each_routing() {
             "{name}"
         );
     }
-    // A new publisher plans no record changes and only has to renew the lease.
+    // A new publisher finds the records up to date, so it plans no changes.
     let mut restarted = self::publisher(&harness);
     let plan = restarted.plan(&input).await.unwrap();
     let changes: Vec<_> = plan.iter().flat_map(|name| name.changes.clone()).collect();
@@ -176,7 +175,7 @@ async fn stale_leader_changes_nothing() {
     old_leader
         .run_round(&publication_input("n1", 1, records.clone()))
         .await;
-    // Each leader considers the other's node failed. Only the view of the higher term must reach the zone.
+    // Each leader considers the other leader's node failed. The leader with the higher term must win.
     let mut current_input = publication_input("n2", 2, records.clone());
     current_input.nodes.insert(id("n1"), node(1, DOWN));
     new_leader.run_round(&current_input).await;
@@ -199,7 +198,7 @@ async fn records_converge_after_outages_and_throttling() {
     let mut input = publication_input("n1", 1, records);
     let mut publisher = publisher(&harness);
     publisher.run_round(&input).await;
-    // Each node in turn fails while Route 53 is down, and must be removed once Route 53 is back.
+    // Fail each node in turn during a Route 53 outage. The node must be removed from DNS after the outage.
     for failed_node in 1..=3_u8 {
         harness.proxy.set_fault(AwsFault::Down);
         for number in 1..=3_u8 {

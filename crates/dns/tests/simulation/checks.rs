@@ -1,8 +1,9 @@
 //! The DNS provider's health checks are created and deleted in the background, without delaying record changes.
-//! `publication_input("a", 1)` has leader `a` in term 1, and the healthy nodes `n1` to `n3`. `held_back` gives the
-//! reasons why changes were deferred.
 //!
-//! `take_calls` returns the provider methods called since its last use: `records` reads the zone, `change` writes it,
+//! `publication_input("a", 1)` describes a fleet with the leader `a` in term 1, and the healthy nodes `n1` to `n3`.
+//! `held_back` returns the reasons why changes were deferred.
+//!
+//! `take_calls` returns and clears the log of provider calls. In it, `records` reads the zone, `change` writes records,
 //! `status` polls a write, `sync_checks` creates checks, and `prune_checks` deletes unused checks.
 
 use std::sync::Arc;
@@ -53,7 +54,7 @@ async fn health_checks_never_delay_records() {
         .await;
     assert_eq!(attached_check_ids(&zone).len(), 3);
 
-    // The check of a failed node is deleted after its record.
+    // When a node fails, its record is deleted first. Its health check is deleted later.
     let n1_dead = with_checks(with_dead_node(publication_input("a", 1), "n1"));
     old_leader.client.take_calls();
     old_leader.round(&n1_dead).await;
@@ -65,7 +66,7 @@ async fn health_checks_never_delay_records() {
     old_leader.run_for(&n1_dead, SYNC_TIME).await;
     assert!(old_leader.client.take_calls().contains(&"prune_checks"));
 
-    // A leader that is denied access to health checks keeps the checks that are attached to published records.
+    // The new leader is denied access to the health check API. It must leave the existing checks attached.
     new_leader.client.set_faults(Faults {
         are_checks_denied: true,
         ..Faults::default()
@@ -97,7 +98,7 @@ async fn failed_check_sync_backs_off() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn new_leader_prunes_checks_that_its_spec_lacks() {
+async fn new_leader_deletes_checks_that_are_not_in_its_spec() {
     let zone = Arc::new(Zone::default());
     let (mut old_leader, mut new_leader) =
         (Harness::with_zone(&zone, 1), Harness::with_zone(&zone, 2));
@@ -123,7 +124,7 @@ async fn new_leader_prunes_checks_that_its_spec_lacks() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn failover_primaries_wait_for_their_check_but_removals_do_not() {
+async fn failover_name_is_published_only_after_its_health_check_exists() {
     let mut harness = Harness::new();
     harness.client.set_faults(Faults {
         are_checks_denied: true,
@@ -143,7 +144,7 @@ async fn failover_primaries_wait_for_their_check_but_removals_do_not() {
         "a change that would be rejected must not be sent"
     );
 
-    // Once the check exists, the name is published. A failed primary is then removed in a single round.
+    // Once the check exists, the name is published. If a primary node then fails, one round removes it.
     harness.client.set_faults(Faults::default());
     harness.run_for(&input, Duration::from_secs(30)).await;
     assert_eq!(harness.zone.values("each.test").len(), 3);

@@ -1,8 +1,9 @@
 //! A seeded simulation of competing leaders that stall, lose connectivity, lose responses and are throttled.
 //!
-//! On every applied batch of changes, the simulated zone checks that no leader writes after its successor, that no
-//! value of an ownership record repeats, and that no name is emptied. After the faults stop, the zone must converge to
-//! the desired state of the leader with the highest term. In every third seed, that leader's spec omits one name.
+//! Each name has an *ownership record*, which identifies the name's last writer. The *fence* is the compare-and-swap on
+//! that record. After every batch of changes, the simulated zone checks that no leader wrote after its successor, that
+//! no value of an ownership record was reused, and that no name was emptied. After the faults stop, the zone must
+//! converge to the spec of the leader with the highest term. In every third seed, that spec omits one name.
 //!
 //! A failure reports its seed. Set `SEED=17` to run one seed, or `SEEDS=5000` to run more.
 
@@ -18,13 +19,11 @@ use tokio::time::{Instant, sleep};
 use crate::fixtures::{nodes, publication_input};
 use crate::zone::{Faults, FaultyClient, SingleZone, Zone};
 
-/// The default number of seeds. Each run has 2 to 5 leaders.
 const DEFAULT_SEEDS: u64 = 120;
 
 const FAULT_DURATION: Duration = Duration::from_secs(400);
 
-/// The time allowed for convergence after the faults stop, which covers the longest backoff, the longest stall and a
-/// read.
+/// The time allowed for convergence after the faults stop. It covers the longest backoff, the longest stall and a read.
 const CONVERGENCE_TIME: Duration = Duration::from_secs(200);
 
 #[derive(Default)]
@@ -33,7 +32,7 @@ struct RunStats {
     leader_count: u64,
     writes: usize,
     rounds: usize,
-    /// The number of rounds that detected a rival leader.
+    /// The number of rounds that detected a competing leader.
     rival_rounds: usize,
 }
 
@@ -78,9 +77,10 @@ fn superseded_leader_never_overwrites_its_successor() {
     );
 }
 
-/// Tests the checks themselves: if the zone ignores preconditions, the fence has no effect and some seed must fail.
+/// Verifies that the simulation can fail. A zone that ignores preconditions disables the fence, so at least one seed
+/// must violate an invariant.
 #[test]
-fn invariant_checks_detect_provider_without_preconditions() {
+fn invariant_checks_fail_when_the_zone_ignores_preconditions() {
     let failing_seeds = (0..40).filter(|seed| {
         let zone = Arc::new(Zone::without_preconditions());
         simulate(*seed, &zone);
@@ -99,7 +99,6 @@ fn omits_name(seed: u64) -> bool {
     seed.is_multiple_of(3)
 }
 
-/// Runs one seed to completion on a paused clock.
 fn simulate(seed: u64, zone: &Arc<Zone>) -> RunStats {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
@@ -150,8 +149,8 @@ struct Leader {
 }
 
 impl Leader {
-    /// Leads after a random delay, and ignores rival leaders, so that only the *fence* (the compare-and-swap on
-    /// ownership records) stops its writes. Returns the number of rounds, and how many of them detected a rival.
+    /// Runs the publisher after a random delay. Unlike a real leader, it does not step down when it detects a rival, so
+    /// only the fence stops its writes. Returns the number of rounds, and how many of them detected a rival.
     async fn lead(mut self) -> (usize, usize) {
         let seed = self.rng.next_u64();
         let zones = Arc::new(SingleZone(self.client.clone()));
@@ -199,12 +198,11 @@ impl Leader {
         }
     }
 
-    /// Returns `true` with a probability of `percent` in 100.
     fn percent_chance(&mut self, percent: i32) -> bool {
         self.rng.random_range(0..100) < percent
     }
 
-    /// Sets new random faults for the next round, or only a small latency once the faults have ended.
+    /// Sets new random faults for the next round. Once the faults have ended, only a small latency remains.
     fn inject_faults(&mut self, faults_ended: bool) {
         let mut random_up_to = |max: u8| self.rng.random_range(0..=max);
         let faults = Faults {

@@ -1,7 +1,7 @@
 //! Status reflects the provider's actual records, and the publisher detects external changes to the zone.
 //!
-//! `publication_input(leader, term)` has the nodes n1 to n3 (192.0.2.1 to .3) and three names, including `www.test`.
-//! The call log has `records` for a read of the whole zone, and `records_at` for a read of specific names.
+//! `publication_input(leader, term)` describes the nodes n1 to n3 (192.0.2.1 to .3) and three DNS names, including
+//! `www.test`. In the log from `take_calls`, `records` reads the whole zone, and `records_at` reads specific names.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -56,7 +56,7 @@ async fn names_are_reread_every_five_seconds_while_a_member_is_unreachable() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn large_zone_is_reread_by_name_within_half_the_budget() {
+async fn rereads_of_a_large_zone_use_at_most_half_the_rate_limit() {
     let mut harness = Harness::new();
     for number in 0..3_000 {
         harness.zone.put(address_record(
@@ -70,7 +70,8 @@ async fn large_zone_is_reread_by_name_within_half_the_budget() {
     harness.client.take_calls();
     let round = harness.run_for(&input, MINUTE).await;
     let calls = harness.client.take_calls();
-    // Rereading three names takes seven requests. At half of one request per second, that is one reread every 14 s.
+    // A reread takes 7 requests: two for each of the three names, and one for the zone apex. Rereads may use half of
+    // the rate limit, or 0.5 requests per second. That allows one reread every 14 s.
     let reads = calls.iter().filter(|call| **call == "records_at").count();
     assert!((3..=5).contains(&reads), "{calls:?}");
     assert!(
@@ -82,7 +83,7 @@ async fn large_zone_is_reread_by_name_within_half_the_budget() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn name_below_a_delegation_is_reported() {
+async fn name_in_a_delegated_subzone_gets_a_warning() {
     let mut harness = Harness::new();
     // The NS records of `test` mark the zone's apex, and those of `eu.test` delegate a subzone.
     for ns_name in ["test", "eu.test"] {
@@ -110,7 +111,7 @@ async fn name_below_a_delegation_is_reported() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn leader_without_quorum_creates_no_name_while_another_leader_renews() {
+async fn leader_without_quorum_creates_no_name_while_another_holds_a_lease() {
     let zone = Arc::new(Zone::default());
     let (mut active, mut isolated) = (Harness::with_zone(&zone, 1), Harness::with_zone(&zone, 2));
     // The isolated leader has the higher term but no quorum. Its outdated spec still has the name `removed.test`.
@@ -126,23 +127,24 @@ async fn leader_without_quorum_creates_no_name_while_another_leader_renews() {
         assert_eq!(zone.owner("removed.test"), None);
         advance(MINUTE / 3).await;
     }
-    // Once the other leader stops renewing, its lease expires and the isolated leader may create the name.
+    // The active leader stops renewing its lease. After the lease expires, the isolated leader may create the name.
     let round = isolated.run_for(&outdated_input, MINUTE * 2).await;
     assert_eq!(held_back(&round), "");
     assert!(zone.owner("removed.test").is_some());
 }
 
-/// A hosted zone that is looked up by name, and whose ID changes when it is created again.
+/// A hosted zone whose ID changes when the zone is recreated. The type acts both as a `ZoneLookup` and as the
+/// `Provider` that the lookup opens.
 #[derive(Clone)]
 struct HostedZone {
-    /// The ID that this handle was opened with. It is unused, and empty, in the handle that serves as the lookup.
+    /// The zone's ID at the time when this `Provider` was opened. Empty in the `ZoneLookup`.
     id: String,
     /// The ID and the client of the zone that exists now.
     current: Arc<Mutex<(String, Arc<FaultyClient>)>>,
 }
 
 impl HostedZone {
-    /// Returns the client of the current zone, or fails if this handle's zone has been deleted.
+    /// Returns the zone's client. Fails if the zone has been recreated since this `Provider` was opened.
     fn client(&self) -> Result<Arc<FaultyClient>, ProviderError> {
         let (id, client) = self.current.lock().unwrap().clone();
         (id == self.id)

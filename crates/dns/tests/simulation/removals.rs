@@ -1,5 +1,7 @@
 //! A dead node is removed from DNS even if other changes fail, and no name is ever left without nodes (invariant I8).
-//! `held_back` has the reasons why a round left changes unwritten. A *foreign* record set belongs to another program.
+//!
+//! A *round* is one pass of the publisher. `held_back` returns the reasons why a round deferred changes. A *foreign*
+//! record set belongs to another program.
 
 use std::time::Duration;
 
@@ -18,7 +20,7 @@ fn large_fleet() -> PublicationInput {
     input
 }
 
-/// Marks the node `n{last_octet}` as failed. Unlike with `with_dead_node`, the node keeps its address.
+/// Marks the node `n{last_octet}` as failed, and keeps its address. (`with_dead_node` also changes the address.)
 fn with_failed_node(mut input: PublicationInput, last_octet: u8) -> PublicationInput {
     input
         .nodes
@@ -28,8 +30,7 @@ fn with_failed_node(mut input: PublicationInput, last_octet: u8) -> PublicationI
 
 struct MaxCalls(usize);
 
-/// Marks the node `n{last_octet}` as failed in `input`, runs one round, and asserts that the round removes the node
-/// with at most `max_calls` provider calls.
+/// Fails the node `n{last_octet}`, and asserts that one round removes it with at most `max_calls` provider calls.
 async fn assert_node_removed(
     harness: &mut Harness,
     input: PublicationInput,
@@ -48,14 +49,14 @@ async fn assert_node_removed(
         "the node is still published after a round"
     );
     let mut calls = harness.client.take_calls();
-    // The final read only verifies the write and does not delay the removal, so it does not count.
+    // Do not count the final read. It happens after the removal, and only verifies the write.
     calls.pop_if(|call| *call == "records");
     assert!(calls.len() <= max_calls, "{calls:?}");
     assert_eq!(harness.zone.violations(), [""; 0]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn routing_change_takes_one_batch_even_with_a_removal() {
+async fn routing_change_and_removal_share_one_batch() {
     let mut harness = Harness::new();
     let mut input = large_fleet();
     input.nodes = nodes(&[true; 90]);
@@ -116,7 +117,7 @@ async fn removal_is_sent_separately_after_a_rejection() {
     let mut harness = Harness::new();
     let input = large_fleet();
     harness.round(&input).await;
-    // One node gets an address that the provider rejects, in the same round in which another node fails.
+    // In the same round, n1 changes to an address that the provider rejects, and n7 fails.
     let mut invalid_input = input.clone();
     let rejected_address = REJECTED_ADDRESS.parse().unwrap();
     let changed_node = invalid_input.nodes.get_mut(&id("n1")).unwrap();
@@ -124,10 +125,10 @@ async fn removal_is_sent_separately_after_a_rejection() {
         .addresses
         .insert(NodeAddress::Public, rejected_address);
     assert_node_removed(&mut harness, invalid_input.clone(), 7, MaxCalls(4)).await;
-    // Of the 100 published addresses, that of n7 and the old one of n1 were removed, and none was added.
+    // 100 addresses were published. The address of n7 and the old address of n1 were removed, and none was added.
     assert_eq!(harness.zone.values("each.test").len(), 98);
 
-    // The next removal takes one batch, and the other changes are tried after it.
+    // When n8 fails too, its removal is sent first. The other changes follow in a separate batch.
     let two_failed = with_failed_node(with_failed_node(invalid_input, 7), 8);
     let round = harness.round(&two_failed).await;
     let calls = harness.client.take_calls();
@@ -152,7 +153,7 @@ async fn removal_is_sent_separately_after_a_rejection() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn removals_precede_isolation_of_the_rejected_name() {
+async fn rejected_name_does_not_delay_removals_from_any_name() {
     let mut harness = Harness::new();
     let mut input = publication_input("a", 1);
     input.publication.records = (0..16)
@@ -166,7 +167,7 @@ async fn removals_precede_isolation_of_the_rejected_name() {
             .insert(NodeAddress::Private, REJECTED_ADDRESS.parse().unwrap());
     }
     let mut n3_dead = with_dead_node(input, "n3");
-    // `with_dead_node` gives n3 another address, so restore the published one.
+    // `with_dead_node` changed the address of n3, so restore the address that is in DNS.
     let address = "192.0.2.3".parse().unwrap();
     let node = n3_dead.nodes.get_mut(&id("n3")).unwrap();
     node.addresses = [(NodeAddress::Public, address)].into();
@@ -248,13 +249,13 @@ async fn cname_conflict_blocks_only_that_name() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn repeated_drift_is_reported() {
+async fn repeated_external_edits_are_reported() {
     let mut harness = Harness::new();
     let input = publication_input("a", 1);
     harness.round(&input).await;
     let edited_set =
         || RecordSet::simple("www.test", RecordType::A, 30, ["198.51.100.1".to_owned()]);
-    // Each pass repairs the previous pass's edit. The third repair triggers the report.
+    // In each iteration, the publisher reverts the previous iteration's edit. The third revert triggers the warning.
     for external_edits in 0..4 {
         let round = harness.run_for(&input, Duration::from_secs(60)).await;
         let messages = held_back(&round);

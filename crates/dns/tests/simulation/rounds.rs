@@ -1,11 +1,11 @@
-//! Scripted rounds of the publisher, and the harness that the other simulation tests share.
+//! Scripted tests of the publisher's rounds, and the harness that the other simulation tests share.
 //!
-//! `publication_input(leader, term)` has the nodes n1 to n3 (192.0.2.1 to .3), the names `www.test` and `each.test`,
-//! and `shop.test`, an alias of `www.test`.
-//!
-//! The call log has `records` for a read of the zone, `change` for a write, and `status` for a poll of a change's
-//! propagation. A *foreign* record set is one that another program created. Each name has an ownership record with its
-//! leader's lease and a `sequence` that counts writes. *Releasing* a name deletes all its records.
+//! - `publication_input(leader, term)` describes the nodes n1 to n3 (192.0.2.1 to .3) and three DNS names: `www.test`,
+//!   its alias `shop.test`, and `each.test`.
+//! - In the log from `take_calls`, `records` reads the zone, `change` writes it, and `status` polls for propagation.
+//! - Each name has an *ownership record*, which identifies the last writer and counts writes in `sequence`. The last
+//!   writer holds a *lease* on the name, and renews the lease by rewriting that record.
+//! - A *foreign* record set belongs to another program. To *release* a name is to delete all its records.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,6 @@ use tokio::time::{Instant, advance};
 use crate::fixtures::{id, nodes, publication, publication_input, published_name};
 use crate::zone::{Faults, FaultyClient, REJECTED_ADDRESS, SingleZone, Zone};
 
-/// The last octet of the address that `with_dead_node` assigns.
 const DEAD_NODE_LAST_OCTET: u8 = 9;
 
 pub(crate) struct Harness {
@@ -34,7 +33,7 @@ impl Harness {
         Self::with_zone(&Arc::new(Zone::default()), 1)
     }
 
-    /// Creates a publisher for a zone that other harnesses may share. Each needs a different `seed`.
+    /// Creates a harness for `zone`. Harnesses that share a zone need different seeds.
     pub(crate) fn with_zone(zone: &Arc<Zone>, seed: u64) -> Self {
         let client = FaultyClient::new(zone, seed);
         let zones = Arc::new(SingleZone(client.clone()));
@@ -59,7 +58,7 @@ impl Harness {
         });
     }
 
-    /// Runs rounds as they become due for `duration`, and returns the last report.
+    /// Runs each scheduled round until `duration` has elapsed, and returns the last report.
     pub(crate) async fn run_for(
         &mut self,
         input: &PublicationInput,
@@ -84,7 +83,7 @@ pub(crate) fn status_of<'a>(round: &'a RoundReport, name: &str) -> &'a NameStatu
         .unwrap()
 }
 
-/// Returns the reasons for which the round deferred changes, joined for all names.
+/// Returns the reasons why the round deferred changes to any name, joined into one string.
 pub(crate) fn held_back(round: &RoundReport) -> String {
     let reasons: Vec<_> = round
         .names
@@ -128,14 +127,14 @@ async fn publishing_and_failover_take_one_write_each() {
     assert_eq!(harness.zone.values("each.test"), ["192.0.2.1", "192.0.2.2"]);
     advance(Duration::from_secs(2)).await;
     let round = harness.round(&with_dead_node(input, "n3")).await;
-    // One poll per change: `shop.test` awaits the propagation of the first change, and the other names the second.
+    // Both changes are polled. The first change is still tracked, because the second did not modify `shop.test`.
     assert_eq!(harness.client.take_calls(), ["status", "status"]);
     let change = status_of(&round, "www.test").last_change.unwrap();
     assert!(change.in_sync_at.is_some());
 }
 
 #[tokio::test(start_paused = true)]
-async fn idle_hour_renews_leases_with_under_200_calls() {
+async fn idle_publisher_makes_fewer_than_200_calls_per_hour() {
     let mut harness = Harness::new();
     let input = publication_input("a", 1);
     harness.run_for(&input, Duration::from_secs(120)).await;
@@ -158,7 +157,7 @@ async fn idle_hour_renews_leases_with_under_200_calls() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lost_response_is_resolved_by_reading() {
+async fn write_with_lost_response_is_confirmed_by_a_read() {
     let mut harness = Harness::new();
     let input = publication_input("a", 1);
     harness.client.set_faults(Faults {
@@ -233,7 +232,7 @@ async fn throttling_backs_off_and_coalesces_changes() {
     let round = harness.round(&input).await;
     assert!(held_back(&round).contains("is throttled"));
     assert!(round.next_round_in > Duration::ZERO && round.next_round_in <= Duration::from_secs(1));
-    // Rounds during the backoff make no calls, so the log has only the first round's throttled read.
+    // Rounds make no calls during the backoff, so the log contains only the throttled read of the first round.
     harness.round(&with_dead_node(input.clone(), "n1")).await;
     harness.round(&with_dead_node(input.clone(), "n2")).await;
     assert_eq!(harness.client.take_calls(), ["records"]);
@@ -249,7 +248,7 @@ async fn throttling_backs_off_and_coalesces_changes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn superseded_leader_is_fenced_and_reports_its_rival() {
+async fn superseded_leader_cannot_write_and_reports_its_rival() {
     let zone = Arc::new(Zone::default());
     let (mut old_leader, mut new_leader) =
         (Harness::with_zone(&zone, 1), Harness::with_zone(&zone, 2));
@@ -260,7 +259,7 @@ async fn superseded_leader_is_fenced_and_reports_its_rival() {
     let round = old_leader
         .round(&with_dead_node(publication_input("a", 1), "n2"))
         .await;
-    // The first three calls are from the first round. The rejected change is followed by a read that finds the rival.
+    // Skip the three calls of the first round. The second round's change is rejected, and a read then finds the rival.
     assert_eq!(old_leader.client.take_calls()[3..], ["change", "records"]);
     let rival = round.rival.clone().unwrap();
     assert_eq!((rival.term, rival.leader), (Term(2), id("b")));
@@ -316,7 +315,7 @@ async fn leader_without_quorum_waits_for_lease_expiry() {
         advance(round.next_round_in).await;
     }
     let waited = stopped_at.elapsed().as_secs();
-    // The lease lasts 60 s. The tolerance covers the time since the last renewal, and the interval between reads.
+    // The lease lasts 60 s. The 20 s tolerance allows for the age of the last renewal, and for the delay between reads.
     assert!((40..=80).contains(&waited), "{waited}");
 }
 
@@ -325,7 +324,7 @@ async fn names_removed_from_the_spec_are_released() {
     let mut harness = Harness::new();
     let mut input = publication_input("a", 1);
     harness.round(&input).await;
-    // Remove `www.test` and its alias. The plan deletes one record set of each.
+    // Remove `www.test` and its alias from the spec. The plan deletes one record set for each of the two names.
     input.publication.records.remove(0);
     let plan = harness.publisher.plan(&input).await.unwrap();
     assert_eq!(plan.iter().map(|name| name.changes.len()).sum::<usize>(), 2);
@@ -356,12 +355,12 @@ async fn zone_name_and_id_refer_to_the_same_zone() {
     harness.run_for(&input, Duration::from_secs(200)).await;
     assert_eq!(harness.zone.values("a.test").len(), 3);
     assert_eq!(harness.zone.values("b.test").len(), 3);
-    // Both names share one zone's reads and renewals.
+    // The zone is reconciled only once, so the two names share their reads and lease renewals.
     assert!(harness.client.take_calls().len() < 16);
 }
 
 #[tokio::test(start_paused = true)]
-async fn drift_is_repaired_or_reported_within_a_minute() {
+async fn external_edit_is_repaired_or_reported_within_a_minute() {
     for (drift, is_repaired) in [(Drift::Repair, true), (Drift::Report, false)] {
         let mut harness = Harness::new();
         let mut input = publication_input("a", 1);
@@ -483,12 +482,12 @@ async fn many_names_use_as_few_batches_as_possible() {
         ..publication()
     };
     harness.round(&input).await;
-    // 20 names with 50 addresses and an ownership record each exceed the limit of 1,000 records per batch.
+    // Each of the 20 names has 50 addresses and one ownership record. The total exceeds the batch limit of 1,000.
     assert_eq!(
         harness.client.take_calls(),
         ["records", "change", "change", "records"]
     );
-    // A plan needs only one read, however many names there are.
+    // A plan needs only one read, regardless of the number of names.
     let started = std::time::Instant::now();
     harness.publisher.plan(&input).await.unwrap();
     println!("a plan of 20 names and 50 nodes: {:?}", started.elapsed());

@@ -1,5 +1,5 @@
 //! An in-memory zone that behaves like Route 53: batches are atomic, and a delete must match the existing record set
-//! exactly. `Zone` records invariant violations in every applied batch, and each leader reaches it through a
+//! exactly. `Zone` checks every applied batch for invariant violations. Each leader accesses the zone through its own
 //! `FaultyClient`. A name's *ownership record* is a TXT record with the leader and term that last wrote the name.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,12 +40,10 @@ struct State {
     seen_ownerships: BTreeSet<String>,
     /// The highest term that has written each name.
     highest_terms: BTreeMap<String, Term>,
-    /// A log of all writes of ownership records.
     ownership_writes: Vec<String>,
     violations: Vec<String>,
-    /// Whether to skip the preconditions of deletes and creates, and [`validate_set`].
+    /// Disables [`validate_set`] and the preconditions of deletes and creates.
     skips_validation: bool,
-    /// Names for which all writes are denied.
     denied_names: BTreeSet<String>,
 }
 
@@ -54,7 +52,7 @@ impl Zone {
         self.state().denied_names.insert(name.to_owned());
     }
 
-    /// Creates a zone that skips the preconditions of deletes and creates, so a replaced leader's writes succeed.
+    /// Creates a zone that ignores the preconditions of deletes and creates. A replaced leader can then still write.
     pub(crate) fn without_preconditions() -> Self {
         let state = State {
             skips_validation: true,
@@ -107,7 +105,7 @@ impl Zone {
 }
 
 impl State {
-    /// Applies `batch` unless it is throttled or denied, and then throttles further changes for `busy_period`.
+    /// Applies `batch` unless it is throttled or denied. A successful batch throttles later batches for `busy_period`.
     fn submit(&mut self, batch: &[Change], busy_period: Duration) -> Result<(), ProviderError> {
         let now = Instant::now();
         if self.busy_until.is_some_and(|until| now < until) {
@@ -165,8 +163,8 @@ impl State {
         Ok(())
     }
 
-    /// Records a violation if `batch` repeats an ownership value, lowers a name's term, or leaves a name with no
-    /// records. Also logs each ownership write. `before` is the content of the zone before the batch.
+    /// Records a violation if `batch` reuses the value of an ownership record, lowers a name's term, or deletes all of
+    /// a name's records. `before` is the content of the zone before the batch.
     fn check_invariants(&mut self, before: &BTreeMap<RecordKey, RecordSet>, batch: &[Change]) {
         for change in batch {
             let set = change.record();
@@ -251,7 +249,7 @@ pub(crate) struct Faults {
     pub(crate) are_reads_down: bool,
     /// The probability that the response to an applied change is lost.
     pub(crate) lost_percent: u8,
-    /// The probability that a change gets no response and is applied later.
+    /// The probability that a change gets no response, but is still applied up to 40 s later.
     pub(crate) late_percent: u8,
     pub(crate) throttled_percent: u8,
     /// The probability that the leader stalls for up to 90 s between reading and writing.

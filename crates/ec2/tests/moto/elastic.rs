@@ -1,4 +1,4 @@
-//! Tests of Elastic IP moves: races between two clients, and missing permissions.
+//! Tests of Elastic IP moves: races between two leaders, and missing permissions.
 
 use hafleet_aws::{ElasticIp, PrivateAddress};
 
@@ -17,7 +17,7 @@ async fn private_addresses(ec2: &Arc<dyn Ec2Api>, instance: &str) -> Vec<Private
 }
 
 #[tokio::test]
-async fn stale_client_cannot_steal_reassociated_address() {
+async fn stale_leader_cannot_take_an_elastic_ip_that_has_moved() {
     let cloud = MockAws::start();
     let group = cloud.add_security_group("web");
     let nodes = [(); 3].map(|()| cloud.launch_instance(&group, &[]));
@@ -61,7 +61,7 @@ async fn stale_client_cannot_steal_reassociated_address() {
         "the primary address is unchanged"
     );
 
-    // One leader moves the address while another leader, which read the same state, is paused.
+    // Two leaders have both read `associated`. The first leader moves the Elastic IP while the second is paused.
     let (second_node_addresses, third_node_addresses) = (
         private_addresses(&ec2, &nodes[1]).await,
         private_addresses(&ec2, &nodes[2]).await,
@@ -83,7 +83,7 @@ async fn stale_client_cannot_steal_reassociated_address() {
             .is_some()
     );
 
-    // The paused leader resumes with its stale state. `Ok(None)` means that the address is already associated.
+    // The second leader resumes with stale state. `associate` returns `Ok(None)` if the Elastic IP is already in use.
     ec2.disassociate(&associated).await.unwrap();
     assert_eq!(
         ec2.associate(&associated, &third_node_addresses[1]).await,
@@ -93,7 +93,7 @@ async fn stale_client_cannot_steal_reassociated_address() {
 }
 
 #[tokio::test]
-async fn denial_names_permission_and_moves_are_not_retried() {
+async fn missing_permission_is_reported_and_moves_are_not_retried() {
     let cloud = MockAws::start();
     let node = cloud.launch_instance(&cloud.add_security_group("web"), &[]);
     let id = cloud.add_elastic_ip();
@@ -123,7 +123,7 @@ async fn denial_names_permission_and_moves_are_not_retried() {
         assert!(error.to_string().contains(fragment), "{error}");
     }
 
-    // A throttled call is made only once, although the client is configured for three attempts.
+    // `disassociate` is not retried after throttling, although the client is configured for three attempts.
     cloud.proxy().set_fault(AwsFault::Throttled);
     let calls_before = cloud.proxy().call_count("DisassociateAddress");
     let error = ec2.disassociate(&associated).await.unwrap_err();

@@ -50,7 +50,6 @@ struct LogRecord {
     http: Option<HttpFields>,
 }
 
-/// The fields that only HTTP requests have.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 struct HttpFields {
     /// The time to receive the request headers.
@@ -101,8 +100,8 @@ impl LogRecord {
         self.connect >= 0
     }
 
-    /// Returns ELB's request, backend and response processing times, in seconds. A time that HAProxy does not measure
-    /// is 0. All times are -1 if the request reached no server.
+    /// Returns ELB's request, backend and response processing times, in seconds. If HAProxy has no matching timer, the
+    /// time is 0. All three times are -1 if the request reached no server.
     fn processing_times(&self) -> [String; 3] {
         let sum_as_seconds = |timers: &[i64]| {
             if !self.reached_server() || timers.iter().any(|timer| *timer < 0) {
@@ -130,7 +129,7 @@ impl LogRecord {
     fn to_entry(&self, time: &str, balancer: &LoadBalancer, port: u16) -> String {
         let has_server = self.reached_server();
         let server = if has_server { &self.server } else { "-" };
-        // `statuses` are the status codes of the load balancer and of the backend. A TCP connection has neither.
+        // `statuses` holds two HTTP status codes: the load balancer's and the backend's.
         let (statuses, request_line, user_agent) = match &self.http {
             Some(http) => {
                 let backend_status = if has_server { http.status } else { 0 };
@@ -156,7 +155,7 @@ impl LogRecord {
     }
 }
 
-/// Escapes `text` for use in a double-quoted field.
+/// Escapes `text` for use in a double-quoted log field.
 fn escape_field(text: &str) -> String {
     let escaped = text.chars().flat_map(|c| match c {
         '"' | '\\' => vec!['\\', c],
@@ -169,9 +168,9 @@ fn escape_field(text: &str) -> String {
 /// The writer of one node's access log files.
 #[derive(Debug, Clone)]
 pub struct AccessLogs {
-    /// The file that stores HAProxy's timestamp of the last line written, so that a restarted agent resumes there.
+    /// The file that stores the timestamp of the last processed log line. A restarted agent resumes from that line.
     pub checkpoint_file: PathBuf,
-    /// The root directory, which has one subdirectory per bucket.
+    /// The root directory of the logs. Each S3 bucket that a load balancer specifies becomes a subdirectory.
     pub directory: PathBuf,
     /// The fleet name, which replaces the AWS region in paths.
     pub fleet: String,
@@ -237,7 +236,7 @@ impl AccessLogs {
             )]
             let write_task = tokio::task::spawn_blocking(move || {
                 append_to_files(&text_by_file)?;
-                // No fsync is needed: HAProxy's log buffer does not survive a reboot either.
+                // The checkpoint needs no fsync. It refers to HAProxy's log buffer, which a reboot clears anyway.
                 file::open_or_create(&checkpoint_file, file::PRIVATE)?
                     .write_all_at(last_timestamp.as_bytes(), 0)
             });
@@ -251,7 +250,8 @@ impl AccessLogs {
         }
     }
 
-    /// Converts an HAProxy log line to a file path and an entry, if the load balancer has access logging enabled.
+    /// Converts an HAProxy log line to an ELB entry, and returns the entry with the path of its log file. Returns
+    /// `None` unless the line belongs to a load balancer that has access logs enabled.
     fn convert(&self, line: &str, spec: &LoadedSpec) -> Option<(PathBuf, String)> {
         let record = LogRecord::parse(line)?;
         let (name, port) = record.balancer_name_and_port()?;
@@ -267,7 +267,8 @@ impl AccessLogs {
         Some((file, record.to_entry(&time, balancer, port)))
     }
 
-    /// Returns the log file for the interval that contains `now`. The file is named after the end of the interval.
+    /// Returns the path of the log file for `now`. ELB starts a new file at a fixed interval, and names each file after
+    /// the end of its interval.
     fn file_path(&self, balancer: &str, log: &AccessLog, now: Timestamp) -> Option<PathBuf> {
         let interval = log.interval_secs();
         let end = (now.as_second() / interval + 1) * interval;
@@ -332,18 +333,17 @@ mod tests {
             connect_failed.contains(" - -1 -1 -1 503 0 90 300 "),
             "{connect_failed}"
         );
-        // A TCP connection lacks the HTTP fields, which start at `request`.
+        // Build the record of a TCP connection by cutting off the HTTP fields. The first of them is `request`.
         let (tcp_fields, _) = RECORD.split_once(",\"request\"").unwrap();
         let connection = to_elb_entry(&format!("{tcp_fields}}}"));
         let expected_suffix = r#" 0.001000 0.000000 0.000000 - - 90 300 "- - - " "-" - -"#;
         assert!(connection.ends_with(expected_suffix), "{connection}");
 
-        // HAProxy's own messages are not records.
         assert_eq!(LogRecord::parse("Proxy elb-80 started."), None);
     }
 
     #[test]
-    fn ipv6_host_keeps_its_address() {
+    fn ipv6_host_is_not_truncated_at_a_colon() {
         for host in ["[2001:db8::1]", "[2001:db8::1]:8080"] {
             let entry = to_elb_entry(&RECORD.replace("www.example.com:80", host));
             assert!(entry.contains("GET http://[2001:db8::1]:80/a"), "{entry}");

@@ -1,9 +1,8 @@
-//! The ELB API actions `ConfigureHealthCheck` and `ModifyLoadBalancerAttributes`, which validate values against the
-//! ranges that AWS allows.
+//! Handlers for the ELB API actions `ConfigureHealthCheck` and `ModifyLoadBalancerAttributes`. Both validate values
+//! against the ranges that AWS allows.
 //!
-//! Each handler reads the request's parameters from a [`Form`], modifies a copy of the spec's load balancer, and
-//! returns the action's result. All handlers share one signature, so these two receive a [`FleetSnapshot`] that they
-//! ignore.
+//! Each handler reads the request's parameters from a [`Form`], and modifies a copy of the spec's load balancer. The
+//! unused [`FleetSnapshot`] parameter is there because all ELB handlers share one signature.
 
 use std::ops::RangeInclusive;
 
@@ -15,7 +14,8 @@ use super::FleetSnapshot;
 use super::form::Form;
 use super::response::ElbError;
 
-/// The only `AdditionalAttributes` key that AWS defines. It has no effect: HAProxy always rejects HTTP desync requests.
+/// The only `AdditionalAttributes` key that AWS defines. Its value has no effect, because HAProxy always rejects
+/// requests that could cause an HTTP desync (request smuggling).
 const DESYNC_MODE: &str = "elb.http.desyncmitigationmode";
 const DESYNC_MODES: [&str; 3] = ["monitor", "defensive", "strictest"];
 const DEFAULT_EMIT_INTERVAL_MINUTES: u16 = 60;
@@ -138,8 +138,7 @@ fn modify_access_log(form: &Form, attributes: &mut Attributes) -> Result<(), Elb
     if let Some(bucket) = form.text("S3BucketName") {
         bucket.clone_into(&mut log.bucket);
     }
-    // An empty prefix clears the stored prefix. `text` treats an empty value as missing, so `has` must be used
-    // here.
+    // An empty prefix must clear the stored prefix. Check with `has`, because `text` treats an empty value as missing.
     if form.has("S3BucketPrefix") {
         form.text("S3BucketPrefix")
             .unwrap_or_default()
@@ -149,7 +148,7 @@ fn modify_access_log(form: &Form, attributes: &mut Attributes) -> Result<(), Elb
         let message = "AccessLog: S3BucketName is required when access logs are enabled";
         return Err(ElbError::invalid_configuration(message));
     }
-    // A disabled log is kept only if it still names a bucket.
+    // If logging is disabled, keep its settings only if they specify a bucket.
     let is_configured = log.enabled || !log.bucket.is_empty();
     attributes.access_log = is_configured.then_some(log);
     Ok(())

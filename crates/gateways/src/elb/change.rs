@@ -1,4 +1,4 @@
-//! Actions that modify load balancers.
+//! The ELB API actions that modify load balancers.
 //!
 //! Each action mutates a copy of the spec's load balancers, and [`edits`] converts the difference to spec edits. A
 //! failed action may leave that copy partly modified, so the caller must discard it. As in AWS, actions are
@@ -28,10 +28,10 @@ const MAX_QUOTED_PROTOCOL_CHARS: usize = 40;
 const MAX_QUOTED_CERTIFICATE_CHARS: usize = 200;
 /// The tag that attaches an Auto Scaling group to a load balancer.
 const GROUP_TAG: &str = "hafleet:auto-scaling-group";
-/// The tag with the space-separated hostnames that select a load balancer when several share a port.
+/// The tag that lists a load balancer's hostnames, separated by spaces. When several load balancers share a port,
+/// requests are routed by these hostnames.
 const HOSTS_TAG: &str = "hafleet:hosts";
 
-/// Applies `action` to `balancers` and returns the action's result.
 pub(super) fn apply_action(
     action: &str,
     form: &Form,
@@ -86,9 +86,8 @@ pub(super) fn validate_changed(
     })
 }
 
-/// Rejects the fleet's first use of an `except_*` field if a live agent is too old to know these fields.
-///
-/// The fields exclude instances, zones or subnets. An old agent would reject this spec and all later ones.
+/// Rejects the fleet's first use of `except_instances`, `except_zones` or `except_subnets` if a live agent is too old
+/// to know these fields. Such an agent would reject this spec and all later ones.
 pub(super) fn check_agent_support(
     fleet: &FleetSnapshot,
     after: &[LoadBalancer],
@@ -148,7 +147,6 @@ fn find_balancer<'a>(
     balancer.ok_or_else(|| ElbError::balancer_not_found(name))
 }
 
-/// Appends the `items` that `list` does not contain yet.
 pub(super) fn add_unique(list: &mut Vec<String>, items: Vec<String>) {
     for item in items {
         if !list.contains(&item) {
@@ -169,7 +167,6 @@ pub(super) fn account_limit(name: &str) -> usize {
         .map_or(0, |(_, max)| *max)
 }
 
-/// Handles `CreateLoadBalancer`.
 fn create_balancer(
     form: &Form,
     fleet: &FleetSnapshot,
@@ -202,7 +199,7 @@ fn create_balancer(
     }
     let response = json!({"DNSName": fleet.dns_name(&balancer)});
     if let Some(existing) = balancers.iter().find(|existing| existing.name == name) {
-        // Repeating a creation succeeds, even if the existing load balancer has gained other listeners since.
+        // Repeating the request succeeds, even if more listeners have been added to the load balancer since.
         let has_listener = |requested: &Listener| {
             existing
                 .listeners
@@ -399,7 +396,7 @@ fn remove_tags(balancer: &mut LoadBalancer, form: &Form) -> Result<(), ElbError>
     Ok(())
 }
 
-/// Updates the field that a reserved `hafleet:` tag controls. An empty `value` clears it. Other tags have no effect.
+/// If `key` is a reserved `hafleet:` tag, sets the matching field of `balancer`. An empty `value` clears the field.
 fn apply_reserved_tag(balancer: &mut LoadBalancer, key: &str, value: &str) {
     match key {
         GROUP_TAG => {
@@ -450,7 +447,7 @@ pub(super) fn edits(before: &[LoadBalancer], after: &[LoadBalancer]) -> Vec<v1::
     for new in after {
         if !old_by_name.contains_key(new.name.as_str()) {
             let mut fields = json_fields(new);
-            // The edit has the name in a field of its own.
+            // `SpecEdit::load_balancer` already carries the name.
             fields.shift_remove("name");
             edits.push(spec_edit(Action::Add, &new.name, fields));
         }
@@ -465,7 +462,6 @@ fn by_name(balancers: &[LoadBalancer]) -> BTreeMap<&str, &LoadBalancer> {
         .collect()
 }
 
-/// Builds an edit of the load balancer `name`.
 fn spec_edit(action: Action, name: &str, fields: Map<String, Value>) -> v1::SpecEdit {
     v1::SpecEdit {
         action: action.into(),

@@ -1,4 +1,4 @@
-//! Tests of the ELB actions against a snapshot that has the certificate `www.pem` and the address 192.0.2.1.
+//! Tests of the ELB API actions. The test fleet has the certificate `www.pem` and the address 192.0.2.1.
 
 use std::sync::Arc;
 
@@ -12,7 +12,6 @@ use crate::elb::describe;
 use crate::elb::instances::check_addresses;
 use crate::elb::response::{ElbResponse, NAMESPACE};
 
-/// Returns a snapshot of a fleet whose spec is `text`.
 fn snapshot(text: &str) -> FleetSnapshot {
     FleetSnapshot {
         revision: None,
@@ -71,15 +70,15 @@ const ACTIONS: [&str; 29] = [
     "SetLoadBalancerPoliciesOfListener",
 ];
 
-/// Returns whether `action` is implemented, even if it rejects `query`. Also checks that a successful response is
-/// well-formed XML.
+/// Runs `action` with the parameters in `query`, and returns `false` only if the action is unknown. Panics if a
+/// successful response is not well-formed XML.
 fn is_implemented(action: &str, query: &str) -> bool {
     let fleet = snapshot(
         "version: 1\nload_balancers: [{name: x, listeners: [{port: 80, instance_port: 80}]}]",
     );
     let form = Form::parse(query, b"").unwrap();
     let result = match action {
-        // This action needs an agent, so only its load balancer lookup runs here. `health_tests` covers the rest.
+        // This action needs an agent, so only look up the load balancer here. `health_tests` covers the rest.
         "DescribeInstanceHealth" => {
             describe::requested_balancer(&form, &fleet).map(|_| Value::default())
         }
@@ -132,7 +131,7 @@ proptest::proptest! {
 const CREATE: &str = "Action=CreateLoadBalancer&LoadBalancerName=shop&Listeners.member.1.Protocol=http&Listeners.member.1.LoadBalancerPort=80&Listeners.member.1.InstancePort=8080&AvailabilityZones.member.1=eu-west-1a";
 
 #[test]
-fn create_is_idempotent_and_can_be_described() {
+fn create_is_idempotent_and_describe_returns_the_new_balancer() {
     let fleet = snapshot("version: 1");
     let register = "Action=RegisterInstancesWithLoadBalancer&LoadBalancerName=shop&Instances.member.1.InstanceId=i-0123456789abcdef0";
     let (balancers, response) = apply_requests(&fleet, &[CREATE, CREATE, register]).unwrap();
@@ -175,7 +174,7 @@ fn invalid_requests_return_aws_error_codes() {
         error_code(&[&shop_request("ConfigureHealthCheck")]),
         "LoadBalancerNotFound"
     );
-    // A second load balancer or listener conflicts with the first.
+    // Reusing a load balancer's name or a listener's port with different settings is an error.
     let other_instance_port = CREATE.replace("8080", "8081");
     assert_eq!(
         error_code(&[CREATE, &other_instance_port]),
@@ -239,7 +238,7 @@ fn instances_cannot_target_agent_ports_or_local_addresses() {
             "Action=RegisterInstancesWithLoadBalancer&LoadBalancerName=shop&Instances.member.1.InstanceId={instance}"
         )
     };
-    // Returns the code and message with which the address check rejects the result of `requests`, if it does.
+    // Applies `requests`, and returns the error code and message if `check_addresses` rejects the result.
     let rejection = |requests: &[&str]| {
         let (balancers, _) = apply_requests(&fleet, requests).unwrap();
         let error = check_addresses(&fleet, &addresses, balancers).err();
@@ -277,14 +276,14 @@ fn instances_cannot_target_agent_ports_or_local_addresses() {
         );
         assert!(message.contains(instance), "{message}");
     }
-    // A loopback server is allowed if a spec backend already lists it. So is any ordinary remote address.
+    // A loopback address is allowed if a backend in the spec already uses it. Remote addresses are allowed too.
     for instance in ["web1", "127.0.0.21", "192.0.2.7"] {
         assert_eq!(
             rejection(&[&create_with_instance_port("9000"), &register(instance)]),
             None
         );
     }
-    // Adding a listener later does not bypass the check.
+    // Adding a listener that forwards to the agent port is also rejected, even after the instance has been registered.
     let add_listener = create_with_instance_port("6666")
         .replace("CreateLoadBalancer", "CreateLoadBalancerListeners");
     let add_listener = add_listener.replace("LoadBalancerPort=80", "LoadBalancerPort=81");
@@ -318,7 +317,7 @@ fn excluded_instances_and_zones_can_be_restored() {
     });
     let shop_request = |rest: &str| format!("Action={rest}&LoadBalancerName=shop");
 
-    // Deregistering a member of the Auto Scaling group excludes it, and registering it lifts the exclusion.
+    // Deregistering a member of the Auto Scaling group adds it to `except_instances`. Registering it reverses that.
     let instance = "Instances.member.1.InstanceId=i-000000a1";
     let deregister = shop_request(&format!("DeregisterInstancesFromLoadBalancer&{instance}"));
     let (balancers, response) = apply_requests(&fleet, &[&deregister]).unwrap();
@@ -349,7 +348,7 @@ fn excluded_instances_and_zones_can_be_restored() {
     let error = check_agent_support(&fleet, &balancers).unwrap_err();
     assert!(error.message.contains("upgrade lb2"), "{error:?}");
 
-    // Enabling the zone again leaves no exclusions, so the old agent is no obstacle.
+    // Enabling the zone again empties `except_zones`, so the old agent no longer blocks the change.
     let (balancers, _) = apply_requests(&fleet, &[&disable, &enable]).unwrap();
     assert!(!balancers[0].excludes(&endpoint("i-000000a1")));
     check_agent_support(&fleet, &balancers).unwrap();

@@ -22,7 +22,6 @@ pub(super) const LIMITS: [(&str, usize); 3] = [
     ("classic-registered-instances", 1_000),
 ];
 
-/// Runs `action` and returns its result.
 pub(super) fn describe(
     action: &str,
     form: &Form,
@@ -55,7 +54,7 @@ pub(super) fn unknown_action(action: &str) -> ElbError {
     ElbError::new(400, "InvalidAction", message)
 }
 
-/// Returns the load balancer that the request's `LoadBalancerName` names.
+/// Returns the load balancer specified by the request's `LoadBalancerName`.
 pub(super) fn requested_balancer<'a>(
     form: &Form,
     fleet: &'a FleetSnapshot,
@@ -119,7 +118,8 @@ fn describe_balancer(fleet: &FleetSnapshot, balancer: &LoadBalancer) -> Value {
     });
     let instances = fleet.instances(balancer).into_iter();
 
-    // AWS lists policies in three groups: the two kinds of cookie stickiness in full, and all others by name only.
+    // AWS lists policies in three groups: application cookie stickiness, load balancer cookie stickiness, and others.
+    // The last group contains only names.
     let policies_of_type = |policy_type: &'static str| {
         let policies = balancer.policies.iter();
         policies.filter(move |policy| policy.policy_type == policy_type)
@@ -171,7 +171,7 @@ pub(super) fn certificate_arn(certificate: &str) -> String {
 }
 
 fn describe_listener(listener: &Listener) -> Value {
-    // Clients distinguish an absent certificate ID from an empty one.
+    // Without a certificate, omit `SSLCertificateId`. Clients treat an empty ID differently from an absent one.
     let certificate = listener
         .certificate
         .as_ref()

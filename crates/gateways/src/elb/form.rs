@@ -48,7 +48,8 @@ impl Form {
             .ok_or_else(|| ElbError::invalid(format!("{name} is missing")))
     }
 
-    /// Returns whether `name` or a parameter under it is present. An empty value counts: it encodes an empty list.
+    /// Returns whether `name` or any `name.*` parameter is present. A parameter with an empty value counts as present,
+    /// because the protocol encodes an empty list that way.
     pub(super) fn has(&self, name: &str) -> bool {
         let prefix = format!("{name}.");
         self.0
@@ -56,7 +57,7 @@ impl Form {
             .any(|key| key == name || key.starts_with(&prefix))
     }
 
-    /// Returns the parameters under `name`, with that prefix removed.
+    /// Returns the `name.*` parameters, with the prefix `name.` removed.
     pub(super) fn nested(&self, name: &str) -> Self {
         let prefix = format!("{name}.");
         let nested = self.0.iter().filter_map(|(key, value)| {

@@ -12,7 +12,7 @@ use super::instances::{ec2_ids, requested_ids};
 use super::response::ElbError;
 use super::{Elb, FleetSnapshot};
 
-/// Returns the request for each node's server states and connection counts (`scur`) in `backends`.
+/// Builds the query that asks each node for the states and connection counts (`scur`) of the servers in `backends`.
 pub fn stats_request(backends: BTreeSet<String>) -> PartRequest {
     let mut request = crate::lb_agent::stats_request(backends);
     if let Some(table) = &mut request.table {
@@ -26,7 +26,7 @@ pub fn stats_request(backends: BTreeSet<String>) -> PartRequest {
 struct InstanceHealth {
     /// `InService`, `OutOfService` or `Unknown`.
     state: &'static str,
-    /// The component that causes the state: `ELB`, `Instance`, or `N/A` for an instance in service.
+    /// The component that is responsible for the state, `ELB` or `Instance`. It is `N/A` for an instance in service.
     reason_code: &'static str,
     description: String,
 }
@@ -111,13 +111,13 @@ struct ServerStats<'a> {
     servers: BTreeMap<&'a str, Vec<(ServerState, u64)>>,
     /// The number of entries for a server that exists in every backend on every node.
     expected_entries: usize,
-    /// The reason that instance states cannot be determined, if any.
+    /// Set if statistics are missing, in which case every instance is reported as `Unknown`.
     unknown_reason: Option<String>,
 }
 
 impl<'a> ServerStats<'a> {
-    /// Collects the server rows from each node's response, which `gathered` calls a *part*. The ELB has `backend_count`
-    /// backends, one per listener.
+    /// Collects the server rows from `gathered.parts`, which holds one response per node. `backend_count` is the number
+    /// of the ELB's backends; there is one per listener.
     fn new(gathered: &'a GatheredParts, backend_count: usize) -> Self {
         let mut servers = BTreeMap::<_, Vec<_>>::new();
         let tables = gathered.parts.iter().filter_map(|part| part.table.as_ref());
@@ -149,8 +149,8 @@ impl<'a> ServerStats<'a> {
         self.servers.get(instance).map_or(&[], Vec::as_slice)
     }
 
-    /// Returns whether an instance being removed still has connections, or is still in service or awaiting its first
-    /// health check in HAProxy.
+    /// Returns whether HAProxy has not finished removing `instance`. That is the case if the server has connections, is
+    /// in service, or is waiting for its first health check.
     fn is_still_in_use(&self, instance: &str) -> bool {
         let mut entries = self.entries_for(instance).iter();
         entries.any(|(state, connections)| {
@@ -173,7 +173,6 @@ impl<'a> ServerStats<'a> {
     }
 }
 
-/// Returns whether ELB would report a server in `state` as in service.
 fn is_serving(state: ServerState) -> bool {
     InstanceHealth::from_server_state(state).state == "InService"
 }
@@ -184,8 +183,9 @@ fn is_in_excluded_location(fleet: &FleetSnapshot, balancer: &LoadBalancer, insta
     endpoints.any(|endpoint| endpoint.name == instance && balancer.excludes(endpoint))
 }
 
-/// Returns the health that an instance's EC2 `state` implies, or `None` for a running instance, whose health depends on
-/// HAProxy. `state` is `None` if EC2 does not list the instance.
+/// Converts an instance's EC2 `state` to its health. Pass `None` if EC2 does not list the instance.
+///
+/// Returns `None` for a running instance, because its health depends on HAProxy.
 fn health_from_ec2_state(state: Option<&str>) -> Option<InstanceHealth> {
     let name = match state {
         Some("running") => return None,
@@ -218,12 +218,11 @@ pub(super) async fn describe(
     let gathered = agent.server_stats(backends).await;
     let stats = ServerStats::new(&gathered, backend_count);
 
-    // Derive each instance's health from HAProxy and the spec.
     let mut states = Vec::new();
     for id in requested {
         let is_registered = registered.contains(&id);
         let is_still_in_use = stats.is_still_in_use(&id);
-        // A deregistered instance still has a state. Only one that was never registered is an error.
+        // A deregistered instance still has a state. The request fails only if the instance was never registered.
         if !is_registered && !is_still_in_use && !agent.was_registered(&balancer.name, &id) {
             return Err(invalid_instance(&id));
         }
@@ -259,8 +258,8 @@ pub(super) async fn describe(
     Ok(json!({"InstanceStates": states.collect::<Vec<_>>()}))
 }
 
-/// Replaces the health of each `unhealthy` instance that EC2 does not report as running. Changes nothing if EC2 does
-/// not respond.
+/// Queries EC2 for the `unhealthy` instances. If an instance is not running, its EC2 state replaces its entry in
+/// `states`. Changes nothing if EC2 does not respond.
 async fn refine_with_ec2_states(
     agent: &dyn Elb,
     unhealthy: &BTreeSet<String>,

@@ -1,4 +1,5 @@
-//! Tests of `DescribeInstanceHealth`. Instances a1 to a6 are registered, b1 to b3 were deregistered, and c1 never was.
+//! Tests of the ELB action `DescribeInstanceHealth`. Comments abbreviate instance IDs, so a1 means `i-000000a1`.
+//! Instances a1 to a6 are registered, b1 to b3 have been deregistered, and c1 was never registered.
 
 use std::sync::Arc;
 
@@ -131,8 +132,8 @@ async fn describe_health(agent: &MockAgent, instances: &[&str]) -> Result<Vec<St
     Ok(states.collect())
 }
 
-/// Statistics rows: backend, server, connections, status, weight, check status and type. Instances a5 and a6 are in the
-/// disabled zone z1. HAProxy has already removed a5, while a6 still has connections.
+/// HAProxy statistics with the columns backend, server, connections, status, weight, check status and type. Instances
+/// a5 and a6 are in the disabled zone z1. HAProxy has already removed a5, but a6 still has connections.
 const ROWS: &str = "elb-shop-80,i-000000a1,0,UP,1,L4OK,2,
 elb-shop-80,i-000000a2,0,DOWN,1,L4CON,2,
 elb-shop-80,i-000000a3,0,DOWN 1/2,1,L4OK,2,
@@ -205,7 +206,7 @@ async fn deregistered_instances_stay_in_service_until_drained() {
         ]
     );
 
-    // An instance that was never registered has no state.
+    // Querying an instance that was never registered is an error.
     let error = describe_health(&agent, &["i-000000c1"]).await.unwrap_err();
     assert_eq!(error.code, "InvalidInstance");
 }

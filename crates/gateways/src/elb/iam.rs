@@ -1,5 +1,5 @@
-//! The AWS IAM actions that manage server certificates (API version 2010-05-08). ELB clients use them to upload the
-//! certificates for TLS listeners, so the ELB endpoint serves them too, backed by the fleet's certificates.
+//! The AWS IAM actions that manage server certificates (API version 2010-05-08). ELB clients upload the certificates of
+//! TLS listeners through IAM, so the ELB endpoint implements these actions too. They manage the fleet's certificates.
 
 use hafleet_api::Failure;
 use hafleet_model::Digest;
@@ -24,7 +24,7 @@ pub(super) async fn handle(agent: &dyn Elb, action: &str, form: &Form) -> Result
         let metadata_list: Vec<_> = names.map(|name| metadata(&name, None)).collect();
         return Ok(json!({"ServerCertificateMetadataList": metadata_list, "IsTruncated": false}));
     }
-    // Each arm applies `?` to `name` itself, so that an unknown action is reported in preference to a missing name.
+    // Defer the `?` to the match arms. An unknown action is then reported as such, even if the name is also missing.
     let name = form.required_text("ServerCertificateName");
     match action {
         "UploadServerCertificate" => {
@@ -89,7 +89,8 @@ fn certificate_blocks(pem: &str) -> impl Iterator<Item = &str> {
         })
 }
 
-/// Rewrites a `DeleteConflict` to name the load balancer that uses the certificate. Terraform retries on this wording.
+/// Rewrites a `DeleteConflict` error to name the load balancer that uses the certificate. Keep the wording: Terraform
+/// matches it to decide whether to retry.
 fn explain_conflict(fleet: &FleetSnapshot, name: &str, error: ElbError) -> ElbError {
     let mut balancers = fleet.spec().load_balancers.iter();
     let balancer = balancers.find(|balancer| {

@@ -24,15 +24,14 @@ pub(super) fn requested_ids(form: &Form) -> Result<Vec<String>, ElbError> {
     ids.collect()
 }
 
-/// Keeps only EC2 instance IDs, dropping IP addresses and names.
 pub(super) fn ec2_ids(ids: impl IntoIterator<Item = String>) -> BTreeSet<String> {
     let ids = ids.into_iter();
     ids.filter(|id| matches!(Instance::parse(id), Some(Instance::Ec2(_))))
         .collect()
 }
 
-/// Checks that the instances being registered exist in EC2. If EC2 does not respond, the instances are accepted,
-/// and `hafleet status` later reports that their discovery fails.
+/// Checks that the instances being registered exist in EC2. If EC2 does not respond, the instances are accepted, and
+/// `hafleet status` later reports any failure to discover them.
 pub(super) async fn check_exist_in_ec2(
     agent: &dyn Elb,
     fleet: &FleetSnapshot,
@@ -77,8 +76,8 @@ pub(super) fn register(
             return Err(invalid_instance(id));
         }
     }
-    // If an excluded member of the Auto Scaling group is registered again, only lift its exclusion. Adding it to
-    // `instances` would keep it registered after it leaves the group.
+    // To re-register a member of the Auto Scaling group, only remove it from `except_instances`. If it were added to
+    // `instances`, it would stay registered after leaving the group.
     let group_members = fleet.group_instances(balancer);
     let excluded = std::mem::take(&mut balancer.except_instances);
     let (restored, still_excluded): (Vec<String>, Vec<String>) =
@@ -103,7 +102,7 @@ pub(super) fn deregister(
 ) -> Result<Value, ElbError> {
     let ids = requested_ids(form)?;
     remove_all(&mut balancer.instances, &ids);
-    // Discovery would register a member of the Auto Scaling group again, so such an instance must also be excluded.
+    // A member of the Auto Scaling group must also go into `except_instances`, or discovery would register it again.
     let discovered: BTreeSet<&String> = match balancer.auto_scaling_group {
         Some(_) => fleet
             .discovered(balancer)
@@ -115,7 +114,7 @@ pub(super) fn deregister(
         .into_iter()
         .filter(|id| discovered.contains(id))
         .collect();
-    // Drop the exclusions that are no longer needed, which is all of them if there is no group.
+    // Drop the exclusions of instances that are no longer discovered. Without a group, this drops all exclusions.
     balancer
         .except_instances
         .retain(|id| discovered.contains(id));
@@ -198,7 +197,7 @@ pub(super) fn check_addresses(
         load_balancers: balancers,
         ..fleet.spec().clone()
     });
-    // An unresolved hostname receives no traffic, so it is allowed.
+    // An instance whose hostname does not resolve is allowed, because it receives no traffic.
     let mut new_violations = after.iter().filter(|violation| {
         violation.error != InstanceAddressError::Unresolved && !before.contains(violation)
     });

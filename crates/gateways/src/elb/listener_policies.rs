@@ -14,7 +14,7 @@ use super::form::Form;
 use super::response::ElbError;
 use super::{policies, security};
 
-/// Creates a stickiness policy that follows the application's own cookie.
+/// Creates a policy for sticky sessions that are based on the application's own cookie.
 pub(super) fn create_app_cookie(
     form: &Form,
     _: &FleetSnapshot,
@@ -29,7 +29,7 @@ pub(super) fn create_app_cookie(
     )
 }
 
-/// Creates a stickiness policy whose cookie the load balancer sets.
+/// Creates a policy for sticky sessions that are based on a cookie set by the load balancer.
 pub(super) fn create_lb_cookie(
     form: &Form,
     _: &FleetSnapshot,
@@ -121,8 +121,8 @@ pub(super) fn delete(
     Ok(json!({}))
 }
 
-/// Returns the request's `PolicyNames`, or fails if `balancer` has no such policy. A predefined security policy is
-/// added to `balancer` when it is first named.
+/// Returns the request's `PolicyNames`. If a name refers to a predefined TLS policy that `balancer` lacks, adds that
+/// policy to `balancer`. Fails if any other name is unknown.
 fn resolve_and_add_policies(
     form: &Form,
     balancer: &mut LoadBalancer,
@@ -156,7 +156,7 @@ pub(super) fn set_for_listener(
             "a listener can have only one stickiness policy",
         ));
     }
-    // Ansible also sets stickiness policies on TCP listeners, so they are accepted there and have no effect.
+    // A stickiness policy has no effect on a TCP listener. Accept it anyway, because Ansible sends such requests.
     requested_listener(form, balancer)?.policies = names;
     Ok(json!({}))
 }
