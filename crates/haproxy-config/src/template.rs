@@ -14,13 +14,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::render::quote_word;
 
-/// The step limit: under a second of work, and 20 times what 10,000 servers need.
+/// The limit on evaluation steps. This many take under a second, and are 20 times what rendering 10,000 servers needs.
 const MAX_STEPS: u64 = 10_000_000;
 
 /// The output limit in bytes.
 pub const MAX_OUTPUT: usize = 64 * 1024 * 1024;
 
-/// The number of output lines whose source line is recorded.
+/// The maximum length of [`Expansion::source_lines`].
 const MAX_TRACED_LINES: usize = 1_000_000;
 
 /// A template with all its inputs, which can be sent to a child process.
@@ -46,8 +46,8 @@ pub struct CertificateFiles {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Expansion {
     pub text: String,
-    /// Maps each line of `text` to a 1-based line of the template: the line that produced its line break. If an
-    /// expression inserts several lines, as a macro call can, all of them map to the expression's line.
+    /// For each line of `text`, the 1-based line of the template that produced its line break. An expression such as a
+    /// macro call can insert several lines. All of those map to the expression's line.
     pub source_lines: Vec<usize>,
 }
 
@@ -162,8 +162,8 @@ impl From<Error> for TemplateError {
 /// inspects the memory address of each write:
 ///
 /// - Literal template text is a slice of `source`, so its address gives its offset, and thus its line.
-/// - Any other address is the value of an expression. Its position is unknown until the next literal text, which starts
-///   where the expression ends.
+/// - A write from any other address is the value of an expression. Its line is determined at the next write of literal
+///   text, because that text starts where the expression ends.
 struct Output<'s> {
     source: &'s [u8],
     /// The offset of each line break in `source`.
@@ -188,10 +188,8 @@ impl<'s> Output<'s> {
         }
     }
 
-    /// Extends `source_lines` for literal text that starts at `offset` in the source and contains `literal_lines` line
-    /// breaks.
-    ///
-    /// The preceding `expression_lines` all map to the line at `offset`. The literal lines count up from that line.
+    /// Records the source lines for a literal text that starts at `offset` and contains `literal_lines` line breaks.
+    /// First maps all pending `expression_lines` to the line at `offset`.
     fn record_lines(&mut self, offset: usize, literal_lines: usize) {
         let line = 1 + self.line_breaks.partition_point(|other| *other < offset);
         let expression_lines =

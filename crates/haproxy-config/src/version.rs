@@ -7,7 +7,7 @@ use hafleet_model::ParseValueError;
 
 hafleet_model::serde_as_text!(Version);
 
-/// An option that was added in HAProxy 2.6 and backported to 2.4 and 2.5, whose early releases lack it.
+/// An option that early releases of HAProxy 2.4 and 2.5 lack. It was added in 2.6 and then backported.
 pub const IDLE_CLOSE: &str = "option idle-close-on-response";
 
 /// An HAProxy version, without any distribution suffix.

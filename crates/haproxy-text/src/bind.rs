@@ -5,8 +5,7 @@ use std::ops::RangeInclusive;
 
 use crate::{plain_words, sections};
 
-/// Options that restrict a socket to one interface or network namespace, so that its address alone does not identify
-/// it.
+/// Options that restrict a socket to one interface or network namespace. Two such sockets can have the same address.
 const SCOPING_OPTIONS: [&str; 2] = ["interface", "namespace"];
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,21 +32,20 @@ impl<'t> Bind<'t> {
     }
 }
 
-/// One address of a `bind` line whose ports are numeric literals.
+/// One address from a `bind` line, with a numeric port or port range.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RawBind<'t> {
     /// The name of the enclosing `frontend` or `listen` section. `None` if the text is a fragment without a header.
     pub section: Option<&'t str>,
     pub line: &'t str,
     pub ports: RangeInclusive<u16>,
-    /// The IP address, if the line unconditionally binds a TCP socket to it on every node.
+    /// The IP address. `None` unless the line is certain to bind a TCP socket to that address on every node.
     address: Option<IpAddr>,
 }
 
 impl RawBind<'_> {
-    /// Returns whether this bind is certain to share connections with another bind on `address` (`None` for the
-    /// wildcard) and `port`. A specific address does not overlap with the wildcard, because the kernel prefers the more
-    /// specific socket.
+    /// Returns whether this bind certainly conflicts with a bind on `address` and `port`. `None` means the wildcard.
+    /// A specific address does not conflict with the wildcard, because the kernel prefers the more specific socket.
     pub fn overlaps(&self, address: Option<IpAddr>, port: u16) -> bool {
         let is_same_address = match address {
             None => self.address.is_some_and(|bound| bound.is_unspecified()),
@@ -110,7 +108,7 @@ pub fn parse_ip_address(host: &str) -> Option<IpAddr> {
     let prefixes = ["ipv4@", "ipv6@", "tcp@", "tcp4@", "tcp6@"];
     let stripped = prefixes.iter().find_map(|prefix| host.strip_prefix(prefix));
     match stripped.unwrap_or(host) {
-        // A `6` can only come from the prefix `ipv6@` or `tcp6@`.
+        // The address is empty or `*`, so a `6` in `host` must come from the prefix `ipv6@` or `tcp6@`.
         "" | "*" if host.contains('6') => Some(Ipv6Addr::UNSPECIFIED.into()),
         "" | "*" => Some(Ipv4Addr::UNSPECIFIED.into()),
         host => host.trim_matches(['[', ']']).parse().ok(),

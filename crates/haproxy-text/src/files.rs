@@ -37,7 +37,7 @@ pub enum FileKind {
 }
 
 impl FileKind {
-    /// Returns whether a spec may include files of this kind, which is the case for kinds without secrets.
+    /// Returns whether a spec may include files of this kind. Kinds that can contain secrets are not allowed.
     pub fn is_allowed_in_spec(self) -> bool {
         matches!(self, Authority | FormatPage | List | Lua | Map | Page)
     }
@@ -70,7 +70,7 @@ const KEYWORDS_WITH_OPTIONS: [(&str, usize); 8] = [
     ("ssl-f-use", 1),
 ];
 
-/// The options of those keywords whose value is a file.
+/// The options that take a file as their value, on lines that start with one of [`KEYWORDS_WITH_OPTIONS`].
 const FILE_OPTIONS: [(&str, FileKind); 12] = [
     ("ca-file", Authority),
     ("ca-sign-file", Certificate),
@@ -111,7 +111,7 @@ pub fn named_files(text: &str) -> Vec<NamedFile<'_>> {
         for word in &words {
             scan_arguments(word, &mut emit);
         }
-        // Three scans found the files of this line, so restore their order in the text.
+        // The three scans above emit files out of order, so sort this line's files by position.
         if let Some(line_files) = files.get_mut(first_file_of_line..) {
             line_files.sort_by_key(|file| file.range.start);
         }
@@ -170,7 +170,7 @@ fn scan_options<'t>(
     }
 }
 
-/// Returns the index of the first word that describes the response, if the line makes HAProxy generate one.
+/// If the line makes HAProxy generate a response (a *reply*), returns the index of the reply's first argument.
 fn reply_arguments_start(line_keyword: &str, words: &[&str]) -> Option<usize> {
     let has_reply_action = matches!(words, [_, "return" | "deny" | "tarpit", ..]);
     match line_keyword {
@@ -180,7 +180,6 @@ fn reply_arguments_start(line_keyword: &str, words: &[&str]) -> Option<usize> {
     }
 }
 
-/// Finds the file of a response that HAProxy generates itself.
 fn scan_reply<'a, 't: 'a>(
     mut words: impl Iterator<Item = &'a &'t str>,
     emit: &mut impl FnMut(FileKind, &'t str),
@@ -251,7 +250,7 @@ fn scan_arguments<'t>(word: &'t str, emit: &mut impl FnMut(FileKind, &'t str)) {
             "map" | "set-map" | "add-map" | "del-map" => (Map, arguments.next()),
             name if name.starts_with("map_") => (Map, arguments.next()),
             "add-acl" | "del-acl" => (List, arguments.next()),
-            // The second argument is the key: a `.pem` file, or else a secret or a variable.
+            // The second argument is the key. Only a `.pem` name is a file; anything else is a secret or a variable.
             "jwt_verify" => {
                 let key = arguments.nth(1);
                 (Authority, key.filter(|key| key.contains(".pem")))

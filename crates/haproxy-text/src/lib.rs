@@ -112,8 +112,7 @@ pub fn sections(text: &str) -> Vec<Section<'_>> {
     sections
 }
 
-/// Returns the words of `text` that can affect the proxy `name`: those of its own sections and of all non-proxy
-/// sections, without comments.
+/// Returns the words of `text` that can affect the proxy `name`. Omits comments and the sections of other proxies.
 pub fn words_affecting_proxy<'t>(text: &'t str, name: &str) -> Vec<&'t str> {
     let is_relevant = |section: &Section<'_>| {
         let is_proxy = ["backend", "frontend", "listen"].contains(&section.kind());
@@ -128,8 +127,7 @@ pub fn words_affecting_proxy<'t>(text: &'t str, name: &str) -> Vec<&'t str> {
     words.collect()
 }
 
-/// Splits a line into words, dropping its comment. Redundant quotes around a word are removed; all other quotes and
-/// escapes are kept.
+/// Splits a line into words and drops its comment. Keeps quotes and escapes, except redundant quotes around a word.
 pub fn plain_words(line: &str) -> Vec<&str> {
     tokenizer::raw_words(line)
         .map(tokenizer::strip_redundant_quotes)

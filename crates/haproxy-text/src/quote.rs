@@ -9,7 +9,7 @@ fn is_plain(c: char) -> bool {
     c.is_ascii_alphanumeric() || "-_./:,=@+*%()[]?&~!|<>^;".contains(c)
 }
 
-/// Returns whether `c` cannot be quoted. HAProxy's parser is line-based and its strings are NUL-terminated.
+/// Control characters cannot be quoted, because HAProxy's parser is line-based and its strings are NUL-terminated.
 fn is_unquotable(c: char) -> bool {
     c.is_control()
 }

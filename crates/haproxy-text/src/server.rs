@@ -6,16 +6,16 @@ pub struct Server<'t> {
     pub name: &'t str,
     /// The address, as written.
     pub address: &'t str,
-    /// The options that the Runtime API's `add server` also accepts, with their values. Includes the health check
-    /// options that HAProxy infers from them.
+    /// The options that the Runtime API's `add server` accepts, with their values. Also includes the health check
+    /// options that HAProxy infers, such as `check-ssl` from `ssl`.
     pub dynamic_options: Vec<(&'t str, Option<&'t str>)>,
-    /// The words that are neither such options nor their values.
+    /// The remaining options and their values.
     pub other_words: Vec<&'t str>,
 }
 
 impl<'t> Server<'t> {
-    /// Parses the `words` after `server`, preceded by the `default-server` options in `defaults`. Returns `None` if the
-    /// address is missing.
+    /// Parses the `words` that follow the keyword `server`. `defaults` are the options inherited from `default-server`.
+    /// Returns `None` if the address is missing.
     pub fn parse(defaults: &[&'t str], words: &[&'t str]) -> Option<Self> {
         let &[name, address, ref own_options @ ..] = words else {
             return None;

@@ -1,6 +1,6 @@
 //! Splits configuration lines into words, following HAProxy's quoting rules.
 
-/// Returns the words before the line's comment, as written. They keep their quotes, escapes and quoted whitespace
+/// Splits a line into words and drops its comment. The words keep their quotes, escapes and quoted whitespace
 /// (Configuration Manual, section 2.2, "Quoting and escaping").
 pub(super) fn raw_words(line: &str) -> impl Iterator<Item = &str> {
     let mut rest = line;
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn only_quoted_whitespace_is_preserved() {
+    fn normalize_whitespace_keeps_only_quoted_whitespace() {
         let line = " http-response  set-header X \"a  b\"\t'c  d' e\\  #  old  one ";
         let expected = "http-response set-header X \"a  b\" 'c  d' e\\  # old one";
         assert_eq!(normalize_whitespace(line), expected);

@@ -34,7 +34,7 @@ impl Files {
             return self.maps_root();
         }
         let parts = files.iter().map(|(name, text)| {
-            // Only the digest omits the suffix. Including it would rename every existing map directory.
+            // Hash the name without `.map`, as earlier releases did. A different digest would rename the directory.
             let name = name.strip_suffix(".map").unwrap_or(name);
             format!("{name}\0{text}\0")
         });
@@ -45,8 +45,8 @@ impl Files {
         self.maps_root().join(&digest[..DIR_NAME_LENGTH])
     }
 
-    /// Writes the missing or outdated files in the map directory of `rendered`. `previous` is the previous map
-    /// directory with its attached files; those that are unchanged are hard-linked instead of written.
+    /// Writes the missing or outdated files in the map directory of `rendered`. `previous` is the last map directory
+    /// and its spec files. Unchanged spec files are hard-linked from there instead of written.
     pub(crate) fn write_maps(
         &self,
         rendered: &RenderedConfig,
@@ -87,7 +87,7 @@ impl Files {
         self.dir().join(BLOCKLIST_MAP)
     }
 
-    /// Copies the blocklist map into `dir`, from which a process may soon read it.
+    /// Copies the blocklist map into the map directory `dir`.
     fn copy_blocklist(&self, dir: &Path, unsynced: &mut UnsyncedFiles) -> Result<(), FileError> {
         // Hold the lock while writing, so that a concurrent `write_blocklist` cannot miss the copy in `dir`.
         let cached = self.blocklist.lock();
@@ -132,7 +132,7 @@ impl Files {
         let Ok(entries) = fs::read_dir(self.maps_root()) else {
             return;
         };
-        // The root has its own copy of the blocklist, for configurations without a map directory.
+        // Keep the blocklist and capture maps in the root. Configurations without a map directory use them.
         let entries = entries.flatten();
         let entries: Vec<_> = entries
             .filter(|entry| entry.file_name() != BLOCKLIST_MAP && entry.file_name() != CAPTURE_MAP)
@@ -192,7 +192,7 @@ fn unchanged_copy(
 }
 
 fn uses_maps_dir(config: &str, dir_name: &str) -> bool {
-    // The prelude, hafleet's first lines in the file, names the map directory.
+    // The map directory is named in the prelude, the `global` section that hafleet puts at the top of the file.
     let mut prelude = config.lines().take(crate::render::Prelude::LINES);
     prelude.any(|line| line.contains(dir_name))
 }
@@ -205,8 +205,7 @@ fn has_content(path: &Path, text: &str) -> Result<bool, FileError> {
     Ok(files::read(path)?.as_deref() == Some(text))
 }
 
-/// Writes `text` to `path` if the content differs. The sync is deferred, because no active configuration uses the file
-/// yet.
+/// Writes `text` to `path` if the content differs. The fsync can wait, because no configuration uses the file yet.
 fn write_unsynced_if_changed(
     unsynced: &mut UnsyncedFiles,
     path: PathBuf,

@@ -118,7 +118,7 @@ pub(crate) fn search_paths(name: &str) -> Vec<PathBuf> {
     candidates
 }
 
-/// The fingerprint and version of the binary on disk, as last seen. The running process may have another version.
+/// Caches the version of the binary on disk, which may differ from the version of the running process.
 #[derive(Debug, Default)]
 pub(crate) struct InstalledVersion {
     cached: Option<(FileFingerprint, String)>,
@@ -234,9 +234,8 @@ mod tests {
         };
         let other = script("other", "busybox");
         let old = script("old", "HA-Proxy version 2.2.9 2023/12/30");
-        // A 2.4 binary is probed for the option. These scripts print the version (stdout) and the result of `-c`
-        // (stderr).
-        // The text closes the quote of `script`'s `echo` to add the second command.
+        // `find` probes a 2.4 binary for `IDLE_CLOSE`. These fake binaries print the version to stdout and the probe's
+        // result to stderr. Their `output` contains a `'`, which ends the first `echo` so that a second one can follow.
         let version_without_all_options = "HAProxy version 2.4.8 2021/11/03";
         let [lacks_option, has_option] = ["unknown option", "valid"].map(|check_result| {
             script(
@@ -248,7 +247,6 @@ mod tests {
             let binary = Binary::find(Some(&path)).await.unwrap();
             assert_eq!(binary.has_idle_close, has_idle_close);
         }
-        // Another program and a version that is too old are rejected.
         assert!(matches!(
             Binary::find(Some(&other)).await,
             Err(BinaryError::NotHaproxy { .. })

@@ -1,5 +1,5 @@
-//! Detects changes to local files that a configuration refers to and that users manage: certificates, maps, lists,
-//! error pages and Lua scripts. HAProxy reads these files only at startup.
+//! Detects changes to *external files*: certificates, maps, lists, error pages and Lua scripts that users manage on the
+//! node and that the configuration refers to. HAProxy reads these files only at startup.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,8 +12,8 @@ use crate::files::FileFingerprint;
 use crate::render::RenderedConfig;
 use crate::text::{FileKind, named_files};
 
-/// How old a change must be before it is reported. Until then, the file or a related file, such as a certificate's key,
-/// may be only partly written.
+/// How old a change must be before it is reported. A newer change may be incomplete: for example, the certificate may
+/// be written already, but not yet its key.
 const MIN_FILE_AGE: Duration = Duration::from_secs(2);
 
 /// The external files that a process has loaded, with their fingerprints at that time.
@@ -29,7 +29,7 @@ impl ExternalFiles {
         for file in named_files(rendered.body()) {
             collector.add(file.kind, file.name);
         }
-        // The auxiliary files include the generated `crt-list`s. The others have no certificate paths, and add nothing.
+        // The generated `crt-list`s are among the auxiliary files, so scan all of those for certificate paths.
         for (_, text) in rendered.aux_files() {
             collector.add_crt_list(&text);
         }
@@ -73,7 +73,7 @@ impl ExternalFiles {
     }
 
     /// Updates the fingerprint of `name` after its content was sent through the Runtime API. A file newer than
-    /// [`MIN_FILE_AGE`] keeps its old fingerprint, so that it is reported as changed again later.
+    /// [`MIN_FILE_AGE`] may have been sent incomplete, so it keeps its old fingerprint and is reported again later.
     pub(crate) fn mark_reloaded(&mut self, name: &str) {
         let path = Path::new(name);
         let Some(fingerprint) = self.0.get_mut(path) else {
@@ -93,7 +93,7 @@ impl ExternalFiles {
     }
 }
 
-/// Returns whether a file was modified less than [`MIN_FILE_AGE`] before `now`. A time in the future does not count.
+/// Returns whether a file was modified within [`MIN_FILE_AGE`] before `now`. Returns `false` for a time in the future.
 fn is_too_recent(metadata: &fs::Metadata, now: SystemTime) -> bool {
     let age = metadata
         .modified()
@@ -149,7 +149,7 @@ impl FileCollector {
             }
             let entries = fs::read_dir(&path).into_iter().flatten().flatten();
             for entry in entries {
-                // As `Other`, a subdirectory is skipped.
+                // `FileKind::Other` prevents recursion into subdirectories.
                 self.add(FileKind::Other, &entry.path().to_string_lossy());
             }
         } else if !metadata.is_file() {
@@ -167,7 +167,6 @@ impl FileCollector {
         }
     }
 
-    /// Adds the certificates that the `crt-list` content `text` names.
     fn add_crt_list(&mut self, text: &str) {
         let files = text.lines().filter_map(|line| {
             let file = line.split_whitespace().next()?;
@@ -218,7 +217,7 @@ mod tests {
              # errorfile 500 {dir}/unused\n use_backend %[path,map({dir}/x.map,none)]\n"
         );
         let scan = || ExternalFiles::scan(&RenderedConfig::from_text(&text, ""), &managed_dir);
-        // HAProxy only writes `pid`, the second file belongs to hafleet, and only a comment names `unused`.
+        // HAProxy never reads `pid`. `managed/fleet.pem` belongs to hafleet. Only a comment refers to `unused`.
         let ignored = ["pid", "managed/fleet.pem", "unused"];
         for name in names
             .into_iter()

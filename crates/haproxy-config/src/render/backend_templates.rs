@@ -13,8 +13,7 @@ use hafleet_model::Digest;
 use super::lines::{Excerpt, Lines, Mark};
 use crate::text::plain_words;
 
-/// The keywords in `defaults.raw` that are safe in a backend template. Some others have crashed HAProxy in `add
-/// backend`.
+/// The keywords that a template may inherit from `defaults.raw`. Some other keywords crash HAProxy in `add backend`.
 const SAFE_KEYWORDS: [&str; 10] = [
     "backlog",
     "errorfile",
@@ -46,14 +45,13 @@ pub(super) struct BackendTemplates {
     /// The lines of the `defaults` section, or `None` if backends cannot be added at runtime.
     inherited: Option<Excerpt>,
     by_name: BTreeMap<Arc<str>, Excerpt>,
-    /// Template names by backend text. This avoids repeated hashing, since a thousand backends typically share a few
-    /// templates.
+    /// Maps a backend's lines to its template's name. This saves computing the same digest for many similar backends.
     names: HashMap<String, Arc<str>>,
 }
 
 impl BackendTemplates {
-    /// Creates an empty set whose templates inherit the lines written since the mark `defaults`. If `raw`, the spec's
-    /// `defaults.raw`, has a line that is unsafe in a template, no templates are created.
+    /// Creates an empty set whose templates inherit the lines written since the mark `defaults`. `raw` is the spec's
+    /// `defaults.raw`. If any of its lines is unsafe in a template, the set stays empty.
     pub(super) fn inheriting(lines: &Lines, defaults: Mark, raw: &[String]) -> Self {
         let mut raw = raw.iter().flat_map(|text| text.lines());
         Self {

@@ -1,10 +1,10 @@
 //! Renders traffic capture: HTTP rules that write one record per request to a ring buffer, which the agent reads.
 //!
 //! The rules use `debug()` instead of a log target, so they neither depend on the user's logging nor change it. They
-//! match only while [`CAPTURE_MAP`] has a *lease*: an entry that maps a range of Unix microseconds to N, to sample one
-//! request in N. The file is always empty, and the agent adds leases at runtime.
+//! match only while [`CAPTURE_MAP`] has a *lease*. A lease is a map entry whose key is a time range in Unix
+//! microseconds. Its value N means "sample one request in N". The agent adds leases at runtime; the file stays empty.
 //!
-//! A record is a JSON array of strings. It must not use log aliases such as `%Tr`, which postpone the user's log lines.
+//! A record is a JSON array of strings. Its format avoids log aliases such as `%Tr`, which delay the user's log lines.
 
 use hafleet_model::Spec;
 use hafleet_model::spec::{Diagnostic, Frontend, Mode};
@@ -65,7 +65,6 @@ impl CaptureLevel {
         }
     }
 
-    /// Returns `Off` if `spec` disables capture.
     pub(super) fn for_spec(self, spec: &Spec) -> Self {
         match spec.captures_traffic() {
             true => self,
@@ -73,7 +72,7 @@ impl CaptureLevel {
         }
     }
 
-    /// Returns `Off` for a TCP frontend, and for one whose raw lines already have the rules.
+    /// Disables capture for a TCP frontend, or if the frontend's raw lines already contain the capture rules.
     pub(super) fn for_frontend(self, frontend: &Frontend) -> Self {
         let has_rules = frontend.raw.iter().any(|text| is_capture_line(text));
         match frontend.mode == Mode::Http && !has_rules {
@@ -113,12 +112,12 @@ impl CaptureLevel {
     }
 }
 
-/// Returns whether `line` is a capture rule, and therefore does not affect clients.
+/// Returns whether `line` is a capture rule. Such a line does not affect clients.
 pub fn is_capture_line(line: &str) -> bool {
     line.contains("(txn.hafleet_capture)")
 }
 
-/// Writes the ring if any rule needs it. HAProxy requires it after `global` and before the first frontend.
+/// Writes the ring section if any rule needs it. The section must follow `global` and precede the first frontend.
 pub(super) fn write_ring(lines: &mut Lines, spec: &Spec, level: CaptureLevel) {
     let mut frontends = spec.frontends.iter();
     let is_used = frontends.any(|frontend| frontend.mode == Mode::Http)
@@ -141,7 +140,7 @@ pub(super) fn write_response_rules(lines: &mut Lines, path: &str, level: Capture
     }
 }
 
-/// Returns an error if `spec` disables capture, but its raw text has put the rules into `body`.
+/// Returns an error if `spec` disables capture but the rendered `body` still has capture rules, from `raw` text.
 pub(super) fn leftover_rules_error(spec: &Spec, body: &str) -> Option<Diagnostic> {
     let message =
         "is false, but raw text contains capture rules: remove the lines with `hafleet_capture`";

@@ -1,13 +1,13 @@
 //! Host and path conditions for routes, redirects and other rules.
 //!
-//! Each condition is one string comparison. Hosts are compared with a normalised copy in `txn.hafleet_host`, and path
-//! prefixes with the request's path plus a slash. The keys of the route maps ([`super::routes`]) have the same form.
+//! Each condition is one string comparison. The request's host is first normalised into `txn.hafleet_host`. For prefix
+//! matches, a slash is appended to the request's path. The route maps ([`super::routes`]) use keys of the same form.
 
 use std::net::Ipv6Addr;
 
 use super::lines::{Line, Lines};
 
-/// The request properties that a rule matches. All that are set must match.
+/// The requests to which a rule applies. A request must match every field that is set.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Condition<'a> {
     host: Option<&'a str>,
@@ -16,7 +16,7 @@ pub(super) struct Condition<'a> {
 }
 
 impl<'a> Condition<'a> {
-    /// Creates the condition of the rule at `spec_path`, and reports a host or prefix that no request could match.
+    /// Creates the condition of the rule at `spec_path`. Reports an error if the host or prefix is malformed.
     pub(super) fn new(
         lines: &mut Lines,
         spec_path: &str,
@@ -47,7 +47,6 @@ impl<'a> Condition<'a> {
         }
     }
 
-    /// Restricts the condition to requests for exactly `request_path`.
     pub(super) fn with_exact_path(
         self,
         lines: &mut Lines,
@@ -97,7 +96,7 @@ impl<'a> Condition<'a> {
     }
 }
 
-/// Appends a condition that the path starts with none of `paths` (whole segments). The line must have its `if`.
+/// Appends a condition that excludes requests under any prefix in `paths`. The line must already have its `if`.
 pub(super) fn except_paths<'l>(line: Line<'l>, paths: &[String]) -> Line<'l> {
     if paths.is_empty() {
         return line;
@@ -107,7 +106,7 @@ pub(super) fn except_paths<'l>(line: Line<'l>, paths: &[String]) -> Line<'l> {
     prefixes.fold(line, Line::word).literal("}")
 }
 
-/// Appends a condition that the host is none of `hosts`. The line must already have its `if`.
+/// Appends a condition that excludes requests for any of `hosts`. The line must already have its `if`.
 pub(super) fn except_hosts<'l>(mut line: Line<'l>, hosts: &[String]) -> Line<'l> {
     let (mut exact, mut suffixes) = (Vec::new(), Vec::new());
     for host in hosts {
@@ -138,15 +137,15 @@ pub(super) fn write_host_variable(lines: &mut Lines, spec_path: &str) {
         .end();
 }
 
-/// Writes a rule that rejects a `Host` header with several comma-separated values. Routes match its first value, but
-/// other rules its last, so such a request could reach one host's backend under another host's access rules.
+/// Writes a rule that rejects a `Host` header with several comma-separated values. Routes use the first value, and
+/// other rules use the last. Such a request could reach one host's backend under another host's access rules.
 pub(super) fn write_single_host_rule(lines: &mut Lines, spec_path: &str) {
     let rule = "http-request deny deny_status 400 if { req.hdr_cnt(host) gt 1 }";
     lines.line(spec_path, rule).end();
 }
 
-/// Appends a condition that stores the host, and matches if the request has one. Routes use this instead of
-/// [`write_host_variable`], because an `http-request` rule may rewrite the host, or skip later rules with `allow`.
+/// Appends a condition that matches any request with a host, and stores that host as a side effect. Routes cannot rely
+/// on [`write_host_variable`]: an `http-request` rule may rewrite the host later, or skip that rule with `allow`.
 pub(super) fn append_host_capture(line: Line<'_>) -> Line<'_> {
     line.literal("{")
         .word(format!("{HOST_SAMPLE},set-var(txn.hafleet_host)"))
@@ -174,8 +173,8 @@ pub(super) fn normalize_host(host: &str) -> HostPattern {
     }
 }
 
-/// Returns `prefix` with exactly one trailing slash. A slash is appended to the path too, so `/api/` matches `/api` and
-/// `/api/x` but not `/apix`.
+/// Returns `prefix` with exactly one trailing slash. HAProxy also appends a slash to the request's path before it
+/// compares the two, so `/api/` matches `/api` and `/api/x` but not `/apix`.
 pub(super) fn normalize_prefix(prefix: &str) -> String {
     format!("{}/", prefix.trim_end_matches('/'))
 }

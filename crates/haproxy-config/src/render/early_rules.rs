@@ -34,7 +34,7 @@ pub const BLOCKLIST_DENY_RULES: [&str; 2] = [
 /// The stick table in which a frontend counts rejected requests and connections per blocked CIDR.
 const COUNTER_TABLE: &str = "stick-table type string len 64 size 10k expire 24d store conn_cnt";
 
-/// Each sticky counter's name, with its rules (for mode http, then mode tcp) that count blocked clients. A frontend
+/// The rules that count blocked clients, as `(sticky counter, [rule for mode http, rule for mode tcp])`. A frontend
 /// uses the first counter that none of its raw lines mentions.
 const TRACKING_RULES: [(&str, [&str; 2]); 3] = [
     (
@@ -60,15 +60,15 @@ const TRACKING_RULES: [(&str, [&str; 2]); 3] = [
     ),
 ];
 
-/// Returns whether `line` implements the blocklist, and therefore does not affect other clients.
+/// Returns whether `line` implements the blocklist. Such a line affects only blocked clients.
 pub fn is_blocklist_line(line: &str) -> bool {
     let line = line.trim();
     line == COUNTER_TABLE || line.contains("/blocks.map')")
 }
 
-/// Writes the `raw` lines of `frontend`, and inserts the early rules before its [`first_rule`]. The raw lines before
-/// that point stay in front: they either do not act on requests, or are rules that HAProxy always runs first and warns
-/// about if they are placed later.
+/// Writes the `raw` lines of `frontend`, and inserts the early rules at the position that [`first_rule`] finds. Some
+/// raw rules, such as `tcp-request connection`, may precede that position. HAProxy always runs those rules first, and
+/// would warn if they followed the early rules.
 ///
 /// Returns whether the frontend counts blocked requests.
 pub(super) fn write_with_raw_lines(
@@ -196,7 +196,7 @@ mod tests {
         let expected = "  redirect prefix /x\nacl b always_true";
         assert_eq!(in_http(&mixed).as_deref(), Some(expected));
 
-        // If the first rule is conditional, they go before the outermost `.if` around it.
+        // If the first raw rule is conditional, the early rules go before the outermost `.if` around it.
         let conditional = [
             ".if defined(A)\noption httplog\n.endif\n.if defined(B)\n.if defined(C)",
             "http-request deny\n.endif\n.endif",
@@ -204,7 +204,7 @@ mod tests {
         let expected = ".if defined(B)\n.if defined(C)";
         assert_eq!(in_http(&conditional).as_deref(), Some(expected));
 
-        // In mode tcp, only `tcp-request connection` rules stay in front.
+        // In mode tcp, only `tcp-request connection` rules precede the early rules.
         let connections = ["tcp-request connection accept\ntcp-request content accept"];
         let expected = "tcp-request content accept";
         assert_eq!(

@@ -7,7 +7,7 @@ use hafleet_model::spec::{Forwarded, Frontend};
 use super::lines::Lines;
 use super::lists::{FrontendMaps, ListMembership};
 
-/// Each rule applies if `src` is a trusted proxy, and moves `src` one hop back. Up to four proxies can be chained.
+/// If `src` is a trusted proxy, each rule replaces `src` with the previous hop. Up to four proxies can be chained.
 const HOP_RULES: [&str; 4] = [
     "http-request set-src hdr_ip(x-forwarded-for,-1) if",
     "http-request set-src hdr_ip(x-forwarded-for,-2) if",
@@ -59,7 +59,8 @@ pub(super) fn write_forwarded_headers(
     if has_trusted_proxies {
         write_trusted_proxy_rules(lines, &path, forwarded, maps);
     }
-    // `hafleet_outer` is set if the request came through a trusted proxy, whose scheme, host and port are then kept.
+    // `txn.hafleet_outer` is set if the request came through a trusted proxy. The rules then keep the scheme, host and
+    // port that this proxy sent.
     let scheme_host_port_rules: &[&'static str] = match has_trusted_proxies {
         false => &[
             "http-request set-header X-Forwarded-Proto http if !{ ssl_fc }",

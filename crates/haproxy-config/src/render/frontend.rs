@@ -1,8 +1,8 @@
-//! Renders a `frontend` section. Each `path` or `origin` is a field's path in the spec, which errors refer to.
+//! Renders a `frontend` section. Variables named `path` or `origin` hold the path of a spec field, for error messages.
 //!
 //! The order is: binds, logging and forwarded headers, the spec's `raw` lines, access control, redirects, routes and
-//! the default backend. ACME challenges and the blocklist are handled before any other rule that decides on a request.
-//! The first matching rule wins, so `raw` rules take precedence over those generated from other fields.
+//! the default backend. The rules for ACME challenges and the blocklist run before any rule that denies or routes.
+//! The first matching rule wins, so `raw` rules take precedence over the rules that are generated from other fields.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -35,7 +35,7 @@ pub(super) struct FrontendContext<'a> {
     pub(super) supports_dynamic_certificates: bool,
     /// Whether `defaults` enables `option httplog`, which mode tcp does not support.
     pub(super) has_default_httplog: bool,
-    /// The HTTPS port for redirecting requests whose host includes a port.
+    /// The port that an HTTPS redirect substitutes for any port in the `Host` header.
     pub(super) tls_port: u16,
     pub(super) capture: CaptureLevel,
     /// Whether `defaults` has a `unique-id-format`.
@@ -49,7 +49,7 @@ pub(super) struct FrontendContext<'a> {
     pub(super) backends: &'a BTreeSet<&'a str>,
 }
 
-/// Writes the section for `frontend`, the sections that its rules refer to, and its generated `aux_files`.
+/// Writes the section for `frontend` and the sections that its rules refer to. Adds generated files to `aux_files`.
 pub(super) fn write_frontend(
     lines: &mut Lines,
     path: &str,
@@ -64,7 +64,7 @@ pub(super) fn write_frontend(
         .literal(frontend.mode.as_str())
         .end();
     if frontend.mode == Mode::Tcp {
-        // `defaults` sets this option, and HAProxy warns about it in mode tcp.
+        // `defaults` enables this option. Disable it here, because HAProxy warns about it in mode tcp.
         lines.line(path, "no option idle-close-on-response").end();
         if context.has_default_httplog && frontend.log.is_none() {
             lines.line(path, "option tcplog").end();
@@ -107,7 +107,7 @@ pub(super) fn write_frontend(
             .push(frontend.name.clone());
     }
     if context.has_teams || restricts_a_host(frontend) {
-        // A request with several hosts could bypass a rule that applies to one of them.
+        // A `Host` header with several values could bypass a rule that applies to only one of those hosts.
         write_single_host_rule(lines, path);
     }
     write_request_rules(lines, path, frontend, context.tls_port, &mut maps);
@@ -119,7 +119,7 @@ pub(super) fn write_frontend(
         lines.line(&origin, "default_backend").word(name).end();
     }
 
-    // These start new sections, so they must follow all lines of the frontend.
+    // These two calls start new sections, so they must follow all lines of the frontend.
     access::write_user_lists(lines, path, frontend);
     rate_limits::write_tables(lines, path, frontend);
     aux_files.maps.extend(maps.into_maps());
@@ -222,7 +222,8 @@ impl BindCertificates {
             }
             Self::CrtList(file, None) => line.literal("crt-list").aux_file(&file.file_name),
             Self::CrtList(file, Some(list)) => {
-                // The first entry is the default for clients without SNI, and HAProxy does not allow removing it.
+                // The first entry is the default for clients without SNI. HAProxy cannot remove that entry at runtime,
+                // so it is passed along to force a reload when it changes.
                 let first = list.files.first().map_or("", String::as_str);
                 line.literal("crt-list")
                     .runtime_aux_file(&file.file_name, first)
@@ -231,8 +232,7 @@ impl BindCertificates {
     }
 }
 
-/// Chooses between `crt` arguments and a crt-list. A crt-list is used if the certificates can change at runtime, or
-/// are too many for the `bind` line.
+/// Uses a crt-list if the certificates can change at runtime or do not fit on the `bind` line, and `crt` otherwise.
 fn bind_certificates(
     lines: &mut Lines,
     path: &str,
@@ -258,7 +258,7 @@ fn bind_certificates(
             file,
             can_change_at_runtime.then_some(CertificateList { name, files }),
         ),
-        // A path cannot be written in a crt-list. Use `crt` arguments, although changing them needs a reload.
+        // A path has characters that a crt-list cannot hold. Use `crt` arguments, although changes then need a reload.
         Err(_) if fits_on_line => BindCertificates::Inline(files),
         Err(invalid_path) => {
             let message = format!(

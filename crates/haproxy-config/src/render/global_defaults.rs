@@ -1,4 +1,4 @@
-//! Renders the `global` and `defaults` sections. Each line's first argument is the spec path that it comes from.
+//! Renders the `global` and `defaults` sections. The first argument of `Lines::line` is the path of the spec field.
 
 use hafleet_model::spec::{Defaults, Global, TimeSpan, Timeouts};
 
@@ -81,7 +81,7 @@ pub(super) fn write_defaults(lines: &mut Lines, global: &Global, defaults: &Defa
     section_start
 }
 
-/// Returns whether hafleet must enable request logging, because `global` has a log target but `defaults` has no `log`.
+/// Returns whether `global` has a log target but `defaults` has no `log` line. hafleet then enables request logging.
 pub(super) fn needs_default_logging(global: &Global, defaults: &Defaults) -> bool {
     let has_line = |raw: &[String], is_match: fn(&[&str]) -> bool| {
         let mut lines = raw.iter().flat_map(|text| text.lines());

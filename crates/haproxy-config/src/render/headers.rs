@@ -83,8 +83,7 @@ fn write_hsts(lines: &mut Lines, path: &str, hsts: &Hsts, scheme: SchemeSource) 
         .end();
 }
 
-/// Writes the CORS rules. They store an allowed `Origin` in `txn.hafleet_origin`, respond to preflight (`OPTIONS`,
-/// RFC 9110) requests without contacting a server, and add the CORS headers to all responses.
+/// Writes the CORS rules. HAProxy responds to preflight requests (`OPTIONS`, RFC 9110) without contacting a server.
 pub(super) fn write_cors(lines: &mut Lines, path: &str, cors: &Cors) {
     const ORIGIN_IS_ALLOWED: &str = "{ var(txn.hafleet_origin) -m found }";
     let path = format!("{path}.cors");

@@ -4,7 +4,8 @@
 //! changed signature requires a reload.
 //!
 //! Keywords are passed as `&'static str`. Values from a spec go through [`Line::word`] and related methods, which quote
-//! them. Only [`Lines::verbatim`], for `raw` fields, copies text unchanged. An injection is therefore a type error.
+//! them. Passing a spec value as a keyword is a type error, which prevents injection. Only [`Lines::verbatim`], for
+//! `raw` fields, copies text unchanged.
 
 use std::fmt::{self, Display, Write as _};
 use std::sync::Arc;
@@ -93,7 +94,7 @@ pub(super) struct BuiltConfig {
     pub(super) text: String,
     /// The input of the reload signature: `text` with a placeholder for each value that the Runtime API can change.
     pub(super) signature_text: String,
-    /// `text` without the lines of *structured* servers, which the spec lists under `servers`.
+    /// `text` without the `server` lines that come from the `servers` fields of the spec.
     pub(super) text_without_servers: String,
     /// The origin of each line of `text`.
     pub(super) origins: Vec<Origin>,
@@ -124,7 +125,7 @@ impl Lines {
         Line::new(self, origin, "    ").literal(keyword)
     }
 
-    /// Writes the lines of a `raw` field unchanged, except that names of spec files become paths.
+    /// Copies the lines of a `raw` field, and only replaces names from the spec's `files` with their paths.
     pub(super) fn verbatim(&mut self, origin: &str, indent: &str, text: &str) {
         if text.contains('\0') {
             self.report_error(
@@ -145,7 +146,6 @@ impl Lines {
         }
     }
 
-    /// Returns a copy of the lines that were written after `mark`.
     pub(super) fn since(&self, mark: Mark) -> Excerpt {
         Excerpt {
             text: self.text.get(mark.offset..).unwrap_or_default().to_owned(),
@@ -153,7 +153,7 @@ impl Lines {
         }
     }
 
-    /// Writes a backend template: `header`, then copies of earlier lines. It is not part of the reload signature.
+    /// Writes a section made of `header` and copies of earlier lines. The reload signature omits this section.
     pub(super) fn repeat_as_section(&mut self, header: &str, excerpts: [&Excerpt; 2]) {
         // The empty line and the header come from no particular field, so their origin is the empty path.
         self.push("", None, String::new());
@@ -165,8 +165,8 @@ impl Lines {
         }
     }
 
-    /// Writes a server's line. `id` is the ID that HAProxy would assign anyway, so writing it does not change
-    /// behaviour. The reload signature is updated separately, by [`Self::add_server_to_signature`].
+    /// Writes a server's line. `id` must be the ID that HAProxy would assign anyway. The caller updates the reload
+    /// signature separately, with [`Self::add_server_to_signature`].
     pub(super) fn server(&mut self, origin: Origin, line: &ServerLine, id: Option<usize>) {
         match line.id_offset.zip(id) {
             Some((offset, id)) => {
@@ -192,7 +192,6 @@ impl Lines {
         self.diagnostics.push(Diagnostic::new(path, message));
     }
 
-    /// Returns the finished configuration, or a diagnostic for each value that could not be rendered.
     pub(super) fn finish(self) -> Result<BuiltConfig, Vec<Diagnostic>> {
         if !self.diagnostics.is_empty() {
             return Err(self.diagnostics);
@@ -222,7 +221,6 @@ fn push_line(buffer: &mut String, line: &str) {
     buffer.push('\n');
 }
 
-/// Appends `word` to `line`, after a space unless it is the first word.
 fn push_word(line: &mut String, word: &str) {
     if !line.trim_start().is_empty() {
         line.push(' ');
@@ -239,7 +237,7 @@ pub(super) struct Line<'a> {
     signature_text: String,
     /// Whether appended words are currently left out of `signature_text`.
     is_outside_signature: bool,
-    /// See [`Line::id_slot`].
+    /// The byte offset at which an `id` option can be inserted.
     id_offset: Option<usize>,
 }
 
@@ -315,13 +313,13 @@ impl<'a> Line<'a> {
         self
     }
 
-    /// Marks the position at which an `id` option can be inserted.
+    /// Marks the current position as the place where [`Lines::server`] inserts an `id` option.
     pub(super) fn id_slot(mut self) -> Self {
         self.id_offset = Some(self.text.len());
         self
     }
 
-    /// Appends one expression: `before`, the path of the generated map `file` (a valid name), and `after`.
+    /// Appends `before`, the path of the generated map `file`, and `after` as one word. `file` must be a valid name.
     pub(super) fn map_lookup(self, before: &'static str, file: &str, after: &'static str) -> Self {
         self.expression(
             &[file],
@@ -376,7 +374,7 @@ impl<'a> Line<'a> {
     }
 
     /// Appends the pattern file `name` inside the braces of an anonymous ACL. If the spec has no such file, `name` is
-    /// written as given, as a path on the node.
+    /// treated as a path on the node.
     pub(super) fn pattern_file(self, name: &str) -> Self {
         let purpose = FilePurpose::Patterns(PatternUsage::from_line_prefix(&self.text));
         match self.lines.file_registry.register(name, purpose) {
@@ -385,7 +383,6 @@ impl<'a> Line<'a> {
         }
     }
 
-    /// Appends `keyword` and `value`, or nothing if there is no value.
     pub(super) fn option(self, keyword: &'static str, value: Option<impl Display>) -> Self {
         match value {
             Some(value) => self.literal(keyword).word(value),
@@ -417,8 +414,8 @@ impl<'a> Line<'a> {
             .push(&self.text, Some(&self.signature_text), self.origin);
     }
 
-    /// Writes the line, but leaves it out of the reload signature. This is for lines that have no effect while the
-    /// Runtime API has disabled their feature.
+    /// Writes the line, but leaves it out of the reload signature. Use this for a line whose feature can be switched
+    /// off through the Runtime API, so that removing the line needs no reload.
     pub(super) fn end_outside_signature(self) {
         self.lines.push(&self.text, None, self.origin);
     }

@@ -18,13 +18,12 @@ pub struct Listener {
     pub address: Option<IpAddr>,
     pub port: u16,
     pub tls: bool,
-    /// Whether the proxy is known to be in mode http, where a connection without a request reaches no server.
+    /// Whether the proxy is known to be in mode http. In that mode, a connection without a request reaches no server.
     #[serde(default)]
     pub http: bool,
 }
 
 impl Listener {
-    /// Returns whether both listeners have the same address and port, ignoring `tls` and `http`.
     pub fn has_same_address(&self, other: &Self) -> bool {
         (self.address, self.port) == (other.address, other.port)
     }
@@ -38,7 +37,7 @@ impl Listener {
     }
 
     /// Returns whether a socket bound to `other` would receive connections for this listener. A wildcard IPv6 socket is
-    /// assumed to be IPv6-only. If it is dual-stack, the overlap is missed and the kernel rejects the bind.
+    /// assumed to be IPv6-only. For a dual-stack socket this can miss an overlap, but the kernel then rejects the bind.
     pub fn overlaps(&self, other: SocketAddr) -> bool {
         let is_same_address = match self.address {
             None => true,
@@ -55,8 +54,8 @@ impl Listener {
 /// Returns the listeners of the `bind` lines in `text`.
 ///
 /// Binds that are not plain TCP addresses are skipped: UNIX and abstract sockets, QUIC, inherited descriptors, host
-/// names, port ranges, variables and other network namespaces. So are binds that may be inactive, in a disabled proxy
-/// or a conditional block. Only HAProxy can validate those.
+/// names, port ranges, variables and other network namespaces. Binds in a disabled proxy or a conditional block are
+/// also skipped, because they may be inactive. Only HAProxy can validate the skipped binds.
 pub(super) fn in_text(text: &str) -> Vec<Listener> {
     let mut listeners: Vec<_> = listeners_with_line_numbers(text)
         .into_iter()

@@ -34,7 +34,6 @@ impl<'a> FrontendMaps<'a> {
         }
     }
 
-    /// Stores `networks` in a new map named after `purpose`.
     pub(super) fn add_networks(&mut self, purpose: &str, networks: &[Network]) -> NetworkList {
         let networks: BTreeSet<_> = networks.iter().collect();
         let map = RenderedMap {
@@ -50,7 +49,7 @@ impl<'a> FrontendMaps<'a> {
         list
     }
 
-    /// Stores `number` under `key`, and appends an expression that looks it up and applies `converters` to it.
+    /// Stores `number` under `key` in the `numbers` map. Appends a lookup of `key` and then `converters` to `line`.
     pub(super) fn append_number<'l>(
         &mut self,
         line: Line<'l>,
@@ -79,7 +78,7 @@ impl<'a> FrontendMaps<'a> {
 pub(super) struct NetworkList(String);
 
 impl NetworkList {
-    /// Appends a condition on the client's membership to `line`, which must already have its `if`.
+    /// Appends a condition that tests whether the client's address is in this list. `line` must already have its `if`.
     pub(super) fn append_condition<'l>(
         &self,
         line: Line<'l>,

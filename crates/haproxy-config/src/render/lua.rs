@@ -1,7 +1,8 @@
 //! Infers what Lua scripts may do with maps and ACL lists, from the text of the scripts.
 //!
-//! A script keeps whatever it has read, so a file that it may read can only be changed by a reload. A file that it may
-//! write holds state created by traffic, which drift correction must not revert. Both inferences err towards "may".
+//! If a script may read a file, changing the file needs a reload, because the script keeps the old content in memory.
+//! If a script may write to a map or list, the agent must not revert those entries as configuration drift. When the
+//! text is ambiguous, this module assumes that the script has access.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +22,7 @@ const WRITERS: [&str; 5] = ["set_map", "del_map", "add_acl", "del_acl", "get_pat
 pub(super) struct LuaAccess {
     pub(super) may_read: bool,
     pub(super) may_write: bool,
-    /// The rest of each line that locates the spec's files, such as `") .. "/files/hosts.map")`.
+    /// The text from each of the [`LOCATORS`] to the end of its line, such as `") .. "/files/hosts.map")`.
     paths: BTreeSet<String>,
     /// Whether a script may use a path that is not in `paths`.
     has_unknown_paths: bool,
@@ -39,7 +40,7 @@ impl LuaAccess {
         if load_lines.is_empty() {
             return None;
         }
-        // The content of a node-local script is unknown.
+        // A script that is not in the spec's `files` cannot be inspected, so assume that it has full access.
         let has_unknown_script = !load_lines.iter().all(|line| loads_spec_file(line));
         let mut access = Self {
             may_read: has_unknown_script,
@@ -65,8 +66,8 @@ impl LuaAccess {
         self.has_unknown_paths || self.paths.iter().any(|path| mentions_file(path, name))
     }
 
-    /// Records the text after each locator in `text`. If that text names none of the files in `names`, the script
-    /// computes the path elsewhere, and so may use any file.
+    /// Records the rest of the line after each of the [`LOCATORS`] in `text`. If that rest mentions no file in `names`,
+    /// the script computes the path elsewhere and could use any file.
     fn add_paths(&mut self, text: &str, names: &[&str]) {
         for locator in LOCATORS {
             for rest in text.split(locator).skip(1) {
@@ -78,13 +79,12 @@ impl LuaAccess {
     }
 }
 
-/// Returns whether `text` has `name` after a slash, as a path to that file would.
 fn mentions_file(text: &str, name: &str) -> bool {
     text.contains(&format!("/{name}"))
 }
 
 fn may_load_lua(line: &str) -> bool {
-    // Parse only lines that could start with `lua-load`, even if it is quoted, escaped or comes from a variable.
+    // Tokenize only if the first character could begin `lua-load`: an `l`, a quote, an escape or a variable.
     let line = line.trim_start();
     line.starts_with(['l', '"', '\'', '\\', '$']) && {
         let first = split(line).into_iter().next().unwrap_or_default();
@@ -110,10 +110,10 @@ fn has_identifier(script: &str, identifier: &str) -> bool {
 mod tests {
     use super::*;
 
-    /// Describes the access of `script` to `a.map` and `b.map`: `ra wb` means that it may read a and write b.
+    /// Describes what `script` may do. For example, `ra wb` means that it may read `a.map` and write `b.map`.
     ///
-    /// `load_line` loads the script. There, `$M/` stands for the directory of the spec's files. In `script`, `$M` stands
-    /// for the Lua expression that returns the maps directory.
+    /// `load_line` is the `lua-load` line, in which `$M/` stands for the directory of the spec's files. In `script`,
+    /// `$M` stands for the Lua expression that returns the maps directory.
     fn describe(load_line: &str, script: &str) -> String {
         let load_line = load_line.replace("$M/", &spec_file_path(""));
         let script = script.replace("$M", "os.getenv('HAFLEET_MAPS')");

@@ -2,7 +2,7 @@
 //!
 //! Rendering is deterministic: the same spec and node produce the same bytes, so equal digests imply equal behaviour.
 //! Each line records its *spec path*, such as `frontends[0].binds[1]`, so that HAProxy's errors can point at the spec.
-//! The [`ReloadSignature`] shows whether a change needs a reload, so it omits values that the Runtime API can change.
+//! A change needs a reload if it alters the [`ReloadSignature`], which omits values that the Runtime API can change.
 //!
 //! The result is the *body* of `haproxy.cfg`. hafleet's own `global` section, the [`Prelude`], is added only when the
 //! file is written. This module does no I/O, and delegates template expansion to a [`TemplateEngine`].
@@ -105,8 +105,8 @@ pub enum AutomaticSni {
     /// HAProxy 3.2 and older send no SNI by default.
     #[default]
     Never,
-    /// HAProxy 3.3 sends SNI by default only to servers in the configuration file. Its `add server` rejects the
-    /// keywords that disable automatic SNI.
+    /// HAProxy 3.3 sends SNI by default to servers in the configuration file, but not to servers added at runtime. Its
+    /// `add server` command rejects the keywords that disable automatic SNI.
     ConfigFileOnly,
     /// HAProxy 3.4 and newer send SNI to all servers by default.
     Always,
@@ -174,7 +174,7 @@ pub fn render(
     render_on(spec, node, HaproxyPlatform::default(), engine)
 }
 
-/// Like [`render`], but for `platform`. Neither function knows the fleet's certificates: see [`render_with`].
+/// Like [`render`], but for `platform`. To also use the fleet's certificates, call [`render_with`].
 pub fn render_on(
     spec: &Spec,
     node: &NodeContext,
@@ -186,8 +186,7 @@ pub fn render_on(
     render_with(spec, node, platform, &certificates, engine, previous)
 }
 
-/// Renders `spec` for `node` with the fleet's `certificates`, reusing what is unchanged in the node's `previous`
-/// rendering.
+/// Renders `spec` for `node` with the fleet's `certificates`. Reuses unchanged parts of the `previous` rendering.
 pub fn render_with(
     spec: &Spec,
     node: &NodeContext,
@@ -203,7 +202,7 @@ pub fn render_with(
     let (mut rendered, file_registry) =
         render_body(spec, node, platform, certificates, engine, previous)?;
 
-    // A template or raw text can contain capture rules that the spec forbids, or lack the ACME rules that it needs.
+    // Templates and raw text need two checks: no capture rules if capture is disabled, and no missing ACME rules.
     if let Some(diagnostic) = capture::leftover_rules_error(spec, rendered.body_without_servers()) {
         return Err(Diagnostics::from(diagnostic).into());
     }
@@ -310,7 +309,7 @@ fn render_structured(
         &mut aux_files,
     );
 
-    // Collect what all backends need from the frontends, the previous rendering and `defaults`.
+    // Compute the inputs that all backends share.
     let strip_lengths = strip::lengths(&spec.frontends);
     let frontends = spec.frontends.iter();
     let routed_backends = frontends.flat_map(Frontend::backends).collect();
@@ -408,7 +407,7 @@ fn write_frontends(
     }
 }
 
-/// Returns each frontend's `maxconn` field, unless a `maxconn` in a raw line overrides it.
+/// Returns the `maxconn` field of each frontend. Skips frontends whose raw lines may override that field.
 fn frontend_limits(spec: &Spec) -> BTreeMap<String, u32> {
     let frontends = spec.frontends.iter();
     frontends
@@ -434,8 +433,7 @@ fn digest(body: &str, maps: &[RenderedMap], spec_files: &[RenderedSpecFile]) -> 
     Digest::of(input.as_bytes())
 }
 
-/// Returns the port for HTTPS redirects. This is 443, unless the HTTP frontends serve TLS only on other ports, in which
-/// case it is the first of those ports.
+/// Returns the port for HTTPS redirects. Prefers 443, but uses the first TLS port if TLS is served only on other ports.
 fn tls_port(spec: &Spec) -> u16 {
     const HTTPS_PORT: u16 = 443;
     let frontends = spec.frontends.iter();
@@ -451,8 +449,8 @@ fn tls_port(spec: &Spec) -> u16 {
     ports.first().copied().unwrap_or(HTTPS_PORT)
 }
 
-/// Rejects two binds that resolve to the same address on this node: one has `address: node`, and the other has this
-/// node's IP address. HAProxy would accept both and split the connections between the two frontends.
+/// Rejects binds that conflict only on this node: one has `address: node`, and another has this node's IP address and
+/// the same port. HAProxy would accept both binds and split the connections between them.
 fn reject_duplicate_binds(spec: &Spec, node: &NodeContext) -> Result<(), RenderError> {
     let mut bound = BTreeMap::new();
     for (index, frontend) in spec.frontends.iter().enumerate() {

@@ -11,8 +11,8 @@ use crate::version::Version;
 
 /// The settings that hafleet needs in each HAProxy process, above all a Runtime API socket.
 ///
-/// Each process has its own socket path. Otherwise a new process that fails to start would take the path from the old
-/// one, which keeps running. The prelude is separate from the body so that the digest does not depend on this path.
+/// Each process has its own socket path. With a shared path, a new process that fails to start would leave the old
+/// process without a socket. The prelude is separate from the body so that the digest does not depend on this path.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Prelude {
     quoted_socket: String,
@@ -47,8 +47,7 @@ impl Prelude {
     /// The number of lines before the body.
     pub const LINES: usize = 14;
 
-    /// Creates the prelude for a process with the Runtime API socket `socket`, the maps directory `maps` and the server
-    /// state file `state`.
+    /// Creates a prelude from the paths of the Runtime API `socket`, the `maps` directory and the server `state` file.
     ///
     /// # Errors
     /// Fails if a path cannot be quoted. Also fails if `maps` contains a single quote, because the body uses that path
@@ -75,8 +74,8 @@ impl Prelude {
     /// Adapts the prelude to `body` and the HAProxy `version`.
     ///
     /// HAProxy has a built-in HTTP client for Lua and ACME. The client loads the system's CA certificates on every
-    /// start and check, which takes longer than all the rest of a typical configuration. If nothing uses the client,
-    /// the prelude disables its TLS verification, so that the certificates are not loaded.
+    /// start and check. That takes longer than loading the rest of a typical configuration. If nothing uses the client,
+    /// the prelude disables the client's TLS verification, so that the certificates are not loaded.
     ///
     /// If the body loads Lua scripts from the spec, the prelude lets them `require` each other.
     #[must_use]
@@ -99,7 +98,7 @@ impl Prelude {
         }
     }
 
-    /// Splits a file from this or an earlier release into its prelude and body, or returns `None` if it has no prelude.
+    /// Splits a generated file into its prelude and body. Also supports files that earlier hafleet releases wrote.
     pub fn split_file(text: &str) -> Option<(&str, &str)> {
         // The prelude ends with the file's first empty line.
         let (prelude, _) = text.split_once("\n\n")?;
@@ -134,7 +133,7 @@ impl fmt::Display for Prelude {
         writeln!(f, "    server-state-file {}", self.quoted_state_file)?;
         // Without this, a new server could wait a full interval for its first health check.
         writeln!(f, "    max-spread-checks 1s")?;
-        // A comment replaces each unused setting, so that the body always starts on the same line.
+        // Write a comment line in place of each unused setting, so that the body always starts on the same line.
         match &self.user {
             Some(user) => writeln!(f, "    user {user}")?,
             None => writeln!(
@@ -181,7 +180,7 @@ fn loads_spec_lua(body: &str) -> bool {
 }
 
 /// Returns whether `body` configures HAProxy's built-in HTTP client or may use it over TLS. OCSP updates use the client
-/// too, but do not count because OCSP responses are signed.
+/// too, but need no TLS verification because OCSP responses are signed.
 fn may_use_http_client(body: &str) -> bool {
     let mut first_words = body
         .lines()
@@ -211,7 +210,6 @@ mod tests {
         assert_eq!(text.lines().count(), Prelude::LINES);
         assert!(text.contains("stats socket '/run/ha fleet/1.sock' mode 600"));
 
-        // A path with a control character is rejected.
         assert!(prelude_for("/run/a\nb").is_err());
 
         // A file is split at its first empty line, but only if it starts with the header.

@@ -20,7 +20,7 @@ const CLIENT_KEY: &str = "src,ipmask(32,64)";
 /// How long HAProxy keeps the other nodes' count for a client.
 const PEER_COUNT_EXPIRY: TimeSpan = TimeSpan::from_secs(5);
 
-/// Adds `Retry-After` to a rejection. A `deny` rule cannot do this, because it would lose the configured error page.
+/// Adds `Retry-After` to a rejection. Setting the header in the `deny` rule would drop the configured error page.
 const RETRY_AFTER_RULE: &str = "http-after-response set-header Retry-After %[var(txn.hafleet_retry)] \
     if { var(txn.hafleet_retry) -m found } !{ res.hdr(retry-after) -m found }";
 
@@ -29,7 +29,7 @@ struct StickyCounter {
     /// The counter's name. A raw line that contains it is assumed to use the counter.
     name: &'static str,
     track_action: &'static str,
-    /// Matches if the counter's request rate exceeds `txn.hafleet_most`, the most requests that this node may admit.
+    /// Matches if the counter's request rate exceeds this node's allowance, which is in `txn.hafleet_most`.
     over_limit_condition: &'static str,
 }
 
@@ -83,9 +83,9 @@ impl SharedRateLimit {
 
 /// Writes the rate limits, each with a sticky counter that no raw line uses.
 ///
-/// Each limit has a *track rule*, which counts the request, and a *deny rule*. With `count_rejected`, the track rule
-/// precedes the limit's deny rule. Without it, the track rule follows the deny rules of all limits, so that a request
-/// that one limit rejects does not count against another.
+/// Each limit has a *track rule*, which counts the request, and a *deny rule*. Track rules normally follow all deny
+/// rules, so that a rejected request does not count against any limit. If a limit sets `count_rejected`, its track
+/// rule precedes its deny rule instead.
 pub(super) fn write_rules(
     lines: &mut Lines,
     path: &str,
@@ -98,8 +98,8 @@ pub(super) fn write_rules(
         .filter(|counter| !raw_lines.clone().any(|line| line.contains(counter.name)));
 
     let mut limits: Vec<_> = frontend.rate_limits.iter().enumerate().collect();
-    // The first matching deny rule sets `Retry-After`, so put the longest wait first. Do not sort if any limit has
-    // `count_rejected`: that limit never counts a request that an earlier rule denies, so its position matters.
+    // The first matching deny rule sets `Retry-After`, so put the longest wait first. Keep the spec's order if a limit
+    // sets `count_rejected`. Such a limit misses requests that earlier limits deny, so sorting would change its count.
     if !limits.iter().any(|(_, limit)| limit.count_rejected) {
         limits.sort_by_key(|(_, limit)| Reverse(retry_after_seconds(limit)));
     }
@@ -144,7 +144,6 @@ pub(super) fn write_rules(
     }
 }
 
-/// Returns the sample expression by which `limit` counts requests.
 fn key_sample(lines: &mut Lines, path: &str, limit: &RateLimit) -> String {
     match limit.by {
         RateKey::Address => CLIENT_KEY.to_owned(),
@@ -165,7 +164,7 @@ struct LimitRules<'a> {
     index: usize,
     limit: &'a RateLimit,
     counter: &'a StickyCounter,
-    /// The sample expression by which requests are counted.
+    /// The sample expression for the stick table's key.
     key: String,
     /// The host and path prefix to which the limit applies.
     condition: Condition<'a>,
@@ -184,12 +183,12 @@ impl LimitRules<'_> {
         self.append_scope(line.flag("if", !is_unconditional)).end();
     }
 
-    /// Writes the deny rule. Its `-m found` conditions exist only to set these variables, in this order:
+    /// Writes the deny rule. The rule's `-m found` conditions only serve to set variables. The steps are:
     ///
-    /// 1. `hafleet_others`: the other nodes' request count, for fleet-wide limits only.
-    /// 2. `hafleet_most`: the most requests that this node may admit, which is the limit minus `hafleet_others`. The
-    ///    rule then compares it with this node's count.
-    /// 3. `hafleet_retry`: the `Retry-After` value. It follows the comparison, so only rejected requests have it.
+    /// 1. For a fleet-wide limit, set `hafleet_others` to the other nodes' request count.
+    /// 2. Set `hafleet_most` to this node's allowance: the limit minus `hafleet_others`.
+    /// 3. Compare this node's count with the allowance. The rule stops here if the request is within the limit.
+    /// 4. Set `hafleet_retry` to the `Retry-After` value.
     fn write_deny(&self, lines: &mut Lines, maps: &mut FrontendMaps<'_>) {
         let Self {
             frontend,
@@ -198,7 +197,7 @@ impl LimitRules<'_> {
             ..
         } = *self;
         let mut line = lines.line(&self.path, "http-request deny deny_status 429 if");
-        // With `count_rejected`, the track rule has already run, and has set the counter only for requests in scope.
+        // With `count_rejected`, the preceding track rule already checks the scope. Other requests have no counter.
         if !limit.count_rejected {
             line = self.append_scope(line);
         }
@@ -221,7 +220,7 @@ impl LimitRules<'_> {
         let line = if limit.count_rejected {
             line.literal(self.counter.over_limit_condition)
         } else {
-            // This request is not counted yet, so reaching the limit is enough.
+            // The current request is not counted yet, so deny it as soon as the count equals the allowance.
             let key = &self.key;
             let table = rate_table_name(frontend, index);
             let excess = format!("{key},table_http_req_rate({table}),sub(txn.hafleet_most)");
@@ -246,8 +245,8 @@ impl LimitRules<'_> {
 
 /// Returns the `Retry-After` value for a rejected client, which is normally one period.
 ///
-/// The client's rate can be far above the limit if rejections count, or if several nodes admitted a burst before they
-/// exchanged counts. In those cases, the client must wait until its stick table entries have expired.
+/// One period is too short if the client's rate is far above the limit. That can happen with `count_rejected`, or if
+/// several nodes admit a burst before they exchange counts. The client must then wait until its table entries expire.
 fn retry_after_seconds(limit: &RateLimit) -> u128 {
     let wait = match (limit.scope, limit.count_rejected) {
         (RateScope::Node, false) => limit.per.duration(),
@@ -287,10 +286,10 @@ pub(super) fn write_tables(lines: &mut Lines, path: &str, frontend: &Frontend) {
     }
 }
 
-/// Returns the stick table's expiry: normally two rate periods, because HAProxy computes a rate from the last two.
+/// Returns how long stick table entries live. This is normally two periods, because HAProxy's rates span two periods.
 fn entry_expiry(limit: &RateLimit) -> TimeSpan {
-    // HAProxy still reports a single request as a rate of 1 throughout the next period. A limit of 1 would then admit
-    // only one request every two periods, so expire the entry after one period.
+    // After a single request, HAProxy reports a rate of 1 until the end of the next period. A limit of 1 would
+    // therefore admit only one request per two periods. To avoid that, expire the entry after one period.
     if limit.requests == 1 && !limit.count_rejected {
         return limit.per;
     }

@@ -10,7 +10,7 @@ use crate::text::{sections, split};
 const DISABLED: &str = "disabled";
 /// The keyword that defines several servers in one line (Configuration Manual, section 4.2).
 const SERVER_TEMPLATE: &str = "server-template";
-/// The most servers per `server-template` line whose admin state can be overridden.
+/// Servers of a `server-template` line beyond this number are ignored, so their state cannot be overridden.
 const MAX_TEMPLATE_SERVERS: usize = 10_000;
 
 /// A server that is defined by a verbatim `server` or `server-template` line.
@@ -29,9 +29,9 @@ pub struct RawServer {
 }
 
 impl RawServer {
-    /// Returns the line with `disabled` after the address if the override is maintenance, so that HAProxy starts in
-    /// that state. Returns `None` if the line needs no change, or cannot be edited safely because it is a
-    /// `server-template` or has quotes. The state of such a server is set through the Runtime API.
+    /// Inserts `disabled` after the address, so that a server with a maintenance override also starts in maintenance.
+    /// Returns `None` if the line needs no change or cannot be edited safely. A `server-template` line or a line with
+    /// quotes cannot be edited, so the agent sets the state of its servers through the Runtime API.
     fn disabled_line(&self) -> Option<String> {
         let is_template = self.text.trim_start().starts_with(SERVER_TEMPLATE);
         if self.admin_override != Some(AdminState::Maint)
@@ -41,7 +41,6 @@ impl RawServer {
             return None;
         }
 
-        // Skip the first three words, after which `disabled` is inserted.
         let mut rest = self.text.as_str();
         for _leading_word in ["server", "name", "address"] {
             rest = rest.trim_start();

@@ -55,7 +55,7 @@ fn finds_servers_only_in_backend_and_listen_sections() {
 }
 
 #[test]
-fn structured_servers_are_skipped() {
+fn servers_from_the_servers_field_are_skipped() {
     let body = "backend app\n    server s1 192.0.2.1:80\n    server s2 192.0.2.2:80\n";
     let origins = [
         Origin::Path("backends[0]".to_owned()),
@@ -77,8 +77,8 @@ fn disabled_is_inserted_after_the_address_and_removed_again() {
         ),
         (1, "\tserver\ts2\t192.0.2.12:80 disabled"),
         (2, "    server s3 192.0.2.13:80 disabled"),
+        // Lines with quotes and `server-template` lines stay unchanged. The Runtime API disables their servers.
         (3, "    server s4 'unix@/run/a b'"),
-        // A `server-template` slot is disabled through the Runtime API instead.
         (5, "    server-template t 3 app.example.com:80"),
         (7, "    server s1 192.0.2.21:80 disabled"),
     ];

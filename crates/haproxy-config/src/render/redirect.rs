@@ -8,7 +8,7 @@ use super::lines::{Line, Lines};
 use crate::text::escape_log_format;
 
 /// Writes the rules for `redirect`, whose spec path is `path`. A redirect to HTTPS replaces the port in the `Host`
-/// header with `tls_port`. If `tls_port` is `None`, the only plaintext port is 80, and `:80` is simply removed.
+/// header with `tls_port`. Callers pass `None` if the only plaintext port is 80; the rule then just removes `:80`.
 pub(super) fn write_redirect(
     lines: &mut Lines,
     path: &str,
@@ -42,7 +42,7 @@ pub(super) fn write_redirect(
         );
     }
 
-    // A `www` redirect has an absolute target, so keeping the scheme takes one rule for HTTPS and one for HTTP.
+    // The target of a `www` redirect includes the scheme. To preserve the client's scheme, write one rule per scheme.
     if let Some(www) = redirect.www {
         for (scheme_condition, url_scheme) in [
             (scheme_source.tls_condition(), "https"),

@@ -1,7 +1,7 @@
 //! The *reload signature*: per-section digests of the parts of a configuration that only a reload can change.
 //!
-//! Agents store the signature in `applied.json`, so its computation should not change between releases. A changed
-//! computation makes an upgrade reload HAProxy, unless the whole configuration is identical to the applied one.
+//! Agents store the signature in `applied.json`, so its computation should not change between releases. Otherwise an
+//! upgraded agent reloads HAProxy as soon as the configuration differs in any way from the applied one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -18,7 +18,7 @@ const BACKEND_PREFIX: &str = "backend ";
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ReloadSignature {
-    /// The header and digest of each section, such as `backend app`, followed by those of files read at startup.
+    /// The header (such as `backend app`) and digest of each section, then the name and digest of each added file.
     sections: Vec<(String, Digest)>,
 }
 
@@ -34,7 +34,7 @@ impl ReloadSignature {
                 let header = format!("{first} {name}").trim_end().to_owned();
                 sections.push((header, String::new()));
             } else if sections.is_empty() && !first.is_empty() {
-                // The header for lines before the first section. It is stored and compared, so do not reword it.
+                // Lines before the first section get this pseudo-header. It is persisted, so do not reword it.
                 sections.push(("the beginning".to_owned(), String::new()));
             }
             if let Some((_, text)) = sections.last_mut() {
@@ -87,8 +87,8 @@ impl ReloadSignature {
         Some(description)
     }
 
-    /// Returns the sections whose order matters, which are all but the backends. Returns `None` if a `defaults` section
-    /// follows a backend: backends may then inherit different settings, so their order matters too.
+    /// Returns all sections except the backends, whose order normally does not matter. Returns `None` if a `defaults`
+    /// section follows a backend, because a backend's position then determines which settings it inherits.
     fn order_sensitive_sections(&self) -> Option<Vec<&(String, Digest)>> {
         let is_backend = |(header, _): &&(String, Digest)| header.starts_with(BACKEND_PREFIX);
         let mut from_first_backend = self
@@ -101,7 +101,6 @@ impl ReloadSignature {
         backends_share_defaults.then(|| others.collect())
     }
 
-    /// Returns the names of the `backend` sections.
     pub fn backends(&self) -> BTreeSet<&str> {
         let sections = self.sections.iter();
         sections
@@ -178,7 +177,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn difference_names_sections() {
+    fn difference_lists_changed_added_and_removed_sections() {
         let before = ReloadSignature::from_text(
             "global\n  maxconn 1\nfrontend web\n  bind :1\nbackend old\n",
         );

@@ -138,7 +138,7 @@ listen stats
   bind 127.0.0.1:9999
 ";
 
-/// Returns each line's word count and keyword. `balance` lines count as 0, because their value may have several words.
+/// Returns each line's word count and keyword. The count is 0 for `balance`, whose number of words may vary.
 pub(super) fn structure(rendered: &RenderedConfig) -> Vec<(usize, String)> {
     let lines = rendered.body().lines().map(crate::text::split);
     lines
@@ -199,7 +199,7 @@ fn lines_map_to_spec_paths() {
 #[test]
 fn exposes_listeners_and_servers() {
     let config = render_yaml(FULL);
-    // Listeners are sorted by address, so port 80 appears once for each address family.
+    // Listeners are sorted by address. Port 80 appears twice, once for each address family.
     let ports: Vec<_> = config
         .listeners()
         .iter()
@@ -245,13 +245,14 @@ fn backend_templates_come_last() {
     let (without_templates, with_templates) =
         (render_body(text, "3.4.3"), render_body(text, "3.4.4"));
     let templates = with_templates.strip_prefix(&without_templates).unwrap();
-    // Backends a and b share one template and c needs another. Raw lines (d) and static algorithms (e) get none.
+    // Backends a and b share one template, and c needs another. Backend d has raw lines and e has a static balancing
+    // algorithm, so neither gets a template.
     assert_eq!(
         templates.matches("\ndefaults hafleet-").count(),
         2,
         "{templates}"
     );
-    // A template must repeat the `defaults` lines, and this raw line is not known to be safe in one.
+    // Templates repeat the `defaults` lines. None is created if a raw line there is not known to be safe in a template.
     let unsafe_defaults = format!("{text}defaults: {{raw: [compression algo gzip]}}\n");
     assert!(!render_body(&unsafe_defaults, "3.4.4").contains("hafleet-"));
 }
@@ -272,7 +273,7 @@ fn backups_keep_their_spec_order() {
         )
     };
     let unsorted = render_yaml(&text(["standby", "sorry"]));
-    // The backups take the positions that they would have in name order, but in spec order.
+    // Servers are sorted by name, but the backups then swap positions with each other to restore their spec order.
     assert_eq!(server_names(unsorted.body()), ["standby", "sorry", "web"]);
     let sorted = render_yaml(&text(["sorry", "standby"]));
     assert_eq!(server_names(sorted.body()), ["sorry", "standby", "web"]);
@@ -280,7 +281,7 @@ fn backups_keep_their_spec_order() {
 }
 
 #[test]
-fn automatic_sni_is_disabled_where_haproxy_allows_unless_a_name_is_set() {
+fn no_sni_auto_depends_on_version_and_server_name() {
     let server = |tls: &str| format!("{{name: a, address: 192.0.2.1, port: 443, tls: {{{tls}}}}}");
     // Returns whether automatic SNI is disabled in the file, and in the arguments of `add server`.
     let disables_auto_sni = |tls: &str, version: &str| {
@@ -307,7 +308,7 @@ fn automatic_sni_is_disabled_where_haproxy_allows_unless_a_name_is_set() {
 }
 
 #[test]
-fn hosts_share_one_condition_and_overlong_lines_are_rejected() {
+fn many_except_hosts_fit_but_lines_over_64_words_are_rejected() {
     let text = |count: usize| {
         let hosts: Vec<_> = (0..count)
             .map(|number| format!("h{number}.example"))
@@ -441,7 +442,7 @@ fn reload_signature_covers_servers_of_non_dynamic_backends() {
 }
 
 #[test]
-fn reload_signature_covers_health_check_only_if_it_cannot_be_toggled() {
+fn toggling_health_checks_changes_signature_only_with_default_server() {
     let http_check = "health_check: {type: http}";
     for (settings, can_toggle) in [("raw: []", true), ("raw: ['default-server check']", false)] {
         let signature = |settings: &str| {
@@ -617,7 +618,7 @@ fn disabling_idle_close_comments_out_the_option_and_its_negation() {
     );
 }
 
-/// After an upgrade, the agent compares the digest and the reload signature with those that the previous release stored.
+/// An upgraded agent reloads HAProxy only if the digest and reload signature differ from the previous release's.
 #[test]
 fn prelude_comments_do_not_affect_the_reload_decision() {
     let released_prelude = "\
@@ -645,7 +646,7 @@ global
         ReloadSignature::from_text("frontend web\nbind :80\n")
     );
 
-    // The released and the current prelude are both recognised, and differ only in comments.
+    // Both the previous release's prelude and the current one are recognised. They differ only in comments.
     let [socket, maps, state] = ["/run/1.sock", "/maps", "/state"].map(std::path::Path::new);
     let prelude = Prelude::new(socket, maps, state).unwrap();
     let current = config.file(&prelude.for_body(body, Version::new(3, 0, 0)));
@@ -657,7 +658,8 @@ global
     assert_eq!(directives(&current), directives(&released));
 }
 
-/// These comments are part of the digest, so rewording them could make an upgrade from 0.2.0 reload HAProxy.
+/// The comments that replace disabled lines are part of the digest. Rewording them could make an upgrade from hafleet
+/// 0.2.0 reload HAProxy.
 #[test]
 fn commented_out_lines_keep_their_released_text() {
     let text = "global\n  master-worker\ndefaults\n  option idle-close-on-response\n";

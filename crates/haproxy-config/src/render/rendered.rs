@@ -28,9 +28,7 @@ use crate::version::IDLE_CLOSE;
 
 /// The `global` keywords of master-worker mode (Configuration Manual, section 3.1).
 const MASTER_WORKER_KEYWORDS: [&str; 2] = ["master-worker", "mworker-max-reloads"];
-/// The prefix that comments out a master-worker line when the agent manages the HAProxy process.
-///
-/// Do not reword it: see [`RenderedConfig::comment_out`].
+/// The prefix that comments out a master-worker line. Do not reword it: see [`RenderedConfig::comment_out`].
 const MASTER_WORKER_COMMENT: &str = "    # left to hafleet's agent:";
 
 /// The configuration of one node. Its *body* is the text of `haproxy.cfg` without the per-process [`Prelude`]. Its
@@ -48,7 +46,7 @@ pub struct RenderedConfig {
     pub(super) spec_files: Vec<RenderedSpecFile>,
     /// The spec path of each line of `body`.
     origins: Arc<Vec<Origin>>,
-    /// For each line of a body that comes from a template, its 1-based line in the template.
+    /// If the body comes from a template: the template's 1-based line number for each line of the body.
     pub(super) template_lines: Arc<Vec<usize>>,
     listeners: Vec<Listener>,
     pub(super) backends: Arc<Vec<RenderedBackend>>,
@@ -80,7 +78,6 @@ impl RenderedConfig {
         self.digest
     }
 
-    /// Returns the digest of each health check, by backend name.
     pub fn health_check_digests(&self) -> BTreeMap<String, Digest> {
         let backends = self.backends.iter();
         let checks =
@@ -88,7 +85,7 @@ impl RenderedConfig {
         checks.collect()
     }
 
-    /// Returns the generated maps, in the order in which they must be updated when entries are added at runtime.
+    /// Returns the generated maps. When entries are added at runtime, the maps must be updated in this order.
     pub fn maps(&self) -> &[RenderedMap] {
         &self.maps
     }
@@ -115,8 +112,8 @@ impl RenderedConfig {
         &self.spec_files
     }
 
-    /// Returns whether a Lua script may read files. Such a script keeps the old content of a list file when the list is
-    /// updated through the Runtime API.
+    /// Returns whether a Lua script may read files. Such a script does not see changes that the Runtime API makes to a
+    /// map or ACL list, because it keeps the content that it has read.
     pub fn may_lua_read_files(&self) -> bool {
         // Every file that is not known to be data may be a script.
         let scripts = self.spec_files.iter().filter(|file| !file.is_data());
@@ -124,7 +121,6 @@ impl RenderedConfig {
         LuaAccess::infer(&self.body_without_servers, &[], scripts).is_some_and(|lua| lua.may_read)
     }
 
-    /// Returns the names of the spec's `files`.
     pub fn file_names(&self) -> impl Iterator<Item = &str> {
         self.spec_files.iter().map(RenderedSpecFile::name)
     }
@@ -137,7 +133,7 @@ impl RenderedConfig {
         origin.map(Origin::to_string)
     }
 
-    /// Returns, for each line of the body that was copied from the spec, its 1-based line within the spec's field.
+    /// Maps each line of the body to its 1-based line number within its spec field. Generated lines map to `None`.
     pub fn field_lines(&self) -> Vec<Option<usize>> {
         let mut lines_seen_by_field = BTreeMap::new();
         let lines = self
@@ -168,8 +164,7 @@ impl RenderedConfig {
         lines.filter_map(|(line, origin)| origin.is_verbatim().then_some(line))
     }
 
-    /// Returns the TCP listeners that can be derived from the text. Raw binds are included only if they have a literal
-    /// address.
+    /// Returns the TCP listeners. A `bind` line from raw text is included only if it has a literal address.
     pub fn listeners(&self) -> &[Listener] {
         &self.listeners
     }
@@ -185,8 +180,7 @@ impl RenderedConfig {
         self.origin(line? + 1)
     }
 
-    /// Returns the structured servers, with backends in spec order and servers in name order. See [`Self::raw_servers`]
-    /// for the others.
+    /// Returns the servers from the spec's `servers` fields, ordered by backend as in the spec, and then by name.
     pub fn servers(&self) -> impl Iterator<Item = &RenderedServer> {
         let backends = self.backends.iter();
         backends.flat_map(|backend| backend.servers.iter().map(Arc::as_ref))
@@ -198,8 +192,8 @@ impl RenderedConfig {
         &self.raw_servers
     }
 
-    /// Returns how long a new process may need to receive the old process's stick tables, or zero without a `peers`
-    /// section. The old process has this long to start the transfer (Configuration Manual, section 3.5).
+    /// Returns how long to wait after a reload for the stick table transfer, or zero without a `peers` section. HAProxy
+    /// gives the old process this long to start the transfer (Configuration Manual, section 3.5).
     pub fn stick_table_sync_timeout(&self) -> Duration {
         const SYNC_TIMEOUT: Duration = Duration::from_secs(6);
         let mut lines = self.body.lines().map(str::split_whitespace);
@@ -225,7 +219,7 @@ impl RenderedConfig {
         &self.backends
     }
 
-    /// Returns the raw servers of a Jinja `template` or `haproxy_cfg` that can be changed at runtime, by backend.
+    /// Returns the servers that the Runtime API can change, by backend, if the spec uses `template` or `haproxy_cfg`.
     pub fn text_backends(&self) -> &TextBackends {
         &self.text_backends
     }
@@ -256,7 +250,6 @@ impl RenderedConfig {
         true
     }
 
-    /// Returns the index of `backend`, and the index of `server` within that backend.
     fn find_structured_server(&self, backend: &str, server: &str) -> Option<(usize, usize)> {
         let mut backends = self.backends.iter().enumerate();
         let (backend_index, rendered) = backends.find(|(_, other)| other.name == backend)?;
@@ -300,7 +293,7 @@ impl RenderedConfig {
             .then(|| Diagnostic::new("certificates", message))
     }
 
-    /// Attaches the spec's files. The signature covers those that cannot change at runtime.
+    /// Attaches the spec's files. Files that cannot change at runtime are added to the reload signature.
     pub(super) fn set_spec_files(&mut self, spec_files: Vec<RenderedSpecFile>) {
         let startup_files = spec_files.iter().filter(|file| file.needs_reload());
         self.reload_signature
@@ -326,12 +319,12 @@ impl RenderedConfig {
         self.comment_out(&[IDLE_CLOSE], is_match, "    # not known to this HAProxy:");
     }
 
-    /// Comments out the lines that satisfy `is_match` by prepending `prefix`, which preserves line numbers. `keywords`
-    /// is only a fast filter, so every such line must contain one of them.
+    /// Prepends `prefix` to each line that satisfies `is_match`. Unlike deletion, this preserves line numbers.
+    /// Every matching line must contain one of `keywords`, which are used to skip the scan.
     ///
-    /// Do not reword the prefixes, because they are part of the digest. An upgrade reloads HAProxy if both the digest
-    /// and the [`ReloadSignature`] change, and the signature can differ between releases: 0.2.0 computed it differently
-    /// for templates and `haproxy_cfg`.
+    /// Do not reword the prefixes, because that changes the digest. With a changed digest, an upgraded agent reloads
+    /// HAProxy unless the [`ReloadSignature`] is unchanged. The signature can differ between releases: hafleet 0.2.0
+    /// computed it differently for templates and `haproxy_cfg`.
     fn comment_out(&mut self, keywords: &[&str], is_match: impl Fn(&[&str]) -> bool, prefix: &str) {
         // A keyword may have several words, with any whitespace between them.
         let may_occur = |keyword: &&str| {
@@ -388,8 +381,7 @@ impl RenderedConfig {
         }
     }
 
-    /// Returns how long connections to a server that was removed from `backend` may stay open: the backend's
-    /// `drain_timeout`, or else the spec's `hard_stop_after`.
+    /// Returns how long a server's connections may stay open after the server is removed from `backend`.
     pub fn drain_timeout(&self, backend: &str) -> Duration {
         let mut backends = self.backends.iter();
         let backend = backends.find(|candidate| candidate.name == backend);
@@ -419,7 +411,7 @@ impl RenderedConfig {
         format!("{}{}", self.file(prelude), maps.collect::<String>())
     }
 
-    /// Wraps a complete configuration `text` whose spec path is `origin`.
+    /// Creates a configuration from a complete `text`. `origin` is the spec field that the text comes from.
     pub fn from_text(text: &str, origin: &str) -> Self {
         let mut body = text.to_owned();
         if !body.ends_with('\n') {
@@ -446,8 +438,7 @@ impl RenderedConfig {
         }
     }
 
-    /// Creates a configuration from its text. The caller then sets the fields that depend on the spec, such as
-    /// `certificates` and `captures_traffic`.
+    /// Creates a configuration from `built`. The caller must set the spec-dependent fields, such as `certificates`.
     pub(super) fn from_built(
         built: BuiltConfig,
         backends: Vec<RenderedBackend>,

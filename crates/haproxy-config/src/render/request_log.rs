@@ -28,8 +28,8 @@ pub(super) fn write_log(
     let path = format!("{path}.log");
     lines.line(&path, "no log").end();
     match &log.target {
-        // HAProxy truncates lines at 1024 bytes by default. This length fits the longest JSON line, in which each byte
-        // of the fields saved below is escaped as six.
+        // HAProxy truncates log lines at 1024 bytes by default. 24576 bytes fit the worst case, where JSON escaping
+        // turns every byte of the host, path, referer and user agent into six bytes.
         Some(target) => lines
             .line(&path, "log")
             .word(target)

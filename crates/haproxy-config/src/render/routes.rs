@@ -1,19 +1,19 @@
 //! Compiles routes into maps, so that adding or removing a host or path changes a map entry instead of a rule.
 //!
 //! In a spec, the first matching route wins, but a map lookup finds an exact key or the longest prefix. The routes are
-//! therefore compiled into a form in which the most specific match is also the first.
+//! therefore transformed so that the most specific map entry gives the same result as the first matching route.
 //!
 //! - Each host name, each wildcard and "any host" is a *group* with its own table of path prefixes, in which the
 //!   longest match wins. A key is the group's name followed by the prefix: `shop.example.com/api/`.
-//! - Within a group, a route that an earlier route shadows is dropped: `/api/v1/` after `/api/` can never match first.
-//!   Among the remaining routes, the longest match is therefore the first match.
+//! - Within a group, shadowed routes are dropped. For example, `/api/v1/` never wins if `/api/` precedes it. Among the
+//!   remaining routes, the longest match is also the first match.
 //! - A request is looked up in the table of its host name, then of the longest matching wildcard, then of "any host".
-//!   If a route of a less specific group *precedes* and overlaps a route of a more specific group, it is copied into
-//!   that group's table, so that it still wins.
+//!   This order favours specific hosts even if the spec lists a general route first. Such a general route is therefore
+//!   copied into the table of each more specific group that has a later, overlapping route.
 //!
 //! These copies can multiply entries. Beyond [`MAX_ENTRIES`], the routes are rendered as one rule each.
 //!
-//! If a route strips its prefix, the map value is the backend's name followed by the prefix length, such as `api/4`
+//! If a route strips its prefix from the path, the map value is the backend's name and the prefix length, as in `api/4`
 //! (see [`super::strip`]).
 
 use std::borrow::Cow;
@@ -52,8 +52,8 @@ impl RenderedMap {
     }
 }
 
-/// Returns the index of the first route that sends a request for `host` and `path` to `backend`. Only routes that match
-/// on nothing but host and path are considered.
+/// Returns the index of the first route that sends a request for `host` and `path` to `backend`. Ignores routes that
+/// have other conditions, such as a method or a header.
 pub fn find_matching_route(
     routes: &[Route],
     host: &str,
@@ -92,8 +92,8 @@ struct Rule<'a> {
     target: Cow<'a, str>,
 }
 
-/// Compiles a *run* of consecutive `routes` into the path, wildcard and host maps of `frontend`. A frontend can have
-/// several runs, and `run_index` keeps their map names apart. Returns `None` if the maps would be too large.
+/// Compiles consecutive `routes` into the path, wildcard and host maps of `frontend`, or returns `None` if the maps
+/// would be too large. A frontend can have several such runs of routes, so the map names include `run_index`.
 pub(super) fn build_maps(
     frontend: &str,
     run_index: usize,
@@ -116,7 +116,7 @@ pub(super) fn build_maps(
     ])
 }
 
-/// The `(key, value)` entries of the three maps. `hosts` and `wildcards` yield a group, and `paths` a backend.
+/// The `(key, value)` entries of the three maps. `hosts` and `wildcards` map to groups, and `paths` maps to backends.
 #[derive(Debug, Default)]
 struct Tables {
     hosts: Vec<(String, String)>,
@@ -201,7 +201,7 @@ fn compile(routes: &[Route], max_entries: usize) -> Option<Tables> {
         }
     }
 
-    // The group of any host. Its name is empty, so its keys are paths alone.
+    // The "any host" group. Its name is empty, so its keys consist of the prefix alone.
     let mut any_host_rules = generic_rules;
     any_host_rules.retain(|index| rules[*index].host.is_none());
     append_group_table(&rules, &any_host_rules, |_| true, "", &mut tables.paths);
@@ -213,9 +213,9 @@ fn compile(routes: &[Route], max_entries: usize) -> Option<Tables> {
     (tables.paths.len() <= max_entries).then_some(tables)
 }
 
-/// Appends the table of `group` to `entries`. `applicable_rules` are the indexes of the rules that match the group's
-/// hosts, in spec order. The table gets the group's own rules. It also gets each less specific rule that precedes and
-/// overlaps a rule in the table.
+/// Appends the table of `group` to `entries`. `applicable_rules` indexes the rules that match the group's hosts, in
+/// spec order. The table contains the group's own rules. It also contains a less specific rule if that rule's prefix
+/// overlaps a later rule in the table.
 fn append_group_table(
     rules: &[Rule<'_>],
     applicable_rules: &[usize],
@@ -233,7 +233,7 @@ fn append_group_table(
             included.push(rule);
         }
     }
-    // Drop a rule if an earlier rule's prefix covers it. Every prefix ends in a slash, so test at each slash.
+    // Drop a rule if its prefix starts with an earlier rule's prefix. Prefixes end in a slash, so check at each slash.
     let mut earlier_prefixes = BTreeSet::new();
     for rule in included.into_iter().rev() {
         let is_shadowed = rule

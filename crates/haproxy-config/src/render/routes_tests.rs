@@ -1,8 +1,8 @@
 //! Tests that a lookup in the compiled route maps selects the first matching route.
 //!
-//! A lookup has two steps. The host selects a *group*: a host name, a wildcard, or the empty string for any host. The
-//! group followed by the path, such as `a.com/api/`, then selects a *target* in the path map. A target is a backend's
-//! name, followed by the length of the prefix to strip, if any: `api` or `api/4`.
+//! A lookup has two steps. First, the host selects a *group*: a host name, a wildcard, or "" for any host. Second, the
+//! group and the path are joined into a key such as `a.com/api/`, which selects a *target* in the path map. A target is
+//! a backend's name (`api`), optionally with the length of the path prefix to strip (`api/4`).
 
 use proptest::prelude::*;
 

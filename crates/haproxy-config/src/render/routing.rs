@@ -59,7 +59,7 @@ pub(super) fn write_routes(
     }
 }
 
-/// Reports the errors in the routes. `structured_backends` are the names of the spec's `backends`.
+/// Validates the routes. `structured_backends` are the backends listed under `backends`, as opposed to `raw` text.
 fn validate_routes(
     lines: &mut Lines,
     path: &str,
@@ -99,8 +99,8 @@ impl<'a> RouteRun<'a> {
         maps: &[RenderedMap; 3],
         structured_backends: &BTreeSet<&str>,
     ) {
-        // HAProxy does not validate backend names in maps, and hafleet knows only the backends under `backends`. For
-        // each backend from `raw` text, a rule that never matches makes HAProxy check that it exists.
+        // A route may name a backend that only `raw` text defines. hafleet cannot check that name, and HAProxy does not
+        // check names in maps. Write a `use_backend` rule that never matches, so that HAProxy checks the name there.
         let raw_targets = self
             .indexed()
             .filter(|(_, route)| !structured_backends.contains(route.backend.as_str()));
@@ -124,8 +124,8 @@ impl<'a> RouteRun<'a> {
     ) {
         let has_host = self.routes.iter().any(|route| route.host.is_some());
         let matches_only_host_and_path = self.routes.iter().all(Route::matches_only_host_and_path);
-        // In HTTP mode, a run that matches only on host and path gets here only if its maps would be too large. It
-        // stores the host even if no route has one, as the map lookups would.
+        // Host-and-path routes in HTTP mode get here only if their maps would be too large. Map lookups always set
+        // `txn.hafleet_host`, so this fallback also sets it, even if no route matches on the host.
         let needs_host = mode == Mode::Http && (has_host || matches_only_host_and_path);
         // This rule never matches. It only stores the host in a variable, for the rules that follow.
         if needs_host && let Some(first_route) = self.routes.first() {
@@ -232,9 +232,8 @@ fn append_value_condition<'l>(
 
 /// Appends a condition that matches `percent` of the requests.
 ///
-/// Each route draws its own number from 0 to 99, randomly or by hashing the client address, and matches if the number
-/// is below `percent`. `percent` is stored in a map, so that it can change without a reload. The rule tests whether the
-/// map's value minus the number is positive.
+/// The rule draws a number from 0 to 99, randomly or by hashing the client address. Each route draws independently.
+/// The rule matches if `percent - number > 0`. `percent` is stored in a map, so that it can change without a reload.
 fn append_percentage<'l>(
     line: Line<'l>,
     route_index: usize,
@@ -293,8 +292,8 @@ fn append_sni_condition<'l>(line: Line<'l>, fetch: &'static str, name: &str) -> 
 }
 
 /// Writes the three `use_backend` rules: by host name, by wildcard, and for any host. Each rule selects a group of
-/// routes (see [`super::routes`]), and then the longest matching path prefix in that group. If `is_stripping`, a map
-/// value can have a prefix length after the backend's name, as in `api/4`.
+/// routes (see [`super::routes`]), and then the longest matching path prefix in that group. `is_stripping` means that
+/// some route strips its prefix from the path. The map value then includes the prefix length, as in `api/4`.
 ///
 /// HAProxy evaluates the conditions of a rule from left to right, so each condition passes its result to the next in
 /// a variable:
@@ -339,7 +338,7 @@ fn write_map_lookups(lines: &mut Lines, path: &str, maps: &[RenderedMap; 3], is_
     );
     end_with_path_lookup(line);
 
-    // The group of any host, whose keys are paths alone.
+    // The "any host" group, whose keys consist of the path alone.
     let line = lines.line(path, use_backend).literal("{").map_lookup(
         "var(txn.hafleet_path),map_beg(",
         &paths,

@@ -27,7 +27,7 @@ const INIT_ADDR: &str = "init-addr last,libc,none";
 /// Disables automatic SNI for traffic and health checks.
 const NO_AUTO_SNI: &str = "no-sni-auto no-check-sni-auto";
 
-/// A rendered server that does not come from a `raw` field, for comparison with the running process.
+/// A server from a backend's `servers` list, with the settings that are compared with the running HAProxy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RenderedServer {
     pub backend: Arc<str>,
@@ -46,10 +46,8 @@ pub struct RenderedServer {
     /// The options that cannot change at runtime, in HAProxy syntax. This is everything except the IP address, port,
     /// weight, `maxconn`, admin state and `check_options`.
     pub fixed_options: Arc<str>,
-    /// Whether the server has a health check.
     pub is_checked: bool,
-    /// The health check options, if the Runtime API can enable and disable the check. Otherwise they are part of
-    /// `fixed_options`.
+    /// The health check options. Empty if the Runtime API cannot toggle the check; `fixed_options` then has them.
     pub check_options: Arc<str>,
     /// The health check port, if it differs from `port`.
     pub check_port: Option<u16>,
@@ -72,7 +70,7 @@ impl RenderedServer {
         self.source.tls.is_some()
     }
 
-    /// Returns whether the server is an explicit backup that has weight 0 only because of `prefer_own_zone`.
+    /// Returns whether the server is a backup in a backend with `prefer_own_zone`, and was rendered with weight 0.
     pub(super) fn is_last_resort(&self) -> bool {
         self.weight == 0 && self.source.weight > 0
     }
@@ -115,7 +113,7 @@ impl RenderedServer {
             words.extend(["maxconn".to_owned(), maxconn.to_string()]);
         }
         words.extend(split(&self.check_options));
-        // A server that is added at runtime checks in plaintext by default, and `add server` rejects this keyword.
+        // `add server` rejects `no-check-ssl`. Servers added at runtime are checked in plaintext by default anyway.
         words.retain(|word| word != NO_CHECK_SSL);
         Some(words)
     }
@@ -130,8 +128,8 @@ pub(super) struct ServerSettings {
     pub(super) automatic_sni: AutomaticSni,
     pub(super) health_check: Option<HealthCheck>,
     pub(super) has_cookie: bool,
-    /// Whether the backend has `prefer_own_zone`. HAProxy's `backup` flag then marks the servers in other zones, and
-    /// `use-server` rules select the servers that the spec marks as backups (the *explicit* backups).
+    /// Whether the backend has `prefer_own_zone`. HAProxy's `backup` flag then marks the servers in other zones. The
+    /// servers that the spec itself marks as backups (*explicit* backups) are selected by `use-server` rules instead.
     pub(super) has_zone_failover: bool,
     /// Set if the backend uses consistent hashing.
     pub(super) hash_key: Option<ServerHashKey>,
@@ -146,7 +144,7 @@ pub(super) struct ServerSettings {
 }
 
 /// Renders `server`, whose spec path is `path`. If the backend hashes by server ID, `id` places the server on the hash
-/// ring. `neighbour` is an already rendered server, whose option strings are shared if equal, to save memory.
+/// ring. `neighbour` is any server that was already rendered. To save memory, equal option strings are shared with it.
 pub(super) fn render_server(
     lines: &mut Lines,
     path: &str,
@@ -160,8 +158,8 @@ pub(super) fn render_server(
     let address: Option<IpAddr> = server.address.parse().ok();
     let socket = server.socket();
 
-    // With `prefer_own_zone`, an explicit backup is a *last resort*, which only a `use-server` rule selects. It gets no
-    // weight and no cookie, because sticky clients would stay on it after the other servers recover.
+    // With `prefer_own_zone`, only a `use-server` rule may select an explicit backup, so its weight is 0. It also gets
+    // no cookie, because sticky clients would stay on it after the other servers recover.
     let is_last_resort = settings.has_zone_failover && server.is_explicit_backup();
     let weight = if is_last_resort { 0 } else { server.weight };
     let has_cookie = settings.has_cookie && !is_last_resort;
@@ -180,7 +178,6 @@ pub(super) fn render_server(
     let line = lines.line(path, "server").word(&server.name);
     let name_end = line.text().len();
     let line = match (address, socket) {
-        // `id_slot` marks the position at which an `id` option can be inserted later.
         (Some(address), _) => line.runtime_value(SocketAddr::new(address, port)).id_slot(),
         (None, Some(socket)) => line.word(format!("unix@{socket}")),
         (None, None) => line
@@ -270,7 +267,6 @@ pub(super) fn render_server(
     }
 }
 
-/// Reports an invalid name, address or TLS server name.
 fn validate_server(lines: &mut Lines, path: &str, server: &Server) {
     validate_name(lines, &format!("{path}.name"), &server.name);
     let is_ip_address = server.address.parse::<IpAddr>().is_ok();
@@ -286,7 +282,6 @@ fn validate_server(lines: &mut Lines, path: &str, server: &Server) {
     }
 }
 
-/// Returns `existing` if it equals `text`, and a new allocation otherwise.
 fn intern(text: &str, existing: Option<&Arc<str>>) -> Arc<str> {
     match existing.filter(|existing| &***existing == text) {
         Some(existing) => Arc::clone(existing),
@@ -325,9 +320,9 @@ fn append_protocol_options<'l>(
 
 /// Appends the health check options.
 ///
-/// They are repeated on each server, because servers that are added at runtime do not inherit `default-server`. Such
-/// servers also do not infer `check-ssl` from `ssl`, so it is written out (Configuration Manual, section 5.2, `check`).
-/// As in HAProxy, a separate check port is checked in plaintext unless the check enables TLS.
+/// Servers that are added at runtime neither inherit `default-server` nor infer `check-ssl` from `ssl`. Every server
+/// line therefore spells out all check options (Configuration Manual, section 5.2, `check`). As in HAProxy, a check on
+/// a separate port uses plaintext unless the check enables TLS.
 fn append_check_options<'l>(
     line: Line<'l>,
     check: &HealthCheck,
@@ -350,11 +345,11 @@ fn append_check_options<'l>(
         .word(check.fall)
         .option("port", check.port)
         .flag("check-ssl", checks_over_tls)
-        // A plaintext server has no CA setting with which to verify its certificate.
+        // If only the check uses TLS, there is no `tls.ca` against which to verify the certificate.
         .flag("verify none", checks_over_tls && server.tls.is_none())
         .flag(NO_CHECK_SSL, is_tls_by_default && !checks_over_tls)
         .option("check-sni", check_sni)
-        // A server that is added at runtime does not infer `check-send-proxy` either.
+        // A server that is added at runtime does not infer `check-send-proxy` from `send-proxy`.
         .flag("check-send-proxy", sends_proxy && check.port.is_none());
     // Only an HTTP check of an HTTP/2 server needs an explicit protocol.
     if check.check_type != HealthCheckType::Http {
@@ -400,7 +395,6 @@ fn append_tls_options<'l>(
         .option("verifyhost", tls.verify.then_some(name))
 }
 
-/// Returns the SNI to send, if it is a valid name.
 fn sni_name(tls: &ServerTls) -> Option<&str> {
     tls.server_name.as_deref().filter(|name| is_name(name))
 }

@@ -48,7 +48,7 @@ pub(super) enum FilePurpose {
 }
 
 impl FilePurpose {
-    /// Returns whether the content cannot make HAProxy read other files. A crt-list can, so it is not data.
+    /// Returns whether the file is plain data. A crt-list is not, because it makes HAProxy read other files.
     fn is_data(self) -> bool {
         self.usage().is_some() || self == Self::StaticData
     }
@@ -109,7 +109,7 @@ impl RenderedSpecFile {
     }
 
     fn is_reusable_for(&self, name: &str, source: &Arc<str>, purpose: FilePurpose) -> bool {
-        // A crt-list also depends on the installed certificates.
+        // A crt-list's content depends on the installed certificates, which may have changed.
         if purpose == FilePurpose::Certificates {
             return false;
         }
@@ -135,12 +135,11 @@ impl RenderedSpecFile {
         self.0.purpose.usage()
     }
 
-    /// Returns whether new content takes full effect only in a new process.
     pub(super) fn needs_reload(&self) -> bool {
         !matches!(self.0.purpose, FilePurpose::Patterns(_))
     }
 
-    /// Returns whether the file is a map, a list, a static page or a CA file. HAProxy evaluates nothing in those.
+    /// Returns whether the file is plain data that HAProxy does not evaluate: a map, ACL list, static page or CA file.
     pub fn is_data(&self) -> bool {
         self.0.purpose.is_data()
     }
@@ -149,7 +148,7 @@ impl RenderedSpecFile {
         self.0.purpose == FilePurpose::Certificates
     }
 
-    /// Returns whether HAProxy is certain to accept the file, so that it needs no check.
+    /// Returns whether HAProxy is certain to accept the file, so that validation with HAProxy can be skipped.
     pub fn is_known_valid(&self) -> bool {
         self.0.is_known_valid
     }
@@ -252,8 +251,8 @@ impl FileRegistry {
         }
     }
 
-    /// Returns the spec files that HAProxy reads with `config`, reusing unchanged ones from `previous`, and reports any
-    /// missing content. If Lua is loaded, all files are included, because a script may read any of them.
+    /// Returns the spec files that `config` uses. If `config` loads Lua, these are all files, because a script may read
+    /// any of them. Reuses unchanged files from `previous`. Fails if a file's content is missing.
     pub(super) fn into_files(
         self,
         spec: &Spec,
@@ -303,12 +302,12 @@ impl FileRegistry {
     }
 }
 
-/// Returns the path of the file `name`, quoted so that it can follow `before`, the start of its line. The path contains
-/// a variable, which HAProxy expands only inside double quotes.
+/// Returns the quoted path of the file `name`. The quoting depends on `before`, the text that precedes the path on its
+/// line. The path contains a variable, which HAProxy expands only inside double quotes.
 fn quoted_path_after(before: &str, name: &str) -> String {
     let path = spec_file_path(name);
     let outer_quote = open_quote(before);
-    // A converter's argument is parsed again and ends at a comma, so it needs inner quotes.
+    // HAProxy parses a converter's argument a second time, and splits it at commas. Inner quotes protect the path.
     let needs_inner_quotes =
         starts_converter_argument(before) && !ends_with_inner_quote(before, outer_quote);
     let path = match needs_inner_quotes {
@@ -318,7 +317,7 @@ fn quoted_path_after(before: &str, name: &str) -> String {
     match outer_quote {
         None => format!("\"{path}\""),
         Some('"') => path,
-        // Close the single quotes around the path, because they would prevent the variable from expanding.
+        // Single quotes prevent variable expansion, so close them before the path and reopen them after it.
         Some(_) => format!("'\"{path}\"'"),
     }
 }
@@ -332,7 +331,7 @@ fn starts_converter_argument(before: &str) -> bool {
     call.ends_with('(') && !call.ends_with("-map(") && !call.ends_with("-acl(")
 }
 
-/// Returns whether `before` ends with a quote that is escaped, or that differs from the open `outer_quote`.
+/// Returns whether `before` ends with a quote that survives the first parse: an escaped one, or not `outer_quote`.
 fn ends_with_inner_quote(before: &str, outer_quote: Option<char>) -> bool {
     let is_escaped = before.ends_with("\\\"") || before.ends_with("\\'");
     let is_inner_quote = |last_char| "\"'".contains(last_char) && outer_quote != Some(last_char);
@@ -424,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn file_is_code_if_any_line_evaluates_it() {
+    fn data_file_becomes_code_if_a_line_also_evaluates_it() {
         for line in [
             "http-request return status 200 lf-file a.map",
             "lua-load a.map",

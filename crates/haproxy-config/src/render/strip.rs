@@ -2,8 +2,8 @@
 //!
 //! The route is known only when the backend is selected, after all frontend rules have run. The route lookup therefore
 //! stores both the backend and the number of bytes to strip, such as `api/4`, in the variable `txn.hafleet_backend`.
-//! Rules in the backend then do the stripping. One rule serves all prefixes of the same length, so that routes can be
-//! added and removed at runtime.
+//! Rules in the backend then do the stripping. These rules depend only on the prefix's length, so a route can be added
+//! at runtime if its backend already has the rules for that length.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,7 +18,7 @@ pub(super) fn length(route: &Route) -> Option<usize> {
     Some(prefix.trim_end_matches('/').len()).filter(|length| *length > 0)
 }
 
-/// Returns the map value for `route`: `BACKEND` or `BACKEND/LENGTH`. Backend names contain no slash.
+/// Returns the value of `txn.hafleet_backend` for `route`: `BACKEND` or `BACKEND/LENGTH`. Names contain no slash.
 pub(super) fn target(route: &Route) -> Cow<'_, str> {
     match length(route) {
         Some(length) => format!("{}/{length}", route.backend).into(),
@@ -40,7 +40,7 @@ pub(super) fn lengths(frontends: &[Frontend]) -> BTreeMap<&str, BTreeSet<usize>>
     lengths
 }
 
-/// Appends a condition that sets `txn.hafleet_backend` as a map lookup would, for a route that is rendered as a rule.
+/// Appends a condition that sets `txn.hafleet_backend`, for a route that has its own rule instead of a map entry.
 pub(super) fn append_target_variable<'l>(line: Line<'l>, route: &Route) -> Line<'l> {
     if length(route).is_none() {
         return line;

@@ -30,7 +30,7 @@ fn strip_length_ignores_trailing_slashes() {
 }
 
 #[test]
-fn rule_sets_the_same_variable_as_a_map_lookup() {
+fn use_backend_rule_stores_backend_and_strip_length() {
     let mut lines = Lines::default();
     let line = lines.line("", "use_backend api if TRUE");
     append_target_variable(line, &route(Some("/api"), true)).end();

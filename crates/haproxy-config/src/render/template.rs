@@ -25,7 +25,7 @@ use crate::certificates::InstalledCertificates;
 use crate::template::TemplateEngine;
 use crate::template::{CertificateFiles, Expansion, Template, TemplateError};
 
-/// Expands the template `source` of `spec` for `node`. An error has the path `template` and includes the line number.
+/// Expands the template `source` for `node`. Errors are reported for the spec field `template`, with a line number.
 pub(super) fn expand(
     source: &str,
     spec: &Spec,

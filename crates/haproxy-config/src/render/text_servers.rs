@@ -1,12 +1,12 @@
-//! Finds the `server` lines in user-written HAProxy text (the spec's `template` or `haproxy_cfg`) that the Runtime API
-//! can add, remove or update, as it does for the servers that a spec lists under `servers`.
+//! Parses the `server` lines in a spec's `template` or `haproxy_cfg`, so that the agent can add, remove and update
+//! those servers through the Runtime API.
 //!
 //! A proxy (a `backend` or `listen` section) qualifies only if hafleet knows every option of all its servers. Otherwise
 //! any change to its text needs a reload.
 //!
-//! A server that is added at runtime inherits neither `default-server` nor the health check options that HAProxy infers
-//! from other options, so both are made explicit (Configuration Manual, section 5.2, `check`; Management Guide, section
-//! 9.3, `add server`).
+//! `add server` ignores `default-server`, and does not infer health check options such as `check-ssl` from `ssl`. Each
+//! parsed server therefore lists those options explicitly (Configuration Manual, section 5.2, `check`; Management
+//! Guide, section 9.3, `add server`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -42,7 +42,7 @@ impl TextServer {
         self.has_option("check")
     }
 
-    /// Like [`super::RenderedServer::is_limited_by_slow_start`].
+    /// Returns whether slow start also lowers the server's `maxconn`, and not only its weight.
     pub fn is_limited_by_slow_start(&self) -> bool {
         self.has_option("slowstart") && self.has_option("maxconn")
     }
@@ -141,8 +141,8 @@ fn server_templates(text: &str) -> Vec<(&str, &str)> {
     templates
 }
 
-/// Removes empty *slots* from `show stat` output: the numbered servers of a `server-template` line that have no
-/// address, and so are placeholders (Configuration Manual, section 4.2). `read_config` is called only if needed.
+/// Removes empty *slots* from `show stat` output. A slot is one of the numbered servers of a `server-template` line
+/// (Configuration Manual, section 4.2). It is empty while it has no address. `read_config` is called only if needed.
 pub fn without_empty_slots(statistics: String, read_config: impl FnOnce() -> String) -> String {
     const NO_ADDRESS: &str = ",MAINT (resolution),";
     if !statistics.contains(NO_ADDRESS) {
@@ -179,7 +179,7 @@ fn parse_section<'t>(
     let mut servers = Vec::new();
     for (index, line) in lines {
         let words = plain_words(line);
-        // Quotes, escapes and variables would need to be evaluated to know a word.
+        // This parser does not evaluate quotes, escapes or variables.
         let has_only_literal_words = !line.contains(['"', '\'', '\\', '$']);
         match words.as_slice() {
             ["balance", algorithm, ..] => {
@@ -273,8 +273,8 @@ mod tests {
             backend twice\n  server one 192.0.2.1:80\n  server one 192.0.2.1:80\n\
             defaults other\nlisten d from other\n  server one 192.0.2.1:80 port 81 check ssl\n";
         let (backends, lines) = find(text);
-        // The others have a host name (`name`), a `server-template` (`template`), unknown options (`word`) or a
-        // duplicate server (`twice`).
+        // Four backends are skipped: `name` has a host name, `template` has a `server-template`, `word` has unknown
+        // options, and `twice` has a duplicate server.
         assert_eq!(backends.keys().collect::<Vec<_>>(), ["a", "b", "c", "d"]);
         let flags = backends
             .values()

@@ -62,7 +62,7 @@ fn set_field(spec: &mut Spec, field: usize, value: &str) {
         9 => web.request_headers.set = single_entry("a".into(), value()),
         10 => web.response_headers.add = single_entry("c".into(), value()),
         11 => web.response_headers.remove = vec![value()],
-        // A lone `*` would allow all origins.
+        // The prefix `a` rules out the value `*`, which means "any origin" and renders different rules.
         12 => cors.origins = vec![format!("a{}", value())],
         13 => cors.methods = vec![value()],
         14 => cors.headers = Some(vec![value()]),
@@ -86,7 +86,7 @@ fn set_field(spec: &mut Spec, field: usize, value: &str) {
     }
 }
 
-/// Counts the words of each rule that are outside anonymous ACLs. A brace closes an ACL even if it is quoted.
+/// Counts the words outside anonymous ACLs in each rule. This detects a `}` value, which closes an ACL even if quoted.
 fn words_outside_acls(rendered: &RenderedConfig) -> Vec<usize> {
     let rules = rendered.body().lines().filter(|line| line.contains(" if "));
     let count = |line: &str| {
@@ -108,7 +108,7 @@ fn words_outside_acls(rendered: &RenderedConfig) -> Vec<usize> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
     #[test]
-    fn no_value_changes_more_than_its_word(field in 0..32_usize, value in r#"\PC{0,12}|.{0,6}|[a-z{}'\"\\$%# ;|-]{1,9}"#) {
+    fn arbitrary_value_cannot_inject_words_or_lines(field in 0..32_usize, value in r#"\PC{0,12}|.{0,6}|[a-z{}'\"\\$%# ;|-]{1,9}"#) {
         static PLAIN: LazyLock<Spec> = LazyLock::new(|| load(SPEC).unwrap().spec);
 
         // An arbitrary value must yield the same structure as the harmless value "x".
@@ -118,8 +118,8 @@ proptest! {
         if let Ok(config) = render(&spec, &node(), &InProcess) {
             let expected = render(&plain, &node(), &InProcess).unwrap();
             prop_assert_eq!(structure(&config), structure(&expected), "{}", config.body());
-            // These `set_field` indices (realm, headers, CORS, `replace_prefix`) are rendered before the `if`, where a
-            // brace is harmless.
+            // These fields (realm, headers, CORS, `replace_prefix`) are rendered before the rule's `if`. A brace is
+            // harmless there, but would confuse `words_outside_acls`.
             let precedes_condition = [3, 8, 9, 10, 11, 13, 14, 15, 19].contains(&field);
             prop_assert!(precedes_condition || words_outside_acls(&config) == words_outside_acls(&expected), "{}", config.body());
         }

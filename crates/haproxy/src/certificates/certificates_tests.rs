@@ -1,4 +1,4 @@
-//! Tests the storage of fleet certificates. Binds fall back to `/certs`, the fixture node's certificate directory.
+//! Tests the storage of fleet certificates. Other certificate names resolve to `/certs`, the test node's directory.
 use std::os::unix::fs::PermissionsExt as _;
 
 use hafleet_model::secrets::CertificateName;
@@ -60,7 +60,7 @@ fn binds_prefer_fleet_certificates() {
 }
 
 #[test]
-fn certificate_dir_that_needs_quoting_is_recognised() {
+fn used_certificate_is_detected_when_its_path_needs_quoting() {
     let data_dir = tempfile::tempdir().unwrap();
     let dir_needing_quotes = data_dir.path().join("it's a dir");
     let certificates = Certificates::open(&dir_needing_quotes.join("certificates")).unwrap();
@@ -107,7 +107,7 @@ fn certificate_files_are_private_and_removed_when_unused() {
     certificates.sweep(&render_spec(&certificates, &spec_with_certificates("x")));
     assert!(!dir.join("a").exists() && dir.join("b").exists());
 
-    // Opening the store removes temporary files left by an interrupted check.
+    // Opening the store removes temporary files that an interrupted certificate validation left behind.
     fs::write(dir.join(".candidate-x.pem"), "one").unwrap();
     Certificates::open(&data_dir.path().join("certificates")).unwrap();
     assert_eq!(fs::read_dir(&dir).unwrap().count(), 1, "only b remains");

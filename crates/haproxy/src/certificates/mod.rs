@@ -25,7 +25,7 @@ use crate::render::RenderedConfig;
 pub(crate) use hafleet_haproxy_config::certificates::InstalledCertificates;
 pub use hafleet_haproxy_config::certificates::{FleetCertificate, InstalledCertificate};
 
-/// How long a placeholder file is kept after it was last needed, so that HAProxy can finish validating a spec with it.
+/// How long a placeholder file is kept after its last use. A validation that is still running may need the file.
 const PLACEHOLDER_TTL: Duration = Duration::from_secs(60);
 
 /// The fleet certificates stored on a node. Clones are cheap and share their state.
@@ -49,7 +49,7 @@ struct Shared {
 
 #[derive(Debug)]
 struct FileState {
-    /// The content digest and metadata of each file, by path. A file with unchanged metadata is not read again.
+    /// The content digest and the metadata of each file, by path. Files with unchanged metadata are not read again.
     files: BTreeMap<String, (Digest, FileFingerprint)>,
     /// Whether the directory may contain files that no current certificate uses.
     may_have_stale_files: bool,
@@ -67,7 +67,6 @@ impl FileState {
         }
     }
 
-    /// Writes the file of `certificate` unless it already has the right content.
     fn ensure_written(&mut self, certificate: &InstalledCertificate) -> Result<(), FileError> {
         let path = Path::new(certificate.path());
         let read_fingerprint = || {
@@ -132,8 +131,8 @@ impl Certificates {
 
     /// Replaces the stored certificates and returns whether anything changed.
     ///
-    /// New files are readable only by the agent's user. Files of removed certificates stay until a configuration
-    /// without them has been applied, because HAProxy may be restarted until then.
+    /// New files are readable only by the agent's user. The file of a removed certificate stays as long as the applied
+    /// configuration uses it, because a restarted HAProxy would need it.
     ///
     /// # Errors
     /// Fails if a file cannot be written. Binds then still resolve to the previous certificates.
@@ -185,9 +184,9 @@ impl Certificates {
 
     /// Returns the stored certificates, plus placeholders for the ACME `orders` of a spec.
     ///
-    /// For each ordered certificate that is neither in the fleet nor in `node_dir` (the node's certificate directory),
-    /// this writes a placeholder to the certificate's final path. HAProxy can thus load the configuration, and later
-    /// receives the real certificate without a reload.
+    /// An ordered certificate gets a placeholder unless it exists in the fleet or in `node_dir`, the node's certificate
+    /// directory. The placeholder is written to the certificate's final path. HAProxy can then load the configuration
+    /// now, and receive the real certificate later without a reload.
     pub(crate) fn ensure_placeholders(
         &self,
         orders: &[CertificateOrder],
@@ -235,8 +234,7 @@ impl Certificates {
         Arc::new(installed)
     }
 
-    /// Writes `pem` to a temporary *candidate* file, so that HAProxy can check the certificate before it is stored.
-    /// The file is unrelated to the candidate of a rollout.
+    /// Writes `pem` to a temporary *candidate* file, so that HAProxy can validate the certificate before it is stored.
     pub(crate) fn write_candidate(
         &self,
         pem: &Confidential,
@@ -262,10 +260,8 @@ impl Certificates {
         Arc::clone(&self.shared.installed.read())
     }
 
-    /// Removes unused certificate files. A file is in use if it belongs to a stored certificate, to `applied` (the
-    /// running configuration) or to a recently needed placeholder.
-    ///
-    /// A failed removal is only logged, because nothing reads the file.
+    /// Removes certificate files, except those of stored certificates, of recently used placeholders, and of the
+    /// running configuration `applied`. A failed removal is only logged, because nothing reads the file.
     pub(crate) fn sweep(&self, applied: &RenderedConfig) {
         let mut file_state = self.shared.file_state.lock();
         if let Some(previous_dir) = &self.shared.previous_dir {
@@ -298,7 +294,7 @@ impl Certificates {
             let is_kept = path.to_str().is_some_and(|path| {
                 kept_paths.contains(path) || file_state.placeholders_needed_at.contains_key(path)
             });
-            // A candidate file may be in use by a running check, which removes the file itself.
+            // A running validation may be using a candidate file, and removes that file when it finishes.
             if is_kept || is_candidate(&path) {
                 continue;
             }

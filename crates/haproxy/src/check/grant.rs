@@ -1,7 +1,7 @@
 //! The files and environment variables that HAProxy may read when it evaluates a spec for a user who is not an admin.
 //!
-//! Such a user can propose only verbatim lines (raw HAProxy syntax) that the stored spec already has. The sandbox gets
-//! the files and variables that these lines refer to, except that each private key is replaced with a throwaway key.
+//! Such a user cannot add or change *verbatim* lines (raw HAProxy syntax), so those lines come from the stored spec.
+//! The sandbox gets the files and variables that they refer to. Each private key is replaced with a throwaway key.
 //! This [`Grant`] is unrelated to a team's grant of hosts and networks.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +16,7 @@ use crate::aux_files;
 use crate::render::{MAPS_DIR_VAR, RenderedConfig, quote_word};
 use crate::text::{FileKind, NamedFile, named_files, split};
 
-/// Larger files are maps or lists, and are not searched for private keys.
+/// Files above this size are assumed to be maps or lists, and are not searched for private keys.
 const MAX_KEY_FILE_BYTES: u64 = 1 << 20;
 /// The depth to which a `lua-prepend-path` directory is searched for modules.
 const MAX_MODULE_DEPTH: usize = 4;
@@ -25,8 +25,7 @@ const MAX_MODULE_DEPTH: usize = 4;
 #[derive(Debug, Default)]
 pub(crate) struct Grant {
     pub(super) files: BTreeSet<PathBuf>,
-    /// Files with secrets that the configuration names. They are hidden even where a sandbox can otherwise read, such
-    /// as below `/usr`.
+    /// The referenced files that contain secrets. They are hidden even inside readable directories such as `/usr`.
     pub(super) secrets: BTreeSet<PathBuf>,
     /// The names of the environment variables that are passed to HAProxy.
     pub(super) variables: BTreeSet<String>,
@@ -40,13 +39,13 @@ pub(crate) struct Grant {
 
 enum FileVisibility {
     Hidden,
-    /// The file is public or does not exist. It keeps its name, so that HAProxy reads it or reports it as missing.
+    /// The file has no secrets or does not exist. Its path is not replaced, so HAProxy reads it or reports it missing.
     NotHidden,
 }
 
 impl Grant {
-    /// Grants the variables and non-secret files that the verbatim lines of `rendered` need. [`Self::replace_secrets`] then
-    /// handles the TLS files of all lines. HAProxy starts in `directory`, and `aux_dir` holds the auxiliary files.
+    /// Grants the variables and non-secret files that the verbatim lines of `rendered` need. `directory` is HAProxy's
+    /// working directory. Call [`Self::replace_secrets`] afterwards, which handles the TLS files of all lines.
     pub(crate) fn new(rendered: &RenderedConfig, aux_dir: &Path, directory: &Path) -> Self {
         let mut grant = Self {
             aux_dir: aux_dir.to_owned(),
@@ -83,7 +82,6 @@ impl Grant {
         Ok(replaced)
     }
 
-    /// Returns `line` with throwaway files in place of the secrets that it names.
     fn replace_in_line(&mut self, line: &str, throwaway_certificate: &Path) -> io::Result<String> {
         let files = named_files(line);
         if files.is_empty() {
@@ -94,7 +92,7 @@ impl Grant {
         for file in files.iter().rev() {
             let name_range = with_quotes(line, file.range.clone());
             let keyword = keyword_before(line, file);
-            // These files belong to the real certificate, not the throwaway one, so the option is dropped.
+            // Issuer, OCSP and SCTL files would not match the throwaway certificate, so drop these options.
             if file.kind == FileKind::Certificate && ["issuer", "ocsp", "sctl"].contains(&keyword) {
                 let start = line[..name_range.start]
                     .rfind(keyword)
@@ -110,7 +108,8 @@ impl Grant {
             else {
                 continue;
             };
-            // Without an alias, a `crt-store` entry is referred to by its file name, so keep that name as the alias.
+            // Other lines refer to a `crt-store` entry by its alias, or else by its file name. The file name is about
+            // to change, so add the old name as an alias.
             let needs_alias = keyword == "crt"
                 && line.trim_start().starts_with("load ")
                 && !line.contains(" alias ");
@@ -121,7 +120,7 @@ impl Grant {
         Ok(replaced.replace("ocsp-update on", "ocsp-update off"))
     }
 
-    /// Hides the secrets in `file` and returns its throwaway substitute, if it needs one. Grants a CA file without a key.
+    /// If `file` contains secrets, hides it and returns a throwaway substitute. A CA file without secrets is granted.
     fn hide_and_substitute(
         &mut self,
         file: &NamedFile<'_>,
@@ -158,8 +157,8 @@ impl Grant {
         Ok(path)
     }
 
-    /// Writes a copy of the `crt-list` file `name` whose entries use `certificate`, and returns the copy's path.
-    /// Returns `None` if the file cannot be read.
+    /// Copies the `crt-list` file `name`, replacing each certificate in it with `certificate`. Returns the copy's path,
+    /// or `None` if the file cannot be read.
     fn write_throwaway_crt_list(
         &mut self,
         name: &str,
@@ -240,7 +239,7 @@ impl Grant {
         self.hide_paths(secret)
     }
 
-    /// Hides the file, directory or multi-certificate bundle `name`.
+    /// Hides the certificate file or directory `name`, and the files that HAProxy finds by adding a suffix to `name`.
     fn hide_if_exists(&mut self, name: &str) -> FileVisibility {
         let names = ["", ".key", ".rsa", ".ecdsa"].map(|suffix| format!("{name}{suffix}"));
         let paths: Vec<_> = names

@@ -11,7 +11,7 @@ use hafleet_model::spec::{Diagnostic, SpecPermission};
 use super::Severity;
 use crate::text::is_host_name;
 
-/// The documentation address (RFC 5737) that stands in for a hostname if DNS queries are not permitted.
+/// The address for every hostname if the user may not cause DNS queries. RFC 5737 reserves it for documentation.
 const PLACEHOLDER_ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
 /// Precedes a server's hostname in HAProxy's messages.
 const UNRESOLVED_SERVER: &str = "could not resolve address '";
@@ -95,8 +95,8 @@ impl HostnameResolver {
         is_changed
     }
 
-    /// Resolves the server hostnames that HAProxy could not resolve, and returns whether all of them exist. It
-    /// continues after a failure, because [`Self::adjust_messages`] needs each result in the cache.
+    /// Resolves the server hostnames that HAProxy could not resolve, and returns whether all of them exist. Does not
+    /// stop at the first failure, because [`Self::adjust_messages`] needs every result in the cache.
     pub(super) async fn resolve_servers(&mut self, stderr: &str) -> bool {
         let mut all_resolved = true;
         for name in quoted_after(stderr, UNRESOLVED_SERVER) {
@@ -105,8 +105,8 @@ impl HostnameResolver {
         all_resolved
     }
 
-    /// Removes the messages caused only by the missing network, and adds a warning for each hostname that was not
-    /// queried.
+    /// Removes the messages that HAProxy printed only because the sandbox has no network. If DNS queries are not
+    /// permitted, adds a warning for each hostname.
     pub(super) fn adjust_messages(
         &self,
         messages: Vec<(Severity, Diagnostic)>,
@@ -148,10 +148,10 @@ struct UnresolvedName<'a> {
     word: &'a str,
 }
 
-/// Parses the "invalid address" messages about the configuration `file`. These cover all hostnames except servers'.
+/// Parses HAProxy's "invalid address" messages about `file`. Server hostnames get a different message.
 fn unresolved_names<'a>(stderr: &'a str, file: &str) -> Vec<UnresolvedName<'a>> {
     let marker = format!("[{file}:");
-    // A continuation of a message has no line number, so the last one seen applies.
+    // A message can span several lines of output, and only the first has the configuration's line number.
     let mut line = 0;
     let mut unresolved = Vec::new();
     for message in stderr.lines() {
@@ -183,10 +183,8 @@ fn is_non_numeric_hostname(text: &str) -> bool {
     text.contains(|c: char| c.is_ascii_alphabetic()) && is_host_name(text)
 }
 
-/// Replaces `word` in `line`, or returns `None` unless exactly one word matches.
-///
-/// HAProxy reports `word` with its variables expanded. If `line` does not contain `word` literally, the words that
-/// contain a variable are taken as the matches.
+/// Replaces `word` in `line`. Returns `None` if no word or several words match. HAProxy reports `word` with variables
+/// expanded, so if `line` does not contain `word` literally, any word with a variable counts as a match.
 fn replace_word(line: &str, word: &str, replacement: &str) -> Option<String> {
     let is_word = |part: &str| part.trim_matches(['"', '\'']) == word;
     let mut parts: Vec<&str> = line.split(' ').collect();

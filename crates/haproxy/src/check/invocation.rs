@@ -1,4 +1,4 @@
-//! Runs `haproxy -c` once in the sandbox. Its file access and resource limits depend on whether the user is an admin.
+//! Runs `haproxy -c` once in the sandbox. File access and resource limits depend on whether the user is an admin.
 
 use std::ffi::OsString;
 use std::io;
@@ -58,7 +58,7 @@ pub(crate) struct CheckInvocation<'a> {
     pub(crate) config: &'a Path,
     /// The directory with the configuration's auxiliary files, such as maps.
     pub(crate) aux_dir: &'a Path,
-    /// The other files and variables that HAProxy may read. `None` for admins, who are not restricted in this way.
+    /// The additional files and variables that HAProxy may read for a user who is not an admin. `None` for an admin.
     pub(crate) grant: Option<Grant>,
 }
 
@@ -69,7 +69,7 @@ pub(super) struct CheckOutput {
 }
 
 impl CheckOutput {
-    /// Describes the failure, or returns `None` on success. The description is used if HAProxy printed no alert.
+    /// Describes the failure, or returns `None` on success. Callers show this text only if HAProxy printed no alert.
     pub(super) fn failure(&self) -> Option<String> {
         if self.status.success() {
             return None;
@@ -92,10 +92,8 @@ impl CheckOutput {
 }
 
 impl CheckInvocation<'_> {
-    /// Runs the check. `must_resolve` selects how a server hostname that does not resolve is treated:
-    ///
-    /// - `false`: it is only a warning, because HAProxy runs with `-dr`.
-    /// - `true`: it is an error, as at a real start, unless the server's `init-addr` has a fallback.
+    /// Runs the check. With `must_resolve`, an unresolvable server hostname is an error, as at a real start, unless
+    /// `init-addr` has a fallback. Without `must_resolve`, HAProxy runs with `-dr` and only prints a warning.
     pub(super) async fn run(&self, must_resolve: bool) -> Result<CheckOutput, ToolError> {
         let request = CheckRequest {
             must_resolve,
@@ -187,7 +185,7 @@ impl CheckInvocation<'_> {
             .spawn()
             .map_err(run_error)?;
         if let Some(mut input) = child.stdin.take() {
-            // If the child has already exited, its status explains why.
+            // The write fails only if the child has already exited. The caller then reports the exit status.
             let _ = input.write_all(&payload).await;
         }
         Ok(child)
@@ -209,8 +207,8 @@ impl CheckInvocation<'_> {
         }
     }
 
-    /// Returns the paths that HAProxy may read. For an admin, these are all paths except the agent's own files. For
-    /// other users, they are [`SYSTEM_PATHS`] and the files of the [`Grant`].
+    /// Returns the paths that HAProxy may read. An admin gets everything except the agent's own files. Other users get
+    /// [`SYSTEM_PATHS`] and the files of the [`Grant`].
     ///
     /// In the result, everything below `roots` is readable except `hidden`, and `shown` overrides `hidden`.
     fn read_access(&self) -> ReadAccess {
@@ -222,7 +220,7 @@ impl CheckInvocation<'_> {
         let agent_paths = canonicalize(checker.hidden);
         let certificates = canonicalize(checker.certificates);
         let Some(grant) = &self.grant else {
-            // The user is an admin. These directories may lie inside the agent's hidden paths.
+            // The user is an admin. Show the certificate and temporary directories, which may be inside hidden paths.
             let mut shown = certificates;
             shown.push(checker.dir.to_owned());
             return ReadAccess::Below {
@@ -296,8 +294,8 @@ pub(crate) struct StartContext {
 }
 
 impl StartContext {
-    /// Rewrites `default-path config` and `default-path parent` to explicit directories, so that they refer to the real
-    /// configuration's location. Line numbers are preserved.
+    /// Rewrites `default-path config` and `default-path parent` to use `config_dir`. Otherwise relative paths would
+    /// resolve against the temporary copy of the configuration. Line numbers are preserved.
     pub(crate) fn pin_default_path(&self, text: String) -> String {
         let Some(dir) = self.config_dir.as_deref() else {
             return text;

@@ -1,4 +1,4 @@
-//! Parses HAProxy's messages (`[ALERT] (pid) : config : [file:12] : text`) into diagnostics at spec paths.
+//! Converts HAProxy's messages (`[ALERT] (pid) : config : [file:12] : text`) into diagnostics that name a spec field.
 //!
 //! A configuration file is a fixed-length *prelude* followed by the *body*, which is rendered from the spec. A body
 //! line's *origin* is the spec path that produced it. The spec field `haproxy_cfg` holds a verbatim configuration.
@@ -42,14 +42,14 @@ pub(crate) fn parse_diagnostics(
     kept.into_iter()
         .map(|(severity, message)| {
             let diagnostic = to_diagnostic(&message, &file, rendered, &lines);
-            // A line in one of the spec's files is more precise than the line that refers to that file.
+            // For an error inside one of the spec's files, report that file's line, not the line that loads the file.
             let in_spec_file = locate_in_spec_file(&diagnostic.message, rendered);
             (severity, in_spec_file.unwrap_or(diagnostic))
         })
         .collect()
 }
 
-/// Returns whether `message` only says that the check failed, without a cause.
+/// Returns whether `message` reports that the check failed without giving a cause.
 fn is_summary(message: &str) -> bool {
     let message = message.trim_start_matches("config : ");
     let is_exit_notice = message.starts_with("Process ") && message.contains(" exited with code ");
@@ -89,7 +89,7 @@ fn split_messages(stderr: &str) -> Vec<(Severity, String)> {
             (None, _) => {}
         }
     }
-    // Versions after 2.6 report an unresolvable server only as a notice, so it is promoted to a warning.
+    // Versions after 2.6 report an unresolvable server only as a notice. Promote that notice to a warning.
     let is_unresolved_server = |message: &str| message.contains("could not resolve address '");
     let messages = messages.into_iter().filter_map(|(severity, message)| {
         let severity = severity.or(is_unresolved_server(&message).then_some(Severity::Warning));
@@ -111,8 +111,8 @@ fn without_pid(rest: &str) -> &str {
     }
 }
 
-/// Converts the message `text` into a diagnostic. The spec path comes from the message's line number in `file`, or else
-/// from the section that the message names. `lines` are the lines of the body of `rendered`.
+/// Converts the message `text` into a diagnostic. Derives the spec path from the message's line number in `file`. If
+/// there is no line number, uses the section that the message names. `lines` are the lines of the body of `rendered`.
 fn to_diagnostic(text: &str, file: &str, rendered: &RenderedConfig, lines: &[&str]) -> Diagnostic {
     let marker = format!("[{file}:");
     let located = text.split_once(&marker).and_then(|(before, rest)| {
@@ -137,7 +137,7 @@ fn to_diagnostic(text: &str, file: &str, rendered: &RenderedConfig, lines: &[&st
     if let Some(hint) = source_line.and_then(|source_line| paste_artifact_hint(source_line)) {
         message = format!("{hint} ({message})");
     }
-    // Verbatim configuration refers to certificates by path, so an uploaded certificate would not help there.
+    // Do not suggest an upload for verbatim text, which refers to certificates by path instead of by name.
     let is_verbatim = origin == "haproxy_cfg" || origin.contains("raw");
     if message.contains("unable to stat SSL certificate") && !is_verbatim {
         let cause = message.trim_end().trim_end_matches('.');
@@ -165,7 +165,7 @@ fn with_line_location(
     let (Some(source_line), Some(line_index)) = (source_line, body_line.checked_sub(1)) else {
         return message;
     };
-    // Quote the line, because its author may not have seen it in this form, as with an expanded template.
+    // Quote the rendered line, which can differ from what the user wrote, for example in a template.
     let message = format!("{message} (in the line `{}`)", source_line.trim());
     let line_in_field = rendered.field_lines().get(line_index).copied().flatten();
     match line_in_field {
@@ -193,9 +193,9 @@ fn paste_artifact_hint(line: &str) -> Option<String> {
     ))
 }
 
-/// Converts `message` into a diagnostic for one of the spec's files, if it refers to a line in such a file:
-/// `… at line 3 of file 'a.lst'` for a list, or `a.lua:3: …` for a Lua script. If a script failed to load another, the
-/// script that is named last is at fault.
+/// Returns a diagnostic for one of the spec's files, if `message` refers to a line in that file. The formats are
+/// `… at line 3 of file 'a.lst'` for a list, and `a.lua:3: …` for a Lua script. When one script loads another, the
+/// message names both, and the error is in the script that it names last.
 fn locate_in_spec_file(message: &str, rendered: &RenderedConfig) -> Option<Diagnostic> {
     let mentions = rendered.file_names().filter_map(|name| {
         let (before, from_line_number) = match message.split_once(&format!(" of file '{name}'")) {
@@ -205,7 +205,7 @@ fn locate_in_spec_file(message: &str, rendered: &RenderedConfig) -> Option<Diagn
         let end = from_line_number.find(|c: char| !c.is_ascii_digit());
         let (line, after) = from_line_number.split_at(end.unwrap_or(from_line_number.len()));
         let line: usize = line.parse().ok()?;
-        // A Lua error follows the line number. For a list, nothing follows, and the error precedes "at line".
+        // For Lua, the error text follows the line number. For a list, the error text precedes "at line".
         let detail = match after.trim_start_matches([':', ' ']) {
             "" => before.rsplit(" : ").next()?,
             after => after,
@@ -217,8 +217,8 @@ fn locate_in_spec_file(message: &str, rendered: &RenderedConfig) -> Option<Diagn
     last.map(|(_, diagnostic)| diagnostic)
 }
 
-/// Replaces each `file:LINE` in `message` with a spec path, or a line of `haproxy_cfg`. HAProxy uses such references,
-/// for example, to point at an earlier section of the same name.
+/// Replaces each `file:LINE` in `message` with a spec path, or with a line number in `haproxy_cfg`. HAProxy prints
+/// such references, for example, to point at an earlier section of the same name.
 fn translate_line_references(message: &str, file: &str, rendered: &RenderedConfig) -> String {
     let marker = format!("{file}:");
     let mut parts = message.split(&marker);

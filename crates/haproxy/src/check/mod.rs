@@ -1,8 +1,8 @@
 //! Validates a configuration with `haproxy -c`, and maps HAProxy's messages back to spec paths.
 //!
-//! HAProxy reads, loads and runs the files that a configuration names even during a check, so it runs in a
-//! [`crate::sandbox`]. The sandbox has no network, so the agent resolves hostnames instead. For users who may not apply
-//! a spec, a `Grant` limits what HAProxy can read, and file contents are redacted from its messages.
+//! Even during a check, HAProxy reads files and runs Lua scripts, so the check runs in a [`crate::sandbox`]. The
+//! sandbox has no network, so the agent resolves hostnames for HAProxy. If the user may not apply a spec, a `Grant`
+//! limits what HAProxy can read, and file contents are redacted from HAProxy's messages.
 
 mod grant;
 mod hostnames;
@@ -29,7 +29,7 @@ pub(crate) use invocation::{CheckInvocation, StartContext, read_truncated};
 pub(crate) use message::{Severity, parse_diagnostics};
 pub(crate) use redact::redact_diagnostics;
 
-/// The maximum number of `haproxy -c` runs in which unresolved hostnames are replaced by addresses.
+/// The maximum number of `haproxy -c` rounds. Between rounds, the agent replaces rejected hostnames with addresses.
 const MAX_ROUNDS: usize = 3;
 
 // Arguments of `CheckInvocation::run`: how HAProxy treats server hostnames that it cannot resolve.
@@ -65,8 +65,7 @@ pub enum CheckError {
     Tool(#[from] ToolError),
 }
 
-/// Everything needed to run HAProxy on a configuration that is not applied yet, called the *candidate* in this module
-/// whether or not it belongs to a rollout.
+/// Runs HAProxy on a *candidate*. In this module, that means any configuration that has not been applied yet.
 #[derive(Debug, Clone, Copy)]
 pub struct Checker<'a> {
     pub binary: &'a Binary,
@@ -77,7 +76,7 @@ pub struct Checker<'a> {
     pub dir: &'a Path,
     /// The certificate directories that any spec may refer to.
     pub certificates: &'a [PathBuf],
-    /// The agent's private paths, which no configuration may read. The other paths in this struct may be inside them.
+    /// The agent's private paths, which HAProxy may not read. `dir` and `certificates` may be located inside them.
     pub hidden: &'a [PathBuf],
     /// The time limit for a whole check or dry run.
     pub timeout: Duration,
@@ -87,7 +86,7 @@ impl Checker<'_> {
     /// Validates `rendered` for a user with `permission`, and returns HAProxy's warnings.
     ///
     /// # Errors
-    /// Fails if the check cannot be run, or with HAProxy's alerts, each at the spec path that produced its line.
+    /// Fails if the check cannot be run, or if HAProxy rejects the configuration. Each alert then has its spec path.
     pub async fn check(
         &self,
         rendered: &RenderedConfig,
@@ -114,7 +113,6 @@ impl Checker<'_> {
             is_rejected,
             messages,
         } = outcome;
-        // If the configuration is rejected, report only the alerts and omit the warnings.
         let unredacted = messages
             .into_iter()
             .filter(|(severity, _)| !is_rejected || *severity == Severity::Alert)
@@ -130,8 +128,7 @@ impl Checker<'_> {
         }
     }
 
-    /// Returns the files and variables that HAProxy may read for a user who may only preview a spec. Returns `None` for
-    /// a user who may apply it, who is not restricted.
+    /// Returns the files and variables that HAProxy may read. `None` means unrestricted: the user may apply the spec.
     pub(crate) fn grant(
         &self,
         rendered: &RenderedConfig,
@@ -159,8 +156,7 @@ impl Checker<'_> {
             builder.prefix("candidate-");
             builder
         };
-        // Write the auxiliary files to temporary paths, and build the candidate's text. The text starts with the
-        // *prelude*, which has the per-process settings.
+        // Write the auxiliary files to a temporary directory. The prelude (hafleet's `global` section) refers to it.
         let aux_dir = temp_builder().tempdir_in(self.dir).map_err(write_error)?;
         let state_file = aux_dir.path().join("server-state");
         aux_files::write_transient(&state_file, EMPTY_STATE_FILE).map_err(write_error)?;
@@ -201,9 +197,9 @@ impl Checker<'_> {
         };
         let all_resolved = resolver.resolve_servers(&output.stderr).await;
         let failure = output.failure();
-        // The runs above ignored unresolved servers (`-dr`). If a server's hostname really does not exist, rerun
-        // without `-dr` to see whether HAProxy accepts that. The rerun also fails for hostnames that only the agent can
-        // resolve, so only its messages count and not its exit status.
+        // The runs above used `-dr`, which ignores unresolvable servers. If the agent cannot resolve a server either,
+        // run again without `-dr` to learn whether HAProxy would start. Use only the messages of that run. Its exit
+        // status is meaningless, because the sandbox has no network, so valid hostnames also fail to resolve.
         let needs_strict_run = failure.is_none() && !all_resolved;
         let stderr = match needs_strict_run {
             true => invocation.run(REPORT_UNRESOLVED).await?.stderr,

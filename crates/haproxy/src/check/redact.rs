@@ -80,8 +80,8 @@ const KEYWORDS: [&str; 62] = [
     "userlist",
 ];
 
-/// Redacts quoted text in `diagnostics`. A quotation is kept only if it consists of keywords, or if all its words occur
-/// in `configuration` or in a spec file that the diagnostics refer to.
+/// Redacts quoted text in `diagnostics`. The user may see the words of `configuration`, and the words of any spec file
+/// that a diagnostic refers to.
 pub(crate) fn redact_diagnostics(
     diagnostics: Vec<Diagnostic>,
     configuration: &RenderedConfig,
@@ -137,9 +137,9 @@ fn redact_message(message: &str, visible_words: &BTreeSet<&str>) -> String {
     redacted
 }
 
-/// Returns the start and end offsets of the first quotation in `text`, excluding its quote marks. A quotation may
-/// itself contain quote marks, so it extends to the last closing mark before the next quotation opens. A quotation
-/// that is never closed extends to the end of `text`.
+/// Returns the start and end offsets of the first quotation in `text`, excluding its quote marks. Quoted text may
+/// itself contain quote marks, so the quotation ends at the last closing mark before the next quotation. Without a
+/// closing mark, it ends at the end of `text`.
 fn find_quoted(text: &str) -> Option<(usize, usize)> {
     let marks: Vec<_> = quote_marks(text).collect();
     let opening_index = marks.iter().position(|mark| mark.may_open)?;

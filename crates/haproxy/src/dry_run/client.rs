@@ -1,7 +1,7 @@
 //! Sends requests to a dry-run HAProxy, as a real client would.
 //!
-//! A *dry run* is a sandboxed HAProxy that cannot reach its servers, and that runs routing tests. It listens on one Unix
-//! socket per bind, so each connection starts with a PROXY protocol header that supplies the IP addresses and ports.
+//! A *dry run* is a sandboxed HAProxy for routing tests. It cannot reach its servers, and each bind is replaced with a
+//! Unix socket. Each connection therefore starts with a PROXY protocol header that supplies IP addresses and ports.
 
 use std::convert::Infallible;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -29,10 +29,10 @@ use super::trace::HttpVersion;
 /// The default client addresses, from the documentation ranges (RFC 5737 and RFC 3849).
 const DEFAULT_IPV4_CLIENT: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 1);
 const DEFAULT_IPV6_CLIENT: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1);
-/// The start of Linux's ephemeral range. Each request gets its own source port, which identifies its log entry. The
-/// range has room for two requests per routing test.
+/// The start of Linux's ephemeral port range. Each request gets its own source port, which identifies its log entry.
+/// There are enough ports above this one for two requests per routing test.
 const FIRST_SOURCE_PORT: u16 = 32_768;
-/// Rules may delay a response by several seconds.
+/// This is generous, because a rule such as `tarpit` may delay a response by several seconds.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 const MAX_TCP_BYTES: u64 = 1 << 16;
 const MAX_BODY_BYTES: usize = 1 << 20;
@@ -83,7 +83,6 @@ impl<'a> ClientRequest<'a> {
         })
     }
 
-    /// Returns the value of the `Host` header.
     pub(super) fn host(&self) -> &str {
         let mut headers = self.test.headers.iter();
         let host = headers.find(|(name, _)| name.eq_ignore_ascii_case("host"));
@@ -103,7 +102,6 @@ impl<'a> ClientRequest<'a> {
         }
     }
 
-    /// Builds the PROXY protocol v1 header, which tells HAProxy the client's source and destination.
     fn proxy_header(&self, source_port: u16) -> String {
         let (family, loopback) = match self.source {
             IpAddr::V4(_) => ("TCP4", IpAddr::from(Ipv4Addr::LOCALHOST)),
@@ -158,8 +156,8 @@ impl Client {
         }
     }
 
-    /// Sends `request` over `version`, or over HTTP/1.1 if the bind does not offer HTTP/2. Fails only on a timeout,
-    /// because a closed connection is a valid outcome.
+    /// Sends `request` with the HTTP `version`. Falls back to HTTP/1.1 if the bind does not offer HTTP/2. Fails only on
+    /// a timeout, because a closed connection is a valid outcome.
     pub(super) async fn send(
         &self,
         request: &ClientRequest<'_>,
@@ -261,7 +259,7 @@ async fn send_http2(
     let uri = format!("{scheme}://{}{}", request.host(), request.target.path);
     let mut message = request.http_request(&uri)?;
     message.headers_mut().remove(HOST);
-    // A WebSocket handshake is an extended CONNECT (RFC 8441), which HAProxy presents to rules as an upgrade.
+    // Over HTTP/2, a WebSocket handshake is an extended CONNECT (RFC 8441). HAProxy's rules still see an `Upgrade`.
     let upgrade = message.headers().get(UPGRADE);
     if upgrade.is_some_and(|protocol| protocol.as_bytes().eq_ignore_ascii_case(b"websocket")) {
         *message.method_mut() = Method::CONNECT;
@@ -269,7 +267,8 @@ async fn send_http2(
             .extensions_mut()
             .insert(hyper::ext::Protocol::from_static("websocket"));
     }
-    // A test has no body. If it announces one, ending the stream would be a protocol error, so the stream stays open.
+    // Test requests have no body. If a test sets a non-zero `Content-Length`, ending the stream without a body would be
+    // a protocol error, so leave the stream open.
     let announces_body = message
         .headers()
         .get(CONTENT_LENGTH)

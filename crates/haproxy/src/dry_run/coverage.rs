@@ -11,8 +11,8 @@ use super::rules::RuleIndex;
 use super::{DryRunInput, RequestTraces};
 use crate::text::plain_words;
 
-/// Returns the backend selection rules of `input` that none of `traces` used. Rules that take a percentage of the
-/// traffic are excluded, because a dry run never takes them.
+/// Returns the backend selection rules of `input` that none of `traces` used. Skips rules that route a percentage of
+/// the traffic, because they never match in a dry run.
 pub(super) fn uncovered_rules(input: DryRunInput<'_>, traces: &[RequestTraces]) -> Vec<Diagnostic> {
     let rule_key = |rule: &Diagnostic| (rule.path.clone(), rule.line, rule.message.clone());
     // A test has one trace per HTTP version. The first `flatten` skips the tests whose request could not be made.
@@ -44,11 +44,11 @@ fn rules_with_own_line<'a>(index: &'a RuleIndex<'_>) -> impl Iterator<Item = Dia
     lines
         .filter(move |(_, line)| selects_backend(line))
         .filter_map(|(number, _)| index.at_index(number))
-        // A `.routes` path denotes one map lookup that implements many routes.
+        // A line with the spec path `….routes` is a map lookup that serves many routes. `mapped_routes` lists those.
         .filter(|rule| !rule.path.ends_with(".routes"))
 }
 
-/// Returns the routes that are entries of a map.
+/// Returns the routes that are rendered as map entries instead of as rules.
 fn mapped_routes(input: DryRunInput<'_>, index: &RuleIndex<'_>) -> Vec<Diagnostic> {
     let mut routes = Vec::new();
     for (frontend_index, frontend) in input.frontends.iter().enumerate() {

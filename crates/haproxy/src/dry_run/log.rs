@@ -12,7 +12,7 @@ use tokio::sync::{oneshot, watch};
 
 use crate::sandbox::READY_LINE;
 
-/// How long to wait for the log entry after the response. Responses that HAProxy sends before any rule have no entry.
+/// How long to wait for the log entry after the response. No entry arrives if HAProxy responds before it runs any rule.
 const LOG_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// HAProxy's log entry for one request.
@@ -27,8 +27,8 @@ pub(super) struct LogEntry {
     pub(super) backend_rule_line: Option<usize>,
     /// The line of the last rule of any other kind, such as `http-request`, that HAProxy evaluated.
     pub(super) other_rule_line: Option<usize>,
-    /// The IDs of the *probes* that the request triggered. The dry run adds a probe to each rule that may behave
-    /// differently in production, to record which requests reach that rule.
+    /// The IDs of the *probes* that the request triggered. A probe records that a request reached a rule. The dry run
+    /// adds a probe to each rule that may behave differently in production.
     pub(super) probes: Vec<usize>,
 }
 
@@ -55,7 +55,7 @@ impl LogEntry {
         let backend = (backend != frontend || has_server).then(|| backend.to_owned());
         let entry = Self {
             frontend: frontend.to_owned(),
-            // In the termination state (Configuration Manual, section 8.5), `L` means local and `P` means blocked.
+            // In the termination state, `L` means handled locally and `P` blocked (Configuration Manual, section 8.5).
             is_local: state.starts_with(['L', 'P']) || backend.is_none(),
             backend,
             has_server,
@@ -98,7 +98,7 @@ impl RequestLog {
         let _ = receiver.wait_for(|is_ready| *is_ready).await;
     }
 
-    /// Subscribes to the entry for `source_port`. Call this before the request, and await the result after it.
+    /// Subscribes to the entry for `source_port`. Subscribe before sending the request, and await after the response.
     pub(super) fn subscribe(&self, source_port: u16) -> impl Future<Output = Option<LogEntry>> {
         let (sender, receiver) = oneshot::channel();
         self.pending_by_port.lock().insert(source_port, sender);

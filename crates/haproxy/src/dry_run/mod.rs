@@ -2,7 +2,7 @@
 //!
 //! 1. `process` starts a sandboxed HAProxy on a rewritten configuration ([`hafleet_haproxy_config::dry_run`]).
 //! 2. `client` sends each request over every HTTP version that its bind offers, and `log` finds HAProxy's log entry.
-//! 3. `tracer` turns the response and the log entry into a [`RouteTrace`]. `rules` locates its rules in the spec.
+//! 3. `tracer` turns the response and the log entry into a [`RouteTrace`]. `rules` maps the matched lines to the spec.
 //! 4. `report` compares the traces with the spec's routing tests, and `coverage` finds the rules that no test covers.
 
 mod client;
@@ -36,7 +36,7 @@ pub struct DryRunInput<'a> {
     pub rendered: &'a RenderedConfig,
     /// The spec as written, which provides the line numbers.
     pub loaded: &'a LoadedSpec,
-    /// The frontends from which the configuration's routes were rendered, including generated ones.
+    /// The frontends that were rendered. Unlike those in `loaded`, they include frontends that hafleet generated.
     pub frontends: &'a [Frontend],
     /// The caller's permission, which determines the sandbox restrictions and redaction.
     pub permission: SpecPermission,
@@ -48,7 +48,7 @@ pub struct DryRunInput<'a> {
 pub enum FleetState<'a> {
     /// No client is blocked and every server is in service, so that routing tests depend only on the spec.
     Ignored,
-    /// These clients are blocked, and servers in maintenance are not selected.
+    /// Clients in `blocks` are rejected, and servers in maintenance are not selected.
     Applied { blocks: &'a BTreeSet<Network> },
 }
 

@@ -71,7 +71,7 @@ impl DryRunFiles {
         })
     }
 
-    /// Returns the path of the UNIX socket that replaces each bind.
+    /// Returns the paths of the UNIX sockets that replace the binds, in the order of the binds.
     pub(super) fn sockets(&self) -> Vec<PathBuf> {
         let numbers = 0..self.dry_run.binds.len();
         numbers
@@ -163,8 +163,8 @@ impl<'a> DryRunProcess<'a> {
     }
 }
 
-/// Rewrites each `config:LINE` in `stderr` to the line number in the original configuration. `original_lines` has
-/// that number for each line of the rewritten file `config`.
+/// Translates each `config:LINE` in `stderr` from a line of the rewritten file `config` to a line of the original
+/// configuration. `original_lines` has the original line number for each rewritten line.
 fn restore_line_numbers(stderr: &str, config: &Path, original_lines: &[usize]) -> String {
     let marker = format!("{}:", config.display());
     let mut parts = stderr.split(&marker);

@@ -14,14 +14,14 @@ use super::rules::{describe, explain, split_line_number};
 use super::trace::{HttpVersion, RouteTrace};
 use super::{DryRunDifference, DryRunInput, RequestTraces};
 
-/// The number of rules that get their own warning of each kind. Further rules are only counted.
+/// The maximum number of rules that one list of warnings names. Further rules are only counted.
 const MAX_LISTED_RULES: usize = 10;
 const MAX_LISTED_TESTS: usize = 3;
 
 #[derive(Debug, Default)]
 pub struct TestReport {
     pub failures: Vec<TestFailure>,
-    /// Warnings about the rules that can give a real client another result than a test got.
+    /// Warnings about rules that the dry run cannot evaluate. A real client may get a different result from the test.
     pub unevaluated: Vec<Diagnostic>,
     /// Warnings about the backend selection rules that no test covers.
     pub uncovered: Vec<Diagnostic>,
@@ -30,8 +30,8 @@ pub struct TestReport {
 #[derive(Debug)]
 pub struct TestFailure {
     pub diagnostic: Diagnostic,
-    /// Set if the test passes over another HTTP version. The text identifies the test and its wrong result, but has no
-    /// spec locations. Comparing it shows whether two specs have the same difference between HTTP versions.
+    /// Set if the test fails over one HTTP version but passes over the other. Describes the test and its wrong result
+    /// without line numbers, so that callers can detect the same failure in two different specs.
     pub version_difference: Option<String>,
 }
 
@@ -58,7 +58,7 @@ impl TestFailure {
 }
 
 impl TestReport {
-    /// Evaluates the tests of `input.loaded`, whose requests have `traces`.
+    /// Evaluates the tests of `input.loaded`. `traces` has one entry per test, in the same order.
     pub fn new(input: DryRunInput<'_>, traces: &[RequestTraces]) -> Self {
         let tests = input.loaded.spec.tests.iter().zip(traces).enumerate();
         let failures = tests.filter_map(|(index, (test, traces))| {
@@ -122,9 +122,8 @@ fn describe_all(rules: &[Diagnostic]) -> String {
     rules.join(" and ")
 }
 
-/// Returns one warning for each rule and difference in `traces`, with the tests that it affects.
+/// Returns one warning per combination of rule and [`DryRunDifference`]. Each warning lists the affected tests.
 fn unevaluated_rules(traces: &[RequestTraces]) -> Vec<Diagnostic> {
-    // Group the indexes of the tests by rule and kind of difference.
     let mut tests_by_rule = BTreeMap::new();
     for (index, traces) in traces.iter().enumerate() {
         for (rule, kind) in traces.iter().flatten().flat_map(|trace| &trace.differences) {
@@ -151,7 +150,7 @@ fn unevaluated_rules(traces: &[RequestTraces]) -> Vec<Diagnostic> {
     warnings.collect()
 }
 
-/// Sorts `warnings` by line, and replaces those beyond the limit with their count, followed by `summary`.
+/// Sorts `warnings` by line and keeps the first [`MAX_LISTED_RULES`]. Replaces the rest with "N more `summary`".
 fn truncate(mut warnings: Vec<Diagnostic>, summary: &str) -> Vec<Diagnostic> {
     warnings.sort_by_key(|warning| warning.line);
     if let omitted @ 1.. = warnings.len().saturating_sub(MAX_LISTED_RULES) {

@@ -1,7 +1,7 @@
 //! Maps lines of the rendered configuration to the rules in the spec that produced them.
 //!
-//! A rule is represented as a [`Diagnostic`] that is only a location: its spec path, its position in the spec's text
-//! and, if the path alone is ambiguous, its text as the message.
+//! A rule is represented as a [`Diagnostic`], although it is not an error. The `Diagnostic` holds the rule's spec path
+//! and line. Its message is the rule's text if the path alone is ambiguous, and is empty otherwise.
 
 use hafleet_haproxy_config::render::is_blocklist_line;
 use hafleet_model::spec::Diagnostic;
@@ -9,7 +9,7 @@ use hafleet_model::spec::Diagnostic;
 use super::DryRunInput;
 use crate::render::Prelude;
 
-/// The spec path of a verbatim configuration, whose rules also have their own line numbers.
+/// The spec field that holds a verbatim configuration. The message of a rule in this field starts with `line N: `.
 const HAPROXY_CFG_PATH: &str = "haproxy_cfg";
 
 /// The explanation for the rule that rejects blocked clients.
@@ -19,7 +19,7 @@ pub(super) struct RuleIndex<'a> {
     input: DryRunInput<'a>,
     /// The lines of the configuration's body.
     pub(super) lines: Vec<&'a str>,
-    /// For each line that was copied from the spec, its 1-based line within the spec's field.
+    /// For each of `lines`, its 1-based line number within the spec field that it was copied from. `None` if generated.
     field_lines: Vec<Option<usize>>,
 }
 
@@ -47,8 +47,8 @@ impl<'a> RuleIndex<'a> {
         } else {
             text
         };
-        // A generated line has no `field_line`. Its spec path identifies it, so it needs no text, except for the
-        // blocklist rule, which is not in the spec.
+        // A generated line has no `field_line`. Its spec path identifies it, so its message stays empty. The exception
+        // is the blocklist rule, which has no field in the spec.
         let message = match field_line {
             Some(line) if path == HAPROXY_CFG_PATH => format!("line {line}: {text}"),
             None if text != BLOCKED => String::new(),
@@ -61,7 +61,6 @@ impl<'a> RuleIndex<'a> {
         )
     }
 
-    /// Returns the rule at the spec path `path`.
     pub(super) fn at_path(&self, path: String) -> Diagnostic {
         self.input.loaded.locate(Diagnostic::new(path, ""))
     }
@@ -95,7 +94,7 @@ pub(super) fn describe(rule: &Diagnostic) -> String {
     }
 }
 
-/// Splits the message of `rule` into `line N`, if the rule is in `haproxy_cfg`, and the rule's text.
+/// Splits the message of `rule` into its `line N` prefix and the rule's text. Only `haproxy_cfg` rules have a prefix.
 pub(super) fn split_line_number(rule: &Diagnostic) -> (Option<&str>, &str) {
     match rule.message.split_once(": ") {
         Some((line, text)) if rule.path == HAPROXY_CFG_PATH => (Some(line), text),

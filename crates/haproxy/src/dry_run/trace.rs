@@ -35,13 +35,14 @@ pub struct RouteTrace {
     pub frontend: String,
     /// The selected backend, or `None` if HAProxy responds before it selects one.
     pub backend: Option<String>,
-    /// Whether the rules pass the request to the backend's servers. If there are none, HAProxy still responds itself.
+    /// Whether the rules pass the request on to the backend's servers. This is also true if the backend has no servers,
+    /// although HAProxy then generates the response itself.
     pub is_forwarded: bool,
     pub outcome: RouteOutcome,
     /// The rules that decided the route, in order. A `Diagnostic` here is not an error: it holds the rule's location in
     /// the spec, and its message is the rule's text if the path alone is ambiguous.
     pub rules: Vec<Diagnostic>,
-    /// The rules on this route that can have another effect in production.
+    /// The rules on this route that may behave differently in production than in the test sandbox, with the reasons.
     pub differences: Vec<(Diagnostic, DryRunDifference)>,
 }
 
@@ -76,12 +77,12 @@ impl RouteTrace {
         }
     }
 
-    /// Returns whether both requests got the same result because of the same rules.
+    /// Returns whether both traces have the same result and the same deciding rules.
     pub fn has_same_route(&self, other: &Self) -> bool {
         (&self.rules, self.to_string()) == (&other.rules, other.to_string())
     }
 
-    /// Returns the location of each of the [differences](Self::differences), with the reason as its message.
+    /// Returns one diagnostic per entry of [`Self::differences`], with the rule's location and the reason.
     pub fn explained_differences(&self) -> impl Iterator<Item = Diagnostic> {
         let differences = self.differences.iter();
         differences.map(|(rule, kind)| explain(rule, kind.reason()))

@@ -82,7 +82,7 @@ impl<'a> RouteTracer<'a> {
 
     fn build_trace(&self, request: &ClientRequest<'_>, exchange: Exchange) -> RouteTrace {
         let is_unlogged = exchange.entry.is_none();
-        // HAProxy does not log responses that precede all rules, such as those for `monitor-uri`.
+        // There is no log entry if HAProxy responds before it runs any rule, as it does for `monitor-uri`.
         let entry = exchange.entry.unwrap_or_else(|| LogEntry {
             frontend: request.bind.frontend.clone(),
             is_local: true,
@@ -114,7 +114,7 @@ impl<'a> RouteTracer<'a> {
         }
     }
 
-    /// Returns the rule that selected the backend, if any, followed by the rule that made HAProxy respond, if any.
+    /// Returns the rules that selected the backend. If HAProxy responded itself, appends the rule that made it respond.
     fn deciding_rules(&self, request: &ClientRequest<'_>, entry: &LogEntry) -> Vec<Diagnostic> {
         let rule_at = |line: Option<usize>| self.rules.at_file_line(line?);
         let mut rules = Vec::new();
@@ -138,7 +138,7 @@ impl<'a> RouteTracer<'a> {
         rules
     }
 
-    /// If `rule` is a frontend's map lookup, which implements many routes, returns the route that matched.
+    /// Returns the route that matched, if `rule` is a map lookup. One such lookup implements many routes of a frontend.
     fn matching_route(
         &self,
         rule: &Diagnostic,
