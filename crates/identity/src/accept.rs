@@ -1,8 +1,7 @@
 //! The accept loop that all listeners share, and the mTLS listener of the agent port.
 //!
 //! Each handshake runs in its own task with a timeout, so a slow or rejected client cannot delay others. [`Incoming`]
-//! yields only connections from the fleet's nodes and users, and each request on them carries its [`Caller`] as an
-//! extension.
+//! yields only connections from the fleet's nodes and users. Each request carries its [`Caller`] as an extension.
 
 use std::collections::HashMap;
 use std::io;
@@ -40,7 +39,7 @@ const PREFACE_LEN: usize = 24 + 9;
 /// The delay after `accept` fails, typically because file descriptors or memory are exhausted.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
-/// The number of authenticated connections that can be queued for the server.
+/// The maximum number of authenticated connections that wait for the server to accept them.
 const READY_QUEUE_LEN: usize = 16;
 
 /// The authenticated sender of a request, stored in the request's extensions.
@@ -49,7 +48,7 @@ pub struct Caller {
     /// The node or user, which always belongs to the local fleet.
     pub identity: Identity,
     pub remote: SocketAddr,
-    /// The IP addresses in the certificate. Empty if the certificate does not restrict them.
+    /// The IP addresses in the certificate's subject alternative names, if any.
     pub addresses: Vec<IpAddr>,
     pub certificate: Arc<CertificateDer<'static>>,
     /// The node that forwarded the request, or `None` if the caller connected directly.
@@ -57,7 +56,7 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// Creates a caller on whose behalf a node acts. The caller did not present `certificate` in a handshake.
+    /// Creates the caller for a request that a node makes on a user's behalf, without a TLS handshake by that user.
     pub fn delegated(
         identity: Identity,
         certificate: CertificateDer<'static>,
@@ -72,8 +71,8 @@ impl Caller {
         }
     }
 
-    /// Returns whether the caller belongs to `team`: by the certificate's teams if the caller signed in, and otherwise
-    /// by name.
+    /// Returns whether the caller belongs to `team`. A certificate from OIDC sign-in lists the user's teams. Any other
+    /// user is looked up by name in the team's member list.
     pub fn is_member_of(&self, team: &Team) -> bool {
         let Principal::User { name, .. } = &self.identity.principal else {
             return false;
@@ -106,7 +105,7 @@ impl HandshakeCounts {
         self.rejected.load(Ordering::Relaxed)
     }
 
-    /// Returns the number of connections that were closed because they exceeded a [`ConnectionLimits`] limit.
+    /// Returns the number of connections that were closed for exceeding the [`ConnectionLimits`].
     pub fn over_limit(&self) -> u64 {
         self.admission.rejected_count()
     }
@@ -124,7 +123,7 @@ pub(crate) enum HandshakeError {
     Io(io::Error),
 }
 
-/// A stream of accepted connections, such as for `Server::serve_with_incoming`. Dropping it closes the port.
+/// A stream of accepted connections, for use with `Server::serve_with_incoming`. Dropping it closes the listener.
 #[derive(Debug)]
 pub struct AcceptStream<S> {
     ready: mpsc::Receiver<S>,
@@ -219,7 +218,7 @@ async fn accept_loop<S, F>(
     }
 }
 
-/// Waits for a connection that the limits allow. Resets any other connection, and retries after `accept` errors.
+/// Waits for the next connection that is within the limits. Connections over a limit are reset.
 async fn next_admitted(
     listener: &TcpListener,
     admission: &Arc<Admission>,
@@ -243,7 +242,6 @@ async fn next_admitted(
     }
 }
 
-/// Performs the server side of the TLS handshake within [`HANDSHAKE_TIMEOUT`].
 pub(crate) async fn accept_tls(
     acceptor: &TlsAcceptor,
     stream: TcpStream,
@@ -274,7 +272,7 @@ async fn accept_mtls(
     }
 }
 
-/// Returns the holder of the client certificate on `stream`, or `None` if the client presented none.
+/// Identifies the caller from the client certificate. Returns `None` if the client presented no certificate.
 pub(crate) fn peer_caller(
     stream: &TlsStream<TcpStream>,
     remote: SocketAddr,
@@ -332,7 +330,7 @@ impl Incoming {
                 }
                 let (stream, caller) = handshake?;
 
-                // The identity is known only now, so this is where its connection limit applies.
+                // The per-identity connection limit can be checked only after the handshake.
                 let permit_result = permit.authenticate(&caller.identity);
                 let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
                 // The guard closes the connection if a certificate in the chain is revoked later.
@@ -359,7 +357,8 @@ pub(crate) struct RejectionLog {
 }
 
 impl RejectionLog {
-    /// Logs a warning unless it was logged recently. Failures without a presented certificate appear only in metrics.
+    /// Logs a warning, unless the same warning was logged recently. If the client presented no certificate, logs
+    /// nothing; such failures appear only in metrics.
     pub(crate) fn warn(&self, remote: IpAddr, rejection: &TlsRejection) {
         if matches!(
             rejection,

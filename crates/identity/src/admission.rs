@@ -24,7 +24,7 @@ const MAX_KNOWN_SOURCES: usize = 4_096;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConnectionLimits {
-    /// Concurrent handshakes. Unknown addresses can use at most three quarters of them.
+    /// Concurrent handshakes. A quarter of this limit is reserved for known addresses.
     pub handshakes: usize,
     pub handshakes_per_address: usize,
     /// New handshakes per second from one address. Bursts can be twice as large.
@@ -65,7 +65,7 @@ pub enum ConnectionLimitError {
     IdentityConnections,
 }
 
-/// The key of per-address limits: an IPv4 address, or an IPv6 /64, because one host can use any address in its /64.
+/// The key of the per-address limits: an IPv4 address or an IPv6 /64. An IPv6 host can use any address in its /64.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct SourceKey(IpAddr);
 
@@ -124,7 +124,6 @@ impl Admission {
         }
     }
 
-    /// Returns a permit for a new connection from `remote`, unless it would exceed a limit.
     pub(crate) fn admit(
         self: &Arc<Self>,
         remote: IpAddr,
@@ -202,16 +201,16 @@ pub(crate) struct ConnectionPermit {
 /// A connection's progress, which determines the counters that its permit releases.
 #[derive(Debug)]
 enum Stage {
-    /// With `is_unknown_source`, the handshake also counts against the quota of unknown addresses.
+    /// The TLS handshake is in progress. With `is_unknown_source`, it also counts in `State::unknown_handshakes`.
     Handshake { is_unknown_source: bool },
     /// The connection counts against the limit of `identity`.
     Authenticated { identity: Identity },
-    /// The handshake has ended, and the connection counts against no identity.
+    /// The handshake has ended, and no per-identity limit applies.
     Anonymous,
 }
 
 impl ConnectionPermit {
-    /// Ends the handshake and counts the connection against the limit of `identity`.
+    /// Marks the handshake as finished, and counts the connection against the limit of `identity`.
     pub(crate) fn authenticate(
         mut self,
         identity: &Identity,
@@ -219,7 +218,7 @@ impl ConnectionPermit {
         let admission = Arc::clone(&self.admission);
         let mut state = admission.state.lock();
         state.end_handshake(self.source, &self.stage);
-        // Set the stage now, so that `drop` does not end the handshake a second time if the limit is exceeded.
+        // An error below drops `self`. Change the stage first, so that `drop` does not release the handshake again.
         self.stage = Stage::Anonymous;
         state.mark_known(self.source);
         let count = state.by_identity.entry(identity.clone()).or_default();
@@ -237,7 +236,7 @@ impl ConnectionPermit {
         Ok(self)
     }
 
-    /// Ends the handshake, if any, without a client certificate. The connection counts against no identity.
+    /// Releases the handshake counters for a client without a certificate. No per-identity limit applies to it.
     pub(crate) fn into_anonymous(mut self) -> Self {
         let admission = Arc::clone(&self.admission);
         admission
@@ -272,7 +271,7 @@ impl Drop for ConnectionPermit {
 }
 
 impl State {
-    /// Releases the handshake counters. Does nothing if the connection is past that `stage`.
+    /// Releases the handshake counters if the connection is still in [`Stage::Handshake`].
     fn end_handshake(&mut self, source: SourceKey, stage: &Stage) {
         let Stage::Handshake { is_unknown_source } = stage else {
             return;
@@ -286,7 +285,6 @@ impl State {
         }
     }
 
-    /// Records a successful authentication from `source`, and evicts the oldest address if there are too many.
     fn mark_known(&mut self, source: SourceKey) {
         self.known_sources.insert(source, Instant::now());
         if self.known_sources.len() > MAX_KNOWN_SOURCES {

@@ -33,7 +33,7 @@ fn handshake_rate_is_limited_per_address() {
     });
     let admitted = (0..1_000).filter(|_| admission.admit(address(1)).is_ok());
     let admitted = admitted.count();
-    // The burst allows twice the rate, plus a few more on a slow machine.
+    // The burst size is 10, twice the rate. On a slow machine, the limiter refills during the loop and admits more.
     assert!((10..50).contains(&admitted), "{admitted}");
     assert_eq!(
         admission.admit(address(1)).unwrap_err(),
@@ -76,7 +76,7 @@ fn handshake_capacity_is_reserved_for_known_addresses() {
     // A completed handshake frees capacity.
     let _open = first.authenticate(&node_identity("lb1")).unwrap();
     assert!(admission.admit(address(1)).is_ok());
-    // So does an abandoned handshake.
+    // An abandoned handshake also frees capacity.
     permits.pop();
     assert!(admission.admit(address(99)).is_ok());
 }

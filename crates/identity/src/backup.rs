@@ -1,5 +1,5 @@
-//! Encrypts the secrets in a backup in the [age](https://age-encryption.org/v1) format, so that operators can manage
-//! the keys and inspect a backup with the standard tools. Agents only encrypt, and only the CLI decrypts.
+//! Encryption of a backup's secrets. The format is [age](https://age-encryption.org/v1), so operators can manage the
+//! keys and inspect a backup with standard tools. Agents only encrypt, and only the CLI decrypts.
 //!
 //! In age's terms, a *recipient* is a public key, and an *identity* is a private key.
 
@@ -15,12 +15,12 @@ use age::{DecryptError, Decryptor, Encryptor, IdentityFile, Recipient, pq, x2551
 use aws_lc_rs::agreement::{PrivateKey, UnparsedPublicKey, X25519, agree};
 use hafleet_model::secrets::Confidential;
 
-/// Bounds the work that validating a spec can cause.
+/// Limits the cost of validating a spec, because validation performs a key agreement with each recipient.
 const MAX_RECIPIENTS: usize = 100;
 const BECH32_SYMBOLS: &str = "qpzry9x8gf2tvdw0s3jn54khce6mua7l";
 const BECH32_CHECKSUM_LEN: usize = 6;
 
-/// An error in encrypting or decrypting. It never quotes a key, because a private key may have been given by mistake.
+/// An encryption or decryption error. It never quotes a recipient, in case the user pasted a private key by mistake.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupKeyError {
     #[error(
@@ -49,8 +49,8 @@ fn parse_recipient(text: &str) -> Option<Box<dyn Recipient>> {
     Some(Box::new(recipient))
 }
 
-/// Returns `None` if `recipient` is a low-order point. No private key has such a public key, and the `age` crate panics
-/// when it encrypts to one.
+/// Returns `None` if `recipient` is a low-order point. Such a point is never a real public key, and encrypting to it
+/// makes the `age` crate panic.
 fn check_key_agreement(recipient: &x25519::Recipient) -> Option<()> {
     // Decode the raw public key from its Bech32 text. A trial key agreement then fails for a low-order point.
     let text = recipient.to_string();
@@ -66,7 +66,7 @@ fn check_key_agreement(recipient: &x25519::Recipient) -> Option<()> {
 /// Encrypts `plaintext` to all `recipients`, and returns an ASCII-armored age file.
 ///
 /// # Errors
-/// Fails if there is no recipient, if one is invalid, or if only some are post-quantum keys.
+/// Fails if `recipients` is empty or too long, has an invalid key, or mixes post-quantum and X25519 keys.
 pub fn encrypt(recipients: &[String], plaintext: &str) -> Result<String, BackupKeyError> {
     if recipients.len() > MAX_RECIPIENTS {
         return Err(BackupKeyError::TooManyRecipients);
@@ -97,7 +97,7 @@ pub fn decrypt(identity_file: &[u8], armored: &str) -> Result<Confidential, Back
     let read = || -> Result<Confidential, DecryptError> {
         let decryptor = Decryptor::new_buffered(ArmoredReader::new(armored.as_bytes()))?;
         let identities = identities.iter().map(|identity| identity.as_ref() as _);
-        // The capacity prevents reallocations, which would leave copies of the secrets in memory.
+        // Preallocate the buffer, because a reallocation would leave a copy of the secrets in memory.
         let mut plaintext = String::with_capacity(armored.len());
         decryptor
             .decrypt(identities)?
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn post_quantum_keys_work_but_cannot_be_mixed_with_others() {
+    fn post_quantum_keys_work_but_cannot_be_mixed_with_x25519() {
         let identity = pq::Identity::generate();
         let (_, x25519_recipient) = key_pair();
         let recipients = [identity.to_public().to_string(), x25519_recipient];
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn private_key_as_recipient_is_rejected_without_quoting_it() {
+    fn error_does_not_leak_a_private_key_given_as_recipient() {
         let (identity, recipient) = key_pair();
         let error = encrypt(&[recipient, identity], "").unwrap_err().to_string();
         assert!(error.starts_with("recipient 2 "), "{error}");

@@ -20,7 +20,7 @@ use crate::root_ca::CLOCK_SKEW;
 use crate::sign_in_grant::SignInGrant;
 
 const MAX_SERIAL_DIGITS: usize = 40;
-/// The number of characters of invalid input that an error message repeats.
+/// The maximum number of characters of invalid input that an error message quotes.
 const MAX_QUOTED_CHARS: usize = 80;
 
 /// A certificate serial number without leading zeros, displayed in hexadecimal. Zero is stored as one byte.
@@ -79,12 +79,11 @@ pub struct CertificateDetails {
     pub serial: Serial,
     /// The issuer's distinguished name.
     pub issuer: String,
-    /// The start of validity of the first certificate in this series of renewals. Never later than `not_before`.
+    /// Normally equal to `not_before`. When an intermediate CA renews a certificate, however, the new certificate
+    /// inherits the earlier `held_since` of the old certificate.
     ///
-    /// Only a renewal by an intermediate CA inherits this time. For any other certificate, it equals `not_before`.
-    ///
-    /// Revoking a node or user records a cutoff time, and revokes that holder's certificates with an earlier
-    /// `held_since`. A renewal therefore cannot evade the revocation.
+    /// Revoking a node or user records a cutoff time. All of that holder's certificates whose `held_since` is before
+    /// the cutoff are revoked. A renewal therefore cannot evade the revocation.
     pub held_since: Timestamp,
     /// Whether the holder's access expires at `not_after`. Such a certificate is never renewed.
     pub is_temporary: bool,
@@ -96,15 +95,15 @@ pub struct CertificateDetails {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RevocationKey {
     pub serial: Serial,
-    /// `None` if the certificate names no node, user or per-node intermediate CA.
+    /// The node, user or per-node intermediate CA to which the certificate was issued. `None` for other certificates.
     pub holder: Option<Holder>,
     /// See [`CertificateDetails::held_since`].
     pub held_since: Timestamp,
 }
 
 impl CertificateDetails {
-    /// Returns the earliest time at which an intermediate CA renews the certificate: the start of the last third of its
-    /// lifetime, less the tolerated clock skew.
+    /// Returns the earliest time at which an intermediate CA agrees to renew the certificate. Renewal is allowed in the
+    /// last third of the validity period, and starts `CLOCK_SKEW` earlier to tolerate clock differences.
     pub fn renewable_from(&self) -> Timestamp {
         let lifetime = self.not_after.duration_since(self.not_before);
         let skew = SignedDuration::from_secs(CLOCK_SKEW.as_secs().cast_signed());
@@ -112,7 +111,7 @@ impl CertificateDetails {
         from.unwrap_or(self.not_before)
     }
 
-    /// Returns the requested lifetime: the validity period without the time by which it was backdated for clock skew.
+    /// Returns the lifetime that was requested. The validity period is longer, because CAs backdate it by `CLOCK_SKEW`.
     pub fn lifetime(&self) -> Duration {
         let validity = self.not_after.duration_since(self.not_before);
         let validity = Duration::try_from(validity).unwrap_or_default();
@@ -202,11 +201,11 @@ pub fn parse_der(der: &CertificateDer<'_>) -> Result<CertificateDetails, Certifi
     })
 }
 
-/// Returns the time in the certificate's held-since extension, which only renewals have.
+/// Parses the extension that stores [`CertificateDetails::held_since`]. Only renewed certificates have it.
 fn parse_held_since(
     certificate: &X509Certificate<'_>,
 ) -> Result<Option<Timestamp>, CertificateError> {
-    // Two custom extensions can hold the time, in the same format. The portable one has an OID that Go can parse.
+    // The extension has two OIDs with the same value format. `PortableHeldSince` is the OID that Go's parser accepts.
     let der = Extension::PortableHeldSince
         .value(certificate.extensions())
         .or_else(|| Extension::HeldSince.value(certificate.extensions()));
@@ -230,7 +229,6 @@ fn parse_sign_in(
         })
 }
 
-/// Returns the identity and the IP addresses in a certificate.
 pub(crate) fn parse_identity(
     der: &CertificateDer<'_>,
 ) -> Result<(Identity, Vec<IpAddr>), CertificateError> {
@@ -239,7 +237,6 @@ pub(crate) fn parse_identity(
     Ok((names.identity()?, names.addresses))
 }
 
-/// Returns the revocation key of each certificate in `chain`. Fails if one is malformed.
 pub(crate) fn revocation_keys<'a>(
     chain: impl IntoIterator<Item = &'a CertificateDer<'a>>,
 ) -> Result<Vec<RevocationKey>, CertificateError> {
@@ -249,7 +246,7 @@ pub(crate) fn revocation_keys<'a>(
         .collect()
 }
 
-/// Returns whether one of `cas` signed the certificate, verifying the signature.
+/// Returns whether the certificate has a valid signature from one of `cas`.
 pub(crate) fn is_signed_by_any(der: &CertificateDer<'_>, cas: &[CertificateDer<'_>]) -> bool {
     let Ok(certificate) = parse(der) else {
         return false;

@@ -1,8 +1,8 @@
 //! Outgoing mTLS connections to nodes, as tonic channels.
 //!
-//! In TLS 1.3 the client finishes its handshake before the server has verified the client certificate, so a rejection
-//! would surface later as an unexplained connection error. A connection is therefore considered established only once
-//! the server's first bytes arrive (the HTTP/2 SETTINGS frame, RFC 9113 section 3.4).
+//! In TLS 1.3, the client finishes its handshake before the server has verified the client certificate. A rejected
+//! certificate would therefore surface later, as an unexplained connection error. To report the rejection, this module
+//! waits for the server's first bytes (the HTTP/2 SETTINGS frame, RFC 9113 section 3.4) before it returns a connection.
 
 use std::error::Error;
 use std::io;
@@ -34,8 +34,8 @@ pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The interval between HTTP/2 pings on an idle connection.
 pub const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(400);
-/// The time to wait for a ping response before closing the connection. An unresponsive host is detected within the ping
-/// interval plus this timeout. A closed connection does not mark a node as dead; the client reconnects immediately.
+/// The time to wait for a ping response before closing the connection. A timeout this short is safe, because a closed
+/// connection does not mark the node as dead, and the client reconnects immediately.
 pub const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_millis(1_100);
 
 #[derive(Debug, thiserror::Error)]
@@ -75,13 +75,12 @@ pub enum ConnectError {
 }
 
 impl ConnectError {
-    /// Returns whether the TCP connection was refused. This is the only failure that proves that the remote process is
-    /// not running.
+    /// Returns whether the TCP connection was refused. No other failure proves that the remote process is down.
     pub fn is_refused(&self) -> bool {
         matches!(self, Self::Refused { .. })
     }
 
-    /// Finds a `ConnectError` in the source chain of `error`, such as the `tonic::Status` of a lazy channel.
+    /// Finds a `ConnectError` in the source chain of `error`, which is typically a `tonic::Status` from a lazy channel.
     pub fn find_in<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a Self> {
         let mut current = Some(error);
         while let Some(error) = current {
@@ -176,10 +175,8 @@ impl Dialer {
         })
     }
 
-    /// Connects once and waits for the handshake to complete.
     pub(crate) async fn connect(&self) -> Result<Connection, ConnectError> {
-        // Dial here instead of within tonic, to get the peer's identity and a precise error. The channel then adopts
-        // this stream.
+        // Dial before creating the channel, because tonic would hide the peer's identity and the precise error.
         let stream = self.dial_with_timeout().await?;
         let peer = stream.peer().clone();
         let connector = self.clone().connector(Some(stream));
@@ -239,7 +236,6 @@ impl Dialer {
         })
     }
 
-    /// Opens a TCP connection, performs the TLS handshake, and waits for the server's first bytes.
     async fn dial(&self) -> Result<DialledStream, ConnectError> {
         let (stream, address) = self.connect_tcp().await?;
         // rustls requires a server name, although the verifier checks the identity in the certificate instead.
@@ -265,8 +261,7 @@ impl Dialer {
             .with_buffered(first_bytes))
     }
 
-    /// Tries each of the target's addresses in order. If all fail, reports the last error. A host name without any
-    /// address counts as unresolved.
+    /// Tries each of the target's addresses in order. If all fail, reports the last error.
     async fn connect_tcp(&self) -> Result<(TcpStream, SocketAddr), ConnectError> {
         let target = || self.target.to_string();
         let addresses = tokio::net::lookup_host(&*self.target)
@@ -325,7 +320,7 @@ impl Dialer {
         Ok(buffer)
     }
 
-    /// Converts an error of the TLS stream into a rejection by either side, or else a network failure.
+    /// Classifies a TLS stream error as a rejection by the peer, a local rejection, or a network failure.
     fn classify_error(&self, error: io::Error) -> ConnectError {
         let target = self.target.to_string();
         match error

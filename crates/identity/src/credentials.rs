@@ -1,4 +1,4 @@
-//! The local certificate and key with the trusted CAs, and the TLS configurations built from them.
+//! This process's certificate, private key and trusted CAs, and the TLS configurations that use them.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -32,11 +32,11 @@ pub(crate) const HTTP_2: &[u8] = b"h2";
 /// The ALPN protocol ID of HTTP/1.1 (RFC 7301 section 6).
 const HTTP_1: &[u8] = b"http/1.1";
 
-/// The lifetime of a certificate that stands in for an expired one (see [`Credentials::verify_token_owner`]).
+/// The lifetime of a substitute for an expired user certificate (see [`Credentials::verify_token_owner`]).
 const SUBSTITUTE_VALIDITY: Duration = Duration::from_secs(24 * 3600);
 
-/// The number of hexadecimal digits in a CA fingerprint. This distinguishes two fleets with the same name, but is not
-/// meant to resist an attacker.
+/// The number of hexadecimal digits in a CA fingerprint. Fingerprints only distinguish two fleets with the same name.
+/// They are not meant to resist an attacker.
 const FINGERPRINT_LEN: usize = 16;
 
 /// A certificate and private key, verified to match each other and to chain to a trusted root CA.
@@ -49,8 +49,8 @@ pub struct Credentials {
     files: IdentityFiles,
     /// The current certificate, key, CAs and CRLs, shared with all listeners and connections.
     live: Arc<LiveCredentials>,
-    /// The *fleet-wide* intermediate CA, with its key. It certifies both nodes and users, whereas a per-node
-    /// intermediate CA certifies only nodes (see [`crate::intermediate_ca`]).
+    /// The *fleet-wide* intermediate CA and its key. This CA issues certificates to both nodes and users. The other
+    /// kind, a per-node intermediate CA, issues them only to nodes (see [`crate::intermediate_ca`]).
     intermediate_ca: Mutex<Option<Arc<IntermediateCa>>>,
 }
 
@@ -91,7 +91,7 @@ impl Credentials {
         Self::from_pem([&ca, &certificate, &key], files, SystemTime::now())
     }
 
-    /// Verifies `pem`, which is `[root CAs, certificate, key]`, at time `now`. `files` is used only in error messages.
+    /// Like [`Self::load`], but takes the contents as `[root CAs, certificate, key]`. `files` only appears in errors.
     ///
     /// # Errors
     /// See [`Credentials::load`].
@@ -137,14 +137,14 @@ impl Credentials {
         Ok(())
     }
 
-    /// Returns the IDs of the trusted root CAs and fleet-wide intermediate CAs, which can sign CRLs.
+    /// Returns the IDs of all CAs that may sign CRLs: the trusted root CAs and fleet-wide intermediate CAs.
     pub fn ca_ids(&self) -> Vec<CaId> {
         let (material, trust) = (self.live.material(), self.live.trust());
         CaId::from_certificates(&[&material.root_cas, trust.trusted_intermediates()].concat())
     }
 
-    /// Parses and verifies a CRL without installing it. A fleet-wide intermediate CA may revoke only users, so all
-    /// other entries in its CRLs are dropped.
+    /// Parses and verifies a CRL without installing it. A fleet-wide intermediate CA may revoke only users. If such a
+    /// CA signed the CRL, entries that do not revoke a user are dropped.
     ///
     /// # Errors
     /// Fails if the CRL is malformed or no trusted CA signed it.
@@ -160,8 +160,8 @@ impl Credentials {
         }
     }
 
-    /// Sets the fleet-wide intermediate CA, replacing the previous one. It is trusted only if a root CA signed it and
-    /// has not revoked it. An intermediate CA in the local certificate chain is trusted without this call.
+    /// Replaces the fleet-wide intermediate CA. The new CA is trusted only if a root CA signed it and it is not
+    /// revoked. An intermediate CA in the local certificate's chain is trusted even without this call.
     pub fn set_intermediate_ca(&self, intermediate: impl Into<Arc<IntermediateCa>>) {
         let intermediate = intermediate.into();
         self.live
@@ -177,15 +177,14 @@ impl Credentials {
         leaf.is_some_and(|leaf| !certificate::has_issuer_name_of_any(leaf, &material.root_cas))
     }
 
-    /// Returns whether `intermediate` signed the local certificate.
     pub fn is_signed_by(&self, intermediate: &IntermediateCa) -> bool {
         let material = self.live.material();
         let leaf = material.certified.cert.first();
         leaf.is_some_and(|leaf| certificate::is_signed_by_any(leaf, &[intermediate.certificate()]))
     }
 
-    /// Installs a CRL and closes the connections of the peers that it revokes. Returns `true` if the CRL is newer than
-    /// the installed CRLs of the same CA, or has an entry that they lack. Otherwise nothing changes.
+    /// Installs a CRL and closes the connections of revoked peers. Returns whether anything changed. A CRL is ignored
+    /// if it has no new entries and is not newer than the installed CRLs from the same CA.
     ///
     /// # Errors
     /// Fails if the CRL is malformed or no trusted CA signed it.
@@ -203,8 +202,8 @@ impl Credentials {
         lists.cloned().collect()
     }
 
-    /// Replaces the set of removed nodes. Each has a cutoff time: its certificates from before that time are revoked,
-    /// and so are their renewals by an intermediate CA.
+    /// Sets the nodes that were removed from the fleet, each with a cutoff time. A node's certificates from before its
+    /// cutoff are revoked. If an intermediate CA has renewed such a certificate, the renewal is revoked too.
     pub fn set_removed_nodes(&self, removed: BTreeMap<NodeId, Timestamp>) {
         self.live.set_removed_nodes(removed);
     }
@@ -245,7 +244,7 @@ impl Credentials {
     pub fn root_ca_digest(&self) -> Option<Digest> {
         let material = self.live.material();
         let (leaf, intermediates) = material.certified.cert.split_first()?;
-        // Verify the chain against each root CA on its own, because the CAs of a fleet share their subject.
+        // A fleet's root CAs all have the same subject, so only verifying against each CA in turn identifies the root.
         let verify_against = |ca: &&CertificateDer<'static>| {
             let root_store = root_store(std::slice::from_ref(ca), &self.files.ca).ok()?;
             let verifier = rustls::server::WebPkiClientVerifier::builder_with_provider(
@@ -270,7 +269,6 @@ impl Credentials {
             .collect()
     }
 
-    /// Returns whether a trusted root CA signed `intermediate` and it is not revoked.
     pub fn trusts_intermediate_ca(&self, intermediate: &IntermediateCa) -> bool {
         let root_cas = &self.live.material().root_cas;
         certificate::is_signed_by_any(&intermediate.certificate(), root_cas)
@@ -287,7 +285,7 @@ impl Credentials {
     /// chains. A CA keeps its fingerprint when its certificate is reissued.
     pub fn root_ca_fingerprints(&self) -> Vec<String> {
         let material = self.live.material();
-        // Finding the local certificate's CA requires signature checks, so skip it in the usual case of a single CA.
+        // `root_ca_digest` verifies signatures, which is slow. Skip the call in the usual case of a single root CA.
         let has_several_cas = material.root_cas.len() > 1;
         let local_ca_digest = has_several_cas.then(|| self.root_ca_digest()).flatten();
         // `roots` has the parsed form of each of `root_cas`, in the same order.
@@ -322,11 +320,11 @@ impl Credentials {
         self.verify_token_owner(&pem).map_err(with_path)
     }
 
-    /// Verifies a *token owner*: the user on whose behalf a token or access key acts. `pem` starts with the owner's
-    /// certificate. Returns the owner's identity, and a certificate that other nodes accept as proof of it.
+    /// Verifies the certificate of a *token owner*: the user on whose behalf an API token or access key acts. `pem`
+    /// starts with that certificate. Returns the owner's identity, and a certificate to forward to other nodes.
     ///
-    /// A token works until its owner is revoked. If the certificate has only expired, the fleet-wide intermediate CA
-    /// issues a one-day substitute.
+    /// A token must keep working until its owner is revoked. If the certificate has expired but is otherwise valid, the
+    /// fleet-wide intermediate CA therefore issues a one-day substitute.
     ///
     /// # Errors
     /// Returns the reason for rejecting the certificate, with a remedy.
@@ -349,7 +347,7 @@ impl Credentials {
     }
 
     /// Issues a short-lived substitute for a user certificate that has expired but passes every other check. Returns
-    /// `None` for any other certificate, for a temporary one, and if this node has no fleet-wide intermediate CA.
+    /// `None` if the certificate is temporary, or if this node has no fleet-wide intermediate CA.
     fn substitute_for_expired(&self, leaf: &CertificateDer<'_>) -> Option<CertificateDer<'static>> {
         let details = certificate::parse_der(leaf).ok()?;
         if details.not_after > Timestamp::now() {
@@ -361,7 +359,7 @@ impl Credentials {
             .ok()?;
         let intermediate = self.intermediate_ca.lock();
         let request = IssueRequest {
-            // Inherit the original's start, so that a revocation of the user also covers the substitute.
+            // Copy `held_since`, so that a revocation of the user also covers the substitute.
             held_since: Some(details.held_since),
             ..IssueRequest::renewal_of(&details, SUBSTITUTE_VALIDITY).ok()?
         };

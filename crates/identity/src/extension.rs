@@ -14,15 +14,15 @@ use yasna::{
     ASN1Error, ASN1ErrorKind, ASN1Result, BERReader, DERWriter, Tag, construct_der, parse_der,
 };
 
-/// The encoded object identifier (OID) prefix, or *arc*, of the extensions:
-/// 2.25.206506563176540519821459157805097358023, which is derived from a UUID (ITU-T X.667).
+/// The object identifier (OID) prefix, or *arc*, of the extensions, in DER. Its last component is a UUID (ITU-T X.667):
+/// 2.25.206506563176540519821459157805097358023.
 const ARC: [u8; 20] = [
     0x69, 0x82, 0xb6, 0xdb, 0xdb, 0xe9, 0xb9, 0x8c, 0xfa, 0xae, 0xe7, 0x83, 0xd4, 0x85, 0xba, 0xb5,
     0x96, 0x84, 0xa5, 0x47,
 ];
-/// The OID arc 1.2.840.113556.1.8000.2554.39771.47013.51407.19379.33704.1430354.12653255: the same UUID in seven
-/// parts, below Microsoft's arc for GUID-derived OIDs. Go's `crypto/x509` rejects [`ARC`], because it limits each
-/// component to 31 bits.
+/// An alternative to [`ARC`] for Go's `crypto/x509`, which rejects OID components of more than 31 bits. This arc splits
+/// the same UUID into seven components, under Microsoft's arc for GUID-derived OIDs:
+/// 1.2.840.113556.1.8000.2554.39771.47013.51407.19379.33704.1430354.12653255.
 const PORTABLE_ARC: [u8; 33] = [
     0x2a, 0x86, 0x48, 0x86, 0xf7, 0x14, 0x01, 0xbe, 0x40, 0x93, 0x7a, 0x82, 0xb6, 0x5b, 0x82, 0xef,
     0x25, 0x83, 0x91, 0x4f, 0x81, 0x97, 0x33, 0x82, 0x87, 0x28, 0xd7, 0xa6, 0x52, 0x86, 0x84, 0xa5,
@@ -32,15 +32,15 @@ const PORTABLE_ARC: [u8; 33] = [
 /// A private extension. The discriminant is the last component of its OID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Extension {
-    /// In a CRL: the revoked certificate *holders* (nodes, users and CAs), each with a cutoff time that revokes the
-    /// holder's earlier certificates (see `crate::revocation`).
+    /// In a CRL: the revoked certificate *holders* (nodes, users and CAs), each with a cutoff time. A holder's
+    /// certificates from before its cutoff are revoked (see `crate::revocation`).
     RevokedHolders = 1,
     /// In a renewed certificate: the time at which the original certificate became valid
     /// ([`crate::CertificateDetails::held_since`]).
     HeldSince = 2,
-    /// The same value as [`Self::HeldSince`], under an OID that Go can parse. Agents of 0.3.0 ignore it.
+    /// The same value as [`Self::HeldSince`], under an OID that Go can parse. hafleet 0.3.0 ignores it.
     PortableHeldSince = 3,
-    /// In the certificate of a signed-in user: the provider and the teams ([`crate::SignInGrant`]).
+    /// In the certificate of a signed-in user: the OIDC provider and the user's teams ([`crate::SignInGrant`]).
     SignIn = 4,
 }
 
@@ -82,7 +82,7 @@ pub enum AddExtensionError {
     Sign(#[from] rcgen::Error),
 }
 
-/// Appends `extension` to a DER certificate or CRL that `key` signed, and signs it again.
+/// Appends `extension` to a DER certificate or CRL, and signs the result. `key` must be the original signing key.
 pub(crate) fn add(
     signed_der: &[u8],
     extension: Extension,
@@ -116,7 +116,6 @@ pub(crate) fn add(
         });
     }));
 
-    // Reassemble the body with the extended list, and sign it.
     let body = construct_der(|writer| {
         writer.write_sequence(|writer| {
             for field in &body_fields {

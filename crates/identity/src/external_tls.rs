@@ -105,8 +105,8 @@ impl ExternalTrust {
         Self(Arc::new(config))
     }
 
-    /// Skips certificate verification, as external health checks do. Use this only for probes that send no secret
-    /// and only test whether a server responds.
+    /// Creates a configuration that accepts any server certificate. Use it only for probes that send no secrets and
+    /// only test whether a server responds, like a third-party health check.
     ///
     /// # Errors
     /// Fails if rustls supports none of its default protocol versions.
@@ -119,7 +119,7 @@ impl ExternalTrust {
         Ok(Self(Arc::new(config)))
     }
 
-    /// Performs a TLS handshake over `stream` with the server named `host`.
+    /// Performs a TLS handshake over `stream`. `host` is the expected server name.
     ///
     /// # Errors
     /// Fails if `host` is invalid or the server cannot be authenticated.

@@ -1,5 +1,5 @@
-//! Tests of real TLS handshakes on loopback, and helpers that the crate's other tests share. `shop` is the fleet's
-//! name, and usually also its root CA.
+//! Tests of real TLS handshakes on loopback, and helpers that the crate's other tests share. The test fleet is named
+//! `shop`. A variable named `shop` holds that fleet's root CA.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -69,14 +69,13 @@ impl Drop for TestServer {
     }
 }
 
-/// Starts a server that responds to nodes, and rejects users' requests as [`echo_user_name`] describes.
+/// Starts a server that serves requests from nodes, and rejects requests from users (see [`echo_user_name`]).
 pub(crate) async fn serve(credentials: &Credentials) -> TestServer {
     serve_with(credentials, echo_user_name).await
 }
 
 type Interceptor = fn(tonic::Request<()>) -> Result<tonic::Request<()>, tonic::Status>;
 
-/// Starts a server that passes each request through `interceptor`.
 pub(crate) async fn serve_with(credentials: &Credentials, interceptor: Interceptor) -> TestServer {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let incoming = Incoming::new(listener, credentials).unwrap();
@@ -98,7 +97,7 @@ pub(crate) async fn serve_with(credentials: &Credentials, interceptor: Intercept
     }
 }
 
-/// Rejects each user's request with the user's name as the message, to show which identity a service sees.
+/// Rejects requests from users. The error message is the user's name, so tests can check whom the server identified.
 fn echo_user_name(request: tonic::Request<()>) -> Result<tonic::Request<()>, tonic::Status> {
     let caller = request.extensions().get::<Caller>().unwrap();
     match caller.identity.principal {
@@ -109,7 +108,7 @@ fn echo_user_name(request: tonic::Request<()>) -> Result<tonic::Request<()>, ton
     }
 }
 
-/// Makes a connection that must fail, and returns the error and the server's count of accepted handshakes.
+/// Expects the connection to fail. Returns the client's error and the number of handshakes that the server accepted.
 async fn connect_error(
     client: &Credentials,
     server: &Credentials,
@@ -137,7 +136,7 @@ async fn nodes_and_users_are_accepted_and_identified() {
         .await
         .unwrap();
 
-    // The server rejects a user's request with the user's name, which shows that it identified the user.
+    // The error from `echo_user_name` shows that the server identified the user.
     let connection = connect(&issue(&ca, ada()), &target, ExpectedPeer::AnyNode)
         .await
         .unwrap();
@@ -223,7 +222,7 @@ fn other_fleet_credentials(shop: &RootCa, principal: Principal) -> Credentials {
 }
 
 #[tokio::test]
-async fn other_fleet_with_same_ca_is_rejected_by_both_sides() {
+async fn other_fleet_is_rejected_even_if_it_has_the_same_ca() {
     let shop = root_ca("shop");
     let (local, foreign) = (
         issue(&shop, node("lb1")),
@@ -245,7 +244,7 @@ async fn other_fleet_with_same_ca_is_rejected_by_both_sides() {
     assert_eq!(accepted, 0);
 }
 
-/// Connects without verifying the server, and returns the server's rejection and its count of accepted handshakes.
+/// Connects without verifying the server. Returns the server's rejection and the number of handshakes it accepted.
 async fn server_side_rejection(client: &Credentials, server: &Credentials) -> (TlsRejection, u64) {
     let test_server = serve(server).await;
     let mut config = (*client.client_config(ExpectedPeer::AnyNode).unwrap()).clone();
@@ -345,7 +344,7 @@ async fn node_cannot_impersonate_another_node() {
 }
 
 #[tokio::test]
-async fn expired_certificate_is_rejected_by_both_sides() {
+async fn expired_client_and_server_certificates_are_rejected() {
     let shop = root_ca("shop");
     let valid = issue(&shop, node("lb1"));
     let expired = issue_at(&shop, node("lb2"), SystemTime::now() - YEAR);
@@ -478,7 +477,7 @@ async fn slow_http2_preface_times_out() {
 }
 
 #[test]
-fn invalid_credentials_errors_name_the_file() {
+fn errors_for_invalid_credentials_include_the_file_path() {
     let (shop, unrelated_ca) = (root_ca("shop"), root_ca("shop"));
     let issued = shop.issue(&IssueRequest::new(ada())).unwrap();
     let other_issued = shop.issue(&IssueRequest::new(ada())).unwrap();

@@ -1,7 +1,7 @@
-//! The listener for HTTP/1.1 clients, which uses TLS with an optional client certificate, or plain TCP on loopback.
+//! The listener for HTTP/1.1 clients. It uses either TLS with an optional client certificate, or plain TCP on loopback.
 //!
-//! A presented certificate is verified as on the agent port. A client without one is anonymous, and the HTTP service
-//! decides what it may do.
+//! A client certificate is verified in the same way as on the agent's mTLS port. A client without a certificate is
+//! anonymous, and the HTTP service decides what that client may do.
 
 use std::io;
 use std::net::SocketAddr;
@@ -36,9 +36,8 @@ pub type HttpStream = PeerStream<Either<TcpStream, Box<TlsStream<TcpStream>>>, H
 pub type HttpIncoming = AcceptStream<HttpStream>;
 
 impl HttpIncoming {
-    /// Accepts connections on `listener`, over TLS if `credentials` is set. Plain connections can be eavesdropped on,
-    /// so use them only on loopback. For a loopback client, calls `uid_lookup` once before reading anything. Requires a
-    /// tokio runtime.
+    /// Accepts connections on `listener`. Without `credentials`, connections are unencrypted, which is safe only on
+    /// loopback. Calls `uid_lookup` for each loopback client before reading any data. Requires a tokio runtime.
     ///
     /// # Errors
     /// Fails if rustls rejects the certificate or key.
@@ -109,7 +108,6 @@ async fn identify_peer(
         .with_permit(permit))
 }
 
-/// Runs `lookup` on a blocking thread, and returns the stream with the client's UID.
 async fn look_up_uid(lookup: UidLookup, stream: TcpStream) -> io::Result<(TcpStream, Option<u32>)> {
     #[expect(
         clippy::disallowed_methods,

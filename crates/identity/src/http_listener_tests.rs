@@ -22,7 +22,6 @@ async fn listen(server: &Credentials) -> (HttpIncoming, SocketAddr) {
     (incoming.unwrap(), address)
 }
 
-/// Returns a client configuration that presents the certificate of `credentials`.
 fn config_with_certificate(credentials: &Credentials) -> ClientConfig {
     let config = credentials.client_config(ExpectedPeer::AnyNode).unwrap();
     let mut config = Arc::unwrap_or_clone(config);
@@ -50,7 +49,7 @@ async fn ping(address: SocketAddr, config: ClientConfig) -> io::Result<u8> {
     stream.read_u8().await
 }
 
-/// Accepts one connection, responds to its `PING` with `PONG`, and returns its client.
+/// Accepts one connection, responds to `PING` with `PONG`, and returns the client as the listener identified it.
 async fn respond(incoming: &mut HttpIncoming) -> HttpPeer {
     let mut stream = incoming.next().await.unwrap();
     let byte = stream.read_u8().await.unwrap();
@@ -83,7 +82,7 @@ async fn client_cert_is_optional_but_verified() {
 }
 
 #[tokio::test]
-async fn plain_connection_has_only_a_uid() {
+async fn client_without_tls_is_identified_only_by_uid() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     // A fake UID lookup that returns the client's port, so that the result can be traced to this connection.

@@ -18,9 +18,9 @@ use hyper_util::rt::TokioExecutor;
 use crate::ExternalTrust;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// Certificate chains and key sets, the largest expected responses, have tens of kilobytes.
+/// The largest expected responses are certificate chains and OIDC key sets, which take tens of kilobytes.
 const MAX_RESPONSE_BYTES: usize = 1024 * 1024;
-/// The server may already have closed connections that have been idle for longer.
+/// Kept short, so that the pool does not reuse an idle connection that the server has already closed.
 const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 const USER_AGENT_VALUE: &str = concat!("hafleet/", env!("CARGO_PKG_VERSION"));
 
@@ -40,7 +40,7 @@ pub struct HttpsClient {
     trust: ExternalTrust,
     proxies: Arc<Matcher>,
     direct: Pool<HttpConnector>,
-    /// The connections through the proxy, of which the environment can name only one for HTTPS.
+    /// The pool of connections through the proxy. One pool suffices, because `HTTPS_PROXY` names only one proxy.
     proxied: Arc<OnceLock<Pool<Tunnel<HttpConnector>>>>,
 }
 
@@ -109,7 +109,7 @@ where
         .build(tls.https_only().enable_http1().wrap_connector(connector))
 }
 
-/// Returns the message of the root cause. The client's own message only names the stage that failed.
+/// Returns the innermost error's message. hyper's top-level error names only the stage that failed.
 fn root_cause(error: &(dyn Error + 'static)) -> String {
     let causes = std::iter::successors(Some(error), |error| (*error).source());
     causes.last().map(ToString::to_string).unwrap_or_default()

@@ -1,4 +1,4 @@
-//! The PEM files of an identity, and the checks that they are consistent.
+//! The PEM files with which a node or user authenticates, and the checks that these files belong together.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -33,7 +33,6 @@ pub struct IdentityFiles {
 }
 
 impl IdentityFiles {
-    /// Returns the paths of `ca.pem`, `cert.pem` and `key.pem` in `directory`.
     pub fn from_directory(directory: &Path) -> Self {
         Self {
             ca: directory.join("ca.pem"),
@@ -172,7 +171,7 @@ fn parse_certificates(
         .ok_or_else(not_pem)
 }
 
-/// Converts `root_cas` into the form that rustls verifies against. `path` is used only in error messages.
+/// Builds a rustls trust store from `root_cas`. `path` is used only in error messages.
 pub(crate) fn root_store(
     root_cas: &[CertificateDer<'static>],
     path: &Path,
@@ -218,7 +217,7 @@ fn check_validity(
     path: &Path,
     now: SystemTime,
 ) -> Result<(), CredentialsError> {
-    // A time that is out of range makes the certificate count as expired.
+    // If `now` does not fit in a `Timestamp`, treat the certificate as expired.
     let now = Timestamp::try_from(now).unwrap_or(Timestamp::MAX);
     if details.not_after <= now {
         return Err(CredentialsError::Expired {
@@ -281,7 +280,8 @@ fn verify_chain(
             .map_err(|error| untrusted(rustls::Error::General(error.to_string())))?;
     // Only check that rustls can parse the leaf; the parsed form is not needed.
     ParsedCertificate::try_from(leaf).map_err(untrusted)?;
-    // Verify client usage, which both node and user certificates allow. Peers check server usage when they connect.
+    // Verify the leaf as a client certificate, because user certificates are not valid for servers. Peers verify a
+    // node's certificate for server use when they connect.
     verifier
         .verify_client_cert(leaf, intermediates, now)
         .map_err(untrusted)?;

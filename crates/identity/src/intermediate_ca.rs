@@ -36,13 +36,12 @@ use crate::root_ca::{
 
 pub const INTERMEDIATE_CA_FILE: &str = "issuer.pem";
 pub const INTERMEDIATE_CA_KEY_FILE: &str = "issuer-key.pem";
-/// The lifetime of a fleet-wide intermediate CA. The root CA has the same lifetime but is older, so it expires first
-/// and the intermediate CA never needs renewal.
+/// The lifetime of a fleet-wide intermediate CA. The root CA was created earlier with the same lifetime, so the root CA
+/// expires first. The intermediate CA therefore never needs renewal.
 const FLEET_CA_VALIDITY: Duration = ROOT_CA_VALIDITY;
-/// The separator between the fleet name and the CA's own name in its subject.
+/// An intermediate CA's subject is `CN=hafleet <fleet> issuer <name>`. For a per-node CA, `<name>` is the node ID.
 const SUBJECT_SEPARATOR: &str = " issuer ";
-/// The name of the fleet-wide intermediate CA in its subject. It is not a valid node ID, so it cannot collide with a
-/// per-node CA.
+/// The `<name>` of a fleet-wide intermediate CA. It is not a valid node ID, so no per-node CA can have this name.
 const FLEET_CA_NAME: &str = "of the fleet";
 
 impl RootCa {
@@ -56,8 +55,8 @@ impl RootCa {
         self.sign_intermediate(&key, &params)
     }
 
-    /// Issues a per-node intermediate CA. If the node's earlier intermediate CAs were revoked, `revoked_before` is the
-    /// cutoff time of that revocation. The new CA's validity starts no earlier, so that it is not revoked too.
+    /// Issues a per-node intermediate CA. `revoked_before` is the cutoff time if the node's earlier CAs were revoked.
+    /// The new CA's validity starts at or after the cutoff, so that the revocation does not cover the new CA.
     ///
     /// # Errors
     /// Fails if the cutoff is in the future, or key generation or signing fails.
@@ -155,11 +154,11 @@ pub fn certificate_details(
     certificate::parse_der(&CertificateDer::from(der))
 }
 
-/// Parses a CRL of the fleet-wide intermediate CA whose `certificate` is given as base64-encoded DER. Such a CA may
-/// revoke only users, so all other entries are dropped.
+/// Parses a certificate revocation list (CRL) that a fleet-wide intermediate CA signed. `certificate` is that CA's
+/// certificate, as base64-encoded DER. The CA may revoke only users, so all other entries are dropped.
 ///
 /// # Errors
-/// Fails if the CRL is malformed or has another signer.
+/// Fails if the CRL is malformed or that CA did not sign it.
 pub fn verify_crl(crl: &[u8], certificate: &str) -> Result<RevocationList, RevocationError> {
     // Invalid base64 becomes an empty certificate, which verifies no signature.
     let der = STANDARD.decode(certificate).unwrap_or_default();
@@ -267,18 +266,16 @@ impl IntermediateCa {
         &self.details
     }
 
-    /// Returns whether this CA is fleet-wide, and can therefore also certify users.
     pub fn is_fleet_wide(&self) -> bool {
         self.details.subject == fleet_ca_subject(&self.fleet)
     }
 
-    /// Issues the certificate that `request` describes for the public key in `csr` (PKCS #10, DER). All other contents
-    /// of the CSR are ignored, and the certificate expires no later than this CA. Returns the PEM chain: the new
-    /// certificate, then this CA's.
+    /// Issues a certificate for the public key in `csr` (PKCS #10, DER). Its other fields come from `request`, but it
+    /// never outlives this CA. Returns a PEM chain of the new certificate and this CA's certificate.
     ///
     /// # Errors
-    /// Fails if `now` is outside this CA's validity period, the CSR's signature is invalid, its key is not ECDSA P-256,
-    /// or a per-node CA is asked for a user certificate.
+    /// Fails if this CA is not valid at `now`, or if the CSR has an invalid signature or a key other than ECDSA P-256.
+    /// A per-node CA also rejects requests for user certificates.
     pub fn sign_csr(
         &self,
         csr: &[u8],
@@ -325,8 +322,7 @@ impl IntermediateCa {
         )?)
     }
 
-    /// Signs a certificate revocation list (CRL) like [`RootCa::revoke`]. A fleet-wide intermediate CA may revoke only
-    /// users, so nodes ignore all other entries.
+    /// Signs a CRL, like [`RootCa::revoke`]. Nodes honour only the entries that revoke users.
     ///
     /// # Errors
     /// Fails if signing fails.
@@ -353,7 +349,7 @@ impl std::fmt::Debug for SigningRequest {
 }
 
 impl SigningRequest {
-    /// Generates a key and a CSR for it.
+    /// Generates an ECDSA P-256 key and a CSR for it.
     ///
     /// # Errors
     /// Fails if key generation or signing fails.
@@ -371,7 +367,6 @@ impl SigningRequest {
         &self.csr
     }
 
-    /// Pairs the private key with the certificate that was issued for it.
     pub fn with_certificate(&self, certificate_pem: String) -> IssuedCertificate {
         IssuedCertificate {
             certificate_pem,

@@ -1,5 +1,5 @@
-//! Tests of per-node intermediate CAs, which may certify nodes but not users. `shop` is the fleet's root CA, `ada` is
-//! an admin user, and lb9 is a joining node whose certificate lb1's intermediate CA signs.
+//! Tests of per-node intermediate CAs, which may certify nodes but not users. `shop` is the fleet's root CA, and `ada`
+//! is an admin user. Node lb1 has the intermediate CA, and uses it to certify the joining node lb9.
 
 use super::*;
 use crate::credentials::{Credentials, IdentityFiles};
@@ -31,7 +31,7 @@ fn load(fleet: &FleetName, directory: &Path) -> Result<IntermediateCa, CaError> 
     IntermediateCa::load(fleet, &certificate, &key)
 }
 
-/// Returns credentials that trust `ca`, from a signed `chain` and the `key` that it certifies.
+/// Builds credentials from `chain` and its private `key`, with `ca` as the trusted root CA.
 fn credentials_from(ca: &RootCa, chain: String, key: &SigningRequest) -> Credentials {
     let issued = key.with_certificate(chain);
     let pem = [
@@ -115,7 +115,7 @@ async fn revoking_intermediate_ca_revokes_its_nodes() {
 async fn user_certificate_from_per_node_ca_is_rejected() {
     let shop = root_ca("shop");
     let intermediate = lb1_intermediate_ca(&shop);
-    // Sign directly with the CA's key, as an attacker could, because `sign_csr` refuses to certify users.
+    // `sign_csr` rejects requests for user certificates, so sign directly with the CA's key, as an attacker could.
     let key = KeyPair::generate().unwrap();
     let params = leaf_params(shop.fleet(), &IssueRequest::new(ada()), SystemTime::now()).unwrap();
     let signer =
@@ -128,7 +128,7 @@ async fn user_certificate_from_per_node_ca_is_rejected() {
     ];
     let files = IdentityFiles::from_directory("test".as_ref());
     let pem = [pem[0].as_bytes(), pem[1].as_bytes(), pem[2].as_bytes()];
-    // The chain itself is valid, so loading succeeds. The kind of CA is checked in the handshake.
+    // The chain is valid, so loading succeeds. Only the handshake checks whether the CA may certify users.
     let forged = Credentials::from_pem(pem, &files, SystemTime::now()).unwrap();
     let server = issue(&shop, node("lb1"));
     let test_server = serve(&server).await;
@@ -146,14 +146,14 @@ async fn user_certificate_from_per_node_ca_is_rejected() {
 }
 
 #[test]
-fn per_node_ca_signs_only_valid_node_csrs_within_its_lifetime() {
+fn sign_csr_caps_the_lifetime_and_rejects_invalid_requests() {
     let shop = root_ca("shop");
     let (intermediate, key, now) = (
         lb1_intermediate_ca(&shop),
         SigningRequest::generate().unwrap(),
         SystemTime::now(),
     );
-    // The requested lifetime is cut to that of the CA.
+    // The certificate does not outlive the CA.
     let long_lived = IssueRequest {
         valid_for: 1000 * DAY,
         ..lb9_request()
@@ -185,7 +185,7 @@ fn per_node_ca_signs_only_valid_node_csrs_within_its_lifetime() {
 }
 
 #[test]
-fn saved_ca_is_not_overwritten_and_loads_only_as_its_own_fleet_and_kind() {
+fn save_never_overwrites_and_load_rejects_the_wrong_ca() {
     let shop = root_ca("shop");
     let intermediate_dir = tempfile::tempdir().unwrap();
     let issued = shop
@@ -208,7 +208,7 @@ fn saved_ca_is_not_overwritten_and_loads_only_as_its_own_fleet_and_kind() {
         "{result:?}"
     );
 
-    // A root CA does not load as an intermediate CA, nor the reverse.
+    // A root CA cannot be loaded as an intermediate CA, and vice versa.
     let root_dir = tempfile::tempdir().unwrap();
     shop.save(root_dir.path()).unwrap();
     let (certificate, key) = (

@@ -1,9 +1,9 @@
 //! TLS for the join port, where only the server presents a certificate because a joining node has none yet.
 //!
-//! The client has no `ca.pem` either, but its join token contains the digest of the root CA certificate. The server
-//! appends its root CAs to its chain, and the client trusts the one with that digest.
+//! A joining node has no `ca.pem` either. Instead, its join token *pins* the root CA: the token contains the digest of
+//! the CA certificate. The server appends its root CAs to its chain, and the client trusts the CA with that digest.
 //!
-//! The port also serves sign-ins, whose clients have the root CAs but no certificate.
+//! Users also connect to this port to sign in. They already have the root CAs, but no client certificate.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -46,7 +46,7 @@ pub struct JoinPeer {
     pub remote: SocketAddr,
 }
 
-/// Connections from joining nodes. Each closes automatically after a timeout.
+/// Connections to the join port. Each closes automatically after 30 s.
 pub type JoinIncoming = AcceptStream<PeerStream<TlsStream<TcpStream>, JoinPeer>>;
 
 impl JoinIncoming {
@@ -69,7 +69,7 @@ impl JoinIncoming {
             async move {
                 let stream = accept_tls(&acceptor, stream).await?;
                 Ok(PeerStream::new(stream, JoinPeer { remote })
-                    // The deadline applies until the client has sent `usize::MAX` bytes, that is, always.
+                    // The deadline ends after the given number of bytes, so `usize::MAX` makes it permanent.
                     .with_read_deadline(MAX_CONNECTION_LIFETIME, usize::MAX)
                     .with_permit(permit.into_anonymous()))
             }
@@ -105,7 +105,7 @@ impl ResolvesServerCert for FullChainResolver {
     }
 }
 
-/// Connects immediately to the join port at `target`, trusting only the root CA that `token` pins.
+/// Connects to the join port at `target`, trusting only the root CA that `token` pins.
 ///
 /// # Errors
 /// Fails if the target is unreachable or is not a node of the token's fleet.
@@ -118,12 +118,12 @@ pub async fn join_channel(token: &JoinToken, target: &str) -> Result<Channel, Co
     connect_with(verifier, target).await
 }
 
-/// The nodes to which a client may send its ID token: those that one of the root CAs certified and has not revoked.
+/// The root CAs and revocations with which `hafleet login` verifies a node before it sends the user's ID token.
 #[derive(Debug)]
 pub struct SignInTrust(PinnedCaVerifier);
 
 impl SignInTrust {
-    /// Parses the root CAs and the certificate revocation lists (CRLs). Ignores any CRL that none of these CAs signed.
+    /// Parses the root CAs and the certificate revocation lists (CRLs). A CRL is ignored unless a root CA signed it.
     /// Returns `None` if `ca_pem` has no certificate.
     pub fn new(ca_pem: &[u8], crls: &[u8]) -> Option<Self> {
         let root_cas: Vec<_> = CertificateDer::pem_slice_iter(ca_pem)
@@ -144,7 +144,7 @@ impl SignInTrust {
     }
 }
 
-/// Connects immediately to the join port at `target`, to sign in.
+/// Connects to the join port at `target`, to sign in.
 ///
 /// # Errors
 /// Fails if the target is unreachable or is not a trusted node.
@@ -166,10 +166,10 @@ async fn connect_with(verifier: PinnedCaVerifier, target: &str) -> Result<Channe
     Ok(dialer.connect().await?.channel)
 }
 
-/// Accepts any unrevoked node that presents a root CA with a pinned digest and has a valid chain to that CA.
+/// A verifier that accepts a node if its certificate chains to a pinned root CA and is not revoked.
 #[derive(Debug, Clone)]
 struct PinnedCaVerifier {
-    /// The fleet to which the node must belong, if the client knows its name.
+    /// The fleet to which the node must belong. `None` if the client does not know the fleet name.
     fleet: Option<FleetName>,
     root_ca_digests: Vec<Digest>,
     revocations: Arc<Revocations>,

@@ -1,4 +1,4 @@
-//! Tests of which servers a join token trusts, and of the join port's limits.
+//! Tests of the join port: how clients verify the server, and the connection limits.
 
 use hafleet_model::NodeId;
 use hafleet_model::secrets::Confidential;
@@ -47,7 +47,7 @@ async fn server_must_match_the_tokens_ca_and_fleet() {
     let valid_token = token_for("shop", &shop, address);
     assert_eq!(server.root_ca_digest(), Some(valid_token.root_ca_digest));
     join_channel(&valid_token, &target).await.unwrap();
-    // The first token pins another root CA with the same fleet name. The second names another fleet.
+    // The first token has the digest of an unrelated root CA. The second token has the wrong fleet name.
     for (foreign_token, expected) in [
         (
             token_for("shop", &root_ca("shop"), address),
@@ -69,12 +69,12 @@ async fn server_must_match_the_tokens_ca_and_fleet() {
 }
 
 #[tokio::test]
-async fn sign_in_trusts_only_unrevoked_nodes_of_its_cas() {
+async fn sign_in_client_rejects_revoked_or_untrusted_nodes() {
     // Two unrelated root CAs with the same fleet name.
     let (shop, other) = (root_ca("shop"), root_ca("shop"));
     let server = issue(&shop, node("lb1"));
     let (address, task) = serve(&server).await;
-    // Returns why a client with these root CAs and this revocation list rejects the server, or `None` if it connects.
+    // Connects with the given root CAs and revocation list. Returns the client's rejection, or `None` on success.
     let rejection = async |ca_pem: &str, crl: &str| {
         let trust = SignInTrust::new(ca_pem.as_bytes(), crl.as_bytes()).unwrap();
         match sign_in_channel(&trust, &address.to_string()).await {
@@ -127,7 +127,7 @@ async fn one_address_cannot_exhaust_the_join_port() {
 }
 
 #[tokio::test]
-async fn presented_ca_must_have_signed_the_server_certificate() {
+async fn impostor_that_presents_the_real_root_ca_is_rejected() {
     // The real root CA certificate is public, so an impostor can include it in its chain, beside its own CA.
     let (shop, impostor_ca) = (root_ca("shop"), root_ca("shop"));
     let impostor = issue(&impostor_ca, node("lb1"));

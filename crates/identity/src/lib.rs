@@ -8,16 +8,15 @@
 //! # Identities and certificates
 //!
 //! - [`Identity`] is a node, or a user with a [`Role`], in one fleet.
-//! - [`RootCa`] issues certificates and signs each [`RevocationList`]. It implements `hafleet pki`.
+//! - [`RootCa`] issues and revokes certificates ([`RevocationList`]) for the `hafleet pki` commands.
 //! - [`IntermediateCa`] lets agents issue certificates without the root CA's key.
 //! - [`certificate`] parses certificates.
 //! - [`JoinToken`] lets a new node find the fleet and request its first certificate.
-//! - [`oidc`] verifies the ID tokens with which users and CI jobs sign in. Their certificates have a [`SignInGrant`].
+//! - [`oidc`] verifies the ID tokens with which users and CI jobs sign in. [`SignInGrant`] records their teams.
 //!
 //! # Connections
 //!
-//! - [`Credentials`] holds the local certificate and key and the trusted CAs, and builds TLS configurations for both
-//!   sides.
+//! - [`Credentials`] holds the local certificate, its key and the trusted CAs, and builds TLS configurations.
 //! - [`Incoming`] accepts mTLS connections for a tonic server, within [`ConnectionLimits`]. Each request carries its
 //!   [`Caller`].
 //! - [`mod@connect`] creates tonic client channels. Its [`ConnectError`] distinguishes a stopped process from an

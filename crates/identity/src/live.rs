@@ -1,5 +1,5 @@
-//! The mutable state behind [`crate::Credentials`], which all of its listeners and connections share. It is *live* in
-//! that a renewal or a new certificate revocation list (CRL) takes effect without a restart.
+//! The mutable state behind [`crate::Credentials`], shared by all listeners and connections. Through this state, a
+//! renewed certificate or a new certificate revocation list (CRL) takes effect without a restart.
 //!
 //! A *fleet-wide* intermediate CA certifies nodes and users. A *per-node* intermediate CA certifies only nodes.
 
@@ -42,7 +42,7 @@ pub(crate) struct KeyMaterial {
     pub(crate) verifier: Arc<dyn ClientCertVerifier>,
 }
 
-/// The credentials that handshakes use. Connections keep them alive after the [`crate::Credentials`] is dropped.
+/// The credentials that handshakes use. Listeners and connections hold them, so they can outlive `Credentials`.
 #[derive(Debug)]
 pub(crate) struct LiveCredentials {
     fleet: FleetName,
@@ -110,7 +110,7 @@ impl LiveCredentials {
         state.rebuild_trust(&self.fleet);
     }
 
-    /// Sets the fleet-wide intermediate CAs to consider in addition to those in the local chain.
+    /// Sets the candidate fleet-wide intermediate CAs. CAs in the local certificate's chain are always candidates too.
     pub(crate) fn set_intermediates(&self, intermediates: Vec<CertificateDer<'static>>) {
         let mut state = self.state.write();
         if state.intermediates != intermediates {
@@ -119,7 +119,7 @@ impl LiveCredentials {
         }
     }
 
-    /// Installs `crl` if it is newer than the installed CRLs or adds entries to them, and returns whether it did.
+    /// Installs `crl` if it is newer than the installed CRLs or has new entries. Returns whether `crl` was installed.
     pub(crate) fn add_crl(&self, crl: RevocationList) -> bool {
         {
             let mut state = self.state.write();
@@ -151,23 +151,22 @@ impl LiveCredentials {
     }
 
     /// Registers a connection and returns its guard. The guard closes the connection when a certificate in the peer's
-    /// `chain` is revoked. Revoking the fleet-wide intermediate CA that signed one of them has the same effect.
+    /// `chain` is revoked, or when the fleet-wide intermediate CA that signed such a certificate is revoked.
     ///
-    /// A user's connection also closes when the certificate expires. A node's connection stays open: nodes remain
-    /// connected across many renewals, and closing on expiry would let failed renewals cost the fleet its quorum.
+    /// A user's connection also closes when the user's certificate expires. A node's connection stays open after
+    /// expiry. Otherwise, failed renewals could disconnect enough nodes for the fleet to lose its quorum.
     pub(crate) fn guard(&self, chain: &[CertificateDer<'_>]) -> RevocationGuard {
         let mut guard = self
             .connections
             .register(self.trust().revocation_keys(chain));
         let remaining = chain.first().and_then(user_certificate_time_left);
         guard.expiry = remaining.map(|remaining| Box::pin(tokio::time::sleep(remaining)));
-        // Catch a CRL that arrived since the handshake. `add_crl` handles later ones.
+        // A CRL may have arrived between the handshake and the registration. `add_crl` handles later CRLs.
         let revocations = self.revocations();
         guard.close_if(|certificate| revocations.is_revoked(certificate));
         guard
     }
 
-    /// Verifies a client's chain against the trusted CAs, and then calls [`Self::verify_membership`].
     pub(crate) fn verify_client(
         &self,
         leaf: &CertificateDer<'_>,
@@ -182,8 +181,8 @@ impl LiveCredentials {
             .map_err(to_tls_error)
     }
 
-    /// Returns the identity in `leaf`, whose signatures and validity period the caller has already verified. Checks
-    /// that the certificate belongs to this fleet, is not revoked, and, for a user, is not from a per-node CA.
+    /// Checks that `leaf` belongs to this fleet and is not revoked, and returns its identity. Also rejects a user
+    /// certificate from a per-node CA. The caller must already have verified the signatures and the validity period.
     pub(crate) fn verify_membership(
         &self,
         leaf: &CertificateDer<'_>,
@@ -204,9 +203,9 @@ impl LiveCredentials {
         if presented.iter().any(|key| revocations.is_revoked(key)) {
             return Err(TlsRejection::Revoked);
         }
-        // Only a root or fleet-wide CA may certify users. Comparing issuer names is enough, for two reasons. Chain
-        // verification has proved that the named issuer signed `leaf`. And the root CA assigns the names, so a per-node
-        // CA cannot have the name of a root or fleet-wide CA.
+        // Only a root or fleet-wide CA may certify users. Checking the issuer's name suffices, because chain
+        // verification has proved that the named issuer signed `leaf`. A per-node CA cannot fake its name, because the
+        // root CA assigns that name.
         let issuer_may_certify_users =
             certificate::has_issuer_name_of_any(leaf, &self.material().root_cas)
                 || intermediate_ca::is_issued_by_fleet_ca(leaf, &self.fleet);
@@ -292,7 +291,7 @@ impl OpenConnections {
         }
     }
 
-    /// Closes each connection for which `predicate` matches any certificate of the peer.
+    /// Closes a connection if any of its peer's certificates matches `predicate`.
     pub(crate) fn close_matching(&self, predicate: impl Fn(&RevocationKey) -> bool) {
         for connection in self.table.lock().open.values() {
             if connection.peer_certificates.iter().any(&predicate) {
@@ -332,7 +331,7 @@ impl RevocationGuard {
         self.closed.as_mut().poll(context).map(|()| closed_error())
     }
 
-    /// Fails if the connection has been told to close. Unlike [`Self::poll_closed`], this does not poll `expiry`.
+    /// Fails if `close_signal` is cancelled. Unlike [`Self::poll_closed`], this does not poll `expiry`.
     pub(crate) fn check(&self) -> std::io::Result<()> {
         if self.close_signal.is_cancelled() {
             Err(closed_error())

@@ -48,14 +48,14 @@ async fn existing_listeners_and_channels_use_the_renewed_certificate() {
     server.replace(&issue(&shop, node("lb1"))).unwrap();
     client.replace(&issue(&shop, node("lb2"))).unwrap();
     assert_ne!(server.certificate_details().serial, old_server_serial);
-    // Revoke the old certificates. A peer that has this CRL accepts a connection only with a renewed certificate.
+    // Revoke both old certificates, so that a successful handshake proves that a renewed certificate was used.
     let crl = sign_crl(
         &shop,
         None,
         &[old_server_serial.clone(), old_client_serial.clone()],
     );
     let observer = issue(&shop, node("lb3"));
-    // Only `observer` has the CRL so far. Its connection below proves that the listener serves the new certificate.
+    // `observer` rejects the server's old certificate, so it can connect only if the listener serves the new one.
     assert!(observer.add_crl(crl.as_bytes()).unwrap());
     assert!(
         request_succeeds(&mut HealthClient::new(open_connection.channel)).await,
@@ -65,7 +65,8 @@ async fn existing_listeners_and_channels_use_the_renewed_certificate() {
         .await
         .unwrap();
 
-    // The lazy channel was created before the renewal but connects only now, with the renewed certificate.
+    // The server now rejects the client's old certificate. The lazy channel predates the renewal, but must present the
+    // new certificate.
     assert!(server.add_crl(crl.as_bytes()).unwrap());
     assert!(request_succeeds(&mut HealthClient::new(lazy_channel)).await);
     connect(&client, &target, ExpectedPeer::AnyNode)
@@ -74,7 +75,7 @@ async fn existing_listeners_and_channels_use_the_renewed_certificate() {
 }
 
 #[test]
-fn replacement_with_another_identity_is_rejected() {
+fn replace_rejects_credentials_of_another_identity() {
     let shop = root_ca("shop");
     let local = issue(&shop, node("lb1"));
     let serial = local.certificate_details().serial;
@@ -84,7 +85,7 @@ fn replacement_with_another_identity_is_rejected() {
 }
 
 #[tokio::test]
-async fn revoked_certificate_is_rejected_by_both_sides_with_the_reason() {
+async fn handshake_with_a_revoked_server_or_client_reports_the_revocation() {
     let shop = root_ca("shop");
     let (valid, revoked) = (issue(&shop, node("lb1")), issue(&shop, node("lb2")));
     let crl = sign_crl(&shop, None, &[revoked.certificate_details().serial]);
@@ -139,7 +140,7 @@ async fn revocation_closes_only_the_revoked_peers_connections() {
     );
     assert!(request_succeeds(&mut valid_client).await);
 
-    // The remaining client now learns that the server is revoked.
+    // A client also closes its connection when it installs a CRL that revokes the server.
     let revocations = server.revocations();
     let previous = revocations.lists().next().unwrap();
     let crl_revoking_server = sign_crl(
@@ -286,7 +287,7 @@ fn temporary_certificate_is_never_renewed() {
     };
     let issued = root_ca("shop").issue(&request).unwrap();
     let details = crate::certificate::parse_pem(&issued.certificate_pem).unwrap();
-    // Released agents accept only `node` or `person` as the first path segment, so they reject this certificate.
+    // Agents before 0.4.0 would renew a temporary certificate. The path segment `temporary` makes them reject it.
     assert_eq!(details.sans, ["URI:spiffe://shop/temporary/admin/ada"]);
     assert_eq!(details.identity.as_ref().unwrap().principal, ada());
     assert!(IssueRequest::renewal_of(&details, CERTIFICATE_VALIDITY).is_err());

@@ -1,11 +1,11 @@
 //! Node and user identities, and their encoding in certificates.
 //!
-//! An identity is encoded as a SPIFFE ID (the SPIFFE-ID standard, section 2): `spiffe://<fleet>/node/<id>` or, for a
-//! user, `spiffe://<fleet>/person/<role>/<name>`. Parsing is strict: it rejects a port, user info, a query, and empty
-//! or extra segments.
+//! An identity is encoded as a SPIFFE ID (the SPIFFE-ID standard, section 2): `spiffe://<fleet>/node/<id>` for a node,
+//! and `spiffe://<fleet>/person/<role>/<name>` for a user. Parsing is strict: it rejects a port, user info, a query,
+//! and empty or extra segments.
 //!
-//! A temporary certificate, which must never be renewed, has `temporary` in place of `person`. Agents before 0.4.0
-//! reject this URI, which is intended. They would ignore an X.509 extension as the marker, and renew the certificate.
+//! A *temporary* certificate must never be renewed. Its URI has `temporary` in place of `person`, so agents before
+//! 0.4.0 reject it. If an X.509 extension were the marker, those agents would ignore it and renew the certificate.
 
 use std::fmt;
 use std::str::FromStr;
@@ -17,7 +17,6 @@ use hafleet_model::{FleetName, NodeId};
 /// The first path segment of the SPIFFE ID in a temporary certificate.
 const TEMPORARY: &str = "temporary";
 
-/// The number of characters of invalid input that an error message repeats.
 const MAX_CHARS_IN_ERROR: usize = 160;
 
 /// A user's role, ordered from least to most privileged.
@@ -70,8 +69,8 @@ impl FromStr for Role {
     }
 }
 
-/// The name of a user, who can be a human or automation: 1 to 63 characters from A-Z, a-z, 0-9, '.', '_' and '-',
-/// starting with a letter or digit.
+/// The name of a human user or a service account. It has 1 to 63 characters from A-Z, a-z, 0-9, '.', '_' and '-', and
+/// starts with a letter or digit.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct UserName(String);
 
@@ -188,7 +187,7 @@ impl Identity {
         Some(format!("spiffe://{}/{TEMPORARY}/{role}/{name}", self.fleet))
     }
 
-    /// Returns whether `uri`, a valid SPIFFE ID, is that of a temporary certificate.
+    /// Returns whether `uri` marks a temporary certificate. `uri` must be a valid SPIFFE ID.
     pub(crate) fn is_temporary_uri(uri: &str) -> bool {
         // Splitting `spiffe://shop/temporary/…` gives `spiffe:`, an empty string, the fleet and then the marker.
         uri.split('/').nth(3) == Some(TEMPORARY)

@@ -1,12 +1,13 @@
 //! Certificate revocation lists (CRLs, RFC 5280 section 5).
 //!
-//! A CRL is accepted from any source if a trusted CA signed it. It revokes individual certificates by serial number. In
-//! a private [extension](crate::extension) it can also revoke a [`Holder`], such as a node or user, with a *cutoff*
-//! time. This revokes all of the holder's certificates whose validity began before the cutoff, and their renewals by
-//! an intermediate CA, even if their serial numbers were never recorded.
+//! A CRL is accepted from any source if a trusted CA signed it. Standard entries revoke certificates by serial number.
 //!
-//! `nextUpdate` is ignored: the entries of a stale CRL are still correct, and the fleet must not stop because an
-//! operator forgot to reissue it.
+//! A private [extension](crate::extension) revokes by name instead, so it needs no record of serial numbers. Each of
+//! its entries has a [`Holder`], such as a node or user, and a *cutoff* time. The entry revokes the holder's
+//! certificates whose validity began before the cutoff. It also revokes their renewals by an intermediate CA.
+//!
+//! `nextUpdate` is ignored. The entries of a stale CRL are still correct, and the fleet must keep working if an
+//! operator forgets to reissue the CRL.
 
 pub mod holder;
 pub mod merged;
@@ -35,8 +36,8 @@ pub const MAX_LIST_LEN: usize = 8 * 1024 * 1024;
 
 const CA_ID_HEX_DIGITS: usize = 16;
 
-/// A CA's ID: a hexadecimal prefix of the SHA-256 digest of its public key. The subject is not unique, because a
-/// fleet's CAs share it.
+/// A CA's ID: the first hexadecimal digits of the SHA-256 digest of its public key. The subject cannot serve as an ID,
+/// because several CAs of a fleet can have the same subject.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CaId(String);
 
@@ -88,7 +89,6 @@ pub enum RevocationError {
     TooLong { found: usize },
 }
 
-/// A CRL entry: a serial number and the time of its revocation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RevokedCertificate {
     pub serial: Serial,
@@ -110,7 +110,7 @@ impl RevocationList {
     /// Parses a PEM or DER CRL and verifies that one of `cas` signed it.
     ///
     /// # Errors
-    /// Fails if the CRL is malformed or too long, or has another signer.
+    /// Fails if the CRL is malformed or too long, or none of `cas` signed it.
     pub fn verify(crl: &[u8], cas: &[CertificateDer<'_>]) -> Result<Self, RevocationError> {
         if crl.len() > MAX_LIST_LEN {
             return Err(RevocationError::TooLong { found: crl.len() });
@@ -153,8 +153,8 @@ impl RevocationList {
         })
     }
 
-    /// Keeps only the revoked users, because an intermediate CA may revoke nothing else. All serial numbers are
-    /// dropped, since they could belong to nodes or CAs. The signed DER is unchanged.
+    /// Restricts a CRL from an intermediate CA, which may revoke only users. Drops all other holders. Also drops all
+    /// serial numbers, because they could belong to nodes or CAs. The signed DER is unchanged.
     pub(crate) fn retain_users(mut self) -> Self {
         self.revoked.clear();
         self.holders
@@ -180,7 +180,7 @@ impl RevocationList {
         &self.holders
     }
 
-    /// Returns whether this CRL has every serial number of `other`, and every holder with the same or a later cutoff.
+    /// Returns whether this CRL revokes everything that `other` revokes.
     pub fn covers(&self, other: &Self) -> bool {
         let own_serials: BTreeSet<_> = self.revoked.iter().map(|revoked| &revoked.serial).collect();
         let mut serials = other.revoked.iter().map(|revoked| &revoked.serial);

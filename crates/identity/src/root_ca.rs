@@ -1,8 +1,9 @@
 //! The fleet's root CA, which is stored in a directory and issues certificates.
 //!
-//! Keys are ECDSA P-256 (RFC 5480), which every TLS stack supports. A node certificate is valid for both server and
-//! client authentication, a user certificate only for client authentication. A certificate's *holder* is that node or
-//! user. Revoking a holder sets a *cutoff* time, and revokes the holder's certificates that start before it.
+//! Keys are ECDSA P-256 (RFC 5480), which every TLS stack supports.
+//!
+//! A certificate's *holder* is the node or user to which it was issued. Revoking a holder records a *cutoff* time. The
+//! holder's certificates are revoked if their validity starts before the cutoff.
 
 use std::io;
 use std::net::IpAddr;
@@ -29,7 +30,7 @@ use crate::revocation::signing::{self, RevokeRequest};
 use crate::revocation::{CaId, Holder, RevocationError, RevocationList};
 use crate::sign_in_grant::SignInGrant;
 
-/// The root CA's lifetime: 50 years, because renewing it requires a new `ca.pem` for every node and user.
+/// The root CA's lifetime. It is 50 years, because a renewal would require a new `ca.pem` for every node and user.
 pub const ROOT_CA_VALIDITY: Duration = Duration::from_secs(50 * 365 * 24 * 3600);
 /// The default lifetime of a certificate.
 pub const CERTIFICATE_VALIDITY: Duration = Duration::from_secs(365 * 24 * 3600);
@@ -43,7 +44,7 @@ pub(crate) const NAME_PREFIX: &str = "hafleet ";
 /// A failure to create, store, load or use a root or intermediate CA.
 #[derive(Debug, thiserror::Error)]
 pub enum CaError {
-    /// Saving would overwrite a root CA, or a file appeared after the check for existing files.
+    /// Saving would overwrite a root CA. Also returned for any other file that appears while saving is in progress.
     #[error(
         "{path} already exists, and replacing the root CA would lock out every node; use another \
          directory or move the file away"
@@ -73,7 +74,7 @@ pub enum CaError {
         "{path} is not an intermediate CA certificate of fleet {fleet}; create one with `hafleet pki intermediate`"
     )]
     NotAnIntermediateCa { path: PathBuf, fleet: String },
-    /// An existing CRL is invalid, so it cannot be extended.
+    /// An existing certificate revocation list (CRL) is invalid, so no entries can be added to it.
     #[error("{path}: {source}")]
     Revocations {
         path: PathBuf,
@@ -83,7 +84,7 @@ pub enum CaError {
     BadRequest { reason: String },
     #[error("{path} cannot be renewed: {reason}")]
     NotRenewable { path: PathBuf, reason: String },
-    /// The holder's revocation cutoff is in the future by the local clock.
+    /// The holder's revocation cutoff is in the future, according to the local clock.
     #[error(
         "all certificates of {holder} issued before {before} are revoked, and that time is in the \
          future on this machine; compare its clock with that of the machine that revoked them"
@@ -106,14 +107,14 @@ pub struct IssueRequest {
     pub host_names: Vec<String>,
     /// The lifetime, counted from the time of issue.
     pub valid_for: Duration,
-    /// The time before which the holder's certificates are revoked ([`crate::Revocations::revoked_before`]), if any.
-    /// The new certificate's validity starts no earlier than this cutoff, so that it is not revoked too.
+    /// The holder's revocation cutoff, if any ([`crate::Revocations::revoked_before`]). The new certificate's validity
+    /// starts at or after the cutoff, so that the revocation does not cover the new certificate.
     pub revoked_before: Option<Timestamp>,
     /// For a renewal, the time at which the original certificate became valid ([`CertificateDetails::held_since`]).
     pub held_since: Option<Timestamp>,
     /// Whether the certificate must never be renewed. Applies only to users.
     pub is_temporary: bool,
-    /// The provider and teams of a signed-in user. Such a certificate is always temporary.
+    /// The OIDC provider and the teams of a signed-in user. Setting this field makes the certificate temporary.
     pub sign_in: Option<SignInGrant>,
 }
 
@@ -139,8 +140,7 @@ impl IssueRequest {
         }
     }
 
-    /// Creates a request with the same identity and names as an existing certificate. It leaves `held_since` unset;
-    /// a caller sets that field if the renewal must inherit it.
+    /// Creates a request with the same identity and names as an existing certificate. Does not copy `held_since`.
     ///
     /// # Errors
     /// Fails if that certificate has no identity or is temporary.
@@ -194,8 +194,8 @@ impl IssuedCertificate {
         Ok(files)
     }
 
-    /// Replaces the key and then the certificate in `files`, each atomically. An agent that reads them in between
-    /// detects the mismatch, keeps its current credentials and retries.
+    /// Replaces the key and then the certificate in `files`, each atomically. If an agent reads the files between the
+    /// two writes, it detects the mismatch, keeps its current credentials and retries.
     ///
     /// # Errors
     /// Fails if either file cannot be written. The key may already have been replaced.
@@ -235,8 +235,7 @@ impl std::fmt::Debug for RootCa {
 }
 
 impl RootCa {
-    /// Generates a root CA for `fleet`, valid for [`ROOT_CA_VALIDITY`]. It exists only in memory until [`RootCa::save`]
-    /// is called.
+    /// Generates a root CA for `fleet` in memory. Use [`RootCa::save`] to store it.
     ///
     /// # Errors
     /// Fails if key generation or signing fails.
@@ -307,7 +306,7 @@ impl RootCa {
                 path: certificate_path.clone(),
                 source,
             })?;
-        // An intermediate CA fails this check, because the rest of its subject is not a valid fleet name.
+        // This also rejects an intermediate CA: its subject has `<fleet> issuer <name>`, which is not a fleet name.
         let name_in_subject = details
             .subject
             .strip_prefix("CN=")
@@ -343,7 +342,7 @@ impl RootCa {
     /// Parses a CRL and verifies that this CA signed it.
     ///
     /// # Errors
-    /// Fails if the CRL is malformed or has another signer.
+    /// Fails if the CRL is malformed or this CA did not sign it.
     pub fn verify_crl(&self, crl: &[u8]) -> Result<RevocationList, RevocationError> {
         let certificate = CertificateDer::from_pem_slice(self.certificate_pem.as_bytes())
             .map_err(|_| RevocationError::NotSigned)?;
@@ -353,9 +352,9 @@ impl RootCa {
     /// Signs a new CRL and returns it as PEM. It contains all entries of this CA's `previous` CRLs plus those in
     /// `request`, and has a higher CRL number.
     ///
-    /// Revoking a holder revokes every certificate whose validity starts before `now`. Because certificates are
-    /// backdated, this includes those issued up to five minutes later, which tolerates clock skew between this machine
-    /// and an intermediate CA.
+    /// `now` becomes the cutoff of each holder in `request`. Certificates are backdated by five minutes, so those
+    /// issued up to five minutes after `now` are revoked too. This margin covers clock skew between this machine and an
+    /// intermediate CA.
     ///
     /// # Errors
     /// Fails if signing fails.
@@ -451,8 +450,7 @@ pub(crate) fn start_after_cutoff(
     Ok(())
 }
 
-/// Encodes a newly signed certificate as PEM. First adds the private extensions that `request` needs, and signs the
-/// certificate again for each.
+/// Adds hafleet's private extensions for `request` to a newly signed certificate, re-signs it, and returns it as PEM.
 pub(crate) fn to_pem_with_extensions(
     certificate: &Certificate,
     request: &IssueRequest,
@@ -462,10 +460,10 @@ pub(crate) fn to_pem_with_extensions(
     if let Some(since) = request.held_since {
         let write_held_since = |writer: DERWriter<'_>| extension::write_time(since, writer);
         let kind = match request.principal {
-            // Go clients such as Prometheus would reject a node certificate with `HeldSince`, because one number (arc)
-            // in its OID is too large for Go's certificate parser.
+            // The two extensions differ only in their OID. Go clients such as Prometheus connect to nodes, and Go's
+            // certificate parser rejects the OID of `HeldSince` as too large.
             Principal::Node(_) => Extension::PortableHeldSince,
-            // Agents of version 0.3.0 read only this older OID. Without it, they could accept a revoked user's renewal.
+            // hafleet 0.3.0 reads only `HeldSince`. Without that extension, it could accept a revoked user's renewal.
             Principal::User { .. } => Extension::HeldSince,
         };
         der = extension::add(&der, kind, write_held_since, ca_key)?;
@@ -481,8 +479,8 @@ pub(crate) fn to_pem_with_extensions(
     Ok(to_pem("CERTIFICATE", &der))
 }
 
-/// Generates a positive, non-zero serial number of 20 bytes, the maximum (RFC 5280 section 4.1.2.2). It is random so
-/// that it is unique in the fleet, regardless of the CA and the key.
+/// Generates a serial number of the maximum length, 20 bytes (RFC 5280 section 4.1.2.2). The number is random, which
+/// makes it unique across all of the fleet's CAs.
 pub(crate) fn random_serial() -> Result<SerialNumber, CaError> {
     let mut bytes = [0; 20];
     aws_lc_rs::rand::fill(&mut bytes).map_err(|_| CaError::NoRandomness)?;
@@ -491,7 +489,6 @@ pub(crate) fn random_serial() -> Result<SerialNumber, CaError> {
     Ok(SerialNumber::from_slice(&bytes))
 }
 
-/// Returns the subject alternative names: the SPIFFE ID, a node's ID and the other host names, and the addresses.
 fn alternative_names(identity: &Identity, request: &IssueRequest) -> Result<Vec<SanType>, CaError> {
     let is_temporary = request.is_temporary || request.sign_in.is_some();
     let uri = match identity.to_temporary_uri() {
@@ -529,7 +526,6 @@ pub(crate) fn since_epoch(time: SystemTime) -> Duration {
     time.duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
-/// Returns whether the certificate contains the public key of `key`.
 pub(crate) fn matches_key(certificate_pem: &str, key: &KeyPair) -> bool {
     use x509_parser::prelude::FromDer as _;
     let Ok(der) = CertificateDer::from_pem_slice(certificate_pem.as_bytes()) else {

@@ -10,7 +10,7 @@ fn root_ca() -> RootCa {
 }
 
 #[test]
-fn root_ca_round_trips_and_its_key_is_private() {
+fn saved_root_ca_loads_and_its_key_file_has_mode_0600() {
     let directory = tempfile::tempdir().unwrap();
     root_ca().save(directory.path()).unwrap();
     let loaded = RootCa::load(directory.path()).unwrap();
@@ -24,7 +24,7 @@ fn root_ca_round_trips_and_its_key_is_private() {
 }
 
 #[test]
-fn missing_root_ca_error_names_the_directory_and_flag() {
+fn error_for_missing_root_ca_includes_the_directory_and_flag() {
     let directory = tempfile::tempdir().unwrap();
     let error = RootCa::load(directory.path()).unwrap_err().to_string();
     let path = directory.path().display().to_string();
@@ -122,7 +122,7 @@ fn saved_identity_loads_and_is_never_overwritten() {
 }
 
 #[test]
-fn renewal_window_opens_shortly_before_agents_renew() {
+fn certificate_is_renewable_before_it_is_reported_as_expiring() {
     use hafleet_model::report::CertificateState;
 
     const DAY: u64 = 24 * 3600;
@@ -141,12 +141,11 @@ fn renewal_window_opens_shortly_before_agents_renew() {
             error: None,
         };
         let renewable_from = details.renewable_from();
-        // An intermediate CA must accept a renewal before the certificate is reported as expiring.
         assert!(
             !state.is_expiring(renewable_from.as_millisecond()),
             "{lifetime_secs} s"
         );
-        // Renewals are accepted during the last third of the lifetime, and 5 minutes earlier to tolerate clock skew.
+        // The renewal window is the last third of the lifetime. It opens 5 minutes early to tolerate clock skew.
         let lifetime = not_after.duration_since(not_before);
         let earliest = not_after - lifetime / 3 - jiff::SignedDuration::from_mins(5);
         assert_eq!(renewable_from, earliest, "{lifetime_secs} s");

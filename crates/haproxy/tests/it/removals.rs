@@ -1,4 +1,4 @@
-//! Removed servers and backends keep their open connections, and are reused if they return while draining.
+//! A removed server or backend keeps its open connections. If it is added again while it drains, it is reused.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -57,7 +57,7 @@ async fn is_open(websocket: &mut TcpStream) -> bool {
     websocket.write_u8(1).await.is_ok() && websocket.read_u8().await.is_ok()
 }
 
-/// Builds a spec with the empty backend `none`. If `chat` is given, `chat.com` is routed to a backend with those fields.
+/// Builds a spec with an empty default backend. `chat` holds the fields of an optional backend for `chat.com`.
 fn spec(chat: Option<Value>, hard_stop_after: &str) -> String {
     let check = json!({"type": "tcp", "interval": "100ms"});
     let mut routes = vec![json!({"host": "none.com", "backend": "none"})];
@@ -81,7 +81,7 @@ fn servers(port: u16) -> Value {
 }
 
 #[test]
-fn draining_server_or_backend_returns_without_reload() {
+fn draining_server_or_backend_is_readded_without_reload() {
     sandboxed(async || {
         let (home, mut proxy) = Home::with_proxy().await;
         let servers = servers(spawn_websocket_app().await);
@@ -99,7 +99,7 @@ fn draining_server_or_backend_returns_without_reload() {
             apply(&mut proxy, reduced, 2).await;
             assert_eq!(served_by(web(), "chat.com", "/").await, "503");
 
-            // Even a restarted agent reuses the draining server when it returns to the spec.
+            // Restart the agent and add the server again. The agent must reuse the draining server.
             drop(proxy);
             proxy = home.open().await;
             apply(&mut proxy, reduced, 2).await;
@@ -136,8 +136,8 @@ fn removed_backend_keeps_its_drain_timeout() {
             return;
         }
         let servers = servers(spawn_websocket_app().await);
-        // Only the backend's `drain_timeout` may decide whether the connection stays open. `hard_stop_after` has the
-        // opposite value, to detect a fallback to it.
+        // `drain_timeout` must decide whether the connection stays open. In each case, `hard_stop_after` would give the
+        // opposite result, so the test fails if the agent uses the wrong timeout.
         for (drain_timeout, hard_stop_after, stays_open) in
             [("1h", "100ms", true), ("100ms", "1h", false)]
         {

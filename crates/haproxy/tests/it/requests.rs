@@ -17,7 +17,7 @@ const PASSWORD_HASH: &str = "$6$saltsalt$A8r6jSkJP7BHLY23HRRfR.EhZ3aw17xdAOlPURx
 const CURL_NEXT_REQUEST: &str = "-:";
 
 /// Builds a spec with `fields` added to the frontend. The backend echoes request headers in the format
-/// `<X-Forwarded-For> <-Proto> <-Host> <-Port>|<Forwarded>|<X-Set>`.
+/// `<X-Forwarded-For> <X-Forwarded-Proto> <X-Forwarded-Host> <X-Forwarded-Port>|<Forwarded>|<X-Set>`.
 fn spec(fields: &str) -> String {
     format!(
         r#"version: 1
@@ -41,7 +41,7 @@ fn header<'a>(response: &'a Response, name: &str) -> &'a str {
     response.headers.get(name).map_or("", String::as_str)
 }
 
-/// Returns the status for a request from the client `address`, which takes effect only with [`TRUST_LOCALHOST`].
+/// Returns the status for a request with `X-Forwarded-For: <address>`. The spec must include [`TRUST_LOCALHOST`].
 fn status_for_client(address: &str, curl_options: &[&str], path: &str) -> u16 {
     let forwarded_for = format!("X-Forwarded-For: {address}");
     let url = format!("{WEB}{path}");
@@ -84,7 +84,7 @@ fn forwarded_headers_are_accepted_only_from_trusted_proxies() {
             "localhost is not a trusted proxy"
         );
 
-        // Trust the test client itself. Changing the list needs no reload.
+        // Add the test client to the trusted proxies.
         let with_localhost_trusted = "forwarded: {trusted: [10.0.0.0/8, 127.0.0.1]}";
         let applied = apply(&mut proxy, &spec(with_localhost_trusted), 4).await;
         assert_eq!(applied.change, ApplyMethod::Runtime, "{applied:?}");
@@ -94,7 +94,7 @@ fn forwarded_headers_are_accepted_only_from_trusted_proxies() {
             "the client is the last untrusted address in X-Forwarded-For"
         );
 
-        // A proxy sends the requests of different clients over one connection. Each must get its own client's address.
+        // A proxy can reuse one connection for several clients, so the client address must be determined per request.
         let second_url = format!("{WEB}/2");
         let two_requests = [
             &forged[..],
@@ -160,7 +160,6 @@ fn access_is_controlled_by_cidr_and_password() {
         ]);
         assert!(header(&response, "www-authenticate").contains("Staff's"));
 
-        // Widening the denied CIDR needs no reload.
         let applied = apply(&mut proxy, &access("192.0.2.0/24"), 2).await;
         assert_eq!(applied.change, ApplyMethod::Runtime, "{applied:?}");
         assert_eq!(status_for_client("192.0.2.200", &[], "/"), 403);
@@ -192,7 +191,7 @@ fn rate_limits_return_429() {
 }
 
 #[test]
-fn rate_limits_return_429_without_counting_rejections() {
+fn rate_limits_return_429_if_rejections_are_not_counted() {
     let count_rejected = false;
     sandboxed(async || assert_rate_limits(count_rejected).await);
 }
@@ -209,7 +208,6 @@ async fn assert_rate_limits(count_rejected: bool) {
             ).replace("per: 1m", &format!("per: 1m, count_rejected: {count_rejected}")))
     };
     apply(&mut proxy, &limits(3), 1).await;
-    // Sends the same request `count` times.
     let statuses = |client: &str, curl_options: &[&str], path: &str, count: usize| -> Vec<u16> {
         (0..count)
             .map(|_| status_for_client(client, curl_options, path))
@@ -301,7 +299,7 @@ fn rejected_client_is_served_after_retry_after() {
         }
         assert_eq!(get("/api").await.status, 200);
 
-        // Exceed each limit by far. Waiting for `Retry-After` must suffice, whether or not the limit counts rejections.
+        // Only `/form` counts rejections. On both paths, a client far over the limit is served after `Retry-After`.
         for path in ["/api", "/form"] {
             for _ in 0..50 {
                 get(path).await;
@@ -331,8 +329,8 @@ fn retry_after_covers_every_exceeded_limit() {
         for _ in 0..2 {
             assert_eq!(get("/").await.status, 200);
         }
-        // The fleet-wide limit has the longer wait. Other nodes may have admitted a burst too, so the wait is two 1 h
-        // periods plus `PEER_COUNT_EXPIRY` (5 s).
+        // The fleet-wide limit requires the longer wait: the client's counters must expire. The local counter expires
+        // after two 1 h periods, and the other nodes' count after another 5 s (`PEER_COUNT_EXPIRY`).
         assert_eq!(header(&get("/").await, "retry-after"), "7205");
     });
 }
@@ -376,7 +374,7 @@ fn header_rules_compression_hsts_and_cors_apply() {
             "the request had no Origin header"
         );
 
-        // HAProxy does not compress its own responses, so this one comes from a server.
+        // HAProxy does not compress responses that it generates, so request `/page`, which is routed to a server.
         let served = curl(&["-H", "Accept-Encoding: gzip", &format!("{WEB}/page")]);
         assert_eq!(header(&served, "content-encoding"), "gzip");
 
@@ -419,7 +417,7 @@ fn header_rules_compression_hsts_and_cors_apply() {
 }
 
 #[test]
-fn redirects_have_expected_location_without_open_redirect() {
+fn redirect_rules_set_the_expected_location() {
     sandboxed(async || {
         let (home, mut proxy) = Home::with_proxy().await;
         home.write_certificate("site.pem", "site.example");
@@ -467,7 +465,7 @@ fn redirects_have_expected_location_without_open_redirect() {
             ("x.example", "/old?c", "http", "/new?c"),
             ("x.example", "/older", "https", "200"),
             ("x.example", "/shop/a", "http", "/a"),
-            // With two leading slashes, the location would name another host.
+            // The location must not be `//evil.example/a`, which would redirect to another host.
             (
                 "x.example",
                 "/shop//evil.example/a",
@@ -498,7 +496,7 @@ fn requests_are_logged_as_json_or_clf() {
         let target = logs.local_addr().unwrap();
         let fields = format!("{TRUST_LOCALHOST}log: {{target: '{target}', format: json}}");
         apply(&mut proxy, &spec(&fields), 1).await;
-        // The URL and the user agent need JSON escaping, and the URL exceeds the default length of a log line.
+        // The URL and the user agent need JSON escaping. The URL also exceeds HAProxy's default log line length.
         let url = format!("{WEB}/a%22?q=\"x\\{}", "y".repeat(1500));
         let user_agent = "Mozilla/5.0 (KHTML, like \"Gecko\") \\";
         let response = curl(&[
@@ -535,7 +533,7 @@ fn requests_are_logged_as_json_or_clf() {
             assert!(entry[format!("{timer}_ms")].is_i64(), "{timer} in {entry}");
         }
 
-        // Each control character takes six bytes in JSON, and the entry must still be complete.
+        // JSON escapes each control character as six bytes. The resulting long log entry must not be truncated.
         let controls = "\u{1}".repeat(500);
         let long_url = format!("{WEB}/long{}", "/".repeat(2000));
         curl(&["-A", &controls, "-e", &controls, &long_url]);

@@ -1,7 +1,7 @@
 //! After any sequence of changes, clients get the same responses as from an HAProxy started with the last spec.
 //!
-//! One HAProxy goes through all generated specs, with manual map edits and open connections in between. After each
-//! change, a second HAProxy is started from the same spec, and both receive the same requests.
+//! The test applies each generated spec to one long-running HAProxy. Between specs, it edits maps manually and holds
+//! connections open. After each spec, it starts a second HAProxy from that spec and sends both the same requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -26,7 +26,7 @@ use crate::harness::{Home, apply, render_spec, revision, sandboxed};
 use crate::web::{http_get, read_request};
 
 const CASES: u64 = 14;
-/// The port of the HAProxy that goes through all changes.
+/// The port of the long-running HAProxy, to which every change is applied.
 const CHANGED_PORT: u16 = 8080;
 /// The port of the HAProxy that is freshly started for each comparison.
 const FRESH_PORT: u16 = 8081;
@@ -51,8 +51,8 @@ const SCRIPT: &str =
     "local text = io.open(os.getenv('HAFLEET_MAPS') .. '/files/motd.map'):read('a')
 core.register_fetches('motd', function() return text:match('%d+') end)";
 
-/// Starts the server behind all backends. It holds requests for `/hold` open, and responds to those for `/together` in
-/// groups of [`CONCURRENT_REQUESTS`].
+/// Starts the server that all backends use. Requests for `/hold` stay open. Requests for `/together` get a response
+/// once [`CONCURRENT_REQUESTS`] of them have arrived.
 async fn spawn_server() {
     let listener = TcpListener::bind(LIVE_SERVER).await.unwrap();
     let barrier = Arc::new(Barrier::new(CONCURRENT_REQUESTS));
@@ -76,7 +76,7 @@ async fn spawn_server() {
     });
 }
 
-/// Generates servers with the given `names`. Some have a port without a listener.
+/// Generates servers with the given `names`. About a third use port 9002, where nothing listens.
 fn any_servers(names: Vec<&'static str>) -> impl Strategy<Value = Vec<Value>> {
     let ports = vec![LIVE_SERVER.port(), LIVE_SERVER.port(), 9002];
     let settings = prop::collection::vec((select(ports), 0..3_u8), names.len());
@@ -96,8 +96,8 @@ fn any_map(values: Vec<&'static str>) -> impl Strategy<Value = String> {
     prop::collection::vec(line, 0..4).prop_map(|lines| lines.concat())
 }
 
-/// Generates the spec of `case`, without its bind. Settings that may need a reload are derived from `case / N`, so that
-/// they change only every N cases. A reload would make the comparison trivial.
+/// Generates a spec without binds for test case number `case`. A reload would make the comparison pass trivially, so
+/// settings that may need a reload change rarely. For example, a setting derived from `case / 4` changes every 4 cases.
 fn any_spec(case: u64) -> impl Strategy<Value = Value> {
     let optional_backend = ["blue", "green"][usize::from(case / 4 % 2 == 1)];
     let targets = vec!["plain", "sticky", optional_backend];
@@ -144,7 +144,7 @@ fn with_port(spec: &Value, port: u16) -> String {
     spec.to_string()
 }
 
-/// Generates a manual command for one of the loaded maps, as the verb, the file name and the remaining arguments.
+/// Generates a Runtime API command that edits a map, as `(verb, map file name, arguments)`.
 fn any_manual_edit() -> impl Strategy<Value = (&'static str, &'static str, Vec<&'static str>)> {
     let files = vec!["tenants.map", "tags.map", "motd.map", "web.hosts.map"];
     let keys = vec!["t", "u", "motd", "routed.com"];
@@ -175,7 +175,7 @@ fn address(port: u16) -> SocketAddr {
     SocketAddr::new(LIVE_SERVER.ip(), port)
 }
 
-/// Starts requests that keep servers busy, so that the next change cannot delete them.
+/// Opens long-running requests. The next change cannot delete a server that is handling such a request.
 async fn hold_connections() -> Vec<TcpStream> {
     let mut connections = Vec::new();
     for host in ["x", "x", "optional.com"] {
@@ -216,7 +216,7 @@ async fn responses(port: u16) -> BTreeMap<String, BTreeSet<String>> {
 }
 
 #[test]
-fn responses_after_changes_equal_those_of_fresh_start() {
+fn changed_haproxy_responds_like_a_freshly_started_one() {
     sandboxed(async || {
         spawn_server().await;
         let mut runner = TestRunner::deterministic();
@@ -227,8 +227,7 @@ fn responses_after_changes_equal_those_of_fresh_start() {
             let strategy = (any_spec(case), any_manual_edit());
             let (spec, manual_edit) = strategy.new_tree(&mut runner).unwrap().current();
             let text = with_port(&spec, CHANGED_PORT);
-            // As in the agent, a change is planned without querying HAProxy's state, and a full apply then reverts any
-            // drift.
+            // Follow the agent's two steps: apply a plan made without querying HAProxy, then revert drift with `apply`.
             let desired = render_spec(&proxy, &text);
             let plan = proxy.plan_fast(&desired).await.unwrap();
             let applied = proxy
@@ -256,7 +255,7 @@ fn responses_after_changes_equal_those_of_fresh_start() {
             }
             fresh.stop(Duration::ZERO).await;
 
-            // The connections stay open during the next two changes.
+            // In every seven cases, hold connections open across two changes.
             match case % 7 {
                 1 => held_connections = hold_connections().await,
                 3 => held_connections.clear(),

@@ -1,4 +1,4 @@
-//! After a reboot, the last configuration is restored from local files alone, omitting any parts that are unavailable.
+//! After a reboot, the agent restores the last HAProxy configuration from local files, and omits unavailable binds.
 
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
@@ -39,7 +39,7 @@ pub(crate) async fn simulate_reboot(proxy: Proxy, pid: u32, lost_dir: &Path) {
     let _ = std::fs::remove_dir_all(lost_dir);
 }
 
-/// Returns the admin state of `server` in the HAProxy process `socket_number`, which counts from 1.
+/// Returns the admin state of `server`. Each new HAProxy process gets the next `socket_number`, starting from 1.
 async fn admin_state(home: &Home, socket_number: u64, server: &str) -> AdminState {
     let socket = RuntimeSocket::new(
         home.path()
@@ -155,7 +155,7 @@ fn unavailable_binds_are_omitted_until_available() {
             "the file has the full configuration"
         );
 
-        // A restarted agent knows about the omitted parts and restores them automatically.
+        // A restarted agent remembers the omitted binds, and restores them once they are available.
         drop(proxy);
         let mut proxy = home.open().await;
         assert_eq!(
@@ -198,7 +198,7 @@ fn apply_restores_omitted_binds() {
         let unchanged = proxy.apply(&desired, revision(1)).await.unwrap();
         assert_eq!(unchanged.change, ApplyMethod::Nothing, "{unchanged:?}");
 
-        // Later changes still omit the bind, and also omit new binds that are unavailable.
+        // A later change still omits port 8081. It also omits the new port 8082, which is in use too.
         let holder_8082 = TcpListener::bind(localhost(8082)).await.unwrap();
         let more_binds = spec(app, ", {port: 8081}, {port: 8082}, {port: 8083}");
         let reloaded = apply(&mut proxy, &more_binds, 2).await;
@@ -299,7 +299,7 @@ fn haproxy_is_adopted_after_data_directory_moves() {
         proxy.restore_last().await.unwrap().unwrap();
         assert_eq!(served_by(localhost(8080), "b.example.com", "/").await, "a");
 
-        // An agent with another directory gets an error that names the port's owner.
+        // A second agent cannot bind the port. Its error names the data directory of the agent that owns the port.
         let other_dir = home.path().join("other");
         std::fs::create_dir(&other_dir).unwrap();
         let mut other = Proxy::open(settings_in(&other_dir)).await.unwrap();
@@ -335,7 +335,7 @@ fn copied_directory_does_not_steal_haproxy_from_running_agent() {
             "the original agent still manages the process"
         );
 
-        // Once the original agent has exited, the copy adopts the process and locks the original directory.
+        // Once the original agent has exited, an agent in the copy adopts HAProxy and locks the original directory.
         drop(copy);
         drop(proxy);
         let mut copy = Proxy::open(settings_in(&copy_dir)).await.unwrap();
@@ -351,8 +351,8 @@ fn copied_directory_does_not_steal_haproxy_from_running_agent() {
     });
 }
 
-/// Privileged ports, `chroot`, a custom socket and reloads must work, although HAProxy cannot access the agent's
-/// directory (mode 0700) after dropping root.
+/// After dropping root, HAProxy cannot access the agent's directory (mode 0700). Privileged ports, `chroot`, a custom
+/// stats socket and reloads must still work.
 #[test]
 #[ignore = "needs root"]
 fn haproxy_drops_root_without_losing_features() {
@@ -391,7 +391,7 @@ fn haproxy_drops_root_without_losing_features() {
         assert!(admin_socket.info().await.is_ok());
         wait_for_old_processes(&mut proxy).await;
 
-        // HAProxy stays root if the spec asks for it.
+        // HAProxy keeps running as root if the spec sets `user: root`.
         let root_spec = low_port_spec(1).replace("global: {", "global: {user: root, ");
         apply(&mut proxy, &root_spec, 200).await;
         let user = proxy.inspector().process_user().unwrap();

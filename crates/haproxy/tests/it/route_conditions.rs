@@ -9,7 +9,7 @@ use crate::web::{curl, http_get};
 
 const WEB: &str = "http://127.0.0.1:8080";
 
-/// Returns the YAML for backends that respond with their name and the path that they receive.
+/// Returns the YAML for one backend per name. Each backend responds with its name and the request path.
 fn backends(names: &[&str]) -> String {
     let backend = |name: &&str| {
         format!(

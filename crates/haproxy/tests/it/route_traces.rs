@@ -14,7 +14,7 @@ use hafleet_model::spec::{RouteTest, SpecPermission, load};
 
 use crate::harness::{Home, settings_in};
 
-/// Returns the hafleet binary that provides the sandbox: `HAFLEET_BIN`, or the one in this test's target directory.
+/// Returns the path of the `hafleet` binary, which `Sandbox` executes.
 fn hafleet_binary() -> PathBuf {
     let from_env = std::env::var_os("HAFLEET_BIN").map(PathBuf::from);
     let test_binary = std::env::current_exe().unwrap();
@@ -27,7 +27,7 @@ fn hafleet_binary() -> PathBuf {
     binary_path
 }
 
-/// Returns the traces of each of `tests`, one per HTTP version.
+/// Performs a dry run of `tests`. For each test, returns one trace per HTTP version.
 pub(crate) async fn trace_requests(
     home: &Home,
     spec: &str,
@@ -58,8 +58,9 @@ pub(crate) async fn trace_requests(
     traces.into_iter().map(Result::unwrap).collect()
 }
 
-/// A request that was sent to a real HAProxy, and its result. `test` is the same request in the form of a dry run.
+/// A request that was sent to a real HAProxy, and its result.
 pub(crate) struct ObservedRequest {
+    /// The same request, as input for a dry run.
     pub(crate) test: RouteTest,
     result: ObservedResult,
 }
@@ -93,7 +94,7 @@ impl ObservedRequest {
                     test.headers
                         .insert("Authorization".into(), base64_credentials);
                 }
-                // A routing test has no equivalent of these two options.
+                // Ignore `--cert` and `--http2`, which a routing test cannot express.
                 "--cert" => drop(tokens.next()),
                 "--http2" => {}
                 url => test.url = url.to_owned(),
@@ -105,7 +106,7 @@ impl ObservedRequest {
         }
     }
 
-    /// Records a connection to `port` that reached `backend` or was closed.
+    /// Records a connection from the address `from` to `port`. `backend` is `None` if HAProxy closed the connection.
     pub(crate) fn from_tcp(from: &str, port: u16, backend: Option<String>) -> Self {
         Self {
             test: RouteTest {
@@ -142,7 +143,7 @@ impl ObservedRequest {
                 let backend =
                     backends.find(|candidate| Some(&candidate.name) == trace.backend.as_ref());
                 let mut servers = backend.unwrap().servers.iter();
-                // The test servers start their response body with `NAME/`.
+                // A test server's response body starts with its name and a slash.
                 let is_from_server = |name: &str| response.starts_with(&format!("200 {name}/"));
                 assert!(
                     servers.any(|server| is_from_server(&server.name)),

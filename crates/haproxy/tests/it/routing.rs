@@ -14,7 +14,7 @@ fn web() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
 }
 
-/// Starts one server per name, and returns a `backends` section with a backend of that name for each server.
+/// Starts one server per name. Returns a `backends` section with one backend per server, named after that server.
 async fn spawn_backends(names: &[&'static str]) -> String {
     let mut text = "backends:\n".to_owned();
     for name in names {
@@ -41,7 +41,7 @@ fn first_matching_route_wins() {
         );
         let applied = apply(&mut proxy, &spec, 1).await;
         assert_eq!(applied.change, ApplyMethod::Start);
-        // Each case is a host, a path and the expected backend. Backends are named after the condition of their route.
+        // (host, path, expected backend). A backend's name says what its route matches; `both` means host and path.
         let cases = [
             ("shop.example.com", "/api", "both"),
             ("SHOP.example.com:8080", "/api/", "both"),
@@ -128,7 +128,7 @@ fn cookie_makes_sessions_sticky() {
             cookie.starts_with(&format!("SRV={}", first.body)) && cookie.contains("HttpOnly"),
             "{cookie}"
         );
-        // Round robin would not produce this order.
+        // The order is irregular, so that round robin cannot match it by chance.
         for server in ["a", "b", "a", "a", "b"] {
             let response = http_get(web(), "x", "/", &format!("Cookie: SRV={server}\r\n"))
                 .await
@@ -139,13 +139,13 @@ fn cookie_makes_sessions_sticky() {
 }
 
 #[test]
-fn tls_is_served_with_node_certificate_and_verified_towards_servers() {
+fn tls_works_on_frontends_and_server_certificates_are_verified() {
     sandboxed(async || {
         let (home, mut proxy) = Home::with_proxy().await;
         let certificate = home.write_certificate("shop.pem", "shop.example.com");
         std::fs::write(home.path().join("certs/ca.pem"), certificate).unwrap();
-        // Frontend `inner` serves TLS. Frontends `outer` and `wrong` forward to it and verify its certificate, `outer`
-        // with the correct server name and `wrong` with another name.
+        // The frontend `inner` acts as a TLS server. The frontends `outer` and `wrong` both forward to `inner` and
+        // verify its certificate. `outer` expects the correct server name, and `wrong` expects a different name.
         let spec = format!(
             "version: 1\nfrontends:\n\
              - {{name: inner, binds: [{{port: 8443, address: node, tls: {{certificates: [shop.pem], min_version: TLSv1.3}}}}], \

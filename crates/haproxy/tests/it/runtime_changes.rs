@@ -12,7 +12,7 @@ use rustix::process::Signal;
 use crate::harness::{Home, apply, is_running, kill, render_spec, sandboxed, wait_until};
 use crate::web::{Traffic, http_get, served_by, spawn_app, spawn_slow_app};
 
-/// The backend size from which the renderer writes each server's ID into the file.
+/// If a backend has at least this many servers, the renderer writes their IDs into `haproxy.cfg`.
 const EXPLICIT_IDS_THRESHOLD: u16 = 500;
 
 fn web() -> SocketAddr {
@@ -35,9 +35,12 @@ fn server(name: &str, address: SocketAddr) -> String {
     )
 }
 
-/// Returns the runtime socket of the `generation`th HAProxy process. Each reload starts a new generation.
-fn socket(home: &Home, generation: u64) -> RuntimeSocket {
-    RuntimeSocket::new(home.path().join(format!("run/haproxy-{generation}.sock")))
+/// Returns the runtime socket of an HAProxy process. `process_number` starts at 1 and increases with each reload.
+fn socket(home: &Home, process_number: u64) -> RuntimeSocket {
+    RuntimeSocket::new(
+        home.path()
+            .join(format!("run/haproxy-{process_number}.sock")),
+    )
 }
 
 async fn run_command(socket: &RuntimeSocket, command: &str) {
@@ -62,7 +65,7 @@ fn server_ids_by_name(servers_state: &str) -> BTreeMap<String, String> {
 #[test]
 fn explicit_server_ids_match_those_haproxy_assigns() {
     sandboxed(async || {
-        // In the first run HAProxy assigns the IDs. The second run has one more server, so the renderer writes them.
+        // HAProxy assigns the IDs in the first run. The second run reaches the threshold, so the renderer assigns them.
         let mut ids_by_run = Vec::new();
         for count in [EXPLICIT_IDS_THRESHOLD - 1, EXPLICIT_IDS_THRESHOLD] {
             let (home, mut proxy) = Home::with_proxy().await;
@@ -80,8 +83,8 @@ fn explicit_server_ids_match_those_haproxy_assigns() {
         }
         let (assigned_ids, explicit_ids) = (&ids_by_run[0], &ids_by_run[1]);
         assert!(assigned_ids.len() >= 499);
-        // Servers are numbered in alphabetical order, in which `s500` follows `s50`. The extra server of the second run
-        // shifts all later IDs, so compare only the names before it.
+        // IDs follow the alphabetical order of the server names. The second run inserts `s500` after `s50`, which
+        // shifts all later IDs. Therefore compare only the names before `s50`.
         let ids_before_s50 = |ids: &BTreeMap<String, String>| -> Vec<_> {
             let ids = ids.iter().take_while(|(name, _)| *name < &"s50".to_owned());
             ids.map(|(name, id)| (name.clone(), id.clone())).collect()
@@ -129,7 +132,7 @@ fn servers_are_added_and_removed_at_runtime() {
         assert_eq!(traffic.stop().await, Vec::<String>::new());
         assert_eq!(served_by(web(), "x", "/").await, "b");
 
-        // Deleting server a must wait a few seconds, until HAProxy closes its idle connections (`pool-purge-delay`).
+        // Server `a` can be deleted only after HAProxy closes its idle connections (`pool-purge-delay`, a few seconds).
         let deadline = tokio::time::Instant::now() + Duration::from_secs(20);
         let desired = spec("", &server("b", b));
         while apply(&mut proxy, &desired, 3).await.change != ApplyMethod::Nothing {
@@ -193,7 +196,7 @@ fn routes_to_existing_backends_change_at_runtime() {
         let a = server("a", spawn_app("a").await);
         let first = apply(&mut proxy, &spec("{host: o.com, backend: other}", &a), 1).await;
         assert_eq!(served_by(web(), "o.com", "/").await, "other");
-        // The routes, a request's host and path, and the expected response. Backend `app` responds with "a".
+        // (routes, request host, request path, expected body). Backend `app` responds with "a".
         let changes = [
             (
                 "{host: o.com, backend: other}, {host: '*.o.com', path_prefix: /p, backend: other}",
@@ -248,7 +251,7 @@ fn routes_to_existing_backends_change_at_runtime() {
         assert!(started.unwrap().success());
         assert_eq!(served_by(web(), "o.com", "/n").await, "other");
         assert_eq!(served_by(web(), "o.com", "/").await, "a");
-        // The directories with the maps of earlier configurations do not accumulate.
+        // The map directories of earlier configurations are deleted.
         let dirs = std::fs::read_dir(home.path().join("maps")).unwrap().count();
         assert!(dirs <= 2, "{dirs} map directories remain");
     });
@@ -301,7 +304,7 @@ fn drift_is_repaired_and_reported() {
 }
 
 #[test]
-fn health_survives_reload_unless_server_moved() {
+fn reload_keeps_server_health_unless_the_address_changed() {
     sandboxed(async || {
         let (home, mut proxy) = Home::with_proxy().await;
         let address = spawn_app("up").await;
@@ -361,7 +364,7 @@ fn health_survives_reload_unless_server_moved() {
     });
 }
 
-/// The timing is meaningful only in a release build. A debug build only verifies the behaviour.
+/// The printed duration is meaningful only in a release build.
 #[test]
 fn adding_server_to_large_backend_is_fast() {
     sandboxed(async || {

@@ -66,7 +66,7 @@ const CASES: [Case; 15] = [
         server: "port: 9443, tls: {verify: false, server_name: app.example.com}",
         health_check: "type: http, interval: 250ms",
     },
-    // Clients request a hostname that the server's certificate does not cover.
+    // No `server_name`: requests must succeed, although the certificate does not cover their `Host` header.
     Case {
         server: "port: 9443, tls: {ca: app.pem}",
         health_check: "type: http, interval: 250ms",
@@ -83,8 +83,8 @@ const CASES: [Case; 15] = [
 
 /// Builds a spec with one server. Changing `maxconn` forces a reload.
 ///
-/// The frontend `origin` acts as that server (port 9000 without TLS, 9443 with TLS). Its response says whether the connection used
-/// TLS and which SNI was sent.
+/// The frontend `origin` acts as that server, on port 9000 without TLS and on port 9443 with TLS. Its response reports
+/// whether the connection used TLS, and the SNI.
 fn spec(maxconn: u64, name: &str, case: Case) -> String {
     let fields = case.server;
     let check = match case.health_check {
@@ -101,7 +101,7 @@ fn spec(maxconn: u64, name: &str, case: Case) -> String {
     )
 }
 
-/// Collects the server's state, its check results, and the response to a request through it.
+/// Waits for the server's health checks to settle. Returns its state, its check results and its response to a request.
 async fn settled_snapshot(
     socket: &RuntimeSocket,
     name: &str,
@@ -172,7 +172,7 @@ fn server_fields_behave_the_same_from_file_and_runtime_api() {
             let socket =
                 RuntimeSocket::new(home.path().join(format!("run/haproxy-{sequence}.sock")));
             let expected = settled_snapshot(&socket, &file_server, is_checked).await;
-            // Only the case whose `server_name` does not match the certificate fails.
+            // The request fails only if `server_name` does not match the certificate.
             let is_served = expected["response"].starts_with("200");
             assert_eq!(
                 is_served,

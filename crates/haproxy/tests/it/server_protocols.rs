@@ -12,7 +12,7 @@ use crate::web::{curl, serve, spawn_app};
 
 const WEB: &str = "http://127.0.0.1:8080";
 
-/// Waits until `server` (`backend/name`) has `status` in the HAProxy process `process_number`, which counts from 1.
+/// Waits until `server` (`backend/name`) has `status`. `process_number` starts at 1 and increases with each reload.
 async fn wait_for_status(home: &Home, process_number: u64, server: &str, status: &str) {
     let socket = home
         .path()
@@ -31,7 +31,7 @@ fn http2_servers_work_with_and_without_tls() {
     sandboxed(async || {
         let (home, mut proxy) = Home::with_proxy().await;
         home.write_certificate("site.pem", "site.example");
-        // The frontend `origin` acts as the servers. It accepts only HTTP/2, and echoes the version and the ALPN.
+        // All servers point at the frontend `origin`. It accepts only HTTP/2, and echoes the HTTP version and the ALPN.
         let spec = |extra_cleartext_server: &str, extra_tls_server: &str| {
             format!(
                 r#"version: 1
@@ -90,7 +90,7 @@ fn socket_path_with_quote_and_space_is_rejected() {
 }
 
 #[test]
-fn unix_socket_server_error_page_and_unchecked_backup_work() {
+fn unix_sockets_error_pages_and_backup_servers_work() {
     sandboxed(async || {
         let (home, mut proxy) = Home::with_proxy().await;
         let socket_path = home.path().join("app.sock");
@@ -166,7 +166,7 @@ const MYSQL_GREETING: &[u8] = b"\x4a\0\0\0\x0a8.0.36\0\x08\0\0\0abcdefgh\0\xff\x
 fn protocol_specific_health_checks_work() {
     sandboxed(async || {
         let (home, mut proxy) = Home::with_proxy().await;
-        // The check's `type` and other fields, the server's greeting, and its reply.
+        // (the health check's `type` and other fields, the server's greeting, the server's reply)
         let cases: [(&str, &[u8], &[u8]); 7] = [
             ("redis", b"", b"+PONG\r\n"),
             ("redis", b"", b"-NOAUTH Authentication required.\r\n"),
@@ -209,8 +209,8 @@ fn servers_receive_client_address_and_certificate() {
         home.write_certificate("site.pem", "site.example");
         home.write_certificate("ada.pem", "ada");
         home.write_certificate("eve.pem", "eve");
-        // Only `ada.pem` is a trusted client certificate. The frontend `origin` acts as the servers, and responds with
-        // the client's address and the `X-Client` header.
+        // Only `ada.pem` is a trusted client certificate. Both servers point at the frontend `origin`, which responds
+        // with the client's address and the `X-Client` header.
         let spec = |verify: &str| {
             format!(
                 r#"version: 1
@@ -241,9 +241,9 @@ backends:
         apply(&mut proxy, &spec("optional"), 1).await;
         wait_for_status(&home, 1, "app/a", "UP").await;
         wait_for_status(&home, 1, "app/b", "UP").await;
-        // This header must never reach a server: only a verified certificate sets it.
+        // The forged header must never reach a server. HAProxy sets `X-Client` only from a verified certificate.
         let forged = ["-H", "X-Client: CN=root"];
-        // Two requests reach both servers, and so test both versions of the PROXY protocol.
+        // Round robin sends one request to each server. The servers use different versions of the PROXY protocol.
         for _ in 0..2 {
             let cleartext_request = ["--interface", "127.0.0.7", WEB];
             assert_eq!(

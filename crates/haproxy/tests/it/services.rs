@@ -36,7 +36,7 @@ fn write_script(path: &Path, text: &str) {
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755)).unwrap();
 }
 
-/// Creates a service directory with a space in its name. Returns it and the configuration path.
+/// Creates a directory with a space in its name, to test quoting. Returns the directory and its `haproxy.cfg` path.
 fn create_service_dir(home: &Home) -> (PathBuf, PathBuf) {
     let dir = home.path().canonicalize().unwrap().join("the service");
     std::fs::create_dir(&dir).unwrap();
@@ -51,10 +51,10 @@ fn settings(home: &Home, config: &Path, process: ProcessMode) -> Settings {
     settings
 }
 
-/// Starts a master as a daemon. In both start scripts, `$1` is the configuration file.
+/// A shell script that starts a master as a daemon. `$1` is the configuration file.
 const START_DAEMON: &str = "exec haproxy -W -D -f \"$1\" -p master.pid -S \"$PWD/master.sock\"";
 
-/// Starts a master as systemd does (`Type=notify`): in the foreground, waiting for its readiness notification.
+/// Like [`START_DAEMON`], but emulates systemd's `Type=notify`: runs a foreground master and waits for `READY=1`.
 const START_NOTIFY: &str = "python3 - \"$1\" <<'END'\n\
     import os, socket, subprocess, sys\n\
     notify = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)\n\
@@ -69,8 +69,10 @@ const START_NOTIFY: &str = "python3 - \"$1\" <<'END'\n\
     \x20   pass\n\
     END";
 
-/// Installs a fake systemctl that starts the service with the shell script `start` and logs its arguments to `calls`.
-/// Its `reload` does nothing while the file `broken` exists. Returns false if it cannot shadow the real systemctl.
+/// Installs a fake systemctl, or returns false if the fake cannot shadow the real systemctl.
+///
+/// `systemctl start` runs the shell script `start`. `systemctl reload` does nothing while the file `dir/broken` exists.
+/// Every call is logged to the file `dir/calls`.
 fn install_fake_systemctl(dir: &Path, config: &Path, start: &str) -> bool {
     let install_dir = "/usr/local/sbin";
     let shadows_real_systemctl = std::env::var("PATH").is_ok_and(|path| {
@@ -131,7 +133,7 @@ async fn assert_systemd_manages_master(start: &str) {
     let unit = "haproxy.service".to_owned();
     let mut settings = settings(&home, &config, ProcessMode::Systemd { unit });
     settings.master_socket = Some(dir.join("master.sock"));
-    // The timeout must exceed the 2 s for which HAProxy retries a failing bind.
+    // HAProxy retries a failing bind for 2 s, so the timeout must be longer.
     settings.verify_timeout = Duration::from_secs(5);
     let mut proxy = Proxy::open(settings.clone()).await.unwrap();
     let port = spawn_app("a").await.port();
@@ -198,7 +200,7 @@ async fn assert_systemd_manages_master(start: &str) {
     })
     .await;
 
-    // A bind failure, which the master reports only in `show proc`, is detected and the file is restored.
+    // The master reports a bind failure only in `show proc`. The agent detects the failure and restores `haproxy.cfg`.
     let before = std::fs::read_to_string(&config).unwrap();
     let failing = format!(
         "{}raw: |\n  frontend other\n    bind unix@/nowhere/at/all.sock\n    default_backend app\n",
@@ -217,7 +219,7 @@ async fn assert_systemd_manages_master(start: &str) {
     })
     .await;
 
-    // A reload command that succeeds without effect is detected.
+    // The agent detects a reload command that exits successfully but reloads nothing.
     std::fs::write(dir.join("broken"), "").unwrap();
     let desired = render_spec(&proxy, &spec(port, 106, ""));
     let error = proxy.apply(&desired, revision(7)).await.unwrap_err();
@@ -249,7 +251,7 @@ fn write_init_script(dir: &Path, config: &Path) -> PathBuf {
     path
 }
 
-/// Checks a start, reloads under traffic, an agent restart and a rejected bind with the service of `settings`.
+/// Tests the service manager that `settings` selects: start, reloads under traffic, agent restart and a rejected bind.
 async fn assert_starts_and_reloads(home: &Home, settings: Settings) {
     let mut proxy = Proxy::open(settings.clone()).await.unwrap();
     let port = spawn_app("a").await.port();
@@ -265,7 +267,6 @@ async fn assert_starts_and_reloads(home: &Home, settings: Settings) {
     assert_eq!(traffic.stop().await, Vec::<String>::new());
     wait_for_old_processes(&mut proxy).await;
 
-    // A restarted agent finds the process.
     let status = proxy.observe().await;
     drop(proxy);
     let mut proxy = Proxy::open(settings).await.unwrap();
@@ -331,22 +332,22 @@ fn custom_commands_start_and_reload_without_shell() {
 
 #[test]
 #[ignore = "needs root"]
-fn foreign_haproxy_is_not_mistaken_for_the_service() {
+fn unrelated_haproxy_is_not_mistaken_for_the_service() {
     sandboxed_as_root(async || {
         let home = Home::new();
         let (dir, config) = create_service_dir(&home);
         let script = write_init_script(&dir, &config);
-        let foreign_config = dir.join("other.cfg");
+        let unrelated_config = dir.join("other.cfg");
         let text = "defaults\n timeout client 1s\n timeout connect 1s\n timeout server 1s\nfrontend f\n bind :8099\n";
-        std::fs::write(&foreign_config, text).unwrap();
+        std::fs::write(&unrelated_config, text).unwrap();
         let mut start = Command::new("haproxy");
-        start.args(["-D", "-f"]).arg(&foreign_config);
+        start.args(["-D", "-f"]).arg(&unrelated_config);
         assert!(start.status().unwrap().success());
         let settings = settings(&home, &config, ProcessMode::Sysvinit { script });
         let mut proxy = Proxy::open(settings).await.unwrap();
         let status = proxy.observe().await;
         assert_eq!((status.health, status.pid), (DataPlaneHealth::Idle, None));
-        // The foreign HAProxy keeps its port, so the service starts without that bind.
+        // The unrelated HAProxy still holds port 8099, so the service starts without that bind.
         let desired = render_spec(&proxy, &spec(UNUSED_PORT, 100, ", {port: 8099}"));
         let first = proxy.apply(&desired, revision(1)).await.unwrap();
         assert_eq!(first.change, ApplyMethod::Start);

@@ -7,7 +7,7 @@ use hafleet_model::report::ApplyMethod;
 use crate::harness::{Home, apply, sandboxed};
 use crate::web::http_get;
 
-/// Builds a spec with two backends that respond with their name and the path and query that they receive.
+/// Builds a spec with two backends. Each responds with its name, followed by the request's path and query.
 fn spec(routes: &str) -> String {
     let backend = |name: &str| {
         let return_rule = format!(
@@ -63,14 +63,14 @@ fn only_the_matching_route_strips_its_prefix() {
     });
 }
 
-/// A backend has one rule per prefix length. `/one` and `/two` are as long as `/api`, so they need no new rule.
+/// A backend has one HAProxy rewrite rule for each length of stripped prefix, and adding a rule needs a reload. `/one`
+/// and `/two` have the same length as `/api`, so they reuse its rule.
 #[test]
-fn strip_routes_of_existing_prefix_length_change_at_runtime() {
+fn strip_prefix_changes_at_runtime_if_prefix_length_is_in_use() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::with_proxy().await;
         let first = apply(&mut proxy, &spec(ROUTES), 1).await;
 
-        // Add one route that strips its prefix and one that does not.
         let extended_routes = format!(
             "{ROUTES}, {{path_prefix: /one, backend: api, strip_prefix: true}}, {{path_prefix: /two, backend: api}}"
         );
@@ -83,7 +83,6 @@ fn strip_routes_of_existing_prefix_length_change_at_runtime() {
         assert_eq!(echoed("x.com", "/one/x").await, "api /x");
         assert_eq!(echoed("x.com", "/two/x").await, "api /two/x");
 
-        // Turn on stripping for an existing route.
         let with_two_stripped = extended_routes.replace(
             "path_prefix: /two, backend: api",
             "path_prefix: /two, backend: api, strip_prefix: true",
@@ -98,7 +97,6 @@ fn strip_routes_of_existing_prefix_length_change_at_runtime() {
         let again = apply(&mut proxy, &spec(&with_two_stripped), 3).await;
         assert_eq!(again.change, ApplyMethod::Nothing, "{again:?}");
 
-        // Remove both routes again.
         let applied = apply(&mut proxy, &spec(ROUTES), 4).await;
         assert_eq!(applied.change, ApplyMethod::Runtime, "{applied:?}");
         assert_eq!(echoed("x.com", "/one/x").await, "fallback /one/x");

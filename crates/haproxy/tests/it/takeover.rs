@@ -1,4 +1,4 @@
-//! Servers that were taken out of service manually stay out of service when an agent starts and finds an existing HAProxy.
+//! When an agent takes over an existing HAProxy, manually drained or disabled servers stay out of service.
 
 use std::process::Command;
 use std::time::Duration;
@@ -33,7 +33,8 @@ fn spec(client_timeout_secs: u16) -> String {
     )
 }
 
-/// Records manually set server states and then applies the spec, as the data plane does. A new timeout forces a reload.
+/// Records manually set server states, then applies the spec, as the data plane does. Changing `client_timeout_secs`
+/// forces a reload.
 async fn reconcile(proxy: &mut Proxy, client_timeout_secs: u16, sequence: u64) -> ApplyMethod {
     proxy.sync_manual_states().await;
     let desired = render_spec(proxy, &spec(client_timeout_secs));
@@ -42,12 +43,15 @@ async fn reconcile(proxy: &mut Proxy, client_timeout_secs: u16, sequence: u64) -
 }
 
 #[test]
-fn manual_state_set_without_agent_persists_until_cleared() {
+fn server_state_set_while_agent_is_down_persists_until_cleared() {
     sandboxed(async || {
         let home = Home::new();
-        // Each reload starts a process with the next generation number, and with its own runtime socket.
-        let socket = |generation: u64| {
-            RuntimeSocket::new(home.path().join(format!("run/haproxy-{generation}.sock")))
+        // Each HAProxy process has its own runtime socket. `process_number` increases with each reload.
+        let socket = |process_number: u64| {
+            RuntimeSocket::new(
+                home.path()
+                    .join(format!("run/haproxy-{process_number}.sock")),
+            )
         };
         let mut proxy = home.open().await;
         reconcile(&mut proxy, 100, 1).await;
@@ -82,7 +86,7 @@ fn manual_state_set_without_agent_persists_until_cleared() {
     });
 }
 
-/// Writes the configuration and init script of a service that predates hafleet. Returns the agent's settings for it.
+/// Creates an HAProxy service that hafleet does not manage yet. Returns settings that make an agent adopt the service.
 fn create_existing_service(home: &Home) -> Settings {
     let dir = home.path().canonicalize().unwrap();
     let config = dir.join("service.cfg");
@@ -112,7 +116,7 @@ fn create_existing_service(home: &Home) -> Settings {
 
 #[test]
 #[ignore = "needs root"]
-fn adopted_service_keeps_servers_out_of_service() {
+fn adoption_keeps_servers_in_maintenance() {
     sandboxed_as_root(async || {
         for keeps_running in [true, false] {
             let home = Home::new();

@@ -32,7 +32,7 @@ const GRANTED: [&str; 5] = [
     "www.shop.example.com",
 ];
 
-/// Other hosts, including names that resemble granted ones. They appear in requests and in generated parts.
+/// Hosts outside that grant, including lookalikes of granted hosts. Both requests and generated parts use them.
 const FOREIGN: [&str; 12] = [
     "blog.example.com",
     "BLOG.example.com.:8080",
@@ -56,12 +56,11 @@ const PATHS: [&str; 5] = [
     "/.well-known/acme-challenge/token",
 ];
 
-/// The admin's spec, another team's part, and the servers behind them.
+/// The admin's spec, the part of team `blog`, and the test servers.
 struct Fixture {
     spec: String,
-    /// The part of the team `blog`.
     blog_part: Value,
-    /// The port of the server for the parts of the team `shop`.
+    /// The port of the test server that team `shop` uses.
     shop_port: u16,
 }
 
@@ -120,7 +119,7 @@ fn server(port: u16) -> Value {
     json!({"name": format!("s{port}"), "address": "127.0.0.1", "port": port})
 }
 
-/// Generates a rule that consists of a host, which may be foreign or missing, a path prefix and one of `actions`.
+/// Generates a rule by adding a host and a path prefix to one of `actions`. The host may be [`FOREIGN`] or missing.
 fn any_rule(actions: Vec<Value>) -> impl Strategy<Value = Value> {
     let host = prop_oneof![
         6 => select(GRANTED.to_vec()).prop_map(Some),
@@ -183,7 +182,7 @@ async fn apply(proxy: &mut Proxy, merged: &LoadedSpec, sequence: u64) -> ApplyMe
     applied.unwrap().change
 }
 
-/// Sends requests that are not for a granted host, and returns each with its complete response.
+/// Sends requests for hosts outside the grant of team `shop`. Returns `(request, raw response)` pairs.
 async fn foreign_responses() -> Vec<(String, String)> {
     let mut requests = Vec::new();
     for path in PATHS {
@@ -226,10 +225,11 @@ fn accepted_part_changes_no_response_outside_its_grant() {
     sandboxed(async || {
         let (home, mut proxy) = Home::with_proxy().await;
         let fixture = Fixture::start(&home).await;
-        // Provide the certificates that the parts may request. The thumbprint makes HAProxy answer ACME challenges.
+        // Provide the certificates that the parts may request.
         for name in ["shop.example.com", "a.shop.example.com"] {
             home.write_certificate(&format!("shop@{name}"), name);
         }
+        // With an ACME account thumbprint, HAProxy responds to ACME challenges.
         let inspector = proxy.inspector();
         inspector.certificates().set_acme_thumbprint(Some("THUMB"));
         // Record the baseline without any part of the team `shop`.
@@ -270,12 +270,11 @@ fn accepted_part_changes_no_response_outside_its_grant() {
                 );
             }
         }
-        // A `Host` header with a comma is rejected.
         for host in ["blog.example.com,shop.example.com", "blog.example.com,"] {
             let response = served_by(WEB, host, "/api/v1").await;
             assert_eq!(response, "400", "{host} evades the blog's access rule");
         }
-        // The parts did take effect on their own hosts.
+        // Confirm that the test is not vacuous: the parts changed the responses for the granted hosts.
         for response in ["shop", "302", "401", "403"] {
             assert!(own_responses.contains(response), "{own_responses:?}");
         }

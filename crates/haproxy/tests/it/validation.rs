@@ -1,4 +1,4 @@
-//! Rendered configurations are validated with `haproxy -c`, and its messages map to spec paths.
+//! Rendered configurations are validated with `haproxy -c`. Each HAProxy error is mapped to the spec field at fault.
 
 use hafleet_haproxy::{CheckError, Proxy};
 use hafleet_model::spec::{Diagnostic, load};
@@ -13,7 +13,7 @@ async fn check_errors(proxy: &Proxy, spec: &str) -> Vec<Diagnostic> {
     }
 }
 
-/// Builds a spec with one frontend and one backend. Each argument is empty or starts with a comma.
+/// Builds a spec with extra fields in its one frontend and one backend. Each argument is empty or starts with a comma.
 fn spec(frontend_fields: &str, backend_fields: &str) -> String {
     format!(
         "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 8080}}], default_backend: app{frontend_fields}}}\n\
@@ -170,7 +170,7 @@ fn error_without_line_number_maps_to_the_section_it_names() {
 fn warnings_do_not_fail_the_check() {
     sandboxed(async || {
         let (_home, proxy) = Home::with_proxy().await;
-        // HAProxy warns about the option, which is meant for frontends, and about the unresolvable host name.
+        // HAProxy warns that `option httplog` is meant for frontends, and that the server's hostname is unresolvable.
         let text = spec(
             "",
             ", raw: ['option httplog'], servers: [{name: a, address: no.such.invalid, port: 1}]",

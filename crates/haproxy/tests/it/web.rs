@@ -1,4 +1,4 @@
-//! HTTP test servers that respond with their name, and HTTP clients.
+//! HTTP clients and servers for tests. Each server responds with its own name.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -46,7 +46,6 @@ pub(crate) async fn spawn_slow_app(name: &'static str, delay: Duration) -> Socke
     address
 }
 
-/// Responds to every request on `stream` with `name`.
 pub(crate) async fn serve(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     name: &str,
@@ -121,7 +120,7 @@ pub(crate) fn curl(arguments: &[&str]) -> Response {
     parse_response(&text).unwrap_or_else(|| panic!("curl {arguments:?}: {output:?}"))
 }
 
-/// Returns the name of the server that responds to `path` on `host`, or else the non-200 status or the I/O error.
+/// Sends a GET request and returns the responding server's name. On failure, returns the HTTP status or the I/O error.
 pub(crate) async fn served_by(address: SocketAddr, host: &str, path: &str) -> String {
     match http_get(address, host, path, "").await {
         Ok(response) if response.status == 200 => response.body,
@@ -170,8 +169,8 @@ impl Traffic {
 
     /// Starts keep-alive clients, which reuse a connection until the server closes it.
     ///
-    /// A response with `Connection: close` makes the client reconnect. Any other close counts as a failure. The
-    /// server's name must be one byte long.
+    /// A response with `Connection: close` makes the client reconnect. Any other close counts as a failure. The clients
+    /// expect a one-byte body, so the test server must have a one-character name.
     pub(crate) fn start_keep_alive(address: SocketAddr, client_count: usize) -> Self {
         Self::spawn_clients(client_count, move |state: Arc<TrafficState>| async move {
             let mut failures = Vec::new();
@@ -196,7 +195,6 @@ impl Traffic {
         }
     }
 
-    /// Returns the number of requests that have succeeded so far.
     pub(crate) fn responses(&self) -> u64 {
         self.state.responses.load(Ordering::Relaxed)
     }
@@ -208,8 +206,7 @@ impl Traffic {
             .await;
     }
 
-    /// Stops the clients and returns their failures.
-    pub(crate) async fn stop(self) -> Vec<String> {
+    pub(crate) async fn stop(self) -> Failures {
         self.state.is_stopped.store(true, Ordering::Relaxed);
         self.clients.join_all().await.concat()
     }

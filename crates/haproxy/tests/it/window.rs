@@ -1,5 +1,5 @@
 //! Tests of the *handover window*: the part of a reload in which firewall rules hold (queue) or drop new SYN packets.
-//! With each firewall, over IPv4 and IPv6, every connection must succeed after a delay.
+//! A connection that starts during the window must be delayed but succeed, with each firewall and over IPv4 and IPv6.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,14 +16,14 @@ use crate::harness::{
     Home, apply, render_spec, revision, sandboxed_as_root, wait_for_old_processes,
 };
 
-/// The approximate time that the window is open: well above the time to connect, and well below the SYN retransmission
-/// timeout of 1 s.
+/// The approximate length of the window. It is much longer than a normal connect, and much shorter than the 1 s SYN
+/// retransmission timeout.
 const WINDOW_DURATION: Duration = Duration::from_millis(400);
 
-/// Only connections that start during the window take longer than this.
+/// A connect that takes at least this long counts as held by the firewall.
 const HELD_THRESHOLD: Duration = Duration::from_millis(100);
 
-/// Connections whose SYN was retransmitted take longer than this.
+/// A connect that takes at least this long counts as a SYN retransmission.
 const RETRANSMIT_THRESHOLD: Duration = Duration::from_millis(950);
 
 /// The number of connections that may be slow because the machine is busy, and not because of the window.
@@ -51,7 +51,7 @@ async fn connect_repeatedly(address: SocketAddr, is_stopped: Arc<AtomicBool>) ->
     attempts.join_all().await
 }
 
-/// Returns the connect times of IPv4 and IPv6 clients during a reload, or `None` if the kernel lacks support.
+/// Returns the connect times during a reload as `[IPv4, IPv6]`, or `None` if the kernel's nftables cannot queue SYNs.
 async fn connect_times_during_reload(
     handover: HandoverChoice,
     firewall: FirewallChoice,

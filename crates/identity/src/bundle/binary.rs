@@ -69,20 +69,21 @@ fn detect_format(bytes: &[u8]) -> Option<Format> {
     }
 }
 
-/// Returns the content of the outer sequence (X.690, sections 8.1.2 and 8.1.3). PKCS #12 may use an indefinite length.
+/// Skips the tag and length of the outer sequence, and returns the remaining bytes (X.690, sections 8.1.2 and 8.1.3).
 fn sequence_content(bytes: &[u8]) -> Option<&[u8]> {
     let [SEQUENCE_TAG, length, rest @ ..] = bytes else {
         return None;
     };
     match length {
+        // The short form, or the indefinite form (0x80) that PKCS #12 files may use.
         0..=0x80 => Some(rest),
         // In the long form, the low seven bits give the number of length bytes that follow.
         _ => rest.get(usize::from(length & 0x7f)..),
     }
 }
 
-/// Returns the PEM label of a DER key, based on the element after the three-byte version. That element is the algorithm
-/// (a sequence) in PKCS #8, an integer in PKCS #1, and the key itself in SEC1.
+/// Returns the PEM label of a DER key. The element after the three-byte version identifies the format: a sequence in
+/// PKCS #8, an integer in PKCS #1, and an octet string in SEC1.
 fn key_label(bytes: &[u8]) -> &'static str {
     match sequence_content(bytes).and_then(|content| content.get(3).copied()) {
         Some(SEQUENCE_TAG) => "PRIVATE KEY",

@@ -1,4 +1,4 @@
-//! Tests of assembling bundles from PEM, DER and PKCS #12 files.
+//! Tests of assembling a *bundle* (a certificate with its chain and private key) from PEM, DER and PKCS #12 files.
 
 use std::ops::Range;
 use std::time::{Duration, SystemTime};
@@ -60,7 +60,6 @@ fn full_chain() -> [TestCertificate; 3] {
     [leaf, intermediate, root]
 }
 
-/// Returns the error for `texts`, which must not form a valid bundle.
 fn read_error(texts: &[&str]) -> BundleError {
     Bundle::read(texts.iter().copied()).unwrap_err()
 }
@@ -130,7 +129,6 @@ fn mismatched_or_missing_parts_are_rejected_but_duplicates_are_not() {
         read_error(&[www, key, &root.certificate]),
         missing_intermediate
     );
-    // A certificate and exactly one key are required.
     assert_eq!(read_error(&[www]), BundleError::NoKey);
     assert_eq!(read_error(&[key]), BundleError::NoCertificate);
     assert_eq!(read_error(&[]), BundleError::NoCertificate);
@@ -138,12 +136,11 @@ fn mismatched_or_missing_parts_are_rejected_but_duplicates_are_not() {
         read_error(&[www, key, &other.key]),
         BundleError::MultipleKeys { count: 2 }
     );
-    // Duplicate files are accepted.
     assert!(Bundle::read([www, key, www, key, &intermediate.certificate]).is_ok());
 }
 
 #[test]
-fn ca_with_same_name_but_other_key_is_unrelated() {
+fn ca_with_issuer_name_but_different_key_is_rejected() {
     let old = generate("root", VALID, None);
     let new = generate("root", VALID, None);
     let leaf = generate("www", VALID, Some(&new));
@@ -178,7 +175,7 @@ fn truncated_encrypted_and_unexpected_sections_are_reported() {
 }
 
 #[test]
-fn expired_leaf_is_an_error_and_expired_chain_a_warning() {
+fn expired_leaf_is_an_error_but_expired_ca_is_a_warning() {
     let read = |signer: &TestCertificate, leaf: &TestCertificate| {
         Bundle::read([leaf.certificate.as_str(), &leaf.key, &signer.certificate]).unwrap()
     };
@@ -190,7 +187,6 @@ fn expired_leaf_is_an_error_and_expired_chain_a_warning() {
         warnings.len() == 1 && warnings[0].starts_with("chain certificate CN=root expired"),
         "{warnings:?}"
     );
-    // With a valid chain, the leaf's own validity period decides.
     let root = generate("root", VALID, None);
     for (days, expected) in [(NOT_YET_VALID, "not valid before"), (EXPIRED, "expired")] {
         let bundle = read(&root, &generate("www", days, Some(&root)));
@@ -204,7 +200,7 @@ fn cross_signed_ca_appears_in_the_chain_once() {
     let old = generate("old root", VALID, None);
     let root = generate("root", VALID, None);
     let leaf = generate("www", VALID, Some(&root));
-    // The same CA, cross-signed by the older root with a shorter lifetime.
+    // Issue a second certificate for `root`, signed by the old root. It expires earlier, so the bundle omits it.
     let mut cross_signed = params("root", -1..9);
     cross_signed.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let cross_signed = cross_signed
@@ -228,7 +224,7 @@ fn cross_signed_ca_appears_in_the_chain_once() {
         omitted.len() == 1 && omitted[0].contains("CN=root issued by CN=old root"),
         "{omitted:?}"
     );
-    // The stored form no longer contains the duplicate.
+    // The bundle's PEM lacks the cross-signed certificate, so reading that PEM omits nothing.
     assert!(
         Bundle::read([bundle.pem().expose()])
             .unwrap()

@@ -10,18 +10,18 @@ use super::sections::Certificate;
 pub(super) struct OrderedChain<'c> {
     pub(super) leaf: &'c Certificate,
     pub(super) chain: Vec<&'c Certificate>,
-    /// Alternative (cross-signed) certificates of CAs in the chain, and their issuers.
+    /// Certificates that are left out: alternative (cross-signed) certificates of the chain's CAs, and their issuers.
     pub(super) redundant: Vec<&'c Certificate>,
 }
 
-/// A certificate without a position in the chain yet. `links` has the names and key IDs that connect it to its issuer.
+/// A certificate that has not been placed in the chain yet. `links` has the fields that identify its issuer.
 struct Candidate<'c> {
     certificate: &'c Certificate,
     links: ChainLinks,
 }
 
-/// Builds the chain from the leaf that has `public_key`, and fails if a certificate is unrelated to it. If a CA appears
-/// twice, such as when an older CA cross-signed it, the chain uses the certificate that expires later.
+/// Builds the chain, starting from the leaf certificate that has `public_key`. Fails if any certificate is unrelated to
+/// that chain. If a CA has two certificates, for example through cross-signing, uses the one that expires later.
 pub(super) fn order<'c>(
     certificates: &'c [Certificate],
     public_key: &[u8],
@@ -49,7 +49,7 @@ pub(super) fn order<'c>(
 
     let mut chain = Vec::new();
     let mut related_cas = Vec::new();
-    // Follow the issuers upwards. Prefer the latest expiry, then the earliest in the input.
+    // Walk from the leaf towards the root. If several issuers have the latest expiry, use the first in the input.
     loop {
         let signers = (0..remaining.len()).filter(|index| {
             let signer = &remaining[*index].links;
@@ -66,7 +66,7 @@ pub(super) fn order<'c>(
         links = signer.links;
     }
 
-    // Set aside other certificates of the chain's CAs, and their issuers. Anything left after that is unrelated.
+    // Collect the alternative certificates of the chain's CAs, and their issuers. Any other certificate is unrelated.
     let mut redundant = Vec::new();
     while let Some(index) = remaining.iter().position(|other| {
         related_cas

@@ -20,7 +20,7 @@ pub struct BundleCertificate {
     /// The subject's distinguished name, such as `CN=www.example.com`.
     pub subject: String,
     pub issuer: String,
-    /// The subject alternative names, such as `www.example.com` or `192.0.2.1`. Other kinds use the parser's notation.
+    /// The subject alternative names, such as `www.example.com` or `192.0.2.1`. `x509_parser` formats unusual types.
     pub names: Vec<String>,
     pub not_before: Timestamp,
     pub not_after: Timestamp,
@@ -28,8 +28,7 @@ pub struct BundleCertificate {
     pub serial: String,
     /// The SHA-256 fingerprint in hexadecimal, which users compare with the certificate that a client received.
     pub sha256: String,
-    /// The SHA-1 fingerprint in hexadecimal, by which HAProxy reports the certificate that it serves (`show ssl cert`).
-    /// It is not used for security.
+    /// The SHA-1 fingerprint in hexadecimal, for comparison with HAProxy's `show ssl cert`. Not used for security.
     pub sha1: String,
     /// The key type and size, such as `RSA 2048` or `ECDSA 256`.
     pub key: String,
@@ -49,7 +48,6 @@ pub(super) struct ChainLinks {
 }
 
 impl ChainLinks {
-    /// Returns whether both certificates have the same subject and public key.
     pub(super) fn is_same_ca(&self, other: &Self) -> bool {
         (&self.subject, &self.public_key) == (&other.subject, &other.public_key)
     }

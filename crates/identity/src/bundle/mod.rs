@@ -1,9 +1,8 @@
 //! A *bundle* is a certificate that HAProxy serves to its clients (the *leaf*), with its chain and private key.
 //!
 //! Users supply any number of files in any order. [`Bundle::read`] sorts their contents into the order that HAProxy
-//! requires: the leaf, each issuer after the certificate that it signed, then the key and any DH parameters. It
-//! rejects mismatched parts that HAProxy or its clients would reject later. For the certificates that identify nodes
-//! and users, see [`crate::certificate`].
+//! requires: the leaf, the chain starting with the leaf's issuer, the key, and any DH parameters. It rejects a key or
+//! chain that does not match the leaf. For the certificates that identify nodes and users, see [`crate::certificate`].
 
 mod binary;
 mod chain;
@@ -90,7 +89,7 @@ impl Bundle {
     /// Assembles a bundle from PEM texts in any order. Use [`Self::check_validity`] to check the validity period.
     ///
     /// # Errors
-    /// Fails if a part is missing, malformed, ambiguous or unrelated to the others.
+    /// Fails if the leaf or key is missing or ambiguous, a PEM section is malformed, or the sections do not match.
     pub fn read<'t>(texts: impl IntoIterator<Item = &'t str>) -> Result<Self, BundleError> {
         let sections = sections::read(texts.into_iter())?;
         if sections.certificates.is_empty() {
@@ -127,8 +126,8 @@ impl Bundle {
         })
     }
 
-    /// Checks that the leaf is valid at `now`. An expired chain certificate only appears in [`Self::warnings`], because
-    /// clients may have a newer certificate of the same CA.
+    /// Checks that the leaf is valid at `now`. An expired CA certificate in the chain is not an error, because clients
+    /// may have a newer certificate for that CA. [`Self::warnings`] reports it.
     ///
     /// # Errors
     /// Fails if the leaf has expired or is not valid yet.

@@ -8,8 +8,8 @@ use super::{Bundle, BundleError};
 const NAME: &str = "pending.invalid";
 
 impl Bundle {
-    /// Generates a self-signed certificate with which HAProxy can start before it has a real one. Its name matches no
-    /// client's SNI, so it never shadows a real certificate.
+    /// Generates a self-signed certificate, so that HAProxy can start before a real certificate is available. The
+    /// placeholder's name matches no client's SNI, so it never shadows a real certificate.
     ///
     /// # Errors
     /// Fails if key generation or signing fails.

@@ -32,8 +32,8 @@ struct Section {
 }
 
 impl Section {
-    /// Encodes the section with `label` and 64 characters per line (RFC 7468, section 2). OpenSSL rejects much longer
-    /// lines, and an empty line would terminate a payload on HAProxy's runtime socket.
+    /// Encodes the section with 64 characters per line (RFC 7468, section 2), because OpenSSL rejects very long lines.
+    /// The output has no empty line, which would terminate a payload in HAProxy's Runtime API.
     fn to_pem(&self, label: &str) -> String {
         let body: Vec<_> = self.lines.concat().chars().collect();
         let mut pem = format!("-----BEGIN {label}-----\n");

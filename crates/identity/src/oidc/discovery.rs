@@ -9,7 +9,7 @@ use super::{KeySet, excerpt};
 use crate::https::{HttpsClient, HttpsError};
 use crate::{ExternalTlsError, ExternalTrust};
 
-/// The fields of the discovery document that hafleet uses. Issuers for CI jobs have no OAuth endpoints.
+/// The fields of the discovery document that hafleet uses. The endpoints are optional, because CI providers have none.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct ProviderMetadata {
     pub issuer: String,
@@ -36,7 +36,7 @@ impl FetchError {
     }
 }
 
-/// Trusts the CAs in a provider's `ca` file, or else the system's CAs.
+/// Returns the CAs to trust for HTTPS to a provider: `ca_pem` if the spec provides it, and otherwise the system's CAs.
 ///
 /// # Errors
 /// Fails if no CA is found.
@@ -67,7 +67,6 @@ pub async fn discover(client: &HttpsClient, issuer: &str) -> Result<ProviderMeta
     Ok(metadata)
 }
 
-/// Fetches the signing keys that the metadata of `issuer` refers to.
 pub(super) async fn fetch_keys(client: &HttpsClient, issuer: &str) -> Result<KeySet, FetchError> {
     let url = discover(client, issuer).await?.jwks_uri;
     KeySet::parse(&get(client, &url).await?).map_err(|error| FetchError::bad_response(&url, error))

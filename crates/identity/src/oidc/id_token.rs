@@ -1,7 +1,7 @@
 //! Verification of ID tokens (OpenID Connect Core 1.0, section 3.1.3.7).
 //!
-//! `jsonwebtoken` parses the token and verifies its signature. The claims are checked here, because that crate reads
-//! the clock itself and does not report the values that it rejects.
+//! `jsonwebtoken` parses the token and verifies its signature. This module checks the claims itself, because
+//! `jsonwebtoken` always uses the system clock, and its errors do not include the rejected values.
 
 use hafleet_model::spec::{Claims, SignInProvider};
 use jiff::{SignedDuration, Timestamp};
@@ -14,11 +14,11 @@ use super::{KeySet, excerpt, nonce};
 pub const MAX_TOKEN_BYTES: usize = 32 * 1024;
 /// The tolerated difference between the provider's clock and this node's.
 const LEEWAY: SignedDuration = SignedDuration::from_secs(60);
-/// The maximum age of a user's token. Nodes share no list of used tokens, so this bounds their reuse. A CI job may get
-/// its token long before it signs in, so that token is limited only by its expiry (`exp`).
+/// The maximum age of a user's token. Nodes do not track used tokens, so this limit bounds the replay window. It does
+/// not apply to CI jobs, which may get their token long before they sign in.
 const MAX_USER_TOKEN_AGE: SignedDuration = SignedDuration::from_mins(5);
 
-/// The reason that a token was not verified. No message contains the token.
+/// The reason for rejecting a token. No message contains the token.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum IdTokenError {
     #[error(
@@ -71,10 +71,10 @@ pub struct IdToken<'a> {
 }
 
 impl<'a> IdToken<'a> {
-    /// Makes the checks that need no key, so that garbage and other issuers' tokens never cause a key fetch.
+    /// Parses a token and performs the checks that need no key. A token that fails them never triggers a key fetch.
     ///
     /// # Errors
-    /// Fails if `text` is not a JWT of the provider's issuer with an asymmetric signature algorithm.
+    /// Fails if `text` is not a JWT, has the wrong issuer, or uses a symmetric signature algorithm.
     pub fn parse(text: &'a str, provider: &'a SignInProvider) -> Result<Self, IdTokenError> {
         if text.len() > MAX_TOKEN_BYTES {
             return Err(IdTokenError::TooLarge(text.len()));
@@ -82,7 +82,7 @@ impl<'a> IdToken<'a> {
         let unverified = jsonwebtoken::dangerous::insecure_decode::<Value>(text);
         let unverified = unverified.map_err(|_| IdTokenError::Malformed)?;
         let header = unverified.header;
-        // No header extension is supported, so any critical one invalidates the token (RFC 7515, section 4.1.11).
+        // `crit` lists header extensions that a verifier must support (RFC 7515, section 4.1.11). hafleet has none.
         if header.crit.is_some() {
             return Err(IdTokenError::Malformed);
         }
@@ -103,11 +103,11 @@ impl<'a> IdToken<'a> {
         })
     }
 
-    /// Verifies the signature and the claims, and returns the claims with the time of issue. `csr` is the certificate
-    /// signing request that accompanies the token.
+    /// Verifies the signature and the claims. Returns the claims and the token's issue time (`iat`). `csr` is the
+    /// certificate signing request that accompanies the token.
     ///
     /// # Errors
-    /// Fails if no key in `keys` signed the token, or the token is for another audience, time or key.
+    /// Fails if no key in `keys` signed the token, or the token has the wrong audience, validity period or nonce.
     pub fn verify(
         &self,
         keys: &KeySet,
@@ -151,8 +151,8 @@ impl<'a> IdToken<'a> {
         {
             return Err(IdTokenError::WrongClient(excerpt(&client)));
         }
-        // `hafleet login` requests the digest of its CSR as the nonce, so a stolen token cannot certify another key.
-        // The nonce may be absent only if the provider has the device flow enabled.
+        // `hafleet login` uses the digest of its CSR as the nonce. A stolen token therefore cannot obtain a certificate
+        // for another key. The nonce may be absent only if the spec enables the OAuth device flow for this provider.
         match claims.text("nonce") {
             Some(found) if found != nonce(csr) => Err(IdTokenError::WrongNonce),
             None if !self.provider.device => Err(IdTokenError::NoNonce),
@@ -192,7 +192,7 @@ fn required_text(claims: &Claims, name: &'static str) -> Result<String, IdTokenE
     claims.text(name).ok_or(IdTokenError::MissingClaim(name))
 }
 
-/// Parses a claim in seconds since the epoch. It may have a fraction, which is dropped.
+/// Parses a claim that holds a Unix time. Fractions of a second are dropped.
 fn required_time(claims: &Claims, name: &'static str) -> Result<Timestamp, IdTokenError> {
     let seconds = claims.get(name).and_then(Value::as_f64);
     let time = seconds.and_then(|seconds| Timestamp::from_second(seconds as i64).ok());

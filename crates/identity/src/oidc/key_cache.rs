@@ -1,6 +1,6 @@
 //! Fetches and caches the public keys with which OpenID Connect providers sign ID tokens.
 //!
-//! Anyone who can reach the join port can send tokens, so each provider's keys are fetched at most once per minute.
+//! Unauthenticated clients can trigger a fetch, so each provider's keys are fetched at most once per minute.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,17 +17,17 @@ use crate::https::HttpsClient;
 const MIN_FETCH_INTERVAL: Duration = Duration::from_secs(60);
 /// The age at which keys are fetched again, so that a withdrawn key stops working.
 const REFRESH_AGE: Duration = Duration::from_mins(10);
-/// The age until which keys stay in use while fetching fails.
+/// The maximum age of keys that are still used when a refresh fails.
 const MAX_AGE: Duration = Duration::from_hours(24);
-/// The total timeout for fetching the provider's metadata and then its keys. It leaves time to respond before the join
-/// port closes the connection.
+/// The total timeout for fetching the provider's metadata and keys. The agent closes a sign-in connection after 30 s,
+/// and must respond before then.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The location of a provider's keys. Providers with the same source share their keys.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct KeySource {
     pub issuer: String,
-    /// The CAs for HTTPS to the issuer, or `None` for the system's.
+    /// The CAs that verify the issuer's HTTPS certificate. `None` selects the system's CAs.
     pub ca_pem: Option<Arc<str>>,
 }
 
@@ -40,13 +40,13 @@ impl KeySource {
     }
 }
 
-/// The keys of each source, in memory only.
+/// An in-memory cache of the keys from each [`KeySource`].
 #[derive(Debug, Default)]
 pub struct KeyCache(Mutex<HashMap<KeySource, Arc<CachedKeys>>>);
 
 impl KeyCache {
-    /// Calls `verify` with the keys from `source`. Fetches the keys if they are missing or old, or if none of them
-    /// verifies the token's signature.
+    /// Calls `verify` with the keys from `source`. Fetches the keys if they are missing or stale, or if `verify`
+    /// reports an unknown key or a bad signature.
     ///
     /// # Errors
     /// Returns the error of `verify`, or reports that the keys of `provider` are unavailable.
@@ -60,7 +60,6 @@ impl KeyCache {
         cached.verify(provider, source.fetch(), verify).await
     }
 
-    /// Drops the keys of sources that are not `in_use`.
     pub fn retain(&self, in_use: &[KeySource]) {
         self.0.lock().retain(|source, _| in_use.contains(source));
     }
@@ -69,9 +68,9 @@ impl KeyCache {
 /// The cache entry of one [`KeySource`].
 #[derive(Debug, Default)]
 pub(super) struct CachedKeys {
-    /// The last keys, and when they were fetched.
+    /// The keys from the last successful fetch, and the time of that fetch.
     keys: Mutex<Option<(Arc<KeySet>, Instant)>>,
-    /// Locked during a fetch. A token that the cached keys can verify does not wait for this lock.
+    /// Locked during a fetch. A caller that can verify its token with fresh cached keys does not take this lock.
     last_fetch: Arc<tokio::sync::Mutex<Option<FetchAttempt>>>,
 }
 
@@ -98,7 +97,7 @@ impl CachedKeys {
             return result;
         }
 
-        // If the fetch fails, fall back to older keys. Report the failure only if the token's key is not among them.
+        // If the fetch fails, use the stale keys. Report the fetch error only if they do not include the token's key.
         let fetched = Arc::clone(&self).refresh(fetch).await;
         let keys = self.keys_newer_than(MAX_AGE);
         let result = keys.map_or(Err(IdTokenError::UnknownKey), |keys| verify(&keys));
@@ -116,7 +115,7 @@ impl CachedKeys {
         (fetched_at.elapsed() < age).then_some(keys)
     }
 
-    /// Runs `fetch` unless the last attempt was recent, and returns the result of the latest attempt.
+    /// Runs `fetch`. Within [`MIN_FETCH_INTERVAL`] of the previous attempt, returns that attempt's result instead.
     async fn refresh(
         self: Arc<Self>,
         fetch: impl Future<Output = Result<KeySet, String>> + Send + 'static,

@@ -35,7 +35,7 @@ impl KeySet {
         }
     }
 
-    /// Returns the keys that can have signed a token with `header`. Key IDs are optional on both sides.
+    /// Returns the keys that may have signed a token with `header`. Key IDs are compared only if both are present.
     pub(super) fn candidates(&self, header: &Header) -> impl Iterator<Item = &DecodingKey> {
         let matching = self.0.iter().filter(|(id, key)| {
             let id_matches = id.is_none() || header.kid.is_none() || *id == header.kid;

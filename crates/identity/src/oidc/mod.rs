@@ -12,7 +12,6 @@ pub use id_token::{IdToken, IdTokenError, MAX_TOKEN_BYTES};
 pub use key_cache::{KeyCache, KeySource};
 pub use key_set::{KeySet, KeySetError};
 
-/// The number of characters of outside text that a message repeats.
 const MAX_EXCERPT_CHARS: usize = 200;
 
 /// Returns the `nonce` that binds an ID token to the key in the certificate signing request `csr`.
@@ -20,7 +19,7 @@ pub fn nonce(csr: &[u8]) -> String {
     Digest::of(csr).to_string()
 }
 
-/// Truncates, quotes and escapes outside text for a message.
+/// Truncates, quotes and escapes untrusted text for use in an error message.
 pub fn excerpt(text: &str) -> String {
     let start: String = text.chars().take(MAX_EXCERPT_CHARS).collect();
     format!("{start:?}")

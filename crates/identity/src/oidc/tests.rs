@@ -56,7 +56,7 @@ impl Signer {
     }
 }
 
-/// Returns valid claims with `changes`, in which `null` removes a claim.
+/// Returns valid claims, overridden by `changes`. A `null` in `changes` removes that claim.
 fn claims(changes: &Value) -> Value {
     let mut claims = json!({
         "iss": ISSUER, "aud": "hafleet", "sub": "ada", "iat": NOW, "exp": NOW + 600, "nonce": nonce(CSR),
@@ -140,7 +140,7 @@ fn clock_skew_and_claim_variants_are_accepted() {
 }
 
 #[test]
-fn only_device_flow_and_ci_tokens_may_be_unbound() {
+fn only_device_flow_and_ci_tokens_may_omit_the_nonce() {
     let signer = Signer::new("a");
     let keys = key_set(&[signer.jwk()]);
     let device = SignInProvider {
@@ -154,7 +154,7 @@ fn only_device_flow_and_ci_tokens_may_be_unbound() {
         Err(IdTokenError::WrongNonce)
     );
 
-    // A CI job's token also has no age limit other than its expiry.
+    // A CI job's token needs no nonce, and is exempt from the 5-minute age limit.
     let ci_provider = provider("audience");
     assert_eq!(
         check(json!({"nonce": null, "iat": NOW - 3000}), &ci_provider),
@@ -175,7 +175,7 @@ fn forged_signatures_are_rejected() {
     let public_key = EncodingKey::from_secret(signer.jwk().to_string().as_bytes()).unwrap();
     let hmac = jsonwebtoken::encode(&Header::new(Algorithm::HS256), &claims, &public_key);
 
-    // A genuine header and signature, but of another payload.
+    // A genuine header and signature, taken from a token with a different payload.
     let other_token = signer.sign(&json!({"sub": "bob"}));
     let parts: Vec<_> = other_token.split('.').collect();
     let (header, signature) = (parts[0], parts[2]);
@@ -221,7 +221,7 @@ fn forged_signatures_are_rejected() {
 }
 
 #[test]
-fn key_set_skips_unusable_keys_and_needs_no_key_ids() {
+fn key_set_skips_unusable_keys_and_accepts_keys_without_id() {
     let (signer, encrypter) = (Signer::new(""), Signer::new("b"));
     let mut encryption_key = encrypter.jwk();
     encryption_key["use"] = json!("enc");
@@ -252,7 +252,7 @@ struct CacheFixture {
 }
 
 impl CacheFixture {
-    /// Verifies a token of `signer` while the provider publishes the key `published`, or is down.
+    /// Verifies a token from `signer`. `published` is the key that the provider serves, or `None` if it is down.
     async fn verify(
         &self,
         signer: &Signer,
@@ -323,7 +323,7 @@ async fn withdrawn_key_stops_working_after_ten_minutes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn keys_outlast_an_outage_of_a_day() {
+async fn cached_keys_are_used_for_24_hours_during_an_outage() {
     let (fixture, signer) = (CacheFixture::default(), Signer::new("a"));
     fixture.verify(&signer, Some(&signer)).await.unwrap();
     advance(Duration::from_hours(23)).await;
@@ -340,7 +340,7 @@ async fn keys_outlast_an_outage_of_a_day() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn disconnecting_caller_neither_aborts_nor_repeats_a_fetch() {
+async fn fetch_completes_and_is_cached_after_the_caller_disconnects() {
     let (fixture, signer) = (CacheFixture::default(), Signer::new("a"));
     let abandoned = timeout(
         Duration::from_millis(10),

@@ -1,4 +1,4 @@
-//! Certificate holders, whose certificates can be revoked together by name.
+//! Certificate *holders*. A certificate revocation list (CRL) can name a holder to revoke all of its certificates.
 
 use std::fmt;
 
@@ -6,13 +6,12 @@ use hafleet_model::NodeId;
 
 use crate::principal::{Principal, UserName};
 
-/// The owner of a certificate, independent of the role and addresses in it.
+/// The node, CA or user to which a certificate was issued. The certificate's role and IP addresses are irrelevant.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Holder {
     Node(NodeId),
-    /// A node's per-node [`crate::IntermediateCa`]. Revoking it also revokes every node that it certified.
+    /// The [`crate::IntermediateCa`] of one node. Revoking this CA also revokes every node that the CA certified.
     IntermediateCa(NodeId),
-    /// A user, in any role.
     User(UserName),
 }
 
@@ -25,8 +24,8 @@ impl From<&Principal> for Holder {
     }
 }
 
-/// Formats as `node lb3`, `the issuer of lb3` or `person eve`. The JSON output of `hafleet pki revoke` contains these
-/// forms, so they keep the released words `issuer` (intermediate CA) and `person` (user).
+/// Formats as `node lb3`, `the issuer of lb3` or `person eve`. `issuer` means intermediate CA, and `person` means user.
+/// These old terms remain for compatibility, because they appear in the JSON output of `hafleet pki revoke`.
 impl fmt::Display for Holder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

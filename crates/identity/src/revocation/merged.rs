@@ -1,10 +1,10 @@
-//! The union of all installed certificate revocation lists (CRLs). A CRL revokes certificates by serial number, or by
-//! *holder*, such as a node or user. A holder's *cutoff* time revokes the certificates that it obtained earlier, and
-//! their renewals.
+//! The union of all installed certificate revocation lists (CRLs). A CRL entry names either a serial number or a
+//! certificate *holder*, such as a node or user. A holder's entry has a *cutoff* time. It revokes the holder's
+//! certificates from before that time, and their renewals.
 //!
-//! Revocations accumulate: an entry stays in force even if its CA's later CRLs omit it. Access therefore cannot be
-//! restored accidentally by two admins who revoke concurrently, by an outdated copy of the CA directory, or by an older
-//! CLI that does not support holders.
+//! An entry stays in force even if a later CRL from the same CA omits it, because the omission may be accidental. For
+//! example, two admins may revoke concurrently, an admin's copy of the CA directory may be outdated, or an older CLI
+//! may not support holders.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,8 +28,8 @@ pub struct Revocations {
 }
 
 impl Revocations {
-    /// Returns whether a certificate is revoked, by its serial number or by its holder's cutoff. The issuer need not be
-    /// compared, because serial numbers are long and random, and therefore unique across the fleet's CAs.
+    /// Returns whether a certificate is revoked by its serial number or by its holder's cutoff. The issuer is not
+    /// compared, because the long, random serial numbers are unique across all of the fleet's CAs.
     pub fn is_revoked(&self, certificate: &RevocationKey) -> bool {
         let holder = certificate.holder.as_ref();
         let cutoff = holder.and_then(|holder| self.revoked_before(holder));
@@ -37,7 +37,7 @@ impl Revocations {
             || cutoff.is_some_and(|cutoff| certificate.held_since < cutoff)
     }
 
-    /// Returns the cutoff of `holder`, from a CRL or from the node's removal, whichever is later.
+    /// Returns the cutoff of `holder`. If a node is both revoked by a CRL and removed, returns the later cutoff.
     pub fn revoked_before(&self, holder: &Holder) -> Option<Timestamp> {
         let removed_at = match holder {
             Holder::Node(node) => self.removed_nodes.get(node),
@@ -61,7 +61,7 @@ impl Revocations {
             .max()
     }
 
-    /// Returns the CRLs as concatenated PEM, the format of an identity's CRL file.
+    /// Returns the CRLs as concatenated PEM, which is the format of `revocations.pem`.
     pub fn to_pem(&self) -> String {
         self.lists().map(|list| list.to_pem()).collect()
     }
@@ -87,7 +87,7 @@ impl Revocations {
             .collect()
     }
 
-    /// Returns one digest per CA, which is equal on two nodes if they have the same CRLs from that CA.
+    /// Returns a digest of each CA's CRLs, so that two nodes can check whether they have the same CRLs.
     pub fn digests(&self) -> BTreeMap<String, Digest> {
         let digest = |lists: &Vec<Arc<RevocationList>>| {
             let concatenated: String = lists.iter().map(|list| list.digest().to_string()).collect();
@@ -99,7 +99,7 @@ impl Revocations {
             .collect()
     }
 
-    /// Returns a copy that includes `list`, or `None` if an installed CRL supersedes it.
+    /// Returns a copy that includes `list`. Returns `None` if an installed CRL supersedes `list`.
     pub fn with_list(&self, list: RevocationList) -> Option<Self> {
         let installed = self.lists_from(list.signer().as_str());
         let supersedes = |newer: &RevocationList, older: &RevocationList| {

@@ -1,7 +1,9 @@
-//! Tests of revocation and of merging CRLs. Revoking a *holder* (a node, user or CA) sets a *cutoff* time, and revokes
-//! the certificates that it obtained earlier. `held_since` is the start of the first in a series of renewals. `shop` is
-//! the fleet's root CA, `ada` is an admin user, and `local` is the node that installs the CRLs. The first
-//! argument of `revoke` has the previous CRLs to extend.
+//! Tests of revocation, and of merging certificate revocation lists (CRLs).
+//!
+//! Revoking a certificate *holder* (a node, user or CA) sets a *cutoff* time. The holder's certificates are revoked if
+//! their `held_since` is before the cutoff. `held_since` is the start of validity, which a renewal can inherit.
+//!
+//! `shop` is the fleet's root CA, `ada` is an admin user, and `local` is the node that installs the CRLs.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -30,14 +32,13 @@ fn revoke_holder(holder: Holder) -> RevokeRequest {
     }
 }
 
-/// Issues a certificate as if at `now`, and returns its parsed fields.
 fn issue_details(shop: &RootCa, request: &IssueRequest, now: SystemTime) -> CertificateDetails {
     let issued = shop.issue_at(request, now).unwrap();
     certificate::parse_pem(&issued.certificate_pem).unwrap()
 }
 
 #[test]
-fn holder_revocation_applies_only_before_the_cutoff() {
+fn holder_revocation_covers_only_certificates_from_before_the_cutoff() {
     let shop = root_ca("shop");
     let now = SystemTime::now();
     let crl = shop
@@ -57,7 +58,7 @@ fn holder_revocation_applies_only_before_the_cutoff() {
         );
     }
 
-    // Validity starts 5 minutes before issue, so certificates issued up to 5 minutes after the cutoff are revoked too.
+    // Certificates are backdated by 5 minutes, so those issued up to 5 minutes after the cutoff are revoked too.
     assert!(is_revoked(&issue_details(
         &shop,
         &request,
@@ -69,7 +70,7 @@ fn holder_revocation_applies_only_before_the_cutoff() {
         now + 6 * MINUTE
     )));
 
-    // A CA that knows the cutoff starts the validity period there, so its new certificate is valid immediately.
+    // If the CA knows the cutoff, the new certificate's validity starts at the cutoff, so it is not revoked.
     let cutoff = revocations.revoked_before(&lb3_holder());
     assert!(cutoff.is_some());
     let reissued = IssueRequest {
@@ -131,7 +132,7 @@ fn per_node_ca_is_revoked_by_node_id() {
     local.add_crl(crl.as_bytes()).unwrap();
     let revocations = local.revocations();
 
-    // A CA of lb3 is revoked, unless it was issued with knowledge of the cutoff.
+    // A new CA for lb3 is backdated to before the cutoff and is thus revoked, unless the root CA is given the cutoff.
     assert!(revocations.is_revoked(&issue_ca(&lb3_id, None)));
     assert!(!revocations.is_revoked(&issue_ca(&lb3_id, revocations.revoked_before(&holder))));
 
@@ -185,7 +186,7 @@ fn crls_accumulate_in_any_order() {
 }
 
 #[test]
-fn cutoff_beyond_the_tolerated_clock_skew_prevents_issuing() {
+fn issuing_fails_if_the_cutoff_is_over_five_minutes_in_the_future() {
     let shop = root_ca("shop");
     let now = SystemTime::now();
     let cutoff_in = |offset: Duration| IssueRequest {
@@ -264,8 +265,8 @@ fn renewed_pem(shop: &RootCa, principal: Principal) -> String {
     renewed
 }
 
-/// An arc is one number of a dotted OID, and Go's `crypto/x509` rejects certificates with an arc above 31 bits. Renewed
-/// user certificates are exempt: see `renewed_user_certificate_keeps_the_released_oid`.
+/// Go's `crypto/x509` rejects a certificate if an *arc* (one component of an OID) exceeds 31 bits. Renewed user
+/// certificates are exempt: see `renewed_user_certificate_keeps_the_legacy_oid`.
 #[test]
 fn certificate_oid_arcs_fit_in_31_bits() {
     let shop = root_ca("shop");
@@ -291,13 +292,13 @@ fn certificate_oid_arcs_fit_in_31_bits() {
     }
 }
 
-/// Agents of 0.3.0 read `held_since` only under this OID. Without it, a renewal could undo a user's revocation there.
+/// hafleet 0.3.0 reads `held_since` only under this OID. Without the OID, it could accept a revoked user's renewal.
 #[test]
-fn renewed_user_certificate_keeps_the_released_oid() {
-    let released_oid_der = vec![
+fn renewed_user_certificate_keeps_the_legacy_oid() {
+    let legacy_oid_der = vec![
         0x69, 0x82, 0xb6, 0xdb, 0xdb, 0xe9, 0xb9, 0x8c, 0xfa, 0xae, 0xe7, 0x83, 0xd4, 0x85, 0xba,
         0xb5, 0x96, 0x84, 0xa5, 0x47, 0x02,
     ];
     let renewed = renewed_pem(&root_ca("shop"), ada());
-    assert!(extension_oids(&renewed).contains(&released_oid_der));
+    assert!(extension_oids(&renewed).contains(&legacy_oid_der));
 }

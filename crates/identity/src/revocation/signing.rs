@@ -16,7 +16,7 @@ use crate::root_ca::{CaError, ROOT_CA_VALIDITY, since_epoch};
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RevokeRequest {
     pub serials: Vec<Serial>,
-    /// Nodes, users or CAs to revoke. Each gets a *cutoff* time, which revokes the certificates obtained before it.
+    /// Nodes, users or CAs to revoke. The signing time becomes their *cutoff*: their earlier certificates are revoked.
     pub holders: Vec<Holder>,
 }
 

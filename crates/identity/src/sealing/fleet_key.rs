@@ -1,5 +1,5 @@
-//! The symmetric key that a fleet's nodes share. To transfer or store it, a node *seals* it: it encrypts the key with
-//! the recipient node's public key, using Hybrid Public Key Encryption (HPKE, RFC 9180).
+//! The *fleet key*: the symmetric key that a fleet's nodes share. For transfer or storage, the fleet key is *sealed*,
+//! that is, encrypted to one node's public key with Hybrid Public Key Encryption (HPKE, RFC 9180).
 
 use std::fmt;
 use std::str::FromStr;
@@ -114,7 +114,7 @@ impl FleetKey {
         let failed = |_| SealingError::Failed("cannot encrypt the data");
         let mut nonce = [0; NONCE_LEN];
         rand::fill(&mut nonce).map_err(failed)?;
-        // Reserve room for the tag, so that the ciphertext overwrites the plaintext without a reallocation.
+        // Reserve room for the authentication tag, so that appending it needs no reallocation.
         let mut bytes = Vec::with_capacity(plaintext.len() + AES_256_GCM.tag_len());
         bytes.extend_from_slice(plaintext);
         let unique_nonce = Nonce::assume_unique_for_key(nonce);
@@ -144,7 +144,7 @@ impl FleetKey {
         Ok(bytes)
     }
 
-    /// Returns the AES-GCM cipher. "Less safe" is the library's term for a key whose caller supplies the nonces.
+    /// Returns the AES-GCM cipher. The library calls it "less safe" only because the caller must supply unique nonces.
     fn cipher(&self) -> Result<LessSafeKey, SealingError> {
         let key = UnboundKey::new(&AES_256_GCM, self.0.as_slice());
         let key = key.map_err(|_| SealingError::Failed("cannot initialise the cipher"))?;
