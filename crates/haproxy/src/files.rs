@@ -1,6 +1,7 @@
 //! The on-disk files of an HAProxy instance: the current and previous configuration, and the *applied state*, which is
-//! the agent's record of what HAProxy runs. All are replaced atomically. A *service* is an HAProxy that a service
-//! manager, such as systemd, starts instead of the agent.
+//! the agent's record of what HAProxy runs. Each file is replaced atomically.
+//!
+//! A *service* is an HAProxy that is started by a service manager, such as systemd, and not by the agent.
 
 use std::fs::{self, File};
 use std::io;
@@ -14,12 +15,12 @@ use serde::{Deserialize, Serialize};
 
 /// The maximum length of a runtime socket path, in bytes.
 ///
-/// A UNIX address holds 107 bytes and a NUL. HAProxy first binds to the path with a `.PID.tmp` suffix, and then renames
-/// the socket. This limit allows for 7-digit PIDs, whereas HAProxy's own limit of 97 assumes 5 digits.
+/// A UNIX socket address holds 107 bytes and a NUL. HAProxy first binds to the path with a `.PID.tmp` suffix, and then
+/// renames the socket. This limit leaves room for a 7-digit PID. HAProxy's own limit, 97, assumes a 5-digit PID.
 pub(crate) const MAX_SOCKET_PATH: usize = 107 - ".4194304.tmp".len();
 
-/// The digits reserved in a socket path for the *generation*. In this module, that is the sequence number of an HAProxy
-/// process on this node, not of an agent run.
+/// The number of digits that a socket path reserves for the *generation*. In this module, a generation is the sequence
+/// number of an HAProxy process on this node. It is unrelated to the generation of an agent.
 const GENERATION_DIGITS: usize = 8;
 
 /// The name prefixes of temporary files and directories: `candidate-` for configurations being validated, `dry-run-`
@@ -61,14 +62,13 @@ pub(crate) struct Files {
     dir: PathBuf,
     runtime_dir: PathBuf,
     config: PathBuf,
-    /// Whether the configuration file belongs to a service, so that other programs may read it.
+    /// Whether the configuration file belongs to a service. Other programs may read such a file.
     is_service_config: bool,
     /// The blocklist map as last written, or `None` if this agent has not written it yet.
     pub(crate) blocklist: Mutex<Option<String>>,
     _lock: File,
 }
 
-/// Rejects a directory in which runtime socket paths would be too long.
 pub(crate) fn check_runtime_dir(path: &Path) -> Result<(), FileError> {
     let longest_name_len = "/haproxy-.sock".len() + GENERATION_DIGITS;
     let length = path.as_os_str().len() + longest_name_len;
@@ -88,15 +88,14 @@ pub fn is_in_use(dir: &Path) -> bool {
 }
 
 impl Files {
-    /// Creates and locks the directories, resolving symbolic links in their paths.
+    /// Like [`Self::acquire`], but always resolves symbolic links.
     pub(crate) fn open(dir: &Path, runtime_dir: &Path) -> Result<Self, FileError> {
         let keep_symlinks = false;
         Self::acquire(dir, runtime_dir, keep_symlinks)
     }
 
-    /// Creates and locks the directories. With `keep_symlinks`, the paths are not canonicalized, because a
-    /// containerized HAProxy sees the directories under their configured names and not under the link targets on the
-    /// host.
+    /// Creates both directories and locks `dir`. `keep_symlinks` leaves symbolic links in the paths unresolved. A
+    /// containerized HAProxy needs this, because it sees only the configured paths and not the host's link targets.
     pub(crate) fn acquire(
         dir: &Path,
         runtime_dir: &Path,
@@ -131,8 +130,7 @@ impl Files {
         Ok(files)
     }
 
-    /// Uses a service's configuration file, `path`, instead of the file in the agent's directory. `None` changes
-    /// nothing.
+    /// Uses the service configuration file at `path`, if given, instead of the file in the agent's directory.
     #[must_use]
     pub(crate) fn with_config(self, path: Option<&Path>) -> Self {
         Self {
@@ -155,7 +153,7 @@ impl Files {
         self.dir.join("applied.json")
     }
 
-    /// Returns the path of a marker that lists the firewalls that may still have a reload's SYN-dropping rules.
+    /// Returns the path of a marker file. It names each firewall that may still contain rules from a reload.
     pub(crate) fn firewall_marker(&self) -> PathBuf {
         self.dir.join("drop-syn")
     }
@@ -217,8 +215,7 @@ impl Files {
         unsynced_files.write(path, text)
     }
 
-    /// Overwrites the configuration and, unlike [`Self::replace_config`], leaves the backup as it is. This is for
-    /// content that is in place only briefly.
+    /// Overwrites the configuration without updating the backup. Use it for text that will soon be replaced again.
     pub(crate) fn overwrite_config(&self, text: &str) -> Result<(), FileError> {
         self.write_config_bytes(text.as_bytes())
     }
@@ -233,8 +230,8 @@ impl Files {
         result.map_err(FileError::io("writing", &path))
     }
 
-    /// Restores the backup made by [`Self::replace_config`]. No backup means that there was no configuration before, so
-    /// the file is then removed.
+    /// Restores the backup made by [`Self::replace_config`]. If there is no backup, no configuration existed before,
+    /// so this removes the configuration file.
     pub(crate) fn restore_config(&self) -> Result<(), FileError> {
         // Copy the exact bytes: the file may not be hafleet's, and may use any encoding.
         let previous = self.backup_path();
@@ -369,7 +366,6 @@ pub(crate) fn make_dir(path: &Path) -> Result<(), FileError> {
     file::create_dir_all(path).map_err(FileError::io("creating the directory", path))
 }
 
-/// Removes `path` if it exists.
 pub(crate) fn remove(path: &Path) -> Result<(), FileError> {
     match file::remove(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {

@@ -10,11 +10,10 @@ use crate::runtime::{RuntimeError, RuntimeSocket};
 /// An HAProxy that takes longer than this to respond is overloaded or stalled.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(800);
 
-/// The result of a liveness probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Liveness {
     Serving,
-    /// The runtime socket has a listener, which gives no valid response.
+    /// A process listens on the runtime socket, but does not send a valid response.
     Unresponsive,
     /// No process is listening, or the process is stopping.
     Gone,
@@ -45,7 +44,7 @@ impl LivenessProbe {
         }
     }
 
-    /// Sends `show info` to the runtime socket. If a service restarts HAProxy, the new process uses the same socket.
+    /// Sends `show info` to the runtime socket. The socket path stays valid when a service manager restarts HAProxy.
     pub async fn probe(&mut self) -> Liveness {
         let modified = std::fs::metadata(&self.state_path).and_then(|metadata| metadata.modified());
         let modified = modified.ok();

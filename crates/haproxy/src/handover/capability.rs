@@ -7,8 +7,8 @@ use super::FirewallChoice;
 /// The bit of `CAP_NET_ADMIN` in the kernel's capability masks (capabilities(7)).
 const CAP_NET_ADMIN: u32 = 12;
 
-/// Returns the reason why SYNs can be neither dropped nor queued on this machine, if any. It does not touch the
-/// firewall, so installing rules can still fail.
+/// Returns the reason why the agent cannot install firewall rules, or `None` if it finds no reason. This check does not
+/// touch the firewall, so installing rules can still fail.
 pub(crate) fn firewall_obstacle(choice: FirewallChoice) -> Option<String> {
     if !has_net_admin() {
         return Some("the agent lacks CAP_NET_ADMIN".to_owned());

@@ -1,5 +1,5 @@
-//! Selects how a reload hands the listening sockets over to the new HAProxy: the configured [`Strategy`], or else the
-//! best one available. Callers detect the *obstacles*, which are the reasons why a mechanism is unavailable.
+//! Selects the [`Strategy`] by which a reload hands the listening sockets over to the new HAProxy. If none is
+//! configured, the best available strategy is used. An *obstacle* is a reason why a mechanism is unavailable.
 
 use super::{HandoverChoice, HandoverError, SelectedHandover, Strategy};
 
@@ -8,7 +8,7 @@ use super::{HandoverChoice, HandoverError, SelectedHandover, Strategy};
 pub(crate) struct HandoverObstacles {
     /// Why the old process cannot pass its sockets.
     pub(crate) pass_fds: Option<String>,
-    /// Why the two processes cannot listen on the same ports (`SO_REUSEPORT`). Migration needs this too.
+    /// Why the two processes cannot listen on the same ports (`SO_REUSEPORT`). This also rules out `Migrate`.
     pub(crate) reuse_port: Option<String>,
     /// Why the kernel cannot move pending connections from a closing socket to the new process.
     pub(crate) migrate: Option<String>,
@@ -58,7 +58,7 @@ pub(crate) fn choose(
         strategy,
         reason,
         stops_old_first: strategy != Strategy::PassFds && obstacles.reuse_port.is_some(),
-        // In `auto` mode, `PassFds` also uses migration if it can, for sockets that the new process does not reuse.
+        // `PassFds` does not protect sockets that the new process does not reuse. `auto` adds migration for them.
         migrates: strategy == Strategy::Migrate
             || (requested == HandoverChoice::Auto
                 && strategy == Strategy::PassFds

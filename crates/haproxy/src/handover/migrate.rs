@@ -2,9 +2,10 @@
 //! another listener in the same `SO_REUSEPORT` group (Linux 5.14 and later; `Documentation/networking/ip-sysctl.rst`).
 //! The sysctl also applies to IPv6.
 //!
-//! The agent never resets it. A handshake in progress when the old process closes is migrated only when its final ACK
-//! arrives, which can be a minute later, and resetting the sysctl would lose that connection. The sysctl applies to the
-//! whole network namespace, but affects other programs only if they share ports, and then in the same way.
+//! The agent never resets the sysctl. If a handshake is in progress when the old socket closes, the kernel migrates it
+//! only when the final ACK arrives. That can be a minute later, and a reset in the meantime would lose the connection.
+//!
+//! The sysctl applies to the whole network namespace. Other programs that share ports therefore get migration too.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -29,7 +30,6 @@ pub(crate) fn obstacle() -> Option<String> {
     }
 }
 
-/// Sets the sysctl to 1 unless it is already enabled.
 pub(crate) fn enable() -> io::Result<()> {
     if fs::read_to_string(SYSCTL_PATH)?.trim() != "0" {
         return Ok(());

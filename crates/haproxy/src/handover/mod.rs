@@ -1,8 +1,8 @@
 //! Hitless reloads: moves traffic from the old HAProxy process to the new one without losing connections.
 //!
-//! The new process starts while the old one still runs. Once it is verified to serve, the old one is soft-stopped
-//! (SIGUSR1, Management Guide, section 4). The [`Strategy`] determines how connections that arrive in between reach the
-//! new process; `docs/src/how-it-works.md` lists the requirements and cost of each.
+//! The new process starts while the old one still runs. The agent verifies that the new process serves traffic, and
+//! then soft-stops the old one (SIGUSR1, Management Guide, section 4). The [`Strategy`] determines what happens to
+//! connections that arrive in between. `docs/src/how-it-works.md` lists each strategy's requirements and cost.
 //!
 //! `choose` selects the strategy, `capability` and `migrate` detect what the machine supports, `window` briefly blocks
 //! SYNs with `firewall` and `queue`, and `soft_stop` stops the old process.
@@ -39,8 +39,8 @@ pub(crate) use migrate::{enable as enable_migration, obstacle as migration_obsta
 pub(crate) use soft_stop::{close_sockets, settle_time};
 pub(crate) use window::{SynAction, Window};
 
-/// The maximum time that TCP handshakes in progress get to complete (*settle*) before the old sockets close. It is
-/// below [`ARM_TTL`], the lifetime of the firewall rules, so that the remaining steps finish before they expire.
+/// The longest wait for TCP handshakes in progress to complete (*settle*) before the old sockets close. It is shorter
+/// than [`ARM_TTL`], so that the rest of the handover can finish before the firewall rules expire.
 pub(crate) const MAX_SETTLE: Duration = Duration::from_millis(1_500);
 
 /// The method by which the old process hands its listeners over to the new one.
@@ -87,7 +87,7 @@ impl fmt::Display for Strategy {
     }
 }
 
-/// The `handover` setting: automatic selection, or the [`Strategy`] of the same name with no fallback.
+/// The `handover` setting. Every variant except `Auto` forces the [`Strategy`] of the same name, with no fallback.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum HandoverChoice {
@@ -139,10 +139,10 @@ pub enum HandoverError {
     /// configuration changes.
     #[error("handover = {requested} is configured but unavailable: {reason}")]
     Unavailable { requested: Strategy, reason: String },
-    /// The firewall rejected the rules. Transient, because another program may hold its lock.
+    /// The firewall rejected the rules. Transient, because another program may be holding the firewall's lock.
     #[error("the firewall could not be prepared")]
     Firewall(#[from] FirewallError),
-    /// The marker file that records possible leftover firewall rules could not be written.
+    /// Writing the marker file failed. That file tells the next agent run to clean up any leftover firewall rules.
     #[error("the firewall was not changed because its marker file could not be written")]
     MarkerFile(#[source] FileError),
     #[error("net.ipv4.tcp_migrate_req could not be set")]

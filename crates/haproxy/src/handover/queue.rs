@@ -1,9 +1,9 @@
-//! Holds SYN packets in a netfilter queue (NFQUEUE) during a reload, until the agent accepts them. The netlink protocol
-//! is defined in `linux/netfilter/nfnetlink_queue.h`.
+//! Holds SYN packets in a netfilter queue (NFQUEUE) during a reload, until the agent releases them. The netlink
+//! protocol is defined in `linux/netfilter/nfnetlink_queue.h`.
 //!
-//! The packets stay in the kernel. The agent reads their notifications only to keep the socket from filling up, and
-//! accepts all packets with one batch verdict. If the agent exits, the kernel drops the held packets (clients
-//! retransmit them after 1 s) and lets new ones pass.
+//! The packets stay in the kernel, which sends the agent a notification for each one. The agent discards these
+//! notifications to keep its socket from filling up, and releases all packets with one batch verdict. If the agent
+//! exits, the kernel drops the held packets and lets new ones pass. Clients retransmit a dropped SYN after 1 s.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -40,7 +40,7 @@ const MAX_HELD_PACKETS: u32 = 65_536;
 /// Space for the notifications of a full queue, in bytes. The kernel may grant less.
 const RECEIVE_BUFFER_BYTES: usize = 64 * 1024 * 1024;
 const DRAIN_INTERVAL: Duration = Duration::from_millis(5);
-/// How many consecutive queue numbers are tried if other programs have bound the first ones.
+/// The number of consecutive queue numbers to try, because other programs may have bound some of them.
 const MAX_BIND_ATTEMPTS: u16 = 16;
 
 /// A bound NFQUEUE. Dropping it releases the held packets.
@@ -79,8 +79,7 @@ impl SynQueue {
         self.number
     }
 
-    /// Periodically discards packet notifications, and never completes. The receive buffer holds far more notifications
-    /// than arrive in one interval. Cancel-safe.
+    /// Discards packet notifications every [`DRAIN_INTERVAL`], long before the receive buffer can fill. Cancel-safe.
     pub(super) async fn drain_forever(&self) {
         loop {
             tokio::time::sleep(DRAIN_INTERVAL).await;
@@ -88,7 +87,6 @@ impl SynQueue {
         }
     }
 
-    /// Accepts all held packets.
     pub(super) fn release(&self) {
         self.drain();
         // `struct nfqnl_msg_verdict_hdr`.
@@ -108,7 +106,7 @@ impl SynQueue {
     /// Discards the pending notifications. The packets remain held.
     fn drain(&self) {
         let mut buffer = [0_u8; 4096];
-        // ENOBUFS reports once that notifications were lost. That is harmless: the packets are still held.
+        // ENOBUFS means that notifications were lost. That is harmless, because the packets are still held.
         loop {
             match rustix::net::recv(&self.socket, &mut buffer[..], RecvFlags::DONTWAIT) {
                 Ok(_) | Err(rustix::io::Errno::NOBUFS | rustix::io::Errno::INTR) => {}
@@ -124,7 +122,6 @@ impl Drop for SynQueue {
     }
 }
 
-/// Opens a netlink socket, binds it to the queue `number` and configures that queue.
 fn bind(number: u16) -> io::Result<OwnedFd> {
     let socket = rustix::net::socket_with(
         AddressFamily::NETLINK,
@@ -133,7 +130,7 @@ fn bind(number: u16) -> io::Result<OwnedFd> {
         Some(netlink::NETFILTER),
     )?;
     set_socket_timeout(&socket, Timeout::Recv, Some(Duration::from_secs(2)))?;
-    // A smaller buffer only loses notifications, which is harmless.
+    // Ignore failure. A smaller buffer can only lose notifications, which is harmless.
     let _ = set_socket_recv_buffer_size_force(&socket, RECEIVE_BUFFER_BYTES);
     // `struct nfqnl_msg_config_cmd`: the command, padding, and an unused protocol family.
     configure(
@@ -181,7 +178,7 @@ fn configure(socket: &OwnedFd, number: u16, attributes: &[(u16, &[u8])]) -> io::
     }
 }
 
-/// Encodes a 16-byte `nlmsghdr`, a 4-byte `nfgenmsg` for the queue `number`, and `attributes` (types with values).
+/// Encodes a 16-byte `nlmsghdr`, a 4-byte `nfgenmsg` for the queue `number`, and the (type, value) `attributes`.
 fn encode_message(kind: u16, flags: u16, number: u16, attributes: &[(u16, &[u8])]) -> Vec<u8> {
     let mut bytes = vec![0_u8; 20];
     let message_type = (NFNL_SUBSYS_QUEUE << 8) | kind;

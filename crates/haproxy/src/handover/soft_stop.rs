@@ -1,5 +1,5 @@
-//! Soft-stops the old process and waits for it to close its listeners. HAProxy's `-sf` option would signal the old
-//! process itself; the agent does so instead, once it has verified the new process.
+//! Soft-stops the old process and waits for it to close its listeners. The agent sends the signal itself instead of
+//! using HAProxy's `-sf` option, so that it can verify the new process first.
 //!
 //! This is the last step of a reload. Closing a listener resets the TCP handshakes that are in progress on it, so the
 //! agent can first block new SYNs and then wait for those handshakes to complete. That wait is the *settle time*.
@@ -15,13 +15,13 @@ use crate::process::{ListeningSocket, ProcessId, listening, max_rtt, still_open}
 
 /// Sends SIGUSR1 to `old` and returns whether it closed its listening sockets within `timeout`.
 ///
-/// A `window` is a set of firewall rules that block SYNs while open. If given, it is opened first, and handshakes in
-/// progress get at least `settle` to complete. The window is **left open** until [`Window::close`], for at most
-/// `max_window`.
+/// A `window` blocks SYNs with firewall rules while it is open. If there is a window, this function opens it and waits
+/// at least `settle` before it sends the signal. The window **stays open** until the caller calls [`Window::close`] or
+/// `max_window` elapses.
 ///
 /// # Errors
-/// Fails if the process cannot be signalled or the window cannot be opened. In the latter case the process is still
-/// signalled, because two listening processes would split the connections between them.
+/// Fails if the process cannot be signalled or the window cannot be opened. The process is signalled even if the window
+/// fails to open. Otherwise the old and the new process would both keep accepting connections.
 pub(crate) async fn close_sockets(
     old: ProcessId,
     window: Option<&mut Window>,
@@ -33,8 +33,7 @@ pub(crate) async fn close_sockets(
     let mut open_result = Ok(());
     if let Some(window) = window {
         let addresses: Vec<SocketAddr> = sockets.iter().map(|socket| socket.address).collect();
-        // Querying the RTT estimates takes tens of milliseconds on a busy machine, so it is done before the window
-        // opens.
+        // Query the RTTs before opening the window, because that takes tens of milliseconds on a busy machine.
         let settle = settle_time(&addresses, settle);
         open_result = window.open(max_window).await;
         if open_result.is_ok() {
@@ -69,8 +68,7 @@ const MAX_RTT_SETTLE: Duration = Duration::from_millis(500);
 /// Added to the longest RTT estimate to allow for scheduling delays on both sides.
 const RTT_MARGIN: Duration = Duration::from_millis(5);
 
-/// Returns how long handshakes get to complete before the sockets at `addresses` close: the longest RTT of their
-/// connections, but at least `minimum`.
+/// Returns the settle time for the listeners at `addresses`: their clients' longest RTT, but at least `minimum`.
 pub(crate) fn settle_time(addresses: &[SocketAddr], minimum: Duration) -> Duration {
     let ports: BTreeSet<_> = addresses.iter().map(SocketAddr::port).collect();
     clamp_settle_time(ports.into_iter().filter_map(max_rtt).max(), minimum)

@@ -59,11 +59,11 @@ impl Window {
         })
     }
 
-    /// Arms the rules and keeps re-arming them until the window is closed, for at most `max_duration`. Each arming
-    /// lasts 2 s, and a handover on an overloaded machine can take longer. If arming fails, all packets pass.
+    /// Arms the rules, and re-arms them until the window is closed or `max_duration` elapses. Re-arming is needed
+    /// because the kernel disarms the rules after 2 s, and a reload on an overloaded machine can take longer.
     pub(crate) async fn open(&mut self, max_duration: Duration) -> Result<(), FirewallError> {
         if let Err(error) = self.firewall.arm().await {
-            // The address families are armed one after the other, so IPv4 may already be armed.
+            // Let all packets pass. IPv4 may already be armed even though arming IPv6 failed.
             let _ = self.close().await;
             return Err(error);
         }
@@ -90,7 +90,7 @@ impl Window {
         Ok(())
     }
 
-    /// Releases the held packets and disarms the rules. If disarming fails, they match until the kernel expires them.
+    /// Releases the held packets and disarms the rules. If disarming fails, the kernel disarms them within 2 s.
     pub(crate) async fn close(&mut self) -> Result<(), FirewallError> {
         if let Some(task) = self.rearm_task.take() {
             task.abort();

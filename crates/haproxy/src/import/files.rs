@@ -14,7 +14,7 @@ use crate::text::{FileKind, named_files, plain_words};
 /// The directories against which HAProxy resolves relative paths.
 #[derive(Debug, Clone)]
 pub struct BaseDirs {
-    /// The directory of the configuration file.
+    /// The directory that contains the configuration file.
     pub config: PathBuf,
     /// HAProxy's working directory. Files that are not found there are looked up in `config`.
     pub working_dir: PathBuf,
@@ -127,7 +127,7 @@ pub fn referenced_files(text: &str, base_dirs: &BaseDirs) -> Vec<ReferencedFile>
     files.collect()
 }
 
-/// Returns the configuration `text` with file references replaced. `names` maps old names to new ones.
+/// Rewrites the file references in the configuration `text`. `names` maps old names to new ones.
 pub fn rename_files(text: &str, names: &BTreeMap<String, String>) -> String {
     let (mut output, mut copied_up_to) = (String::new(), 0);
     for file in named_files(text) {
@@ -145,8 +145,8 @@ pub fn rename_files(text: &str, names: &BTreeMap<String, String>) -> String {
 pub struct ImportedFiles(pub BTreeMap<String, String>);
 
 impl ImportedFiles {
-    /// Adds the `content` of `path` and returns its name in the spec: the sanitized file name. If a file with different
-    /// content already has that name, tries `STEM-SUFFIX.EXT`, then `STEM-SUFFIX-2.EXT`, and so on.
+    /// Adds a file and returns its name in the spec. The name is normally the sanitized file name of `path`. If that
+    /// name already has different content, the fallbacks are `STEM-SUFFIX.EXT`, `STEM-SUFFIX-2.EXT`, and so on.
     pub fn add(&mut self, path: &Path, kind: FileKind, content: &str, suffix: &str) -> String {
         let (stem, extension) = stem_and_extension(path, kind);
         let suffix = sanitize(suffix);
@@ -182,7 +182,6 @@ fn stem_and_extension(path: &Path, kind: FileKind) -> (String, String) {
     (stem.to_owned(), sanitize(extension))
 }
 
-/// Replaces the characters that the name of a spec file cannot contain.
 fn sanitize(text: &str) -> String {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
     text.replace(|c: char| !is_allowed(c), "-")
@@ -306,7 +305,7 @@ mod tests {
         assert_eq!(add("/c/blocked", ""), "blocked.lst");
         assert_eq!(add("/c/.größe n", ""), "gr--e-n.lst");
         assert_eq!(add("/c/..", ""), "file.lst");
-        // An overlong name is shortened, which `add` verifies.
+        // An overlong name is shortened. The `add` closure asserts that the result is a valid name.
         add(&format!("/{}.map", "a".repeat(200)), "");
     }
 

@@ -1,6 +1,6 @@
 //! Finds the HAProxy instances on this machine, however they were started, so that an agent can take one over.
 //!
-//! The search neither queries nor changes them: their command lines, namespaces and sockets come from the kernel.
+//! The search never contacts an instance. It reads command lines, namespaces and sockets from the kernel.
 
 mod namespaces;
 mod stats_pages;
@@ -57,7 +57,7 @@ pub struct HaproxyInstance {
 /// The executable of a process. The file is held open so that it cannot be swapped for another one.
 #[derive(Debug)]
 pub struct Executable {
-    /// The path from which HAProxy would next be started. It may name a newer file.
+    /// The path from which HAProxy would next be started. After an upgrade, it names a newer file than the open one.
     pub path: PathBuf,
     open_file: File,
 }
@@ -103,7 +103,7 @@ impl HaproxyInstance {
                 Self::inspect(*root, &children.collect::<Vec<_>>())
             })
             .collect();
-        // Without a master, reloads leave old processes that accept no new connections. Keep only the newest.
+        // Without a master, a reload leaves the old process draining. Keep only the newest one per configuration.
         let is_newest = |instance: &Self, all: &[Self]| {
             let mut same_config = all.iter().filter(|other| other.files == instance.files);
             same_config.all(|other| other.process.started <= instance.process.started)
@@ -113,7 +113,7 @@ impl HaproxyInstance {
         instances
     }
 
-    /// Describes the instance whose master or standalone process is `process`. `children` are its workers.
+    /// `process` is the master or the standalone process, and `children` are its workers.
     fn inspect(process: ProcessId, children: &[ProcessId]) -> Self {
         let arguments = process.command_line();
         let has_master = !children.is_empty() || has_master_worker_flag(&arguments);
@@ -155,8 +155,7 @@ impl HaproxyInstance {
         self.listen_addresses.iter().map(SocketAddr::port).collect()
     }
 
-    /// Returns whether root can trust the process, which requires an executable that only root can modify. An instance
-    /// in a container is trusted without inspecting its executable.
+    /// Returns whether only root can modify the instance's executable. An instance in a container is always trusted.
     pub fn is_trusted(&self) -> bool {
         self.container.is_some() || self.executable().is_ok()
     }
@@ -169,7 +168,7 @@ impl HaproxyInstance {
     pub fn executable(&self) -> Result<Executable, ExecutableError> {
         let inaccessible = ExecutableError::Inaccessible;
         let running = File::open(format!("/proc/{}/exe", self.worker.pid)).map_err(inaccessible)?;
-        // The path is read from the open file, so that both refer to the same executable. It is filled in below.
+        // `path` is filled in below. It is derived from the open file, so that it cannot name a different executable.
         let executable = Executable {
             path: PathBuf::new(),
             open_file: running,
@@ -180,7 +179,7 @@ impl HaproxyInstance {
         let bytes = bytes.strip_suffix(b" (deleted)").unwrap_or(bytes);
         let path = PathBuf::from(OsStr::from_bytes(bytes));
         let metadata = executable.open_file.metadata().map_err(inaccessible)?;
-        // Find anything that a non-root user could modify: the open file, or else a component of its path.
+        // Check whether a non-root user could modify the open file or any component of its path.
         let writable = if !file::is_writable_only_by_root(&metadata) {
             Some(&*path)
         } else if path.exists() {
@@ -195,14 +194,14 @@ impl HaproxyInstance {
         }
     }
 
-    /// Returns whether `path` refers to one of the configuration files.
+    /// Returns whether `path` is one of this instance's configuration files.
     pub fn reads(&self, path: &Path) -> bool {
         let mut files = self.files.iter();
         files.any(|file| file == path || is_same_file(file, path))
     }
 
-    /// Returns the current state of this instance. Without a master, each reload replaces the process, so the instance
-    /// is also recognised by its first configuration file.
+    /// Finds this instance again and returns its current state. An instance without a master gets a new process at each
+    /// reload, so it is also recognised by its first configuration file.
     pub fn rediscover(&self) -> Option<Self> {
         let is_same_instance = |instance: &Self| {
             instance.process == self.process
@@ -211,7 +210,8 @@ impl HaproxyInstance {
         Self::find().into_iter().find(is_same_instance)
     }
 
-    /// Returns the first responsive runtime socket among those in the configuration `text` and the master's.
+    /// Returns the first runtime socket that responds. The candidates are the sockets in the configuration `text` and
+    /// the master CLI socket.
     pub async fn responsive_socket(&self, text: &str) -> Option<RuntimeSocket> {
         first_responsive(self.socket_locator().sockets(text)).await
     }
@@ -249,7 +249,7 @@ impl HaproxyInstance {
     }
 }
 
-/// Returns whether `process` is an HAProxy that serves or is starting, rather than a check or version query.
+/// Returns whether `process` is an HAProxy. Runs that only check a configuration or print the version do not count.
 pub(crate) fn is_haproxy(process: ProcessId) -> bool {
     let arguments = process.command_line();
     let name = arguments
@@ -331,11 +331,10 @@ fn option_value<'w>(arguments: &'w [OsString], option: &str) -> Option<&'w OsStr
     pairs.find(|pair| pair[0] == option).map(|pair| &pair[1])
 }
 
-/// The unit of process start times, which is the same on every machine (`USER_HZ`, proc(5)).
+/// The kernel reports process start times in clock ticks. The rate is the same on every machine (`USER_HZ`, proc(5)).
 const TICKS_PER_SECOND: u64 = 100;
 
 impl ProcessId {
-    /// Returns the time since the process started.
     pub fn age(self) -> Option<Duration> {
         let text = fs::read_to_string("/proc/uptime").ok()?;
         let uptime: f64 = text.split_whitespace().next()?.parse().ok()?;

@@ -30,7 +30,7 @@ pub enum SocketDirProblem {
 }
 
 impl ContainerConfig {
-    /// Translates `path` in the container of `process` into a path that hafleet can open.
+    /// Translates a `path` inside the container into a path that hafleet can open.
     pub(super) fn host_path(&self, process: ProcessId, path: &Path) -> PathBuf {
         if let Some(host_dir) = &self.mounted_from
             && let Ok(relative) = path.strip_prefix(&self.directory)
@@ -42,7 +42,6 @@ impl ContainerConfig {
 }
 
 impl HaproxyInstance {
-    /// Returns the reason why the instance cannot create sockets in the directory `path`, if any.
     pub fn socket_dir_problem(&self, path: &Path) -> Option<SocketDirProblem> {
         let host_path = self.process.host_path(path);
         let (Ok(metadata), Ok(filesystem)) = (fs::metadata(&host_path), statvfs(&host_path)) else {
@@ -91,8 +90,8 @@ pub(super) fn is_same_file(first: &Path, second: &Path) -> bool {
 }
 
 impl ProcessId {
-    /// Returns whether the process is in the same namespace of `kind`, such as `mnt`, as hafleet (namespaces(7)). A
-    /// namespace that cannot be inspected counts as shared.
+    /// Returns whether the process shares a namespace with hafleet. `kind` is a type from namespaces(7), such as `mnt`.
+    /// A namespace that cannot be inspected counts as shared.
     pub(crate) fn shares(self, kind: &str) -> bool {
         let own_namespace = fs::read_link(format!("/proc/self/ns/{kind}"));
         let other_namespace = fs::read_link(format!("/proc/{}/ns/{kind}", self.pid));
@@ -123,8 +122,8 @@ impl ProcessId {
         candidates.find(|candidate| is_same_file(candidate, &target))
     }
 
-    /// Translates the absolute `path`, as the process saw it at startup, into a path that hafleet can open.
-    /// `/proc/PID/root` is used only across mount namespaces, because the process may have called `chroot` since.
+    /// Translates an absolute `path` that the process saw at startup into a path that hafleet can open. It avoids
+    /// `/proc/PID/root` where possible, because that link changes if the process calls `chroot`.
     pub(crate) fn host_path(self, path: &Path) -> PathBuf {
         if self.shares("mnt") {
             return path.to_owned();

@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use crate::render::listeners_in_line;
 use crate::text::{Inheritance, plain_words, sections, split};
 
-/// The path of a page without `stats uri` (Configuration Manual, section 4.2).
+/// The path that HAProxy uses if there is no `stats uri` line (Configuration Manual, section 4.2).
 const DEFAULT_URI: &str = "/haproxy?stats";
 
 /// A statistics page of an HAProxy on this machine.
@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_plain_unscoped_stats_pages_are_found() {
+    fn only_plain_http_pages_that_show_all_proxies_are_found() {
         // Skipped: the TLS bind, `three` (PROXY protocol), `four` (a backend), `five` (scoped) and `six` (no `stats`).
         let text = "global\n stats socket /run/a.sock\n stats timeout 30s\n\
                     defaults\n mode http\n stats auth ada:p:w\n\

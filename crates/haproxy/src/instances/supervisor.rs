@@ -32,8 +32,8 @@ pub(super) fn detect_supervisor(process: ProcessId, arguments: &[OsString]) -> S
         return Supervisor::Agent;
     }
     match parse_unit(&cgroups) {
-        // A child process inherits its parent's cgroup, so the unit may be that of an agent, another supervisor or a
-        // login session. The unit supervises HAProxy only if systemd is HAProxy's parent.
+        // A process inherits its parent's cgroup. The unit may therefore belong to whatever started HAProxy, such as
+        // another supervisor or a login session. It is HAProxy's own unit only if systemd is HAProxy's parent.
         Some(unit) if process.parent() == Some(INIT_PID) || is_main_process_of(&unit, process) => {
             Supervisor::Unit(unit)
         }
@@ -41,7 +41,7 @@ pub(super) fn detect_supervisor(process: ProcessId, arguments: &[OsString]) -> S
     }
 }
 
-/// Returns whether `process` is the main process of the service `unit`: its parent is systemd, even if not as PID 1.
+/// Returns whether `unit` is a service and the parent of `process` is systemd. This covers a systemd that is not PID 1.
 fn is_main_process_of(unit: &str, process: ProcessId) -> bool {
     let parent = process.parent().and_then(ProcessId::of);
     let arguments = parent.map(ProcessId::command_line).unwrap_or_default();
@@ -51,8 +51,7 @@ fn is_main_process_of(unit: &str, process: ProcessId) -> bool {
     unit.ends_with(".service") && name == Some(OsStr::new("systemd"))
 }
 
-/// Returns whether an agent produced this command line: its PID file is numbered and in the directory of the
-/// configuration.
+/// Recognises an agent's HAProxy by its PID file, which is named `haproxy-N.pid` and lies next to the configuration.
 fn is_started_by_agent(arguments: &[OsString]) -> bool {
     let pid_file = option_value(arguments, "-p").map(Path::new);
     let config = option_value(arguments, "-f").map(Path::new);

@@ -1,6 +1,6 @@
 //! A summary of the applied configuration. It holds the facts that the Runtime API does not report.
 //!
-//! - A *raw* server is defined in HAProxy configuration text instead of the spec's fields.
+//! - A *spec* server is defined by the spec's fields. A *raw* server is defined in user-written HAProxy syntax.
 //! - A server's *form* is the set of its options that cannot be changed at runtime.
 //! - A *leaving* server or backend is no longer in the configuration, but HAProxy keeps it until its connections close.
 //!
@@ -28,22 +28,21 @@ pub struct AppliedConfig {
     /// The parts of the configuration that only a reload can change.
     #[serde(rename = "skeleton")]
     pub reload_signature: ReloadSignature,
-    /// The form of each server that the spec's fields define.
+    /// The form of each spec server.
     #[serde(default)]
     pub servers: ServerForms,
     /// The backup servers of each backend that has any, in HAProxy's order of preference. This is `None` if an older
     /// agent wrote the state.
     #[serde(default)]
     pub(crate) backups: Option<BTreeMap<String, Vec<Arc<str>>>>,
-    /// The health check digest of each backend that has a check in the configuration. After a runtime update, this can
-    /// differ from `loaded_checks`.
+    /// The digest of each configured health check, by backend.
     #[serde(default)]
     pub checks: BTreeMap<String, Digest>,
-    /// The digests of the health checks that the process has loaded, also for `leaving_backends`. Only these checks can
-    /// be enabled at runtime.
+    /// The digest of each health check that the process has loaded, by backend. Only these checks can be enabled at
+    /// runtime. Unlike `checks`, this includes leaving backends and checks that were disabled at runtime.
     #[serde(default)]
     pub loaded_checks: BTreeMap<String, Digest>,
-    /// The backend templates that the process has loaded, from which backends can be added at runtime.
+    /// The backend templates that the process has loaded.
     #[serde(rename = "kinds", default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) backend_templates: BTreeSet<Arc<str>>,
     /// The template of each backend that has one.
@@ -52,24 +51,23 @@ pub struct AppliedConfig {
     /// Removed backends whose deletion may still be pending.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) leaving_backends: BTreeSet<String>,
-    /// The template of each of the `leaving_backends`. A backend that returns with the same template is reused.
+    /// The template of each leaving backend. If the backend is added again with the same template, it is reused.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) leaving_templates: BTreeMap<String, Arc<str>>,
-    /// The form of each removed server that awaits deletion, by `BACKEND/SERVER`. A server that returns with the same
-    /// form is reused.
+    /// The form of each leaving server, by `BACKEND/SERVER`. A server that is re-added with the same form is reused.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     leaving_forms: BTreeMap<String, Arc<str>>,
     /// The `drain_timeout` of each backend that sets one, including `leaving_backends`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) drain_timeouts: BTreeMap<String, Duration>,
-    /// Whether any server has a `maxconn`. It stays `true` while leaving servers exist that may still have one.
+    /// Whether any server, including a leaving server, may have a `maxconn`.
     #[serde(default)]
     pub(crate) has_limits: bool,
-    /// The requested admin states, by `BACKEND/SERVER`. A server of the spec is listed unless it is `ready`; a raw
-    /// server is listed if it has an override.
+    /// The requested admin states, by `BACKEND/SERVER`. It omits spec servers that are `ready`, and raw servers that
+    /// have no override.
     #[serde(default)]
     pub admin: BTreeMap<String, AdminState>,
-    /// The digest of each fleet certificate, including its chain and key, by path.
+    /// The digest of each certificate that hafleet manages, by path. The digest covers the chain and the key.
     #[serde(default)]
     pub certificates: BTreeMap<String, Digest>,
     /// The digest of each map and list attached to the spec, by name.
@@ -131,8 +129,8 @@ impl AppliedConfig {
         Self { files, ..self }
     }
 
-    /// Returns whether the configuration may contain the server `name` in `backend`. The result is always `true` for a
-    /// backend that the spec's fields do not define, because `servers` does not list it.
+    /// Returns `false` only if `backend` certainly has no server `name`. The summary does not list every server of a
+    /// backend that is written in HAProxy syntax, so the result for such a backend is always `true`.
     pub(crate) fn may_have_server(&self, backend: &str, name: &str) -> bool {
         let forms = self.servers.0.get(backend);
         forms.is_none_or(|forms| forms.values().flatten().any(|server| **server == *name))
@@ -165,8 +163,7 @@ impl AppliedConfig {
             .collect()
     }
 
-    /// Returns whether a raw server's line is unchanged in `desired`. Only lines that can be changed at runtime are
-    /// compared.
+    /// Returns whether a raw server's `server` line is the same in `desired`. Only `raw_backends` is compared.
     pub(crate) fn has_same_line(
         &self,
         desired: &RenderedConfig,
@@ -193,7 +190,6 @@ impl AppliedConfig {
         })
     }
 
-    /// Returns the admin state that was requested for a raw server, if any.
     pub(crate) fn raw_server_override(&self, server: &RawServer) -> Option<AdminState> {
         // Avoid building the key in the common case.
         if self.admin.is_empty() {
@@ -203,7 +199,7 @@ impl AppliedConfig {
         self.admin.get(&target.to_string()).copied()
     }
 
-    /// Returns the admin state that was requested for a server of the spec, which is `ready` by default.
+    /// Returns the admin state that was requested for a spec server. The default is `ready`.
     pub(crate) fn requested_admin_state(&self, server: &RenderedServer) -> AdminState {
         // Avoid building the key in the common case.
         if self.admin.is_empty() {
@@ -213,7 +209,7 @@ impl AppliedConfig {
         requested.copied().unwrap_or_default()
     }
 
-    /// Returns the summary after this process has been updated to `rendered` at runtime.
+    /// Returns the new summary after the running process has been updated to `rendered` without a reload.
     pub(crate) fn updated_to(&self, rendered: &RenderedConfig) -> Self {
         // A new backend loads its health check from its template.
         let mut loaded_checks = rendered.health_check_digests();
@@ -242,7 +238,7 @@ impl AppliedConfig {
         servers: impl Iterator<Item = &'s ServerRef>,
     ) {
         self.leaving_backends.clone_from(backends);
-        // A backend was removed either by this update or by an earlier one.
+        // The template is in `backends` if this update removed the backend, and otherwise in `leaving_templates`.
         copy_entries(&previous.backends, &mut self.leaving_templates, backends);
         copy_entries(
             &previous.leaving_templates,
@@ -261,8 +257,8 @@ impl AppliedConfig {
         }
     }
 
-    /// Records each of `servers` that this summary lacks as a leaving server, until the next update. If HAProxy turns out
-    /// to have such a server already, the planner then reuses it instead of reloading.
+    /// Lets the next plan reuse any of `servers` that already exist in HAProxy, instead of reloading. The planner
+    /// reuses only leaving servers, so each server that this summary lacks is recorded as leaving.
     pub(crate) fn allow_reuse<'s>(&mut self, servers: impl Iterator<Item = &'s RenderedServer>) {
         let mut forms_by_backend = BTreeMap::new();
         for server in servers {
@@ -276,13 +272,11 @@ impl AppliedConfig {
         }
     }
 
-    /// Returns the form of `target`, if that server was removed and awaits deletion.
     pub(crate) fn leaving_form(&self, target: &ServerRef) -> Option<&Arc<str>> {
         self.leaving_forms.get(&target.to_string())
     }
 }
 
-/// Copies the entries for `keys` from `source` to `destination`.
 fn copy_entries<V: Clone>(
     source: &BTreeMap<String, V>,
     destination: &mut BTreeMap<String, V>,

@@ -13,8 +13,7 @@ use super::{AppliedConfig, PlanBuilder, RuntimeState, ServerRef, Step};
 use crate::binary::Version;
 use crate::render::{DYNAMIC_BACKENDS_SINCE, RenderedBackend, RenderedConfig};
 
-/// Explains why `desired` requires a reload and, where possible, how to avoid it. Returns `None` if no reload is
-/// required.
+/// Returns why `desired` requires a reload, or `None` if it does not. The text may include a hint on how to avoid it.
 pub(super) fn reload_reason(
     applied: &AppliedConfig,
     desired: &RenderedConfig,
@@ -100,8 +99,8 @@ fn reload_hint(
     })
 }
 
-/// Returns whether the added and removed backends are known to be valid without running `haproxy -c`: every template
-/// was accepted before, and nothing refers to a removed backend.
+/// Returns whether the backend additions and removals are valid without running `haproxy -c`. They are valid if HAProxy
+/// has accepted every template before, and nothing refers to a removed backend.
 pub(crate) fn backend_changes_are_valid(applied: &AppliedConfig, desired: &RenderedConfig) -> bool {
     let mut templates = desired
         .backends()
@@ -138,13 +137,13 @@ fn contains_name(text: &str, name: &str) -> bool {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Presence {
     Missing,
-    /// The backend was removed, but still drains with the desired settings. It only has to be published again.
+    /// The backend is leaving, but already has the desired settings. It only has to be published again.
     Unpublished,
     Published,
 }
 
-/// Returns the state of `backend` in the process, or the reason why a reload is required. A backend that was applied
-/// earlier but is now missing was removed outside hafleet. This is recorded in `builder.drift`.
+/// Returns the state of `backend` in the process, or the reason why a reload is required. If an applied backend is
+/// missing, something other than hafleet has removed it, and a message is added to `builder.drift`.
 pub(super) fn presence(
     builder: &mut PlanBuilder,
     running: &RuntimeState,
@@ -152,7 +151,7 @@ pub(super) fn presence(
     backend: &RenderedBackend,
 ) -> Result<Presence, String> {
     let Some(running_names) = &running.backends else {
-        // Without dynamic backends, the process has exactly the backends that it was started with.
+        // This process cannot add or remove backends at runtime, so it still has the backends that it started with.
         return Ok(Presence::Published);
     };
     let name = &backend.name;
@@ -221,7 +220,7 @@ pub(super) fn remove(
     desired: &RenderedConfig,
 ) {
     let Some(running_names) = &running.backends else {
-        // The process does not support dynamic backends.
+        // This process cannot remove backends at runtime.
         return;
     };
     let desired_names = desired.reload_signature().backends();

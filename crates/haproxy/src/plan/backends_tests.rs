@@ -64,7 +64,8 @@ fn reload_reason_includes_a_hint() {
     let with_raw_lines = "name: raw, raw: [retries 2]";
     let with_new_settings = "name: other, balance: leastconn";
     let with_unix_server = "name: local, servers: [{name: one, address: /run/app.sock}]";
-    // The added backend, the HAProxy version (which affects only the hint), and the reason's start ("" for no reload).
+    // Each case is (added backend, HAProxy version, expected start of the reason). An empty reason means no reload.
+    // The version affects only the hint, because `rendered` always renders for 3.4.4.
     let cases = [
         (BACKEND_NEW, DYNAMIC_BACKENDS_SINCE, ""),
         (BACKEND_NEW, Version::new(3, 2, 0), ""),
@@ -103,7 +104,7 @@ fn reload_reason_includes_a_hint() {
 }
 
 #[test]
-fn matches_only_whole_names() {
+fn contains_name_matches_only_whole_names() {
     assert!(contains_name("use_backend a\n", "a") && contains_name("nbsrv(a)", "a"));
     assert!(!contains_name("backend ab\nbackend b-a\n", "a"));
 }

@@ -1,4 +1,4 @@
-//! Plans the replacement of fleet certificates and their addition to or removal from binds.
+//! Plans the steps that replace fleet certificates, add them to binds, and remove them from binds.
 //!
 //! A fleet certificate is one that hafleet installs on the nodes (an [`InstalledCertificate`]), unlike a file that the
 //! operator manages. Only fleet certificates can be added or replaced without a reload.
@@ -35,8 +35,8 @@ pub(super) fn compare(
     for list in desired.certificate_lists() {
         match running.certificate_lists.get(&list.name) {
             Some(loaded) => added.extend(plan_list_changes(builder, loaded, list, desired)?),
-            // The process was started without this bind, although the configuration has not changed since. A reload
-            // would load the same configuration again, so do not request one.
+            // The process has not loaded this list even though it runs the desired configuration. A reload would load
+            // the same configuration again and fix nothing.
             None if is_config_unchanged => {}
             None => return Err(format!("HAProxy has not loaded bind {}", list.name)),
         }
@@ -93,8 +93,7 @@ fn plan_list_changes<'l>(
     Ok(added)
 }
 
-/// Returns the step that replaces an outdated copy of `certificate`, if one is needed, or the reason why a reload is
-/// required.
+/// Returns the step that replaces `certificate`, or `None` if HAProxy's copy is current. An error is a reload reason.
 fn replacement(
     running: &RuntimeState,
     applied: &AppliedConfig,

@@ -1,4 +1,4 @@
-//! Plans enabling and disabling health checks. Also reverts *drift*: changes made to them outside the agent.
+//! Plans the steps that enable and disable health checks, or that revert manual changes to them (*drift*).
 
 use super::{AppliedConfig, PlanBuilder, ServerRef, Step};
 use crate::render::{RenderedBackend, RenderedServer};
@@ -27,15 +27,15 @@ impl CheckState {
 /// The facts about a backend's health checks that planning needs for each of its servers.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct HealthChecks {
-    /// Whether the applied configuration had a health check. A check that was removed at runtime stays loaded, but disabled.
+    /// Whether the applied configuration has a health check. If not, an earlier check may still be loaded but disabled.
     were_enabled: bool,
     /// Whether the checks can be enabled and disabled at runtime.
     can_toggle: bool,
 }
 
 impl HealthChecks {
-    /// Returns a reload reason if the desired check can be toggled but is not loaded, because only a loaded check can be enabled.
-    /// A check that cannot be toggled is part of the reload signature, so a change to it has already caused a reload.
+    /// Fails with a reload reason if the process has not loaded the desired check, because only a loaded check can be
+    /// enabled. This matters only if checks can be toggled. Otherwise, a changed check has already forced a reload.
     pub(super) fn for_backend(
         applied: &AppliedConfig,
         backend: &RenderedBackend,
@@ -133,8 +133,7 @@ impl HealthChecks {
     }
 }
 
-/// Adds the steps that restore the health check port and address. Only a manual command changes them, so any difference
-/// is drift.
+/// Restores the health check's port and address. Only a manual command changes them, so any difference is drift.
 fn compare_check_address(
     builder: &mut PlanBuilder,
     server: &RenderedServer,

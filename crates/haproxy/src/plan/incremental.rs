@@ -1,8 +1,8 @@
 //! Plans a change by comparing two configurations, without querying HAProxy.
 //!
-//! With 10,000 servers, a state query blocks HAProxy for tens of milliseconds. For common changes (servers, weights,
-//! admin states, certificates and entries of the spec's map and list files) the old and new configuration suffice.
-//! Drift is not detected here; the full comparison that follows within seconds finds it.
+//! With 10,000 servers, a state query blocks HAProxy for tens of milliseconds. Common changes need no query: those to
+//! servers, weights, admin states, certificates, and the spec's map and list files. All other changes need a *full
+//! plan*, which queries HAProxy. Only a full plan detects *drift* (manual changes), and one follows within seconds.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use std::sync::Arc;
 use super::{AppliedConfig, Plan, PlanBuilder, RunningMap, ServerRef, Step, backends, files, maps};
 use crate::render::{RenderedBackend, RenderedConfig, RenderedServer};
 
-/// Plans the change from `previous` to `desired`, or returns `None` if a full plan, which queries HAProxy, is needed.
+/// Plans the change from `previous` to `desired`, or returns `None` if a full plan is needed.
 /// `applied` summarizes `previous`, and is used to detect differences that require a reload.
 ///
 /// `map_ids` holds the Runtime API ID of each map, by name. It is needed only if the maps differ.
@@ -29,7 +29,7 @@ pub(crate) fn plan_incrementally(
     if !is_compatible {
         return None;
     }
-    // The planner reports steps as drift if the configuration is unchanged. Here, every step comes from a change.
+    // With `true`, the steps would be reported as drift. Here, every step comes from a configuration change.
     let is_unchanged = false;
     let mut builder = PlanBuilder::default();
     for (name, limit) in desired.frontend_limits() {
@@ -130,7 +130,7 @@ fn compare_backend(
     old_servers.try_for_each(|removed| remove_server(builder, previous, removed))
 }
 
-/// Returns `None` if a full plan is needed, because only a *dynamic* backend can remove servers at runtime.
+/// Adds the step that removes `server`. Returns `None` if the backend cannot remove servers at runtime.
 fn remove_server(
     builder: &mut PlanBuilder,
     backend: &RenderedBackend,
@@ -154,7 +154,7 @@ fn compare_server(
         && previous.check_options == desired.check_options
         && (previous.address, previous.port) == (desired.address, desired.port)
         && previous.check_port == desired.check_port;
-    // After an address change, the server may have to be marked up, and only a query reveals whether it is down.
+    // An address change needs a full plan. A server that is down may then have to be marked up, which takes a query.
     if !is_same_endpoint || !desired.can_set_weight {
         return None;
     }

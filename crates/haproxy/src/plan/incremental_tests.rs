@@ -49,7 +49,7 @@ fn running(servers: &Servers, rendered: &RenderedConfig) -> RuntimeState {
         let TestServer {
             last_octet, weight, ..
         } = server;
-        // In `srv_admin_state`, 8 means drain. The `srv_op_state` 2 means running.
+        // `srv_admin_state` is 8 for drain. `srv_op_state` is always 2, which means running.
         let admin = if server.is_draining { 8 } else { 0 };
         text.push_str(&format!(
             "app s{number} 192.0.2.{last_octet} 2 {admin} {weight} 80\n"

@@ -4,8 +4,8 @@ use super::FrontendState;
 use super::{PlanBuilder, RuntimeState, ServerRef, Step};
 use crate::render::RenderedConfig;
 
-/// Adds the steps that enable all frontends and set the connection limits of `desired`, or returns why a reload is
-/// needed. A differing frontend or server limit is *drift* (a manual change) only if the configuration `is_unchanged`.
+/// Adds the steps that enable all frontends and set the limits of `desired`, or returns why a reload is needed.
+/// `is_unchanged` means that `desired` is already applied. Any limit that differs is then *drift*, a manual change.
 pub(super) fn compare(
     builder: &mut PlanBuilder,
     running: &RuntimeState,

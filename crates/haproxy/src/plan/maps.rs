@@ -9,7 +9,7 @@ use crate::render::{RenderedConfig, RenderedMap};
 /// Adds the steps that reconcile the `running` maps with `desired`, or returns the reason why a reload is required. If
 /// the configuration `is_unchanged`, any difference is reported as *drift*, a change made outside hafleet.
 ///
-/// Maps are listed in dependency order: a host's paths are added before the host. Removals run in reverse order.
+/// `desired` lists the maps in dependency order, so a host's paths are added before the host. Removals run in reverse.
 pub(super) fn compare(
     builder: &mut PlanBuilder,
     running: &BTreeMap<String, RunningMap>,
@@ -30,7 +30,8 @@ pub(super) fn compare(
             .iter()
             .map(|(key, value)| (key.as_str(), value.as_str()))
             .collect();
-        // Only a manual edit can duplicate a key. Whether `del map` deletes one copy or all depends on the version.
+        // Replace the whole map if a manual edit has duplicated a key. Whether `del map` would delete one copy or all
+        // depends on the HAProxy version.
         let has_duplicates = loaded_values.len() < loaded.entries.len();
         // `add map` can only append, so a map whose order matters is also replaced as a whole.
         if map.is_ordered || has_duplicates {
@@ -91,7 +92,7 @@ fn compare_entries(
             }),
         }
     }
-    // The loop has taken every desired key out of `loaded_values`.
+    // The keys that remain in `loaded_values` are no longer desired.
     removals.extend(loaded_values.into_keys().map(|key| Step::RemoveEntry {
         map: map_ref(map, loaded),
         key: key.to_owned(),

@@ -1,9 +1,8 @@
-//! Computes the least disruptive change from the running to the desired configuration. Planning is pure and performs no
-//! I/O.
+//! Computes the least disruptive change from the running to the desired configuration. Planning performs no I/O.
 //!
 //! The planner relies on the state that HAProxy reports ([`RuntimeState`]). The persisted [`AppliedConfig`] supplies
-//! only what HAProxy does not report. A difference between the two is *drift*, an external change that the plan reports
-//! and reverts.
+//! only what HAProxy does not report. *Drift* is a change that something other than the agent made to the running
+//! process. The plan reports and reverts it.
 
 mod applied_config;
 mod backends;
@@ -37,8 +36,8 @@ pub use step::{MapRef, ServerRef, Step};
 /// so it is not used there.
 pub const DYNAMIC_SERVERS: Version = Version::new(2, 6, 0);
 
-/// The maximum number of servers added or removed at runtime in one plan. HAProxy handles a few thousand per second,
-/// and a reload loads many more in that time.
+/// The maximum number of servers that one plan adds or removes at runtime. The Runtime API handles only a few thousand
+/// per second, so a reload is faster for larger changes.
 const MAX_RUNTIME_SERVER_CHANGES: usize = 10_000;
 
 /// The state of the active process, as input to the planner.
@@ -59,7 +58,7 @@ pub struct RuntimeState {
     pub lowered_maxconn: Option<u64>,
     /// The servers whose weight the agent is ramping up.
     pub(crate) slow_starts: SlowStarts,
-    /// The SHA-1 fingerprint of each queried hafleet-managed certificate, by path, or `None` if it is not loaded.
+    /// The SHA-1 fingerprints of the queried certificates, by path. `None` means that HAProxy has not loaded it.
     pub certificates: BTreeMap<String, Option<String>>,
     /// The certificate lists that can be changed at runtime, by bind name.
     pub certificate_lists: BTreeMap<String, RunningCrtList>,
@@ -68,8 +67,7 @@ pub struct RuntimeState {
 }
 
 impl RuntimeState {
-    /// Creates the state of a process that was not queried, because the applied configuration already shows that a
-    /// reload is required.
+    /// Creates an empty state, without querying HAProxy. This suffices if `applied` shows that a reload is required.
     pub(crate) fn unqueried(version: Version, applied: Option<Arc<AppliedConfig>>) -> Self {
         Self {
             version,
@@ -181,8 +179,7 @@ struct PlanBuilder {
 }
 
 impl PlanBuilder {
-    /// Adds the steps that create a server and put it in the state `admin`. HAProxy creates servers in maintenance
-    /// mode.
+    /// Adds the steps that create a server in the state `admin`. HAProxy creates every server in maintenance mode.
     fn add_server(
         &mut self,
         target: ServerRef,
@@ -279,8 +276,8 @@ pub fn plan(running: Option<&RuntimeState>, desired: &RenderedConfig) -> Plan {
         return Plan::without_steps(ApplyMethod::Reload, "the running configuration is unknown");
     };
     let is_unchanged = desired.digest() == applied.digest;
-    // Compare the reload signatures only if the text has changed, because an older agent may have computed another
-    // signature for the same text.
+    // A reload signature summarizes the settings that only a reload can change. Compare signatures only if the
+    // configuration has changed, because an older agent may have computed a different one for the same configuration.
     if !is_unchanged
         && let Some(reason) = backends::reload_reason(applied, desired, running.version)
     {
@@ -315,7 +312,7 @@ fn collect_steps(
     builder.sorted_and_validated()
 }
 
-/// Returns the reason of a runtime plan, which lists the kinds of things that `steps` change.
+/// Builds [`Plan::reason`] for a runtime plan, by listing what `steps` change.
 fn summarize(steps: &[Step], is_drift: bool) -> String {
     let mut distinct_subjects: Vec<_> = steps.iter().map(Step::subject).collect();
     distinct_subjects.sort_unstable();

@@ -7,7 +7,6 @@ use crate::sandbox::Sandbox;
 
 use super::*;
 
-/// Renders a spec whose only backend, `app`, has `servers`.
 fn rendered(servers: &str) -> RenderedConfig {
     let text = format!("version: 1\nbackends:\n- name: app\n  servers: [{servers}]\n");
     crate::render::render(&load(&text).unwrap().spec, &node(), &Sandbox::none()).unwrap()
@@ -87,7 +86,7 @@ fn address_and_weight_change_at_runtime() {
 }
 
 #[test]
-fn reordering_backups_needs_reload_if_their_order_was_recorded() {
+fn reordering_backup_servers_needs_reload() {
     let backups = |names: &[&str]| {
         let servers = names
             .iter()
@@ -102,11 +101,11 @@ fn reordering_backups_needs_reload_if_their_order_was_recorded() {
         plan(Some(running), &rendered(&backups(names))).change
     };
     assert_eq!(change(&running, &["a", "b"]), ApplyMethod::Nothing);
-    // HAProxy can append a backup, but cannot insert or move one.
+    // HAProxy can append a backup server, but cannot insert or move one.
     assert_eq!(change(&running, &["a", "b", "c"]), ApplyMethod::Runtime);
     assert_eq!(change(&running, &["a", "c", "b"]), ApplyMethod::Reload);
     assert_eq!(change(&running, &["b", "a"]), ApplyMethod::Reload);
-    // Older agents rendered backups in name order and did not record the order.
+    // Older agents did not record the order. The planner then cannot detect a change, and does not reload.
     let mut applied = AppliedConfig::clone(running.applied.as_deref().unwrap());
     applied.backups = None;
     running.applied = Some(applied.into());
@@ -124,7 +123,7 @@ fn manual_weight_change_is_reverted() {
 }
 
 #[test]
-fn change_that_haproxy_already_has_needs_no_steps() {
+fn no_steps_if_haproxy_is_already_in_the_desired_state() {
     let moved = "{name: a, address: 192.0.2.9, port: 80, weight: 10}";
     let result = plan(
         Some(&running(SERVER_A, &["1 app 1 a 192.0.2.9 2 0 10 - 80"])),
@@ -147,7 +146,6 @@ fn servers_are_added_and_removed_at_runtime() {
         "add server app/b 192.0.2.2:80 weight 100 maxconn 9"
     );
 
-    // Remove the server again.
     let both = [rows[0], "1 app 2 b 192.0.2.2 2 0 100 - 80"];
     let result = plan(Some(&running(&two_servers, &both)), &rendered(SERVER_A));
     assert_eq!(
@@ -155,7 +153,7 @@ fn servers_are_added_and_removed_at_runtime() {
         [Step::RemoveServer(ServerRef::new("app", "b"))]
     );
 
-    // Without dynamic servers, adding one needs a reload.
+    // An HAProxy older than 2.6 needs a reload to add a server.
     let old_haproxy = RuntimeState {
         version: Version::OLDEST,
         ..running(SERVER_A, &rows)
@@ -250,7 +248,7 @@ fn running_with_check(
 }
 
 #[test]
-fn only_loaded_checks_are_toggled_at_runtime() {
+fn only_loaded_health_checks_are_toggled_at_runtime() {
     let (unchecked, checked) = (
         rendered_with_check(""),
         rendered_with_check(", health_check: {type: http}"),
@@ -285,13 +283,13 @@ fn only_loaded_checks_are_toggled_at_runtime() {
     let never_checked = running_with_check(&unchecked, &unchecked, NO_CHECK);
     assert!(outcome(&never_checked, &checked).contains(not_loaded));
 
-    // The server was added while checks were disabled.
+    // The backend's check is loaded, but this server has none, because it was added while checks were disabled.
     let added_unchecked = running_with_check(&checked, &unchecked, NO_CHECK);
     assert!(outcome(&added_unchecked, &checked).contains(not_loaded));
 }
 
 #[test]
-fn unchecked_server_that_is_down_is_marked_up() {
+fn down_server_without_health_check_is_marked_up() {
     let unchecked = rendered_with_check("");
     let mut down = running_with_check(&unchecked, &unchecked, NO_CHECK);
     down.servers = running(SERVER_A, &["1 app 1 a 192.0.2.1 0 0 10 - 80 0"]).servers;
@@ -349,7 +347,6 @@ fn server_maxconn_is_set_reverted_and_removed_at_runtime() {
     let drifted = plan(Some(&running([9, 3])), &rendered(&servers(9)));
     assert_eq!((drifted.steps.len(), drifted.drift.len()), (1, 1));
 
-    // A limit can be removed.
     let unlimited = rendered(&servers(5).replace(", maxconn: {fleet: 5}", ""));
     let result = plan(Some(&running([9, 9])), &unlimited);
     let expected = "remove maxconn of app/a";
@@ -357,7 +354,7 @@ fn server_maxconn_is_set_reverted_and_removed_at_runtime() {
 }
 
 #[test]
-fn other_changes_reload_with_a_reason() {
+fn changes_unsupported_at_runtime_cause_a_reload() {
     let rows = ["1 app 1 a 192.0.2.1 2 0 10 - 80"];
     let backup = "{name: a, address: 192.0.2.1, port: 80, weight: 10, backup: true}";
     let result = plan(Some(&running(SERVER_A, &rows)), &rendered(backup));
@@ -459,7 +456,7 @@ fn loaded_certificate_is_replaced_at_runtime() {
     assert_eq!(unloaded.change, ApplyMethod::Reload, "{unloaded:?}");
 }
 
-/// Renders a `haproxy_cfg` spec with the given server `overrides`. It has the servers `a` and `b`, which is `disabled`.
+/// Renders a `haproxy_cfg` spec with the *raw* servers `a` and `b`, and overrides their states. `b` is `disabled`.
 fn raw_config(overrides: &[(&str, AdminState)]) -> RenderedConfig {
     let text = "version: 1\nhaproxy_cfg: |\n  backend app\n    server a 192.0.2.1:80\n    server b 192.0.2.2:80 disabled\n";
     let mut rendered =
@@ -470,7 +467,7 @@ fn raw_config(overrides: &[(&str, AdminState)]) -> RenderedConfig {
     rendered
 }
 
-/// Plans the change from `previous` to `desired`, while the servers `a` and `b` report `admin_states`.
+/// `admin_states` are the states that HAProxy reports for the servers `a` and `b`.
 fn plan_raw_servers(
     previous: &RenderedConfig,
     admin_states: [u32; 2],
@@ -537,7 +534,7 @@ fn externally_reverted_override_is_drift() {
 }
 
 #[test]
-fn lifting_the_override_of_a_disabled_raw_server_restores_maintenance() {
+fn disabled_raw_server_returns_to_maintenance_when_override_is_removed() {
     let overridden = raw_config(&[("b", AdminState::Drain)]);
     let result = plan_raw_servers(&overridden, [READY, DRAIN], &raw_config(&[]));
     assert!(

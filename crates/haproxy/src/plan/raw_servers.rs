@@ -12,8 +12,6 @@ use super::{AppliedConfig, DYNAMIC_SERVERS, PlanBuilder, RuntimeState, ServerRef
 use crate::render::{RenderedConfig, TextBackend, TextServer};
 use crate::runtime::{AdminState, ServerState};
 
-/// Adds the steps from the raw servers of `applied` to those of `desired`, or returns the reason why a reload is
-/// required.
 pub(super) fn compare(
     builder: &mut PlanBuilder,
     running: &RuntimeState,
@@ -24,7 +22,7 @@ pub(super) fn compare(
     for (backend_name, backend) in desired.text_backends() {
         let previous_servers = match applied.raw_backends.get(backend_name) {
             Some(previous) => &previous.servers,
-            // An older agent did not record raw servers.
+            // An older agent did not record raw servers. That is harmless if the configuration is unchanged.
             None if is_unchanged => continue,
             None => return Err(format!("the running servers of {backend_name} are unknown")),
         };
@@ -120,8 +118,8 @@ fn add_server(
         return Err(format!("server {target} cannot be added at runtime"));
     }
     let admin = admin_override.unwrap_or_else(|| configured_state(server));
-    // Slow start reduces the `maxconn` of a server that is added at runtime, but not after a reload. The reduction is
-    // acceptable only if another server can take the traffic.
+    // Slow start reduces the `maxconn` of a server that is added at runtime. That is acceptable only if another server
+    // can take the traffic. Otherwise reload, because a new process skips slow start.
     if server.is_limited_by_slow_start() && !has_server_up(running, target.backend(), backend) {
         return Err(slow_start_reason(&target));
     }
@@ -129,7 +127,7 @@ fn add_server(
     Ok(())
 }
 
-/// Returns whether a running server is up and stays in service in `backend`.
+/// Returns whether any server of `backend` is up now and will still receive traffic after the change.
 fn has_server_up(running: &RuntimeState, backend_name: &str, backend: &TextBackend) -> bool {
     let servers = backend.servers.iter();
     let servers = servers.filter(|(_, server)| server.weight > 0 && !server.is_disabled);
@@ -137,8 +135,7 @@ fn has_server_up(running: &RuntimeState, backend_name: &str, backend: &TextBacke
     states.any(ServerState::is_up)
 }
 
-/// Removes the running servers that `backend` no longer lists. A server for which `was_applied` is false was added
-/// outside hafleet, and stays.
+/// Removes the running servers that `backend` no longer lists, except those that were added outside hafleet.
 fn remove_obsolete_servers(
     builder: &mut PlanBuilder,
     running: &RuntimeState,

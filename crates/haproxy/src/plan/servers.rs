@@ -88,10 +88,11 @@ fn compare_existing_backend(
     remove_surplus_servers(builder, running, backend, was_applied)
 }
 
-/// Returns a reload reason if slow start would limit the connections of a new server while no other server is up. A
-/// reload avoids that limit: servers skip slow start when a process starts, but not when they come up at runtime.
+/// Returns a reload reason if slow start would limit a new server's connections while no other server is up. A reload
+/// avoids the limit, because a new process skips slow start.
 ///
-/// A server also counts as new if it is a removed server that is reused, or if it is down and gets another address.
+/// Two other cases also trigger slow start and count as new: a removed server is put back in service before HAProxy has
+/// deleted it, or a server that is down gets a new address.
 fn check_slow_start(
     running: &RuntimeState,
     applied: &AppliedConfig,
@@ -125,8 +126,8 @@ pub(super) fn slow_start_reason(target: &ServerRef) -> String {
     format!("slow start would reduce the maxconn of new server {target}, and no other server is up")
 }
 
-/// Checks that the running server with the name of `server` can be reused. It must be a removed server that awaits
-/// deletion and has the same form. The error is the reason for a reload.
+/// Checks whether HAProxy's existing server of the same name can be reused as `server`. The existing server must be
+/// awaiting deletion, and must have the same form. The error is the reason for a reload.
 fn check_reusable(
     applied: &AppliedConfig,
     backend: &RenderedBackend,
@@ -146,7 +147,7 @@ fn check_reusable(
     }
 }
 
-/// Returns the steps that put a removed server back in service as `server`. None of the differences is drift.
+/// Returns the steps that put a removed server back in service with the settings of `server`.
 fn steps_to_reuse(
     server: &RenderedServer,
     state: &ServerState,
@@ -158,15 +159,15 @@ fn steps_to_reuse(
         // Removing the server put it in maintenance.
         requested_admin: AdminState::Maint,
     };
-    // A separate builder lets this function discard the drift.
+    // These differences are expected. Use a separate builder, so that they are not reported as drift.
     let mut builder = PlanBuilder::default();
     compare_server(&mut builder, server, state, history);
     checks.compare(&mut builder, server, state)?;
     Ok(builder.steps)
 }
 
-/// Returns a reload reason unless runtime changes leave the backup servers in the desired order. HAProxy appends each
-/// added server, and the plan adds them in name order.
+/// Returns a reload reason if the desired order of the backup servers cannot be reached at runtime. Existing servers
+/// keep their order, and the plan appends new servers in name order.
 fn check_backup_order(applied: &AppliedConfig, desired: &RenderedBackend) -> Result<(), String> {
     let Some(applied_by_backend) = &applied.backups else {
         // An older agent did not record the order.
@@ -190,8 +191,8 @@ fn check_backup_order(applied: &AppliedConfig, desired: &RenderedBackend) -> Res
     }
 }
 
-/// Applies an override to a *raw* server, which a verbatim `server` line defines, or reverts the override once it is
-/// lifted. The server's other runtime state is left alone.
+/// Reconciles the admin state override of a *raw* server, which is a server written in HAProxy syntax. When the
+/// override is removed, the server returns to its configured state. Its other runtime state is left alone.
 fn compare_raw_override(
     builder: &mut PlanBuilder,
     running: &RuntimeState,
@@ -253,7 +254,7 @@ fn add_missing_server(
 /// Facts about a server that HAProxy does not report.
 #[derive(Debug, Clone, Copy)]
 struct ServerHistory {
-    /// Whether the desired configuration equals the applied one. If so, another address or weight is drift.
+    /// Whether the desired configuration equals the applied one. If so, a different address or weight is drift.
     is_unchanged: bool,
     /// Whether the agent is ramping up the server's weight.
     is_in_slow_start: bool,
@@ -261,13 +262,12 @@ struct ServerHistory {
     requested_admin: AdminState,
 }
 
-/// Returns the IP address of `server` if the running server has another address or port.
+/// Returns the desired IP address if the running server's address or port has to change.
 fn new_address(server: &RenderedServer, state: &ServerState) -> Option<IpAddr> {
     let differs = |desired: &IpAddr| state.address != Some(*desired) || state.port != server.port;
     server.address.filter(differs)
 }
 
-/// Adds the steps that give an existing server its desired address, weight and admin state, and reports any drift.
 fn compare_server(
     builder: &mut PlanBuilder,
     server: &RenderedServer,
@@ -349,7 +349,7 @@ fn remove_surplus_servers(
                 running.version
             ));
         }
-        // A server in maintenance is a pending removal from an earlier plan, not drift.
+        // A surplus server in maintenance is not drift. An earlier plan removed it, and its deletion is pending.
         if !was_applied(&state.name) && state.admin() != AdminState::Maint {
             builder.drift.push(format!("server {target} was added"));
         }

@@ -50,8 +50,8 @@ impl MapRef {
         format!("#{}", self.id)
     }
 
-    /// Returns the map's category for the summary of a plan. A map is named `FRONTEND.PURPOSE`, such as `web.paths`.
-    /// The frontend name may contain dots, but the purpose does not. A suffix, as in `web.paths:1`, is ignored.
+    /// Returns the category under which the map appears in a plan's summary. It follows from the last part of the name,
+    /// which has the form `FRONTEND.PURPOSE`, such as `web.paths`. A suffix, as in `web.paths:1`, is ignored.
     fn subject(&self) -> &'static str {
         let purpose = self.name.rsplit('.').next().unwrap_or_default();
         match purpose.split(':').next().unwrap_or_default() {
@@ -63,7 +63,7 @@ impl MapRef {
 }
 
 const ROUTES: &str = "routes";
-/// The category of maps that list networks. Only their keys matter.
+/// The category of maps whose keys are CIDRs. The values of such a map are unused.
 const NETWORKS: &str = "networks";
 
 /// One change to a running process. The commands are documented in the Management Guide, section 9.3.
@@ -94,8 +94,7 @@ pub enum Step {
     MarkUp { target: ServerRef },
     /// Marks a server as down until its health checks pass (`set server … health down`).
     MarkDown { target: ServerRef },
-    /// Creates a server (`add server`, then `enable health` if it has a check). The server stays in maintenance until
-    /// its state is set.
+    /// Creates a server in maintenance mode (`add server`). If `is_checked`, also enables its check (`enable health`).
     AddServer {
         target: ServerRef,
         /// The address and options, as arguments of `add server`.
@@ -227,7 +226,7 @@ impl Step {
                 Command::new(&["del", "map", &map.command_arg(), key])
             }
             Self::ReplaceMap { map, .. } => Command::new(&["prepare", "map", &map.command_arg()]),
-            // An edit takes several commands. The first one looks up the file's ID.
+            // An edit takes several commands. Return only the first, which looks up the file's ID.
             Self::EditFile { .. } => Ok(Command::from_static("show map")),
             Self::EnableFrontend { frontend } => Command::new(&["enable", "frontend", frontend]),
             Self::SetFrontendMaxconn { frontend, maxconn } => {

@@ -15,12 +15,12 @@ use crate::plan::AppliedConfig;
 use crate::render::Listener;
 use crate::runtime::AdminState;
 
-/// The last applied configuration, as stored in `applied.json`.
+/// The last applied configuration, as stored in `applied.json`. The serialized field names are part of that format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AppliedState {
     pub(crate) version: u32,
     pub(crate) revision: Revision,
-    /// The configuration that the process runs. The serialized names in this struct are fixed by the file format.
+    /// A summary of the configuration that the process runs.
     #[serde(rename = "known")]
     pub(crate) config: Arc<AppliedConfig>,
     /// The digest of the whole `haproxy.cfg`, including the prelude that the agent prepends.
@@ -33,11 +33,10 @@ pub(crate) struct AppliedState {
     pub(crate) haproxy: Version,
     /// The listeners that could be parsed from the configuration.
     pub(crate) listeners: Vec<Listener>,
-    /// The listening sockets at the time the process started serving. `None` if the agent that wrote the file did not
-    /// record them.
+    /// The listening sockets when the process started serving. `None` if the agent did not record them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) sockets: Option<Vec<ListeningSocket>>,
-    /// The parts of the configuration that were omitted at startup, each described in one line with the reason.
+    /// One line for each part of the configuration that was omitted at startup, with the reason.
     #[serde(rename = "left_out", default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) omissions: Vec<String>,
     /// The servers that were taken out of service outside hafleet, by `BACKEND/SERVER`.
@@ -92,8 +91,8 @@ pub(crate) fn write_applied(files: &Files, state: &AppliedState) -> Result<(), F
 
 /// Returns the running processes that an agent started from the directory of `files`, oldest generation first.
 ///
-/// They are recognised by the command line that [`super::try_start`] builds, so this also finds a process whose agent
-/// died before recording it. Processes in containers are excluded, even if their paths are the same.
+/// A process is recognised by the command line that [`super::try_start`] builds. It is therefore found even if the
+/// agent died before recording it. Processes in containers are excluded, even if they use the same paths.
 pub(crate) fn find_managed(files: &Files) -> Vec<ManagedProcess> {
     let config = files.config();
     let mut processes: Vec<_> = all_processes()

@@ -125,7 +125,7 @@ impl ProcessId {
         super::listening(self).unwrap_or_default()
     }
 
-    /// Returns whether the process still has any of `sockets` open, even if it has paused them for a reload.
+    /// Returns whether the process still has any of `sockets` open. A socket paused for a reload counts as open.
     pub fn holds(self, sockets: &[ListeningSocket]) -> bool {
         super::still_open(self, sockets)
     }
@@ -175,11 +175,11 @@ struct Stat {
 impl Stat {
     fn read(pid: u32) -> Option<Self> {
         let mut file = fs::File::open(format!("/proc/{pid}/stat")).ok()?;
-        // This is a hot path, and a single read returns the whole line.
+        // Use a fixed buffer and a single read, because this is a hot path. One read returns the whole line.
         let mut text = [0; 1024];
         let length = file.read(&mut text).ok()?;
         let text = String::from_utf8_lossy(text.get(..length)?);
-        // The command name may contain any character, including `)`.
+        // Skip the command name, which is in parentheses. It may itself contain `)`, so search from the end.
         let (_, fields) = text.rsplit_once(") ")?;
         let mut fields = fields.split_whitespace();
         // In proc(5), these are fields 3, 4, 6, 20 and 22. `nth` skips the fields in between.
@@ -192,8 +192,8 @@ impl Stat {
         })
     }
 
-    /// Returns whether the process has fully exited. A zombie (`Z`) has not if its other threads still run, because it
-    /// then keeps its sockets open. `X` and `x` mean dead.
+    /// Returns whether all threads have exited. `X` and `x` mean dead. `Z` (zombie) means only that the main thread has
+    /// exited. Other threads may still be running, and they keep the sockets open.
     fn has_exited(&self) -> bool {
         match self.state {
             'Z' => self.threads <= 1,
@@ -202,16 +202,16 @@ impl Stat {
     }
 }
 
-/// Makes this process a subreaper, so that the daemons it starts become its children and it learns their exit status.
-/// The daemons keep running if this process exits.
+/// Makes the agent a subreaper. The daemons that it starts then become its children, so it can read their exit status.
+/// The daemons keep running if the agent exits.
 pub(crate) fn adopt_daemons() {
     if let Err(error) = rustix::process::set_child_subreaper(Some(rustix::process::getpid())) {
         tracing::warn!(%error, "failed to become a subreaper; HAProxy's exit status will be unknown");
     }
 }
 
-/// Reaps the exited processes that the agent has adopted (daemons and their orphans), other than `except`. Children in
-/// the agent's own session are skipped, because they are commands that other code waits for.
+/// Reaps all exited daemons, and their orphans, other than `except`. A child in the agent's own session is not a
+/// daemon but a command that other code waits for, and is skipped.
 pub(crate) fn reap_daemons(except: Option<ProcessId>) {
     let Some(own_stat) = Stat::read(std::process::id()) else {
         return;
@@ -226,7 +226,6 @@ pub(crate) fn reap_daemons(except: Option<ProcessId>) {
             let started = stat.started;
             let zombie = ProcessId { pid, started };
             if Some(zombie) != except {
-                // The exit status is not needed.
                 zombie.reap();
             }
         }
@@ -281,7 +280,7 @@ mod tests {
         tokio::time::timeout(long_timeout, &mut exited)
             .await
             .unwrap();
-        // The wait also completes for a zombie, and after the PID has been released.
+        // The wait also completes for a zombie, and for a process that has been reaped.
         tokio::time::timeout(long_timeout, process.wait_for_exit())
             .await
             .unwrap();

@@ -22,7 +22,7 @@ pub struct ListeningSocket {
     inode: u64,
 }
 
-/// Returns the TCP sockets on which `process` listens. Fails if it cannot be inspected, as when another user owns it.
+/// Returns the listening TCP sockets of `process`. Fails if it cannot be inspected, for example as another user.
 pub(crate) fn listening(process: ProcessId) -> io::Result<Vec<ListeningSocket>> {
     let pid = process.pid;
     let listeners_by_inode = local_listeners();
@@ -50,8 +50,7 @@ pub(crate) fn listening(process: ProcessId) -> io::Result<Vec<ListeningSocket>> 
     Ok(sockets)
 }
 
-/// Returns the TCP sockets on which `process` listens. If it cannot be inspected, returns this machine's listeners
-/// whose addresses match `expected`.
+/// Like [`listening`], but falls back to all listeners on this machine whose addresses match `expected`.
 pub(crate) fn listening_or_expected(
     process: ProcessId,
     expected: impl Fn(SocketAddr) -> bool,
@@ -90,8 +89,8 @@ pub(crate) fn still_open(process: ProcessId, sockets: &[ListeningSocket]) -> boo
 const EPHEMERAL_PORTS_SYSCTL: &str = "/proc/sys/net/ipv4/ip_local_port_range";
 const DEFAULT_EPHEMERAL_PORTS: RangeInclusive<u16> = 32_768..=60_999;
 
-/// Returns the number of established client connections of each of `processes`, in order. Connections to servers are
-/// excluded: their local port is ephemeral and has no listener.
+/// Counts the established client connections of each of `processes`, in order. Connections to backend servers are not
+/// counted. They are recognised by their local port, which is ephemeral and has no listener.
 pub(crate) fn client_connection_counts(processes: &[ProcessId]) -> Vec<u32> {
     if processes.is_empty() {
         return Vec::new();
@@ -116,7 +115,6 @@ pub(crate) fn client_connection_counts(processes: &[ProcessId]) -> Vec<u32> {
     counts.collect()
 }
 
-/// Parses the content of [`EPHEMERAL_PORTS_SYSCTL`], or returns the kernel's default if it is malformed.
 fn parse_ephemeral_ports(range: &str) -> RangeInclusive<u16> {
     let mut bounds = range.split_whitespace().map(str::parse);
     match (bounds.next(), bounds.next()) {
@@ -130,8 +128,7 @@ pub(crate) fn holds_socket(process: ProcessId, socket: HeldSocket) -> Option<boo
     socket_inodes(process.pid).map(|inodes| inodes.contains(&socket.inode))
 }
 
-/// Returns the kernel's longest RTT estimate among connections to the local `port`, or `None` if there are none or the
-/// query fails.
+/// Returns the longest RTT of the connections to the local `port`. `None` means no connections, or a failed query.
 pub(crate) fn max_rtt(port: u16) -> Option<Duration> {
     sock_diag::max_rtt(port).ok().flatten()
 }
@@ -150,8 +147,8 @@ impl ForeignListener {
     }
 }
 
-/// Returns the listening TCP sockets that none of `managed` holds. The list is empty if one of `managed` cannot be
-/// inspected, because its sockets would look foreign.
+/// Returns the listening TCP sockets that belong to no `managed` process. If a managed process cannot be inspected, the
+/// list is empty, because that process's sockets would be mistaken for foreign ones.
 pub(crate) fn foreign_listeners(managed: &[ProcessId]) -> Vec<ForeignListener> {
     let inodes_per_process: Option<Vec<_>> = managed
         .iter()
@@ -177,8 +174,8 @@ pub(crate) fn port_owner(port: u16) -> Option<String> {
     describe_owner(&inodes)
 }
 
-/// Describes the first process that holds any of the sockets `inodes`. For an HAProxy that an agent started, the
-/// description includes that agent's directory.
+/// Describes the first process that holds a socket with one of `inodes`. If the process is an HAProxy that an agent
+/// started, the description includes that agent's directory.
 fn describe_owner(inodes: &[u64]) -> Option<String> {
     let pids = fs::read_dir("/proc").ok()?.flatten();
     let mut pids = pids.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
@@ -300,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn ephemeral_ports_are_parsed_or_default() {
+    fn ephemeral_port_range_is_parsed_with_a_default_fallback() {
         assert_eq!(parse_ephemeral_ports("1024\t2000\n"), 1_024..=2_000);
         assert_eq!(parse_ephemeral_ports(""), 32_768..=60_999);
     }

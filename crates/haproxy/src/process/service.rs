@@ -1,5 +1,5 @@
-//! Controls an HAProxy that is managed by systemd, an init script or custom commands. The agent requests starts and
-//! reloads, and finds the processes by the configuration that they were started with.
+//! Controls an HAProxy *service*, which is an HAProxy that systemd, an init script or another supervisor runs. The
+//! agent only requests starts and reloads. It finds the processes by the configuration file on their command line.
 
 use std::fs;
 use std::io::{self, Read as _, Seek as _};
@@ -113,8 +113,7 @@ impl ProcessMode {
         matches!(self, Self::Systemd { .. }).then(|| self.command_for("reset-failed"))
     }
 
-    /// Returns the command that asks the service manager to perform `verb`. Custom commands have no verb, so their
-    /// result is always the reload command.
+    /// Returns the command that performs `verb`. [`Self::Command`] ignores `verb` and returns its reload command.
     fn command_for(&self, verb: &str) -> Vec<String> {
         match self {
             Self::Own | Self::Signal => Vec::new(),
@@ -149,7 +148,7 @@ pub enum ServiceError {
     ConfigNotLoaded {
         command: String,
         waited: Duration,
-        /// A message suffix with the number of failed reloads that HAProxy's master process reports, or empty.
+        /// A suffix for the message, with the master process's count of failed reloads. It may be empty.
         master: String,
     },
 }
@@ -222,7 +221,7 @@ pub(crate) async fn call(command_line: &[String], timeout: Duration) -> Result<(
 }
 
 /// Returns all HAProxy processes that were started with `config`: the master, workers and old processes. A process
-/// counts as HAProxy if it has the same file name as `binary`. Containers are searched only if `include_containers`.
+/// counts as HAProxy if its `argv[0]` has the same file name as `binary`.
 pub(crate) fn find_by_config(
     binary: &Path,
     config: &Path,
@@ -259,8 +258,8 @@ fn file_id(path: &Path) -> Option<(u64, u64)> {
     Some((metadata.dev(), metadata.ino()))
 }
 
-/// Returns the device and inode of the file that `path` refers to from the viewpoint of `process`. If a worker cannot
-/// see the file, for example after `chroot`, the path is resolved from the viewpoint of its master.
+/// Like [`file_id`], but resolves `path` as `process` would. A worker may not see the file, for example after `chroot`.
+/// The path is then resolved as its master would.
 fn file_id_for_process(process: ProcessId, path: &Path) -> Option<(u64, u64)> {
     let master = process.parent().and_then(ProcessId::of);
     let id_seen_by = |process: ProcessId| file_id(&process.host_path(&process.absolute_path(path)));

@@ -1,8 +1,7 @@
 //! Queries the TCP sockets of this network namespace over netlink (sock_diag(7)).
 //!
-//! `/proc/net/tcp` lists every connection. With a few thousand in TIME_WAIT, reading it takes 100 ms or more, which is
-//! too slow during a reload. A netlink query returns only the sockets in the requested states and on the requested
-//! port.
+//! Reading `/proc/net/tcp` is too slow during a reload. It lists every connection, which takes 100 ms or more if a few
+//! thousand are in TIME_WAIT. A netlink query returns only the sockets with the requested states and port.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -74,8 +73,8 @@ pub(crate) struct HeldSocket {
     pub(crate) user: u32,
 }
 
-/// Returns the socket at `local` that is connected to `remote`, or `None` if that connection is not established or no
-/// process holds the socket. Fails if the kernel lacks sock_diag, denies access, or has not even a listener at `local`.
+/// Returns the socket at `local` that is connected to `remote`. Returns `None` if the connection is not established or
+/// no process holds the socket. Fails if sock_diag is unavailable, or if neither the connection nor a listener exists.
 pub(super) fn connected_socket(
     local: SocketAddr,
     remote: SocketAddr,
@@ -93,7 +92,7 @@ pub(super) fn connected_socket(
         // A socket that no process holds has inode 0, and its UID is misreported as root.
         let is_held = *body.get(STATE_OFFSET)? == TCP_ESTABLISHED && socket.inode != 0;
         result = (is_match && is_held).then_some(socket);
-        // The message was well-formed.
+        // `Some` tells `send_request` that the message was well-formed.
         Some(())
     })?;
     Ok(result)
@@ -144,7 +143,8 @@ pub(super) fn max_rtt(port: u16) -> io::Result<Option<Duration>> {
     Ok(longest)
 }
 
-/// Passes each matching `struct inet_diag_msg` to `on_socket`, which returns `None` if the message is malformed.
+/// Calls `on_socket` with the `struct inet_diag_msg` of each matching socket. The callback returns `None` to report a
+/// malformed message.
 fn dump(query: Query, mut on_socket: impl FnMut(&[u8]) -> Option<()>) -> io::Result<()> {
     for family in [AddressFamily::INET, AddressFamily::INET6] {
         send_request(&encode_request(family, query), &mut on_socket)?;
@@ -173,7 +173,6 @@ fn send_request(request: &[u8], on_socket: &mut impl FnMut(&[u8]) -> Option<()>)
     }
 }
 
-/// Encodes a request for the one socket at `local` that is connected to `remote`.
 fn encode_single_request(local: SocketAddr, remote: SocketAddr) -> Vec<u8> {
     let (local, remote) = (canonical(local), canonical(remote));
     let family = match local {
@@ -189,7 +188,7 @@ fn encode_single_request(local: SocketAddr, remote: SocketAddr) -> Vec<u8> {
     let mut message = encode_request(family, query);
     let mut put =
         |offset: usize, bytes: &[u8]| message[offset..offset + bytes.len()].copy_from_slice(bytes);
-    // Turn the dump request into a lookup: replace its flags, and complete the identity of the socket.
+    // Turn the dump request into a single-socket lookup: replace its flags, and add the remote port and both addresses.
     put(FLAGS_OFFSET, &FLAGS_SINGLE_SOCKET.to_ne_bytes());
     put(REQUEST_REMOTE_PORT_OFFSET, &remote.port().to_be_bytes());
     for (offset, address) in [
@@ -230,7 +229,7 @@ fn encode_request(family: AddressFamily, query: Query) -> Vec<u8> {
     message
 }
 
-/// Processes one datagram and returns whether the response is complete. A message without `NLM_F_MULTI` completes it.
+/// Processes one datagram and returns whether the response is complete. Only a multipart response can continue.
 fn read_messages(
     mut bytes: &[u8],
     on_socket: &mut impl FnMut(&[u8]) -> Option<()>,
@@ -316,7 +315,8 @@ fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
     Some(u32::from_ne_bytes(word))
 }
 
-/// Returns the peer's socket of `stream`, if both ends are established and a process on this machine holds it.
+/// Returns the socket at the other end of `stream`. Returns `None` unless a process on this machine holds that socket
+/// and both ends are established.
 pub(crate) fn peer_socket(stream: &TcpStream) -> Option<HeldSocket> {
     let (local, remote) = (stream.local_addr().ok()?, stream.peer_addr().ok()?);
     peer_socket_of(
@@ -326,7 +326,7 @@ pub(crate) fn peer_socket(stream: &TcpStream) -> Option<HeldSocket> {
     )
 }
 
-/// Like [`peer_socket`], for the socket with `own_inode` at `local` that is connected to `remote`.
+/// Implements [`peer_socket`]. `own_inode` and `local` identify our end of the connection.
 fn peer_socket_of(own_inode: u64, local: SocketAddr, remote: SocketAddr) -> Option<HeldSocket> {
     // From the peer's viewpoint, the addresses are swapped.
     let peer = connected_socket(remote, local).ok().flatten()?;
@@ -431,14 +431,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn closed_peer_has_no_socket() {
+    async fn peer_socket_is_not_found_after_the_peer_closes() {
         let (mut client, accepted) = connect_pair("127.0.0.1:0");
         // The client closes its socket normally after a request.
         client.write_all(b"POST /reload HTTP/1.1\r\n").unwrap();
         drop(client);
         assert_eq!(peer_socket(&accepted), None);
 
-        // The buffers are full, so the FIN never arrives. The kernel reports such an orphaned socket as owned by root.
+        // The client fills the buffers before it closes, so its FIN never arrives. The kernel reports root as the
+        // owner of such an orphaned socket.
         let (mut client, accepted) = connect_pair("127.0.0.1:0");
         client.set_nonblocking(true).unwrap();
         while client.write(&[b'x'; 65_536]).is_ok() {}
@@ -461,7 +462,7 @@ mod tests {
             remote = client.local_addr().unwrap();
             let (accepted, _) = listener.accept().unwrap();
             inodes.push(rustix::fs::fstat(accepted.as_fd()).unwrap().st_ino);
-            // Both connections have the same addresses, but only the newest one may have a peer.
+            // Both connections have the same addresses, but a peer must be found only for the newest one.
             let matches = inodes
                 .iter()
                 .map(|inode| peer_socket_of(*inode, local, remote).is_some());

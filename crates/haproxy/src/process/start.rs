@@ -18,7 +18,7 @@ use crate::render::RenderedConfig;
 /// A failure to start HAProxy. The previous process keeps serving.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// HAProxy exited with these alerts. A port conflict also names the process that owns the port.
+    /// HAProxy exited with these alerts. The alert for a port conflict also names the process that owns the port.
     #[error("HAProxy did not start: {0}")]
     Rejected(Diagnostics),
     /// HAProxy did not start in time and was killed. A retry may succeed.
@@ -58,8 +58,8 @@ pub(crate) struct StartOptions<'a> {
 /// Starts HAProxy as a daemon that outlives the agent, and returns once it listens. With `-D`, the parent exits with
 /// status 0 only after the sockets are bound.
 ///
-/// The old process is never stopped with `-sf`, so a failed start does not affect it. If HAProxy exits with an error,
-/// the inner `Err` contains its standard error.
+/// If HAProxy exits with an error, the inner `Err` contains its standard error. A failed start does not affect the old
+/// process, because `-sf` is never passed.
 pub(crate) async fn try_start(
     options: StartOptions<'_>,
 ) -> Result<Result<ProcessId, String>, StartError> {
@@ -116,8 +116,7 @@ pub(crate) fn haproxy_environment() -> impl Iterator<Item = (OsString, OsString)
     std::env::vars_os().filter(move |(name, value)| !is_agent_only(name, value))
 }
 
-/// Returns the process that owns `pid_file`. On a full disk the file exists but is empty, so the process is found by
-/// its command line instead.
+/// Returns the process that wrote `pid_file`. On a full disk the file is empty, so command lines are searched instead.
 fn process_of_pid_file(pid_file: &Path) -> Option<ProcessId> {
     let names_pid_file = |process: &ProcessId| {
         let arguments = process.command_line();

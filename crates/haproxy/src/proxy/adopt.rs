@@ -1,6 +1,7 @@
 //! Adopts the HAProxy process that a previous agent left running. That agent *recorded* the process and its
-//! configuration in the *applied state* (`applied.json`), but may have died between a change and its record. Here, a
-//! *generation* numbers the HAProxy processes started from one directory, not the runs of an agent.
+//! configuration in the *applied state* (`applied.json`). The record can be outdated if the agent died during a change.
+//!
+//! In this file, a *generation* is the sequence number of an HAProxy process, not of an agent run.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -67,7 +68,7 @@ impl ActiveProcess {
         }
     }
 
-    /// Returns the same state for `process`, a successor that was started with the same configuration.
+    /// Transfers this state to `process`, which has replaced the active process and runs the same configuration.
     pub(super) fn with_process(self, process: ProcessId) -> Self {
         Self {
             sockets: verify::listening_sockets(process, &self.listeners),
@@ -92,14 +93,12 @@ pub(super) struct Adopted {
     pub(super) manual_states: BTreeMap<String, AdminState>,
     /// The `haproxy.cfg` that the previous agent was applying when it died. That apply may have changed some servers.
     pub(super) interrupted_config: Option<String>,
-    /// The lock on the directory from which the active process was started, if that is a different directory.
+    /// The lock on the old data directory, if the active process was started from a different one.
     pub(super) previous_dir_lock: Option<File>,
 }
 
-/// Finds hafleet's HAProxy processes and selects the active one: the recorded process if it is still serving, otherwise
-/// the newest one that responds.
-///
-/// All others are soft-stopped, which also cleans up after an agent that died during a reload.
+/// Finds hafleet's HAProxy processes and selects the active one. That is the recorded process if it is still serving,
+/// and otherwise the newest process that responds. All others are soft-stopped, which completes an interrupted reload.
 pub(super) async fn adopt(files: &Files) -> Result<Adopted, FileError> {
     let mut managed = find_managed(files);
     let recorded = match read_applied(files)? {
@@ -116,7 +115,7 @@ pub(super) async fn adopt(files: &Files) -> Result<Adopted, FileError> {
     // If the recorded process is not in `managed`, it may have been started from another data directory.
     let mut previous_dir_lock = None;
     if let Some(state) = &recorded
-        && !contains(&managed, state.process)
+        && !contains_process(&managed, state.process)
         && let Some((found, lock)) = find_relocated(state, files)
     {
         managed.push(found);
@@ -126,7 +125,6 @@ pub(super) async fn adopt(files: &Files) -> Result<Adopted, FileError> {
     let mut interrupted_config = None;
     let current = match &recorded {
         Some(state) if is_still_active(state, files, &managed).await => {
-            // The file needs restoring only if an apply was interrupted.
             interrupted_config = restore_recorded_config(files, state)?;
             Some(ActiveProcess::from_applied_state(state, files))
         }
@@ -158,7 +156,7 @@ pub(super) async fn adopt(files: &Files) -> Result<Adopted, FileError> {
     })
 }
 
-fn contains(managed: &[ManagedProcess], process: ProcessId) -> bool {
+fn contains_process(managed: &[ManagedProcess], process: ProcessId) -> bool {
     managed.iter().any(|other| other.process == process)
 }
 
@@ -178,8 +176,8 @@ fn soft_stop_all_except(
     old
 }
 
-/// Returns the recorded process if an agent started it from another data directory, which was then moved or copied to
-/// this directory.
+/// Finds the recorded process after the data directory was moved or copied. The process's command line then still names
+/// the original directory.
 ///
 /// If the original directory still exists, it is locked and the lock is returned too. If another agent holds that lock,
 /// the process belongs to that agent and the result is `None`.
@@ -214,13 +212,12 @@ fn find_relocated(state: &AppliedState, files: &Files) -> Option<(ManagedProcess
 /// Returns whether the recorded process is in `managed` and still active. It is presumed active if its runtime socket
 /// does not respond, because the process may merely hang, or the socket file may have been deleted.
 async fn is_still_active(state: &AppliedState, files: &Files, managed: &[ManagedProcess]) -> bool {
-    if !contains(managed, state.process) {
+    if !contains_process(managed, state.process) {
         return false;
     }
     let socket = ActiveProcess::from_applied_state(state, files).socket;
     match RuntimeSocket::new(&socket).info().await {
-        // A stopping process is not active. It means that an agent died between stopping the process and starting its
-        // successor.
+        // The process can be stopping if an agent died after it stopped the process and before it started a new one.
         Ok(info) => info.pid == state.process.pid && !info.is_stopping,
         Err(_) => true,
     }
@@ -234,7 +231,6 @@ pub(super) fn adopt_service(files: &Files) -> Result<Adopted, FileError> {
         AppliedStateFile::Missing | AppliedStateFile::Unreadable(_) => None,
     };
     let interrupted_config = match &recorded {
-        // The file needs restoring only if an apply was interrupted.
         Some(state) => restore_recorded_config(files, state)?,
         None => None,
     };
@@ -265,8 +261,7 @@ pub(super) fn hard_stop_after(files: &Files) -> Option<Duration> {
     limits?.into_iter().max()
 }
 
-/// Returns the newest process in `managed`, which is sorted oldest first, that responds and is not stopping. Its
-/// configuration is unknown.
+/// Returns the newest process that responds and is not stopping. `managed` must be sorted oldest first.
 async fn newest_serving(files: &Files, managed: &[ManagedProcess]) -> Option<ActiveProcess> {
     for found in managed.iter().rev() {
         let socket = files.socket(found.generation);
@@ -298,8 +293,8 @@ pub(super) fn recover_config_file(files: &Files) -> Result<(), FileError> {
     }
 }
 
-/// Restores the backup of the configuration file if the backup matches `state` and the file itself does not. That is
-/// the case if an agent died after writing a configuration and before activating it. Returns the replaced text.
+/// Undoes an interrupted apply that wrote a configuration file but never activated it. In that case, `state` matches
+/// the backup and not the file, so the backup is restored. Returns the discarded text, or `None` if nothing was undone.
 fn restore_recorded_config(
     files: &Files,
     state: &AppliedState,

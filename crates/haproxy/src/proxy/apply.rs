@@ -3,8 +3,8 @@
 //! `runtime_apply` updates the running process, and `replace` starts a new one. This module chooses between them and
 //! maintains what both need: the configuration file and the applied state (`applied.json`).
 //!
-//! The *current* process accepts new connections, and *old* processes drain theirs. A `RenderedConfig` is a complete
-//! configuration, whereas an `AppliedConfig` is the record of it that the applied state keeps for planning.
+//! The *current* (or *active*) process accepts new connections, and *old* processes only drain. A `RenderedConfig` is a
+//! complete configuration. An `AppliedConfig` is the summary of it that is stored in the applied state.
 
 use hafleet_model::with_causes;
 use std::collections::BTreeMap;
@@ -40,8 +40,7 @@ pub struct ApplyOutcome {
 }
 
 impl Proxy {
-    /// Plans the least disruptive change to `rendered`, for [`Self::execute`]. It first cleans up after an interrupted
-    /// apply.
+    /// Returns the least disruptive plan for applying `rendered`. First cleans up after any interrupted apply.
     ///
     /// # Errors
     /// Fails if HAProxy is running but does not respond, or if the directory cannot be used.
@@ -51,7 +50,7 @@ impl Proxy {
         Ok(plan.map_err(PlanError)?)
     }
 
-    /// Plans from the state that HAProxy reports. It does not look for drift in the spec's maps and lists.
+    /// Plans from the state that HAProxy reports, but does not check the spec's maps and lists for manual changes.
     async fn plan_from_runtime_state(
         &mut self,
         rendered: &RenderedConfig,
@@ -65,8 +64,8 @@ impl Proxy {
         Ok(self.inspector.plan(rendered).await?)
     }
 
-    /// Like [`Self::plan`], but does not query HAProxy's state if the applied configuration is enough to derive the
-    /// steps. Drift then goes unnoticed, so the caller must still call [`Self::plan`] periodically.
+    /// Like [`Self::plan`], but avoids querying HAProxy if the steps follow from the applied configuration. Manual
+    /// changes to HAProxy (*drift*) then go unnoticed, so the caller must still call [`Self::plan`] periodically.
     ///
     /// # Errors
     /// See [`Self::plan`].
@@ -102,8 +101,8 @@ impl Proxy {
         ids.unwrap_or_default()
     }
 
-    /// Plans by comparing `rendered` with the previous rendering, and returns the plan with the applied configuration.
-    /// Returns `None` if the process may have diverged, or if planning needs more runtime state than `map_ids`.
+    /// Plans by comparing `rendered` with the previously applied `RenderedConfig`, without querying HAProxy. Returns
+    /// `None` if the process may no longer match that configuration, or if this kind of change needs a query.
     fn incremental_plan(
         &self,
         rendered: &RenderedConfig,
@@ -127,7 +126,7 @@ impl Proxy {
         Some((plan, applied))
     }
 
-    /// Plans and executes the change to `rendered`, the configuration of the spec's `revision`.
+    /// Plans and executes the change to `rendered`. `revision` is the spec revision that it was rendered from.
     ///
     /// # Errors
     /// See [`Self::plan`] and [`Self::execute`].
@@ -140,14 +139,13 @@ impl Proxy {
         self.execute(plan, rendered, revision).await
     }
 
-    /// Executes `plan`, which must have just been made for `rendered`, the configuration of the spec's `revision`.
-    /// HAProxy is started if it was found dead.
+    /// Executes `plan`, which must be a fresh plan for `rendered`. The plan starts HAProxy if it was not running.
     ///
     /// This method is not cancel-safe. If it is cancelled, the next apply cleans up.
     ///
     /// # Errors
-    /// After any error, HAProxy still runs its previous configuration without having lost a connection, and the file on
-    /// disk matches it.
+    /// After any error, HAProxy still runs its previous configuration and has lost no connections. The file on disk
+    /// also has the previous configuration.
     pub async fn execute(
         &mut self,
         plan: Plan,
@@ -161,7 +159,6 @@ impl Proxy {
         Ok(outcome)
     }
 
-    /// Updates the running process or starts a new one, and then removes the files that `rendered` no longer needs.
     async fn execute_and_clean_up(
         &mut self,
         mut plan: Plan,
@@ -177,7 +174,7 @@ impl Proxy {
             // The process now matches `rendered`, unless the plan was escalated to a reload.
             self.is_in_sync = plan.change <= ApplyMethod::Runtime;
         }
-        // Not an `else`: a failed runtime change has replaced `plan` with a reload.
+        // This is not an `else`, because `apply_at_runtime` returns a reload plan if the runtime change fails.
         if plan.change == ApplyMethod::Reload || plan.change == ApplyMethod::Start {
             handover = self.start_new_process(rendered, revision).await?;
         }
@@ -228,8 +225,8 @@ impl Proxy {
         Ok(handover)
     }
 
-    /// Returns the timings of the phases of applies (not of a plan's steps) recorded since the last call, including
-    /// those of failed applies.
+    /// Returns the timings recorded since the last call, including those of failed applies. Each `Step` here is a timed
+    /// phase of an apply, and is unrelated to the steps of a plan.
     pub fn take_steps(&mut self) -> Vec<Step> {
         self.stopwatch.take()
     }
@@ -242,8 +239,7 @@ impl Proxy {
         self.drift.clone_from(&plan.drift);
     }
 
-    /// Restores the last good configuration file. A failure is only logged, so that it does not mask the original
-    /// error.
+    /// Restores the last good configuration file. A failure is only logged, so that it cannot mask the apply's error.
     pub(super) fn restore_file(&self) {
         if let Err(error) = self.inspector.files().restore_config() {
             tracing::error!(error = %with_causes(&error), "failed to restore the last good configuration");
@@ -298,8 +294,7 @@ impl Proxy {
             .remove_stale_generations(&generations_in_use);
     }
 
-    /// Cleans up after an interrupted apply: restores the configuration file that is in effect, and soft-stops stray
-    /// processes.
+    /// Cleans up after an interrupted apply.
     fn recover(&mut self) -> Result<(), ApplyError> {
         adopt::recover_config_file(self.inspector.files())?;
         self.retire_strays();
@@ -334,7 +329,7 @@ impl Proxy {
         self.old.reap();
     }
 
-    /// Writes `applied.json` for `current`, whose configuration file is `text`, unless its configuration is unknown.
+    /// Writes `applied.json`. `text` is the content of `haproxy.cfg`. Does nothing if `current.applied` is unknown.
     pub(super) fn persist_state(
         &self,
         current: &ActiveProcess,

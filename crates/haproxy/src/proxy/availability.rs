@@ -14,8 +14,7 @@ use crate::process::{ProcessId, find_managed, foreign_listeners};
 use crate::render::{CertificateList, Listener, MAPS_DIR_VAR, Prelude, RenderedConfig};
 
 impl Inspector {
-    /// Returns the HAProxy processes that the agent started, including an active process that was started from another
-    /// directory. If an external service manager runs HAProxy, returns that service's processes instead.
+    /// Returns the HAProxy processes that the agent manages, whether it or a service manager started them.
     pub(super) fn managed_processes(&self) -> Vec<ProcessId> {
         if self.settings().process.is_service() {
             return self.service_processes();
@@ -23,15 +22,17 @@ impl Inspector {
         let started = find_managed(self.files())
             .into_iter()
             .map(|managed| managed.process);
+        // `find_managed` misses the active process if it was started from another data directory.
         let active = self.watch_active();
         let active = active.borrow().as_ref().map(|current| current.process);
         started.chain(active).collect()
     }
 
-    /// Returns a diagnostic for each port that `desired` adds to the `existing` listeners but another program uses.
+    /// Returns a diagnostic for each new listener whose port another program uses. A listener of `desired` is new if it
+    /// is not in `existing`.
     ///
-    /// A failed bind does not reveal every conflict: another HAProxy of the same user would silently share the port
-    /// (`SO_REUSEPORT`) and receive some of the connections.
+    /// Starting HAProxy would not reveal every conflict. If the other program is an HAProxy of the same user, the two
+    /// would silently share the port (`SO_REUSEPORT`) and split its connections.
     pub fn port_conflicts(
         &self,
         desired: &RenderedConfig,
@@ -49,8 +50,8 @@ impl Inspector {
         diagnostics
     }
 
-    /// Returns the listeners of `desired` that are not in `existing` and whose port another program uses, each with a
-    /// message naming that program. Returns none if HAProxy runs in another network namespace.
+    /// Like [`Self::port_conflicts`], but returns each conflicting listener with a message that names the other
+    /// program. Finds no conflicts if HAProxy runs in another network namespace.
     pub(super) fn conflicting_listeners(
         &self,
         desired: &[Listener],
@@ -97,7 +98,6 @@ impl Inspector {
         unavailable
     }
 
-    /// Adds the binds of `text` whose port another program uses.
     pub(super) fn add_port_conflicts(&self, unavailable: &mut UnavailableBinds, text: &str) {
         let desired = RenderedConfig::from_text(text, "");
         let conflicts = self.conflicting_listeners(desired.listeners(), &[]);
@@ -138,8 +138,8 @@ impl Inspector {
     }
 }
 
-/// Checks `path`, a file that a bind refers to, and returns it if it is missing. For a `crt-list` in `maps_dir`,
-/// returns the first missing certificate in that list instead.
+/// Returns `path` if that file is missing. If `path` is a `crt-list` in `maps_dir`, returns the list's first missing
+/// certificate instead.
 fn missing_file(path: &Path, maps_dir: Option<&Path>) -> Option<PathBuf> {
     let is_missing = |path: &Path| path.is_absolute() && !path.exists();
     if let Some(maps_dir) = maps_dir
@@ -155,7 +155,7 @@ fn missing_file(path: &Path, maps_dir: Option<&Path>) -> Option<PathBuf> {
     is_missing(path).then(|| path.to_owned())
 }
 
-/// Adds the binds of `text` that use the ports in `conflicts`, with the conflict as the reason.
+/// Marks each bind in the configuration `text` as unavailable if it appears in `conflicts`.
 pub(super) fn add_binds(
     unavailable: &mut UnavailableBinds,
     text: &str,

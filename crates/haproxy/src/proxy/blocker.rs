@@ -33,8 +33,7 @@ pub enum BlockError {
 /// The number of rejected requests and connections per blocked CIDR.
 pub type BlockCounts = BTreeMap<Network, u64>;
 
-/// Manages the blocklist of one HAProxy. It is cheap to clone, and all instances for the same HAProxy share their
-/// state.
+/// Manages the blocklist of one HAProxy. It is cheap to clone, and all blockers for one HAProxy share their state.
 #[derive(Debug, Clone)]
 pub struct Blocker {
     inspector: Inspector,
@@ -86,7 +85,7 @@ impl BlockTally {
     }
 }
 
-/// Returns the blocklist map. Each CIDR maps to itself, so that HAProxy can count rejections by the CIDR that matched.
+/// Renders the map file. Each CIDR maps to itself, so that HAProxy can count rejections by the CIDR that matched.
 pub(crate) fn blocklist_map_text(networks: &BTreeSet<Network>) -> String {
     let lines = networks.iter();
     lines
@@ -118,8 +117,7 @@ impl Blocker {
         }
     }
 
-    /// Replaces the blocklist with `networks`. It takes effect with a client's next request, and also applies to future
-    /// processes.
+    /// Replaces the blocklist of the running and all future processes. It applies from each client's next request.
     ///
     /// # Errors
     /// Fails if the running process or the map file could not be updated.
@@ -142,7 +140,7 @@ impl Blocker {
         let map =
             maps.find(|map| map.path.starts_with(&maps_root) && map.path.ends_with(BLOCKLIST_MAP));
         let Some(map) = map else {
-            // Without the map, only an empty blocklist can be enforced.
+            // The configuration does not use the blocklist. That is an error only if there is something to block.
             return match desired.is_empty() {
                 true => Ok(()),
                 false => Err(BlockError::NoBlockRule),

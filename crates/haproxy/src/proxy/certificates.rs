@@ -9,8 +9,8 @@ use crate::runtime::RuntimeSocket;
 impl Proxy {
     /// Replaces the fleet's certificates in the running process with their newest versions, and returns their names.
     ///
-    /// [`Self::apply`] does this too. This method is for when an apply is impossible, so that a rejected spec cannot
-    /// keep a certificate in service until it expires.
+    /// [`Self::apply`] does this too, but cannot run if the spec is rejected. Without this method, HAProxy would then
+    /// miss renewals and eventually serve an expired certificate.
     ///
     /// # Errors
     /// Fails if HAProxy does not respond or rejects a certificate, or if the applied state cannot be written.
@@ -28,7 +28,7 @@ impl Proxy {
         let socket = RuntimeSocket::new(&current.socket);
         let mut replaced_names = Vec::new();
         for certificate in installed.iter() {
-            // Skip certificates that the process has not loaded, or has already loaded in this version.
+            // Skip a certificate if the process does not use it, or already has this version.
             let applied_digest = applied.certificates.get_mut(certificate.path());
             let Some(applied_digest) =
                 applied_digest.filter(|applied_digest| **applied_digest != certificate.digest())

@@ -28,7 +28,7 @@ pub(super) enum ChangedFiles {
     Rejected(String),
 }
 
-/// The versions of the files that HAProxy last rejected, with its message. This avoids validating them repeatedly.
+/// The file versions that HAProxy last rejected, and its error message. This cache avoids validating them again.
 #[derive(Debug, Default)]
 pub(super) struct RejectedFiles(Mutex<Option<(ExternalFiles, String)>>);
 
@@ -86,8 +86,8 @@ impl Inspector {
     }
 }
 
-/// Returns the runtime steps for the `changed` files, if all are CIDR lists that HAProxy is certain to accept and that
-/// Lua cannot have read.
+/// Returns the steps that update the `changed` files at runtime. Returns `None` unless every file is a valid CIDR list.
+/// Also returns `None` if a Lua script may have read the files, because a runtime update would not reach the script.
 fn list_update_steps(changed: &ExternalFiles, rendered: &RenderedConfig) -> Option<Vec<Step>> {
     if rendered.may_lua_read_files() {
         return None;

@@ -9,8 +9,7 @@ use crate::instances::{config_arguments, is_master};
 use crate::process::{ProcessId, shares_pid_namespace};
 
 impl Inspector {
-    /// Returns the files that the configuration `text` refers to, with the paths from which this node's HAProxy reads
-    /// them.
+    /// Returns the files that the configuration `text` refers to. Paths are resolved as this node's HAProxy would.
     pub fn referenced_files(&self, text: &str) -> Vec<ReferencedFile> {
         let processes = match self.settings().process.is_service() {
             true => self.service_processes(),
@@ -33,8 +32,8 @@ impl Inspector {
     }
 }
 
-/// Returns the working directory of the master among `processes`, which is where the service starts HAProxy. Ignores
-/// workers, which may have changed directory. Also ignores a master that runs in a container.
+/// Returns the directory in which the service manager starts HAProxy. This is the master's working directory; a worker
+/// may have changed its own. Returns `None` if there is no master, or if it runs in a container.
 pub(super) fn start_dir(processes: &[ProcessId]) -> Option<PathBuf> {
     let mut masters = processes.iter().filter(|process| is_master(**process));
     let master = masters.find(|process| shares_pid_namespace(**process));

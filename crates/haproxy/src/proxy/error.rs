@@ -12,8 +12,7 @@ use crate::handover::HandoverError;
 use crate::process::{ServiceError, StartError};
 use crate::runtime::RuntimeError;
 
-/// A failure to open a [`super::Proxy`]. Except for file errors, it persists until an operator installs or configures
-/// something.
+/// A failure to open a [`super::Proxy`]. File errors may be transient. All other errors need an operator to fix them.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     #[error(transparent)]
@@ -23,7 +22,8 @@ pub enum OpenError {
     /// The `process` setting, which selects how HAProxy is run, is invalid or incomplete.
     #[error("process = \"{mode}\": {reason}")]
     Process { mode: &'static str, reason: String },
-    /// [`super::Settings::settle`], a reload's wait for TCP handshakes, exceeds the limit for blocking connections.
+    /// [`super::Settings::settle`] is too long. It is the time that a reload waits for TCP handshakes to complete. New
+    /// connections may be blocked during that wait, so it is limited.
     #[error("settle is {} ms, but the maximum is {} ms", configured.as_millis(), limit.as_millis())]
     SettleTooLong {
         configured: Duration,
@@ -36,7 +36,7 @@ pub enum OpenError {
 #[error("failed to query HAProxy's runtime state")]
 pub struct PlanError(#[from] pub RuntimeError);
 
-/// A failure to apply a configuration. HAProxy keeps its previous configuration, and so does the file on disk.
+/// A failure to apply a configuration. Both HAProxy and the file on disk keep the previous configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ApplyError {
     #[error("HAProxy rejected the configuration: {0}")]

@@ -11,11 +11,10 @@ use crate::process::ProcessId;
 /// The number of exits within [`CRASH_LOOP_WINDOW`] that constitutes a crash loop.
 const CRASH_LOOP_EXITS: usize = 3;
 const CRASH_LOOP_WINDOW: Duration = Duration::from_secs(3_600);
-/// The minimum time without an exit that ends a crash loop.
+/// How long HAProxy must stay up, at least, to end a crash loop.
 ///
-/// If the latest [`CRASH_LOOP_EXITS`] exits span a longer time, HAProxy must stay up for that long instead. Otherwise a
-/// slow loop would clear between crashes. For example, three exits 10 minutes apart span 20 minutes, so the loop is
-/// reported until 20 minutes after the third.
+/// A slow loop needs a longer uptime, or it would seem to end between crashes. HAProxy must therefore also stay up for
+/// as long as the last [`CRASH_LOOP_EXITS`] exits took. For three exits 10 minutes apart, that is 20 minutes.
 const MIN_STABLE_UPTIME: Duration = Duration::from_secs(120);
 
 /// The recent unexpected exits of a node's HAProxy.
@@ -24,8 +23,8 @@ pub(super) struct ExitHistory {
     /// The exits within [`CRASH_LOOP_WINDOW`] before the most recent one, oldest first. Each has a monotonic time for
     /// measuring intervals and a wall-clock time for reporting.
     recent: VecDeque<(Instant, SystemTime)>,
-    /// The time reported as the start of the crash loop. It stays fixed during a loop, even after that exit has left
-    /// `recent`. Outside a loop, it is the time of the oldest exit in `recent`.
+    /// The time of the crash loop's first exit. It is kept for the whole loop, even after `recent` has dropped that
+    /// exit. Outside a loop, it is the time of the oldest exit in `recent`.
     loop_started_at: Option<SystemTime>,
     /// The last process whose exit was recorded.
     last: Option<ProcessId>,
@@ -65,7 +64,6 @@ impl ExitHistory {
         self.crash_loop_at(Instant::now())
     }
 
-    /// Returns the crash loop that is ongoing at `now`, if any.
     fn crash_loop_at(&self, now: Instant) -> Option<CrashLoop> {
         // Measure the time that the latest `CRASH_LOOP_EXITS` exits span. Fewer exits are not a loop.
         let (first_exit, _) = self
@@ -97,8 +95,8 @@ mod tests {
         let (started_at, epoch) = (Instant::now(), SystemTime::UNIX_EPOCH);
         let at_minute = |minutes: u64| started_at + Duration::from_secs(60 * minutes);
         let mut history = ExitHistory::default();
-        // Records an exit and returns the count reported 0, 19 and 21 minutes later. Three exits 10 minutes apart span
-        // 20 minutes, so their crash loop ends 20 minutes after the last one.
+        // Records an exit at the given minute. Returns the crash loop's exit count 0, 19 and 21 minutes later, or
+        // `None` if there is no loop then. A loop of exits 10 minutes apart ends 20 minutes after the last exit.
         let mut exit_at = |minutes| {
             history.record_at(
                 at_minute(minutes),

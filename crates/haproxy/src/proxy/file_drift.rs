@@ -1,8 +1,8 @@
-//! Keeps the loaded entries of the spec's maps and ACL lists equal to their files, despite manual Runtime API changes.
+//! Detects and reverts *drift* in the spec's maps and ACL lists: entries that were changed through the Runtime API.
 //!
-//! A changed value can be found only by a *read*: a dump of all loaded entries of a file. That is expensive, so large
-//! files are read less often. Between reads, the version and entry *counters* that HAProxy lists for each file reveal
-//! added and deleted entries at no cost. Files whose entries are modified by rules or Lua are never compared.
+//! Detecting a changed value takes a *read*, which dumps all loaded entries of a file. Reads are expensive, so large
+//! files are read less often. Added and deleted entries are cheaper to detect, because they change the *counters*
+//! (the file's version and entry count in HAProxy). Files that rules or Lua scripts modify are never checked.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -21,29 +21,27 @@ use crate::runtime::{LoadedPatterns, PatternRef, RuntimeError, RuntimeSocket};
 
 /// Files up to this size are read in every drift check.
 const SMALL_FILE_BYTES: usize = 256 * 1024;
-/// Larger files are read at this average rate while their counters stay the same.
+/// The average rate at which a larger file is read. A change of its counters triggers a read immediately.
 const READ_BYTES_PER_SECOND: u64 = 32 * 1024;
 /// Files with longer lines are not compared. HAProxy splits lines that exceed its buffer (`tune.bufsize`), so the
 /// loaded entries would never match the file.
 const MAX_COMPARABLE_LINE_BYTES: usize = 8 * 1024;
-/// The reply limit. It allows for the largest file of a spec, with an ID before each entry.
+/// The size limit for a dump. It fits the largest file that a spec may have, plus the ID before each entry.
 const MAX_DUMP_BYTES: usize = 2 * RuntimeSocket::MAX_REPLY;
 
-/// The last drift-free read of each file, by file name. When the agent edits a file itself, it updates the recorded
-/// counters, so that the edit does not cause another read.
+/// The last read of each file that found no drift, by file name.
 #[derive(Debug, Default)]
 pub(super) struct FileReads(BTreeMap<String, FileRead>);
 
 #[derive(Debug, Clone)]
 struct FileRead {
     process: ProcessId,
-    /// HAProxy's counters for the file, which change when entries are added or deleted.
     counters: String,
     at: Instant,
 }
 
 impl FileRead {
-    /// Returns whether this read still holds for a file of `size` bytes, so that the `next` read can be skipped.
+    /// Returns whether the `next` read can be skipped because of this one. `size` is the file's size in bytes.
     fn is_still_valid(&self, next: &Self, size: usize) -> bool {
         let interval = Duration::from_secs(size as u64 / READ_BYTES_PER_SECOND);
         size > SMALL_FILE_BYTES
@@ -53,7 +51,7 @@ impl FileRead {
 }
 
 impl Proxy {
-    /// Extends `plan`, which leads to `rendered`, with a replacement of each file whose loaded entries have drifted.
+    /// Adds a step to `plan` for each file of `rendered` that has drifted. The step replaces all loaded entries.
     pub(super) async fn revert_file_drift(
         &mut self,
         mut plan: Plan,
@@ -101,7 +99,7 @@ impl Proxy {
         })
     }
 
-    /// Applies `edit` to the loaded entries of `name`, which is a file of the spec or the path of a node-local list.
+    /// Applies `edit` to a loaded file. `name` is the name of a spec file, or the absolute path of a node-local list.
     pub(super) async fn edit_file(
         &mut self,
         socket: &RuntimeSocket,
@@ -121,13 +119,13 @@ impl Proxy {
             .0
             .remove(name)
             .filter(|read| read.process == process && read.counters == counters);
-        // Without a valid read, traffic or an operator may already have added the new keys, so delete those first.
-        // Otherwise skip that, because deleting from a large map is slow before HAProxy 2.9.
+        // Traffic or an operator may already have added the keys that `edit` adds, so delete those keys first. A valid
+        // read rules this out. The deletion is then skipped, because it is slow for large maps before HAProxy 2.9.
         if valid_read.is_none() {
             socket.delete_added_keys(&patterns, edit).await?;
         }
         socket.edit_patterns(&patterns, edit).await?;
-        // Keep the read valid, although the edit has changed the counters.
+        // Record the new counters, so that the agent's own edit does not trigger another read.
         if let Some(mut read) = valid_read
             && let Some((_, counters)) = self.find_file(&socket.loaded_patterns().await?, name)
         {
@@ -148,7 +146,7 @@ impl Proxy {
         loaded.find(&self.inspector.files().maps_root(), &path)
     }
 
-    /// Reads the loaded entries of `file` if that is due, and returns whether they differ from its text.
+    /// Returns whether the loaded entries of `file` differ from its text. Returns `false` if no read is due.
     async fn check_drift_and_record_read(
         &mut self,
         socket: &RuntimeSocket,
@@ -204,7 +202,7 @@ fn has_same_entries(dump: &str, text: &str, usage: PatternUsage) -> bool {
         })
     };
     let desired = || entries(text, usage.has_values);
-    // Runtime edits append entries, so the order may differ where it has no effect.
+    // Runtime edits append entries, which changes their order. Ignore the order unless it affects lookups.
     loaded().eq(desired()) || (!usage.is_ordered && by_key(loaded()) == by_key(desired()))
 }
 
@@ -215,7 +213,7 @@ fn by_key<'t>(entries: impl Iterator<Item = Entry<'t>>) -> Vec<Entry<'t>> {
     entries
 }
 
-/// Returns whether HAProxy parses `text` as [`entries`] does.
+/// Returns whether HAProxy and [`entries`] parse `text` in the same way. If not, a comparison is meaningless.
 fn is_comparable(text: &str) -> bool {
     !text.contains('\0')
         && text

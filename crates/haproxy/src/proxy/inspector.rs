@@ -1,5 +1,4 @@
-//! Renders, validates and plans configurations without changing HAProxy. These operations can run while a change is in
-//! progress.
+//! Renders, validates and plans configurations without changing HAProxy. All of this can run during an apply.
 
 mod rate_limits;
 mod stats;
@@ -44,7 +43,7 @@ use crate::{plan, render};
 
 pub use stats::RawStats;
 
-/// How long a successful validation makes it unnecessary to validate the same configuration again.
+/// How long a successful validation is cached.
 const VALIDATION_TTL: Duration = Duration::from_secs(5);
 
 /// A shared handle for inspecting one HAProxy. It is cheap to clone and never changes the configuration. While it
@@ -64,7 +63,6 @@ struct Validation {
     warnings: Vec<Diagnostic>,
 }
 
-/// The state that all clones of an [`Inspector`] share.
 #[derive(Debug)]
 pub(super) struct Shared {
     settings: Settings,
@@ -87,8 +85,7 @@ pub(super) struct Shared {
     pub(super) last_applied: Mutex<Option<(ProcessId, RenderedConfig)>>,
 }
 
-/// The last rendering and its inputs. It is cached because a leader renders each spec twice: to validate it and to
-/// apply it.
+/// The last rendered configuration and its inputs. A leader needs each result twice: to validate it and to apply it.
 #[derive(Debug)]
 struct CachedRender {
     spec: Spec,
@@ -189,7 +186,7 @@ impl Inspector {
     /// Returns diagnostics for the parts of the spec that cannot be rendered.
     pub fn render(&self, spec: Spec) -> Result<RenderedConfig, RenderError> {
         let mut rendered = self.render_cached(spec)?;
-        // These adjustments are not cached, because manual states can change while the spec stays the same.
+        // These adjustments are not cached, because `manual_states` can change while the spec stays the same.
         if !self.settings().process.is_service() {
             rendered.disable_master_worker();
         }
@@ -200,7 +197,6 @@ impl Inspector {
         Ok(rendered)
     }
 
-    /// Renders `spec`, or reuses the last rendering if its inputs are the same.
     fn render_cached(&self, mut spec: Spec) -> Result<RenderedConfig, RenderError> {
         let certificates = &self.shared.certificates;
         let installed =
@@ -244,8 +240,8 @@ impl Inspector {
         &self.shared.manual_states
     }
 
-    /// Returns the complete file for `rendered`, with its maps as comments. The file names the runtime socket of the
-    /// active process; after a reload, only that path would differ.
+    /// Returns the complete `haproxy.cfg` for `rendered`, with its maps included as comments. The text uses the active
+    /// process's runtime socket path. A reload would write the same file with a new socket path.
     pub fn preview(&self, rendered: &RenderedConfig) -> String {
         let active_socket = self
             .current
@@ -257,7 +253,7 @@ impl Inspector {
         let socket = active_socket.unwrap_or_else(|| self.shared.files.socket(first_generation));
         match self.prelude(rendered, &socket) {
             Ok(prelude) => rendered.preview(&prelude),
-            // A local path cannot be quoted for HAProxy, so show the file without its prelude.
+            // One of this node's paths cannot be quoted in HAProxy syntax. Omit the leading lines that contain them.
             Err(_) => rendered.body().to_owned(),
         }
     }
@@ -287,7 +283,7 @@ impl Inspector {
             .await?;
         warnings.extend(rendered.master_worker_warnings());
         warnings.extend(rendered.acme_listener_warning());
-        // Only the validation of a spec that may be applied can stand in for the validation before an apply.
+        // An apply skips its own validation if this one is cached. Cache it only if the caller may apply the spec.
         if permission == SpecPermission::Apply {
             *self.shared.last_validation.lock() = Some(Validation {
                 digest: rendered.digest(),
@@ -298,8 +294,8 @@ impl Inspector {
         Ok(warnings)
     }
 
-    /// Returns the route that each request in `tests` takes, or the reason why the request cannot be made. A separate
-    /// HAProxy process evaluates the requests.
+    /// Runs the routing `tests` in a separate HAProxy process. Returns, for each test, how its request was routed or
+    /// why it could not be sent.
     ///
     /// # Errors
     /// Fails if HAProxy rejects the configuration or cannot be run.
@@ -343,11 +339,11 @@ impl Inspector {
         })
     }
 
-    /// Returns the directories and environment with which a service manager, such as systemd, starts HAProxy. Variables
-    /// that the service manager or HAProxy itself sets are left out.
+    /// Returns the directories and environment with which a service manager, such as systemd, starts HAProxy.
+    /// Validation uses them to resolve relative paths and variables as the service would.
     ///
-    /// The result is empty if the agent starts HAProxy. It is also empty if `rendered` has no raw lines, because only
-    /// raw lines can depend on these values.
+    /// The result is empty if the agent starts HAProxy. It is also empty if `rendered` contains no user-written HAProxy
+    /// syntax, because only such text can depend on these values.
     fn service_start_context(&self, rendered: &RenderedConfig) -> StartContext {
         if !self.settings().process.is_service() || !rendered.has_verbatim() {
             return StartContext::default();
@@ -366,7 +362,7 @@ impl Inspector {
         }
     }
 
-    /// Validates `rendered` unless it just passed validation, as is usual on the leader that accepted the spec.
+    /// Validates `rendered` unless the result is cached. On the leader it usually is, from accepting the spec.
     pub(super) async fn check_cached(&self, rendered: &RenderedConfig) -> Result<(), CheckError> {
         let is_fresh = |validation: &Validation| {
             validation.digest == rendered.digest()
@@ -384,10 +380,10 @@ impl Inspector {
         }
     }
 
-    /// Returns the warnings of the last validation, or `None` if `rendered` must be validated.
+    /// Returns the warnings of the last validation, or `None` if `rendered` needs a new validation.
     ///
-    /// Validation is unnecessary if HAProxy is certain to accept every difference from the running configuration
-    /// (`is_known_valid`), and every server has an IP address. Only a validation shows whether a host name resolves.
+    /// No validation is needed if HAProxy is certain to accept every change from the running configuration. That is
+    /// never certain if a server has a host name, because only a validation shows whether the name resolves.
     pub fn cached_warnings(&self, rendered: &RenderedConfig) -> Option<Vec<Diagnostic>> {
         let current = self.live_process()?;
         if !is_known_valid(&current, rendered)
@@ -409,8 +405,7 @@ impl Inspector {
         &self.shared.settings.sandbox
     }
 
-    /// Returns the *prelude*: the lines that precede `rendered` in the file of a process whose runtime socket is
-    /// `socket`.
+    /// Returns the *prelude*, the node-specific lines at the top of `haproxy.cfg`. `socket` is the runtime socket path.
     pub(super) fn prelude(
         &self,
         rendered: &RenderedConfig,
@@ -425,7 +420,7 @@ impl Inspector {
         Ok(self.adapt_prelude(prelude, rendered.body_without_servers()))
     }
 
-    /// Adds to `prelude` the settings that depend on `body`, the machine and the HAProxy version.
+    /// Adds the settings that depend on the machine, the HAProxy version and `body`, which is the rest of the file.
     pub(super) fn adapt_prelude(&self, prelude: Prelude, body: &str) -> Prelude {
         let prelude = match self.shared.privilege_drop.run_as(body) {
             RunAs::Account { account, has_group } => {
@@ -448,7 +443,7 @@ impl Inspector {
         self.shared.privilege_drop.user_of(process, body)
     }
 
-    /// Validates `pem`, a certificate that is not stored yet, by checking a minimal configuration that loads it.
+    /// Validates the certificate `pem` before it is stored. HAProxy checks a minimal configuration that loads it.
     ///
     /// # Errors
     /// Returns HAProxy's errors, or an error if HAProxy could not be run.
@@ -497,7 +492,6 @@ impl Inspector {
             let reason = "HAProxy has loaded a configuration file that was changed outside hafleet";
             return Ok(Plan::without_steps(ApplyMethod::Reload, reason));
         }
-        // Without a running process, the plan is to start HAProxy.
         let Some(current) = current.filter(|current| current.process.is_alive()) else {
             return Ok(plan::plan(None, rendered));
         };
@@ -537,7 +531,7 @@ impl Inspector {
         if plan.change >= ApplyMethod::Reload {
             return Ok(plan);
         }
-        // The configuration needs no reload, but a change to a local file that it refers to still might.
+        // The configuration itself needs no reload. A change to a node-local file that it refers to may still need one.
         let applied = running
             .applied
             .unwrap_or_else(|| Arc::new(AppliedConfig::new(rendered)));
@@ -556,7 +550,7 @@ impl Inspector {
             ChangedFiles::Unchanged => plan,
             ChangedFiles::Lists(steps) => plan.with_steps(steps, "list files changed on this node"),
             ChangedFiles::NeedsReload(reason) => Plan::without_steps(ApplyMethod::Reload, reason),
-            // HAProxy rejects the changed files, so keep the plan and only report that.
+            // HAProxy would reject the changed files, so do not load them. Only mention them in the plan's reason.
             ChangedFiles::Rejected(reason) => Plan {
                 reason: format!("{}; {reason}", plan.reason),
                 ..plan
@@ -593,6 +587,7 @@ fn is_passed_to_validation(variable: &OsStr) -> bool {
     // The dynamic linker's variables (ld.so(8)) would also affect the program that launches the validation,
     // which runs with the agent's privileges.
     let is_linker_variable = name.starts_with("LD_") || name == "GLIBC_TUNABLES";
+    // The service manager sets these two variables, and HAProxy sets `HAPROXY_*` itself.
     let reserved = ["NOTIFY_SOCKET", "PATH"];
     !is_linker_variable && !name.starts_with("HAPROXY_") && !reserved.contains(&&*name)
 }
@@ -610,9 +605,9 @@ const CLOSE_SPREAD_TIME: Version = Version::new(2, 6, 0);
 
 /// Removes optional settings that `version` does not support from `spec`.
 ///
-/// During an upgrade, nodes with different versions share one spec. Only settings that are safe to ignore are dropped;
-/// HAProxy rejects any other unsupported setting. This is separate from rendering, so that the renderer always outputs
-/// exactly what its spec says.
+/// During an upgrade, nodes with different HAProxy versions share one spec. Only settings that are safe to ignore are
+/// removed. Any other unsupported setting stays, and HAProxy rejects it. The renderer does not remove settings itself,
+/// so that its output always matches its input spec.
 fn drop_unsupported_settings(spec: &mut Spec, version: Version) {
     if version < CLOSE_SPREAD_TIME {
         spec.global.close_spread_time = None;
@@ -626,7 +621,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn old_version_omits_close_spread_time() {
+    fn close_spread_time_is_dropped_before_haproxy_2_6() {
         let spec = load("version: 1\nglobal: {close_spread_time: 10s}\n");
         let spec = spec.unwrap().spec;
         let is_kept = |version: &str| {

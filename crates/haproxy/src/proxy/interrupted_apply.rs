@@ -1,9 +1,9 @@
 //! Avoids a reload after an agent died between adding servers to HAProxy and recording them in the applied state.
 //!
-//! The *applied state* (`applied.json`) is the agent's record of what HAProxy runs. If HAProxy has a server that this
-//! record lacks, the planner normally reloads, because HAProxy does not report all of a server's options. But an apply
-//! writes `haproxy.cfg` before it sends commands, so the file that the interrupted apply left shows those options. If
-//! they are still the desired ones, the planner can keep (*reuse*) the server.
+//! The *applied state* (`applied.json`) is the agent's record of what HAProxy runs. If a running server is not in it,
+//! the planner normally reloads, because HAProxy does not report all of that server's options. However, the interrupted
+//! apply wrote the options to `haproxy.cfg` before it added the server. If they match the desired options, the planner
+//! can keep (*reuse*) the server.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

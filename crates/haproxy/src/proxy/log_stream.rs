@@ -1,8 +1,8 @@
 //! Streams HAProxy's log from its in-memory ring buffer through the runtime socket (`show events`; Management Guide,
 //! section 9.3).
 //!
-//! No other program can read or write this log, and it works with any user and `chroot`. A restarted agent also
-//! receives the lines logged in its absence.
+//! No other program can read or write this log. Streaming works whatever user or `chroot` HAProxy has. The buffer also
+//! gives a restarted agent the lines that were logged while it was down.
 
 use std::io;
 use std::path::PathBuf;
@@ -38,11 +38,11 @@ impl LogEvent {
 }
 
 impl Inspector {
-    /// Sends HAProxy's `ring@buf0` log to `lines`, starting after `last_timestamp`, or from the start if that is empty.
+    /// Sends HAProxy's `ring@buf0` log to `lines`, until the receiver or the [`super::Proxy`] is dropped. Lines up to
+    /// `last_timestamp` are skipped; an empty string skips nothing.
     ///
-    /// Processes that a reload has replaced are followed until their last client disconnects. The open log connection
-    /// delays their exit by a few seconds, during which they retain idle server connections. Returns when the receiver
-    /// or the [`super::Proxy`] is dropped.
+    /// After a reload, the old process's log is followed until its last client disconnects. The open log connection
+    /// delays that process's exit by a few seconds, during which it keeps its idle server connections.
     pub async fn follow_logs(&self, mut last_timestamp: String, lines: mpsc::Sender<LogEvent>) {
         let mut active = self.watch_active();
         let mut newest_followed = None;
@@ -57,7 +57,7 @@ impl Inspector {
                     process: current.process,
                     socket: current.socket,
                     active: self.watch_active(),
-                    // Only the first process can have lines that were already delivered.
+                    // Only the first follower gets the timestamp. No lines of later processes have been delivered yet.
                     last_timestamp: std::mem::take(&mut last_timestamp),
                     lines: lines.clone(),
                 };
@@ -65,7 +65,6 @@ impl Inspector {
             }
             tokio::select! {
                 changed = active.changed() => if changed.is_err() { return },
-                // Discard followers that have finished.
                 Some(_) = followers.join_next() => {}
                 () = lines.closed() => return,
             }
@@ -102,8 +101,8 @@ impl LogFollower {
         let active = self.active.clone();
         // With `-w`, `show events` waits for new lines after it has sent the buffered ones.
         let mut ring = RingReader::follow(stream, "buf0 -w", self.process, active).await?;
-        // HAProxy first replays lines that may already have been delivered. Timestamps are compared only during the
-        // replay, because threads log out of order and the clock can be set back.
+        // HAProxy first replays its buffer, so skip the lines that were already delivered. After the replay, stop
+        // comparing timestamps. A new line can have an older one, because threads log out of order and clocks change.
         let mut is_replaying = !self.last_timestamp.is_empty();
         // The replay ends at the first new line, or at this deadline.
         let replay_deadline = Instant::now() + POLL_INTERVAL;
@@ -136,7 +135,8 @@ mod tests {
 
     const FOLLOW_COMMAND: &[u8] = b"set timeout cli 1d;show events buf0 -w\n";
 
-    /// Returns the lines forwarded from `output` when lines up to `last_timestamp` were already delivered.
+    /// Runs a follower that starts at `last_timestamp` against a mock HAProxy that sends `output`. Returns the lines
+    /// that the follower forwards.
     async fn forwarded(last_timestamp: &str, output: &[u8]) -> Vec<String> {
         let directory = tempfile::tempdir().unwrap();
         let socket = directory.path().join("s");

@@ -1,8 +1,8 @@
 //! Preserves the state of servers that an operator took out of service before the agent took over HAProxy.
 //!
-//! A running agent reverts external changes as drift. A starting agent cannot know why a server was drained or
-//! disabled, so it imports such *manual states* during the *takeover*, which lasts at most until its first apply. The
-//! server keeps its manual state until an operator changes that state through HAProxy or hafleet.
+//! A running agent reverts changes that were made directly in HAProxy. A starting agent, however, cannot know why a
+//! server is drained or disabled, so it imports that state as a *manual state*. This phase is the *takeover*, and it
+//! ends with the first apply at the latest. A server keeps its manual state until an operator changes the state again.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -33,7 +33,7 @@ impl ManualStates {
         self.0.lock().clone()
     }
 
-    /// Adds manual states that were discovered by other means than the runtime socket.
+    /// Adds manual states that the caller has read from a source other than the runtime socket.
     pub fn add(&self, servers: BTreeMap<String, AdminState>) {
         self.0.lock().extend(servers);
     }
@@ -85,8 +85,7 @@ impl Proxy {
         });
     }
 
-    /// Records the servers that are out of service as manual states, and ends the takeover if hafleet has configured
-    /// this node before.
+    /// Records the state of each out-of-service server as a manual state.
     async fn import_manual_states(&mut self) {
         let imported = match self.inspector.live_process() {
             Some(current) => self.manual_states_of_managed(&current).await,
@@ -94,8 +93,8 @@ impl Proxy {
             None if self.was_applied => BTreeMap::new(),
             None => self.manual_states_of_unmanaged().await,
         };
-        // On a node that hafleet has never configured, keep importing until the first apply, because operators may
-        // still change states before then.
+        // If hafleet has configured this node before, one import completes the takeover. Otherwise keep importing
+        // until the first apply, because operators may still change states before then.
         self.has_taken_over = self.was_applied;
         let mut states_by_server = self.inspector.manual_states().0.lock();
         for (target, admin) in imported {
@@ -112,8 +111,8 @@ impl Proxy {
         }
     }
 
-    /// Ends the takeover, and keeps only the manual states of servers in `rendered`. A *raw* server (a verbatim
-    /// `server` line) needs no manual state if that line already disables it.
+    /// Ends the takeover, and drops the manual states that are no longer needed. A state is not needed if `rendered`
+    /// lacks the server, or if the server's user-written `server` line already disables it.
     pub(super) fn prune_manual_states(&mut self, rendered: &RenderedConfig) {
         self.has_taken_over = true;
         let manual_states = self.inspector.manual_states();
@@ -141,7 +140,7 @@ impl Proxy {
         let Some(states) = self.query_server_states().await else {
             return BTreeMap::new();
         };
-        // An interrupted apply may have set these states, in which case they must not be mistaken for manual states.
+        // After an interrupted apply, import nothing. The previous agent may have set these states itself.
         if self.interrupted_config.is_some() {
             return BTreeMap::new();
         }
@@ -158,8 +157,8 @@ impl Proxy {
         out_of_service(changed_externally)
     }
 
-    /// Returns the out-of-service servers of an HAProxy that hafleet does not manage yet. If it cannot be queried, they
-    /// are read from its configuration and server state files.
+    /// Returns the out-of-service servers of an HAProxy that hafleet does not manage yet. If that HAProxy cannot be
+    /// queried, the states are read from its configuration and its server state files.
     async fn manual_states_of_unmanaged(&self) -> BTreeMap<String, AdminState> {
         if let Some((_, socket)) = self.unmanaged_haproxy().await
             && let Ok(states) = socket.servers_state().await
@@ -197,7 +196,7 @@ impl Proxy {
     /// Returns the configuration text and a responsive runtime socket of an HAProxy that hafleet does not manage yet.
     pub(super) async fn unmanaged_haproxy(&self) -> Option<(String, RuntimeSocket)> {
         let config = self.unmanaged_config()?;
-        // Only a service has an unmanaged configuration, so these are the processes of its service manager.
+        // Despite its name, `managed_processes` here returns the processes that the service manager runs.
         let service_processes = self.managed_processes();
         if service_processes.is_empty() {
             return None;
@@ -207,7 +206,7 @@ impl Proxy {
             shares_network: !self.inspector.is_in_another_network(),
             resolve_path: |path: &Path| self.inspector.host_path(path),
         };
-        // Skip the sockets in the *prelude*, the lines that hafleet puts at the start of the configuration file.
+        // Use only the operator's sockets. Skip the *prelude*, the lines that hafleet adds at the top of the file.
         let body = Prelude::split_file(&config).map_or(config.as_str(), |(_, body)| body);
         let socket = first_responsive(locator.sockets(body)).await?;
         Some((config, socket))

@@ -4,10 +4,11 @@
 //! handle that can validate and plan a configuration while a change is in progress. Queueing, rate limits and retries
 //! are left to the agent.
 //!
-//! The *active* (or *current*) process accepts new connections. A reload *soft-stops* it with SIGUSR1, which makes it
-//! an *old* process that only drains its connections. Processes are numbered by *generation*. They are started by the
-//! agent or by a *service*, such as a systemd unit. A *stray* is a process whose start an agent never completed.
-//! The *prelude* is hafleet's own part of the configuration file.
+//! - The *active* (or *current*) process accepts new connections.
+//! - An *old* process has been soft-stopped by a reload, and only drains its connections.
+//! - A *stray* is a process that was left behind when an agent was interrupted while starting it.
+//! - A *generation* is the sequence number of an HAProxy process.
+//! - A *service* is an HAProxy that a service manager, such as systemd, starts instead of the agent.
 
 mod adopt;
 mod apply;
@@ -119,13 +120,13 @@ pub struct Proxy {
     pending_removals: PendingRemovals,
     /// New servers that have not passed a health check yet.
     pending_servers: PendingServers,
-    /// Whether the process is known to match the applied configuration. False after a reload, until the next apply.
+    /// Whether the process is known to match the applied configuration. A reload clears this until the next apply.
     is_in_sync: bool,
     /// The changes made outside hafleet that the last apply reverted.
     drift: Vec<String>,
     /// When each of the spec's maps and lists was last checked for drift.
     file_reads: FileReads,
-    /// Whether this agent run has imported the server states set directly in HAProxy ([`Proxy::sync_manual_states`]).
+    /// Whether the agent has finished importing the server states that operators had set directly in HAProxy.
     has_taken_over: bool,
     /// The `haproxy.cfg` that the previous agent was applying when it died.
     interrupted_config: Option<String>,
@@ -138,8 +139,8 @@ pub struct Proxy {
     host_scan: Option<HostScan>,
     /// Times the steps of the current apply. Do not rename the steps, because their names are metric labels.
     stopwatch: Stopwatch,
-    /// The lock on the data directory from which the adopted HAProxy was started. It keeps other agents from managing
-    /// that process.
+    /// The lock on the old data directory, if the adopted HAProxy was started from a different one. The lock keeps
+    /// other agents from managing that process.
     _previous_dir_lock: Option<std::fs::File>,
 }
 
@@ -166,7 +167,6 @@ impl Proxy {
             .with_config(config.as_deref());
         let chain = handover::chain_name(&settings.node.id);
         prepare::clean_up_firewall(&files, &chain).await;
-        // Find the HAProxy that a previous agent left running.
         let adopted = match settings.process.is_service() {
             true => adopt::adopt_service(&files)?,
             false => {
@@ -257,15 +257,15 @@ impl Proxy {
         current.as_ref().map(|current| current.process)
     }
 
-    /// Returns descriptions of the drift that the last apply detected and reverted.
+    /// Describes the changes made outside hafleet that the last apply reverted.
     pub fn drift(&self) -> Vec<String> {
         self.drift.clone()
     }
 
     /// Reports HAProxy's health: whether it responds on its runtime socket and still holds its listening sockets.
     ///
-    /// This also advances slow starts, marks new servers as up once they pass a check, and terminates overdue old
-    /// processes. It never restarts HAProxy.
+    /// This also does periodic maintenance: it advances slow starts, marks new servers as up once they pass a check,
+    /// and terminates old processes that have exceeded `hard-stop-after`. It never restarts HAProxy.
     pub async fn observe(&mut self) -> DataPlane {
         self.inspector.old_stats().release_drained().await;
         self.old.reap();
@@ -294,8 +294,8 @@ impl Proxy {
         };
         if !current.process.is_alive() {
             if self.inspector.external_replacement(&current).is_some() {
-                // The service was reloaded with a file written outside hafleet, so clients are being served. The next
-                // reconciliation restores hafleet's configuration.
+                // An operator reloaded the service with a file that hafleet did not write. The new process is serving
+                // clients, and the next apply restores hafleet's configuration.
                 report.health = DataPlaneHealth::Up;
             }
             return report;
@@ -323,7 +323,7 @@ impl Proxy {
         report
     }
 
-    /// Adds the running and the installed HAProxy version to `report`, and renders for the older one from now on.
+    /// Adds the running and the installed HAProxy version to `report`. Future configurations target the older version.
     async fn report_versions(
         &mut self,
         report: &mut DataPlane,
@@ -335,7 +335,7 @@ impl Proxy {
             report.installed_version = installed.filter(|installed| *installed != running_version);
         }
         report.version = Some(running_version);
-        // If the binary was downgraded, the configuration must be valid for the older version too.
+        // A configuration must be valid both for the running process and for the binary that the next reload starts.
         let versions = [&report.version, &report.installed_version]
             .into_iter()
             .flatten();
@@ -352,8 +352,8 @@ impl Proxy {
         }
     }
 
-    /// Stops strays, and returns a description of the next reload's handover. Both require a scan of the whole host, so
-    /// the scan is repeated only periodically or when the active process changes.
+    /// Stops strays, and returns [`HostScan::handover`]. Both tasks scan the whole host, which is expensive. The scan
+    /// is therefore repeated only after [`HOST_SCAN_TTL`], or when the active process changes.
     async fn scan_host(&mut self) -> String {
         let process = self.process();
         let is_recent =
@@ -376,8 +376,7 @@ impl Proxy {
         self.old.list()
     }
 
-    /// Soft-stops all of hafleet's HAProxy processes and kills those that remain after `grace`. Processes started by a
-    /// service are left running.
+    /// Soft-stops the agent's HAProxy processes and kills those that remain after `grace`. A service is left running.
     ///
     /// This is meant for demos and tests. A stopping agent leaves HAProxy running.
     pub async fn stop(&mut self, grace: Duration) {
@@ -398,7 +397,7 @@ impl Proxy {
     }
 }
 
-/// Opens the directory of the fleet's certificates. It is in `secrets_dir` if that is set, and otherwise among `files`.
+/// Opens the directory of the fleet's certificates, which is under `secrets_dir` if set, or else under `files.dir()`.
 fn open_certificates(settings: &Settings, files: &files::Files) -> Result<Certificates, OpenError> {
     let default_dir = files.dir().join("certificates");
     let secrets_dir = settings
@@ -436,8 +435,8 @@ impl Inspector {
     /// Returns the UID of the local process at the other end of `stream`, or `None` if the kernel cannot tell. The
     /// stream must not have been read from yet.
     ///
-    /// HAProxy connects on behalf of its clients, which must not gain its privileges. If the UID `is_privileged`, this
-    /// therefore also returns `None` for a connection from HAProxy. That check blocks, for several milliseconds if
+    /// Also returns `None` if the UID is privileged and the process is an HAProxy. HAProxy connects on behalf of its
+    /// clients, and they must not gain its privileges. Checking this blocks the thread, for several milliseconds if
     /// HAProxy has many connections.
     pub fn local_user(
         &self,
@@ -455,7 +454,7 @@ impl Inspector {
                 .unwrap_or_else(|| process.user() == Some(peer.user) && !is_master(*process))
         };
         let is_from_haproxy = self.all_haproxy_processes().iter().any(may_hold);
-        // Query the socket again, because HAProxy may have closed it just before its descriptors were inspected.
+        // Confirm that the socket is still open. If HAProxy had just closed it, the check above would have missed it.
         (!is_from_haproxy && peer_socket(stream) == Some(peer)).then_some(peer.user)
     }
 

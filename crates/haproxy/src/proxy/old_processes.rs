@@ -23,9 +23,10 @@ pub struct OldProcess {
     pub connections: u32,
 }
 
-/// The internal record of an [`OldProcess`]. Its `generation` numbers HAProxy's starts, not the agent's runs.
+/// The internal record of an [`OldProcess`].
 #[derive(Debug, Clone, Copy)]
 struct RetiredProcess {
+    /// The sequence number of the HAProxy process.
     generation: u64,
     process: ProcessId,
     stopped_at: Instant,
@@ -70,7 +71,7 @@ impl OldProcesses {
         self.processes.iter().any(|old| old.process == process)
     }
 
-    /// Forgets processes that have exited, and signals those that are overdue.
+    /// Forgets processes that have exited, and terminates those that have outlived `hard-stop-after`.
     pub(super) fn reap(&mut self) {
         self.forget_exited();
         for old in &self.processes {
@@ -87,7 +88,6 @@ impl OldProcesses {
         }
     }
 
-    /// Reaps the processes that have exited, and stops tracking them.
     fn forget_exited(&mut self) {
         self.processes.retain(|old| {
             let is_alive = old.process.is_alive();
@@ -102,7 +102,6 @@ impl OldProcesses {
         u32::try_from(self.processes.len()).unwrap_or(u32::MAX)
     }
 
-    /// Returns the live old processes with their connection counts, oldest first.
     pub(super) fn list(&self) -> Vec<OldProcess> {
         let alive = self.processes.iter().filter(|old| old.process.is_alive());
         let alive: Vec<_> = alive.collect();
@@ -192,7 +191,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn any_number_of_old_processes_is_tracked_until_they_exit() {
+    async fn old_processes_are_tracked_until_they_exit() {
         let mut old = OldProcesses::default();
         let mut children = Vec::new();
         // Exceeding `WARNING_THRESHOLD` must not terminate any process.

@@ -38,7 +38,7 @@ struct SessionState {
 }
 
 impl OldStats {
-    /// Enables collection, including that of each process's final `show stat` and `show info` output.
+    /// Enables collection, and also keeps each process's final `show stat` and `show info` output.
     pub(super) fn enable_raw_stats(&self) {
         self.collects_raw_stats.store(true, Ordering::Relaxed);
         self.is_enabled.store(true, Ordering::Relaxed);
@@ -93,17 +93,18 @@ impl OldStats {
         }
     }
 
-    /// Enables collection and returns a guard to hold while querying the active process. The guard ensures that samples
-    /// are recorded in the order in which they were taken.
+    /// Enables collection and returns a guard. The caller holds it while querying the active process, so that
+    /// concurrent callers record their samples in the order in which they took them.
     pub(super) async fn lock_for_query(&self) -> MutexGuard<'_, ()> {
         self.is_enabled.store(true, Ordering::Relaxed);
         self.query_lock.lock().await
     }
 
-    /// Adds the counters of the old processes to `active_sample`, the result of querying the active process. Returns
-    /// `None` if `live_process` shows that a reload has since replaced that process, in which case the caller retries.
+    /// Sums the counters of the active process and all old processes. `active_sample` is the caller's query result for
+    /// the active process, and `live_process` returns the process that is active now. If a reload has replaced the
+    /// sampled process, this returns `None` and the caller must retry.
     ///
-    /// Holding the state lock prevents a concurrent replacement, so each process is counted once.
+    /// A reload needs the state lock to open its session. Holding that lock ensures that each process is counted once.
     pub(super) async fn total_traffic(
         &self,
         active_sample: Option<(ProcessId, Result<TrafficTotals, RuntimeError>)>,
@@ -121,8 +122,8 @@ impl OldStats {
                 state.sessions.push((process, session));
             }
         }
-        // During a reload, the active process may already be soft-stopped and reject new connections to its runtime
-        // socket. `active_sample` is therefore used only if no session has sampled that process.
+        // Prefer a session's sample to `active_sample`. During a reload, the active process may already be
+        // soft-stopped, in which case the caller's new connection has failed.
         if let Some((process, query_result)) = active_sample
             && !samples.contains_key(&process)
         {
@@ -148,7 +149,7 @@ impl OldStats {
         let mut state = self.state.lock().await;
         let mut results = std::mem::take(&mut state.final_stats);
         for (process, mut session) in std::mem::take(&mut state.sessions) {
-            // Drop a session after a failure, because its replies may be out of step.
+            // Close a session after a failure. A late reply could otherwise be mistaken for that of the next command.
             if let Some(stats) = query_raw_stats(&mut session).await {
                 results.push(stats);
                 state.sessions.push((process, session));

@@ -25,8 +25,9 @@ pub(super) struct PendingRemovals {
 }
 
 impl PendingRemovals {
-    /// Deletes each of `targets`, which must be in maintenance, once it has no connections. Connections that outlast a
-    /// server's `drain_timeout` are closed. Servers that are still busy after [`REMOVAL_WAIT`] stay pending.
+    /// Deletes each server in `targets` as soon as it has no connections. The servers must already be in maintenance.
+    /// Connections that outlast `drain_timeout` are closed. A server that is still busy after [`REMOVAL_WAIT`] stays
+    /// pending.
     pub(super) async fn remove(
         &mut self,
         session: &mut Session,

@@ -1,8 +1,8 @@
 //! Withholds traffic from new servers until they have passed one health check.
 //!
-//! HAProxy considers an unchecked server up, and requires `rise` successful checks of a server that is down. The agent
-//! therefore marks a new server down, and marks it up after the first successful check. If the agent dies meanwhile,
-//! HAProxy brings the server up after `rise` checks.
+//! HAProxy considers a new server up before its first check. The agent therefore marks the server down. HAProxy would
+//! then require `rise` successful checks, so the agent marks the server up (*admits* it) after the first one. If the
+//! agent dies in between, HAProxy still brings the server up after `rise` checks.
 //!
 //! A server is *pending* while it waits for that check. There are two special cases:
 //!
@@ -22,11 +22,11 @@ use super::runtime_apply::commands;
 use crate::plan::{ServerRef, Step};
 use crate::runtime::{AdminState, Command, RuntimeError, RuntimeSocket, Session};
 
-/// The polling interval is the time already waited divided by this number. Polling backs off because each poll blocks
-/// HAProxy if there are many servers.
+/// A server's polling interval is the time that it has been pending, divided by this number. The interval grows because
+/// each poll briefly blocks an HAProxy that has many servers.
 const POLL_BACKOFF_DIVISOR: u32 = 10;
 
-/// How long a new backend stays unpublished while a server has no check result. The first check starts within a second.
+/// The longest wait for check results before a new backend is published. HAProxy starts the first check within 1 s.
 const FIRST_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 const FIRST_CHECK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -145,7 +145,8 @@ impl CheckProgress {
 
 /// Returns the servers added by `steps` that must wait for their first check.
 ///
-/// A server waits if it has a health check, and its backend already exists and keeps another server in service.
+/// A server waits only if it has a health check and joins an existing backend. Another server of that backend must
+/// remain in service after `steps`.
 pub(super) async fn servers_to_hold(
     session: &mut Session,
     steps: &[Step],
@@ -171,8 +172,8 @@ pub(super) async fn servers_to_hold(
     if checked_in_existing_backends.is_empty() {
         return Ok(BTreeSet::new());
     }
-    // Count, per backend, the usable servers that `steps` take out of service. Servers that were just added, or whose
-    // removal is already pending, are not usable now.
+    // Count, per backend, the servers that are in service now and that `steps` take out of service. This excludes
+    // servers that `steps` add, and servers whose removal is already pending.
     let mut leaving_counts: BTreeMap<&str, u64> = BTreeMap::new();
     for target in steps.iter().filter_map(server_taken_out_of_service) {
         if !added.contains(target) && !pending_removals.contains(target) {
@@ -233,7 +234,8 @@ fn may_move_traffic(steps: &[Step]) -> bool {
         _ => None,
     });
     let added_keys: BTreeSet<_> = added_keys.collect();
-    // Routes are entries of maps. A new `HOST/PATH` entry takes requests from a shorter path, unless the host is new too.
+    // Each route is a map entry. A new `HOST/PATH` entry takes requests away from an existing route with a shorter
+    // path. The exception is a new host, which has no existing routes.
     let extends_served_host = |key: &&str| {
         key.split_once('/')
             .is_some_and(|(host, _)| !added_keys.contains(host))
@@ -247,8 +249,8 @@ fn may_move_traffic(steps: &[Step]) -> bool {
     added_keys.iter().any(extends_served_host) || steps.iter().any(changes_entries)
 }
 
-/// Waits until each checked server of `backends` has a check result, for at most [`FIRST_CHECK_TIMEOUT`]. HAProxy marks
-/// a new server down after one failed check.
+/// Waits for the first health check of every server in `backends`, for at most [`FIRST_CHECK_TIMEOUT`]. One check is
+/// enough, because HAProxy marks a new server down as soon as its first check fails.
 pub(super) async fn wait_for_first_checks(
     socket: &RuntimeSocket,
     backends: BTreeSet<&str>,
@@ -289,8 +291,8 @@ fn server_taken_out_of_service(step: &Step) -> Option<&ServerRef> {
     }
 }
 
-/// Marks the new server `target`, which starts in maintenance, as down until a check passes. The server is drained
-/// first, because it would otherwise receive traffic between leaving maintenance and being marked down.
+/// Takes the new server `target` out of maintenance and marks it down. The server moves to drain instead of ready.
+/// Otherwise it would receive traffic in the moment before it is marked down.
 pub(super) async fn hold_back(
     session: &mut Session,
     target: &ServerRef,
@@ -328,7 +330,6 @@ impl Proxy {
     }
 }
 
-/// Returns the `show stat` command for the summary row of every backend.
 fn show_backend_stats() -> Command {
     Command::with_type_mask("show stat -1", RowKind::Backend.mask())
 }
@@ -349,7 +350,7 @@ mod tests {
     use crate::plan::MapRef;
 
     #[test]
-    fn server_is_admitted_once_after_first_check() {
+    fn server_is_admitted_after_its_first_passed_check() {
         let stats_with_status = |status: &str| {
             let rows = format!(
                 "# pxname,svname,status,type,\napp,new,{status},2,\napp,old,UP,2,\nother,new,DOWN 1/3,2,\n"
@@ -415,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn new_path_of_a_served_host_moves_traffic() {
+    fn new_route_moves_traffic_unless_its_host_is_new() {
         let add_entry = |map: &str, key: &str, value: &str| Step::AddEntry {
             map: MapRef {
                 name: map.to_owned(),

@@ -30,7 +30,7 @@ pub(crate) const ARM_TTL: Duration = Duration::from_secs(2);
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_STDERR_CHARS: usize = 500;
-/// The lowest NFQUEUE number that [`first_queue`] returns.
+/// The start of the range of NFQUEUE numbers that hafleet uses. Other programs rarely use this range.
 const QUEUE_RANGE_START: u16 = 0x6000;
 
 /// The program that installs the firewall rules.
@@ -61,7 +61,7 @@ impl FirewallChoice {
         }
     }
 
-    /// Returns the firewalls to try, in order of preference.
+    /// Returns the firewalls to try, best first.
     pub(crate) fn candidates(self) -> &'static [Self] {
         match self {
             Self::Auto => &[Self::Iptables, Self::Nft],
@@ -82,7 +82,7 @@ impl FirewallChoice {
         }
     }
 
-    /// Returns a missing program of the preferred firewall, or `None` if some candidate firewall is fully installed.
+    /// Returns `None` if any candidate firewall is fully installed. Otherwise, names a program that the first lacks.
     pub(crate) fn missing_program(self) -> Option<&'static str> {
         let (preferred, fallbacks) = self.candidates().split_first()?;
         let missing = preferred.first_uninstalled_program()?;
@@ -144,7 +144,7 @@ pub(crate) fn chain_name(node: &NodeId) -> String {
     format!("HAFLEET-{}", &node_id_hash(node)[..12])
 }
 
-/// Derives the first NFQUEUE number to try from the hash in `chain`, in a range that other programs rarely use.
+/// Returns the first NFQUEUE number to try. It is derived from the hash in the chain name (see [`chain_name`]).
 pub(crate) fn first_queue(chain: &str) -> u16 {
     // Three hex digits select one of 4096 numbers.
     let digits = chain.rsplit('-').next().and_then(|text| text.get(..3));
@@ -196,10 +196,9 @@ impl Firewall {
         }
     }
 
-    /// Removes the node's rules from the firewall `kind`, even those of earlier runs, and returns whether all are gone.
-    ///
-    /// Missing rules are not an error. Rules that remain, for example while another program holds the xtables lock, are
-    /// unarmed and block nothing.
+    /// Removes the node's rules from the firewall `kind`, including rules that an earlier agent run left behind.
+    /// Returns `true` if no rules remain. Removal can fail, for example while another program holds the xtables lock.
+    /// The remaining rules are then unarmed and block nothing.
     pub(crate) async fn remove(kind: FirewallChoice, chain: &str) -> bool {
         match kind {
             FirewallChoice::Nft => NftTable::remove(chain).await,
@@ -208,7 +207,6 @@ impl Firewall {
     }
 }
 
-/// Runs `program` with a timeout, writing `input` to its standard input.
 async fn run_command(
     program: &'static str,
     arguments: &[&str],
@@ -225,7 +223,7 @@ async fn run_command(
             .spawn()
             .map_err(run_error)?;
         if let Some(mut stdin) = child.stdin.take() {
-            // If the program exits without reading its input, its standard error explains why.
+            // Ignore write errors. If the program exits without reading its input, its standard error explains why.
             let _ = stdin.write_all(input.as_bytes()).await;
         }
         child.wait_with_output().await.map_err(run_error)

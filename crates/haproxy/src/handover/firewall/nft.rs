@@ -1,6 +1,5 @@
 //! The nftables rules that drop or queue SYNs while a new HAProxy replaces the old one. A rule matches only while its
-//! port is in the set `armed`, whose elements the kernel expires (nft(8), "Sets"). To *arm* the rules is to add the
-//! ports to that set.
+//! port is in the set `armed`. *Arming* adds the ports to that set, and the kernel expires them (nft(8), "Sets").
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -15,8 +14,7 @@ pub(crate) struct NftTable {
 }
 
 impl NftTable {
-    /// Installs the table with unarmed rules for `sockets` in one atomic transaction. The table is named after `chain`,
-    /// the name of this node's firewall chain.
+    /// Atomically installs a table with unarmed rules for `sockets`. The table's name is derived from `chain`.
     pub(super) async fn install(
         chain: &str,
         target: Target,
@@ -39,7 +37,7 @@ impl NftTable {
         })
     }
 
-    /// Makes the rules match for at most [`ARM_TTL`]. Re-arming is a single transaction, so it leaves no gap.
+    /// Makes the rules match for at most [`ARM_TTL`]. Re-arming is atomic, so the rules never stop matching in between.
     pub(super) async fn arm(&self) -> Result<(), FirewallError> {
         let name = &self.name;
         let elements = self.ports.iter();

@@ -27,7 +27,7 @@ struct Family {
     program: &'static str,
     /// Distinguishes the IPv4 and IPv6 lists, which share a directory.
     suffix: &'static str,
-    /// The address of the list's only entry, and also the mask that makes this entry match every packet.
+    /// The all-zero address. It is the list's only entry, and also the mask, so that the entry matches every packet.
     zero_address: &'static str,
 }
 
@@ -84,7 +84,7 @@ impl RecentRules {
             chain: chain.to_owned(),
             families,
         };
-        // The lists belong to root, so an agent that may change the firewall may still be unable to write them.
+        // The list files belong to root. Permission to change the firewall does not imply permission to write them.
         if let Err(error) = rules.check_lists_writable() {
             Self::remove(programs, chain).await;
             return Err(error);
@@ -122,7 +122,7 @@ impl RecentRules {
         Ok(())
     }
 
-    /// Removes `chain` and the jumps to it in both families, and returns whether nothing is left.
+    /// Removes `chain` and the rules that jump to it. Returns `true` if nothing remains in either family.
     pub(super) async fn remove(programs: [&'static str; 2], chain: &str) -> bool {
         for family in both_families(programs) {
             if !family.remove(chain).await {
@@ -142,9 +142,9 @@ impl Family {
         PathBuf::from("/proc/net/xt_recent").join(self.list_name(chain))
     }
 
-    /// Returns the address (`None` for any) and port that a rule of this family must match to cover `socket`, or `None`
-    /// if the socket belongs to the other family. A wildcard IPv6 socket gets rules in both families: it accepts IPv4
-    /// by default, and a superfluous rule is harmless.
+    /// Returns the destination address and port of this family's rule for `socket`. An address of `None` matches any
+    /// address. There is no rule if the socket belongs to the other family. A wildcard IPv6 socket belongs to both
+    /// families, because it accepts IPv4 by default. If it does not, the extra rule is harmless.
     fn destination(self, socket: SocketAddr) -> Option<(Option<IpAddr>, u16)> {
         let address = socket.ip();
         let is_wildcard = address.is_unspecified();
@@ -168,7 +168,6 @@ impl Family {
         if let Some(address) = address {
             rule.push_str(&format!(" -d {address}"));
         }
-        // With an all-zero mask, the single list entry matches every packet.
         let mask = self.zero_address;
         rule.push_str(&format!(
             " -m recent --name {list} --rcheck --seconds {seconds} --rdest --mask {mask}"
@@ -180,7 +179,7 @@ impl Family {
         rule.split(' ').map(str::to_owned).collect()
     }
 
-    /// Removes `chain` and the jumps to it in this family, and returns whether nothing is left.
+    /// Removes `chain` and the rules that jump to it. Returns `true` if nothing remains in this family.
     async fn remove(self, chain: &str) -> bool {
         let jump = ["-D", "INPUT", "-p", "tcp", "--syn", "-j", chain];
         // Each `-D` deletes one jump rule, so repeat until none is left.
@@ -191,7 +190,6 @@ impl Family {
                 Err(_) => return false,
             }
         }
-        // Flush the chain, then delete it.
         for arguments in [["-F", chain], ["-X", chain]] {
             match self.run(&arguments).await {
                 Err(error) if !is_not_found(&error) => return false,

@@ -1,8 +1,8 @@
 //! The task that coordinates live traffic capture on this node.
 //!
-//! It starts a *tap* for each new HAProxy process. A tap is a task that reads one *record* per captured request from its
-//! process, and renews the *lease* without which the process captures nothing. The collector publishes the records to the
-//! subscribers in batches, and adjusts the sampling rate. A *gap* is time during which requests were not captured.
+//! The collector starts one *tap* per HAProxy process. A tap is a task that reads a *record* for each captured request.
+//! It also renews the process's *lease*; without a lease, the process captures nothing. The collector publishes the
+//! records to subscribers in batches, and adjusts the sampling rate. A *gap* is a period in which nothing was captured.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,7 +20,6 @@ use crate::proxy::ring::POLL_INTERVAL;
 struct Collector {
     inspector: Inspector,
     updates: broadcast::Sender<Update>,
-    /// The sender that is cloned for each new tap.
     events: mpsc::Sender<TapEvent>,
     /// The sampling rate for all taps: one request in this many is captured.
     one_in: watch::Sender<u32>,
@@ -35,8 +34,8 @@ struct Collector {
     published: Totals,
 }
 
-/// Runs the capture. `unsampled` is the number of subscribers that want every request. Its sender is dropped with the
-/// last subscription, and this function then returns.
+/// Runs until the last subscription is dropped, which closes the `unsampled` channel. That channel carries the number
+/// of subscribers that want every request.
 pub(super) async fn run(
     inspector: Inspector,
     updates: broadcast::Sender<Update>,
@@ -91,8 +90,8 @@ impl Collector {
         if previous == Some(current.process) {
             return;
         }
-        // A process that started during the capture has been serving requests without a lease. Pass its start time to
-        // the tap, which reports the time since then as a gap.
+        // If the process started after the capture did, it has served requests without a lease. Pass its start time
+        // to the tap, so that the tap reports that period as a gap.
         let started_during_capture = previous.is_some() || self.state.is_some();
         let age = current.process.age().filter(|_| started_during_capture);
         let tap = Tap {

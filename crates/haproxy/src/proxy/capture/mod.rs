@@ -1,8 +1,8 @@
 //! Captures live requests from HAProxy for any number of subscribers.
 //!
-//! While there is a subscriber, one `collector` task runs a `tap` per HAProxy process. A tap reads the process's ring
-//! and renews the lease that enables the capture rules. HAProxy drops records when the ring is full and stops capturing
-//! when the lease expires, so a slow or dead agent cannot slow it down.
+//! While there is a subscriber, a `collector` task runs one `tap` task per HAProxy process. HAProxy writes a *record*
+//! for each captured request to a ring buffer. The tap reads that ring, and renews the lease that enables capturing.
+//! A slow or dead agent cannot slow HAProxy down: a full ring drops records, and an expired lease stops the capture.
 
 mod collector;
 mod record;
@@ -28,7 +28,7 @@ const QUEUED_BATCHES: usize = 32;
 pub enum Sampling {
     /// Limits the node to about [`MAX_RECORDS_PER_SECOND`].
     Adaptive,
-    /// Captures every request, for all subscribers of the node.
+    /// Captures every request. This also turns sampling off for the node's other subscribers.
     All,
 }
 
@@ -36,9 +36,9 @@ pub enum Sampling {
 #[derive(Debug, Clone)]
 pub struct CaptureBatch {
     pub records: Arc<[RequestRecord]>,
-    /// The records that overflowed the ring or this subscriber's queue, or were malformed.
+    /// The number of records that were malformed, or that overflowed the ring or this subscriber's queue.
     pub lost: u64,
-    /// The time during which HAProxy may have served requests without capturing them, as after a reload.
+    /// How long HAProxy may have served requests without capturing them, for example right after a reload.
     pub gap: Duration,
     pub status: Arc<CaptureStatus>,
 }
@@ -52,7 +52,7 @@ pub struct CaptureStatus {
     pub uncovered_frontends: Vec<String>,
 }
 
-/// Whether the active process is capturing, or why not. A subscription recovers from every state.
+/// Whether HAProxy is capturing, or why it is not. No state is final: capturing resumes when the cause is removed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CaptureState {
     Active,
@@ -82,13 +82,13 @@ impl fmt::Display for CaptureState {
 #[derive(Debug, Clone)]
 struct Update {
     batch: CaptureBatch,
-    /// The totals of all earlier batches. A lagging subscriber compares them with its own to compute what it missed.
+    /// The totals of all earlier batches. A lagging subscriber subtracts what it has received to find what it missed.
     before: Totals,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
 struct Totals {
-    /// Delivered and lost records.
+    /// The number of records, including lost ones.
     records: u64,
     gap: Duration,
 }
@@ -157,18 +157,18 @@ impl Inspector {
 }
 
 impl CaptureSubscription {
-    /// Returns the next batch: as soon as there are records, and at least once per second. If the first batch is
-    /// [`CaptureState::Active`], HAProxy is already capturing. Cancel-safe.
+    /// Waits for the next batch. One arrives as soon as there are records, and at least once per second. The status is
+    /// [`CaptureState::Active`] only once capturing has started, so later requests are not missed. Cancel-safe.
     pub async fn next(&mut self) -> CaptureBatch {
         loop {
-            // `self.channels` keeps the channel open, so the only error is lag, which the totals account for.
+            // `self.channels` keeps the channel open, so an error can only mean that this subscriber missed batches.
             let Ok(update) = self.updates.recv().await else {
                 continue;
             };
             let received = self.received.replace(update.after());
             let received = received.unwrap_or(update.before);
             let mut batch = update.batch;
-            // Report the batches that were skipped since the last call as losses.
+            // Report any missed batches as losses.
             batch.lost += update.before.records.saturating_sub(received.records);
             batch.gap += update.before.gap.saturating_sub(received.gap);
             return batch;

@@ -12,14 +12,14 @@ pub struct RequestRecord {
     pub started_at_us: u64,
     /// The time from the request headers to the response headers.
     pub duration: Duration,
-    /// The sampling rate that applied to this request, and thus the number of requests that it represents.
+    /// The sampling rate when this request was captured. The record stands for this many requests.
     pub one_in: u32,
     /// The address after any `set-src` rule, or `None` on a UNIX socket.
     pub client: Option<IpAddr>,
     pub method: String,
     /// The `Host` header without userinfo, truncated to 255 bytes.
     pub host: String,
-    /// The path before any rewrite, without query, fragment and `;` parameters, at most 512 bytes.
+    /// The path before any rewrite, truncated to 512 bytes. It excludes the query, the fragment and `;` parameters.
     pub path: String,
     pub status: u16,
     pub frontend: String,
@@ -106,7 +106,7 @@ fn sanitized_path(url: &str) -> String {
     names.collect::<Vec<_>>().join("/")
 }
 
-/// Decodes `text` as UTF-8. HAProxy's `json` converter has turned each byte into one character.
+/// Reverses HAProxy's `json` converter, which encodes each byte as one character, and decodes the bytes as UTF-8.
 fn decode_bytes(text: &str) -> String {
     let bytes = text.chars().map(|c| u8::try_from(c).unwrap_or(b'?'));
     String::from_utf8_lossy(&bytes.collect::<Vec<_>>()).into_owned()
@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_have_no_credentials() {
+    fn credentials_are_stripped_from_paths() {
         for (url, path) in [
             ("https://user:secret@shop/@a;id=secret/b#secret", "/@a/b"),
             ("http://user:secret@shop", ""),
@@ -136,7 +136,7 @@ mod tests {
             &record[..70]
         );
         let (records, lost) = parse_lines(lines.as_bytes());
-        // HAProxy dropped 12 + 1 records, and the last line is truncated.
+        // 14 records are lost: HAProxy dropped 12 + 1, and the last line is truncated.
         assert_eq!((records.len(), lost), (1, 14));
         assert_eq!(records[0].client, Some([10, 0, 0, 1].into()));
         assert_eq!((records[0].one_in, &records[0].backend), (8, &None));

@@ -1,18 +1,18 @@
 //! Chooses the sampling rate of live traffic capture, so that a busy node captures only some of its requests.
 //!
-//! The rate `one_in` means that HAProxy writes a *record* for one request in that many. Each record therefore stands for
-//! `one_in` requests. Their sum over a time *window* estimates the request rate, which determines the next `one_in`.
+//! HAProxy writes a *record* for one in every `one_in` requests, so each record stands for `one_in` requests. The
+//! sampler estimates the request rate from the records of one time *window*, and derives the next `one_in` from it.
 
 use std::time::{Duration, Instant};
 
 use super::RequestRecord;
 
-/// The record rate per node that adaptive sampling aims to stay below. A captured request costs HAProxy about twice as
-/// much as an uncaptured one, so this limit determines the throughput that a saturated node loses.
+/// The number of records per second and node that adaptive sampling aims to stay below. A captured request costs
+/// HAProxy about twice as much as an uncaptured one, so this limit bounds the throughput loss on a saturated node.
 pub const MAX_RECORDS_PER_SECOND: u64 = 1_000;
 
 const WINDOW: Duration = Duration::from_secs(1);
-/// The shortest window. It keeps a backlog that is read all at once from inflating the estimate.
+/// The shortest window. In a shorter one, reading a backlog of records would look like a very high request rate.
 const MIN_WINDOW: Duration = Duration::from_millis(100);
 
 pub(super) struct Sampler {
@@ -33,14 +33,14 @@ impl Sampler {
         }
     }
 
-    /// Counts `records`, and `lost` records that were sampled at about `one_in`.
+    /// Adds records to the current window. The sampling rate of the `lost` records is unknown, so `one_in` is assumed.
     pub(super) fn count(&mut self, records: &[RequestRecord], lost: u64, one_in: u32) {
         let weights = records.iter().map(|record| u64::from(record.one_in));
         self.records += records.len() as u64 + lost;
         self.requests += weights.sum::<u64>() + lost * u64::from(one_in);
     }
 
-    /// Returns the sampling rate. It is recomputed after each window, which a burst ends early.
+    /// Returns the sampling rate, which is recomputed at the end of each window. A burst ends the window early.
     pub(super) fn one_in(&mut self, now: Instant) -> u32 {
         let elapsed = now.saturating_duration_since(self.window_start);
         let is_burst = self.records > MAX_RECORDS_PER_SECOND && elapsed >= MIN_WINDOW;
@@ -65,7 +65,8 @@ mod tests {
         let start = Instant::now();
         let at = |millis| start + Duration::from_millis(millis);
         let mut sampler = Sampler::new(start);
-        // The test supplies all records as lost ones, which count the same. 1,000 requests per second need no sampling.
+        // For brevity, the test passes only counts of lost records. They count like any other record.
+        // 1,000 requests per second need no sampling.
         sampler.count(&[], 1_000, 1);
         assert_eq!(sampler.one_in(at(1_000)), 1);
         // A burst ends the window early: 5,000 requests in 200 ms are 25,000 per second.

@@ -1,9 +1,9 @@
 //! A *tap* captures the live requests of one HAProxy process, and sends them to the *collector*, the task that publishes
 //! them to subscribers.
 //!
-//! HAProxy writes one *record* per request to a *ring*, an in-memory buffer, but only while a map contains an unexpired
-//! entry, the *lease*. The lease's value is the sampling rate `one_in`: one request in that many is captured. The tap
-//! reads the ring and renews the lease.
+//! HAProxy writes one *record* per request to an in-memory *ring*, but only while it has a *lease*. The lease is a map
+//! entry with an expiry time. Its value is the sampling rate: one in every `one_in` requests is captured. The tap reads
+//! the ring and renews the lease.
 
 use std::io;
 use std::path::PathBuf;
@@ -26,7 +26,7 @@ use crate::runtime::{Command, CommandError, RuntimeError, RuntimeSocket, Session
 const LEASE_DURATION: Duration = Duration::from_secs(10);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The delay after a short read. Without it, every record would wake the agent.
+/// The delay after a read that returned little data. Without it, every record would wake the agent.
 const BATCH_DELAY: Duration = Duration::from_millis(20);
 
 pub(super) enum TapEvent {
@@ -58,8 +58,8 @@ pub(super) struct Tap {
     pub(super) socket: PathBuf,
     pub(super) one_in: watch::Receiver<u32>,
     pub(super) events: mpsc::Sender<TapEvent>,
-    /// The time at which the next gap would start, normally the expiry of the lease. `None` before the capture's first
-    /// lease.
+    /// The time until which requests are captured, normally the lease's expiry. Any time after it counts as a gap.
+    /// `None` means that the capture is just starting, so there is no gap to report.
     pub(super) covered_until: Option<Instant>,
 }
 
@@ -91,7 +91,7 @@ impl Tap {
         }
     }
 
-    /// Forwards records and renews the lease until the ring or the collector closes, and then releases the lease.
+    /// Forwards records and renews the lease. Releases the lease when the ring closes or the collector exits.
     async fn capture(&mut self, frontends_without_rules: &[String]) -> Result<(), TapError> {
         let mut lease = Lease::open(&RuntimeSocket::new(&self.socket)).await?;
         let mut ring = self.open_ring().await?;
@@ -127,14 +127,15 @@ impl Tap {
         let arguments = format!("{CAPTURE_RING} -w -n");
         let active = self.inspector.watch_active();
         let mut ring = RingReader::follow(stream, &arguments, self.process, active).await?;
-        // HAProxy sends an empty line when it starts the command. The lease must not start earlier.
+        // HAProxy sends an empty line once it has attached. Wait for that line, or the first records would be missed.
         timeout(LEASE_DURATION, ring.next_lines()).await??;
         Ok(ring)
     }
 
     async fn forward(&self, lines: &[u8], is_first_read: bool) {
         let (records, lost) = parse_lines(lines);
-        // HAProxy announces drops with its next record, so the first read can announce those of an earlier capture.
+        // HAProxy reports dropped records only when it writes the next one. Drops in the first read may therefore
+        // belong to an earlier capture.
         let lost = if is_first_read { 0 } else { lost };
         self.send(TapEvent::Records { records, lost }).await;
         if lines.len() < READ_SIZE / 2 {
@@ -150,8 +151,7 @@ impl Tap {
         Ok(Instant::now() + RENEWAL_INTERVAL)
     }
 
-    /// Reports the time since `covered_until`, if any, as a gap. `lease_duration` is the length of the lease that starts
-    /// now, or zero if there is none.
+    /// Reports a gap if `covered_until` has passed. Then sets `covered_until` to `lease_duration` from now.
     async fn report_gap(&mut self, lease_duration: Duration) {
         let now = Instant::now();
         let expiry = self.covered_until.replace(now + lease_duration);
@@ -176,8 +176,8 @@ impl Tap {
     }
 }
 
-/// The entry in the capture map that enables the rules. It has its own session, because a replaced process accepts no
-/// new connections.
+/// The map entry that enables the capture rules. The lease keeps a Runtime API session open, because a process accepts
+/// no new connections after a reload has replaced it.
 struct Lease {
     session: Session,
     /// The map's ID, such as `#3`.
@@ -207,7 +207,7 @@ impl Lease {
     async fn renew(&mut self, one_in: u32) -> Result<(), TapError> {
         let previous = self.key.take();
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-        // The lower bound also ends the lease if the clock is set back.
+        // The period has a start as well, so that setting the clock back cannot extend the lease indefinitely.
         let (from, to) = (now.saturating_sub(LEASE_DURATION), now + LEASE_DURATION);
         let key = format!("{}:{}", from.as_micros(), to.as_micros());
         let add = Command::new(&["add", "map", &self.map, &key, &one_in.to_string()])?;

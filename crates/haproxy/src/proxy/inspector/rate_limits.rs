@@ -17,7 +17,8 @@ impl Inspector {
         applied.map_or_else(Vec::new, |(_, rendered)| rendered.shared_rates().to_vec())
     }
 
-    /// Returns this node's client counts for `limit`, which `node_count` nodes share. Clients far below it are omitted.
+    /// Returns this node's request count per client. Clients that are far below `limit` are omitted. `node_count` is
+    /// the number of nodes that share the limit.
     ///
     /// # Errors
     /// Fails if HAProxy is running but does not respond.
@@ -26,7 +27,7 @@ impl Inspector {
         limit: &SharedRateLimit,
         node_count: u32,
     ) -> Result<ClientRates, RuntimeError> {
-        // Omitting clients below this threshold on every node undercounts a client by at most a quarter of the limit.
+        // Even if every node omits a client, the fleet undercounts that client by at most a quarter of the limit.
         let threshold = limit.requests / 4 / node_count.max(1);
         match self.live_process() {
             Some(current) => {

@@ -27,8 +27,8 @@ pub struct RawStats {
 impl Inspector {
     /// Returns the current client traffic of the active process and of the *old* processes, which reloads replaced.
     ///
-    /// After the first call, old processes are polled until their last client disconnects, which keeps each one alive
-    /// up to a second longer.
+    /// The first call starts polling old processes. Each one is polled until its last client disconnects, which delays
+    /// its exit by up to a second.
     ///
     /// # Errors
     /// Fails if HAProxy is running but does not respond.
@@ -74,8 +74,8 @@ impl Inspector {
         }
     }
 
-    /// Returns the name by which binds refer to the certificate in `file`, and whether the fleet manages it. A file
-    /// outside both certificate directories is named by its path.
+    /// Returns the name by which the spec refers to the certificate `file`, and `true` if the fleet manages it. The
+    /// name is relative to the fleet's or the node's certificate directory. Any other file is named by its path.
     pub fn certificate_name(&self, file: &str) -> (String, bool) {
         let relative_to = |dir: &Path| {
             let name = Path::new(file).strip_prefix(dir).ok()?;
@@ -90,8 +90,8 @@ impl Inspector {
         }
     }
 
-    /// Returns the server statistics of one backend, without unused `server-template` slots, or `None` if HAProxy is
-    /// not running. `backend_id` is the numeric ID in the `iid` column of `show stat`.
+    /// Returns the statistics of one backend's servers, or `None` if HAProxy is not running. Unused `server-template`
+    /// slots are omitted. `backend_id` is the numeric ID in the `iid` column of `show stat`.
     ///
     /// # Errors
     /// Fails if HAProxy is running but does not respond.
@@ -103,7 +103,6 @@ impl Inspector {
             .raw_server_stat(backend_id)
             .await?;
         let rows = render::without_empty_slots(rows, || self.config_text_or_empty());
-        // Treat unparsable statistics as absent.
         Ok(Statistics::parse(&rows).ok())
     }
 
@@ -134,8 +133,7 @@ impl Inspector {
         Ok(Some(stats))
     }
 
-    /// Returns the configuration file, which shows which servers are `server-template` slots, or an empty string if it
-    /// cannot be read.
+    /// Reads the configuration file. Callers need it to tell which servers are `server-template` slots.
     fn config_text_or_empty(&self) -> String {
         self.files()
             .read_config()
@@ -180,8 +178,7 @@ impl Inspector {
         self.with_applied_backend(backend, RenderedBackend::last_resorts)?
     }
 
-    /// Returns whether, according to the spec, clients get errors while `backend` has no server. An unknown
-    /// backend gives `false`.
+    /// Returns whether clients would get errors if `backend` had no servers. Returns `false` for an unknown backend.
     pub fn needs_servers(&self, backend: &str) -> bool {
         let needs = self.with_applied_backend(backend, |backend| backend.needs_servers);
         needs.unwrap_or_default()
