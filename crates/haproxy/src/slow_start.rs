@@ -1,8 +1,8 @@
 //! Continues the slow start of servers across a reload.
 //!
-//! HAProxy (2.6 to 3.x) treats loading a server's state as a state change and restarts its slow start, so frequent
-//! reloads could keep a server at a low weight indefinitely. To avoid this, the new process starts the server at its
-//! last effective weight, which the agent ramps up. If the agent dies meanwhile, the next agent sets the full weight.
+//! HAProxy (2.6 to 3.x) restarts a server's slow start when it loads the server's state. Frequent reloads could
+//! therefore keep a server at a low weight indefinitely. To avoid this, the new process starts the server at its last
+//! effective weight, and the agent ramps up that weight. If the agent restarts meanwhile, it sets the full weight.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -37,7 +37,7 @@ impl WeightRamp {
 }
 
 impl SlowStarts {
-    /// Resumes the slow start of `server`, which came up `elapsed` before `now`, and returns its current weight.
+    /// Resumes the slow start of `server`, and returns its current weight. `elapsed` is how long it has been up.
     /// Returns `None` if the slow start is complete or not configured.
     pub(crate) fn resume(
         &mut self,
@@ -61,8 +61,8 @@ impl SlowStarts {
         Some(now.saturating_duration_since(ramp.started_at))
     }
 
-    /// Returns these slow starts with the full weights of `rendered`. Servers that `rendered` lacks, or that no
-    /// longer use slow start, are dropped.
+    /// Returns a copy in which each server ramps up to its weight in `rendered`. The copy omits servers that have been
+    /// removed or no longer use slow start.
     pub(crate) fn retarget(&self, rendered: &RenderedConfig) -> Self {
         let mut slow_starts = Self::default();
         if self.is_empty() {

@@ -1,8 +1,8 @@
 //! Builds the server state file, which preserves health, weight, slow start and admin state across a reload.
 //!
 //! HAProxy dumps the state with `show servers state` and loads it at startup (`server-state-file`, Configuration
-//! Manual, section 3.1). It matches servers by name only, so servers whose settings have changed are omitted and start
-//! with a fresh state.
+//! Manual, section 3.1). HAProxy matches rows to servers by name only. The agent therefore omits the row of a server
+//! whose settings have changed, and that server starts with a fresh state.
 //!
 //! `applied` is the configuration of the old process, and `desired` that of the new one. A *raw* server comes from a
 //! verbatim `server` line instead of from the spec's fields.
@@ -33,11 +33,11 @@ const STARTING: &str = "1";
 /// The `srv_op_state` of a server that is fully up.
 const RUNNING: &str = "2";
 
-/// Filters `reply`, the `show servers state` output of a process that runs `applied`, down to the rows that remain
-/// valid for `desired`. Rows that cannot be parsed are omitted.
+/// Selects the rows of `reply` that remain valid for `desired`. `reply` is the old process's `show servers state`
+/// output. Rows that cannot be parsed are omitted.
 ///
 /// Returns the state file and the slow starts that continue in the new process. HAProxy would restart a slow start from
-/// zero, so the agent continues it by ramping up the server's weight. `slow_starts` lists the ramps that are under way.
+/// zero, so the agent ramps up the server's weight instead. `slow_starts` lists the ramps that are already under way.
 pub(crate) fn carry_over(
     reply: &str,
     applied: &AppliedConfig,
@@ -81,8 +81,8 @@ pub(crate) fn carry_over(
             }
             continue;
         };
-        // A server of the spec keeps its row if its health check, address and admin state are unchanged, as well as
-        // its `fixed_options` (or *form*): the options that cannot change at runtime.
+        // A server from the spec keeps its row if its health check, address, admin state and `fixed_options` are
+        // unchanged. The fixed options, also called the server's form, are those that cannot change at runtime.
         let applied_options = options_by_backend
             .entry(&server.backend)
             .or_insert_with(|| applied.servers.forms(&server.backend));
@@ -91,7 +91,7 @@ pub(crate) fn carry_over(
         if !has_same_check || !has_same_options || !columns.matches_server(&row, server) {
             continue;
         }
-        // Continue a slow start, whether the agent or the old process was running it.
+        // A slow start in progress is either a ramp of the agent, or HAProxy's own slow start. Continue both kinds.
         let mut ramp_weight = None;
         if server.can_set_weight {
             let elapsed = slow_starts
@@ -151,11 +151,11 @@ fn is_unchanged_raw_server(
         && applied.has_same_line(desired, backend, name)
 }
 
-/// Returns state rows that make the new, health-checked servers of `desired` start as down, so that they are *pending*
-/// until their first check passes. Also returns the list of these servers.
+/// Returns state rows for the *pending* servers of `desired`, and the list of these servers. A pending server is new
+/// and has a health check. Its row makes it start as down, so that it gets no requests until a check passes.
 ///
-/// A server is new if `reply`, the old process's `show servers state`, does not list it. A backend is skipped if none
-/// of its other servers can take requests according to `carried`, the file produced by [`carry_over`].
+/// A server is new if it is missing from `reply`, the old process's `show servers state` output. `carried` is the file
+/// produced by [`carry_over`]. A backend has no pending servers unless another of its servers can take requests.
 pub(crate) fn pending_server_rows(
     reply: &str,
     carried: &str,
@@ -205,7 +205,7 @@ pub(crate) fn pending_server_rows(
     (text, pending)
 }
 
-/// Returns the value of `column` for an unchecked server in the backend with the ID `backend_id`.
+/// Returns the value of `column` for a server that awaits its first health check.
 fn pending_server_cell(column: &str, backend_id: Option<&str>, server: &RenderedServer) -> String {
     match column {
         "be_id" => backend_id.unwrap_or("0").to_owned(),
@@ -302,8 +302,8 @@ impl StateRows {
     }
 }
 
-/// Returns the admin state that each raw server should have, for servers with a current or previous override. A row
-/// with a different state is not carried over, because the new process would inherit an outdated override.
+/// Returns the desired admin state of each raw server that has or had an override, by backend and server name. A row
+/// with a different state must not be carried over, because the new process would inherit an outdated override.
 fn raw_server_admin_states<'a>(
     applied: &AppliedConfig,
     desired: &'a RenderedConfig,

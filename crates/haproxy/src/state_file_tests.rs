@@ -13,7 +13,8 @@ fn rendered(backends: &str) -> RenderedConfig {
 }
 
 const SPEC: &str = "- {name: app, health_check: {type: http, path: /h}, servers: [{name: a, address: 192.0.2.1, port: 80}]}\n";
-/// The state of `app/a`. After the address: `srv_op_state` (0, down), the admin state, two weights (7), the age (99 s).
+/// The row of server `app/a`. The address is followed by `srv_op_state` (0, down), the admin state (0), the current and
+/// initial weights (both 7), and the seconds since the last state change (99).
 const ROW: &str = "3 app 1 a 192.0.2.1 0 0 7 7 99 8 2 0 6 0 0 0 - 80 - 0 0 - - 0";
 
 /// Returns the state file for a reload from the backends `before` to `after`, given the old process's `reply`.
@@ -85,13 +86,13 @@ fn malformed_reply_carries_no_state() {
 fn slow_start_continues_as_weight_ramp() {
     let spec = SPEC.replace("path: /h", "path: /h, slow_start: 200s");
     let (applied, desired) = (AppliedConfig::new(&rendered(&spec)), rendered(&spec));
-    // The server has been starting (state 1) for 50 of 200 s, so it is carried over as running (2) at weight 25 of 100.
+    // The server is 50 s into a slow start (state 1) of 200 s. Its new row must be running (state 2) at weight 25.
     let row = ROW.replace(".1 0 0 7 7 99", ".1 1 0 100 100 50");
     let reply = format!("{EMPTY}{row}\n");
     let now = Instant::now();
     let (text, slow_starts) = carry_over(&reply, &applied, &desired, &SlowStarts::default(), now);
     assert!(text.contains(" 192.0.2.1 2 0 25 100 50 "), "{text}");
-    // The ramp survives a second reload, although the age that HAProxy reports has restarted (1 s).
+    // The ramp survives a second reload, although HAProxy now reports only 1 s since the last state change.
     let later = now + Duration::from_secs(50);
     let reply = text.replace(" 50 8 ", " 1 8 ");
     let (text, mut slow_starts) = carry_over(&reply, &applied, &desired, &slow_starts, later);
@@ -150,7 +151,7 @@ fn new_server_starts_down_if_another_is_up() {
     let second_server = ", {name: b, address: 192.0.2.2, port: 81}]";
     let with_two_servers = rendered(&SPEC.replacen(']', second_server, 1));
     let up_row = ROW.replace(".1 0 0 7 7", ".1 2 0 7 7");
-    // The reply and the carried-over state are identical here, and list only server `a`.
+    // The same text serves as the reply and as the carried-over state. It lists only server `a`, so `b` is new.
     let pending_rows = |row: &str| {
         let state = format!("{EMPTY}{row}\n");
         pending_server_rows(&state, &state, &with_two_servers)

@@ -1,8 +1,7 @@
 //! Decides which user HAProxy runs as after it has bound its sockets and read its files.
 //!
-//! When root starts HAProxy, hafleet configures it to switch to the user `haproxy`, if that user exists. hafleet skips
-//! this if the configuration specifies a user, or uses a feature that needs root at runtime. Binds, certificates and
-//! the server state are loaded before privileges are dropped.
+//! When root starts HAProxy, hafleet configures HAProxy to switch to the user `haproxy`, if that user exists. There are
+//! two exceptions: the configuration already specifies a user, or it uses a feature that needs root at runtime.
 
 use std::fs;
 use std::path::Path;
@@ -16,11 +15,10 @@ use crate::text::{plain_words, sections};
 /// The unprivileged user that HAProxy's packages create.
 const HAPROXY_USER: &str = "haproxy";
 
-/// The keywords that set the user in a `global` section.
 const USER_KEYWORDS: [&str; 2] = ["user", "uid"];
 
-/// The capabilities, with their bit numbers, that the agent needs to start and manage a process that switches users
-/// (capabilities(7)).
+/// The Linux capabilities that the agent needs to start and manage a process that switches users. Each has its bit
+/// number from capabilities(7).
 const REQUIRED_CAPABILITIES: [(u32, &str); 4] = [
     (5, "CAP_KILL"),
     (6, "CAP_SETGID"),
@@ -53,12 +51,12 @@ pub(crate) enum PrivilegeDrop {
 /// The user that HAProxy runs as with a particular configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum RunAs<'a> {
-    /// HAProxy switches to `account`. Its group is also set, unless the configuration specifies one (`has_group`).
+    /// HAProxy switches to the user and group of `account`. If `has_group`, the configuration's own group is kept.
     Account {
         account: &'a Account,
         has_group: bool,
     },
-    /// The user that the configuration specifies, or else the user that starts HAProxy.
+    /// hafleet sets no user. HAProxy runs as the user in its configuration, or else as the user that starts it.
     Unchanged,
     /// HAProxy remains root, for the given reason.
     Root(String),
@@ -75,8 +73,8 @@ pub struct ProcessUser {
 impl PrivilegeDrop {
     /// Determines whether an HAProxy started in `mode` can drop privileges.
     ///
-    /// HAProxy is a *service* if something other than the agent starts it. A service is assumed to be started by root
-    /// if it runs as root or its current configuration specifies a user.
+    /// In service mode, the agent does not start HAProxy and must guess who does. It assumes root if HAProxy currently
+    /// runs as root, or if the current configuration specifies a user.
     pub(crate) fn detect(mode: &ProcessMode, files: &Files) -> Self {
         if !mode.is_service() {
             return Self::for_child_process();
@@ -99,7 +97,6 @@ impl PrivilegeDrop {
         }
     }
 
-    /// Determines whether a child of this process can drop privileges.
     pub(crate) fn for_child_process() -> Self {
         if !rustix::process::geteuid().is_root() {
             return Self::NotRoot;
@@ -112,14 +109,13 @@ impl PrivilegeDrop {
         Self::for_root()
     }
 
-    /// Determines whether an HAProxy started by root can drop privileges.
     pub(crate) fn for_root() -> Self {
         let Some(account) = find_haproxy_account(Account::all()) else {
             return Self::Unavailable(format!(
                 "the user {HAPROXY_USER} does not exist on this machine"
             ));
         };
-        // An unreadable map means that there are no user namespaces, so every ID is usable.
+        // If an ID map is unreadable, the kernel has no user namespaces, and every ID is usable.
         let is_mapped =
             |id, map| fs::read_to_string(map).map_or(true, |text| is_id_mapped(&text, id));
         if !is_mapped(account.uid, "/proc/self/uid_map")
@@ -132,7 +128,6 @@ impl PrivilegeDrop {
         Self::Account(account)
     }
 
-    /// Returns the user that HAProxy runs as with the configuration `body`.
     pub(crate) fn run_as(&self, body: &str) -> RunAs<'_> {
         let global: Vec<_> = global_keywords(body).collect();
         if global.iter().any(|word| USER_KEYWORDS.contains(word)) {

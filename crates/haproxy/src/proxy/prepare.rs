@@ -1,13 +1,13 @@
 //! Prepares a *handover*, which moves traffic from the old HAProxy process to the new one during a reload.
 //!
-//! Preparation does not affect traffic. It chooses a strategy, installs inactive firewall rules and enables
-//! *migration*, with which the kernel moves a closed listener's queued connections to another listener on that port.
+//! Preparation does not affect traffic. It chooses a strategy, installs inactive firewall rules and enables socket
+//! *migration*: when a listener closes, the kernel moves its queued connections to another listener on the same port.
 //!
 //! The strategies either pass the listening sockets on (`pass-fds`), rely on migration (`migrate`), or use a firewall
 //! to delay new connections (`hold-syn`, `drop-syn`).
 //!
-//! An *obstacle* is the reason why a strategy cannot be used. The *window* is the period in which the rules are active
-//! and hold or drop new connections. A *marker file* lists the firewalls with such rules, for cleanup after a crash.
+//! An *obstacle* is the reason why a strategy cannot be used. The firewall rules are active only during a short
+//! *window*. A *marker file* lists the firewalls that contain rules, so that the rules can be removed after a crash.
 
 use hafleet_model::with_causes;
 use std::path::Path;
@@ -40,8 +40,8 @@ impl PreparedHandover {
 }
 
 impl Inspector {
-    /// Determines the obstacle, if any, to each strategy for a reload to the configuration text `next_config`. Without
-    /// `next_config`, it assumes a reload to the running configuration.
+    /// Determines which strategies cannot be used for a reload, and why. `next_config` is the text of the new
+    /// configuration, or `None` to check only the running configuration.
     pub(super) async fn handover_obstacles(&self, next_config: Option<&str>) -> HandoverObstacles {
         let settings = self.settings();
         let firewall_obstacle = handover::firewall_obstacle(settings.firewall);
@@ -54,13 +54,13 @@ impl Inspector {
             hold_syn: firewall_obstacle.clone(),
             drop_syn: firewall_obstacle,
         };
-        // If a service manager such as systemd starts HAProxy, it also performs the reload, so other obstacles apply.
+        // In service mode, a service manager such as systemd performs the reload, so different obstacles apply.
         if !settings.process.is_service() {
             return obstacles;
         }
         obstacles.pass_fds = Some("HAProxy is started by the service, not by the agent".to_owned());
         obstacles.reuse_port = None;
-        // The firewall strategies are used with a service only if the agent's configuration selects one.
+        // In service mode, a firewall strategy must be requested explicitly.
         if settings.handover == HandoverChoice::Auto {
             let reason = "the service performs its own handover";
             obstacles.hold_syn = Some(reason.to_owned());
@@ -69,8 +69,7 @@ impl Inspector {
         obstacles
     }
 
-    /// Returns why the sockets cannot be passed. The new process fetches them over the old runtime socket, which must
-    /// therefore respond.
+    /// Checks that the old process responds on its runtime socket, over which it would pass its listening sockets.
     async fn pass_fds_obstacle(&self) -> Option<String> {
         let Some(current) = self.live_process() else {
             return Some("HAProxy is not running".to_owned());
@@ -93,8 +92,8 @@ impl Inspector {
 }
 
 impl Proxy {
-    /// Chooses and prepares the handover from `old` to the configuration text `next_config`. In `auto` mode, a strategy
-    /// that cannot be prepared falls back to the next best.
+    /// Chooses and prepares the handover from `old` to a process with the configuration text `next_config`. In `auto`
+    /// mode, if a strategy cannot be prepared, the next best strategy is tried.
     ///
     /// `pass_fds_failure` is the reason why an earlier attempt to pass the sockets failed.
     pub(super) async fn prepare_handover(
@@ -126,7 +125,6 @@ impl Proxy {
         }
     }
 
-    /// Enables migration and installs inactive firewall rules, as far as `choice` needs them.
     async fn prepare_strategy(
         &self,
         choice: &SelectedHandover,
@@ -189,8 +187,8 @@ fn mark_firewall(files: &Files, kind: FirewallChoice) -> Result<(), files::FileE
     files::write(&path, &format!("{marked}{}\n", kind.as_str()))
 }
 
-/// Removes the rules from every firewall that the marker file lists. The marker is kept while rules remain, for example
-/// because another program holds the firewall's lock. Such rules are inactive, and the next call retries.
+/// Removes the rules from every firewall that the marker file lists. A removal can fail, for example if another program
+/// holds the firewall's lock. The rules then stay inactive, and the marker file is kept so that the next call retries.
 pub(super) async fn clean_up_firewall(files: &Files, chain: &str) {
     let path = files.firewall_marker();
     let Ok(Some(marked)) = files::read(&path) else {
@@ -235,7 +233,7 @@ pub(super) fn reuse_port_obstacle(text: &str) -> Option<String> {
     has_noreuseport.then(|| "the configuration has noreuseport".to_owned())
 }
 
-/// Canonicalizes the directory part of `path`. Processes are identified by the full path of their configuration.
+/// Canonicalizes the directory of `path`, because a process is identified by the full path of its configuration file.
 pub(super) fn canonicalize_parent(path: &Path) -> std::path::PathBuf {
     let dir = path.parent().and_then(|dir| dir.canonicalize().ok());
     match (dir, path.file_name()) {

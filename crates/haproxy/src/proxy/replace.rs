@@ -2,7 +2,7 @@
 //!
 //! The *handover* is the switch from the old process to the new one. Normally, the new process is started, verified and
 //! recorded before the old one is soft-stopped (I10). If the two cannot listen at the same time, the old process closes
-//! its sockets first. If the new process then fails, HAProxy is restarted with the old configuration.
+//! its sockets first. In that case, a failed start is followed by a restart with the old configuration.
 //!
 //! Some handover strategies open a *window*: a short period in which firewall rules hold or drop SYNs. The rules expire
 //! after [`ARM_TTL`] unless they are renewed.
@@ -39,21 +39,20 @@ const ABORT_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub(super) struct NextProcess<'a> {
     pub(super) rendered: &'a RenderedConfig,
-    /// The record of the configuration that is persisted once the process serves.
+    /// A summary of `rendered`, which is persisted once the process is serving.
     pub(super) applied: Arc<AppliedConfig>,
     pub(super) revision: Revision,
     /// The sequence number of this HAProxy process. It is unrelated to the agent's generation.
     pub(super) generation: u64,
-    /// The path of its runtime socket.
+    /// The path of the runtime socket.
     pub(super) socket: PathBuf,
-    /// The complete configuration file.
+    /// The complete configuration file, including the `unavailable` binds.
     pub(super) text: String,
     /// The binds that must be omitted for now, for example because another program uses their port.
     pub(super) unavailable: UnavailableBinds,
 }
 
 impl NextProcess<'_> {
-    /// Returns the configuration file without the unavailable binds.
     pub(super) fn startup_text(&self) -> String {
         self.unavailable.remove_from(&self.text)
     }
@@ -112,13 +111,13 @@ impl Proxy {
         .await
     }
 
-    /// Starts `next` in place of the active process, if any, and cleans up. Returns the same as [`Self::replace`].
+    /// Starts `next` in place of the active process, if any. Returns a description of the handover.
     pub(super) async fn hand_over(
         &mut self,
         next: NextProcess<'_>,
     ) -> Result<Option<String>, ApplyError> {
         let old = self.inspector.live_process();
-        // Reading the blocklist counters adds them to a shared tally. Do it now, while the old process has them.
+        // The blocklist counters are lost with the old process. Reading them now adds them to the agent's totals.
         Blocker::new(self.inspector()).counts().await;
         let replaced = if self.inspector.settings().process.is_service() {
             self.replace_by_service(&next, old).await
@@ -141,7 +140,7 @@ impl Proxy {
         Ok(())
     }
 
-    /// Starts the new process from the agent itself, instead of through a service manager such as systemd.
+    /// Spawns the new process without a service manager such as systemd.
     async fn replace_directly(
         &mut self,
         next: &NextProcess<'_>,
@@ -184,8 +183,8 @@ impl Proxy {
         result
     }
 
-    /// Returns whether a rejected start is retried with a strategy that stops the old process first. That helps if the
-    /// new process cannot inherit a socket, and `noreuseport` prevents it from binding its own.
+    /// Returns whether a failed start may be retried with a strategy that stops the old process first. With
+    /// `noreuseport`, a new process that fails to inherit a socket can bind the port only after the old one closes it.
     fn may_retry_stopping_first(
         &self,
         prepared: &PreparedHandover,
@@ -214,8 +213,7 @@ impl Proxy {
         self.verify_or_abort(next, process).await?;
         self.stopwatch.start("note what runs");
         if let Some((_, old)) = &handover_from {
-            // Open the statistics session before the switch, so that the old process's clients are counted without a
-            // gap.
+            // Connect to the old process before the switch, so that its traffic statistics have no gap.
             self.inspector.old_stats().attach(old).await;
         }
         self.activate_or_abort(next, process).await?;
@@ -296,8 +294,8 @@ impl Proxy {
         )))
     }
 
-    /// Restarts the last good configuration after its process `old` has closed its sockets. The restored file names
-    /// the runtime socket of `old`, so the generation is reused. `next` only serves to map errors to spec paths.
+    /// Restarts HAProxy with the configuration of `old`, which has already closed its sockets. That configuration names
+    /// the runtime socket of `old`, so the generation is reused. `next` is used only to map errors to spec paths.
     async fn restart_previous(&mut self, next: &NextProcess<'_>, old: &ActiveProcess) {
         self.restore_file();
         let launched = self.start(next.rendered, old.generation, None);
@@ -317,8 +315,8 @@ impl Proxy {
         self.current.send_replace(current);
     }
 
-    /// Returns each listener of `rendered` whose port another program uses, with the reason. These listeners must be
-    /// omitted. Ports that HAProxy already holds are not checked.
+    /// Returns the listeners of `rendered` that must be omitted because another program uses their port. Each listener
+    /// is paired with an error message. Ports that HAProxy already holds are not checked.
     ///
     /// # Errors
     /// Fails if no listener would remain.
@@ -383,8 +381,8 @@ impl Proxy {
         verified
     }
 
-    /// Records `process` as active, or stops it if that fails. Recording precedes the soft stop of the old process, so
-    /// that the recorded process is serving no matter when the agent dies.
+    /// Records `process` as active, or stops it if recording fails. In an overlapping handover, this runs before the
+    /// old process is soft-stopped. The record therefore names a serving process, no matter when the agent dies.
     async fn activate_or_abort(
         &mut self,
         next: &NextProcess<'_>,
@@ -407,7 +405,8 @@ impl Proxy {
         current: &ActiveProcess,
     ) -> Result<(), ApplyError> {
         if !next.unavailable.is_empty() {
-            // The file has the startup text now. Overwriting it keeps the backup of the last good configuration.
+            // The file currently lacks the unavailable binds. `overwrite_config` completes it without touching the
+            // backup, which holds the last good configuration.
             self.inspector.files().overwrite_config(&next.text)?;
         }
         self.persist_state(current, next.revision, &next.text)
@@ -416,7 +415,7 @@ impl Proxy {
     /// Stops a failed new process. It tries a soft stop first, because the process may already have accepted
     /// connections.
     async fn abort_process(&mut self, process: ProcessId, generation: u64) {
-        // Without a firewall window, the two durations that apply to the window are irrelevant.
+        // `settle` and `max_window` are ignored if there is no window.
         let (window, settle, max_window) = (None, Duration::ZERO, Duration::ZERO);
         let close_result =
             handover::close_sockets(process, window, settle, ABORT_TIMEOUT, max_window).await;

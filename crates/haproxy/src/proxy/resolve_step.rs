@@ -1,7 +1,7 @@
 //! Prepares a plan's `AddServer` step for the Runtime API.
 //!
-//! The step has the arguments of a `server` line in `haproxy.cfg`. Unlike that line, the `add server` command neither
-//! resolves host names nor expands the variable in the path of a file attached to the spec, so the agent does both.
+//! The step has the arguments of a `server` line in `haproxy.cfg`. These may contain a host name, and file paths that
+//! start with an environment variable. The `add server` command resolves neither, so the agent resolves them first.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -13,8 +13,8 @@ use crate::runtime::{RuntimeError, RuntimeSocket};
 
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns `step` with its host name and file paths resolved. Each file is matched with a CA file that the running
-/// process has loaded from below `maps_root`. Steps other than `AddServer` are returned unchanged.
+/// Returns `step` with its host name and CA file paths resolved. The running process must already have loaded each CA
+/// file from a directory under `maps_root`. Steps other than `AddServer` are returned unchanged.
 pub(super) async fn resolve_arguments(
     socket: &RuntimeSocket,
     maps_root: &Path,

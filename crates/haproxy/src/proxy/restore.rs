@@ -1,11 +1,11 @@
 //! Restarts HAProxy with its last configuration, without needing the fleet's spec.
 //!
-//! The configuration file and the *applied state*, the agent's on-disk record of what HAProxy runs, are sufficient.
-//! Unavailable parts are omitted so that the rest can serve: a port used by another program, an address that is not
-//! assigned yet, or a missing certificate. Omissions are reported, and are restored once they become available.
+//! A restart needs only the configuration file and the *applied state*: the agent's record of what HAProxy runs.
+//! Unavailable binds are omitted so that the rest can serve. A bind is unavailable if its port is in use, its address
+//! is not assigned yet, or its certificate is missing. Omitted binds are reported, and restored once available.
 //!
-//! Here, a *generation* numbers each HAProxy process, starting at 1. The file starts with a [`Prelude`], which holds
-//! local paths such as that generation's socket. *The service* is an init system or supervisor that starts HAProxy.
+//! Here, a *generation* is the sequence number of an HAProxy process, starting at 1. The configuration file starts with
+//! a [`Prelude`] of local paths, such as the runtime socket. *The service* is an init system that starts HAProxy.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -70,7 +70,6 @@ pub(super) struct RestartBackoff {
 }
 
 impl RestartBackoff {
-    /// Returns whether the backoff has elapsed at `now`.
     fn is_ready(&self, now: Instant) -> bool {
         let doublings = self.consecutive.saturating_sub(1);
         let delay = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF).delay(doublings);
@@ -95,7 +94,6 @@ impl RestartBackoff {
 struct LastConfig {
     /// The applied state, or `None` if its file is unreadable.
     recorded: Option<Box<AppliedState>>,
-    /// The content of the configuration file.
     text: String,
     generation: u64,
 }
@@ -123,8 +121,8 @@ impl Proxy {
             return Ok(None);
         }
         let exited = self.current.borrow().clone();
-        // The service may have started a replacement with an externally written configuration. That process serves
-        // clients, so do not start another.
+        // Another program may have rewritten the configuration and restarted the service. Clients are then being
+        // served, so do not start a second process.
         if exited.is_some_and(|exited| self.inspector.external_replacement(&exited).is_some()) {
             return Ok(None);
         }
@@ -166,8 +164,7 @@ impl Proxy {
         Ok(Some(RestoreOutcome::new(restored, started_at)))
     }
 
-    /// Returns whether any fleet certificate of the last configuration is missing on disk, as happens when they were
-    /// kept on a tmpfs.
+    /// Returns whether a certificate file of the last configuration is missing, for example because it was on a tmpfs.
     pub fn has_lost_certificates(&self) -> bool {
         let last = self.read_last_config().ok().flatten();
         let recorded = last.and_then(|last| last.recorded);
@@ -205,7 +202,7 @@ impl Proxy {
         let (prelude, body) = Prelude::split_file(&last.text)?;
         let maps_dir = Prelude::value(prelude, &format!("setenv {MAPS_DIR_VAR}"))?;
         let maps_root = files.maps_root();
-        // The maps are either in a subdirectory of the maps root, whose name is kept, or in the root itself.
+        // If the maps were in a subdirectory, use the same subdirectory of the current maps root.
         let maps_dir = match maps_dir.file_name() {
             Some(name) if Some(name) != maps_root.file_name() => maps_root.join(name),
             _ => maps_root,
@@ -245,7 +242,7 @@ impl Proxy {
         body
     }
 
-    /// Starts HAProxy from the agent: first with updated paths, and if that fails, with the unmodified file.
+    /// Starts HAProxy without the service. Tries the configuration with updated paths first, then the unmodified file.
     async fn start_directly(&mut self, last: &LastConfig) -> Result<ActiveProcess, ApplyError> {
         let with_updated_paths = self.update_moved_paths(last, last.generation);
         let with_updated_paths = with_updated_paths.filter(|text| *text != last.text);
@@ -321,7 +318,7 @@ impl Proxy {
         Err(StartError::from_stderr(&stderr, &config, &rendered).into())
     }
 
-    /// Writes `startup_text` to the configuration file, and keeps the text of `last` in the backup.
+    /// Writes `startup_text` to the configuration file, and keeps `last.text` in the backup file.
     fn write_startup_text(&self, last: &LastConfig, startup_text: &str) -> Result<(), FileError> {
         let files = self.inspector.files();
         match files.read_config()? {
@@ -336,9 +333,9 @@ impl Proxy {
 
     /// Starts HAProxy through the service. The paths in the file are updated only if the socket has moved.
     ///
-    /// The complete configuration is tried first, because the init system may be starting it at the same time. If that
-    /// fails, the unavailable binds are omitted. The service hides HAProxy's errors, so the agent finds those binds
-    /// itself.
+    /// Tries the complete configuration first, because the init system may be starting HAProxy from the same file. The
+    /// second attempt omits the unavailable binds. The agent must detect these binds itself, because the service hides
+    /// HAProxy's errors.
     async fn start_through_service(
         &mut self,
         last: &LastConfig,
@@ -383,12 +380,12 @@ impl Proxy {
         Ok(self.activate_restored(last, started, &text).await)
     }
 
-    /// Replaces the process that runs a partial configuration with one that runs all of it.
+    /// Reloads HAProxy with the complete configuration, including the parts that were omitted at startup.
     async fn reload_complete(&mut self, last: &LastConfig) -> Result<ActiveProcess, ApplyError> {
         self.generation += 1;
         let generation = self.generation;
         let text = self.update_moved_paths(last, generation);
-        // The caller has checked `recorded`. The text is missing if the file lacks hafleet's prelude.
+        // `text` is `None` if the file lacks hafleet's prelude. The caller has ensured that `recorded` is `Some`.
         let (Some(text), Some(recorded)) = (text, &last.recorded) else {
             return Err(foreign_config_error().into());
         };

@@ -14,18 +14,17 @@ use crate::process::{ProcessId, client_connection_counts};
 /// The interval between idle checks, and the delay before reconnecting.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The size of one read in bytes.
 pub(super) const READ_SIZE: usize = 64 * 1024;
 
 /// A connection that streams the lines of a ring.
 ///
-/// A process that a reload has replaced cannot exit while this connection is open. The reader therefore ends the stream
-/// once such a process has no clients left.
+/// After a reload, this connection would prevent the old process from exiting. The reader therefore ends the stream
+/// once the old process has no clients left.
 pub(super) struct RingReader {
     stream: UnixStream,
     buffer: Vec<u8>,
     process: ProcessId,
-    /// The process that accepts new connections. It shows when `process` has been replaced.
+    /// The process that accepts new connections. If it differs from `process`, a reload has replaced `process`.
     active: watch::Receiver<Option<ActiveProcess>>,
     idle_checks: Interval,
     /// Whether nothing was received since the last tick of `idle_checks`.

@@ -32,11 +32,11 @@ struct Removals {
 }
 
 impl Proxy {
-    /// Executes a plan that needs no reload, and returns it. If a step fails, returns a reload plan instead. If HAProxy
-    /// is not running, returns a start plan.
+    /// Executes `plan` without a reload, and returns it on success. Otherwise returns the plan that the caller must
+    /// execute instead: a reload if a step failed, or a start if HAProxy is not running.
     ///
     /// `haproxy.cfg` is written before the commands are sent. If the agent dies in between, the file does not match the
-    /// applied state, and the next agent restores the previous file.
+    /// applied configuration, so the agent restores the previous file when it restarts.
     pub(super) async fn apply_at_runtime(
         &mut self,
         rendered: &RenderedConfig,
@@ -64,7 +64,7 @@ impl Proxy {
             files.replace_config_deferred(&text, &mut unsynced_writes)?;
         }
 
-        // Send the commands first, and wait for the disk afterwards.
+        // Sync the files only after sending the commands, so that a slow disk does not delay the change.
         self.stopwatch.start("tell the running process");
         let result = self.run_steps(&current, rendered, &plan.steps).await;
         self.stopwatch.start("note what runs");
@@ -80,7 +80,6 @@ impl Proxy {
             });
         }
 
-        // Record the new state.
         let applied = self.applied_config_after(&plan, &current, rendered);
         let updated = ActiveProcess {
             applied: Some(applied),
@@ -136,7 +135,7 @@ impl Proxy {
         }
         let socket = RuntimeSocket::new(&current.socket);
         let mut session = socket.session().await?;
-        // A new server is held back (marked down) until it passes a health check, if its backend has other servers.
+        // If a backend already has servers, a new server is held back (marked down) until it passes a health check.
         let awaiting_first_check =
             pending_servers::servers_to_hold(&mut session, steps, &self.pending_removals).await?;
         let mut removed = Removals::default();
@@ -145,7 +144,7 @@ impl Proxy {
         let mut backends_to_check = pending_servers::backends_to_check(steps);
         for step in steps {
             if matches!(step, Step::PublishBackend(_)) {
-                // Wait for all new backends before publishing the first. The set is empty for later steps.
+                // The first `PublishBackend` step waits for all new backends, and leaves the set empty.
                 let backends = std::mem::take(&mut backends_to_check);
                 pending_servers::wait_for_first_checks(&socket, backends).await?;
             }
@@ -179,7 +178,6 @@ impl Proxy {
         self.wait_for_effect(current, rendered, steps).await
     }
 
-    /// Deletes the `removed` servers, and then the `removed` backends.
     async fn delete_unused(
         &mut self,
         socket: &RuntimeSocket,
@@ -207,7 +205,6 @@ impl Proxy {
         Ok(())
     }
 
-    /// Polls HAProxy until `steps` have taken effect, and fails after [`EFFECT_TIMEOUT`].
     async fn wait_for_effect(
         &self,
         current: &ActiveProcess,
@@ -232,8 +229,8 @@ impl Proxy {
         Ok(())
     }
 
-    /// Describes the first change that has not taken effect yet, if any, by planning again. In `expected`, the applied
-    /// configuration already includes `steps`.
+    /// Plans again, and describes the first change that has not taken effect yet. `expected` is the active process
+    /// with its applied configuration already updated to `rendered`.
     async fn first_outstanding_change(
         &self,
         expected: &ActiveProcess,
@@ -266,7 +263,6 @@ impl Proxy {
     }
 }
 
-/// Returns the applied configuration of `current`, updated to `rendered`.
 fn updated_config(current: &ActiveProcess, rendered: &RenderedConfig) -> Arc<AppliedConfig> {
     Arc::new(match &current.applied {
         Some(applied) => applied.updated_to(rendered),
@@ -276,9 +272,9 @@ fn updated_config(current: &ActiveProcess, rendered: &RenderedConfig) -> Arc<App
 
 /// Returns whether `rendered` is known to be valid, so that a runtime change can skip `haproxy -c`.
 ///
-/// To qualify, `rendered` must differ from the running configuration only in its servers, and in values that the
-/// Runtime API itself validates. HAProxy must also have accepted each server's health check and *form* (the options
-/// that cannot change at runtime) before, in the same or an equivalent backend.
+/// `rendered` may differ from the running configuration only in its servers, and in values that the Runtime API
+/// validates. HAProxy must also have accepted each server's health check and *form* before, in the same backend or an
+/// equivalent one. A server's form consists of the options that cannot change at runtime.
 pub(super) fn is_known_valid(current: &ActiveProcess, rendered: &RenderedConfig) -> bool {
     let Some(applied) = &current.applied else {
         return false;
@@ -323,7 +319,7 @@ fn server_forms_are_accepted(applied: &AppliedConfig, rendered: &RenderedConfig)
     true
 }
 
-/// Runs one step other than a file edit. The process has loaded its maps and attached files from below `maps_root`.
+/// Runs any step except `EditFile`. `maps_root` is the root directory of the map and CA files that HAProxy has loaded.
 async fn run_step(
     socket: &RuntimeSocket,
     session: &mut Session,

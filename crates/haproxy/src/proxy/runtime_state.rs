@@ -20,8 +20,8 @@ use crate::runtime::{RuntimeError, RuntimeSocket, ServersState};
 /// The number of unchanged certificates verified per query. Successive queries rotate through all of them.
 const CERTIFICATES_PER_QUERY: usize = 32;
 
-/// Queries everything that a plan for `rendered` compares, and the fingerprints of the files in `certificates`. With
-/// 10,000 servers this takes several milliseconds.
+/// Queries the state that the planner needs, including the fingerprints of the certificate files in `certificates`.
+/// With 10,000 servers this takes several milliseconds.
 pub(super) async fn query(
     current: &ActiveProcess,
     rendered: &RenderedConfig,
@@ -42,8 +42,8 @@ pub(super) async fn query(
         state: FrontendState::from_status(row.status()),
         limit: session_limit(row),
     });
-    // HAProxy is started without unavailable binds, such as one whose port is in use, and a frontend that has lost all of
-    // its binds is closed. Hide that frontend, so that the planner does not mistake it for a manual change.
+    // The agent omits unavailable binds at startup, for example if a port is in use. A frontend without any bind is
+    // not open. Hide such frontends, so that the planner does not mistake their state for a manual change.
     let has_all_binds = current.omitted.is_empty();
     let frontends =
         frontends.filter(|frontend| has_all_binds || frontend.state == FrontendState::Open);
@@ -102,8 +102,8 @@ async fn certificate_lists(
     Ok(lists)
 }
 
-/// Selects the certificates to query, which are those that have changed. If none has changed, selects a rotating
-/// sample, so that a certificate replaced by another program is eventually detected.
+/// Returns the paths of the changed certificates. If no certificate has changed, returns a rotating sample, so that the
+/// agent eventually detects a certificate that another program has replaced.
 pub(super) fn certificates_to_query<'r>(
     rendered: &'r RenderedConfig,
     applied: Option<&AppliedConfig>,
@@ -169,7 +169,7 @@ async fn maps(
     Ok(maps)
 }
 
-/// Queries HAProxy's IDs of the route maps of `rendered`. Like [`certificate_lists`], it matches by file name.
+/// Queries the ID that HAProxy assigned to each map of `rendered`. Matches by file name, like [`certificate_lists`].
 pub(super) async fn map_ids(
     socket: &RuntimeSocket,
     rendered: &RenderedConfig,

@@ -1,8 +1,8 @@
 //! Transfers server state, such as health and weight, from the old process to the new one during a reload. The agent
 //! queries the old process and writes a *server state file*, which the new process loads at startup.
 //!
-//! The new process would restart each slow start from zero, so the agent continues unfinished slow starts itself, by
-//! raising the weights of those servers step by step.
+//! The new process would restart each unfinished slow start from zero. The agent therefore continues these slow starts
+//! itself, by raising the servers' weights step by step.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -40,7 +40,7 @@ impl Proxy {
     pub(super) async fn save_server_state(&self, rendered: &RenderedConfig) -> CarriedState {
         let nothing_carried = CarriedState::default();
         let current = self.inspector.live_process();
-        // The old process is the active one or, during a takeover, an HAProxy that hafleet does not manage yet.
+        // Read the state from the active process. During a takeover, read it from the unmanaged HAProxy instead.
         let (applied, socket, previous_slow_starts) = match current {
             Some(current) => (
                 current.applied,
@@ -85,8 +85,7 @@ impl Proxy {
             }
         };
 
-        // The file also stores the addresses of servers with a host name, which DNS may have changed since the old
-        // process resolved them.
+        // The file also stores the address to which each host name resolved. Resolve again, in case DNS has changed.
         let text =
             state_file::with_addresses(&text, &resolve_all(state_file::host_names(&text)).await);
         if let Err(error) = files::write(&self.inspector.files().server_state_path(), &text) {
@@ -96,7 +95,6 @@ impl Proxy {
         carried
     }
 
-    /// Updates the weights of the servers whose slow start the agent is continuing.
     pub(super) async fn advance_slow_starts(&mut self) {
         let Some(mut current) = self.inspector.live_process() else {
             return;

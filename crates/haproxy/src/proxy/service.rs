@@ -1,7 +1,7 @@
 //! Reloads an HAProxy that a service manager, such as systemd, runs. The agent validates and writes the configuration,
 //! triggers the reload, and confirms the outcome with the new process.
 //!
-//! Each configuration has its own runtime socket, so a response on that socket proves that the configuration is loaded.
+//! Each configuration names its own runtime socket. A response on that socket proves that the configuration is loaded.
 //! There is no other reliable proof: sending SIGUSR2 succeeds even if the reload then fails in the master.
 //!
 //! The *master* is the supervising process of HAProxy's master-worker mode. The *active* process is the worker that
@@ -75,7 +75,7 @@ impl Proxy {
         }
         self.stopwatch.start("have the service reload");
         if let Some(old) = &old {
-            // Connect before the reload, so that the old process's clients are counted without a gap.
+            // Connect to the old process before the reload, so that its traffic statistics have no gap.
             self.inspector.old_stats().attach(old).await;
         }
         let started = self.trigger_and_wait(action, &next.socket).await;
@@ -111,8 +111,8 @@ impl Proxy {
         )))
     }
 
-    /// Keeps the connections in the old process's accept queue from being reset. When hafleet takes over an HAProxy, it
-    /// does not know how the service hands over.
+    /// Enables socket migration, which moves the connections in a closed listener's accept queue to the new process. On
+    /// the first reload of a previously unmanaged HAProxy, the agent cannot know whether the service would reset them.
     fn enable_migration_for_takeover(&self) {
         let requested = self.inspector.settings().handover;
         if matches!(requested, HandoverChoice::Auto | HandoverChoice::Migrate) {
@@ -131,7 +131,7 @@ impl Proxy {
             return Ok(());
         };
         let settings = self.inspector.settings();
-        // The window lasts at most as long as all steps of the reload, plus the lifetime of the firewall rules.
+        // Allow for every step of the reload to time out, and for the firewall rules to expire (`ARM_TTL`).
         let max_window = ARM_TTL + CLOSE_TIMEOUT + settings.start_timeout + settings.verify_timeout;
         window.open(max_window).await?;
         let sockets = listening(old.process).unwrap_or_default();
@@ -194,15 +194,14 @@ impl Proxy {
         }
     }
 
-    /// Waits until `process` is serving, and then records it as the active process.
     async fn verify_and_activate(
         &mut self,
         next: &NextProcess<'_>,
         process: ProcessId,
     ) -> Result<(), ApplyError> {
         let timeout = self.inspector.settings().verify_timeout;
-        // The runtime socket of a container is reached through a symlink into one of its processes. That process may
-        // exit while the master reloads, so renew the symlink before each retry.
+        // If HAProxy runs in a container, its runtime socket is reached through a symlink to `/proc/PID/root`. That
+        // process may exit while the master reloads, so renew the symlink before each retry.
         let renew_symlink = || self.inspector.link_container_socket(&next.socket);
         verify::wait_until_serving(process, &next.socket, timeout, renew_symlink).await?;
         let current = next.to_active(process);
@@ -211,8 +210,8 @@ impl Proxy {
         Ok(())
     }
 
-    /// Restores the last good configuration file. If an `old` process ran it, reloads the service with that file, and
-    /// waits for the successor of `old`.
+    /// Restores the last good configuration file. If HAProxy was running before, also reloads the service and waits for
+    /// the new worker to respond.
     async fn roll_back_service(&mut self, old: Option<&ActiveProcess>) {
         self.restore_file();
         let Some(old) = old else {
@@ -234,8 +233,8 @@ impl Proxy {
         self.refresh_service_process().await;
     }
 
-    /// Detects an external restart or reload of the service. The active process is the one that was started with the
-    /// configuration on disk and responds on its runtime socket.
+    /// Updates the active process after the service was restarted or reloaded externally. The new worker has loaded the
+    /// same configuration file, so it responds on the same runtime socket.
     pub(super) async fn refresh_service_process(&mut self) {
         if !self.inspector.settings().process.is_service() {
             return;
@@ -280,19 +279,19 @@ impl Inspector {
         })
     }
 
-    /// Returns the service's HAProxy if it runs in a container, with its own file system.
+    /// Returns an HAProxy process of the service if the service runs in a container with its own file system.
     fn container_process(&self) -> Option<ProcessId> {
         let allows_container = self.settings().process.allows_container();
         if !allows_container {
             return None;
         }
-        // The first match is the master. Unlike a worker, which may `chroot`, it has the container's root directory.
+        // The first match is the master. It has the container's root directory, whereas a worker may be in a chroot.
         let mut processes = self.service_processes().into_iter();
         processes.find(|process| !process.shares("mnt") && !process.shares("pid"))
     }
 
-    /// Returns the process, if any, that has taken over the listeners of `current` with a configuration that was
-    /// written externally.
+    /// Returns the process, if any, that has taken over the listeners of `current`. This happens if another program
+    /// rewrites the configuration and reloads the service.
     pub(super) fn external_replacement(&self, current: &ActiveProcess) -> Option<ProcessId> {
         if !self.settings().process.is_service() || current.sockets.is_empty() {
             return None;
@@ -319,8 +318,8 @@ impl Inspector {
             .is_some_and(|process| !process.shares("net"))
     }
 
-    /// Links `socket` on the host to the runtime socket inside the container. The link is refreshed because the
-    /// container may have been replaced.
+    /// Makes `socket` on the host a symlink to the runtime socket inside the container. An existing symlink is updated,
+    /// because the container may have been replaced.
     fn link_container_socket(&self, socket: &Path) {
         let Some(process) = self.container_process() else {
             return;
@@ -365,7 +364,7 @@ async fn query_master(path: &Path) -> io::Result<String> {
 fn reject_non_local_addresses(next: &NextProcess<'_>) -> Result<(), StartError> {
     let diagnostics = next.rendered.listeners().iter().filter_map(|listener| {
         let address = listener.address?;
-        // Binding any free port fails if the address is not local.
+        // Port 0 selects a free port, so this bind tests only whether the address is local.
         let error = std::net::TcpListener::bind((address, 0)).err()?;
         let path = next
             .rendered

@@ -20,7 +20,7 @@ pub struct Settings {
     /// The parent of the `certificates` directory, which holds the fleet's certificates and keys. Defaults to
     /// [`Self::config_dir`].
     pub secrets_dir: Option<PathBuf>,
-    /// The directory for runtime sockets. The system limits its path to about 70 characters.
+    /// The directory for runtime sockets. Unix socket paths are short, so this path is limited to about 70 characters.
     pub runtime_dir: PathBuf,
     /// Whether the agent starts HAProxy itself, or through a *service* such as a systemd unit or an init script.
     pub process: ProcessMode,
@@ -32,10 +32,11 @@ pub struct Settings {
     pub handover: HandoverChoice,
     /// The firewall used by strategies that drop or hold SYN packets.
     pub firewall: FirewallChoice,
-    /// If a handover holds or drops SYN packets, the old process waits this long for TCP handshakes in progress before
-    /// it closes its sockets. At most 1.5 s. The wait is extended, up to 0.5 s, if the kernel reports slower clients.
+    /// How long TCP handshakes in progress get to complete before the old process closes its sockets. Applies only to
+    /// handovers that hold or drop SYN packets, and must not exceed 1.5 s. If a client's round-trip time is longer, the
+    /// agent waits for that time instead, up to 0.5 s.
     pub settle: Duration,
-    /// The timeout for a validation or a start. A backend with 20,000 servers takes about 6 s.
+    /// The timeout for validating or starting HAProxy. With 20,000 servers in one backend, this takes about 6 s.
     pub start_timeout: Duration,
     /// How long a new process may take to respond and accept connections.
     pub verify_timeout: Duration,
@@ -43,13 +44,12 @@ pub struct Settings {
     pub node: NodeContext,
     /// The sandbox for template expansion and validation.
     pub sandbox: Sandbox,
-    /// The agent's own files and directories, which a configuration must not refer to. A hidden directory may be a
-    /// parent of `config_dir`, `secrets_dir` or `runtime_dir`.
+    /// The agent's own files and directories, which an HAProxy configuration must not refer to. `config_dir`,
+    /// `secrets_dir` and `runtime_dir` are allowed to be inside one of these directories.
     pub hidden: Vec<PathBuf>,
 }
 
 impl Settings {
-    /// Creates settings with the default timings: 50 ms to settle, 60 s to start and 10 s to verify.
     pub fn new(
         node: NodeContext,
         config_dir: impl Into<PathBuf>,

@@ -11,8 +11,8 @@ use crate::process::ProcessId;
 /// The client traffic of a node's HAProxy.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NodeTraffic {
-    /// The totals over all processes. Requests and errors are counted from the first query and never decrease, because
-    /// they include processes that have exited.
+    /// The totals over all processes. Requests and errors are counted since the first query. These two counts include
+    /// processes that have exited, so they never decrease.
     pub total: TrafficTotals,
     /// The open connections of each old process, by PID. They are included in `total`.
     pub old: BTreeMap<u32, u64>,
@@ -32,8 +32,8 @@ impl NodeTraffic {
             .saturating_sub(self.old_connections())
     }
 
-    /// Adds the connections of each old process in `processes` that is not counted yet, because it was soft-stopped
-    /// before the first query.
+    /// Adds the connections of the old `processes` that are missing from `self.old`. A process is missing if it was
+    /// soft-stopped before the first query.
     #[must_use]
     pub fn with_old_processes(mut self, processes: &[OldProcess]) -> Self {
         for process in processes {
@@ -59,7 +59,6 @@ pub(super) struct TrafficAccumulator {
 }
 
 impl TrafficAccumulator {
-    /// Records the final counters of a process that is about to exit.
     pub(super) fn record_final(&mut self, process: ProcessId, counters: TrafficTotals) {
         self.last.insert(process, counters);
     }
@@ -121,14 +120,14 @@ mod tests {
         // The process served requests before the first query.
         assert_eq!(sum(&[(7, counters(3, 1_000, 50))]), (3, 0, 0));
         assert_eq!(sum(&[(7, counters(3, 1_010, 51))]), (3, 10, 1));
-        // A reload: process 7 drains.
+        // A reload starts process 8. Process 7 drains and then exits.
         let both = [(7, counters(2, 1_012, 51)), (8, counters(1, 5, 0))];
         assert_eq!(sum(&both), (3, 17, 1));
         assert_eq!(sum(&[(8, counters(1, 6, 0))]), (1, 18, 1));
         // Process 8 crashes and process 9 replaces it.
         assert_eq!(sum(&[]), (0, 18, 1));
         assert_eq!(sum(&[(9, counters(0, 2, 2))]), (0, 20, 3));
-        // Its counters are reset.
+        // The counters of process 9 are reset.
         assert_eq!(sum(&[(9, counters(0, 1, 0))]), (0, 21, 3));
     }
 

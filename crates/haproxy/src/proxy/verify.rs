@@ -1,10 +1,12 @@
 //! Verifies that a process is serving: it responds on its runtime socket with its own PID, and its original sockets are
 //! still listening.
 //!
-//! The check never connects to a traffic port, because a server behind `mode tcp` would see each probe and a frontend
-//! at its limit would appear dead. It does not derive the expected sockets from the configuration either, because a
-//! proxy may be disabled or an address may currently belong to another node. The sockets found after the start are
-//! complete, because HAProxy starts only if it can bind all of its listeners.
+//! The check never connects to a traffic port. A server behind `mode tcp` would see each probe, and a frontend at its
+//! connection limit would appear dead.
+//!
+//! The expected sockets are those that the process had when it started. That set is complete, because HAProxy starts
+//! only if it can bind all of its listeners. The configuration would be a worse source: a proxy may be disabled, or an
+//! address may currently belong to another node.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -16,14 +18,12 @@ use crate::process::{ListeningSocket, ProcessId, first_closed, listening_or_expe
 use crate::render::Listener;
 use crate::runtime::{Info, RuntimeError, RuntimeSocket};
 
-/// The reason why a process is not serving.
 #[derive(Debug, thiserror::Error)]
 pub enum VerifyError {
     #[error("process {0} exited")]
     Exited(u32),
     #[error("process {pid} does not respond on its runtime socket")]
     Unresponsive { pid: u32, source: RuntimeError },
-    /// A different process responds on the runtime socket.
     #[error("process {found} responds on the runtime socket of process {expected}")]
     WrongProcess { expected: u32, found: u32 },
     /// A listener was closed or disabled.
@@ -69,7 +69,7 @@ pub(super) async fn check_serving(
 }
 
 impl Inspector {
-    /// Returns whether the current process responds and holds its listening sockets. This method is cancel-safe.
+    /// Returns whether the active process responds and holds its listening sockets. This method is cancel-safe.
     pub async fn is_serving(&self) -> bool {
         let Some(current) = self.live_process() else {
             return false;

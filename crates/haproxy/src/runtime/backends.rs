@@ -26,7 +26,7 @@ impl RuntimeSocket {
             return Ok(backends);
         }
         for name in &backends {
-            // The reply can include messages about other backends, so it does not show whether this deletion succeeded.
+            // Ignore the reply, which can include messages about other backends. `show backend` below is reliable.
             let delete = reject_if_invalid(Command::new(&["del", "backend", name]))?;
             self.query(&delete).await?;
         }

@@ -20,8 +20,8 @@ pub struct ServedCertificate {
 }
 
 impl RuntimeSocket {
-    /// Returns all certificates that the process has loaded (`show ssl cert`). Files whose paths are not valid command
-    /// arguments are omitted.
+    /// Returns all certificates that the process has loaded (`show ssl cert`). Skips a certificate if its path cannot
+    /// be used in a command, for example because it contains a space.
     ///
     /// # Errors
     /// Fails if a query fails.
@@ -45,7 +45,7 @@ impl RuntimeSocket {
     }
 
     /// Returns the hexadecimal SHA-1 fingerprint of the certificate loaded from each of `paths` (`show ssl cert`), or
-    /// `None` for a file that is not loaded. Paths that are not valid command arguments are omitted.
+    /// `None` for a file that is not loaded. Skips paths that cannot be used in a command.
     ///
     /// # Errors
     /// Fails if a query fails.
@@ -118,7 +118,7 @@ impl RuntimeSocket {
         Ok(listed_paths(&reply))
     }
 
-    /// Returns the certificate files in `list`, or `None` if `list` is not a valid command argument.
+    /// Returns the certificate files in the crt-list at the path `list`, or `None` if a command cannot contain `list`.
     pub(crate) async fn certificates_in(
         &self,
         list: &str,
@@ -129,7 +129,7 @@ impl RuntimeSocket {
         Ok(Some(listed_paths(&self.query(&show).await?)))
     }
 
-    /// Loads `pem` under the name `path` and appends it to `list`. Fails like [`Self::replace_certificate`].
+    /// Loads `pem` under the name `path`, and appends it to the crt-list `list`.
     pub(crate) async fn add_certificate(
         &self,
         list: &str,
@@ -159,7 +159,6 @@ impl RuntimeSocket {
         self.query(&unload).await.map(drop)
     }
 
-    /// Runs `command`, which succeeds only if the reply contains `confirmation`.
     async fn execute_expecting(
         &self,
         command: &Command,
@@ -211,7 +210,7 @@ fn listed_paths(reply: &str) -> Vec<String> {
     words.map(str::to_owned).collect()
 }
 
-/// Builds a command. An error names only its first three words, such as `set ssl cert`.
+/// Builds a command. If `args` are invalid, the error shows only the first three of them, such as `set ssl cert`.
 fn build_command(args: &[&str]) -> Result<Command, RuntimeError> {
     Command::new(args).map_err(|error: CommandError| RuntimeError::Rejected {
         command: args[..args.len().min(3)].join(" "),

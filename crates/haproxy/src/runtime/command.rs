@@ -37,7 +37,7 @@ impl Command {
     ///
     /// # Errors
     /// Fails if a value is empty, contains a control character other than a tab, or starts with `#0x`, which HAProxy
-    /// interprets as a reference to an entry.
+    /// interprets as the ID of a map or ACL entry.
     pub(crate) fn with_values(args: &[&str], values: &[&str]) -> Result<Self, CommandError> {
         let mut command = Self::new(args)?;
         for value in values {
@@ -71,7 +71,8 @@ impl Command {
         Self(text.to_owned())
     }
 
-    /// Completes `text`, such as `show stat -1` (all proxies), with the row type `mask` and -1 (all servers).
+    /// Creates a `show stat PROXY TYPE_MASK SERVER` command for all servers (-1). `text` is the part before the mask,
+    /// such as `show stat -1` for all proxies.
     pub(crate) fn with_type_mask(text: &'static str, mask: u8) -> Self {
         Self(format!("{text} {mask} -1"))
     }
@@ -82,7 +83,7 @@ impl Command {
         Self::with_type_mask("show stat -1", mask)
     }
 
-    /// Creates the `show stat` command for all servers (type mask 4) of the backend with the numeric ID `id` (`iid`).
+    /// Creates the `show stat` command for the servers (type mask 4) of one backend. `id` is the backend's `iid` field.
     pub(crate) fn show_server_stat(id: u64) -> Self {
         Self(format!("show stat {id} 4 -1"))
     }

@@ -9,7 +9,6 @@ pub struct Info {
     pub pid: u32,
     /// The full version, such as `2.6.12-1+deb12u4`.
     pub version: String,
-    /// The uptime, in whole seconds.
     pub uptime: Duration,
     /// Whether the process is in a soft stop.
     pub is_stopping: bool,

@@ -54,8 +54,8 @@ impl<F: Fn(&Path) -> PathBuf> SocketLocator<'_, F> {
     }
 }
 
-/// Returns whether `address` is currently assigned to this machine. HAProxy may bind a VIP that another node holds, in
-/// which case that node would respond.
+/// Returns whether `address` is currently assigned to this machine. HAProxy can bind a VIP that another node holds, and
+/// a connection to that VIP would reach the other node.
 pub(crate) fn is_local_address(address: IpAddr) -> bool {
     let unspecified = match address {
         IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),

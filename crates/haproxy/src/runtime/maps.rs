@@ -8,10 +8,9 @@ use super::{Command, RuntimeError, RuntimeSocket, malformed};
 pub struct LoadedMap {
     /// The ID used in commands (`#3`), which is stable for the lifetime of the process.
     pub id: u32,
-    /// The file from which the map was loaded.
     pub path: PathBuf,
-    /// HAProxy's version and entry counters, which change when entries are added, deleted or replaced. They are opaque,
-    /// because `entry_cnt` counts an entry once per lookup method.
+    /// The map's version numbers and entry count as unparsed text, which is used only to detect changes. `entry_cnt` is
+    /// not the real number of entries, because HAProxy counts each entry once per lookup method.
     pub counters: String,
 }
 

@@ -37,7 +37,6 @@ pub(crate) use servers::admin_state;
 pub use servers::{AdminState, ServerState, ServersState};
 pub use session::Session;
 
-/// A failure to run a Runtime API command.
 #[derive(Debug, thiserror::Error)]
 pub enum RuntimeError {
     /// The socket does not exist or has no listener. This is transient, and expected while HAProxy is down.
@@ -65,7 +64,6 @@ pub enum RuntimeError {
     /// HAProxy rejected the command. Retrying it on the same process does not help.
     #[error("HAProxy rejected {command:?}: {message}")]
     Rejected { command: String, message: String },
-    /// The reply does not have the documented format.
     #[error("malformed response to {command:?}: {reason}")]
     Malformed { command: String, reason: String },
 }
@@ -79,7 +77,6 @@ const CONNECT_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 const SHOW_FRONTEND_STATS: &str = "show stat -1 1 -1";
 const SHOW_SERVER_STATS: &str = "show stat -1 4 -1";
 
-/// The kind of listener behind a runtime socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum SocketKind {
     Unix,
@@ -95,8 +92,8 @@ impl<T: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin> Stream for T {}
 
 /// Connects to a UNIX stats socket, and waits while its listen backlog is full. The caller applies the timeout.
 ///
-/// HAProxy's backlog holds about ten connections. Unlike TCP, a UNIX socket rejects further ones immediately, which
-/// would make a busy HAProxy look like one that is not running.
+/// HAProxy's backlog holds about ten connections. Unlike a TCP socket, a UNIX socket with a full backlog rejects
+/// connections immediately. Without the wait, a busy HAProxy would appear to be down.
 ///
 /// # Errors
 /// Fails if the socket does not exist, has no listener, or is not accessible.
@@ -119,7 +116,7 @@ fn boxed(stream: impl Stream + 'static) -> Box<dyn Stream> {
 #[derive(Debug, Clone)]
 pub struct RuntimeSocket {
     kind: SocketKind,
-    /// The path of the socket. For a TCP socket, this is its address, which is used only in messages.
+    /// The path of a UNIX socket. For a TCP socket, this field holds the address, which is used only in messages.
     path: PathBuf,
     timeout: Duration,
     max_reply: usize,
@@ -198,7 +195,7 @@ impl RuntimeSocket {
         Ok(reply)
     }
 
-    /// Runs a command that modifies state. Any reply other than an empty one or a known confirmation is a rejection.
+    /// Runs a command that modifies state. The command succeeds only if the reply is empty or a known confirmation.
     ///
     /// # Errors
     /// Fails like [`Self::query`], and also if HAProxy rejects the command.
@@ -254,7 +251,6 @@ impl RuntimeSocket {
             .await
     }
 
-    /// Returns the totals of the process's traffic counters.
     pub(crate) async fn traffic(&self) -> Result<TrafficTotals, RuntimeError> {
         let statistics = self.query_statistics(&Command::show_traffic()).await?;
         Ok(TrafficTotals::from_statistics(&statistics))
@@ -269,7 +265,6 @@ impl RuntimeSocket {
             .await
     }
 
-    /// Runs `command`, a form of `show stat`, and parses the reply.
     async fn query_statistics(&self, command: &Command) -> Result<Statistics, RuntimeError> {
         let reply = self.query(command).await?;
         Statistics::parse(&reply).map_err(|error| malformed(command)(error.to_string()))
@@ -281,7 +276,7 @@ impl RuntimeSocket {
             .await
     }
 
-    /// Returns the unparsed output of `show stat` for the servers of the backend with the numeric ID `id` (`iid`).
+    /// Returns the unparsed output of `show stat` for the servers of one backend. `id` is the backend's `iid` field.
     pub(crate) async fn raw_server_stat(&self, id: u64) -> Result<String, RuntimeError> {
         self.query(&Command::show_server_stat(id)).await
     }
@@ -376,7 +371,6 @@ const CONFIRMATION_PREFIXES: &[&str] = &[
     "New version created",
 ];
 
-/// Interprets the reply to a modifying command as either success or rejection.
 fn check_confirmation(command: &Command, reply: &str) -> Result<(), RuntimeError> {
     let message = reply.trim();
     let is_success = message.is_empty()

@@ -10,7 +10,7 @@ use crate::patterns::{Entry, PatternEdit, entries};
 /// The maximum batch size in bytes. A command must fit into HAProxy's buffer (`tune.bufsize`, 16 KiB by default).
 const MAX_BATCH_BYTES: usize = 8 * 1024;
 
-/// The replies to `del map` and `set map` for a key that does not exist. Traffic or an operator may have deleted it.
+/// The replies to `del map` and `set map` for a missing key. An HAProxy rule or an operator may have deleted the key.
 const DELETED_KEY_NOT_FOUND: &str = "Key not found.";
 const UPDATED_KEY_NOT_FOUND: &str = "entry not found.";
 
@@ -37,8 +37,8 @@ impl PatternRef {
 pub(crate) struct LoadedPatterns(Vec<(&'static str, LoadedMap)>);
 
 impl LoadedPatterns {
-    /// Finds the file whose path either equals `name`, or starts with `root` and ends with `name`. Also returns its
-    /// [counters](LoadedMap::counters).
+    /// Finds the map or ACL list that was loaded from the file `name`, and returns it with its [`LoadedMap::counters`].
+    /// `name` is either the full path, or the end of a path under `root`.
     pub(crate) fn find(&self, root: &Path, name: &Path) -> Option<(PatternRef, &str)> {
         let (kind, loaded) = self.0.iter().find(|(_, LoadedMap { path, .. })| {
             path == name || (path.ends_with(name) && path.starts_with(root))
@@ -101,8 +101,8 @@ impl RuntimeSocket {
         }
     }
 
-    /// Applies `edit` to `patterns`. Additions precede removals, and keys to change or remove need not exist. After an
-    /// error, an incremental edit may be partially applied.
+    /// Applies `edit` to `patterns`, with additions before removals. Changing or removing a missing key is not an
+    /// error. After an error, an incremental edit may be partially applied.
     pub(crate) async fn edit_patterns(
         &self,
         patterns: &PatternRef,
@@ -114,7 +114,7 @@ impl RuntimeSocket {
                 changed,
                 removed,
             } => {
-                // A changed key that has been deleted meanwhile is added again.
+                // If a key to change no longer exists in HAProxy, add it again.
                 let mut additions = self.set_values(patterns, changed).await?;
                 additions.extend(added.iter().map(|(key, value)| (&**key, &**value)));
                 let live_version = None;
@@ -154,8 +154,8 @@ impl RuntimeSocket {
         patterns: &PatternRef,
         entries: Vec<Entry<'_>>,
     ) -> Result<(), RuntimeError> {
-        // `commit` invalidates HAProxy's lookup cache only if it deletes an entry of an older version, so the cached
-        // misses of an empty map would outlive the commit. A throwaway version provides such an entry.
+        // `commit` invalidates HAProxy's lookup cache only if it deletes an entry of an older version. An empty map has
+        // no such entry, so cached misses would outlive the commit. Create a throwaway version with one entry first.
         if let Some(entry) = entries.first() {
             self.prepare_version(patterns, vec![*entry]).await?;
         }
@@ -181,7 +181,7 @@ impl RuntimeSocket {
         let version = format!("@{version}");
         let additions = patterns.addition_batches(Some(&version), entries)?;
         if let Err(error) = self.execute_batches(additions).await {
-            // Clearing only frees memory, which the next commit also does, so a failure is harmless.
+            // A failure of `clear` is harmless. The command only frees memory, and the next commit frees it too.
             let clear = reject_if_invalid(Command::new(&["clear", kind, &version, id]))?;
             let _ = self.execute(&clear).await;
             return Err(error);
@@ -221,7 +221,7 @@ impl PatternRef {
         into_batches(keys.map(|key| Command::with_values(&["del", self.kind, &self.id], &[key])))
     }
 
-    /// Builds the batches that add `entries` to the uncommitted `version` (such as `@3`), or else to the live patterns.
+    /// Builds the batches that add `entries`. `version` names an uncommitted version, or is `None` for the live one.
     fn addition_batches(
         &self,
         version: Option<&str>,
@@ -279,7 +279,6 @@ pub(super) fn into_batches(
     Ok(batches)
 }
 
-/// Converts the failure to build a command into [`RuntimeError::Rejected`].
 pub(super) fn reject_if_invalid(
     result: Result<Command, CommandError>,
 ) -> Result<Command, RuntimeError> {

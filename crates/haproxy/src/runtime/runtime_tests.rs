@@ -4,7 +4,6 @@ use tokio::net::UnixListener;
 
 use super::*;
 
-/// The action of a mock socket after its last reply.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum AfterReply {
     Close,
@@ -71,7 +70,7 @@ async fn rejections_are_distinguished_from_confirmations() {
     let error = socket.execute(&set_weight).await.unwrap_err();
     assert!(error.to_string().contains("No such server."), "{error}");
 
-    // `query` returns most replies as they are, but not the reply to an unknown command.
+    // Even `query`, which accepts arbitrary replies, treats "Unknown command" as a rejection.
     let (_dir, socket) = mock_socket(
         b"Unknown command: 'x', but maybe\n  show info\n\n",
         AfterReply::Close,
@@ -108,7 +107,7 @@ proptest! {
     }
 }
 
-/// Starts a mock socket that answers each command of a session with the next of `replies`.
+/// Starts a mock socket that sends `replies` in order, one per command, over a single connection.
 async fn mock_session_socket(
     replies: &'static [&'static [u8]],
     after_reply: AfterReply,

@@ -34,7 +34,7 @@ pub struct ServerState {
     pub admin_state: u32,
     /// The `srv_op_state`: 0 is stopped, 1 starting, 2 running and 3 soft-stopping.
     pub operational_state: u32,
-    /// The `srv_check_state` bits, if this version reports them: 0x02 means configured, 0x04 enabled and 0x08 paused.
+    /// The `srv_check_state` bits, if HAProxy reports them: 0x02 means configured, 0x04 enabled and 0x08 paused.
     pub check_state: Option<u32>,
     /// The health check port, if it differs from the server's (`srv_check_port`).
     pub check_port: Option<u16>,
@@ -69,19 +69,18 @@ impl ServerState {
         })
     }
 
-    /// Returns whether a health check is configured, or `None` if this version does not report it.
+    /// Returns whether a health check is configured, or `None` if this HAProxy version does not report that.
     pub fn has_check(&self) -> Option<bool> {
         self.check_state.map(|state| state & CHECK_CONFIGURED != 0)
     }
 
-    /// Returns whether the server is neither [down](Self::is_down) nor put into maintenance by an operator. A draining
-    /// server counts as up.
+    /// Returns `false` if the server [is down](Self::is_down), or if an operator has put it into maintenance. A
+    /// draining server counts as up.
     pub(crate) fn is_up(&self) -> bool {
         self.admin() != AdminState::Maint && !self.is_down()
     }
 
-    /// Returns whether the server is down because it failed a check or was marked down, and not because of maintenance
-    /// or a drain.
+    /// Returns whether the server has failed a check or was marked down. Returns `false` during maintenance or a drain.
     pub fn is_down(&self) -> bool {
         // The bit for `disabled` in the configuration says nothing about the current state.
         let is_in_maintenance_or_drain = self.admin_state & !ADMIN_DISABLED_IN_CONFIG != 0;
@@ -125,7 +124,6 @@ impl ServersState {
         let mut lines = reply.lines();
         let version = lines.next().unwrap_or_default().trim();
         if version != "1" {
-            // The line may be any text, so shorten it for the message.
             let version: String = version.chars().take(40).collect();
             return Err(format!(
                 "unsupported format version {version:?}, expected 1"
@@ -232,7 +230,7 @@ fn parse_row(
         operational_state: number(Column::OperationalState)?,
         check_state: optional_cell(Column::CheckState).and_then(|text| text.parse().ok()),
         check_port: number_u16(Column::CheckPort).ok().filter(|port| *port != 0),
-        // HAProxy has no command to unset the check address, and treats an unspecified address as unset.
+        // `0.0.0.0` means unset. HAProxy has no other way to unset the check address at runtime.
         check_address: optional_cell(Column::CheckAddress)
             .and_then(|text| text.parse().ok())
             .filter(|address: &IpAddr| !address.is_unspecified()),

@@ -1,5 +1,5 @@
-//! Sends many commands over one connection in HAProxy's interactive mode (`prompt`; Management Guide, section 9.3), in
-//! which each reply ends with a prompt. A command takes about 15 µs, against four times that on a new connection.
+//! Sends many commands over one connection in HAProxy's interactive mode (`prompt`; Management Guide, section 9.3).
+//! A command takes about 15 µs in a session, and four times as long on a new connection.
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 

@@ -26,12 +26,12 @@ use crate::template::{Expansion, Template, TemplateError};
 pub struct SandboxLayers {
     /// Whether Landlock (Linux 5.13) restricts file access, in addition to file permissions.
     pub files: bool,
-    /// Whether seccomp filters system calls. Without it, only users who may apply a spec can have it validated.
+    /// Whether seccomp filters system calls. Without seccomp, validating a spec requires the permission to apply it.
     pub calls: bool,
 }
 
-/// Performs the request on standard input and returns the exit status. For requests that execute HAProxy, it returns
-/// only on failure.
+/// Reads a request from standard input, performs it, and returns the exit status. Does not return if the request
+/// replaces this process with HAProxy.
 pub(super) fn run() -> ExitCode {
     match handle_request() {
         Ok(()) => ExitCode::SUCCESS,
@@ -57,8 +57,7 @@ fn handle_request() -> Result<(), Error> {
     }
 }
 
-/// Applies every supported restriction to this process. If `serves_clients`, the process may still respond on accepted
-/// connections.
+/// Applies every supported restriction to this process. `serves_clients` permits sending on accepted connections.
 ///
 /// Fails if resource limits cannot be set or privileges cannot be dropped. A seccomp failure is an error only if
 /// `requires_seccomp`.
@@ -113,8 +112,8 @@ fn exec_check(check: &CheckRequest) -> Result<(), Error> {
     Err(exec_error(check, &error))
 }
 
-/// Executes HAProxy for the routing tests, and returns only on failure. Binds its sockets first, because the sandbox
-/// forbids binding.
+/// Executes HAProxy for the routing tests, and returns only on failure. The sandbox forbids `bind`, so this function
+/// binds HAProxy's sockets before it applies the restrictions.
 fn exec_dry_run(dry_run: &DryRunRequest) -> Result<(), Error> {
     rustix::stdio::dup2_stdin(File::open("/dev/null")?)?;
     let check = &dry_run.check;

@@ -19,7 +19,7 @@ pub(crate) struct ResourceLimits {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ExitReason {
-    /// The child exited by itself, successfully or not.
+    /// The child exited, successfully or not, without being killed by a signal.
     Normal,
     /// The child could not restrict itself or perform the request. Contains its error message.
     SetupFailed(String),

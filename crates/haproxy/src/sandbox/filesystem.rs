@@ -15,7 +15,7 @@ const LANDLOCK_ABI: ABI = ABI::V6;
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum ReadAccess {
     Nothing,
-    /// Everything below `roots`, with exceptions. All paths are canonical.
+    /// The subtrees at `roots`, as modified by `hidden` and `shown`. All paths are canonical.
     Below {
         roots: Vec<PathBuf>,
         /// Paths that are excluded from `roots`.
@@ -46,8 +46,8 @@ impl ReadAccess {
 }
 
 /// Adds `path` to `paths`, excluding the `hidden` paths below it. Landlock has no deny rules, so a directory that
-/// contains a hidden path is replaced by its entries, recursively. Symbolic links among those entries are skipped,
-/// because their targets are either covered by another path or hidden.
+/// contains a hidden path is replaced by its entries, recursively. Symbolic links among those entries are skipped.
+/// A link's target is either allowed through its own path, or must stay unreadable.
 fn add_excluding(path: PathBuf, hidden: &[PathBuf], paths: &mut Vec<PathBuf>) {
     if hidden.contains(&path) {
         return;
@@ -62,7 +62,7 @@ fn add_excluding(path: PathBuf, hidden: &[PathBuf], paths: &mut Vec<PathBuf>) {
     }
 }
 
-/// Restricts this process to reading `read_access` and denies TCP. Returns whether the kernel enforces any of it.
+/// Allows this process to read only `read_access`, and denies TCP. Returns `false` if the kernel enforces nothing.
 ///
 /// Any readable file may be executed, so that an HAProxy wrapper script works. This is acceptable because the seccomp
 /// filter prevents additional processes.

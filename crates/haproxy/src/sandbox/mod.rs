@@ -1,9 +1,10 @@
 //! Child processes that drop their privileges before they process untrusted input.
 //!
-//! Two programs evaluate the text of a spec: HAProxy, which reads, loads and runs the files that a configuration names
-//! even during a check, and the template engine. Neither runs with the agent's privileges. The agent re-executes its
-//! own binary with the argument [`SUBCOMMAND`] and a [`SandboxRequest`] on standard input. That binary's `main` starts
-//! with [`serve`], which applies the following restrictions and then executes HAProxy or expands the template:
+//! Two programs evaluate the text of a spec: HAProxy and the template engine. Even `haproxy -c` reads, loads and runs
+//! the files that a configuration names. Neither program may therefore run with the agent's privileges.
+//!
+//! The agent re-executes its own binary with the argument [`SUBCOMMAND`], and sends a [`SandboxRequest`] on standard
+//! input. In the child, [`serve`] applies these restrictions, and then executes HAProxy or expands the template:
 //!
 //! - `privileges`: memory and CPU limits, the user `nobody` if the agent is root, no capability except the one needed
 //!   to read root's private key files, and no way to gain privileges;
@@ -53,14 +54,14 @@ const TEMPLATE_LIMITS: ResourceLimits = ResourceLimits {
 };
 /// The stack size for template expansion. The engine recurses for each part of an expression.
 const TEMPLATE_STACK_BYTES: usize = 256 << 20;
-/// The size limit of a child's response. It fits the largest template output with every byte JSON-escaped to six bytes.
+/// The size limit of a child's response. JSON escaping can turn each byte of template output into six bytes.
 const MAX_RESPONSE_BYTES: u64 = 6 * template::MAX_OUTPUT as u64 + 1024;
 const MAX_STDERR_BYTES: u64 = 64 * 1024;
 
 /// Whether [`serve`] was called, which shows that this binary can act as a sandboxed child.
 static IS_ENTRY_POINT_INSTALLED: AtomicBool = AtomicBool::new(false);
 
-/// Runs the sandboxed child and returns its exit status, if this process was started as one. Otherwise returns `None`.
+/// If this process is a sandboxed child, performs its request and returns the exit status. Otherwise returns `None`.
 ///
 /// Every binary that uses [`Sandbox::current_exe`] must call this at the start of `main`, before it spawns threads.
 pub fn serve() -> Option<ExitCode> {
@@ -105,7 +106,6 @@ pub(crate) struct CheckRequest {
 }
 
 impl CheckRequest {
-    /// Builds the command that validates the configuration (`-c`).
     pub(crate) fn haproxy_command(&self) -> Command {
         let mut haproxy = Command::new(&self.binary);
         haproxy.arg("-c").arg("-f").arg(&self.config);
@@ -134,7 +134,6 @@ impl DryRunRequest {
     }
 }
 
-/// A launcher of sandboxed child processes.
 #[derive(Debug, Clone)]
 pub struct Sandbox(Launcher);
 
@@ -167,7 +166,6 @@ impl Sandbox {
         matches!(self.0, Launcher::Disabled)
     }
 
-    /// Builds the command that starts a child with an empty environment.
     pub(crate) fn command(&self) -> io::Result<Command> {
         let program = match &self.0 {
             Launcher::Disabled => return Err(io::Error::other("the sandbox is disabled")),
@@ -245,13 +243,12 @@ impl TemplateEngine for Sandbox {
         if self.is_disabled() {
             return template.expand_in_process();
         }
-        // The child's response is itself a `Result`. A failure of the child is reported as a template error too.
+        // The outer `Result` reports a failure of the child process, and the inner one an error in the template.
         let response = self.run_request(&SandboxRequest::Expand(template));
         response.unwrap_or_else(|error| Err(TemplateError::without_line(error.to_string())))
     }
 }
 
-/// The reason why a child returned no response.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SandboxError {
     /// The child could not be started, or its response was malformed.

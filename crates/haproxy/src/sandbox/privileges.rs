@@ -1,4 +1,4 @@
-//! Sets resource limits and drops the user and capabilities of a sandboxed child: a process that the agent starts to
+//! Sets the resource limits of a sandboxed child and drops its privileges. The agent starts such a child process to
 //! validate a configuration with HAProxy or to expand a template.
 
 use std::io;
@@ -34,8 +34,8 @@ pub(super) fn set_limits(limits: ResourceLimits) -> io::Result<()> {
     Ok(())
 }
 
-/// Drops all privileges, except that a child of root keeps `CAP_DAC_READ_SEARCH` to read root's files. Programs
-/// executed afterwards cannot gain privileges.
+/// Drops all privileges, and prevents programs executed later from gaining any. A process that runs as root becomes
+/// `nobody`, but keeps `CAP_DAC_READ_SEARCH` so that it can read root's files.
 pub(super) fn drop_privileges() -> io::Result<()> {
     let read_capability = CapabilitySet::DAC_READ_SEARCH;
     let has_read_capability = thread::capabilities(None)?

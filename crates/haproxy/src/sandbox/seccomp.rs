@@ -1,7 +1,7 @@
 //! The seccomp filter of a sandboxed child.
 //!
-//! Kernels before 5.13 lack Landlock, so the filter also denies what Landlock denies, as far as system call numbers and
-//! flags allow.
+//! Kernels before 5.13 lack Landlock, which restricts file and network access. This filter therefore repeats those
+//! restrictions where it can. It sees only system call numbers and flags, not paths.
 
 use std::collections::BTreeMap;
 
@@ -76,8 +76,8 @@ pub(super) enum FilterError {
     Apply(#[from] seccompiler::Error),
 }
 
-/// Installs the filter for this process and the programs that it executes. If `serves_clients`, as in a dry run (a
-/// routing test with real requests), the process may still send on connections that it accepts.
+/// Installs the filter for this process and the programs that it executes. `serves_clients` permits sending on accepted
+/// connections, which HAProxy needs to run the routing tests (a *dry run*).
 pub(super) fn confine(serves_clients: bool) -> Result<(), FilterError> {
     for filter in build_filters(serves_clients)? {
         apply_filter(&filter)?;
@@ -85,7 +85,8 @@ pub(super) fn confine(serves_clients: bool) -> Result<(), FilterError> {
     Ok(())
 }
 
-/// Builds two filters: one fails forbidden calls with `EPERM`, and the other fails uninspectable calls with `ENOSYS`.
+/// Builds two filters. The first returns `EPERM` for forbidden calls. The second returns `ENOSYS` for calls whose
+/// arguments seccomp cannot inspect.
 fn build_filters(serves_clients: bool) -> Result<[BpfProgram; 2], BackendError> {
     // A call with an empty rule list is always denied. Otherwise it is denied if any rule matches.
     let mut forbidden: BTreeMap<i64, Vec<SeccompRule>> = FORBIDDEN
@@ -114,8 +115,8 @@ fn build_filters(serves_clients: bool) -> Result<[BpfProgram; 2], BackendError> 
             libc::SYS_sendto,
             vec![SeccompRule::new(vec![has_destination])?],
         );
-        // HAProxy 3.3 and later respond with `sendmsg`. The filter cannot inspect its destination, which is in memory,
-        // but a dry-run configuration names none.
+        // HAProxy 3.3 and later respond with `sendmsg`, whose destination the filter cannot inspect. Allowing every
+        // `sendmsg` is acceptable, because a dry-run configuration contains no destination to send to.
         forbidden.remove(&libc::SYS_sendmsg);
     }
     // Opening for writing is allowed because HAProxy opens /dev/null that way. Creating and truncating are not.
@@ -129,8 +130,7 @@ fn build_filters(serves_clients: bool) -> Result<[BpfProgram; 2], BackendError> 
     forbidden.insert(libc::SYS_openat, open_rules(2)?);
     #[cfg(target_arch = "x86_64")]
     forbidden.insert(libc::SYS_open, open_rules(1)?);
-    // These calls take their arguments in memory, which a filter cannot inspect. On ENOSYS, libc falls back to the
-    // older calls.
+    // These calls take their arguments through a pointer. On `ENOSYS`, libc falls back to `clone` and `openat`.
     let unsupported = [libc::SYS_clone3, libc::SYS_openat2];
     let unsupported = unsupported
         .into_iter()

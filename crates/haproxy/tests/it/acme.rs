@@ -9,7 +9,8 @@ use crate::web::curl;
 
 const CERTIFICATES: &str = "version: 1\ncertificates: [{names: [www.example.com, '2001:db8::1'], name: www, issuers: [{name: own, directory: 'https://ca.example/dir'}]}]\n";
 
-/// Has raw rules that must precede and follow the challenge response. `zero-warning` makes a wrong order an error.
+/// The generated challenge rule must come after the raw `tcp-request` rule, and before the raw `http-request deny`.
+/// HAProxy warns about misordered rules, and `zero-warning` turns that warning into an error.
 const SPEC: &str = "global: {raw: [zero-warning]}
 frontends:
 - name: web
@@ -24,7 +25,6 @@ frontends:
   redirects: [{scheme: https}]
 ";
 
-/// Requests a challenge from `host` and returns the status and body.
 fn request_challenge(host: &str) -> (u16, String) {
     let host = format!("Host: {host}");
     let url = "http://127.0.0.1:8080/.well-known/acme-challenge/to_k-en";

@@ -67,7 +67,7 @@ fn restarted_agent_adopts_running_haproxy() {
 }
 
 #[test]
-fn server_added_by_an_interrupted_apply_is_reused_unless_its_options_change() {
+fn server_from_interrupted_apply_is_reused_if_unchanged() {
     sandboxed(async || {
         let (a, b) = (spawn_app("a").await, spawn_app("b").await);
         let with_second_server = |fields: &str| {
@@ -230,7 +230,7 @@ fn foreign_process_is_never_signalled() {
         drop(proxy);
         assert!(!is_running(first.pid));
 
-        // First, a stale PID file names an unrelated process while an agent starts and stops HAProxy.
+        // Case 1: a stale PID file names an unrelated process. The agent starts and stops HAProxy.
         let mut foreign = Command::new("sleep").arg("60").spawn().unwrap();
         let foreign_started = hafleet_haproxy::ProcessId::of(foreign.id())
             .unwrap()
@@ -248,7 +248,7 @@ fn foreign_process_is_never_signalled() {
         proxy.stop(Duration::from_secs(2)).await;
         drop(proxy);
 
-        // Then `applied.json` names the unrelated process, by PID and start time, in place of HAProxy.
+        // Case 2: `applied.json` has the PID and start time of the unrelated process instead of HAProxy's.
         let forged = applied_json
             .replace(
                 &format!("\"pid\":{pid}"),

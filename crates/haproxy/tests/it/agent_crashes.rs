@@ -115,8 +115,8 @@ async fn crash_at_every_step(strategy: &str, signal: Signal) {
         );
         traffic.wait_for_responses(20).await;
         let failures = traffic.stop().await;
-        // If the next agent stops an extra process left by the crash, that process's accept queue is lost, unless the
-        // sockets are shared or the kernel migrates them. Each client loses at most one connection.
+        // The crash can leave an extra HAProxy process, and stopping it discards its accept queue. Each client then
+        // loses at most one connection. `pass-fds` and `migrate` lose none, because they preserve the queue.
         let is_lossless = ["pass-fds", "migrate"].contains(&strategy);
         let max_failures = if is_lossless { 0 } else { CLIENTS };
         assert!(
@@ -137,7 +137,6 @@ async fn crash_at_every_step(strategy: &str, signal: Signal) {
     proxy.stop(Duration::from_secs(2)).await;
 }
 
-/// Counts the running HAProxy processes, excluding zombies.
 fn count_haproxy_processes() -> usize {
     let pids = std::fs::read_dir("/proc").unwrap().flatten();
     let pids = pids.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
@@ -187,7 +186,7 @@ fn child_agent() {
         let mut proxy = Proxy::open(settings(dir, &strategy)).await.unwrap();
         let app_port = app_port.parse().unwrap();
         std::fs::write(dir.join("started"), "").unwrap();
-        // A timeout that no earlier agent used forces a reload.
+        // Force a reload by using a client timeout that differs from that of every earlier agent.
         let unique_timeout = u64::from(std::process::id()) + 1_000;
         apply(&mut proxy, &spec(app_port, unique_timeout), 2).await;
         std::future::pending::<()>().await;

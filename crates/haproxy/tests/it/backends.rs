@@ -23,7 +23,8 @@ fn web() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
 }
 
-/// Builds a spec with a backend for each (name, extra YAML fields, server) in `services`, and routes `NAME.com` to it.
+/// Builds a spec with one backend per service, and routes `NAME.com` to that backend. Each service consists of the
+/// backend's name, its extra YAML fields, and the address of its only server.
 fn spec(services: &[(&str, &str, SocketAddr)]) -> String {
     let routes = services.iter();
     let routes = routes.map(|(name, ..)| format!("{{host: {name}.com, backend: {name}}}"));
@@ -41,7 +42,7 @@ fn spec(services: &[(&str, &str, SocketAddr)]) -> String {
     )
 }
 
-/// Returns the runtime socket of the `generation`th HAProxy process started in `home`.
+/// Returns the runtime socket of an HAProxy process. `generation` numbers the processes from 1, in start order.
 fn socket(home: &Home, generation: u64) -> RuntimeSocket {
     RuntimeSocket::new(home.path().join(format!("run/haproxy-{generation}.sock")))
 }
@@ -197,7 +198,7 @@ fn hostname_server_is_added_at_runtime_and_survives_reload() {
 }
 
 #[test]
-fn backup_server_keeps_no_sticky_clients_with_prefer_own_zone() {
+fn clients_do_not_stick_to_backup_server_with_prefer_own_zone() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::with_proxy().await;
         let (a, sorry) = (spawn_app("a").await, spawn_app("sorry").await);
@@ -234,7 +235,8 @@ fn backup_server_keeps_no_sticky_clients_with_prefer_own_zone() {
 fn new_backend_with_slow_start_has_its_full_maxconn() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::with_proxy().await;
-        // Slow start would lower `maxconn`, so concurrent requests to the slow server would time out in the queue.
+        // If a backend's only server were in slow start, its `maxconn` would be reduced. Concurrent requests would then
+        // time out in the queue, because this server responds slowly.
         let server = spawn_slow_app("a", Duration::from_millis(500)).await;
         let settings = "health_check: {type: tcp, slow_start: 5m}, timeouts: {queue: 100ms}";
         let all = [("app", settings, server), ("new", settings, server)];
@@ -246,8 +248,8 @@ fn new_backend_with_slow_start_has_its_full_maxconn() {
             );
             serde_json::json!({"version": 1, "haproxy_cfg": config}).to_string()
         };
-        // The specs add a backend, and then replace a backend's only server by renaming it from `one` to `two`, both in
-        // a verbatim and in a structured spec.
+        // The first spec adds a backend. The next two replace the only server (`one` by `two`) in a verbatim
+        // `haproxy_cfg`, and the last two do the same in a structured spec.
         let renamed = spec(&all).replace("name: one", "name: two");
         for text in [
             spec(&all),
@@ -291,7 +293,7 @@ fn route_moves_to_a_new_backend_after_its_first_checks() {
         let check_port = tokio::net::TcpListener::bind("127.0.0.1:9").await.unwrap();
         let blue = spec(&[("app", settings, a), ("blue", settings, a)]);
         apply(&mut proxy, &blue, 1).await;
-        // Nothing listens on the check port of the second server, although that server would respond with `c`.
+        // The server on 127.0.0.2 fails its checks. If it got a request anyway, it would respond with `c`.
         let unhealthy = tokio::net::TcpListener::bind("127.0.0.2:0").await.unwrap();
         let port = unhealthy.local_addr().unwrap().port();
         tokio::spawn(async move {

@@ -106,7 +106,7 @@ fn block_applies_immediately_and_survives_reload_and_restart() {
         assert_eq!(rejection_count().await, Some(3));
         assert_eq!(status_from(BLOCKED_CLIENT, 8080).await, 403);
 
-        // The block and the count survive a reload, including the fourth rejection, which was not read before it.
+        // The block and the count survive a reload. The fourth rejection counts too, although the test has not read it.
         let reloaded = apply(&mut proxy, &spec(server, "6s"), 2).await;
         assert_eq!(reloaded.change, ApplyMethod::Reload, "{reloaded:?}");
         assert_eq!(status_from(BLOCKED_CLIENT, 8080).await, 403);
@@ -126,7 +126,7 @@ fn block_applies_immediately_and_survives_reload_and_restart() {
 }
 
 #[test]
-fn unblocking_works_and_haproxy_cfg_needs_block_rule() {
+fn clients_can_be_unblocked_and_verbatim_config_needs_deny_rule() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::with_proxy().await;
         let server = spawn_app("a").await;

@@ -29,7 +29,7 @@ fn spec(app: SocketAddr, maxconn: u16) -> String {
     )
 }
 
-/// Sends `head`, a request without its final lines, and returns the response.
+/// Sends a request and returns the response. `head` has the request line and headers, without the last line break.
 async fn send(head: &str) -> String {
     let mut stream = TcpStream::connect(WEB).await.unwrap();
     let request = format!("{head}\r\nConnection: close\r\n\r\n");
@@ -74,7 +74,7 @@ fn records_describe_requests_without_credentials() {
         let mut capture = start_capture(&proxy, Sampling::Adaptive).await;
         let mut second = start_capture(&proxy, Sampling::Adaptive).await;
 
-        // Both subscribers get the record. It has the path before the rewrite, without parameters and query.
+        // Both subscribers get the record. It has the original path, without the `;` parameter and the query string.
         send("GET /a;sid=secret/\"b\"?token=secret HTTP/1.1\r\nHost: shop\r\nCookie: secret").await;
         let record = next_record(&mut capture).await;
         assert_eq!(next_record(&mut second).await, record);
@@ -103,7 +103,7 @@ fn records_describe_requests_without_credentials() {
             assert_eq!(&*next_record(&mut capture).await.host, "shop");
         }
 
-        // The lease is not drift, and only the last subscriber releases it.
+        // The planner does not treat the lease as a manual map change. The lease lasts while any subscriber remains.
         let plan = proxy.plan(&render_spec(&proxy, &spec)).await.unwrap();
         assert_eq!((plan.change, plan.drift), (ApplyMethod::Nothing, vec![]));
         drop(second);
@@ -125,12 +125,12 @@ fn capture_continues_across_reloads() {
         slow.write_all(b"GET /old HTTP/1.1\r\n").await.unwrap();
 
         apply(&mut proxy, &spec(app, 101), 2).await;
-        // A batch reports a gap, the time that the new process ran without a lease, once that process is capturing.
+        // Wait until the new process is capturing. A batch then reports a `gap`: how long that process had no lease.
         while capture.next().await.gap.is_zero() {}
         send("GET /new HTTP/1.1\r\nHost: a").await;
         assert_eq!(next_record(&mut capture).await.path, "/new");
 
-        // The old process is still captured, but exits after its last client.
+        // Requests to the old process are still captured. The capture does not prevent that process from exiting.
         slow.write_all(b"Host: a\r\nConnection: close\r\n\r\n")
             .await
             .unwrap();
@@ -154,7 +154,7 @@ fn slow_subscriber_counts_every_lost_record() {
         apply(&mut proxy, &spec(spawn_app("ok").await, 100), 1).await;
         let mut stalled = start_capture(&proxy, Sampling::All).await;
         let mut attentive = start_capture(&proxy, Sampling::All).await;
-        // Each request is a batch of its own, so these overflow the stalled subscriber's queue.
+        // Each request produces a separate batch, so 50 requests overflow the stalled subscriber's queue.
         for _ in 0..50 {
             send("GET / HTTP/1.1\r\nHost: a").await;
             next_record(&mut attentive).await;
@@ -170,7 +170,7 @@ fn slow_subscriber_counts_every_lost_record() {
 }
 
 #[test]
-fn hand_written_configurations_name_uncovered_frontends() {
+fn status_lists_frontends_without_capture_rules() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::with_proxy().await;
         // `field` is `haproxy_cfg` or `template`. Only the frontend `web` gets the `rules`.

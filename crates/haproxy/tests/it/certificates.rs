@@ -61,7 +61,7 @@ async fn served_cn_for(port: u16, host: &str) -> String {
     subject.trim_start_matches("CN=").to_owned()
 }
 
-/// Returns a spec with one TLS bind on port 8443. `frontend_fields` is empty or starts with a comma.
+/// Returns a spec with one TLS bind on port 8443. `frontend_fields` is extra YAML with a leading comma, or empty.
 fn spec(certificates: &str, frontend_fields: &str, app: SocketAddr) -> String {
     format!(
         "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 8443, tls: {{certificates: [{certificates}]}}}}], default_backend: app{frontend_fields}}}\n\
@@ -155,8 +155,9 @@ fn bind_certificates_change_at_runtime_where_supported() {
             [b.await, c.await]
         };
         apply(&mut proxy, &spec("a", "", app), 1).await;
-        // Each case lists the bind's certificates, the expected apply method, and the names served for b.test and
-        // c.test. The first certificate is the default. Changing the default or reordering the others needs a reload.
+        // Each case lists the bind's certificates, the expected apply method, and the common names served for the SNI
+        // names `b.test` and `c.test`. The first certificate is the default. Changing the default needs a reload, and
+        // so does reordering the other certificates.
         for (list, expected_method, expected) in [
             ("a, b", runtime_if_supported, ["b.test", "a.test"]),
             ("a, c", runtime_if_supported, ["a.test", "c.test"]),
@@ -209,7 +210,7 @@ fn missing_crt_list_entry_does_not_block_other_binds() {
         let text = spec(&names.join(", "), "", app);
         let with_cleartext_bind = text.replace("binds: [", "binds: [{port: 8080}, ");
         let first = apply(&mut proxy, &with_cleartext_bind, 1).await;
-        // One certificate is lost in a reboot. `simulate_reboot` removes only directories, so remove the file here.
+        // Lose one certificate in a reboot. `simulate_reboot` can delete only a directory, so delete the file here.
         let file = home.path().join("certificates/c9");
         simulate_reboot(proxy, first.pid, &file).await;
         std::fs::remove_file(&file).unwrap();
@@ -370,7 +371,6 @@ fn certificate_is_validated_before_it_is_stored() {
         // The message must not mention the temporary `candidate-*` files of the validation.
         assert!(!message.contains("candidate"), "{message}");
         let remaining = std::fs::read_dir(home.path().join("certificates")).unwrap();
-        // Validation stores nothing.
         assert_eq!(remaining.count(), 0);
     });
 }

@@ -140,7 +140,7 @@ fn admin_states_survive_restarts_and_are_not_drift() {
         let unchanged = proxy.apply(&desired, revision(2)).await.unwrap();
         assert_eq!(unchanged.change, ApplyMethod::Nothing, "{unchanged:?}");
 
-        // A reload preserves both states. A manual start keeps only `maint`: haproxy.cfg cannot express `drain`.
+        // A reload preserves both states. A manual start keeps only `maint`, because haproxy.cfg has no drain keyword.
         let desired = render_with_states(&proxy, AdminState::Maint, 31);
         let applied = proxy.apply(&desired, revision(3)).await.unwrap();
         assert_eq!(applied.change, ApplyMethod::Reload);
@@ -163,7 +163,7 @@ fn admin_states_survive_restarts_and_are_not_drift() {
         })
         .await;
 
-        // A start by the agent also restores `drain`, from the first request on.
+        // When the agent starts HAProxy, it restores the drain too.
         let applied = proxy.apply(&desired, revision(3)).await.unwrap();
         assert_eq!(applied.change, ApplyMethod::Start);
         assert_eq!(admin_state(3, "app", "a").await, AdminState::Drain);
@@ -179,7 +179,8 @@ fn admin_states_survive_restarts_and_are_not_drift() {
 fn maxconn_from_default_server_is_not_drift() {
     sandboxed(async || {
         let (home, mut proxy) = Home::with_proxy().await;
-        // Each case is the fields of the server `b`, the expected change and process number, and the limit of `b`.
+        // Each case has extra fields for server `b`, followed by the expected apply method, the number of the active
+        // process, and the effective `maxconn` of `b`.
         let cases = [
             (", maxconn: 3", ApplyMethod::Start, 1, "3"),
             (", maxconn: 4", ApplyMethod::Runtime, 1, "4"),

@@ -41,7 +41,6 @@ fn with_drop_syn(mut settings: Settings, settle: Duration) -> Settings {
     settings
 }
 
-/// Returns hafleet's IPv4 and IPv6 iptables rules.
 fn iptables_rules() -> String {
     let list = |program| {
         let output = Command::new(program).arg("-S").output().unwrap();
@@ -54,7 +53,7 @@ fn iptables_rules() -> String {
         .join("\n")
 }
 
-/// Returns whether the rules are armed: they match only while one of the kernel's `xt_recent` lists has a recent entry.
+/// Returns whether the rules are armed. The agent arms them by adding an entry to a kernel `xt_recent` list.
 fn is_armed() -> bool {
     let Ok(lists) = std::fs::read_dir("/proc/net/xt_recent") else {
         return false;
@@ -78,7 +77,6 @@ fn drop_syn_loses_no_connections() {
         let traffic = Traffic::start(frontend_address(), client_count);
         traffic.wait_for_responses(100).await;
 
-        // Reload under load.
         let applied = apply(&mut proxy, &spec(app_port, 101), 2).await;
         assert_eq!(applied.change, ApplyMethod::Reload);
         assert!(
@@ -106,10 +104,10 @@ fn drop_syn_loses_no_connections() {
 
 #[test]
 #[ignore = "needs root"]
-fn settle_time_longer_than_window_is_rejected() {
+fn excessive_settle_time_is_rejected() {
     sandboxed_as_root(async || {
         let home = Home::new();
-        // The rules stay armed for the settle time, so it must be shorter than the 2 s after which they expire.
+        // Armed rules expire after 2 s, and must cover the whole settle time. A settle time of 2 s is thus too long.
         let error = Proxy::open(with_drop_syn(home.settings(), Duration::from_secs(2)))
             .await
             .unwrap_err();

@@ -18,7 +18,6 @@ defaults
     timeout connect 5s
 ";
 
-/// Builds a spec with the verbatim HAProxy `configuration`, after [`DEFAULTS`].
 fn spec(configuration: &str) -> String {
     json!({"version": 1, "haproxy_cfg": format!("{DEFAULTS}{configuration}")}).to_string()
 }
@@ -62,7 +61,7 @@ fn real_status(test: &RouteTest, version: HttpVersion) -> u16 {
     String::from_utf8(output.stdout).unwrap().parse().unwrap()
 }
 
-/// Returns the status that `trace` predicts, in the form of [`real_status`]. The test server always responds with 200.
+/// Returns the status that `trace` predicts, or 0 for a closed connection. The test server always responds with 200.
 fn predicted_status(trace: &RouteTrace) -> u16 {
     match trace.outcome {
         RouteOutcome::Server => 200,
@@ -118,7 +117,7 @@ frontend server
 "
         ));
         apply(&mut proxy, &spec, 1).await;
-        // Each case is a request, and its expected status for each HTTP version that the bind accepts, HTTP/1.1 first.
+        // Each case is a request and its expected statuses: one per HTTP version that the bind accepts, HTTP/1.1 first.
         // Over HTTP/2, the URL is absolute, so `url_beg /admin` does not match.
         let cases: [(&str, &[u16]); 14] = [
             ("https://a.test:8443/", &[200, 200]),
@@ -184,7 +183,7 @@ backend sockets
 }
 
 #[test]
-fn only_rules_that_can_affect_a_request_are_named() {
+fn trace_reports_only_differences_relevant_to_the_request() {
     use DryRunDifference as D;
     sandboxed(async || {
         let spec = spec(

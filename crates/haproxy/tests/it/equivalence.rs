@@ -5,12 +5,12 @@
 //!
 //! - server IDs and order, which reflect the order of insertion;
 //! - the initial weight (`srv_iweight`), which commands do not change and which a reload overwrites;
-//! - the session limit (`slim`) of backends, which scales `minconn` limits and which HAProxy computes only at startup;
+//! - the session limit (`slim`) of backends, which HAProxy computes only at startup and uses to scale `minconn`;
 //! - counters and times.
 //!
-//! A disabled health check equals an absent one. Checked servers are compared after their checks have settled. The
-//! specs set `maxconn`, because HAProxy otherwise derives it from the available descriptors, of which it reserves one
-//! per loaded check.
+//! A disabled health check counts as no health check. Servers are compared once their checks have a final result.
+//! The specs set a global `maxconn`. HAProxy's default would depend on the number of health checks at startup, because
+//! each check reserves a file descriptor.
 //!
 //! `response_equivalence` compares the responses of real servers, and also varies the spec's files.
 
@@ -33,7 +33,7 @@ const CASES: u64 = 16;
 
 const BACKENDS: [&str; 3] = ["b0", "b1", "b2"];
 
-/// The `srv_admin_state` bit for `disabled` in the configuration file. A runtime change cannot set it.
+/// The `srv_admin_state` bit for `disabled` in `haproxy.cfg`. It is not compared, because no command can set it.
 const DISABLED_IN_CONFIG: u32 = 0x04;
 
 /// The only server address that has a listener.
@@ -160,7 +160,7 @@ fn spec_text(
         ));
     }
     if variation == Variation::Backends {
-        // These provide the backend templates from which other backends can be created.
+        // `k0` and `k1` exist in every spec, and provide the templates from which the extra backends are created.
         text.push_str("- {name: k0}\n- {name: k1, cookie: {name: S}}\n");
     }
     for (name, fields) in extra_backends {
@@ -176,7 +176,6 @@ fn any_admin_overrides() -> impl Strategy<Value = Vec<(&'static str, String, Adm
     prop::collection::vec((backend, "[a-d]", state), 0..4)
 }
 
-/// A generated spec, with admin state overrides for its servers.
 #[derive(Debug)]
 struct DesiredState {
     spec: String,
@@ -296,7 +295,7 @@ fn runtime_changes_equal_fresh_start() {
         tokio::spawn(async move { while listener.accept().await.is_ok() {} });
         let (home, mut proxy) = Home::with_proxy().await;
         for case in 0..CASES {
-            // Most cases stay within runtime changes, because a reload would make the comparison trivial.
+            // Most cases need no reload. A reload starts a fresh process, which would make the comparison trivial.
             let variation = match case % 8 {
                 3 => Variation::Unrestricted,
                 7 => Variation::Backends,
@@ -311,7 +310,7 @@ fn runtime_changes_equal_fresh_start() {
             runtime_changes += u32::from(is_runtime_change);
             backend_changes += u32::from(is_runtime_change && variation == Variation::Backends);
             let after_changes = snapshot(&home).await;
-            // Compare with a new HAProxy. Both bind the same port, so the changed one is stopped first.
+            // Start a fresh HAProxy for comparison. Stop the modified HAProxy first, because both use the same port.
             stop(proxy).await;
             let fresh_home = Home::new();
             let mut fresh = fresh_home.open().await;

@@ -91,7 +91,7 @@ fn start_tcp_servers(spec: &Spec) {
     }
 }
 
-/// Starts a server at `address`, unless one exists. It sends `greeting` and then echoes each read after `reply_prefix`.
+/// Starts an echo server at `address`, unless one exists. It sends `greeting` first, and `reply_prefix` with each echo.
 fn start_echo_server(address: SocketAddr, greeting: &'static [u8], reply_prefix: &'static [u8]) {
     static BOUND: Mutex<BTreeSet<SocketAddr>> = Mutex::new(BTreeSet::new());
     if !BOUND.lock().unwrap().insert(address) {
@@ -121,7 +121,7 @@ fn start_echo_server(address: SocketAddr, greeting: &'static [u8], reply_prefix:
     });
 }
 
-/// Sends `payload` from the address `from` to `port`, and returns everything received up to its echo.
+/// Sends `payload` from the client address `from` to `port`. Returns all data received until `payload` is echoed.
 async fn tcp_exchange(from: &str, port: u16, payload: &[u8]) -> Option<String> {
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind(format!("{from}:0").parse().unwrap()).unwrap();
@@ -147,10 +147,10 @@ fn curl_summary(arguments: &str) -> String {
     format!("{} {location}{}", response.status, response.body)
 }
 
-/// The `curl` arguments of a request through the `shop` example's CDN. The client's address must follow.
+/// The `curl` arguments that imitate the CDN of the `shop` example. The caller appends the client's address.
 const FROM_CDN_FORWARDED_FOR: &str = "--interface 198.51.100.7 -H X-Forwarded-For:";
 
-/// Returns the `curl` arguments for the example `name`, each with a fragment of the expected [`curl_summary`].
+/// Returns the requests for the example `name`, as `curl` arguments and a substring of the expected [`curl_summary`].
 /// `@CERTS@` stands for the certificate directory.
 fn test_requests(name: &str) -> Vec<(String, &'static str)> {
     let cases: &[(&str, &str)] = match name {
@@ -335,8 +335,8 @@ fn every_example_applies_and_serves_requests() {
             let spec = loaded.spec;
             write_certificates(&home, &spec);
             let _servers = HttpServers::start(&home, &spec);
-            // Servers normally start before the apply, to be ready for the first health check. The servers of
-            // `postgres` start afterwards, because they share a port with HAProxy, which must bind it first.
+            // Start the servers before the apply, so that they pass the first health check. The `postgres` servers must
+            // start afterwards instead: they share a port with HAProxy, and HAProxy must bind that port first.
             if name != "postgres" {
                 start_tcp_servers(&spec);
             }

@@ -20,7 +20,7 @@ fn web() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
 }
 
-/// Builds a spec whose only server is `app`. `extra_binds` is empty or starts with a comma.
+/// Builds a spec whose only server is `app`. `extra_binds` is YAML with a leading comma, or empty.
 fn spec(app: SocketAddr, extra_binds: &str) -> String {
     format!(
         "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 8080}}{extra_binds}], default_backend: app}}\nbackends:\n- name: app\n  \
@@ -127,7 +127,7 @@ fn hung_new_process_is_killed_and_old_one_keeps_serving() {
         let before = home.config();
         let traffic = Traffic::start(web(), CLIENTS);
         traffic.wait_for_responses(50).await;
-        // A Lua task that blocks the only thread hangs HAProxy only after it has passed validation and started.
+        // A Lua task blocks HAProxy's single thread. Tasks run after startup, so validation and the start both succeed.
         let script = home.path().join("busy.lua");
         // Matching this pattern takes exponential time.
         let endless_match = "('a'):rep(40):find(('a?'):rep(40) .. ('a'):rep(40))";
@@ -148,7 +148,7 @@ fn hung_new_process_is_killed_and_old_one_keeps_serving() {
 }
 
 #[test]
-fn cancelled_apply_is_repaired_by_the_next() {
+fn next_apply_cleans_up_after_cancelled_apply() {
     sandboxed(async || {
         let home = Home::new();
         let (mut proxy, app, _) = start_serving(home.settings()).await;
@@ -209,7 +209,7 @@ fn haproxy_without_runtime_socket_is_down_until_reloaded() {
         );
         let repaired = apply(&mut proxy, &spec(app, ""), 2).await;
         assert_eq!(repaired.change, ApplyMethod::Reload);
-        // Passing the listening sockets would need the runtime socket.
+        // The `pass-fds` handover is not used, because it fetches the listening sockets over the runtime socket.
         assert!(!repaired.handover.unwrap().starts_with("pass-fds"));
         wait_until("the old process exits", async || !is_running(first.pid)).await;
         assert_eq!(proxy.observe().await.health, DataPlaneHealth::Up);
@@ -217,7 +217,7 @@ fn haproxy_without_runtime_socket_is_down_until_reloaded() {
 }
 
 #[test]
-fn unavailable_handover_is_rejected_before_any_change() {
+fn apply_fails_safely_if_required_handover_is_unavailable() {
     sandboxed(async || {
         let home = Home::new();
         let app = spawn_app("a").await;
@@ -306,11 +306,11 @@ fn unwritable_directory_does_not_affect_traffic() {
 }
 
 #[test]
-fn replaced_binary_is_used_or_rejected() {
+fn replaced_binary_is_used_only_if_it_works() {
     sandboxed(async || {
         let home = Home::new();
         let program = home.path().join("haproxy");
-        // Replaces the HAProxy binary with a shell script, as a package upgrade would replace it.
+        // Simulates a package upgrade by replacing the HAProxy binary with a shell script.
         let install_script = |text: &str| {
             use std::os::unix::fs::PermissionsExt as _;
             let next = home.path().join("next");

@@ -1,7 +1,7 @@
 //! The loaded entries of the spec's maps and lists match their files, except for entries that traffic writes.
 //!
 //! *Drift* is a change made directly through the Runtime API. Every call of `apply` checks for drift and reverts it.
-//! `served_by` returns the response body, in which these specs put the results of their lookups, or else the error status.
+//! The specs put their lookup results in the response body. `served_by` returns that body, or an error's status code.
 
 use std::net::SocketAddr;
 
@@ -36,7 +36,7 @@ fn spec(files: &Value, lines: &[&str]) -> String {
     spec.to_string()
 }
 
-/// Returns the path under which the process has loaded the spec's file `name`. It must have loaded a map.
+/// Returns the path from which HAProxy loaded the spec's file `name`. At least one of the spec's files must be a map.
 async fn loaded_path(socket: &RuntimeSocket, name: &str) -> String {
     let maps = socket.maps().await.unwrap();
     let map = maps
@@ -61,8 +61,8 @@ fn manual_entries_are_reverted_and_never_override_a_file() {
         let first = apply(&mut proxy, &spec(&files, &lines), 1).await;
         let socket = socket(&home, 1);
 
-        // Each case is a manual command (verb, file and arguments), a host whose response the command changes, and the
-        // response that the file specifies for that host.
+        // Each case has a manual command (verb, file and arguments), the host that the command affects, and the correct
+        // response for that host.
         let cases = [
             ("add map", "hosts.map", "b two", "b", "[none]"),
             ("set map", "hosts.map", "a two", "a", "[one]"),
@@ -96,8 +96,8 @@ fn manual_entries_are_reverted_and_never_override_a_file() {
             assert_eq!(repaired.pid, first.pid);
         }
 
-        // A file update must win over a manual entry that no drift check has found yet (`plan_fast` skips that check).
-        // The second update empties the value.
+        // A file update must overwrite a manual entry even without a drift check, which `plan_fast` skips. The first
+        // update sets `b` to `three`, and the second sets it to an empty value.
         let path = loaded_path(&socket, "hosts.map").await;
         run_command(&socket, &format!("add map {path} b manual")).await;
         for (content, expected) in [("a one\nb three\n", "[three]"), ("a one\nb\n", "[]")] {
@@ -141,7 +141,7 @@ fn state_created_by_traffic_is_kept_and_causes_no_reload() {
         let drift_check = apply(&mut proxy, &spec(&files, &lines), 1).await;
         assert_eq!(drift_check.change, ApplyMethod::Nothing, "{drift_check:?}");
 
-        // The new content changes and removes keys that traffic has deleted, and adds a key that traffic has set.
+        // The update touches keys that traffic has modified: it changes `b`, removes `c` and adds `d`.
         files["rule.map"] = "b 2\nd 2\n".into();
         files["lua.map"] = "d 2\n".into();
         let applied = apply(&mut proxy, &spec(&files, &lines), 2).await;
@@ -168,7 +168,7 @@ fn filling_an_empty_list_invalidates_cached_misses() {
         let spec_with = |list: &str| spec(&json!({"bots.lst": list}), &[&listed, &unlisted]);
         let others: String = (0..1_200).map(|number| format!("bot{number}\n")).collect();
         let first = apply(&mut proxy, &spec_with(""), 1).await;
-        // A miss is cached if a request arrives between the last entry and the commit. The clients use the host `x`.
+        // The clients keep looking up their host, `x`. A lookup just before HAProxy commits the new list caches a miss.
         let traffic = Traffic::start_keep_alive(web(), 16);
         for round in 0..20 {
             traffic.wait_for_responses(16).await;

@@ -51,7 +51,6 @@ fn sample_files() -> Value {
     })
 }
 
-/// Builds a structured spec with `files` and with [`FRONTEND_LINES`] in its frontend.
 fn structured_spec(files: &Value) -> String {
     let spec = json!({
         "version": 1,
@@ -63,7 +62,7 @@ fn structured_spec(files: &Value) -> String {
     spec.to_string()
 }
 
-/// Builds the equivalent spec with a verbatim configuration in `field`, which is `haproxy_cfg` or `template`.
+/// Like [`structured_spec`], but puts the HAProxy configuration in `field`, which is `haproxy_cfg` or `template`.
 fn verbatim_spec(field: &str, files: &Value) -> String {
     let text = format!(
         "global\n  lua-load say.lua\n  hard-stop-after 1h\ndefaults\n  mode http\n  timeout client 9s\n  timeout server 9s\n  \
@@ -117,7 +116,7 @@ async fn assert_sample_files_are_used(spec: &str) {
 }
 
 #[test]
-fn spec_files_resolve_in_fields_haproxy_cfg_and_templates() {
+fn files_are_found_in_structured_verbatim_and_template_specs() {
     sandboxed(async || {
         for spec in [
             structured_spec(&sample_files()),
@@ -147,7 +146,7 @@ fn spec_files_resolve_in_fields_haproxy_cfg_and_templates() {
 }
 
 #[test]
-fn file_fields_accept_spec_files() {
+fn path_fields_can_name_files_included_in_the_spec() {
     sandboxed(async || {
         let (home, mut proxy) = Home::with_proxy().await;
         let ca = home.write_certificate("a.pem", "a");
@@ -304,7 +303,7 @@ fn file_changes_lose_no_requests_and_maps_need_no_reload() {
                 "{}",
                 change.file
             );
-            // Only the changed `paths.lst` denies `/map`, and the next case reverts that file.
+            // Each case starts from the sample files, so `/map` is denied only in the case that changes `paths.lst`.
             let is_denied = served_by(frontend_addr(), "x", "/map").await == "403";
             assert_eq!(is_denied, change.file == "paths.lst");
             keep_alive.wait_for_responses(5).await;
@@ -388,7 +387,7 @@ fn errors_in_spec_files_report_file_and_line() {
             );
         }
 
-        // An error in the line that refers to a file is reported at that line, not in the file.
+        // If the error is in the configuration line that uses a file, the diagnostic points to that line.
         let diagnostic = first_error(
             &proxy,
             "a.lst",
@@ -422,7 +421,7 @@ fn one_entry_in_large_map_changes_at_runtime() {
         }
         let spec = |hosts: &str| minimal_spec(&json!({"hosts.map": hosts}), &[HOSTS_MAP_LINE]);
         let first = apply(&mut proxy, &spec(&text), 1).await;
-        // The new entry is first, last, and in place of an entry in the middle.
+        // The three variants prepend the new entry, append it, and substitute it for an entry in the middle.
         let variants = [
             format!("new.example.com one\n{text}"),
             format!("{text}new.example.com two\n"),
@@ -473,7 +472,7 @@ fn any_map_content() -> impl Strategy<Value = String> {
 
 const CONVERTERS: [&str; 5] = ["map", "map_end", "map_beg", "map_sub", "map_ip"];
 
-/// Builds a spec with one map per converter, and an ACL list from the last of `file_contents`.
+/// Builds a spec with one map per converter, and one ACL list. `file_contents` has their contents in that order.
 fn lookup_spec(file_contents: &[String]) -> String {
     let return_rule = "http-request return status 200 content-type text/plain lf-string";
     let mut files = json!({});
@@ -529,10 +528,9 @@ fn map_updated_at_runtime_equals_fresh_start() {
         for case in 0..16 {
             let desired = lookup_spec(&generate());
             let applied = apply(&mut proxy, &desired, case + 2).await;
-            // The update needed no reload.
             assert_eq!(applied.pid, previous_apply.pid, "{applied:?}");
             let after_runtime_update = lookup_results().await;
-            // Compare with a new HAProxy. Both bind the same port, so the updated one is stopped in the meantime.
+            // Start a fresh HAProxy for comparison. Stop the updated HAProxy first, because both use the same port.
             let fresh_home = Home::new();
             proxy.stop(Duration::ZERO).await;
             drop(proxy);

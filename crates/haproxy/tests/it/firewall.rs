@@ -14,7 +14,6 @@ pub(crate) fn are_installed(programs: &[&str]) -> bool {
     missing.is_none()
 }
 
-/// Returns hafleet's rules from every firewall on the machine.
 pub(crate) fn hafleet_rules() -> String {
     let list_commands: [(&str, &[&str]); 5] = [
         ("iptables-legacy", &["-S"]),

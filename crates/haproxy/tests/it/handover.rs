@@ -1,8 +1,9 @@
 //! A *handover* moves the listeners from the old process to the new one during a reload. These tests run each strategy
 //! (`HandoverChoice`) under traffic with each firewall. No connection may be lost, and no rule may be left behind.
 //!
-//! `pass-fds` passes the listening sockets on, and with `migrate` the kernel moves queued connections. `hold-syn` and
-//! `drop-syn` delay new connections in a firewall. With `noreuseport`, two processes cannot bind the same port.
+//! `pass-fds` passes the listening sockets to the new process. With `migrate`, the kernel moves queued connections to
+//! the new sockets. `hold-syn` and `drop-syn` use a firewall to delay new connections. HAProxy's `noreuseport` option
+//! prevents the two processes from binding the same port.
 
 use std::net::SocketAddr;
 use std::process::{Command, Stdio};
@@ -21,7 +22,7 @@ use crate::web::{Traffic, served_by, spawn_app};
 
 /// The server port for specs that get no requests.
 const UNUSED_PORT: u16 = 9;
-/// The name of the marker file that exists for as long as firewall rules may be installed, for any strategy.
+/// The marker file that exists while firewall rules may be installed. Despite its name, `hold-syn` uses it too.
 const RULES_MARKER: &str = "drop-syn";
 
 fn web_ipv4() -> SocketAddr {
@@ -150,8 +151,8 @@ fn auto_passes_sockets_and_enables_migration() {
             "{handover}"
         );
         let home = Home::new();
-        // With `noreuseport`, `pass-fds` falls back to `hold-syn` on HAProxy 2.6, which does not recognise an IPv6
-        // socket that is passed to it.
+        // HAProxy 2.6 does not recognise an IPv6 socket that is passed to it, and `noreuseport` prevents it from
+        // binding its own. On that version, the agent falls back from `pass-fds` to `hold-syn`.
         let handover = reload_under_traffic(home.settings(), "noreuseport").await;
         let is_expected = handover.starts_with("pass-fds: ") || handover.starts_with("hold-syn: ");
         assert!(is_expected, "{handover}");
@@ -181,7 +182,7 @@ fn noreuseport_allows_hold_syn_but_not_migrate() {
 
 #[test]
 #[ignore = "needs root"]
-fn noreuseport_failed_start_restores_last_configuration() {
+fn failed_start_with_noreuseport_restores_last_configuration() {
     sandboxed_as_root(async || {
         let home = Home::new();
         let settings = with_handover(home.settings(), HoldSyn, FirewallChoice::Auto);
@@ -235,7 +236,7 @@ fn keep_alive_clients_lose_no_requests() {
 
 #[test]
 #[ignore = "needs root"]
-fn firewall_without_queue_support_fails_harmlessly() {
+fn hold_syn_without_nft_queue_support_fails_safely() {
     sandboxed_as_root(async || {
         if !are_installed(&["nft"]) {
             return;
@@ -250,7 +251,7 @@ fn firewall_without_queue_support_fails_harmlessly() {
                 assert!(matches!(error, ApplyError::Handover(_)), "{error}");
                 assert!(is_running(first.pid) && !error.is_permanent());
                 let message = hafleet_model::with_causes(&error);
-                // The kernel must have rejected a well-formed rule.
+                // The error must come from missing kernel support, not from a syntax error in hafleet's rule.
                 let is_kernel_error = message.contains("Could not process rule");
                 assert!(is_kernel_error && !message.contains("syntax"), "{message}");
             }
@@ -263,7 +264,7 @@ fn firewall_without_queue_support_fails_harmlessly() {
 
 #[test]
 #[ignore = "needs root"]
-fn held_xtables_lock_fails_harmlessly() {
+fn handover_fails_safely_while_xtables_lock_is_held() {
     sandboxed_as_root(async || {
         if !are_installed(&["iptables-legacy", "ip6tables-legacy", "flock"]) {
             return;
@@ -325,7 +326,7 @@ fn missing_cap_net_admin_is_reported_and_changes_nothing() {
             return;
         }
         let home = Home::new();
-        // Run `unprivileged_agent`, which has the assertions, without the capability.
+        // Run `unprivileged_agent` without `CAP_NET_ADMIN`. That function contains the assertions.
         let status = Command::new("setpriv")
             .args(["--bounding-set", "-net_admin"])
             .arg(std::env::current_exe().unwrap())

@@ -14,7 +14,7 @@ fn web() -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], 8080))
 }
 
-/// Builds a spec whose backend has the lines `servers`, and whose `global` section has the line `global`.
+/// Builds a spec with `servers` as the lines of its backend, and `global` as the only line of its `global` section.
 fn spec(servers: &str, global: &str) -> String {
     let lines = servers.lines().map(|line| format!("    {line}\n"));
     let servers: String = lines.collect();
@@ -38,7 +38,7 @@ fn verbatim_servers_change_at_runtime() {
         let first = apply(&mut proxy, &text, 1).await;
         assert_eq!(served_by(web(), "x", "/").await, "a");
 
-        // The cases move a server, disable it and add another, replace both, and change a weight.
+        // In order: change a server's address; disable it and add a second server; replace both; change a weight.
         let servers_and_expected_responder = [
             (server("one", b, "check"), "b"),
             (
@@ -76,7 +76,7 @@ fn write_backdated(path: &Path, text: &str) {
 }
 
 #[test]
-fn changed_referenced_file_is_reloaded_unless_invalid() {
+fn only_valid_change_to_referenced_file_causes_reload() {
     sandboxed(async || {
         let (home, mut proxy) = Home::with_proxy().await;
         let script = home.path().join("site.lua");

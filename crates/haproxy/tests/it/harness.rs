@@ -67,7 +67,7 @@ fn test_name<F>() -> &'static str {
     name.split_once("::").unwrap().1
 }
 
-/// Brings up the loopback interface and runs `test` with a timeout.
+/// Brings up the loopback interface and runs `test` with a timeout of 60 s.
 pub(crate) fn run_with_timeout<F: AsyncFnOnce()>(test: F) {
     let link = |arguments: &[&str]| {
         Command::new("ip")
@@ -102,7 +102,7 @@ impl Home {
         }
     }
 
-    /// Creates a directory and opens its `Proxy`. HAProxy is not started yet.
+    /// Creates a `Home` and opens a `Proxy` in it. HAProxy is not started yet.
     pub(crate) async fn with_proxy() -> (Self, Proxy) {
         let home = Self::new();
         let proxy = home.open().await;
@@ -113,13 +113,11 @@ impl Home {
         self.dir.path()
     }
 
-    /// Returns the content of `haproxy.cfg`.
     pub(crate) fn config(&self) -> String {
         std::fs::read_to_string(self.path().join("haproxy.cfg")).unwrap()
     }
 
-    /// Writes a self-signed certificate for `subject` and its key to the file `name` in the node's certificate
-    /// directory. Returns the certificate without the key.
+    /// Writes a self-signed certificate for `subject`, with its key, to `certs/{name}`. Returns only the certificate.
     pub(crate) fn write_certificate(&self, name: &str, subject: &str) -> String {
         let generated = rcgen::generate_simple_self_signed(vec![subject.to_owned()]).unwrap();
         let certificate = generated.cert.pem();
@@ -164,8 +162,8 @@ impl Drop for Home {
     }
 }
 
-/// Returns settings that keep all files in `dir`, and creates the node's certificate directory. The product's own
-/// `Sandbox` for validation, which is unrelated to [`sandboxed`], is disabled.
+/// Returns settings that keep all files in `dir`, and creates the node's certificate directory. The settings disable
+/// hafleet's validation `Sandbox`, which is unrelated to the test helper [`sandboxed`].
 pub(crate) fn settings_in(dir: &Path) -> Settings {
     let certificates = dir.join("certs");
     std::fs::create_dir_all(&certificates).unwrap();
@@ -202,7 +200,7 @@ pub(crate) fn revision(sequence: u64) -> Revision {
     Revision::new(Term(1), sequence)
 }
 
-/// Polls `condition` for up to 20 s, which is generous because a twice-dropped SYN is retransmitted after 3 s.
+/// Polls `condition` for up to 20 s. The timeout is long because connecting takes 3 s if the SYN is dropped twice.
 pub(crate) async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
     let deadline = tokio::time::Instant::now() + Duration::from_secs(20);
     while !condition().await {
@@ -214,7 +212,6 @@ pub(crate) async fn wait_until(description: &str, mut condition: impl AsyncFnMut
     }
 }
 
-/// Waits until the processes that reloads have replaced have exited.
 pub(crate) async fn wait_for_old_processes(proxy: &mut Proxy) {
     wait_until("the old processes exit", async || {
         proxy.observe().await.old_processes == 0

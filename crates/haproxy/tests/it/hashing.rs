@@ -23,7 +23,7 @@ fn spec(port: u16, maxconn: u16, servers: &[(&str, SocketAddr)]) -> String {
     )
 }
 
-/// Requests each value of the hashed URL parameter `key`, and returns the server that responded to it.
+/// Sends one request per value of the URL parameter `key`, which HAProxy hashes. Returns the server for each value.
 async fn servers_by_key(port: u16) -> BTreeMap<u16, String> {
     let web = SocketAddr::from(([127, 0, 0, 1], port));
     let mut servers = BTreeMap::new();

@@ -13,7 +13,7 @@ fn web() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
 }
 
-/// Returns the runtime socket of the `generation`th HAProxy process started in `home`.
+/// Returns the runtime socket of an HAProxy process. `generation` numbers the processes from 1, in start order.
 pub(crate) fn socket(home: &Home, generation: u64) -> RuntimeSocket {
     RuntimeSocket::new(home.path().join(format!("run/haproxy-{generation}.sock")))
 }
@@ -32,8 +32,8 @@ async fn wait_for_status(socket: &RuntimeSocket, server: &str, status: &str) {
     .await;
 }
 
-/// Builds a spec with a reachable server `up` and an unreachable server `down`. `backend_fields` is empty or starts
-/// with a comma.
+/// Builds a spec with a reachable server `up` and an unreachable server `down`. `backend_fields` is extra YAML with a
+/// leading comma, or empty.
 fn spec(up: SocketAddr, client_timeout_secs: u16, backend_fields: &str) -> String {
     let port = up.port();
     format!(
@@ -163,7 +163,7 @@ fn slow_start_continues_across_reload_unless_server_moved() {
             "{weight_after_second_reload} %"
         );
         wait_until("server one reaches its full weight", async || {
-            // Observing lets the agent advance a slow start that a reload interrupted.
+            // After a reload, the agent continues the slow start itself. Each call of `observe` updates the weight.
             proxy.observe().await;
             effective_weight(&third_process, "one").await == 100
         })

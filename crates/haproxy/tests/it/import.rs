@@ -54,7 +54,8 @@ listen origin
     http-request return status 200 content-type text/plain string site
 ";
 
-/// Collects the state of each proxy and server in the `generation`th HAProxy process, and the responses to requests.
+/// Collects the state of each proxy and server, and the responses to some requests. `generation` selects the HAProxy
+/// process: 1 is the first process, and each reload starts the next.
 async fn snapshot(home: &Home, generation: u64) -> BTreeSet<String> {
     let socket = RuntimeSocket::new(home.path().join(format!("run/haproxy-{generation}.sock")));
     wait_until("both servers were checked", async || {
@@ -97,13 +98,13 @@ fn imported_spec_behaves_like_original_configuration() {
         apply(&mut proxy, &verbatim.to_string(), 1).await;
         let original_state = snapshot(&home, 1).await;
 
-        // The import must produce structured fields. Applying them reloads HAProxy, which starts process 2.
+        // The import must produce a structured spec, not a verbatim one. Applying it reloads HAProxy.
         let import = import(CONFIG, &settings_in(home.path()).node, &Sandbox::none());
         assert!(import.spec.get("backends").is_some(), "{import:?}");
         apply(&mut proxy, &import.spec.to_string(), 2).await;
         let imported_state = snapshot(&home, 2).await;
 
-        // Both specs route these requests in the same way, according to a dry run in a separate HAProxy.
+        // `trace_requests` predicts routes in a separate HAProxy. Both specs must route these requests identically.
         let urls = [
             "http://a:8080/",
             "http://a:8080/api/x",
@@ -137,7 +138,6 @@ fn imported_spec_behaves_like_original_configuration() {
             expected
         );
 
-        // Both processes had the same state.
         let differences: Vec<_> = original_state
             .symmetric_difference(&imported_state)
             .collect();

@@ -13,8 +13,8 @@ use crate::harness::{Home, apply, sandboxed, wait_until};
 use crate::health::socket;
 use crate::web::{served_by, spawn_app};
 
-/// Ten successful checks (`rise`) would outlast the timeout of `wait_until`. The tests therefore pass only if a new
-/// server needs just one check.
+/// With `rise: 10`, HAProxy alone would need 40 s to mark a server as up, but `wait_until` times out after 20 s. The
+/// tests therefore pass only if the agent marks a new server as up after one successful check.
 const CHECK: &str = "{type: tcp, interval: 4s, rise: 10}";
 
 fn web() -> SocketAddr {
@@ -50,13 +50,13 @@ async fn server_stats(socket: &RuntimeSocket, server: &str) -> ServerStats {
 
 async fn wait_until_up(proxy: &mut Proxy, socket: &RuntimeSocket, server: &str) {
     wait_until(&format!("{server} is up"), async || {
-        // Observing lets the agent mark the servers that have passed a check as up.
+        // In `observe`, the agent marks a new server as up if the server has passed a check.
         proxy.observe().await;
         let ServerStats {
             status,
             check_status,
         } = server_stats(socket, server).await;
-        // HAProxy 3.4 reports `UP -8/3` for a server that has had few checks.
+        // Match only the prefix, because HAProxy 3.4 can append check counters, as in `UP -8/3`.
         status.starts_with("UP") && check_status == "L4OK"
     })
     .await;
@@ -74,7 +74,7 @@ fn listen(socket: TcpSocket) -> TcpListener {
 }
 
 #[test]
-fn a_new_server_waits_for_its_first_check_while_others_serve() {
+fn new_server_waits_for_first_check_while_others_serve() {
     sandboxed(async || {
         let (home, mut proxy) = Home::with_proxy().await;
         let old_port = spawn_app("old").await.port();
@@ -86,7 +86,7 @@ fn a_new_server_waits_for_its_first_check_while_others_serve() {
         let ready_port = spawn_app("ready").await.port();
         let two = [("old", old_port), ("ready", ready_port)];
         let added = apply(&mut proxy, &spec(10, &two), 2).await;
-        // `generation` numbers the HAProxy processes. Older versions reload to add a server, which starts process 2.
+        // `generation` numbers the HAProxy processes. On older versions, adding the server starts a second process.
         let generation = 1 + u64::from(added.change == ApplyMethod::Reload);
         assert_eq!(
             server_stats(&socket(&home, generation), "ready")
@@ -132,12 +132,11 @@ fn new_servers_serve_immediately_if_no_other_is_up() {
         ];
         apply(&mut proxy, &spec(10, &[("old", old)]), 1).await;
 
-        // Replace all servers in one change.
         let replaced = [("one", one), ("two", two)];
         apply(&mut proxy, &spec(10, &replaced), 2).await;
         assert_ne!(served_by(web(), "x", "/").await, "old");
 
-        // Replace them again. This time, the new timeout forces a reload.
+        // Replace all servers again. This time, the new timeout forces a reload.
         apply(&mut proxy, &spec(11, &[("old", old)]), 3).await;
         assert_eq!(served_by(web(), "x", "/").await, "old");
     });

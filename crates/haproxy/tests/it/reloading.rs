@@ -12,7 +12,7 @@ fn web() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
 }
 
-/// Builds a spec with one server. `frontend_fields` is empty or starts with a comma.
+/// Builds a spec with one server. `frontend_fields` is extra YAML with a leading comma, or empty.
 fn spec(frontend_fields: &str, server: SocketAddr, weight: u16) -> String {
     let (address, port) = (server.ip(), server.port());
     format!(
@@ -22,7 +22,7 @@ fn spec(frontend_fields: &str, server: SocketAddr, weight: u16) -> String {
 }
 
 #[test]
-fn least_disruptive_change_is_chosen() {
+fn least_disruptive_apply_method_is_chosen() {
     sandboxed(async || {
         let (home, mut proxy) = Home::with_proxy().await;
         assert_eq!(proxy.observe().await.health, DataPlaneHealth::Idle);
@@ -154,13 +154,13 @@ fn reloads_under_traffic_lose_no_requests() {
 }
 
 #[test]
-fn handover_none_loses_few_requests() {
+fn reload_without_handover_loses_few_requests() {
     sandboxed(async || {
         let TrafficOutcome {
             failures,
             successes,
         } = reload_under_traffic(HandoverChoice::None).await;
-        // Only connections in the accept queue can be lost, because the RTT is negligible. Allow 5%.
+        // Without a handover, the connections in the old process's accept queue are reset. Allow 5% of failures.
         assert!(
             u64::try_from(failures.len()).unwrap() < successes / 20,
             "{failures:?}"
